@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
-use model::uses::{self, ObjectRef};
+use model::pod_spec::references::{self, ObjectRef};
 use proto::v1::Pod;
 use rpc::v1::Desired;
 
@@ -30,7 +30,9 @@ pub(crate) fn compute_change(held: &CurrentObjects<'_>, message: Desired) -> Cha
         let listed: BTreeSet<&str> = message.uids.iter().map(String::as_str).collect();
         let (stay, go): (Vec<_>, Vec<_>) = held.pods.iter().partition(|(uid, _)| listed.contains(**uid));
         removed.extend(go.iter().map(|(uid, _)| (**uid).to_owned()));
-        let used = stay.iter().flat_map(|(_, pod)| uses::referenced_objects(pod));
+        let used = stay
+            .iter()
+            .flat_map(|(_, pod)| references::referenced_objects(pod));
         let mut used: BTreeSet<ObjectRef> = used.chain(held.pinned.iter().cloned()).collect();
         for puller in &message.pullers {
             let namespace = puller.account.split('/').next().unwrap_or_default();

@@ -107,7 +107,7 @@ impl Health {
 
 /// Notifies the service manager, if there is one.
 pub(crate) fn notify(state: &str) {
-    service::manager::notify(state).unwrap_or_else(log_notify_failure);
+    daemon::systemd::notify(state).unwrap_or_else(log_notify_failure);
 }
 
 /// Logs a failure to notify the service manager.

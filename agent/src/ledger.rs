@@ -8,10 +8,10 @@
 //! The file is verified when it is opened (`integrity`), and a damaged file is rebuilt (`pod::state::recover`). An entry that cannot be
 //! decoded is skipped until a controller sends it again.
 
-mod allot;
+mod allocate;
 mod change;
-mod claim;
 mod integrity;
+mod partition;
 mod restore;
 mod volume;
 
@@ -26,14 +26,14 @@ use rpc::v1::{Desired, Item, Peer};
 use runtime::spec::IdRange;
 use serde::{Deserialize, Serialize};
 
-pub use allot::SlotRequest;
+pub use allocate::SlotRequest;
 pub(crate) use change::key_of;
 pub use change::{Change, ItemChanges};
-pub use claim::{CLAIMS_DIR, ClaimError};
 pub use integrity::Damage;
+pub use partition::{CLAIMS_DIR, ClaimError};
 pub use volume::VolumeState;
 
-use self::allot::{Pool, UsedResources};
+use self::allocate::{Pool, UsedResources};
 use crate::cluster::ClusterSettings;
 
 /// Single values by name.
@@ -153,7 +153,7 @@ impl Ledger {
             .map(|bytes| skip_if_damaged(decode_u64(&bytes, PARTITION)))
             .transpose()?;
         let known = known.flatten().and_then(|part| u32::try_from(part).ok());
-        let part = claim::claim_partition(claims, path, known)?;
+        let part = partition::claim_partition(claims, path, known)?;
         put_value(&transaction, PARTITION, &u64::from(part).to_le_bytes())?;
         transaction.commit()?;
         Ok(Self {
@@ -279,7 +279,7 @@ impl Ledger {
     pub(crate) fn next_ids(&self, preferred: Option<IdRange>) -> Result<IdRange, LedgerError> {
         let mut taken = UsedResources::default();
         scan_slots(&self.database.begin_read()?.open_table(SLOTS)?, "", &mut taken)?;
-        allot::choose_ids(&taken, &self.pool, preferred)
+        allocate::choose_ids(&taken, &self.pool, preferred)
     }
 
     /// Like `allocate`, but skips the `quarantined` addresses and uses the `preferred` ids if they are free.
@@ -302,7 +302,7 @@ impl Ledger {
             let last = get_value(&transaction, LAST_ADDRESS)?;
             let last = last.map(|bytes| skip_if_damaged(decode_u64(&bytes, LAST_ADDRESS)));
             let last = last.transpose()?.flatten().unwrap_or_default();
-            let (slot, last) = allot::allocate(
+            let (slot, last) = allocate::allocate(
                 have,
                 want,
                 &taken,
@@ -534,5 +534,4 @@ fn from_json<T: for<'a> Deserialize<'a>>(what: &str, bytes: &[u8]) -> Result<T, 
 }
 
 #[cfg(test)]
-#[path = "ledger_test.rs"]
 mod tests;

@@ -11,46 +11,34 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod account;
-mod address;
+pub mod auth;
 mod calls;
 mod cluster;
 mod configs;
-mod cri;
 mod desired;
-mod disk_usage;
-mod durable;
 pub mod events;
-mod fs_util;
-mod garbage;
-mod halt;
+mod gc;
 mod health;
-mod huge_pages;
-pub mod identity;
-mod idmap;
+mod host;
 mod ingress;
-pub mod join;
+pub mod items;
 pub mod ledger;
-mod link;
 mod metrics;
 pub mod network;
+mod network_reconciler;
+pub mod nfs;
 mod node;
 mod node_status;
-#[cfg(test)]
-mod node_test;
-pub mod objects;
 pub mod pod;
-mod pods;
+mod pod_manager;
 pub mod pressure;
-mod renew;
-mod resolv_conf;
 pub mod run;
 mod session;
 pub mod settings;
-pub mod share;
+mod shutdown;
 mod subsystems;
-mod thresholds;
+mod util;
 pub mod volumes;
-mod wiring;
 
-use agent_image as image;
+#[cfg(test)]
+mod tests;

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::join::{JoinOptions, join, parse_label};
+use agent::auth::join::{JoinOptions, join, parse_label};
 use agent::network::Backend;
 use agent::pressure::Thresholds;
 use agent::run::{RunOptions, run};
 use agent::settings::Settings;
 use anyhow::Context;
 use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use service::log::LogReloader;
+use daemon::log::LogReloader;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Threads for blocking disk work: pulls, imports and the ledger. Further work is queued.
@@ -173,7 +173,7 @@ fn parse_resource(text: &str) -> Result<(String, u32), String> {
     let (name, count) = text
         .split_once('=')
         .ok_or("expected NAME=COUNT, such as example.com/gpu=2")?;
-    model::extended::validate_name(name).map_err(|why| format!("the name {why}"))?;
+    model::pod_spec::extended_resources::validate_name(name).map_err(|why| format!("the name {why}"))?;
     let count = count
         .parse()
         .map_err(|_| format!("`{count}` is not an integer from 0 to {}", u32::MAX))?;
@@ -182,7 +182,7 @@ fn parse_resource(text: &str) -> Result<(String, u32), String> {
 
 /// Collects the `--resource` flags. Fails on a duplicate name or too many resources.
 fn validate_resources(given: Vec<(String, u32)>) -> anyhow::Result<BTreeMap<String, u32>> {
-    let most = model::extended::KINDS_MAX;
+    let most = model::pod_spec::extended_resources::KINDS_MAX;
     anyhow::ensure!(
         given.len() <= most,
         "--resource: at most {most} resources are allowed"
@@ -224,7 +224,7 @@ fn parse_interface(text: &str) -> Result<String, String> {
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
-    let log = service::log::init("info");
+    let log = daemon::log::init("info");
     if let Err(cause) = sys::memory::tune_allocator() {
         tracing::warn!(%cause, "failed to tune the allocator; the agent may use more memory");
     }
@@ -255,7 +255,7 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
         AgentCommand::Join(args) => {
             let name = match args.name {
                 Some(name) => name,
-                None => service::machine::hostname()
+                None => daemon::machine::hostname()
                     .context("failed to read the machine's host name; give --name")?,
             };
             let request = JoinOptions {
@@ -275,7 +275,7 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
             // The systemd unit uses the default directories, so it cannot run an agent that joined with other ones.
             let installed =
                 request.data_dir == Path::new(DATA_DIR) && request.config_dir == Path::new(CONFIG_DIR);
-            if installed && service::manager::enable_and_restart(UNIT)? {
+            if installed && daemon::systemd::enable_and_restart(UNIT)? {
                 println!("{UNIT} runs, and starts at each boot");
             } else {
                 println!("now run it: bulkhead-agent run");
@@ -290,12 +290,12 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
             server,
             path,
             options,
-        } => Ok(agent::share::mount_in_process(&target, &server, &path, &options)?),
+        } => Ok(agent::nfs::mount_in_process(&target, &server, &path, &options)?),
         AgentCommand::Reference => {
-            print!("{}", service::markdown::render(Cli::command()));
+            print!("{}", daemon::markdown::render(Cli::command()));
             Ok(())
         }
-        AgentCommand::Manual { directory } => service::manual::write(Cli::command(), &directory)
+        AgentCommand::Manual { directory } => daemon::man_pages::write(Cli::command(), &directory)
             .with_context(|| format!("failed to write to {}", directory.display())),
     }
 }
@@ -364,7 +364,7 @@ mod tests {
         }
         assert!(validate_resources(vec![gpu.clone(), gpu]).is_err());
         let many = |count: usize| (0..count).map(|number| (format!("a.b/c{number}"), 1)).collect();
-        let most = model::extended::KINDS_MAX;
+        let most = model::pod_spec::extended_resources::KINDS_MAX;
         assert!(validate_resources(many(most)).is_ok() && validate_resources(many(most + 1)).is_err());
     }
 

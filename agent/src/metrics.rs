@@ -3,13 +3,13 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use service::metrics::Source;
+use daemon::metrics::Source;
 use tokio::sync::watch;
 
 use crate::health::Health;
 use crate::network::Network;
 use crate::node_status;
-use crate::pods::PodManager;
+use crate::pod_manager::PodManager;
 
 /// The sources of the metrics.
 #[derive(Clone)]

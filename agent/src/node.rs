@@ -5,9 +5,9 @@ use std::sync::Arc;
 use proto::v1::Condition;
 use tokio::sync::watch;
 
+use crate::host::thresholds::Pressure;
 use crate::network::encryption::PodTransport;
 use crate::pod::NodeContext;
-use crate::thresholds::Pressure;
 
 /// The handles of the pods, and the parts of the node's status that other tasks report.
 #[derive(Debug)]

@@ -10,11 +10,11 @@ use proto::Timestamp;
 use proto::v1::{Condition, ContainerImage, NodeAddress, NodeStatus, NodeSystemInfo, Quantity};
 
 use crate::events::now;
-use crate::huge_pages;
-use crate::image::Store;
+use crate::host::huge_pages;
+use crate::host::thresholds::Pressure;
 use crate::network::encryption;
 use crate::settings::Settings;
-use crate::thresholds::Pressure;
+use agent_image::Store;
 
 /// Most pods of a node; a kubelet's default.
 const PODS_MAX: u64 = 110;

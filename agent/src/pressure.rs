@@ -19,14 +19,15 @@ use runtime::cgroup::Cgroup;
 use runtime::monitor::error_chain;
 use tokio::sync::{Notify, watch};
 
+use crate::host::disk_usage;
+pub use crate::host::thresholds::Thresholds;
+use crate::host::thresholds::{Availability, Pressure, Signal, Threshold};
 use crate::node_status::meminfo;
 use crate::pod::{self, NodeContext, PodHandle};
-use crate::pods::PodManager;
+use crate::pod_manager::PodManager;
 use crate::settings::Settings;
-pub use crate::thresholds::Thresholds;
-use crate::thresholds::{Availability, Pressure, Signal, Threshold};
 use crate::volumes::StorageRequest;
-use crate::{desired, disk_usage, events, garbage};
+use crate::{desired, events, gc};
 use victim::{Candidate, Victim};
 
 /// The interval between two checks, which cost two small reads. It also gives the kernel time to account for an evicted pod's
@@ -263,12 +264,12 @@ fn are_logs_on_data_disk(settings: &Settings) -> bool {
 
 fn remove_unused(node: &NodeContext, pods: &PodManager, threshold: &Threshold) {
     let is_enough = || !is_crossed(&node.settings, threshold);
-    if let Err(error) = garbage::remove_images(&node.images, pods, || Ok(is_enough())) {
+    if let Err(error) = gc::remove_images(&node.images, pods, || Ok(is_enough())) {
         tracing::warn!(cause = error_chain(&error), "failed to remove unused images");
     }
     let is_needed = |uid: &str| pods.handle(uid).is_some_and(|pod| !is_terminated(&pod));
     if are_logs_on_data_disk(&node.settings)
-        && let Err(error) = garbage::remove_logs(&node.settings.logs_dir(), is_needed, is_enough)
+        && let Err(error) = gc::remove_logs(&node.settings.logs_dir(), is_needed, is_enough)
     {
         tracing::warn!(%error, "failed to remove logs of pods that have ended");
     }

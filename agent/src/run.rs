@@ -12,33 +12,37 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use service::runtime_thread::RuntimeThread;
+use daemon::runtime_thread::RuntimeThread;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use crate::account::{self, TokenClient};
+use crate::auth::token_client::{self, TokenClient};
 
+use crate::auth::controller_link::ControllerLink;
+use crate::auth::identity::IdentityError;
+use crate::auth::renew;
 use crate::calls::CallHandler;
 use crate::cluster::ClusterSettings;
 use crate::events::Events;
 use crate::health::{Health, log_notify_failure, notify};
-use crate::identity::IdentityError;
-use crate::image::{ImageError, Registries, Store};
+use crate::host::{address, idmap};
+use crate::items::ItemTable;
 use crate::ledger::{Ledger, LedgerError};
-use crate::link::ControllerLink;
 use crate::metrics::MetricsSource;
 use crate::network::policy::LocalPod;
 use crate::network::{Network, dns};
+use crate::network_reconciler::{NetworkReconciler, PolicyInputs};
 use crate::node::Node;
 use crate::node_status::{NodeStatusBuilder, system_info};
-use crate::objects::ItemTable;
-use crate::pod::{Allocations, NodeContext, recover, spare};
-use crate::pods::{Inventory, PodManager, tenants};
+use crate::pod::state::recover;
+use crate::pod::{Allocations, NodeContext, spare};
+use crate::pod_manager::{Inventory, PodManager, tenants};
 use crate::session::{Session, UpdateTargets};
 use crate::settings::Settings;
+use crate::util::durable;
 use crate::volumes::VolumeStore;
-use crate::wiring::{NetworkReconciler, PolicyInputs};
-use crate::{address, durable, garbage, halt, idmap, ledger, pressure, renew, subsystems, wiring};
+use crate::{gc, ledger, network_reconciler, pressure, shutdown, subsystems};
+use agent_image::{ImageError, Registries, Store};
 
 /// How long startup waits for the network, which usually exists already, before it starts the pods' actors.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -135,7 +139,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         return Err(RunError::NotRoot);
     }
     dns::adopt_systemd_sockets();
-    if let Err(cause) = service::open_files::raise_open_files() {
+    if let Err(cause) = daemon::open_files::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
     let mut settings = options.settings;
@@ -282,7 +286,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     notify("READY=1");
     tokio::select! {
         biased;
-        () = halt::wait_for_stop(stop, pods.clone()) => {}
+        () = shutdown::wait_for_stop(stop, pods.clone()) => {}
         now = address::wait_for_change(&link, before), if !options.address_given => {
             return Err(RunError::AddressChanged { before, now });
         }
@@ -292,14 +296,14 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = health.run_ticker() => {}
         () = async { cluster_state.await; reconciler.run(open).await } => {}
         () = subsystems::run(shared.clone(), objects.subscribe(), reached_sender) => {}
-        () = account::forward_requests(link.clone(), token_requests) => {}
+        () = token_client::forward_requests(link.clone(), token_requests) => {}
         () = renew::run(link.clone()) => {}
         () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}
         () = spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
-        () = garbage::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
-        () = service::metrics::serve(metrics_listener, metrics_source) => {}
-        never = service::manager::release_memory_periodically(sys::memory::release_unused, log_trim_failure) => match never {},
-        never = service::manager::watchdog(log_notify_failure) => match never {},
+        () = gc::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
+        () = daemon::metrics::serve(metrics_listener, metrics_source) => {}
+        never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_trim_failure) => match never {},
+        never = daemon::systemd::watchdog(log_notify_failure) => match never {},
     }
     notify("STOPPING=1");
     tracing::info!("stopping");
@@ -333,8 +337,8 @@ async fn open_initial_network(
     peers: &[rpc::v1::Peer],
     policy_inputs: &PolicyInputs,
 ) -> Option<Arc<Network>> {
-    let peers = wiring::routable_peers(peers);
-    let opening = wiring::open(settings, facts, pods, &peers, policy_inputs);
+    let peers = network_reconciler::routable_peers(peers);
+    let opening = network_reconciler::open(settings, facts, pods, &peers, policy_inputs);
     match tokio::time::timeout(NETWORK_TIMEOUT, opening).await {
         Ok(Ok(network)) => return Some(Arc::new(network)),
         Ok(Err(error)) => {

@@ -7,9 +7,7 @@
 //! The session has its own thread (`run`) and never waits for pods or the ledger (`updates`), because a late heartbeat would cost the
 //! node its pods. A heartbeat asserts that the agent is responsive, so none is sent while the agent is stalled (`health`).
 
-mod deeds;
-#[cfg(test)]
-mod heartbeat_test;
+mod updates;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -28,18 +26,18 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-pub(crate) use self::deeds::UpdateTargets;
-use self::deeds::{Update, UpdateKind, UpdateQueue};
+pub(crate) use self::updates::UpdateTargets;
+use self::updates::{Update, UpdateKind, UpdateQueue};
 use self::usage::UsageMeter;
+use crate::auth::controller_link::{ControllerLink, random};
+use crate::auth::join::causes;
 use crate::calls::CallHandler;
 use crate::cluster::ClusterSettings;
 use crate::health::{Health, STALL_TIMEOUT};
-use crate::join::causes;
 use crate::ledger::LedgerError;
-use crate::link::{ControllerLink, random};
 use crate::node::Node;
 use crate::node_status::NodeStatusBuilder;
-use crate::pods::PodManager;
+use crate::pod_manager::PodManager;
 
 /// Time limit for a controller's response to a Hello, including the search for a controller that accepts the connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(15);
@@ -505,6 +503,8 @@ fn backoff(failures: u32, random: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    mod heartbeat;
+
     use super::*;
 
     #[test]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use crate::host::thresholds::Thresholds;
 use crate::network::Backend;
-use crate::thresholds::Thresholds;
 
 /// The agent's directories, addresses and limits.
 #[derive(Clone, Debug)]

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::ingress;
-use crate::network::{connections, dns, encryption, policy, services};
+use crate::items::ClusterItems;
+use crate::network::{conntrack_cleanup, dns, encryption, policy, services};
 use crate::node::Node;
-use crate::objects::ClusterItems;
 use crate::volumes;
 
 /// Delay before a subsystem that exited is restarted.
@@ -27,7 +27,7 @@ type SubsystemFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// All subsystems, with their names for logs.
 const ALL: &[(&str, StartSubsystem)] = &[
     ("connections", |_, services, reached| {
-        Box::pin(connections::run(services, reached))
+        Box::pin(conntrack_cleanup::run(services, reached))
     }),
     ("dns", |node, services, reached| {
         Box::pin(dns::run(
@@ -137,7 +137,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::node_test::StubNode;
+    use crate::tests::stub_node::StubNode;
 
     static START_PERMIT: Semaphore = Semaphore::const_new(0);
     static HAS_FAILED: AtomicBool = AtomicBool::new(false);

@@ -12,7 +12,7 @@
 
 mod image;
 mod inherited;
-mod label;
+mod metadata;
 pub(crate) mod quota;
 mod request;
 mod size;
@@ -31,12 +31,12 @@ use proto::v1::volume::Source;
 use proto::v1::{BoundVolume, NodeVolume, Pod, PodSpec};
 use tokio::sync::{Notify, watch};
 
-use crate::fs_util::remove_tree;
+use crate::items::ClusterItems;
 use crate::ledger::{Ledger, LedgerError, VolumeState};
-use crate::objects::ClusterItems;
 use crate::settings::{LAST_POD_FILE, Settings};
+use crate::util::fs_util::remove_tree;
 
-use self::label::VolumeMetadata;
+use self::metadata::VolumeMetadata;
 use self::quota::QuotaSupport;
 pub(crate) use self::request::StorageRequest;
 use self::size::VolumeSize;
@@ -531,8 +531,4 @@ fn execute_removals(volumes: &VolumeStore, ledger: &Ledger, orders: &BTreeSet<St
 }
 
 #[cfg(test)]
-#[path = "volumes/held_test.rs"]
-mod held_tests;
-#[cfg(test)]
-#[path = "volumes_test.rs"]
 mod tests;

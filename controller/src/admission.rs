@@ -10,7 +10,7 @@
 pub(crate) mod access;
 pub(crate) mod authorization;
 mod certificate_warnings;
-mod custom;
+mod crd;
 pub(crate) mod delete;
 mod item;
 pub(crate) mod keys;
@@ -34,7 +34,7 @@ use proto::state::v1::{
     Apply, Command, Key, LastApply, Operation, Precondition, Put, SetStatus, Transaction, Undo,
 };
 use rpc::v1::{ApplyItem, ApplyResult, Prune, Refusal};
-use state::{OPERATIONS_MAX, State, level};
+use state::{OPERATIONS_MAX, State, schema_level};
 
 use item::{Admission, AdmittedItem};
 pub(crate) use policy::Findings;
@@ -120,7 +120,7 @@ pub(crate) fn admit(
     };
 
     for one in &admitted {
-        let needed = level::for_object(&one.object);
+        let needed = schema_level::for_object(&one.object);
         if needed > state.level() {
             let message = format!(
                 "needs schema level {needed}, but the cluster is at level {}: upgrade the controllers with a lower level in `ctl cluster members`",
@@ -324,11 +324,4 @@ fn dry_run(
 }
 
 #[cfg(test)]
-#[path = "admission_going_test.rs"]
-mod going_tests;
-#[cfg(test)]
-#[path = "admission_merge_test.rs"]
-mod merge_tests;
-#[cfg(test)]
-#[path = "admission_test.rs"]
 mod tests;

@@ -8,9 +8,9 @@ use proto::state::v1::{Command, CommandReply, command};
 use reconcile::autoscaler::{self, Autoscalers, ContainerUsage, Decision, PodUsages};
 use state::State;
 
-use crate::calls::NodeCalls;
 use crate::clock;
 use crate::events::Events;
+use crate::node_calls::NodeCalls;
 use crate::raft::Node;
 use crate::security::new_uuid;
 
@@ -106,7 +106,7 @@ async fn propose(node: &Node, decision: &Decision) -> Option<bool> {
     let command = Command {
         request_id: new_uuid(),
         time: Some(clock::timestamp(clock::now_ms())),
-        level: state::level::AUTOSCALERS,
+        level: state::schema_level::AUTOSCALERS,
         kind: Some(command::Kind::Transaction(decision.transaction.clone())),
         ..Command::default()
     };

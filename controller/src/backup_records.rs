@@ -103,7 +103,7 @@ mod tests {
                 let mut bytes = Vec::new();
                 prost::encoding::encode_key(number, prost::encoding::WireType::LengthDelimited, &mut bytes);
                 bytes.push(0);
-                let level = model::level::required_for_encoded(&bytes, message);
+                let level = model::encoding::level::required_for_encoded(&bytes, message);
                 assert!(level <= RECORD_FORMAT_LEVEL, "{message}, field {number}");
             }
         }

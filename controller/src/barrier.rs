@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt};
 use rpc::v1::relay_client::RelayClient;
 use rpc::v1::{NodesReached, Settled};
-use state::view::Items;
+use state::node_view::Items;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};

@@ -14,7 +14,7 @@ use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
 #[cfg(test)]
-use crate::simulated::{now as wall, set_steady_ms as set, steady_ms};
+use crate::simulated_host::{now as wall, set_steady_ms as set, steady_ms};
 #[cfg(not(test))]
 use machine::{set, steady_ms, wall};
 

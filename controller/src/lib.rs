@@ -9,27 +9,27 @@ mod audit;
 mod autoscale;
 mod backup_records;
 mod barrier;
-mod calls;
 mod clock;
 pub mod directories;
-mod drive;
 mod events;
-mod figures;
+mod leader_loop;
 mod leases;
 pub mod metrics;
+mod node_calls;
+mod process_metrics;
 pub mod raft;
 mod relay;
 mod rest;
 pub mod run;
+mod runtime_thread;
 pub mod security;
 mod session;
 pub mod setup;
 #[cfg(test)]
-mod simulated;
-mod status;
+mod simulated_host;
+mod status_queue;
 pub mod storage_keys;
 pub mod store;
-mod thread;
 mod watch;
 mod why;
 
@@ -40,7 +40,7 @@ fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> tok
 }
 
 #[cfg(test)]
-use simulated::blocking;
+use simulated_host::blocking;
 
 /// Formats an error with its chain of causes.
 fn error_chain(error: &dyn std::error::Error) -> String {
@@ -54,9 +54,5 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-#[cfg(test)]
-mod setup_test;
 #[cfg(all(test, tokio_unstable))] // .cargo/config.toml sets it, unless RUSTFLAGS say otherwise
 mod simulation;
-#[cfg(test)]
-mod storage_keys_test;

@@ -16,8 +16,8 @@ use controller::setup::{
     MemberPaths, NewCluster, OfflineBackup, RecoveryMode, host_port, init, issue_admin, join, recover,
 };
 use controller::storage_keys;
-use service::log::LogReloader;
-use service::owner::run_as_owner;
+use daemon::log::LogReloader;
+use daemon::owner::run_as_owner;
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -232,12 +232,12 @@ impl AdvertiseArgs {
         let name = match self.name {
             Some(name) => name,
             None => {
-                service::machine::hostname().context("failed to read the machine's host name; give --name")?
+                daemon::machine::hostname().context("failed to read the machine's host name; give --name")?
             }
         };
         let host = match self.address {
             Some(address) => address,
-            None => service::machine::address_toward(peer)
+            None => daemon::machine::address_toward(peer)
                 .context("failed to find this machine's own address; give --address")?
                 .to_string(),
         };
@@ -253,7 +253,7 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     // openraft warns at each heartbeat to an unreachable member, and h2 at each connection on which a client cancels calls. Both are
     // silenced, so that remote peers cannot flood the log. The controller logs leader changes itself.
-    let log = service::log::init("info,openraft=error,h2=error");
+    let log = daemon::log::init("info,openraft=error,h2=error");
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     // Schedule tasks in FIFO order. With the LIFO slot, each response wakes its connection and is written alone, ahead of other responses
     // that are ready.
@@ -341,10 +341,10 @@ async fn run_command(verb: Verb, log: LogReloader) -> anyhow::Result<()> {
         Verb::Recover(options) => recover_member(options).await,
         Verb::Backup(options) => back_up(options).await,
         Verb::Reference => {
-            print!("{}", service::markdown::render(Cli::command()));
+            print!("{}", daemon::markdown::render(Cli::command()));
             Ok(())
         }
-        Verb::Manual { directory } => service::manual::write(Cli::command(), &directory)
+        Verb::Manual { directory } => daemon::man_pages::write(Cli::command(), &directory)
             .with_context(|| format!("failed to write to {}", directory.display())),
     }
 }
@@ -424,7 +424,7 @@ fn recreate_directories(paths: &MemberPaths) -> anyhow::Result<()> {
 
 /// Starts the systemd service if it is installed.
 fn start_service(paths: &MemberPaths) -> anyhow::Result<()> {
-    if uses_default_directories(paths) && service::manager::enable_and_restart(UNIT)? {
+    if uses_default_directories(paths) && daemon::systemd::enable_and_restart(UNIT)? {
         println!("{UNIT} runs, and starts at each boot");
     } else {
         println!("now run it: bulkhead-controller run");

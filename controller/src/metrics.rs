@@ -1,15 +1,15 @@
 //! The controller's readiness check and metrics.
 
+use daemon::metrics::Source;
 use model::Kind;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use service::metrics::Source;
 
 use crate::audit::Audit;
-use crate::figures::ProcessMetrics;
+use crate::process_metrics::ProcessMetrics;
 use crate::raft::Node;
 use crate::session::Sessions;
 

@@ -16,10 +16,10 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use kube::{ByteCharge, Channel, KubeEndpoint};
-use model::custom::Definitions;
+use kube_api::{ByteCharge, Channel, KubeEndpoint};
+use model::crd::Definitions;
 use rpc::tls::Corked;
-use state::services;
+use state::kinds::services;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::either::Either;
@@ -27,15 +27,15 @@ use tonic::body::Body;
 use tonic::transport::server::Connected;
 use tower::ServiceExt;
 
-use crate::api::intake::BufferQuota;
+use crate::api::guard::buffer_quota::BufferQuota;
 use crate::clock;
 use crate::raft::Node;
 use crate::run::{RunError, bind, wait_for_stop};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, CaError, IssuedCertificate, Subject};
 use crate::security::listen::{self, Connection};
-use crate::security::live::{ClientAuth, ReloadableCertificate, is_due};
-use crate::security::revoked::RevocationList;
+use crate::security::member_certificate::{ClientAuth, ReloadableCertificate, is_due};
+use crate::security::revocations::RevocationList;
 use crate::security::unix_now;
 
 /// The offset below the API port: 7443 gives Kubernetes' usual 6443. Members derive each other's ports from it.
@@ -85,7 +85,7 @@ struct Process {
     intake: BufferQuota,
 }
 
-impl kube::Process for Process {
+impl kube_api::Process for Process {
     fn ready(&self) -> Result<(), String> {
         match self.node.leadership().borrow().leader {
             Some(_) => Ok(()),

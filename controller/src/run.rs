@@ -20,25 +20,25 @@ use tonic::transport::Server;
 
 use crate::audit::Audit;
 use crate::barrier::Barrier;
-use crate::calls::NodeCalls;
-use crate::drive::LeaderLoop;
 use crate::events::Events;
-use crate::figures::ProcessMetrics;
+use crate::leader_loop::LeaderLoop;
 use crate::leases::{self, Leases, Renewals};
 use crate::metrics::Sources;
+use crate::node_calls::NodeCalls;
+use crate::process_metrics::ProcessMetrics;
 use crate::raft::{Member, MemberId, Node, NodeConfig, StartError, log};
 use crate::rest::{self, RestServer};
+use crate::runtime_thread::RuntimeThread;
 use crate::security::authorities::Authorities;
 use crate::security::join::{self, JoinService};
 use crate::security::listen::{self, CONNECTION_AGE_MAX};
-use crate::security::live::ClientAuth;
-use crate::security::revoked::RevocationList;
+use crate::security::member_certificate::ClientAuth;
+use crate::security::revocations::RevocationList;
 use crate::security::rotation::CaRotator;
 use crate::security::unix_now;
 use crate::session::{self, SessionContext, Sessions};
 use crate::setup::{MemberConfig, MemberIdentity, MemberPaths, SetupError, member_subject};
-use crate::status::StatusQueue;
-use crate::thread::RuntimeThread;
+use crate::status_queue::StatusQueue;
 use crate::{api, autoscale, relay, storage_keys};
 
 /// The limit on API connections, enough for thousands of agents and some users.
@@ -207,12 +207,12 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         process_metrics: components.metrics.clone(),
         audit,
     };
-    loops.spawn(service::metrics::serve(metrics_listener, sources));
+    loops.spawn(daemon::metrics::serve(metrics_listener, sources));
     let rest = RestServer {
         node: node.clone(),
         authorities: authorities.clone(),
         subject: named,
-        api: kube::Channel::new(routes.clone()),
+        api: kube_api::Channel::new(routes.clone()),
     };
     let rest_port = rest::port(options.api.port()).filter(|_| options.serve_kube_api);
     let rest = rest_port.map(|port| {
@@ -240,8 +240,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let ended = tokio::select! {
         biased;
         () = stop => None,
-        never = service::manager::release_memory_periodically(sys::memory::release_unused, log_memory_release_error) => match never {},
-        never = service::manager::watchdog(log_notify_error) => match never {},
+        never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_memory_release_error) => match never {},
+        never = daemon::systemd::watchdog(log_notify_error) => match never {},
         cause = node.wait_until_stopped() => Some(RunError::Ended(cause)),
         () = node.superseded() => Some(paths.record_superseded().into()),
         part = loops.join_next() => Some(RunError::TaskFailed(match part {
@@ -523,7 +523,7 @@ fn has_caught_up(node: &Node) -> bool {
 
 /// Notifies systemd, if it manages this process.
 fn notify(state: &str) {
-    service::manager::notify(state).unwrap_or_else(log_notify_error);
+    daemon::systemd::notify(state).unwrap_or_else(log_notify_error);
 }
 
 fn log_memory_release_error(cause: io::Error) {

@@ -10,10 +10,10 @@
 //! | `DATA/log`, `snapshots` | the Raft log and snapshot                                     |
 //! | `DATA/audit`            | the audit log, see `audit.rs`                                 |
 
-mod init;
-mod join;
+pub(crate) mod init;
+pub(crate) mod join;
 mod offline_backup;
-mod recover;
+pub(crate) mod recover;
 
 pub use init::{init, issue_admin};
 pub use join::join;
@@ -36,7 +36,7 @@ use crate::raft::{Member, MemberId, OfflineError, ProposeError, StartError};
 use crate::security::authorities::Authorities;
 use crate::security::ca::{CaError, Subject};
 use crate::security::identity::member_server_name;
-use crate::security::live::ReloadableCertificate;
+use crate::security::member_certificate::ReloadableCertificate;
 use crate::security::unix_now;
 use crate::storage_keys::StorageKeysError;
 use crate::store::Disk;
@@ -435,3 +435,6 @@ impl MemberPaths {
         })
     }
 }
+
+#[cfg(test)]
+mod tests;

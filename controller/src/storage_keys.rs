@@ -222,3 +222,6 @@ pub(crate) async fn drop_unused(paths: MemberPaths, running: Keys) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

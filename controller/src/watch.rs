@@ -239,5 +239,4 @@ fn reset_to_current(ring: &ChangeRing, applied: &watch::Receiver<AppliedState>) 
 }
 
 #[cfg(test)]
-#[path = "watch_test.rs"]
 mod tests;

@@ -2,17 +2,17 @@
 
 mod admission;
 mod autoscaler;
-mod budget;
 mod certificate;
 mod cron_job;
+mod disruption_budget;
 mod ingress;
 mod ingress_backend;
 mod job;
 mod namespace;
+mod network_policy;
 mod node;
 mod node_certificate;
 mod pod;
-mod policy;
 mod quota;
 mod service;
 mod stateful_set;
@@ -262,5 +262,4 @@ fn format_names(all: &[String]) -> String {
 }
 
 #[cfg(test)]
-#[path = "why_test.rs"]
 mod tests;

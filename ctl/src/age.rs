@@ -1,9 +1,9 @@
 //! Formats and parses durations, using this machine's clock.
 
-use model::age;
+use model::display::age;
 use proto::Timestamp;
 
-pub(crate) use model::age::format_timestamp;
+pub(crate) use model::display::age::format_timestamp;
 
 /// One year in seconds, which stands for no timeout.
 const NO_TIMEOUT_SECONDS: u64 = 365 * 86400;

@@ -1,6 +1,6 @@
 //! The connection to a cluster, and the API calls that all subcommands share.
 
-mod ask;
+mod failover;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -19,7 +19,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use self::ask::{Connection, WatchStream};
+use self::failover::{Connection, WatchStream};
 use crate::age;
 use crate::bearer::BearerInterceptor;
 use crate::config::{Config, Context, Credentials};

@@ -7,26 +7,26 @@ mod age;
 mod archive;
 mod backup;
 mod bearer;
-mod change;
-mod claims;
 mod cluster;
+mod command_line;
+mod commands;
 mod config;
-mod custom;
+mod create_options;
+mod custom_resources;
 mod dev;
 mod error;
-mod files;
 mod help;
-mod made;
+mod manifest_files;
 mod output;
 mod pods;
-mod pruned;
+mod prune;
 mod rows;
-mod selected;
+mod selection;
 mod target;
-mod unified;
-mod verb;
-mod waiting;
-mod words;
+mod unified_diff;
+mod update;
+mod volume_claims;
+mod watch_until;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -77,99 +77,99 @@ macro_rules! commands {
 
 commands! {
     /// Create or update objects from manifests, in one transaction
-    Apply(verb::apply::ApplyArgs),
+    Apply(commands::apply::ApplyArgs),
     /// Show the differences between manifests and the live objects
-    Diff(verb::diff::DiffArgs),
+    Diff(commands::diff::DiffArgs),
     /// List objects, or print them as YAML or JSON
-    Get(verb::get::GetArgs),
+    Get(commands::get::GetArgs),
     /// Show the details and recent events of objects
-    Describe(verb::describe::DescribeArgs),
+    Describe(commands::describe::DescribeArgs),
     /// Delete objects by name, label selector or manifest
-    Delete(verb::delete::DeleteArgs),
+    Delete(commands::delete::DeleteArgs),
     /// Print the logs of a container
-    Logs(verb::logs::LogsArgs),
+    Logs(commands::logs::LogsArgs),
     /// Run a command in a container
-    Exec(verb::exec::ExecArgs),
+    Exec(commands::exec::ExecArgs),
     /// Add an ephemeral debug container to a running pod
-    Debug(verb::debug::DebugArgs),
+    Debug(commands::debug::DebugArgs),
     /// Copy files and directories to and from containers
-    Cp(verb::cp::CopyArgs),
+    Cp(commands::cp::CopyArgs),
     /// Forward local ports to a pod
-    PortForward(verb::port_forward::PortForwardArgs),
+    PortForward(commands::port_forward::PortForwardArgs),
     /// Attach to the main process of a running container
-    Attach(verb::attach::AttachArgs),
+    Attach(commands::attach::AttachArgs),
     /// Run an image in a new pod
-    Run(verb::run::RunArgs),
+    Run(commands::run::RunArgs),
     /// Create a Service for a Deployment, ReplicaSet, Pod or Service
-    Expose(verb::expose::ExposeArgs),
+    Expose(commands::expose::ExposeArgs),
     /// Set or remove labels of objects
-    Label(verb::label::MetadataArgs),
+    Label(commands::label::MetadataArgs),
     /// Set or remove annotations of objects
-    Annotate(verb::label::MetadataArgs),
+    Annotate(commands::label::MetadataArgs),
     /// Edit an object in a text editor
-    Edit(verb::edit::EditArgs),
+    Edit(commands::edit::EditArgs),
     /// Update fields of an object with a patch
-    Patch(verb::patch::PatchArgs),
+    Patch(commands::patch::PatchArgs),
     /// Set the images or the resource requests and limits of containers
-    Set(verb::set::SetArgs),
+    Set(commands::set::SetArgs),
     /// Set the number of replicas of a workload
-    Scale(verb::scale::ScaleArgs),
+    Scale(commands::scale::ScaleArgs),
     /// Create a HorizontalPodAutoscaler for a workload
-    Autoscale(verb::autoscale::AutoscaleArgs),
+    Autoscale(commands::autoscale::AutoscaleArgs),
     /// Show the CPU and memory usage of pods or nodes
-    Top(verb::top::TopArgs),
+    Top(commands::top::TopArgs),
     /// List the changes to an object, with their author and time
-    History(verb::history::HistoryArgs),
+    History(commands::history::HistoryArgs),
     /// Restore an earlier revision of any object
-    Undo(verb::history::UndoArgs),
+    Undo(commands::history::UndoArgs),
     /// Manage rollouts of Deployments, StatefulSets and DaemonSets
-    Rollout(verb::rollout::RolloutArgs),
+    Rollout(commands::rollout::RolloutArgs),
     /// Wait until objects reach a condition
-    Wait(verb::wait::WaitArgs),
+    Wait(commands::wait::WaitArgs),
     /// List events, the oldest first
-    Events(verb::events::EventsArgs),
+    Events(commands::events::EventsArgs),
     /// Diagnose why an object is not ready, and suggest a fix
-    Why(verb::why::WhyArgs),
+    Why(commands::why::WhyArgs),
     /// Mark nodes as unschedulable
-    Cordon(verb::cordon::CordonArgs),
+    Cordon(commands::cordon::CordonArgs),
     /// Mark nodes as schedulable
-    Uncordon(verb::cordon::UncordonArgs),
+    Uncordon(commands::cordon::UncordonArgs),
     /// Add or remove taints of nodes
-    Taint(verb::taint::TaintArgs),
+    Taint(commands::taint::TaintArgs),
     /// Cordon nodes and evict their pods
-    Drain(verb::drain::DrainArgs),
+    Drain(commands::drain::DrainArgs),
     /// Verify a pod's isolation against the state of the kernel
-    Inspect(verb::inspect::InspectArgs),
+    Inspect(commands::inspect::InspectArgs),
     /// Import images to nodes without a registry, and list them
-    Image(verb::image::ImageArgs),
+    Image(commands::image::ImageArgs),
     /// Create objects from manifests or from arguments
-    Create(verb::create::CreateArgs),
+    Create(commands::create::CreateArgs),
     /// Manage the join tokens of nodes and controllers
-    Token(verb::token::TokenArgs),
+    Token(commands::token::TokenArgs),
     /// Manage user certificates and the CA, and check permissions
-    Auth(verb::auth::AuthArgs),
+    Auth(commands::auth::AuthArgs),
     /// List or remove controllers; back up or restore the cluster
-    Cluster(verb::members::ClusterArgs),
+    Cluster(commands::cluster::ClusterArgs),
     /// Manage the contexts in the client configuration
-    Config(verb::contexts::ConfigArgs),
+    Config(commands::config::ConfigArgs),
     /// Run a development cluster on this machine
     Dev(dev::DevArgs),
     /// List the built-in resource types and their short names
-    ApiResources(verb::kinds::ApiResourcesArgs),
+    ApiResources(commands::api_resources::ApiResourcesArgs),
     /// Show the documentation of a kind or field
-    Explain(verb::explain::ExplainArgs),
+    Explain(commands::explain::ExplainArgs),
     /// Print a shell completion script
-    Completion(verb::completion::CompletionArgs),
+    Completion(commands::completion::CompletionArgs),
     /// Generate the manual pages
     #[command(hide = true)]
-    Manual(verb::manual::ManualArgs),
+    Manual(commands::manual::ManualArgs),
     /// Print the client and controller versions
-    Version(verb::version::VersionArgs),
+    Version(commands::version::VersionArgs),
 }
 
 fn main() -> ExitCode {
     let argv: Vec<_> = std::env::args_os().collect();
-    let arguments = match words::parse(&argv) {
+    let arguments = match command_line::parse(&argv) {
         Ok(arguments) => arguments,
         Err(error) => {
             // clap also returns `--help` and `--version` as errors, and prints each to the right stream.
@@ -213,52 +213,54 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
     let used = config::effective_path(&path, global.config.is_some(), global.context.as_deref());
     let open = || Cluster::open(used, global.context.as_deref(), global.namespace.as_deref());
     match verb {
-        CtlCommand::Apply(args) => verb::apply::run(args, open, global.namespace.as_deref(), out).await,
-        CtlCommand::Diff(args) => verb::diff::run(args, open, global.namespace.as_deref(), out).await,
-        CtlCommand::Get(args) => verb::get::run(args, &open()?, global.namespace.as_deref(), out).await,
-        CtlCommand::Describe(args) => verb::describe::run(args, &open()?, out).await,
-        CtlCommand::Delete(args) => verb::delete::run(args, &open()?, global.namespace.as_deref(), out).await,
-        CtlCommand::Logs(args) => verb::logs::run(args, &open()?, out).await,
-        CtlCommand::Exec(args) => verb::exec::run(args, &open()?, out).await,
-        CtlCommand::Debug(args) => verb::debug::run(args, &open()?, out).await,
-        CtlCommand::Cp(args) => verb::cp::run(args, &open()?, out).await,
-        CtlCommand::PortForward(args) => verb::port_forward::run(args, &open()?, out).await,
-        CtlCommand::Attach(args) => verb::attach::run(args, &open()?, out).await,
-        CtlCommand::Run(args) => verb::run::run(args, open, global.namespace.as_deref(), out).await,
-        CtlCommand::Expose(args) => verb::expose::run(args, open, global.namespace.as_deref(), out).await,
-        CtlCommand::Label(args) => verb::label::label(args, &open()?, out).await,
-        CtlCommand::Annotate(args) => verb::label::annotate(args, &open()?, out).await,
-        CtlCommand::Edit(args) => verb::edit::run(args, &open()?, out).await,
-        CtlCommand::Patch(args) => verb::patch::run(args, &open()?, out).await,
-        CtlCommand::Set(args) => verb::set::run(args, &open()?, out).await,
-        CtlCommand::History(args) => verb::history::run(args, &open()?, out).await,
-        CtlCommand::Undo(args) => verb::history::undo(args, &open()?, out).await,
-        CtlCommand::Scale(args) => verb::scale::run(args, &open()?, out).await,
-        CtlCommand::Autoscale(args) => {
-            verb::autoscale::run(args, open, global.namespace.as_deref(), out).await
+        CtlCommand::Apply(args) => commands::apply::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Diff(args) => commands::diff::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Get(args) => commands::get::run(args, &open()?, global.namespace.as_deref(), out).await,
+        CtlCommand::Describe(args) => commands::describe::run(args, &open()?, out).await,
+        CtlCommand::Delete(args) => {
+            commands::delete::run(args, &open()?, global.namespace.as_deref(), out).await
         }
-        CtlCommand::Top(args) => verb::top::run(args, &open()?, out).await,
-        CtlCommand::Rollout(args) => verb::rollout::run(args, &open()?, out).await,
-        CtlCommand::Wait(args) => verb::wait::run(args, &open()?, out).await,
-        CtlCommand::Events(args) => verb::events::run(args, &open()?, out).await,
-        CtlCommand::Why(args) => verb::why::run(args, &open()?, out).await,
-        CtlCommand::Cordon(args) => verb::cordon::cordon(args, &open()?, out).await,
-        CtlCommand::Uncordon(args) => verb::cordon::uncordon(args, &open()?, out).await,
-        CtlCommand::Taint(args) => verb::taint::run(args, &open()?, out).await,
-        CtlCommand::Drain(args) => verb::drain::run(args, &open()?, out).await,
-        CtlCommand::Inspect(args) => verb::inspect::run(args, &open()?, out).await,
-        CtlCommand::Image(args) => verb::image::run(args, &open()?, out).await,
-        CtlCommand::Create(args) => verb::create::run(args, open, global.namespace.as_deref(), out).await,
-        CtlCommand::Token(args) => verb::token::run(args, &open()?, out).await,
-        CtlCommand::Auth(args) => verb::auth::run(args, &open()?, &path, used, out).await,
-        CtlCommand::Cluster(args) => verb::members::run(args, open, out).await,
-        CtlCommand::Config(args) => verb::contexts::run(args, &path, used, out),
+        CtlCommand::Logs(args) => commands::logs::run(args, &open()?, out).await,
+        CtlCommand::Exec(args) => commands::exec::run(args, &open()?, out).await,
+        CtlCommand::Debug(args) => commands::debug::run(args, &open()?, out).await,
+        CtlCommand::Cp(args) => commands::cp::run(args, &open()?, out).await,
+        CtlCommand::PortForward(args) => commands::port_forward::run(args, &open()?, out).await,
+        CtlCommand::Attach(args) => commands::attach::run(args, &open()?, out).await,
+        CtlCommand::Run(args) => commands::run::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Expose(args) => commands::expose::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Label(args) => commands::label::label(args, &open()?, out).await,
+        CtlCommand::Annotate(args) => commands::label::annotate(args, &open()?, out).await,
+        CtlCommand::Edit(args) => commands::edit::run(args, &open()?, out).await,
+        CtlCommand::Patch(args) => commands::patch::run(args, &open()?, out).await,
+        CtlCommand::Set(args) => commands::set::run(args, &open()?, out).await,
+        CtlCommand::History(args) => commands::history::run(args, &open()?, out).await,
+        CtlCommand::Undo(args) => commands::history::undo(args, &open()?, out).await,
+        CtlCommand::Scale(args) => commands::scale::run(args, &open()?, out).await,
+        CtlCommand::Autoscale(args) => {
+            commands::autoscale::run(args, open, global.namespace.as_deref(), out).await
+        }
+        CtlCommand::Top(args) => commands::top::run(args, &open()?, out).await,
+        CtlCommand::Rollout(args) => commands::rollout::run(args, &open()?, out).await,
+        CtlCommand::Wait(args) => commands::wait::run(args, &open()?, out).await,
+        CtlCommand::Events(args) => commands::events::run(args, &open()?, out).await,
+        CtlCommand::Why(args) => commands::why::run(args, &open()?, out).await,
+        CtlCommand::Cordon(args) => commands::cordon::cordon(args, &open()?, out).await,
+        CtlCommand::Uncordon(args) => commands::cordon::uncordon(args, &open()?, out).await,
+        CtlCommand::Taint(args) => commands::taint::run(args, &open()?, out).await,
+        CtlCommand::Drain(args) => commands::drain::run(args, &open()?, out).await,
+        CtlCommand::Inspect(args) => commands::inspect::run(args, &open()?, out).await,
+        CtlCommand::Image(args) => commands::image::run(args, &open()?, out).await,
+        CtlCommand::Create(args) => commands::create::run(args, open, global.namespace.as_deref(), out).await,
+        CtlCommand::Token(args) => commands::token::run(args, &open()?, out).await,
+        CtlCommand::Auth(args) => commands::auth::run(args, &open()?, &path, used, out).await,
+        CtlCommand::Cluster(args) => commands::cluster::run(args, open, out).await,
+        CtlCommand::Config(args) => commands::config::run(args, &path, used, out),
         CtlCommand::Dev(args) => dev::run(args, path, out).await,
-        CtlCommand::ApiResources(args) => verb::kinds::run(&args, out),
-        CtlCommand::Explain(args) => verb::explain::run(&args, open, out).await,
-        CtlCommand::Completion(args) => verb::completion::run(&args),
-        CtlCommand::Manual(args) => verb::manual::run(&args),
-        CtlCommand::Version(args) => verb::version::run(args, open, out).await,
+        CtlCommand::ApiResources(args) => commands::api_resources::run(&args, out),
+        CtlCommand::Explain(args) => commands::explain::run(&args, open, out).await,
+        CtlCommand::Completion(args) => commands::completion::run(&args),
+        CtlCommand::Manual(args) => commands::manual::run(&args),
+        CtlCommand::Version(args) => commands::version::run(args, open, out).await,
     }
 }
 

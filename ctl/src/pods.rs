@@ -1,6 +1,7 @@
 //! Resolves a command-line argument to a pod. The argument names a pod, a workload or a Service.
 
-use model::{Kind, object, wellknown};
+use model::annotations::wellknown;
+use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, Pod, Service};
 

@@ -5,7 +5,7 @@ use model::{Kind, object};
 use proto::v1::Object;
 
 use crate::error::CtlError;
-use crate::{age, custom};
+use crate::{age, custom_resources};
 
 /// Returns the column headings of a kind.
 pub(crate) fn heading(kind: Kind, wide: bool) -> Vec<&'static str> {
@@ -15,7 +15,7 @@ pub(crate) fn heading(kind: Kind, wide: bool) -> Vec<&'static str> {
 
 /// Returns the cells of an object's row.
 pub(crate) fn cells(object: &Object, wide: bool) -> Vec<String> {
-    if let Some(row) = custom::table_row(object, wide) {
+    if let Some(row) = custom_resources::table_row(object, wide) {
         return row.into_iter().map(|(_, cell)| cell).collect();
     }
     let row = object::table_row(object, age::now());
@@ -28,12 +28,12 @@ fn visible_cells(row: Vec<Cell>, wide: bool) -> impl Iterator<Item = Cell> {
 
 /// Formats one object as indented JSON.
 pub(crate) fn json_text(object: &Object) -> Result<String, CtlError> {
-    serde_json::to_string_pretty(&custom::to_json(object))
+    serde_json::to_string_pretty(&custom_resources::to_json(object))
         .map_err(|error| CtlError::rejected(error.to_string()))
 }
 
 /// Wraps any number of objects in a List, as `kubectl get -o json` does.
 pub(crate) fn to_list(objects: &[Object]) -> serde_json::Value {
-    let items: Vec<serde_json::Value> = objects.iter().map(custom::to_json).collect();
+    let items: Vec<serde_json::Value> = objects.iter().map(custom_resources::to_json).collect();
     serde_json::json!({ "apiVersion": "v1", "kind": "List", "metadata": { "resourceVersion": "" }, "items": items })
 }

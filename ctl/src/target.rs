@@ -1,6 +1,6 @@
 //! Parses object references on the command line: `pod/web-1`, `pods web-1 web-2`, `deploy,po`, or a bare pod name.
 
-use model::{Kind, custom};
+use model::{Kind, crd};
 use proto::state::v1::Key;
 
 use crate::error::CtlError;
@@ -50,7 +50,7 @@ impl ResourceType {
     fn stored_name(&self, name: &str) -> (Kind, String) {
         let name = match self.definition.as_str() {
             "" => name.to_owned(),
-            definition => custom::name(definition, name),
+            definition => crd::name(definition, name),
         };
         (self.kind, name)
     }
@@ -60,7 +60,7 @@ impl ResourceType {
         if self.definition.is_empty() {
             return selector.to_owned();
         }
-        let own = format!("metadata.name={}", custom::name(&self.definition, ""));
+        let own = format!("metadata.name={}", crd::name(&self.definition, ""));
         match selector {
             "" => own,
             selector => format!("{own},{selector}"),
@@ -72,7 +72,7 @@ impl ResourceType {
 fn parse_resource_type(text: &str) -> Result<ResourceType, CtlError> {
     let found = parse_kind(text).map(ResourceType::from);
     found.or_else(|error| {
-        let known = crate::custom::cached_crds();
+        let known = crate::custom_resources::cached_crds();
         let definition = known.resolve_name(text).ok_or(error)?;
         Ok(ResourceType {
             kind: definition.kind(),
@@ -206,7 +206,7 @@ pub(crate) fn key(kind: Kind, namespace: &str, name: String) -> Key {
 /// Formats a key as `kind/name`.
 pub(crate) fn display_key(key: &Key) -> String {
     if Kind::from_name(&key.kind).is_some_and(Kind::is_custom) {
-        let (definition, name) = custom::split_name(&key.name);
+        let (definition, name) = crd::split_name(&key.name);
         return format!("{definition}/{name}");
     }
     format!("{}/{}", key.kind.to_lowercase(), key.name)

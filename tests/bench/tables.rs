@@ -15,9 +15,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use agent::items::{ClusterItems, Policies};
 use agent::network::services::reconcile_services;
 use agent::network::{Backend, Network};
-use agent::objects::{ClusterItems, Policies};
 use lab::{Netns, Node, pod, two_nodes};
 use nix::sched::CloneFlags;
 use proto::v1::LabelSelector;

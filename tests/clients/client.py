@@ -1,4 +1,4 @@
-"""Exercises the official Kubernetes Python client. tests/tests/kubectl runs it.
+"""Exercises the official Kubernetes Python client. tests/scenarios/kubectl runs it.
 
 The cluster must run the pod `echo` and the Deployment `web`, and have the objects of kinds.yaml. The client deserializes each response into
 a class, and rejects a whole list if one required field is missing.

@@ -407,5 +407,4 @@ fn records(mut bytes: &[u8]) -> impl Iterator<Item = io::Result<(&[u8], &[u8])>>
 }
 
 #[cfg(test)]
-#[path = "archive_test.rs"]
 mod tests;

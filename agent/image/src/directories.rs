@@ -18,7 +18,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::below::{DIRECTORY_FLAGS, LowerLayers, is_opaque, mark_opaque, normalize_path};
+use super::lower_layers::{DIRECTORY_FLAGS, LowerLayers, is_opaque, mark_opaque, normalize_path};
 use super::unpack::UnpackError;
 
 /// Maximum number of entries in a layer. The largest public images have about 300,000.

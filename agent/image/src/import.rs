@@ -3,6 +3,8 @@
 //!
 //! The caller spools the archive to a file, so its members can be read in place and in any order.
 
+mod archive_index;
+
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -10,15 +12,15 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::below::LowerLayers;
 use super::bounded::LimitedReader;
 use super::layer::{Compression, decompress, detect_compression};
-use super::layers::{ExpectedLayer, LayerStack, all_directory_names, check_layer_count};
+use super::layer_store::{ExpectedLayer, LayerStack, all_directory_names, check_layer_count};
+use super::lower_layers::LowerLayers;
 use super::manifest::{Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, Platform, compatible_entries};
-use super::parts::{ArchiveFile, ArchiveIndex, blob_path, clone_and_rewind};
 use super::{
     ConfigDocument, Digest, Image, ImageError, ImageRecord, Store, normalize, now_ms, parse_document, unpack,
 };
+use archive_index::{ArchiveFile, ArchiveIndex, blob_path, clone_and_rewind};
 
 /// An import failed. It leaves nothing behind.
 #[derive(Debug, thiserror::Error)]

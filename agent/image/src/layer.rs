@@ -3,9 +3,9 @@
 use std::io::{self, BufReader, Read};
 use std::os::fd::BorrowedFd;
 
-use super::below::LowerLayers;
 use super::bounded::{LimitedReader, PaddedReader};
 use super::digest::{Digest, HashingReader};
+use super::lower_layers::LowerLayers;
 use super::read_ahead;
 use super::unpack::{self, UnpackError, UnpackSummary};
 

@@ -6,7 +6,7 @@
 //! ```text
 //! images.json               maps references to images; replaced atomically and synced
 //! blobs/sha256/HEX          image configurations
-//! layers/HEX                a completely unpacked layer; see `layers` for the naming scheme
+//! layers/HEX                a completely unpacked layer; see `layer_store` for the naming scheme
 //! shifted/START-COUNT/HEX   copies with shifted owners, for kernels without idmapped mounts
 //! partial/HEX               an interrupted download that can be resumed
 //! quarantine/BOOT_ID/       layers that a crash may have damaged; see `recovery`
@@ -17,40 +17,28 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod archive;
-mod below;
 mod bounded;
 mod config;
-mod credential_helper;
-mod credentials;
 mod digest;
 mod directories;
 mod entry;
-mod http;
+mod id_shift;
 mod import;
-mod label;
 mod layer;
-mod layers;
-mod login;
+mod layer_store;
+mod lower_layers;
 mod manifest;
-mod mirrors;
 #[cfg(test)]
 mod mock_registry;
-mod parts;
 mod pipeline;
-#[cfg(test)]
-mod pipeline_test;
 mod pull;
 mod read_ahead;
 mod recovery;
 mod reference;
-mod registries;
-#[cfg(test)]
-mod registries_test;
 mod registry;
-mod shift;
+mod selinux;
 mod unpack;
 mod user;
-mod verifier;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -62,12 +50,12 @@ use proto::v1::ContainerImage;
 use serde::{Deserialize, Serialize};
 
 pub use config::ImageConfig;
-pub use credentials::Credentials;
 pub use digest::Digest;
 pub use import::{ImportError, RootfsDefaults, Spool};
 pub use pull::PullError;
 pub use reference::normalize;
-pub use registries::Registries;
+pub use registry::credentials::Credentials;
+pub use registry::settings::Registries;
 pub use unpack::UnpackError;
 pub use unpack::remove as remove_entry;
 pub use user::{User, UserError};
@@ -189,7 +177,7 @@ impl Store {
             let path = dir.join(part);
             fs::create_dir_all(&path).map_err(ImageError::io("create", &path))?;
         }
-        label::label_store(dir)?;
+        selinux::label_store(dir)?;
         let store = Self {
             dir: dir.to_owned(),
             index: Mutex::default(),
@@ -239,7 +227,7 @@ impl Store {
             image.names.push(format!("{name}@{}", record.digest));
             image.names.push(reference.clone());
         }
-        Some(model::image::node_status_images(
+        Some(model::pod_spec::image::node_status_images(
             by_digest.into_values().collect(),
         ))
     }
@@ -507,5 +495,4 @@ fn now_ms() -> i64 {
 }
 
 #[cfg(test)]
-#[path = "store_test.rs"]
 mod tests;

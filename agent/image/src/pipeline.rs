@@ -14,12 +14,12 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use super::below::LowerLayers;
-use super::layers::{ExpectedLayer, LayerStack, StoredLayer, all_directory_names};
-use super::login::Login;
+use super::layer_store::{ExpectedLayer, LayerStack, StoredLayer, all_directory_names};
+use super::lower_layers::LowerLayers;
 use super::manifest::Descriptor;
 use super::pull::{Pull, PullError, declared_size, run_blocking};
 use super::registry::RegistryError;
+use super::registry::auth::Login;
 use super::{Digest, ImageError, Store};
 
 /// Layers of one pull in progress at once; containerd downloads three. Each takes a connection and two threads.
@@ -213,3 +213,6 @@ fn remove_if_exists(path: &Path) -> Result<(), ImageError> {
         _ => Ok(()),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -13,17 +13,17 @@ use http::StatusCode;
 use runtime::monitor::error_chain;
 use tokio::sync::OwnedMutexGuard;
 
-use super::credentials::Credentials;
-use super::http::{HttpClient, HttpError, is_plain_http_server};
 use super::import::no_matching_platform;
-use super::layers::{all_directory_names, check_layer_count};
-use super::login::Login;
+use super::layer_store::{all_directory_names, check_layer_count};
 use super::manifest::{
     self, Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, Platform, compatible_entries,
 };
-use super::mirrors::{Endpoint, Transport};
 use super::reference::Reference;
-use super::registries::Registries;
+use super::registry::auth::Login;
+use super::registry::credentials::Credentials;
+use super::registry::http_client::{HttpClient, HttpError, is_plain_http_server};
+use super::registry::mirrors::{Endpoint, Transport};
+use super::registry::settings::Registries;
 use super::registry::{RegistryClient, RegistryError};
 use super::{
     ConfigDocument, DOCUMENT_BYTES_MAX, Digest, Image, ImageError, Store, lock, now_ms, parse_document,
@@ -537,5 +537,4 @@ pub(super) fn declared_size(descriptor: &Descriptor, limit: u64) -> Result<u64, 
 }
 
 #[cfg(test)]
-#[path = "pull_test.rs"]
 mod tests;

@@ -14,7 +14,7 @@ pub(super) struct Reference {
 impl Reference {
     /// Parses a reference with Docker's defaults: docker.io, `library/` and `latest`.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let parts = model::image::parse(text)?;
+        let parts = model::pod_spec::image::parse(text)?;
         let (registry, repository) = parts.registry_and_repository();
         let tag = match (parts.tag, parts.digest) {
             (None, None) => Some("latest"),

@@ -3,6 +3,14 @@
 //!
 //! Every response is bounded. Buffered responses have size and time limits, and a blob is limited to the size in its manifest.
 
+pub(crate) mod auth;
+mod credential_helper;
+pub(crate) mod credentials;
+pub(crate) mod http_client;
+pub(crate) mod mirrors;
+pub(crate) mod settings;
+mod tls_verifier;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard};
@@ -16,11 +24,11 @@ use serde_json::Value;
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
-use super::http::{HttpClient, HttpError, HttpRequest, HttpResponse, host, origin, same_origin};
-use super::login::{Login, basic_header, bearer_header, challenges, parse_token, token_request};
 use super::manifest::Descriptor;
-use super::mirrors::Endpoint;
 use super::{DOCUMENT_BYTES_MAX, Digest, lock};
+use auth::{Login, basic_header, bearer_header, challenges, parse_token, token_request};
+use http_client::{HttpClient, HttpError, HttpRequest, HttpResponse, host, origin, same_origin};
+use mirrors::Endpoint;
 
 /// The `Accept` header: the supported manifest and index media types.
 const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \

@@ -21,10 +21,10 @@ use rustix::io::Errno;
 use tar::EntryType;
 
 use super::archive::{self, Entry};
-use super::below::{DIRECTORY_FLAGS, LowerLayers, create_whiteout, mark_opaque};
 use super::bounded::LimitExceeded;
 use super::directories::{DEPTH_MAX, DirectoryTracker, is_allowed_xattr, open_directory, timestamps};
 use super::entry::{Attributes, escape_for_display, link_target, parse_attributes, sanitize_path};
+use super::lower_layers::{DIRECTORY_FLAGS, LowerLayers, create_whiteout, mark_opaque};
 
 /// Size limit of an unpacked layer.
 const BYTES_MAX: u64 = 64 << 30;
@@ -418,5 +418,4 @@ pub fn remove(parent: BorrowedFd, name: &OsStr, depth: usize) -> Result<(), Errn
 }
 
 #[cfg(test)]
-#[path = "unpack_test.rs"]
 mod tests;

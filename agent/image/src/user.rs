@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FileType, Mode, OFlags, openat, readlinkat};
 
 use super::Image;
-use super::below::{LayerEntry, LowerLayers, normalize_path};
+use super::lower_layers::{LayerEntry, LowerLayers, normalize_path};
 
 /// Size limit for reading /etc/passwd or /etc/group.
 const BYTES_MAX: u64 = 1 << 20;

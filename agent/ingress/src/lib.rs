@@ -8,8 +8,8 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod protocol;
 mod proxy;
 pub mod references;
-pub mod words;
 
 pub use proxy::{ServeError, serve};

@@ -5,16 +5,16 @@
 //! `limits` writes limits, `stats` reads them back, and `lifecycle` kills, freezes and removes. A process enters its cgroup by
 //! writing to `tasks` (v1, see `EntryFds`) or through clone3 (v2).
 
-mod ahead;
-mod block;
+mod block_io;
+mod delegation;
 mod devices;
 mod layout;
 mod lifecycle;
 mod limits;
-mod owner;
-mod protection;
-mod rare;
-mod values;
+mod memory_protection;
+mod optional_limits;
+mod precreate;
+mod stats;
 
 use std::fs;
 use std::io;
@@ -23,13 +23,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
 
-pub(crate) use ahead::PrecreatedCgroup;
+pub use delegation::delegation_owner;
+pub(crate) use delegation::host_id;
 pub(crate) use devices::validate_resources;
 pub use layout::{Hierarchy, Layout};
 pub use limits::shares_to_weight;
-pub use owner::delegation_owner;
-pub(crate) use owner::host_id;
-pub use values::{EffectiveLimits, IoThrottle, Stats};
+pub(crate) use precreate::PrecreatedCgroup;
+pub use stats::{EffectiveLimits, IoThrottle, Stats};
 
 use crate::spec::CgroupSpec;
 
@@ -344,7 +344,7 @@ impl Cgroup {
             return Ok(0);
         };
         let text = read_if_exists(&directory.join(file))?.unwrap_or_default();
-        Ok(values::parse_keyed_value(&text, key).unwrap_or(0))
+        Ok(stats::parse_keyed_value(&text, key).unwrap_or(0))
     }
 
     /// Returns a v1 eventfd that becomes readable on an OOM event. It also fires when the cgroup is removed, so check

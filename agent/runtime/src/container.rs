@@ -4,29 +4,29 @@
 //! and table. The child (`child`) enters the cgroups and namespaces, attaches the mounts and executes the program. `status_record`
 //! defines the child's messages to the parent.
 
-mod become_process;
+mod cgroup_mounts;
 mod child;
 mod copyup;
 mod devices;
-mod examine;
-mod explain;
+mod failure_context;
 mod filesystem;
-mod hierarchies;
 mod idmap;
-mod inside_proc;
-mod interfaces;
 mod launch;
+mod mount_options;
 mod mounts;
-mod notify;
-mod options;
-mod places;
-mod plan;
-mod program;
-mod recipe;
-mod report;
+mod net_devices;
+pub(crate) mod plan;
+mod plan_types;
+mod proc_mounts;
+mod process_plan;
+mod process_setup;
 mod rootfs;
 mod scheduling;
+mod seccomp_agent;
+mod status_record;
 mod streams;
+mod targets;
+mod validate;
 
 use std::fs;
 use std::io;
@@ -38,19 +38,19 @@ use nix::libc;
 
 pub use sys::tty::Size;
 
-pub use examine::validate_config;
+pub use mount_options::mount_options;
+pub use mount_options::{MountOptions, parse as parse_options};
 pub use mounts::MOUNTS_MAX;
-pub use options::mount_options;
-pub use options::{MountOptions, parse as parse_options};
-pub use places::DEPTH_MAX;
-pub use program::selinux_enabled;
+pub use process_plan::selinux_enabled;
 pub use scheduling::personality;
+pub use targets::DEPTH_MAX;
+pub use validate::validate_config;
 
-pub(crate) use explain::ProcessNames;
+pub(crate) use failure_context::ProcessNames;
 pub(crate) use launch::launch;
 pub(crate) use mounts::precreate_dev;
-pub(crate) use program::{UserNamespaceKind, has_variable, home_directory, open_proc, plan_process};
-pub(crate) use recipe::Plan;
+pub(crate) use plan_types::Plan;
+pub(crate) use process_plan::{UserNamespaceKind, has_variable, home_directory, open_proc, plan_process};
 pub(crate) use scheduling::exec_cpus;
 
 use crate::cgroup::Cgroup;

@@ -25,14 +25,14 @@ mod hold;
 mod hook;
 pub mod log;
 mod oom;
+mod poller;
+mod process_title;
 pub mod protocol;
 mod request;
 mod server;
 pub mod spare;
 mod streams;
 pub mod tail;
-mod title;
-mod watch;
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -318,5 +318,4 @@ fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error
 }
 
 #[cfg(test)]
-#[path = "rdt_test.rs"]
 mod tests;

@@ -4,21 +4,21 @@
 //! directory, keyed by a hash of all inputs.
 
 mod cache;
-mod code;
 mod compile;
-mod newer;
+mod docs;
+mod enosys;
+mod opcodes;
+mod optimize;
 mod profile;
-mod ranges;
 mod syscalls;
-mod table;
 
 use std::path::Path;
 
 use oci_spec::runtime::{Capability, LinuxSeccomp};
 use sys::seccomp::Instruction;
 
+pub use docs::render_docs;
 pub use profile::{DEFAULT_EDITION, default_profile};
-pub use table::render_docs;
 
 /// An error from validating or compiling a profile.
 #[derive(Debug, thiserror::Error)]

@@ -9,8 +9,8 @@ use rpc::v1::{ImageInfo, ImportProgress, ImportStart, NodeImages, carry_down, ca
 use tonic::Status;
 
 use super::{CallAbort, FromClient, ToClient};
-use crate::image::{Image, ImportError, RootfsDefaults};
 use crate::pod::NodeContext;
+use agent_image::{Image, ImportError, RootfsDefaults};
 
 /// Largest archive. The client gets an error beyond it.
 const ARCHIVE_BYTES_MAX: u64 = 64 << 30;
@@ -64,7 +64,7 @@ async fn receive_archive(
     node: &Arc<NodeContext>,
     up: &ToClient,
     down: &mut FromClient,
-) -> Result<crate::image::Spool, CallAbort> {
+) -> Result<agent_image::Spool, CallAbort> {
     let failed = |error: String| {
         CallAbort::Failed(Status::unavailable(format!(
             "failed to store the archive: {error}"

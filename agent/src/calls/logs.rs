@@ -17,8 +17,8 @@ use tonic::Status;
 use self::files::LogReader;
 use super::exec::container_not_found;
 use super::{CallAbort, ToClient};
-use crate::cri::{LineFilter, Position};
 use crate::pod::PodHandle;
+use crate::util::cri_log::{LineFilter, Position};
 
 /// Bytes after which a frame is sent.
 const FRAME_BYTES: usize = 64 << 10;

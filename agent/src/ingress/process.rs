@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use agent_ingress::words::{self, Greeting};
+use agent_ingress::protocol::{self, Greeting};
 use model::kinds::ingress::PORTS;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt,
@@ -42,7 +42,7 @@ impl ProxyProcess {
                 .await;
         };
         let is_outdated = !runs_same_executable(&stream)?;
-        words::send_greeting(&stream, Greeting::Continue, &[]).await?;
+        protocol::send_greeting(&stream, Greeting::Continue, &[]).await?;
         Ok(Self { stream, is_outdated })
     }
 
@@ -60,7 +60,7 @@ impl ProxyProcess {
 
     async fn start_with_ports(directory: &Path, ports: [OwnedFd; 2]) -> io::Result<Self> {
         let stream = start(directory).await?;
-        words::send_greeting(&stream, Greeting::Serve, &[ports[0].as_fd(), ports[1].as_fd()]).await?;
+        protocol::send_greeting(&stream, Greeting::Serve, &[ports[0].as_fd(), ports[1].as_fd()]).await?;
         Ok(Self {
             stream,
             is_outdated: false,
@@ -78,7 +78,7 @@ impl ProxyProcess {
 
     /// Sends a message, and returns when the proxy has applied it.
     pub(super) async fn send(&mut self, message: &Desired) -> io::Result<()> {
-        words::send_message(&mut self.stream, message).await
+        protocol::send_message(&mut self.stream, message).await
     }
 
     /// Returns when the proxy has exited. The proxy sends nothing unprompted, so any readable event means that.
@@ -94,9 +94,9 @@ impl ProxyProcess {
 
 async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
     let given = async {
-        words::send_greeting(stream, Greeting::HandOver, &[]).await?;
-        let (_, ports) = words::receive_greeting(stream).await?;
-        words::listener_pair(ports)
+        protocol::send_greeting(stream, Greeting::HandOver, &[]).await?;
+        let (_, ports) = protocol::receive_greeting(stream).await?;
+        protocol::listener_pair(ports)
     };
     let given = timeout(HANDOVER_TIMEOUT, given).await;
     given.map_err(|_| io::Error::other("timed out waiting for the ingress proxy to hand over its ports"))?

@@ -10,7 +10,7 @@ use rpc::external_name::is_allowed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::external::Addresses;
+use super::external_name::Addresses;
 
 /// Concurrent lookups. Each occupies one of the agent's blocking threads until `getaddrinfo` returns.
 const LOOKUPS_MAX: usize = 4;

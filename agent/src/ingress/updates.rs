@@ -12,8 +12,8 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Object, Secret};
 use rpc::v1::{Desired, Item, ServiceView, item};
 
-use super::external::{self, Addresses, Dependency};
-use crate::objects::{ClusterItems, Policies};
+use super::external_name::{self, Addresses, Dependency};
+use crate::items::{ClusterItems, Policies};
 
 /// The state that one connection has sent to the proxy.
 #[derive(Debug, Default)]
@@ -61,8 +61,8 @@ impl UpdateTracker {
         if !Arc::ptr_eq(&self.policies, &now.policies) {
             for (dependency, aliases) in self.dependents.range(Dependency::Policies(String::new())..) {
                 if let Dependency::Policies(namespace) = dependency
-                    && external::has_policy(&self.policies, namespace)
-                        != external::has_policy(&now.policies, namespace)
+                    && external_name::has_policy(&self.policies, namespace)
+                        != external_name::has_policy(&now.policies, namespace)
                 {
                     backends.extend(aliases.iter().cloned());
                 }
@@ -71,7 +71,7 @@ impl UpdateTracker {
         secrets.extend(changed_keys(&self.certificates, &now.certificates).cloned());
         for key in backends {
             let service = now.services.get(&key).filter(|_| self.backends.contains(&key));
-            let resolved = service.map(|service| external::resolve(service, now, addresses, domain));
+            let resolved = service.map(|service| external_name::resolve(service, now, addresses, domain));
             let (view, dependencies) = resolved.unzip();
             self.set_dependencies(&key, dependencies.unwrap_or_default());
             self.add_backend(&mut message, key, view);

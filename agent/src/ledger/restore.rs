@@ -4,7 +4,7 @@ use proto::Message;
 use proto::v1::Pod;
 use redb::ReadableTable;
 
-use super::allot::UsedResources;
+use super::allocate::UsedResources;
 use super::{Ledger, LedgerError, PODS, RECORDS, SLOTS, SLOTS_NAME, Slot, scan_slots, to_json};
 
 impl Ledger {

@@ -15,14 +15,14 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::Ipv4Net;
-use model::encryption::{DEFAULT_PORTS, NAMESPACE, PORT_ANNOTATION};
+use model::annotations::encryption::{DEFAULT_PORTS, NAMESPACE, PORT_ANNOTATION};
 use proto::v1::{Condition, NodeStatus};
 use tokio::sync::watch;
 
 use super::Network;
 use super::wireguard::{Device, DeviceChange, Peer, PrivateKey, PublicKey, Wireguard};
 use super::{Backend, NetworkError};
-use crate::objects::ClusterItems;
+use crate::items::ClusterItems;
 
 /// What WireGuard adds to a packet: outer IPv4 and UDP headers, its own header of 16 bytes, and an authentication tag of 16.
 pub(super) const OVERHEAD: u32 = 60;
@@ -382,5 +382,4 @@ pub(crate) async fn run(
 }
 
 #[cfg(test)]
-#[path = "encryption_test.rs"]
 mod tests;

@@ -12,11 +12,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use super::encryption::wireguard_interfaces;
-use super::front::{ANY_ADDRESS, Flow, Frontend, decode_endpoint, endpoint_key};
+use super::frontend::{ANY_ADDRESS, Flow, Frontend, decode_endpoint, endpoint_key};
+use super::host_ports::{HostPorts, PortMap};
 use super::nft::{ChangeSubscription, Data, Entry, NODE_TABLE, Netfilter, Table};
 use super::node::{VXLAN_PORT, tunnel_name};
 use super::pod::HOST_PREFIX;
-use super::ports::{HostPorts, PortMap};
 use super::{NetworkConfig, NetworkError, gateway, name_server};
 
 /// A host port: a port of the node that is forwarded to a pod.

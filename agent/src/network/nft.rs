@@ -5,9 +5,9 @@
 //! request and queues its response before `sendto` returns, so nothing here blocks.
 
 mod chains;
-mod news;
+mod notifications;
 
-pub(super) use news::{ChangeSubscription, ChangeWaiter};
+pub(super) use notifications::{ChangeSubscription, ChangeWaiter};
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -20,7 +20,7 @@ use nix::sys::socket::{
 };
 
 use super::Protocol;
-use super::front::{Flow, Frontend};
+use super::frontend::{Flow, Frontend};
 
 /// Message types: the subsystem (linux/netfilter/nfnetlink.h), then the operation (nf_tables.h, nfnetlink_conntrack.h).
 const BATCH_BEGIN: u16 = 16;

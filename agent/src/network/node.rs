@@ -101,9 +101,11 @@ pub(super) fn desired_state<'a>(
             .encryption
             .is_some_and(|encryption| encryption.drops_plaintext) =>
         {
-            drop(desired.obsolete_links.insert(tunnel.clone()))
+            desired.obsolete_links.insert(tunnel.clone());
         }
-        Backend::HostGateway => drop(desired.obsolete_links.insert(tunnel.clone())),
+        Backend::HostGateway => {
+            desired.obsolete_links.insert(tunnel.clone());
+        }
         Backend::Vxlan => {
             if others.encryption.is_some() {
                 desired.entries.insert(loose_rp_filter(tunnel.clone()));

@@ -324,5 +324,4 @@ fn is_bridge(desired: &DesiredNetwork, name: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "plan_test.rs"]
 mod tests;

@@ -8,9 +8,9 @@
 //! Rules match the connection, not the packet: its client, and its server after DNAT. Both directions get the same verdict, even
 //! for a connection that is older than its policy.
 
-mod keeper;
 mod nodes;
-mod resting;
+mod quarantine;
+mod reconciler;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +23,14 @@ use proto::v1::{LabelSelector, Pod};
 use rpc::v1::{PolicyView, SelectedPods};
 use sha2::{Digest, Sha256};
 
-use super::front::Frontend;
+use super::frontend::Frontend;
 use super::nft::{Data, Verdict};
 use super::pod::host_veth_name;
 use super::{Peer, Protocol};
-use crate::objects::Policies;
+use crate::items::Policies;
 
-pub(super) use keeper::PolicyEnforcer;
-pub(crate) use keeper::run;
+pub(super) use reconciler::PolicyEnforcer;
+pub(crate) use reconciler::run;
 use rules::{ReferencedSets, Rules};
 
 /// The properties of a pod that policies match.
@@ -48,7 +48,7 @@ impl Identity {
     /// Reads the identity from a pod object.
     pub fn from_pod(pod: &Pod) -> Self {
         let meta = pod.metadata.clone().unwrap_or_default();
-        let containers = pod.spec.iter().flat_map(model::sidecar::long_running);
+        let containers = pod.spec.iter().flat_map(model::pod_spec::sidecar::long_running);
         let ports = containers.flat_map(|container| &container.ports);
         let ports = ports.filter(|port| !port.name.is_empty()).filter_map(|port| {
             let number = u16::try_from(port.container_port).ok()?;
@@ -402,5 +402,4 @@ fn build_verdict(
 }
 
 #[cfg(test)]
-#[path = "policy_test.rs"]
 mod tests;

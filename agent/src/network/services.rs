@@ -6,7 +6,7 @@
 
 mod chain;
 mod element;
-mod keeper;
+mod reconciler;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,11 +19,11 @@ use imbl::ordmap::DiffItem;
 use ipnet::Ipv4Net;
 use rpc::v1::{Endpoint, ServiceView};
 
-use super::front::{ANY_ADDRESS, Flow, Frontend};
+use super::frontend::{ANY_ADDRESS, Flow, Frontend};
 use super::{NetworkConfig, Protocol};
 
-pub use keeper::reconcile_services;
-pub(crate) use keeper::run;
+pub use reconciler::reconcile_services;
+pub(crate) use reconciler::run;
 
 use element::{Element, ElementKind, LOCAL_ENDPOINTS_MAX, LOCAL_OFFSET, Value};
 use rules::SharedChain;
@@ -477,5 +477,4 @@ fn service_frontends(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item =
 }
 
 #[cfg(test)]
-#[path = "services_test.rs"]
 mod tests;

@@ -14,27 +14,28 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::DesiredPod;
-use super::backoff::Backoff;
 use super::context::NodeContext;
-use super::enter::StartGate;
-use super::fence::LeaseForwarder;
 use super::files::Paths;
-use super::groundwork::EarlyFiles;
-use super::hook::{HookKind, HttpHookTask};
 use super::image::{ImageFailure, ImageState};
-use super::leave::StopGate;
+use super::lifecycle::backoff::Backoff;
+use super::lifecycle::early_files::EarlyFiles;
+use super::lifecycle::evict;
+use super::lifecycle::fence::LeaseForwarder;
+use super::lifecycle::hook::{HookKind, HttpHookTask};
+use super::lifecycle::prepare::PreparedRun;
+use super::lifecycle::refusal::Refusal;
+use super::lifecycle::start_gate::StartGate;
+use super::lifecycle::stop_gate::StopGate;
 use super::monitor::{Client, MonitorError};
 use super::plan::{self, DesiredState, NextAction, ObservedState, Sandbox, Step};
-use super::prepare::PreparedRun;
 use super::probe::ProbeResults;
-use super::record::PodRecord;
-use super::recover::Checkpoint;
-use super::refusal::Refusal;
-use super::view::View;
-use super::{account, evict, resize};
+use super::state::record::PodRecord;
+use super::state::recover::Checkpoint;
+use super::state::view::View;
+use super::{resize, token};
 use crate::configs::Configs;
-use crate::image::Image;
 use crate::ledger::Slot;
+use agent_image::Image;
 
 /// The longest wait before the wall clock is read again, because the clock may have been changed.
 pub(super) const WAIT_MS_MAX: i64 = 60_000;
@@ -127,7 +128,7 @@ pub(super) struct Actor {
     pub(super) refused: Option<Refusal>,
     pub(super) configs: Arc<Configs>,
     /// Renews the ServiceAccount token of a pod that has one.
-    pub(super) token_renewer: Option<account::TokenRenewer>,
+    pub(super) token_renewer: Option<token::TokenRenewer>,
     pub(super) record: PodRecord,
     /// The encoded record that the ledger has.
     pub(super) saved: Vec<u8>,
@@ -356,7 +357,7 @@ impl Actor {
         if self
             .token_renewer
             .as_mut()
-            .is_some_and(account::TokenRenewer::take_renewed)
+            .is_some_and(token::TokenRenewer::take_renewed)
         {
             self.volumes_ready = false;
             self.retry_soon();

@@ -5,15 +5,14 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::size::Allocations;
+use super::allocation::Allocations;
 use super::spare::SpareSlot;
-use crate::account::TokenClient;
+use crate::auth::token_client::TokenClient;
 use crate::cluster::ClusterSettings;
 use crate::events::Events;
-use crate::image;
+use crate::items::ClusterItems;
 use crate::ledger::Ledger;
 use crate::network::Network;
-use crate::objects::ClusterItems;
 use crate::settings::Settings;
 use crate::volumes::VolumeStore;
 use crate::volumes::quota::QuotaSupport;
@@ -30,11 +29,11 @@ pub struct NodeContext {
     /// Whether image layers can be idmapped: the kernel and the store's file system, probed once.
     pub idmapped_mounts: bool,
     /// Images on this node.
-    pub images: Arc<image::Store>,
+    pub images: Arc<agent_image::Store>,
     /// The data of PersistentVolumeClaims on this node.
     pub volumes: Arc<VolumeStore>,
     /// Credentials and certificates of registries; read again for each pull.
-    pub registries: image::Registries,
+    pub registries: agent_image::Registries,
     /// The state that survives a restart of the agent.
     pub ledger: Arc<Ledger>,
     /// The queue of events for the controllers.

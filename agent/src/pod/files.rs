@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, umount2};
 use proto::v1::Pod;
-use runtime::moment;
+use runtime::transient;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
-use super::names::{self, ClusterDns, PodHostname};
-pub(super) use crate::fs_util::{FileError, file_error, is_mounted, remove_tree};
+use super::oci::hostname_dns::{self, ClusterDns, PodHostname};
 use crate::settings::{LAST_POD_FILE, Settings};
+pub(super) use crate::util::fs_util::{FileError, file_error, is_mounted, remove_tree};
 
 /// The extended attribute that SELinux reads.
 const SELINUX: &str = "security.selinux";
@@ -211,7 +211,7 @@ pub(super) fn store_resolv_conf(
     let Some(names) = names else {
         return remove_file(&path);
     };
-    let text = names::build_resolv_conf(pod, names, &node_resolv_conf(uses_host_network(pod))?);
+    let text = hostname_dns::build_resolv_conf(pod, names, &node_resolv_conf(uses_host_network(pod))?);
     fs::write(&path, text).map_err(file_error("write", &path))
 }
 
@@ -223,7 +223,7 @@ fn uses_host_network(pod: &Pod) -> bool {
 fn node_resolv_conf(on_node: bool) -> Result<String, FileError> {
     let resolver = read_node_file(Path::new("/etc/resolv.conf"))?.unwrap_or_default();
     // systemd-resolved listens on the node's loopback, which pods cannot reach. Use its list of upstream servers.
-    Ok(match !on_node && names::has_loopback_server(&resolver) {
+    Ok(match !on_node && hostname_dns::has_loopback_server(&resolver) {
         true => read_node_file(Path::new("/run/systemd/resolve/resolv.conf"))?.unwrap_or(resolver),
         false => resolver,
     })
@@ -242,7 +242,7 @@ pub(super) fn write_etc(
         (false, Some(_)) => None,
         _ => read_node_file(Path::new("/etc/hosts"))?,
     };
-    let hosts = names::build_hosts(pod.spec.as_ref().unwrap_or(&default), &name, address, of_node);
+    let hosts = hostname_dns::build_hosts(pod.spec.as_ref().unwrap_or(&default), &name, address, of_node);
     let resolver = match read_node_file(&paths.resolver())? {
         Some(settled) => settled,
         None => node_resolv_conf(uses_host_network(pod))?,
@@ -301,7 +301,7 @@ pub(super) fn read_prefix(path: &Path, most: u64) -> io::Result<Option<Vec<u8>>>
     let read = fs::File::open(path).and_then(|file| file.take(most).read_to_end(&mut bytes));
     match read {
         Ok(_) => Ok(Some(bytes)),
-        Err(error) if moment::is_transient(&error) => Err(error),
+        Err(error) if transient::is_transient(&error) => Err(error),
         Err(_) => Ok(None),
     }
 }
@@ -350,7 +350,7 @@ pub(super) fn remove_all(paths: &Paths) -> Result<(), FileError> {
             unmount_below(directory)?;
         }
     }
-    super::scratch::release_quotas(paths);
+    super::ephemeral_storage::release_quotas(paths);
     // Remove the monitor's directory last, because a retry needs the last known pod in it.
     remove_tree(&paths.data)?;
     remove_tree(&paths.monitor)

@@ -7,9 +7,9 @@ use proto::v1::Pod;
 use runtime::monitor::error_chain;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::backoff::Backoff;
 use super::context::NodeContext;
-use crate::image::{Credentials, Image, normalize};
+use super::lifecycle::backoff::Backoff;
+use agent_image::{Credentials, Image, normalize};
 
 /// The reason why an image is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]

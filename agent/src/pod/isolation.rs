@@ -9,8 +9,8 @@ use runtime::inspect::{self, InspectError, LayerComparison};
 
 use super::actor::{Actor, WAIT_MS_MAX};
 use super::context::NodeContext;
-use super::rlimits;
-use super::view::{BandwidthLimits, IsolationVerdict, RunningContainer, View};
+use super::oci::rlimits;
+use super::state::view::{BandwidthLimits, IsolationVerdict, RunningContainer, View};
 use crate::network::{Bandwidth, NetworkError};
 
 /// The interval between two checks.

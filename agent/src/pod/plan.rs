@@ -3,15 +3,15 @@
 //! The effect of each step appears in the next observation, so no step is repeated and none depends on an earlier one having run.
 //! `execute` executes the steps, and a property test checks random histories.
 
-mod tend;
+mod containers;
 
 use serde::{Deserialize, Serialize};
 
-use self::tend::{plan_containers, plan_sidecar_restart};
-use super::hook::HookKind;
+use self::containers::{plan_containers, plan_sidecar_restart};
+use super::lifecycle::hook::HookKind;
 
 /// Milliseconds since 1970.
-pub(super) type Millis = i64;
+pub(crate) type Millis = i64;
 
 /// The interval for repeating SIGKILL. A process in an uninterruptible wait exits later, but the signal must not be lost.
 const KILL_RETRY_MS: Millis = 10_000;
@@ -21,7 +21,7 @@ const GRACE_MS_MIN: Millis = 2_000;
 
 /// The pod's restart policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RestartPolicy {
+pub(crate) enum RestartPolicy {
     Always,
     OnFailure,
     Never,
@@ -29,21 +29,21 @@ pub(super) enum RestartPolicy {
 
 /// The desired state.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct DesiredState {
-    pub(super) restart: RestartPolicy,
+pub(crate) struct DesiredState {
+    pub(crate) restart: RestartPolicy,
     /// The pod has its own network namespace.
-    pub(super) network: bool,
+    pub(crate) network: bool,
     /// Set if the pod is being removed.
-    pub(super) stop: Option<StopRequest>,
+    pub(crate) stop: Option<StopRequest>,
     /// Set if the containers must stop and none may start: the pod was evicted, or the machine is shutting down.
-    pub(super) suspend: Option<StopRequest>,
+    pub(crate) suspend: Option<StopRequest>,
     /// The default grace period of its containers.
-    pub(super) grace: Millis,
+    pub(crate) grace: Millis,
 }
 
 impl DesiredState {
     /// The request to stop all containers. If there are two, the one with the earlier deadline applies.
-    pub(super) fn earliest_stop(&self) -> Option<StopRequest> {
+    pub(crate) fn earliest_stop(&self) -> Option<StopRequest> {
         let reasons = self.stop.into_iter().chain(self.suspend);
         reasons.min_by_key(|stop| stop.since.saturating_add(stop.grace))
     }
@@ -51,39 +51,39 @@ impl DesiredState {
 
 /// A request to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct StopRequest {
-    pub(super) since: Millis,
-    pub(super) grace: Millis,
+pub(crate) struct StopRequest {
+    pub(crate) since: Millis,
+    pub(crate) grace: Millis,
 }
 
 /// The observed state.
 #[derive(Clone, Debug)]
-pub(super) struct ObservedState {
+pub(crate) struct ObservedState {
     /// Ids and an address are allocated, or the ledger has a record to remove.
-    pub(super) slot: bool,
-    pub(super) sandbox: Sandbox,
-    pub(super) network: bool,
+    pub(crate) slot: bool,
+    pub(crate) sandbox: Sandbox,
+    pub(crate) network: bool,
     /// The pod's volumes and files are up to date.
-    pub(super) volumes: bool,
+    pub(crate) volumes: bool,
     /// Files of the pod are, or may be, on the disk.
-    pub(super) files: bool,
+    pub(crate) files: bool,
     /// The earliest retry after a failed step for the whole pod.
-    pub(super) retry_at: Option<Millis>,
+    pub(crate) retry_at: Option<Millis>,
     /// The earliest retry after a failed step for a container or a stray run.
-    pub(super) container_retry_at: Option<Millis>,
+    pub(crate) container_retry_at: Option<Millis>,
     /// The pod is not at-most-once, or its monitor has a valid lease.
-    pub(super) may_start: bool,
+    pub(crate) may_start: bool,
     /// The pod was failed permanently, regardless of its restart policy.
-    pub(super) evicted: bool,
+    pub(crate) evicted: bool,
     /// Runs in the monitor that are not the current run of any container.
-    pub(super) strays: Vec<Stray>,
+    pub(crate) strays: Vec<Stray>,
     /// Init containers in their order, then the others.
-    pub(super) containers: Vec<Container>,
+    pub(crate) containers: Vec<Container>,
 }
 
 /// The monitor, which holds the pod's namespaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sandbox {
+pub(crate) enum Sandbox {
     Absent,
     Starting,
     Up,
@@ -93,31 +93,31 @@ pub(super) enum Sandbox {
 
 /// A run that is not in the record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Stray {
-    pub(super) id: String,
-    pub(super) running: bool,
+pub(crate) struct Stray {
+    pub(crate) id: String,
+    pub(crate) running: bool,
     /// When SIGKILL was last sent.
-    pub(super) killed: Option<Millis>,
+    pub(crate) killed: Option<Millis>,
 }
 
 /// A container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Container {
-    pub(super) role: Role,
-    pub(super) image: Image,
-    pub(super) state: State,
+pub(crate) struct Container {
+    pub(crate) role: Role,
+    pub(crate) image: Image,
+    pub(crate) state: State,
     /// The grace period, if the container must stop while its pod continues: its image changed, or its liveness probe failed.
-    pub(super) must_stop: Option<Millis>,
+    pub(crate) must_stop: Option<Millis>,
     /// For a sidecar: it has started at least once in this sandbox.
-    pub(super) has_started: bool,
+    pub(crate) has_started: bool,
     /// The hook of its current run.
-    pub(super) post_start: Hook,
-    pub(super) pre_stop: Hook,
+    pub(crate) post_start: Hook,
+    pub(crate) pre_stop: Hook,
 }
 
 /// The role of a container in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(crate) enum Role {
     /// Runs to completion before the following containers start.
     Init,
     /// An init container that keeps running beside all later containers.
@@ -129,7 +129,7 @@ pub(super) enum Role {
 
 /// A hook of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Hook {
+pub(crate) enum Hook {
     /// The hook does not exist or is finished.
     Done,
     /// The hook must be started or resumed.
@@ -139,12 +139,12 @@ pub(super) enum Hook {
 }
 
 impl Container {
-    pub(super) fn is_init(&self) -> bool {
+    pub(crate) fn is_init(&self) -> bool {
         matches!(self.role, Role::Init | Role::Sidecar)
     }
 
     /// Whether the container restarts after a successful (`ok`) or failed exit.
-    pub(super) fn should_restart(&self, restart: RestartPolicy, ok: bool) -> bool {
+    pub(crate) fn should_restart(&self, restart: RestartPolicy, ok: bool) -> bool {
         match (self.role, restart) {
             (Role::Sidecar, _) => true,
             (Role::Ephemeral, _) | (Role::Init, RestartPolicy::Never) => false,
@@ -154,7 +154,7 @@ impl Container {
     }
 
     /// Whether the following containers may start.
-    pub(super) fn unblocks_next(&self) -> bool {
+    pub(crate) fn unblocks_next(&self) -> bool {
         match self.role {
             Role::Init => matches!(self.state, State::Finished { ok: true, .. }),
             Role::Sidecar => self.has_started,
@@ -172,7 +172,7 @@ impl Container {
 
 /// A container's image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Image {
+pub(crate) enum Image {
     /// Not requested yet, or to be requested again.
     Needed,
     Pulling,
@@ -184,7 +184,7 @@ pub(super) enum Image {
 
 /// The lifecycle state of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(crate) enum State {
     /// It has not run. An init container has not run in this sandbox.
     New {
         retry_at: Option<Millis>,
@@ -203,17 +203,17 @@ pub(super) enum State {
 
 /// A running container whose termination was requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stopping {
-    pub(super) since: Millis,
-    pub(super) grace: Millis,
-    pub(super) signal: Signal,
-    pub(super) killed: Option<Millis>,
+pub(crate) struct Stopping {
+    pub(crate) since: Millis,
+    pub(crate) grace: Millis,
+    pub(crate) signal: Signal,
+    pub(crate) killed: Option<Millis>,
 }
 
 /// The state of a container's stop signal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) enum Signal {
+pub(crate) enum Signal {
     /// It was sent when the termination began.
     #[default]
     AtOnce,
@@ -225,7 +225,7 @@ pub(super) enum Signal {
 
 /// One step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     Allot,
     StartSandbox,
     PrepareVolumes,
@@ -265,7 +265,7 @@ pub(super) enum Step {
 
 /// The result of planning.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum NextAction {
+pub(crate) enum NextAction {
     Do(Step),
     /// Wait until this time, or until something changes.
     Wait(Option<Millis>),
@@ -274,7 +274,7 @@ pub(super) enum NextAction {
 }
 
 /// Returns the next step that moves `observed` towards `wanted`, or the time to check again.
-pub(super) fn plan(wanted: &DesiredState, observed: &ObservedState, now: Millis) -> NextAction {
+pub(crate) fn plan(wanted: &DesiredState, observed: &ObservedState, now: Millis) -> NextAction {
     let mut wait = EarliestWakeup::default();
     if let Some(next) = plan_containers(wanted, observed, now, &mut wait) {
         return next;
@@ -301,7 +301,7 @@ pub(super) fn plan(wanted: &DesiredState, observed: &ObservedState, now: Millis)
 
 /// Returns the container that the following step will concern, so that the work can overlap with this step. Its image is fetched
 /// during `Allot`, and it is built during `AttachNetwork`.
-pub(super) fn overlapping_container(
+pub(crate) fn overlapping_container(
     step: &Step,
     wanted: &DesiredState,
     mut observed: ObservedState,
@@ -320,7 +320,7 @@ pub(super) fn overlapping_container(
 }
 
 /// Returns whether a finished pod has succeeded, or `None` while a container may still run.
-pub(super) fn final_result(restart: RestartPolicy, observed: &ObservedState) -> Option<bool> {
+pub(crate) fn final_result(restart: RestartPolicy, observed: &ObservedState) -> Option<bool> {
     let of = |role| {
         observed
             .containers
@@ -472,11 +472,4 @@ fn needs_start(restart: RestartPolicy, container: &Container) -> bool {
 }
 
 #[cfg(test)]
-#[path = "history_test.rs"]
-mod history_tests;
-#[cfg(test)]
-#[path = "order_test.rs"]
-mod order_tests;
-#[cfg(test)]
-#[path = "plan_test.rs"]
 mod tests;

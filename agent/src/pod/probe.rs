@@ -1,6 +1,6 @@
 //! The startup, liveness and readiness probes of a run. `Prober` executes them, and `ResultCounter` counts their results.
 
-mod ask;
+mod attempt;
 mod grpc;
 mod http;
 mod url;
@@ -12,8 +12,8 @@ use proto::v1::{Container, Pod, Probe};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use ask::ProbeOutcome;
-pub(super) use ask::{Target, call_http_hook};
+use attempt::ProbeOutcome;
+pub(super) use attempt::{Target, call_http_hook};
 
 use crate::events::Events;
 
@@ -164,7 +164,7 @@ impl Prober {
         let first = Instant::now();
         loop {
             let attempt_start = Instant::now();
-            let answer = ask::probe_once(probe, &self.container, &self.target, timeout).await;
+            let answer = attempt::probe_once(probe, &self.container, &self.target, timeout).await;
             let success = matches!(answer, ProbeOutcome::Success | ProbeOutcome::Warning(_));
             if !success && is_early(retry_delay, first.elapsed(), period) {
                 tokio::time::sleep_until(attempt_start + retry_delay).await;

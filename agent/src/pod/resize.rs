@@ -3,22 +3,23 @@
 //! A pod has three sizes: the desired size, the size that this node has allocated and stored in the record, and the size that the
 //! kernel enforces. The rest of the actor sees only the allocated size, so a container that starts meanwhile gets that one.
 
-mod groups;
+mod cgroups;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use model::resize::{IN_PROGRESS, PENDING, RESOURCES, restarts_for};
-use model::sidecar;
+use model::pod_spec::resize::{IN_PROGRESS, PENDING, RESOURCES, restarts_for};
+use model::pod_spec::sidecar;
 use proto::v1::{Container, Pod, PodStatus, ResourceRequirements};
 
 use super::actor::{Actor, Monitor, find_container};
-use super::execute::{blocking, set_memory_protection};
-use super::size::{self, PendingResize};
-use super::{record, resources, status};
+use super::allocation::{self, PendingResize};
+use super::lifecycle::execute::{blocking, set_memory_protection};
+use super::oci::resources;
+use super::state::{record, status};
 use crate::node_status::ResourceAmounts;
-use groups::{ResizeBlocker, Run};
+use cgroups::{ResizeBlocker, Run};
 
 /// The retry interval of a resize that waits for capacity, for lower memory usage, or for a container to exit.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,16 +54,19 @@ impl Actor {
         let Some(spec) = &desired_pod.spec else {
             return desired_pod;
         };
-        let desired_sizes = size::sizes_of(spec);
+        let desired_sizes = allocation::sizes_of(spec);
         let allocated = self.record.allotted.get_or_insert_with(|| desired_sizes.clone());
         let mut pod = Arc::clone(&desired_pod);
         if *allocated != desired_sizes {
-            size::apply_sizes(Arc::make_mut(&mut pod).spec.get_or_insert_default(), allocated);
+            allocation::apply_sizes(Arc::make_mut(&mut pod).spec.get_or_insert_default(), allocated);
             self.record.resized = true;
         }
         self.node.allocations.set(
             &self.uid,
-            pod.spec.as_ref().map(size::pod_requests).unwrap_or_default(),
+            pod.spec
+                .as_ref()
+                .map(allocation::pod_requests)
+                .unwrap_or_default(),
         );
         self.resizing.is_due = self.record.resized;
         self.resizing.desired_pod = Some(desired_pod);
@@ -123,14 +127,14 @@ impl Actor {
         let Some(spec) = desired_pod.as_ref().and_then(|pod| pod.spec.as_ref()) else {
             return false;
         };
-        let desired_sizes = size::sizes_of(spec);
+        let desired_sizes = allocation::sizes_of(spec);
         let before = self.resizing.pending.take();
         if self.record.allotted.as_ref() == Some(&desired_sizes) {
             return false;
         }
         if let Err(pending) = self.node.allocations.try_resize(
             &self.uid,
-            size::pod_requests(spec),
+            allocation::pod_requests(spec),
             ResourceAmounts::node_allocatable(),
         ) {
             if before.is_none_or(|before| before.reason != pending.reason) {
@@ -182,7 +186,7 @@ impl Actor {
         let done = blocking(move || {
             let mut seen = BTreeMap::new();
             let group = node.settings.pod_cgroup(&uid);
-            let done = groups::resize(&node.layout, &group, &pod, &mut runs, &mut seen);
+            let done = cgroups::resize(&node.layout, &group, &pod, &mut runs, &mut seen);
             (done, runs, seen)
         });
         let (done, runs, seen) = done

@@ -16,7 +16,8 @@ use runtime::spec::{IdRange, SandboxSpec, WarmSpec};
 use tokio::process::Child;
 use tokio::sync::Notify;
 
-use super::{files, monitor, spec};
+use super::oci::sandbox_spec;
+use super::{files, monitor};
 use crate::ledger::Ledger;
 use crate::settings::Settings;
 
@@ -111,7 +112,7 @@ pub(super) fn ensure_spare(
     let ids = ledger.next_ids(had)?;
     if had != Some(ids) {
         files::create_dir(&files::seccomp_cache(settings), 0o700)?;
-        *spares.lock() = Some(Spare::start(settings, spec::spare_spec(ids))?);
+        *spares.lock() = Some(Spare::start(settings, sandbox_spec::spare_spec(ids))?);
     }
     Ok(Cgroup::open(layout, &settings.cgroup_parent)?.precreate_children()?)
 }
@@ -132,3 +133,6 @@ pub(crate) async fn maintain(spares: &SpareSlot, ledger: &Ledger, settings: &Set
         spares.sandbox_started.notified().await;
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -10,9 +10,10 @@ use proto::v1::volume::Source;
 use proto::v1::{Pod, PodSpec};
 
 use super::victim::OversizedClaim;
-use crate::thresholds::Signal;
+use crate::desired;
+use crate::host::disk_usage;
+use crate::host::thresholds::Signal;
 use crate::volumes::{self, StorageRequest, VolumeStore, quota};
-use crate::{desired, disk_usage};
 
 /// Measures the volumes on the file system of `data_dir`. `requests` accumulates the requests of pods' volumes, because a volume
 /// without a stored request still fills the disk after its pod was evicted.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use model::kinds::priority_class::CRITICAL;
 use model::quantity::Amount;
 
-use crate::thresholds::{Availability, Signal, Threshold};
+use crate::host::thresholds::{Availability, Signal, Threshold};
 
 /// Even an idle pod uses up to this much disk space, so its eviction is pointless. The kubelet differs: it evicts such pods too, and
 /// therefore all pods if claims or other files fill the disk.

@@ -9,10 +9,10 @@ use runtime::cgroup::Cgroup;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::fs_util::list_subdirectories;
 use crate::node_status;
 use crate::pod::NodeContext;
 use crate::settings::Settings;
+use crate::util::fs_util::list_subdirectories;
 
 /// Time between two samples, as in the kubelet.
 const INTERVAL: Duration = Duration::from_secs(15);

@@ -19,10 +19,10 @@ use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags};
 use rustix::fs::{FallocateFlags, FlockOperation};
-use sys::image::{self, BLOCK_BYTES};
+use sys::loop_device::{self, BLOCK_BYTES};
 
 use super::{DATA, VolumeError, create_directory, file_error, list_directory};
-use crate::fs_util::is_mounted;
+use crate::util::fs_util::is_mounted;
 
 const IMAGE: &str = "image";
 const MOUNT: &str = "mount";
@@ -153,9 +153,12 @@ fn attach_loop_device(path: &Path) -> io::Result<(PathBuf, File)> {
     let control = open(Path::new("/dev/loop-control"))
         .map_err(|error| io::Error::other(format!("no loop devices (the module `loop`): {error}")))?;
     for _ in 0..ATTACH_ATTEMPTS_MAX {
-        let device = PathBuf::from(format!("/dev/loop{}", image::find_free_device(control.as_fd())?));
+        let device = PathBuf::from(format!(
+            "/dev/loop{}",
+            loop_device::find_free_device(control.as_fd())?
+        ));
         let opened = open(&device)?;
-        match image::attach(opened.as_fd(), file.as_fd()) {
+        match loop_device::attach(opened.as_fd(), file.as_fd()) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
             attached => return attached.map(|()| (device, opened)),
         }
@@ -172,9 +175,9 @@ pub(super) fn grow(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     let grow = || {
         let (_, device) = find_loop_device(&path)?
             .ok_or_else(|| io::Error::other("the image is not attached to a loop device"))?;
-        image::refresh_capacity(device.as_fd())?;
+        loop_device::refresh_capacity(device.as_fd())?;
         let top = File::open(volume.join(MOUNT))?;
-        image::grow_ext4(top.as_fd(), image_length(bytes) / u64::from(BLOCK_BYTES))?;
+        loop_device::grow_ext4(top.as_fd(), image_length(bytes) / u64::from(BLOCK_BYTES))?;
         Ok(rustix::fs::syncfs(&top)?)
     };
     grow().map_err(file_error("grow", &path))

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use proto::v1::NodeVolume;
 
-use super::label::VolumeMetadata;
+use super::metadata::VolumeMetadata;
 use super::{VolumeStore, is_uid, list_directory, locked};
 use crate::ledger::{Ledger, VolumeState};
 

@@ -248,5 +248,4 @@ pub(crate) fn release_project(directory: &Path, project: u32) -> io::Result<()> 
 }
 
 #[cfg(test)]
-#[path = "quota_test.rs"]
 mod tests;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use proto::v1::BoundVolume;
 
-use super::label::VolumeMetadata;
+use super::metadata::VolumeMetadata;
 use super::{DATA, VolumeStore, data_dir, image, is_uid, list_directory};
 
 /// The requested size of a volume that is a plain directory.

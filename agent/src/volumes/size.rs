@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use proto::v1::BoundVolume;
 
-use super::label::VolumeMetadata;
+use super::metadata::VolumeMetadata;
 use super::{
     DATA, VolumeError, VolumeStore, file_error, image, is_uid, list_directory, locked, quota, request,
     subvolume,
 };
-use crate::disk_usage::bytes_in;
+use crate::host::disk_usage::bytes_in;
 use crate::ledger::Ledger;
 
 /// The interval between two measurements.

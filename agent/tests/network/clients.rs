@@ -5,8 +5,8 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use agent::network::{Backend, connections};
-use agent::objects::ClusterItems;
+use agent::items::ClusterItems;
+use agent::network::{Backend, conntrack_cleanup};
 use rpc::v1::ServiceView;
 use tokio::sync::watch;
 
@@ -92,7 +92,7 @@ fn assert_conntrack_is_flushed(before: ClusterItems, gone: ClusterItems) {
             let runtime = tokio::runtime::Builder::new_current_thread().build();
             runtime
                 .unwrap()
-                .block_on(connections::delete_stale_entries(services, &reach));
+                .block_on(conntrack_cleanup::delete_stale_entries(services, &reach));
         })
     });
     let mut wait = |revision| {

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use agent::items::{ClusterItems, Policies};
 use agent::network::policy::LocalPod;
-use agent::objects::{ClusterItems, Policies};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use proto::v1::int_or_string::Value;

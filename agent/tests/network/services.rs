@@ -5,8 +5,8 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use agent::items::ClusterItems;
 use agent::network::services::reconcile_services;
-use agent::objects::ClusterItems;
 use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 use tokio::sync::watch;
 

@@ -344,5 +344,4 @@ fn read_exact_at(input: &mut impl Read, bytes: &mut [u8], offset: u64) -> Result
 }
 
 #[cfg(test)]
-#[path = "format_test.rs"]
 mod tests;

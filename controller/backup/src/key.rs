@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use seal::{Key, SECRET_BYTES};
 
-use super::target::sync_directory_of;
+use super::atomic_file::sync_directory_of;
 
 /// A key with line breaks around it; a longer file is not a key.
 const FILE_BYTES_MAX: u64 = 1024;

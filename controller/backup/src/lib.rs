@@ -2,6 +2,6 @@
 //!
 //! The crate treats snapshot records as bytes and opens no connection. Start at [`format::Writer`] and [`format::Reader`].
 
+pub mod atomic_file;
 pub mod format;
 pub mod key;
-pub mod target;

@@ -3,8 +3,8 @@
 //! Usage is not replicated. The leader queries it every 15 seconds, and decides as a pure function of the state, the usage and its earlier
 //! recommendations. Those are kept only in its memory; a new leader starts from the current replica count.
 
+mod behavior;
 mod metric;
-mod pace;
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use proto::v1::{
     MetricSpec, MetricStatus, MetricValueStatus, ObjectMeta, ResourceMetricStatus,
 };
 use state::State;
-use state::conditions;
 use state::event::EventSubject;
+use state::fields::conditions;
 use state::key::ObjectKey;
 use state::record::{Record, timestamp};
 
+use self::behavior::{History, LimitedScale};
 use self::metric::MeasuredPod;
-use self::pace::{History, LimitedScale};
 use crate::controllers::{expect_version, set_status};
 
 /// The shortest interval between status updates that change only the metrics.

@@ -13,19 +13,19 @@
 //! Invariant (`tests/reconcile/incremental.rs`): an incrementally updated cache equals a new one, and if nothing is due, a full reconcile
 //! produces no step. A caller that has missed a change therefore rebuilds the cache.
 
+pub(crate) mod affinity_index;
 mod batch;
-mod births;
-pub(crate) mod classes;
-mod finished;
-mod news;
-mod places;
+mod finished_pods;
+pub(crate) mod pod_classes;
 mod preempt;
 mod queue;
-pub(crate) mod relations;
 pub(crate) mod retries;
+mod schedule_at_creation;
+mod scheduling_queue;
+mod triggers;
 
 pub use batch::Batch;
-pub use finished::TERMINATED_POD_GC_THRESHOLD;
+pub use finished_pods::TERMINATED_POD_GC_THRESHOLD;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -36,12 +36,12 @@ use state::key::ObjectKey;
 use state::record::Record;
 
 use self::batch::{BatchBuilder, Origin};
-use self::classes::{FixedHasher, PodClasses};
-use self::finished::FinishedPods;
-use self::news::Triggers;
-use self::places::SchedulingQueue;
+use self::finished_pods::FinishedPods;
+use self::pod_classes::{FixedHasher, PodClasses};
 use self::queue::WorkQueue;
 use self::retries::Retries;
+use self::scheduling_queue::SchedulingQueue;
+use self::triggers::Triggers;
 use crate::controllers::{self, CONTROLLERS, Lease, ReconcileContext, ReconcileResult, ReplacementMode};
 use crate::scheduler::NodeIndex;
 use crate::scheduler::preempt::LoadsByPriority;

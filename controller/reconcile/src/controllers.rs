@@ -11,15 +11,15 @@
 //! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps
 //!    (`incremental/random_events.rs`).
 
-mod budget;
+mod crd;
 mod cron_job;
 mod daemon_set;
 mod default_objects;
-mod definition;
 mod deployment;
+mod disruption_budget;
 mod encryption;
-mod fence;
-mod garbage;
+mod fencing;
+mod garbage_collector;
 mod ingress;
 mod job;
 mod namespace;
@@ -27,10 +27,10 @@ mod node;
 mod pod_gc;
 mod replica_set;
 mod revisions;
+mod scale_down;
 mod service;
 mod stateful_set;
 mod storage;
-mod victims;
 
 pub(crate) use default_objects::keys as default_keys;
 pub(crate) use encryption::counts as counts_for_encryption;
@@ -50,7 +50,7 @@ use state::event::PendingEvent;
 use state::key::ObjectKey;
 use state::record::Template;
 
-use crate::cache::classes::{PodClass, PodClasses};
+use crate::cache::pod_classes::{PodClass, PodClasses};
 use crate::cache::retries::Retries;
 use crate::scheduler::NodeIndex;
 
@@ -89,7 +89,7 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     },
     Controller {
         kinds: &[Kind::CustomResourceDefinition],
-        reconcile: definition::reconcile,
+        reconcile: crd::reconcile,
     },
     Controller {
         kinds: &[Kind::Namespace],
@@ -97,7 +97,7 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     },
     Controller {
         kinds: &[], // all kinds
-        reconcile: garbage::reconcile,
+        reconcile: garbage_collector::reconcile,
     },
     Controller {
         kinds: &[], // naming `Kind::Pod` would wake it for every pod
@@ -137,7 +137,7 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     },
     Controller {
         kinds: &[Kind::PodDisruptionBudget],
-        reconcile: budget::reconcile,
+        reconcile: disruption_budget::reconcile,
     },
     Controller {
         kinds: &[Kind::Ingress],

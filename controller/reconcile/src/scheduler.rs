@@ -6,18 +6,18 @@
 //!
 //! The filters for single nodes are in [`state::fit`]; [`explain`] reports why no node fits a pod.
 
-mod bonds;
-mod choose;
 mod claims;
-mod fleet;
-mod images;
+mod image_locality;
+mod inter_pod;
+mod node_index;
+mod node_selection;
 pub(crate) mod preempt;
 mod reason;
 
-pub(crate) use bonds::{InterPodConstraints, affects_constraints};
-pub(crate) use choose::PlacementRequest;
 pub(crate) use claims::{VolumeReservations, has_exclusive_claim};
-pub(crate) use fleet::NodeIndex;
+pub(crate) use inter_pod::{InterPodConstraints, affects_constraints};
+pub(crate) use node_index::NodeIndex;
+pub(crate) use node_selection::PlacementRequest;
 pub(crate) use reason::{REASON_UPDATE_MS, ReasonUpdate, summary, update_reason};
 
 use model::Kind;
@@ -25,10 +25,10 @@ use proto::state::v1::Key;
 use state::State;
 use state::fit::NodeInfo;
 use state::key::ObjectKey;
+use state::kinds::storage::{ClaimPlacement, format_nodes};
 use state::record::Template;
-use state::storage::{ClaimPlacement, format_nodes};
 
-use crate::cache::classes::{PodClasses, PodShape};
+use crate::cache::pod_classes::{PodClasses, PodShape};
 use reason::RejectedNodes;
 
 /// The reason why a group of nodes rejects a pod.

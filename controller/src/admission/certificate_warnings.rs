@@ -5,8 +5,8 @@ use model::{Kind, object};
 use proto::v1::{Ingress, Object, Secret};
 use rpc::key_pair;
 use state::State;
-use state::advice::ApplyWarning;
 use state::rbac::{self, Access, RbacUser};
+use state::warnings::ApplyWarning;
 
 /// Keys that one request loads. Validating an RSA key takes up to a millisecond; `ctl why` reports the remaining Secrets.
 const KEYS_MAX: usize = 16;

@@ -1,28 +1,29 @@
 //! Admits one item of an apply: merges, defaults and validates it against the state and the other items of the request.
 
-mod addresses;
 mod carry_over;
 mod deadline;
-mod debug;
+mod ephemeral_containers;
 mod finalize;
-mod given_status;
-mod going;
-mod ingress;
-mod part;
+mod ingress_status;
+mod manifest_status;
+mod pod_subresource;
 mod resize;
+mod service_addresses;
+mod terminating;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::custom::{CostMeter, Definitions};
-use model::merge::{self, LastApplied};
+use model::apply::merge::{self, LastApplied};
+use model::apply::{conflicts, equality};
+use model::crd::{CostMeter, Definitions};
 use model::validate::{EPHEMERAL_CONTAINERS_MESSAGE, FieldError};
-use model::{Kind, default, dispute, name, object, same, validate};
+use model::{Kind, default, name, object, validate};
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
 use proto::v1::{Namespace, Object, OwnerReference};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, Refusal};
-use state::services::ServiceIndex;
+use state::kinds::services::ServiceIndex;
 use state::{State, rbac};
 
 use super::AdmissionRequest;
@@ -91,7 +92,7 @@ impl<'a> Admission<'a> {
             manager: request.manager,
             is_undo: request.undo.is_some(),
             namespaces: namespaces.collect(),
-            services: addresses::reserved_addresses(state, request.items),
+            services: service_addresses::reserved_addresses(state, request.items),
             definitions: definitions(state, request.items),
             meter: CostMeter::default(),
             seen_keys: BTreeMap::new(),
@@ -177,11 +178,13 @@ impl<'a> Admission<'a> {
             self.admit_custom_resource(item, &mut object, live.as_ref());
         }
         let random = derive_name_suffix(self.request_id, item, 0);
-        for taken in addresses::allocate(&mut self.services, self.state, &mut object, live.as_ref(), random) {
+        for taken in
+            service_addresses::allocate(&mut self.services, self.state, &mut object, live.as_ref(), random)
+        {
             self.refuse(item, &taken.path, Reason::Conflict, taken.message);
         }
         if let Some(live) = &live {
-            same::keep_live_spelling(&mut object, live);
+            equality::keep_live_spelling(&mut object, live);
         }
         let errors = match &live {
             Some(live) => validate::new_errors(live, &object),
@@ -261,7 +264,7 @@ impl<'a> Admission<'a> {
             if manager == self.manager {
                 continue;
             }
-            let mut paths = dispute::conflicting_paths(live, &wanted, &said);
+            let mut paths = conflicts::conflicting_paths(live, &wanted, &said);
             if object::kind(live).is_custom() {
                 paths.retain(|path| path.starts_with("metadata"));
                 paths.extend(self.custom_resource_conflicts(live, &wanted, &said));
@@ -328,7 +331,7 @@ impl<'a> Admission<'a> {
                 SET_BY_CLUSTER,
             );
         }
-        if given_status::changes_status(object, live) {
+        if manifest_status::changes_status(object, live) {
             self.refuse(item, "status", Reason::Invalid, SET_BY_CLUSTER);
         }
         self.check_aggregated_rules(item, object, live);
@@ -502,7 +505,7 @@ impl<'a> Admission<'a> {
         }
         let is_change = matches!(mode, ApplyMode::Replace | ApplyMode::Patch) && !self.is_undo;
         if let Some(message) = is_terminating
-            .then(|| going::check_write(object, live, is_change))
+            .then(|| terminating::check_write(object, live, is_change))
             .flatten()
         {
             self.refuse(item, "metadata.name", Reason::Conflict, message);
@@ -511,10 +514,12 @@ impl<'a> Admission<'a> {
         object::meta_mut(object).uid.clone_from(&object::meta(live).uid);
         if is_current {
             let errors: Vec<FieldError> = match mode {
-                ApplyMode::Debug => match debug::add_ephemeral_containers(self.state, live, object) {
-                    Ok(live) => validate::update(&live, object),
-                    Err(error) => vec![error],
-                },
+                ApplyMode::Debug => {
+                    match ephemeral_containers::add_ephemeral_containers(self.state, live, object) {
+                        Ok(live) => validate::update(&live, object),
+                        Err(error) => vec![error],
+                    }
+                }
                 ApplyMode::Resize => resize::validate_resize(self.state, live, object),
                 _ => validate::update(live, object),
             };

@@ -2,14 +2,15 @@
 //!
 //! The rules read the state after the request, so a namespace or an IngressClass in the same request counts.
 
+use model::annotations::encryption;
 use model::kinds::service::LOAD_BALANCER;
 use model::pod_security::{ENFORCE, Level, Policy, SETTINGS_NAMESPACE, Standard};
-use model::{Kind, encryption, object};
+use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Namespace, Object, ObjectMeta, PodSpec, PodTemplateSpec, Service};
 use rpc::v1::{Refusal, Warning};
-use state::pod_security::EXISTING_PODS_MAX;
-use state::{State, level};
+use state::admission::pod_security::EXISTING_PODS_MAX;
+use state::{State, schema_level};
 
 use super::item::AdmittedItem;
 use super::refusal::{Reason, invalid, refusal};
@@ -143,10 +144,10 @@ impl PolicyCheck<'_> {
             && self.after.default_pod_security() > self.before.default_pod_security();
         let is_tightened = is_new_default || self.tightened_standard(name).is_some();
         // An older controller would admit any pod.
-        if is_tightened && self.before.level() < level::POD_SECURITY {
+        if is_tightened && self.before.level() < schema_level::POD_SECURITY {
             let message = format!(
                 "{ENFORCE} needs schema level {}: upgrade all controllers first; `ctl cluster members` shows their levels",
-                level::POD_SECURITY
+                schema_level::POD_SECURITY
             );
             self.refusals
                 .push(refusal(one.item, "", Reason::Invalid, message));
@@ -183,7 +184,7 @@ impl PolicyCheck<'_> {
     fn check_ingress(&mut self, one: &AdmittedItem) {
         let mut errors = self.after.unsupported_features(&one.object);
         // An older controller serves any annotation once the class becomes a built-in one.
-        if self.before.level() < level::INGRESS_FEATURES_BY_CLASS
+        if self.before.level() < schema_level::INGRESS_FEATURES_BY_CLASS
             && let Some(ingress) = object::of::<Ingress>(&one.object)
         {
             errors = model::kinds::ingress::support::unsupported_features(ingress);

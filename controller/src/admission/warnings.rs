@@ -2,8 +2,8 @@
 
 use rpc::v1::{ApplyResponse, ApplyResult, Warning};
 use state::State;
-use state::advice::{self, ApplyWarning};
 use state::rbac::RbacUser;
+use state::warnings::{self, ApplyWarning};
 
 /// Builds the response to an apply, with the warnings about its objects in `state`.
 pub(crate) fn response_with_warnings(
@@ -20,7 +20,9 @@ pub(crate) fn response_with_warnings(
         path: advice.path,
         message: advice.message,
     };
-    let warnings = advice::for_applied(state, who, &applied).into_iter().map(warning);
+    let warnings = warnings::for_applied(state, who, &applied)
+        .into_iter()
+        .map(warning);
     let certificates = super::certificate_warnings::check(state, who, &applied);
     let warnings = warnings.chain(certificates.into_iter().map(warning));
     ApplyResponse {

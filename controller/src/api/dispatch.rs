@@ -22,7 +22,7 @@ use state::SCHEMA_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Service;
-use super::admit::{CallInfo, Requester};
+use super::audited_call::{CallInfo, Requester};
 use crate::admission::access;
 use crate::admission::request::Author;
 

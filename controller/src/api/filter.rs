@@ -2,7 +2,7 @@
 
 use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
 use model::selector::{Fields, Labels};
-use model::{Kind, custom, object};
+use model::{Kind, crd, object};
 use proto::v1::Object;
 use state::{NameFilter, Scope, StoredObject};
 use tonic::Status;
@@ -59,7 +59,7 @@ impl Filter {
             kind: self.kind,
             namespace: namespace.or_else(|| self.fields.required(&["metadata", "namespace"])),
             names: match self.fields.name() {
-                Some(crd) if self.kind.is_custom() && crd.ends_with(custom::SEPARATOR) => {
+                Some(crd) if self.kind.is_custom() && crd.ends_with(crd::SEPARATOR) => {
                     NameFilter::Prefix(crd)
                 }
                 Some(name) => NameFilter::Exact(name),

@@ -4,7 +4,15 @@
 //! check the body, call the service, and limit unread responses. The `Node` and `Join` services authenticate their callers themselves,
 //! so only their request bodies are limited.
 
+pub(crate) mod bearer;
 mod body;
+pub(crate) mod buffer_quota;
+mod caller_type;
+pub(crate) mod impersonate;
+mod memory_cost;
+mod unread_responses;
+pub(crate) mod watch_body;
+pub(crate) mod wire;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -20,16 +28,16 @@ use tonic::server::NamedService;
 use tonic::{Code, Status};
 use tower::Service;
 
-use super::bearer::{self, Direction, Invalidation, TokenVerifier};
-use super::intake::{BufferQuota, Charge};
-use super::watch_body::{self, EventStreamSlot};
-use super::wire::{self, MethodInfo};
-use super::{authorize, cost, impersonate, read, unread};
+use super::handlers::read;
 use crate::audit::{Audit, Entry};
-use crate::figures::ProcessMetrics;
+use crate::process_metrics::ProcessMetrics;
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
+use bearer::{Direction, Invalidation, TokenVerifier};
 use body::Checks;
+use buffer_quota::{BufferQuota, Charge};
+use watch_body::EventStreamSlot;
+use wire::MethodInfo;
 
 /// A service behind the guard.
 #[derive(Clone)]
@@ -125,10 +133,10 @@ where
             Policy::ClientApi(shared) => Box::pin(async move {
                 let began = Instant::now();
                 let serving = Box::pin(serve(inner, request, input, shared.clone()));
-                let response = match load::run::<cost::Threads, _>(serving).await {
+                let response = match load::run::<memory_cost::Threads, _>(serving).await {
                     Ok((Ok(response), None)) => response,
                     Ok((Ok(response), Some(share))) => {
-                        response.map(|body| kube::hold_until_sent(body, share))
+                        response.map(|body| kube_api::hold_until_sent(body, share))
                     }
                     Ok((Err(status), _)) | Err(status) => status.into_http(),
                 };
@@ -180,7 +188,7 @@ where
     let (mut request, end, charge) = authenticate_and_receive(request, input, &shared).await?;
     let call = input.map_or("", |input| input.call.as_str());
     let reader = request.extensions().get::<Identity>();
-    let reader = reader.filter(|_| call == "Watch" || unread::is_charged(call));
+    let reader = reader.filter(|_| call == "Watch" || unread_responses::is_charged(call));
     let reader = reader.zip(request.extensions().get::<Caller>());
     let reader = reader.map(|(who, caller)| (who.to_string(), caller.dismissed.clone()));
     let response = match reader {
@@ -200,7 +208,7 @@ where
             let (response, charge) = (inner.call(request), shared.unread_responses.start_charge(user));
             let counted = async move {
                 let Ok(response) = response.await;
-                unread::charge_response(response, charge, dismissed).await
+                unread_responses::charge_response(response, charge, dismissed).await
             };
             read::with_scan_permit(counted).await?
         }
@@ -231,7 +239,7 @@ async fn authenticate_and_receive(
     let recognised = bearers.authenticate(&mut request).await;
     let path = request.uri().path();
     let checked = recognised
-        .and_then(|bearer| authorize::check(path, request.extensions()).map(|identity| (identity, bearer)));
+        .and_then(|bearer| caller_type::check(path, request.extensions()).map(|identity| (identity, bearer)));
     let (identity, bearer) = checked.inspect_err(|status| {
         audit.record_unauthenticated(denial_audit_entry(path, request.extensions(), status));
     })?;
@@ -295,7 +303,7 @@ mod tests {
 
     use super::*;
     use crate::api::guard::body::REQUEST_TIMEOUT;
-    use crate::api::service_test::TestMember;
+    use crate::api::tests::service::TestMember;
     use crate::security::ca::Subject;
     use crate::security::identity::ADMINS;
 

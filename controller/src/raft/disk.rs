@@ -150,3 +150,6 @@ pub(super) fn check_free_space(watched: &SpaceTracker, log: &impl Dir, member: M
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -13,11 +13,11 @@ use rpc::v1::{
     ChangeMembersRequest, MemberAddress, ProgressReply, ProgressRequest, ProposeRequest, ReadIndexRequest,
     change_members_reply, propose_reply, read_index_reply,
 };
-use state::{State, level};
+use state::{State, schema_level};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::gather::EncodedCommand;
+use super::batching::EncodedCommand;
 use super::log::ENTRY_BYTES_MAX;
 use super::members::MemberChange;
 use super::network::MESSAGE_BYTES_MAX;
@@ -200,7 +200,7 @@ impl<D: Dir> Node<D> {
         command.level = 0;
         let mut encoded = Vec::with_capacity(command.encoded_len() + LEVEL_BYTES_MAX);
         command.encode_onto(&mut encoded);
-        command.level = level::for_encoded_command(&command, &encoded);
+        command.level = schema_level::for_encoded_command(&command, &encoded);
         let known = self.inner.published.applied.borrow().state.level();
         // The proposer of `RaiseLevel` has queried the level of every member.
         if command.level > known && !matches!(command.kind, Some(Kind::RaiseLevel(_))) {

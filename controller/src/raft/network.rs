@@ -402,10 +402,10 @@ mod tests {
 
     use super::*;
     use crate::raft::Node;
-    use crate::raft::cluster_test::{Cluster, assert_applied, config_map_command, wait_until_applied};
     use crate::raft::peers::Transport;
+    use crate::raft::tests::cluster::{Cluster, assert_applied, config_map_command, wait_until_applied};
     use crate::security::ca::Subject;
-    use crate::security::live::ReloadableCertificate;
+    use crate::security::member_certificate::ReloadableCertificate;
     use crate::security::trust::TrustStore;
     use crate::security::unix_now;
     use crate::store::sim::{Fault, SimDir};

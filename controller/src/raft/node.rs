@@ -19,17 +19,17 @@ use seal::Keys;
 use state::{Revocations, SCHEMA_LEVEL, State};
 use tokio::sync::{Semaphore, broadcast, watch};
 
+use super::batching::Batcher;
 use super::disk;
 use super::forward::COMMAND_BYTES_MAX;
-use super::gather::Batcher;
 use super::log::{LogError, LogStore, SEGMENT_BYTES, WriteMode};
-use super::machine::{AppliedState, StateChange, StateChannels, StateMachine};
 use super::network::Network;
 use super::peers::{Channel, Lane, Peers};
 use super::snapshot::{SnapshotError, Snapshots};
+use super::state_machine::{AppliedState, StateChange, StateChannels, StateMachine};
 use super::timer::{self, ELECTION_MS, HEARTBEAT_MS, LeaderContact};
 use super::types::{LogId, Member, MemberId, Proposal, Types, seeded};
-use crate::figures::LATENCY_BUCKETS;
+use crate::process_metrics::LATENCY_BUCKETS;
 use crate::store::{Dir, Disk, NearlyFull, SpaceTracker};
 
 /// The leader's timeout for a proposal. After it the outcome is unknown, and the proposer retries.

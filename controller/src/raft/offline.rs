@@ -10,8 +10,8 @@ use seal::Keys;
 use state::{SCHEMA_LEVEL, State};
 
 use super::log::{self, LogError, LogStore, SEGMENT_BYTES, WriteMode};
-use super::machine::{StateChannels, StateMachine};
 use super::snapshot::{SnapshotError, Snapshots};
+use super::state_machine::{StateChannels, StateMachine};
 use super::types::{LogId, Member, MemberId, SnapshotMeta, StoredMembership, Vote};
 use crate::store::Disk;
 

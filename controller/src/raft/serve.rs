@@ -15,8 +15,8 @@ use super::network::MESSAGE_BYTES_MAX;
 use super::node::Node;
 use super::service::PeerService;
 use crate::security::listen::{self, CONNECTION_AGE_MAX};
-use crate::security::live::ServerTls;
-use crate::security::revoked::RevocationList;
+use crate::security::member_certificate::ServerTls;
+use crate::security::revocations::RevocationList;
 use crate::store::Dir;
 
 /// Connections of other members: a few lanes each, and those that are being replaced.

@@ -19,10 +19,10 @@ use serde::Serialize;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::codec;
-use super::machine::blocking;
 use super::members::MemberChange;
 use super::network::SnapshotHeader;
 use super::node::{LeaderError, LeaderResult, Node};
+use super::state_machine::blocking;
 use super::types::{Member, MemberId, seeded};
 use crate::security::identity::Identity;
 use crate::security::listen::identity_of;

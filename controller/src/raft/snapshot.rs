@@ -504,5 +504,4 @@ impl<D: Dir> Drop for SnapshotSink<D> {
 }
 
 #[cfg(test)]
-#[path = "snapshot_test.rs"]
 mod tests;

@@ -32,9 +32,9 @@ pub(crate) type Runtime = openraft::rt::deterministic_rng::DeterministicRng<open
 /// Runs work that may spawn openraft's tasks. In tests these need a seed, which is random outside a simulation.
 #[cfg(test)]
 pub(crate) async fn seeded<T>(work: impl Future<Output = T>) -> T {
-    match crate::simulated::is_active() {
+    match crate::simulated_host::is_active() {
         true => work.await,
-        false => Runtime::scope(u64::from_le_bytes(crate::simulated::random_bytes()), work).await,
+        false => Runtime::scope(u64::from_le_bytes(crate::simulated_host::random_bytes()), work).await,
     }
 }
 

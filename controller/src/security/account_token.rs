@@ -5,7 +5,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
-use model::{Kind, audience, object};
+use model::pod_spec::audience;
+use model::{Kind, object};
 use proto::v1::{ObjectMeta, Pod};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
@@ -13,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use state::{State, rbac};
 
 use super::identity::{Authenticated, Identity};
-use super::{new_uuid, revoked};
+use super::{new_uuid, revocations};
 
 /// The default lifetime, as in Kubernetes.
 pub(crate) const LIFE_SECONDS: u32 = 60 * 60;
 /// The shortest lifetime, as in Kubernetes.
-pub(crate) const LIFE_SECONDS_MIN: u32 = 10 * 60;
+pub(crate) const LIFETIME_SECONDS_MIN: u32 = 10 * 60;
 /// The longest lifetime; a client that needs more requests another token.
-pub(crate) const LIFE_SECONDS_MAX: u32 = 24 * 60 * 60;
+pub(crate) const LIFETIME_SECONDS_MAX: u32 = 24 * 60 * 60;
 /// The size limit of a token. A token with the longest names has half of it.
 pub(crate) const TOKEN_BYTES_MAX: usize = 4 << 10;
 /// The allowed clock skew between members, as in Kubernetes.
@@ -240,7 +241,7 @@ impl Claims {
             aud: vec![audience],
             exp: now + u64::from(life_seconds),
             // The issue time must be after any revocation. `nbf` still makes the token valid immediately.
-            iat: revoked::issuing_time(state, &sub, now),
+            iat: revocations::issuing_time(state, &sub, now),
             nbf: now,
             jti: new_uuid(),
             sub,
@@ -312,7 +313,7 @@ impl Claims {
         if now >= self.exp {
             return Err(AccountTokenError::Expired { name });
         }
-        if revoked::is_revoked(state.revocations(), &self.sub, self.iat) {
+        if revocations::is_revoked(state.revocations(), &self.sub, self.iat) {
             return Err(AccountTokenError::Revoked { name });
         }
         if account(state, namespace, &its.name).is_none_or(|account| account.uid != its.uid) {
@@ -374,3 +375,6 @@ fn has_terminated(pod: &Pod, now: u64) -> bool {
 pub(super) fn sign_raw(key: &AccountKey, header: &str, claims: &serde_json::Value) -> String {
     key.encode_and_sign(header.as_bytes(), claims.to_string().as_bytes())
 }
+
+#[cfg(test)]
+mod tests;

@@ -274,3 +274,6 @@ impl CaUpdateGuard<'_> {
         Ok(others)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use service::waiting::{Limits, Pool};
+use daemon::connection_pool::{Limits, Pool};
 
 use super::identity::Identity;
-use super::live::ClientAuth;
+use super::member_certificate::ClientAuth;
 
 /// For each of the two handshake pools. A connection there buffers at most one handshake message of 64 KiB.
 const HANDSHAKES_MAX: Limits = Limits {

@@ -11,8 +11,8 @@ use proto::v1::{Node as NodeObject, NodeStatus, NodeSystemInfo, ObjectMeta};
 use rpc::token::JoinToken;
 use rpc::v1::join_server::Join;
 use rpc::v1::{JoinMemberRequest, JoinMemberResponse, JoinNodeRequest, JoinNodeResponse};
-use state::level::{CA_ROTATION, RETRYABLE_JOINS};
 use state::rbac::Access;
+use state::schema_level::{CA_ROTATION, RETRYABLE_JOINS};
 use state::{SCHEMA_LEVEL_MIN, State};
 use tonic::{Code, Request, Response, Status};
 
@@ -21,7 +21,7 @@ use super::ca::{CSR_BYTES_MAX, CaError};
 use super::identity::Identity;
 use super::listen::Caller;
 use super::renewal::REVOCATION_LIFETIME;
-use super::revoked::{self, issuing_time};
+use super::revocations::{self, issuing_time};
 use super::token::{self, JoinTokenError, Role};
 use super::{new_uuid, unix_now};
 use crate::audit::{self, Audit, AuditedObject};
@@ -326,8 +326,8 @@ impl<D: Dir> JoinService<D> {
         let now = issuing_time(&state, &identity, unix_now());
         // A machine that had this name before may still have a usable certificate, which must be revoked.
         let known = !entry.is_retry && (state.get(&key).is_some() || !state.history(&key).is_empty());
-        let revocation = known.then(|| revoked::revocation(&identity, REVOCATION_LIFETIME, unix_now()));
-        let now = now.max(revocation.as_ref().map_or(0, revoked::first_valid_issue_time));
+        let revocation = known.then(|| revocations::revocation(&identity, REVOCATION_LIFETIME, unix_now()));
+        let now = now.max(revocation.as_ref().map_or(0, revocations::first_valid_issue_time));
         let authority = self.authorities.issuing(state.ca_rotation());
         // A Node that exists keeps its uid when a machine joins under its name.
         let new_uid = new_uuid();

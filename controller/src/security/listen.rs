@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use daemon::connection_pool::{Slot, raise_backlog};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
-use service::waiting::{Slot, raise_backlog};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,8 +26,8 @@ use tonic::{Request, Status};
 
 use super::connections::{ConnectionCounts, ConnectionPermit, Connections};
 use super::identity::{Authenticated, Identity};
-use super::live::ServerTls;
-use super::revoked::RevocationList;
+use super::member_certificate::ServerTls;
+use super::revocations::RevocationList;
 use super::trust::TrustChanges;
 
 /// The time limit for a TLS handshake.
@@ -399,11 +399,11 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
-    use service::waiting::{Limits, Pool};
+    use daemon::connection_pool::{Limits, Pool};
 
     use super::*;
     use crate::security::connections::PER_IDENTITY_MAX;
-    use crate::security::live::ClientAuth;
+    use crate::security::member_certificate::ClientAuth;
 
     fn counts() -> ConnectionCounts {
         ConnectionCounts::new(2 * PER_IDENTITY_MAX, ClientAuth::Optional)

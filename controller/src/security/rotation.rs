@@ -18,7 +18,7 @@ use state::rotation::{FINISHED, SPREADING};
 
 use super::authorities::{Authorities, id};
 use super::ca::{Authority, CaError, Subject};
-use super::live::ReloadableCertificate;
+use super::member_certificate::ReloadableCertificate;
 use super::{new_uuid, unix_now};
 use crate::clock;
 use crate::raft::{MemberId, Node, ProposeError, ReadError};

@@ -19,7 +19,7 @@ pub enum Role {
 /// The default lifetime of a token.
 pub const LIFE_SECONDS: u32 = 60 * 60;
 /// The longest lifetime: a week.
-pub const LIFE_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
+pub const LIFETIME_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
 /// The most uses of one token: enough to set up a rack.
 pub const USES_MAX: u32 = 1000;
 

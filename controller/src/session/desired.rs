@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::kinds::ingress::TLS_SECRET;
-use model::uses::ObjectRef;
+use model::pod_spec::references::ObjectRef;
 use model::{Kind, object};
 use proto::Message;
 use proto::v1::object::Object as Any;
 use proto::v1::{Node, Object, Pod, Secret};
 use rpc::v1::{Desired, HeldPod, Leaving, Peer, Puller};
 use state::State;
-use state::view::Certificates;
+use state::node_view::Certificates;
 
 use self::pods::SentPods;
-use super::account;
+use super::service_account;
 
 /// The target size of one message. With one more object of the maximum size, it stays below the gRPC limit of 4 MiB.
 pub(super) const PART_BYTES_MAX: usize = 2 << 20;
@@ -151,13 +151,17 @@ impl AgentView {
             named.filter(|(kind, _)| *kind == Kind::ServiceAccount).collect();
         let accounts = accounts.into_iter();
         accounts
-            .filter_map(|account| account::image_pull_secrets(state, account))
+            .filter_map(|account| service_account::image_pull_secrets(state, account))
             .collect()
     }
 
     /// Returns the ConfigMaps and Secrets to send, and the keys of the missing ones.
     fn diff_referenced_objects(&mut self, state: &State, all: bool) -> (Vec<Object>, Vec<ObjectRef>) {
-        let of_accounts: Vec<ObjectRef> = self.pullers.iter().flat_map(account::secrets_of).collect();
+        let of_accounts: Vec<ObjectRef> = self
+            .pullers
+            .iter()
+            .flat_map(service_account::secrets_of)
+            .collect();
         let of_pods = self.pods.used();
         let of_pods = of_pods.filter(|(kind, _)| *kind != Kind::ServiceAccount);
         let of_pods: BTreeSet<&ObjectRef> = of_pods.chain(&of_accounts).collect();
@@ -254,3 +258,6 @@ fn split_into_messages(
     }
     parts
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use model::{Kind, object};
 use proto::v1::Node as NodeObject;
-use state::view::{Items, NodeView};
+use state::node_view::{Items, NodeView};
 use state::{Change, ChangeType, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;

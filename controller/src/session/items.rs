@@ -3,7 +3,7 @@
 use proto::Message;
 use rpc::v1::{Desired, Item};
 use state::State;
-use state::view::{Items, policies_after};
+use state::node_view::{Items, policies_after};
 
 use super::desired::PART_BYTES_MAX;
 

@@ -9,9 +9,9 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::calls::Call;
 use crate::clock::Reading;
-use crate::status::StatusQueue;
+use crate::node_calls::Call;
+use crate::status_queue::StatusQueue;
 
 /// Call requests queued for one agent. An agent drains them faster than users create them.
 const OPENS_MAX: usize = 64;

@@ -12,7 +12,7 @@ use crate::security::ca::CaError;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
 use crate::security::renewal::{self, RenewalError};
-use crate::security::revoked::{self, issuing_time};
+use crate::security::revocations::{self, issuing_time};
 use crate::security::unix_now;
 use crate::{clock, events};
 
@@ -32,7 +32,7 @@ pub(super) async fn renew(
         return Err(Status::permission_denied(format!("{other} is not a node")));
     };
     let state = read_state(&context.node).await?;
-    revoked::check(&state, certificate)?;
+    revocations::check(&state, certificate)?;
     check_issuer(&state, authorities, certificate)?;
     let node = state.get(&node_key(name));
     let node = node.ok_or_else(|| dispatch::node_deleted_error(name))?;
@@ -89,3 +89,6 @@ fn check_issuer(state: &State, authorities: &Authorities, certificate: &Authenti
         )),
     }
 }
+
+#[cfg(test)]
+mod tests;

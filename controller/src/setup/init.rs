@@ -5,11 +5,11 @@ use super::{
     member_subject, write,
 };
 use crate::raft::{Member, Node, NodeConfig, StartError};
+use crate::runtime_thread::RuntimeThread;
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, Subject};
-use crate::security::live::ReloadableCertificate;
+use crate::security::member_certificate::ReloadableCertificate;
 use crate::security::{new_uuid, unix_now};
-use crate::thread::RuntimeThread;
 use proto::state::v1::{
     ClusterSettings, Command, Operation, RaiseLevel, Transaction, command, command_reply,
 };
@@ -39,7 +39,7 @@ async fn create_cluster(paths: &MemberPaths, new: &NewCluster) -> Result<PathBuf
         // The default is stored as 0, so that older controllers can read the settings.
         lease_ms: if new.lease_ms == LEASE_MS { 0 } else { new.lease_ms },
     };
-    state::services::validate_service_cidr(&settings).map_err(SetupError::Settings)?;
+    state::kinds::services::validate_service_cidr(&settings).map_err(SetupError::Settings)?;
     let ca = Authority::generate(&cluster_id, unix_now())?;
     let authorities = Authorities::from_pem(ca.certificate(), ca.key(), &paths.config)?;
     let identity = MemberIdentity {

@@ -2,10 +2,10 @@
 
 use super::{MemberIdentity, MemberPaths, RecoveryState, SetupError, SetupFuture};
 use crate::security::authorities::Authorities;
+use daemon::join_attempt::{self, JoinAttempt};
 use rpc::token::JoinToken;
 use rpc::v1::JoinMemberRequest;
 use rpc::v1::join_client::JoinClient;
-use service::attempt::{self, JoinAttempt};
 use state::SCHEMA_LEVEL;
 
 /// Joins the cluster that `server` belongs to.
@@ -76,7 +76,7 @@ async fn join_cluster(
         former_ids: Vec::new(),
     };
     paths.write_identity(&identity)?;
-    attempt::remove_secret(&paths.config).map_err(noting)?;
+    join_attempt::remove_secret(&paths.config).map_err(noting)?;
     Ok(identity)
 }
 

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
 
+use backup::atomic_file::AtomicFile;
 use backup::format::{Reader, Writer};
-use backup::target::AtomicFile;
 use rpc::v1::BackupStart;
 use seal::Key;
 use state::State;

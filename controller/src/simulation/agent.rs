@@ -21,7 +21,7 @@ use super::member::{World, caller};
 use super::network::{AGENTS, Host, Port};
 use super::volumes::{self, Volumes};
 use crate::security::identity::Identity;
-use crate::simulated::Random;
+use crate::simulated_host::Random;
 
 /// CPUs per node; few, so that some pods stay pending.
 pub(super) const CPUS: &str = "3";

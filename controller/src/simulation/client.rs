@@ -17,7 +17,7 @@ use super::member::{World, caller};
 use super::network::{Host, Link, Port};
 use crate::security::identity::{ADMINS, Identity};
 use crate::security::new_uuid;
-use crate::simulated::Random;
+use crate::simulated_host::Random;
 
 /// The number of distinct ConfigMaps; few, so that clients conflict.
 const NAMES: u64 = 5;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use model::at_most_once;
+use model::annotations::at_most_once;
 use proto::v1::Pod;
 use tokio::time::Instant;
 

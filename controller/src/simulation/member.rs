@@ -19,7 +19,7 @@ use crate::security::authorities::Authorities;
 use crate::security::ca::Authority;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
-use crate::simulated::Random;
+use crate::simulated_host::Random;
 use crate::store::Disk;
 use crate::store::sim::{Fault, SimDir};
 use rpc::tls::TlsError;

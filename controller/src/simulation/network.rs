@@ -28,7 +28,7 @@ use tower::Service;
 
 use crate::raft::types::Runtime;
 use crate::security::listen::Caller;
-use crate::simulated::{self, Random};
+use crate::simulated_host::{self, Random};
 
 /// The id of a machine. Members use their member id; agents and clients use higher numbers.
 pub(super) type Host = u64;
@@ -252,7 +252,7 @@ impl Network {
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
         let seed = self.lock().random.next();
-        simulated::as_host(host, || tokio::spawn(Runtime::scope(seed, work)))
+        simulated_host::as_host(host, || tokio::spawn(Runtime::scope(seed, work)))
     }
 }
 

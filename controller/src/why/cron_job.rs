@@ -1,8 +1,8 @@
 //! Explains when a CronJob starts its next Job, and what delays it.
 
+use model::cron::{self, Schedule};
 use model::kinds::cron_job::FORBID;
 use model::object;
-use model::schedule::{self, Schedule};
 use proto::v1::{CronJob, Job};
 
 use super::workload::waiting_for_dependents;
@@ -36,10 +36,8 @@ impl Diagnoser<'_> {
             causes.push(cause(Severity::Waiting, &subject, "Suspended", message).hint(hint));
             return causes;
         }
-        let (Ok(schedule), Ok(zone)) = (
-            Schedule::parse(&spec.schedule),
-            schedule::time_zone(&spec.time_zone),
-        ) else {
+        let (Ok(schedule), Ok(zone)) = (Schedule::parse(&spec.schedule), cron::time_zone(&spec.time_zone))
+        else {
             return causes;
         };
         let now = self.now_ms.div_euclid(1000);
@@ -49,7 +47,7 @@ impl Diagnoser<'_> {
         if let (Some(due), Some(running)) = (due, active.first().and_then(|job| job.metadata.as_ref())) {
             let message = format!(
                 "the Job for {} starts when job/{} has finished (concurrencyPolicy: {})",
-                schedule::format_in_zone(due, &zone),
+                cron::format_in_zone(due, &zone),
                 running.name,
                 spec.concurrency_policy
             );
@@ -63,7 +61,7 @@ impl Diagnoser<'_> {
             let message = format!(
                 "the next Job starts in {}, at {}",
                 format_duration((next - now) * 1000),
-                schedule::format_in_zone(next, &zone)
+                cron::format_in_zone(next, &zone)
             );
             causes.push(cause(Severity::Info, &subject, "Scheduled", message));
         } else {

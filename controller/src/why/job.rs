@@ -3,7 +3,7 @@
 use model::kinds::job::COMPLETION_INDEX;
 use model::object;
 use proto::v1::{Job, Pod};
-use state::job;
+use state::kinds::job;
 
 use super::workload::waiting_for_dependents;
 use super::{Cause, Diagnoser, Severity, cause, condition, format_duration, is_condition_true, non_empty_or};

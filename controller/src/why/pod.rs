@@ -1,6 +1,7 @@
 //! Diagnoses a pod during scheduling, container startup and termination.
 
-use model::{Kind, object, resize, sidecar};
+use model::pod_spec::{resize, sidecar};
+use model::{Kind, object};
 use proto::v1::{Condition, ContainerStateWaiting, ContainerStatus, Event, Node, Pod, PodStatus};
 use reconcile::scheduler;
 

@@ -3,7 +3,7 @@
 use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
 use model::kinds::service::{EXTERNAL_NAME, format_selector, pod_port};
 use proto::v1::{Pod, Service, ServiceSpec};
-use state::view::selected_pods;
+use state::node_view::selected_pods;
 
 use super::{Cause, Diagnoser, Severity, cause, condition, is_condition_true};
 use crate::events::millis;

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use model::annotations::at_most_once;
 use model::kinds::stateful_set::{PARALLEL, REVISION, is_on_delete, partition};
-use model::{Kind, at_most_once, object};
+use model::{Kind, object};
 use proto::v1::{Node, ObjectMeta, Pod, StatefulSet, StatefulSetSpec};
 
 use super::workload::waiting_for_dependents;

@@ -5,6 +5,7 @@ mod daemon_set;
 mod delete;
 mod evict;
 mod job;
+mod join_token;
 mod node;
 mod preempt;
 mod put;
@@ -17,7 +18,6 @@ mod savepoint;
 mod status;
 mod storage;
 mod template;
-mod token;
 mod transaction;
 
 use std::sync::Arc;
@@ -32,13 +32,14 @@ use proto::v1::{NamespaceStatus, Object};
 
 use self::savepoint::Savepoint;
 use crate::change::Change;
-use crate::cidr::NodeCidrs;
-use crate::definitions;
 use crate::key::ObjectKey;
-use crate::level::LAST_APPLIED_IN_HISTORY;
+use crate::kinds::crds;
+use crate::kinds::namespaces;
+use crate::kinds::pod_cidr::NodeCidrs;
 use crate::record::{CompactStatus, PodRecord, Record};
+use crate::schema_level::LAST_APPLIED_IN_HISTORY;
 use crate::store::State;
-use crate::{ACTOR_BYTES_MAX, LEASE_RANGE_MS, SCHEMA_LEVEL, identity, namespaces};
+use crate::{ACTOR_BYTES_MAX, LEASE_RANGE_MS, SCHEMA_LEVEL, identity};
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
@@ -375,7 +376,7 @@ impl ApplyContext {
             .push(Change::erased(self.state.revision, key, record.clone()));
         self.count_on_finish(key, &record, None);
         if key.kind == Kind::CustomResourceDefinition {
-            for (key, object) in definitions::resolve_name_conflicts(&self.state, &self.time) {
+            for (key, object) in crds::resolve_name_conflicts(&self.state, &self.time) {
                 self.store(key, object);
             }
         }

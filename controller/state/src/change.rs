@@ -6,7 +6,7 @@ use model::{Kind, object};
 use proto::Message;
 use proto::v1::Object;
 
-use crate::conditions;
+use crate::fields::conditions;
 use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record, millis};
 

@@ -7,33 +7,34 @@
 //! case of [`FilterFailure`] with its message. A constraint that depends on other pods belongs in the scheduler.
 
 pub mod affinity;
+mod constraints;
 mod labels;
+mod node_conditions;
+mod node_info;
+pub mod node_load;
+mod node_resources;
 mod ports;
 mod pressure;
 mod reason;
-mod room;
 mod selector;
-mod slot;
 pub mod taint;
-mod usable;
-mod wishes;
 
+pub use constraints::{AffinityTerm, SchedulingConstraints, SpreadConstraint};
+pub(crate) use node_info::NodeInfos;
+pub use node_info::{NodeInfo, Utilization};
 pub use reason::{FilterFailure, describe_failure};
-pub(crate) use slot::NodeInfos;
-pub use slot::{NodeInfo, Utilization};
 pub use taint::tolerates_cordon;
-pub use wishes::{AffinityTerm, SchedulingConstraints, SpreadConstraint};
 
 use crate::record::{PodRecord, Template};
 
 /// The node filters. The first that fails gives the reason.
 const FILTERS: [fn(&NodeInfo, &Template) -> Option<FilterFailure>; 6] = [
-    usable::check,
+    node_conditions::check,
     selector::check,
     affinity::check,
     taint::check,
     ports::check,
-    room::check,
+    node_resources::check,
 ];
 
 /// Explains why a node rejects a pod now, ignoring inter-pod constraints.

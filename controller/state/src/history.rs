@@ -14,8 +14,8 @@ use smol_str::SmolStr;
 
 use crate::REVISION_ANNOTATION;
 use crate::key::{DeterministicHashMap, ObjectKey};
+use crate::last_applied::{self, AppliedConfigs};
 use crate::record::Record;
-use crate::said::{self, AppliedConfigs};
 
 /// Versions kept per object: twice Kubernetes' `revisionHistoryLimit`.
 pub const HISTORY_VERSIONS_MAX: usize = 20;
@@ -79,7 +79,7 @@ impl Entry {
             created: self.created,
             object: form.map(|form| Object::decode(form.as_ref()).expect("the history encoded this version")),
             said: self.last_applied.as_ref().map(|applied| LastApplies {
-                said: said::decode_configs(applied),
+                said: last_applied::decode_configs(applied),
             }),
         }
     }
@@ -218,7 +218,10 @@ impl History {
             created: past.created,
         };
         let form = past.object.as_ref().map(Message::encode_to_vec);
-        let applied = past.said.as_ref().map(|all| said::encode_configs(&all.said));
+        let applied = past
+            .said
+            .as_ref()
+            .map(|all| last_applied::encode_configs(&all.said));
         self.push(&key, form.map(Box::from), applied, &change);
         true
     }

@@ -11,21 +11,21 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use model::Kind;
-use model::custom::Definitions;
+use model::crd::Definitions;
 use proto::v1::OwnerReference;
 
 use self::finished::Phase;
-use crate::budgets::Budgets;
-use crate::cidr::first_address;
-use crate::definitions;
+use crate::admission::quota::Quotas;
 use crate::fit::NodeInfos;
+use crate::fit::node_load::NodeLoad;
 use crate::key::ObjectKey;
-use crate::level;
-use crate::load::NodeLoad;
-use crate::quota::Quotas;
+use crate::kinds::crds;
+use crate::kinds::disruption_budgets::Budgets;
+use crate::kinds::pod_cidr::first_address;
+use crate::kinds::services::ServiceIndex;
 use crate::record::{PodRecord, Record, Template, controller_ref};
+use crate::schema_level;
 use crate::select::RequestedNodes;
-use crate::services::ServiceIndex;
 use crate::store::State;
 
 /// The pods of one node.
@@ -77,7 +77,7 @@ impl Indices {
         requested_nodes.update(key, old, new);
         budgets.update(records, key, old, new);
         quotas.update(records, key, old, new);
-        definitions::update_index(definitions, key, new);
+        crds::update_index(definitions, key, new);
         slots.update(key, new);
     }
 }
@@ -95,7 +95,7 @@ impl State {
         let old = self.replace_record(key, None)?;
         let last_applied = self.last_applied.forget(key);
         // The history does not record removals by the cluster itself, but such an object can still be restored.
-        if self.level() >= level::LAST_APPLIED_IN_HISTORY {
+        if self.level() >= schema_level::LAST_APPLIED_IN_HISTORY {
             self.history.attach_last_applied(key, last_applied);
         }
         Some(old)

@@ -4,10 +4,10 @@
 //! RoleBindings, so a change of a role applies from the next call.
 
 pub mod aggregate;
-mod cover;
 pub mod defaults;
+mod rule_coverage;
 
-use model::{Kind, custom, default, object};
+use model::{Kind, crd, default, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{AggregationRule, Object, PolicyRule, RoleRef, Subject};
 
@@ -15,7 +15,7 @@ use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::store::State;
 
-pub use cover::EscalationError;
+pub use rule_coverage::EscalationError;
 
 /// The group of all users with a valid certificate or token.
 pub const AUTHENTICATED: &str = "system:authenticated";
@@ -104,12 +104,12 @@ impl Access {
     pub fn for_object(verb: &str, kind: Kind, namespace: &str, name: &str) -> Access {
         // Rules name a custom resource by its CRD's plural and group.
         let (definition, name) = match kind.is_custom() {
-            true => custom::split_name(name),
+            true => crd::split_name(name),
             false => ("", name),
         };
         let (resource, group) = match definition {
             "" => (kind.plural(), kind.group()),
-            definition => custom::split_plural_and_group(definition),
+            definition => crd::split_plural_and_group(definition),
         };
         Access {
             verb: verb.to_owned(),
@@ -268,7 +268,7 @@ pub fn check_escalation(
         .into_iter()
         .flat_map(|bound| bound.rules)
         .collect();
-    cover::check(&held, wanted)
+    rule_coverage::check(&held, wanted)
 }
 
 /// Returns a user's distinct rules in a namespace (empty: cluster-wide).

@@ -6,19 +6,22 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use model::annotations::at_most_once;
 use model::kinds::job::{COMPLETION_INDEX, GIVEN_UP};
-use model::{Kind, at_most_once, object};
+use model::{Kind, object};
 use proto::Message;
 use proto::Timestamp;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec, Toleration};
 use smol_str::SmolStr;
 
+use crate::fields::conditions;
+use crate::fields::quantity::Requests;
 use crate::fit::SchedulingConstraints;
 use crate::key::ObjectKey;
-use crate::ordinal;
-use crate::quantity::Requests;
-use crate::{SCHEMA_LEVEL_MIN, conditions, job, level};
+use crate::kinds::job;
+use crate::kinds::pod_ordinal;
+use crate::{SCHEMA_LEVEL_MIN, schema_level};
 
 /// Longest time that a ready pod waits for all nodes to route to it, in milliseconds.
 pub const ROUTING_WAIT_MS_MAX: i64 = 5_000;
@@ -76,7 +79,10 @@ impl Template {
                 .spec
                 .as_ref()
                 .and_then(|spec| SchedulingConstraints::parse(spec, labels)),
-            level: content.spec.as_ref().map_or(SCHEMA_LEVEL_MIN, level::for_pod),
+            level: content
+                .spec
+                .as_ref()
+                .map_or(SCHEMA_LEVEL_MIN, schema_level::for_pod),
             fenced: content
                 .metadata
                 .as_ref()
@@ -310,7 +316,7 @@ impl PodRecord {
         }
         let mut labels = shared.clone();
         if let Some(number) = self.ordinal {
-            ordinal::add_labels(&mut labels, key.name(), number);
+            pod_ordinal::add_labels(&mut labels, key.name(), number);
         }
         if let Some(index) = self.index {
             labels.insert(COMPLETION_INDEX.to_owned(), index.to_string());
@@ -327,7 +333,7 @@ impl PodRecord {
     pub(crate) fn meta(&self, key: &ObjectKey) -> ObjectMeta {
         let mut meta = self.template.content.metadata.clone().unwrap_or_default();
         if let Some(number) = self.ordinal {
-            ordinal::add_labels(&mut meta.labels, key.name(), number);
+            pod_ordinal::add_labels(&mut meta.labels, key.name(), number);
         }
         if let Some(index) = self.index {
             job::add_index_metadata(&mut meta, index);
@@ -356,7 +362,7 @@ impl PodRecord {
         }
         if self.ordinal.is_some() {
             key.name().clone_into(&mut content.hostname);
-            ordinal::fill_claim_names(content, key.name());
+            pod_ordinal::fill_claim_names(content, key.name());
         }
         if self.index.is_some() {
             job::hostname(key.name()).clone_into(&mut content.hostname);

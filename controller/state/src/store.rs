@@ -16,15 +16,15 @@ use smol_str::SmolStr;
 
 use crate::LEASE_MS;
 use crate::apply::restore::StagedRestore;
-use crate::by_text::{NodeNameMap, StringMap};
-use crate::by_uid::UidIndex;
+use crate::collections::string_map::{NodeNameMap, StringMap};
+use crate::collections::uid_index::UidIndex;
+use crate::fit::node_load::{self, NodeLoad};
 use crate::history::History;
 use crate::index::{Indices, KeysByPhase, NodePods};
 use crate::key::ObjectKey;
-use crate::load::{self, NodeLoad};
+use crate::last_applied::LastAppliedStore;
 use crate::record::{PodRecord, Record, Template};
-use crate::replies::ReplyCache;
-use crate::said::LastAppliedStore;
+use crate::reply_cache::ReplyCache;
 
 /// The verb of an undo in the history.
 const UNDO: &str = "undo";
@@ -186,7 +186,8 @@ impl State {
     /// Whether a node exists and is not marked lost. A lease is valid only while this is true, because at-most-once pods are replaced only
     /// on other nodes.
     pub fn is_node_alive(&self, node: &str) -> bool {
-        self.node(node).is_some_and(|node| !crate::nodes::is_lost(node))
+        self.node(node)
+            .is_some_and(|node| !crate::kinds::nodes::is_lost(node))
     }
 
     /// Returns an at-most-once pod that may still run on a deleted node. No machine may take the node's name until the pod is removed.
@@ -255,7 +256,7 @@ impl State {
         self.replies.get(request_id)
     }
 
-    /// Returns each field manager's last applied configuration of an object, in the form of `model::merge::last_applied`.
+    /// Returns each field manager's last applied configuration of an object, in the form of `model::apply::merge::last_applied`.
     pub fn last_applied(&self, key: &Key) -> Vec<(String, Object)> {
         let Some(key) = ObjectKey::from_proto(key) else {
             return Vec::new();
@@ -277,7 +278,7 @@ impl State {
         self.history.at(revision)
     }
 
-    /// Drops the history of deleted namespaces whose names were reused. Versions below [`LAST_APPLIED_IN_HISTORY`](crate::level::LAST_APPLIED_IN_HISTORY)
+    /// Drops the history of deleted namespaces whose names were reused. Versions below [`LAST_APPLIED_IN_HISTORY`](crate::schema_level::LAST_APPLIED_IN_HISTORY)
     /// kept it.
     pub(crate) fn forget_former_namespaces(&mut self) {
         let namespaces = self.entries(Kind::Namespace, None, None);
@@ -357,7 +358,9 @@ impl State {
     /// Returns the total requests of the pods on a node.
     #[inline]
     pub fn load_of(&self, node: &str) -> &NodeLoad {
-        self.by_node.get(node).map_or(&load::NONE, |there| &there.load)
+        self.by_node
+            .get(node)
+            .map_or(&node_load::NONE, |there| &there.load)
     }
 
     /// Whether the object exists.

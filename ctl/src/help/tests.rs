@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Command;
-use service::markdown;
+use daemon::markdown;
 
 use super::{EXAMPLES, GROUPS, examples};
 
@@ -53,7 +53,7 @@ fn help_flag_prints_groups_and_examples() {
         ("ctl --help", "--namespace"),
         ("ctl rollout undo -h", "\nExamples:\n  # "),
     ] {
-        let Err(help) = crate::words::parse(&shell_arguments(line)) else {
+        let Err(help) = crate::command_line::parse(&shell_arguments(line)) else {
             panic!("`{line}` printed no help")
         };
         assert!(help.to_string().contains(expected), "{line}: {help}");
@@ -69,7 +69,7 @@ fn every_command_has_examples_that_parse() {
             let line = example.command_line;
             assert!(example.comment.starts_with("# "), "`{line}` has no comment");
             assert!(line.starts_with(&path), "`{line}` is not an example of `{path}`");
-            if let Err(error) = crate::words::parse(&shell_arguments(line)) {
+            if let Err(error) = crate::command_line::parse(&shell_arguments(line)) {
                 panic!("{line}: {error}");
             }
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::ast::{Comprehension, Expression, Macro, Operator};
 use super::library::{Function, arithmetic, negate, sort_by_keys};
-use super::tree::{Comprehension, Expression, Macro, Operator};
 use super::{CostMeter, Error, EvalResult, Key, Value, no_overload, runtime_error};
 use crate::text::excerpt;
 

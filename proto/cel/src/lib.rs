@@ -11,39 +11,39 @@
 //! Deviation: Kubernetes also estimates the cost from the schema, and rejects rules that could be expensive. This crate limits only the
 //! actual cost.
 
+mod ast;
+mod cost;
 mod evaluate;
 pub mod format;
+mod lexer;
 mod library;
-mod meter;
 pub mod name;
 mod parse;
 pub mod pattern;
 pub mod quantity;
 pub mod text;
 pub mod time;
-mod token;
-mod tree;
 mod value;
 
 #[cfg(test)]
 mod tests;
 
+pub use ast::{Comprehension, Expression, Macro, Operator};
+pub use cost::CostMeter;
 pub use evaluate::{DEPTH_MAX, evaluate};
 pub use library::{Function, Version, parse_duration};
-pub use meter::CostMeter;
 pub use parse::parse;
-pub use tree::{Comprehension, Expression, Macro, Operator};
 pub use value::{Key, List, Map, Type, Value};
 
 /// An evaluation error.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The rule exceeded its cost limit. Unlike other errors, this one is not absorbed by a logical operator or a macro.
-    #[error("it exceeds the cost limit of {} steps", meter::RULE_STEPS_MAX)]
+    #[error("it exceeds the cost limit of {} steps", cost::RULE_STEPS_MAX)]
     RuleCostExceeded,
     #[error(
         "the rules of this request take more than {} steps together",
-        meter::REQUEST_STEPS_MAX
+        cost::REQUEST_STEPS_MAX
     )]
     /// The request exceeded its cost limit. This error is not absorbed either, and no further rule is evaluated.
     RequestCostExceeded,

@@ -3,21 +3,21 @@
 //! Each submodule declares its signatures and implements them in one `call` function. This module charges for one pass over the string
 //! arguments. A function that does more work, or builds a larger value, charges for that itself.
 
-mod addresses;
-mod amounts;
 mod conversions;
 mod formats;
 mod interpolation;
 mod lists;
+mod network;
 mod numbers;
 mod patterns;
-mod texts;
+mod quantity_semver;
+mod strings;
 mod times;
 
-pub(crate) use addresses::is_url;
-pub use amounts::Version;
 pub(crate) use lists::sort_by_keys;
+pub(crate) use network::is_url;
 pub(crate) use numbers::{arithmetic, negate};
+pub use quantity_semver::Version;
 pub use times::parse_duration;
 
 use super::{CostMeter, EvalResult, Type, Value};
@@ -28,13 +28,13 @@ type Signatures = &'static [(Option<Type>, &'static str)];
 type Implementation = fn(&'static str, &[Value], &mut CostMeter) -> EvalResult;
 
 const LIBRARIES: [(Signatures, Implementation); 8] = [
-    (addresses::SIGNATURES, addresses::call),
-    (amounts::SIGNATURES, amounts::call),
+    (network::SIGNATURES, network::call),
+    (quantity_semver::SIGNATURES, quantity_semver::call),
     (conversions::SIGNATURES, conversions::call),
     (formats::SIGNATURES, formats::call),
     (lists::SIGNATURES, lists::call),
     (patterns::SIGNATURES, patterns::call),
-    (texts::SIGNATURES, texts::call),
+    (strings::SIGNATURES, strings::call),
     (times::SIGNATURES, times::call),
 ];
 

@@ -1,8 +1,8 @@
 //! Parses tokens into a syntax tree (langdef.md, "Syntax" and "Macros"), and resolves variables and functions.
 
+use super::ast::{Comprehension, Expression, Macro, Operator};
+use super::lexer::{Token, tokenize};
 use super::library::Function;
-use super::token::{Token, tokenize};
-use super::tree::{Comprehension, Expression, Macro, Operator};
 use super::{Type, Value};
 use crate::text::excerpt;
 

@@ -8,8 +8,9 @@ use proto::v1::{
 };
 
 use crate::kinds::{each, persistent_volume_claim, secret};
+use crate::object;
+use crate::pod_spec::{extended_resources, image, resize};
 use crate::rules::KindRules;
-use crate::{extended, image, object, resize};
 
 /// The default namespace.
 pub const NAMESPACE: &str = "default";
@@ -38,7 +39,7 @@ pub const STANDARD_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"]
 
 /// Whether a resource has a request: it is a standard resource, an extended resource or huge pages.
 pub(crate) fn is_requestable(resource: &str) -> bool {
-    STANDARD_RESOURCES.contains(&resource) || extended::forbids_overcommit(resource)
+    STANDARD_RESOURCES.contains(&resource) || extended_resources::forbids_overcommit(resource)
 }
 
 /// Applies defaults to an object. The operation is idempotent. Required fields, such as a spec or template, stay unset so that validation

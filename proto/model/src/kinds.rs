@@ -29,6 +29,7 @@ pub mod persistent_volume_claim;
 pub mod pod;
 pub mod pod_disruption_budget;
 pub mod priority_class;
+mod rbac;
 mod replica_set;
 pub mod replication_controller;
 pub mod resource_quota;
@@ -39,6 +40,7 @@ pub mod service;
 mod service_account;
 pub mod stateful_set;
 pub mod storage_class;
+pub(crate) mod workload;
 
 use proto::v1::object::Object as Any;
 use proto::v1::{self, Object, ObjectMeta};

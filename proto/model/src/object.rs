@@ -8,7 +8,7 @@ use proto::v1::{Condition, Object, ObjectMeta};
 
 use crate::kinds::each;
 use crate::rules::{Cell, KindRules, Progress, Status, WorkloadFields};
-use crate::{Kind, custom};
+use crate::{Kind, crd};
 
 /// Kubernetes' finalizer for an owner that is deleted after its dependents.
 pub const FOREGROUND: &str = "foregroundDeletion";
@@ -136,7 +136,7 @@ pub fn with_key(kind: Kind, namespace: &str, name: &str) -> Object {
 /// Formats the name for tables and messages: `pod/web`, or `widgets.example.com/one` for a custom resource.
 pub fn display(object: &Object) -> String {
     if kind(object).is_custom() {
-        let (definition, own) = custom::split_name(&meta(object).name);
+        let (definition, own) = crd::split_name(&meta(object).name);
         return format!("{definition}/{own}");
     }
     format!("{}/{}", kind(object).singular(), meta(object).name)

@@ -6,17 +6,17 @@
 //! | merge | RFC 7396: a partial object. Lists are replaced, and null removes a field |
 //! | json | RFC 6902: a list of operations |
 
-mod implied;
+mod derived_defaults;
 mod json;
 mod strategic;
 
-pub use implied::{Adjustment, renew_defaults};
+pub use derived_defaults::{Adjustment, renew_defaults};
 pub use json::OPERATIONS_MAX;
 
 use proto::v1::Object;
 use serde_json::Value;
 
-use crate::json_size::JsonSize;
+use crate::encoding::json_size::JsonSize;
 use crate::{Kind, object, schema, write};
 
 /// The type of a patch.

@@ -7,14 +7,14 @@
 //! is ignored: `null` (as in Kubernetes), values that request the existing behaviour (most Kubernetes defaults, or a toleration
 //! of a taint that no node has), and a `status` exported from another cluster.
 
-mod anything;
-mod custom;
+mod custom_resource;
 mod document;
 mod encoding;
 mod json;
 mod scalar;
 mod tree;
 mod unsupported;
+mod untyped;
 mod walk;
 
 use std::borrow::Cow;
@@ -23,7 +23,7 @@ use std::fmt;
 
 use proto::v1::{Object, ObjectMeta};
 
-use crate::custom::Definitions;
+use crate::crd::Definitions;
 use crate::{object, text};
 
 /// Size limit of one file. It exceeds the largest transaction but is safe for a small machine.
@@ -200,7 +200,7 @@ pub fn manifests_with(
 
 /// Parses a document that contains only an object's metadata.
 pub fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, ManifestErrors> {
-    custom::read_metadata(file, bytes)
+    custom_resource::read_metadata(file, bytes)
 }
 
 /// Adds the CustomResourceDefinitions in a file to `into`, as if they had been applied. Ignores other objects and all errors,

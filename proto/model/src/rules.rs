@@ -195,5 +195,5 @@ pub(crate) fn age_cell(object: &impl Typed, now: i64) -> Cell {
     let created = object
         .metadata()
         .and_then(|meta| meta.creation_timestamp.as_ref());
-    cell("AGE", crate::age::since(created, now))
+    cell("AGE", crate::display::age::since(created, now))
 }

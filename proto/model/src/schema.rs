@@ -1,6 +1,6 @@
 //! Access to the schema, as constants and as reflection descriptors, and "did you mean" suggestions for names.
 
-mod outline;
+mod message_info;
 
 use std::sync::LazyLock;
 
@@ -8,9 +8,10 @@ use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDesc
 use proto::Message;
 use proto::v1::Object;
 
+use crate::encoding::wire;
 use crate::text::excerpt;
-use crate::{Kind, object, wire};
-pub(crate) use outline::{
+use crate::{Kind, object};
+pub(crate) use message_info::{
     AllowedValue, Cardinality, Field, FieldOptions, MessageInfo, NoOpValues, Type, UNSUPPORTED_LEVEL,
 };
 

@@ -11,7 +11,7 @@ use std::fmt;
 use proto::v1::{Event, LabelSelector, Object, Secret};
 use serde_json::Value;
 
-use crate::{Kind, custom, name, schema, text, write};
+use crate::{Kind, crd, name, schema, text, write};
 
 /// Maximum length of a selector, far above that of real command lines.
 const TEXT_MAX: usize = 64 * 1024;
@@ -439,7 +439,7 @@ fn zero_value(kind: Kind, path: &[&str]) -> Option<&'static str> {
 /// Returns whether `wanted` is the name prefix of a CRD and the object belongs to that CRD.
 fn belongs_to_crd(object: &Object, wanted: &str) -> bool {
     let is_custom = crate::object::try_kind(object).is_some_and(Kind::is_custom);
-    is_custom && wanted.ends_with(custom::SEPARATOR) && crate::object::meta(object).name.starts_with(wanted)
+    is_custom && wanted.ends_with(crd::SEPARATOR) && crate::object::meta(object).name.starts_with(wanted)
 }
 
 fn text_at(value: &Value, path: &[&str]) -> String {

@@ -3,16 +3,16 @@
 //! Objects must be defaulted first ([`crate::default::object`]). Validation reports all errors, not only the first.
 
 mod container;
+mod dns;
 mod downward;
 mod lifecycle;
 pub mod limits;
-mod names;
-pub(crate) mod placement;
 pub(crate) mod pod;
 mod probe;
+pub(crate) mod scheduling;
+mod schema_constraints;
 mod security;
 pub(crate) mod taint;
-mod values;
 pub(crate) mod volume;
 
 use std::collections::BTreeMap;
@@ -21,11 +21,13 @@ use proto::Message;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta};
 
+use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
+use crate::annotations::{at_most_once, encryption, oom_kill};
+use crate::apply::merge;
 use crate::kinds::each;
 use crate::rules::KindRules;
 use crate::text::excerpt;
-use crate::wellknown::{self, AppliesTo, KeyLocation};
-use crate::{Kind, at_most_once, default, encryption, merge, name, object, oom_kill, schema};
+use crate::{Kind, default, name, object, schema};
 use limits::OBJECT_BYTES_MAX;
 
 /// Kubernetes' size limit for the values of a ConfigMap or Secret. An object's annotations are limited to a quarter of it.
@@ -122,7 +124,7 @@ pub fn object(object: &Object) -> Vec<FieldError> {
     if let Some(any) = &object.object {
         each!(any, inner => inner.validate(&mut errors));
     }
-    values::validate_schema_constraints(&mut errors, object);
+    schema_constraints::validate_schema_constraints(&mut errors, object);
     if errors.list.is_empty() {
         validate_size(&mut errors, object);
     }

@@ -5,8 +5,6 @@
 
 mod connect;
 mod cork;
-#[cfg(test)]
-mod cork_test;
 mod pin;
 
 use std::sync::Arc;

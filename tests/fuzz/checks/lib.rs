@@ -28,7 +28,7 @@ mod unpack;
 
 // The SPDY parser of the Kubernetes API, included for the same reason.
 #[allow(dead_code, reason = "only the parser for client frames is fuzzed")]
-#[path = "../../../controller/kube/src/spdy.rs"]
+#[path = "../../../controller/kube-api/src/spdy.rs"]
 mod spdy;
 
 /// Unpacks a layer as the store does.

@@ -10,7 +10,7 @@ use http::header::{
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{Request, Response, StatusCode, Uri, Version};
 
-use super::flow::ProxyBody;
+use super::body::ProxyBody;
 use super::table::{EndpointSelection, HttpVersion};
 
 /// Hop-by-hop fields, in addition to the fields that `Connection` lists (RFC 9110, 7.6.1).

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use hyper::body::{Body, Frame};
 
-use super::flow::{BodyError, ProxyBody};
+use super::body::{BodyError, ProxyBody};
 use super::headers::remove_forwarded;
 
 /// The body of one request, shared by its attempts.

@@ -214,8 +214,8 @@ mod tests {
     use proptest::prelude::*;
     use proto::v1::{HttpIngressPath, HttpIngressRuleValue, IngressRule};
 
-    use super::super::table_test::{backend, empty_ingress, ingress};
     use super::*;
+    use crate::proxy::table::tests::{backend, empty_ingress, ingress};
 
     /// Returns an Ingress without a host. Each path routes to a Service that is named after its index.
     fn with_paths(paths: &[(&str, &str)]) -> Ingress {

@@ -274,3 +274,6 @@ impl TableBuilder {
         secrets.inspect(|secret| self.secrets.remove(secret)).collect()
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

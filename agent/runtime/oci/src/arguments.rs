@@ -232,7 +232,7 @@ impl Arguments {
         let Some(id) = self.positionals.first() else {
             return Err(invalid("container id cannot be empty"));
         };
-        runtime::name::validate(id).map_err(|reason| {
+        runtime::container_id::validate(id).map_err(|reason| {
             // Use crun's wording where it applies.
             match id
                 .chars()

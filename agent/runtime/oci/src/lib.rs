@@ -5,14 +5,14 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod arguments;
+mod commands;
 mod config;
-pub mod files;
+pub mod copy_helper;
 mod hooks;
 mod notify;
 mod rootless;
 mod state;
 pub mod systemd;
-mod verbs;
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, OpenOptions};
@@ -169,8 +169,8 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
             arguments.subcommand.as_deref().unwrap_or("-"),
             globals.state_root.display()
         ));
-        let _held = verbs::reserve_passed_fds(&arguments)?;
-        verbs::run(&globals, &arguments)
+        let _held = commands::reserve_passed_fds(&arguments)?;
+        commands::run(&globals, &arguments)
     });
     match result {
         Ok(code) => code,

@@ -12,7 +12,7 @@ fn main() -> ExitCode {
     let program = words.next().unwrap_or_default();
     let arguments: Vec<OsString> = words.collect();
     match arguments.as_slice() {
-        _ if program == binary::COPY_HELPER => oci::files::main(&arguments),
+        _ if program == binary::COPY_HELPER => oci::copy_helper::main(&arguments),
         // Dispatch before parsing the full command line, because a monitor keeps these allocations for its whole life.
         [verb, flag, directory] if verb == "monitor" && flag == "--dir" => {
             let directory = Path::new(directory).to_owned();

@@ -19,9 +19,9 @@ use ids::{become_root, wait_for_id_maps};
 use mounts::{make_readonly, mask_paths};
 use target::create_target;
 
-use super::become_process::exec_program;
-use super::recipe::{Plan, RootPlan};
-use super::report::{StatusRecord, Step, StepFailure, in_step};
+use super::plan_types::{Plan, RootPlan};
+use super::process_setup::exec_program;
+use super::status_record::{StatusRecord, Step, StepFailure, in_step};
 use super::streams::open_terminal;
 
 /// The intermediate child. It runs the steps that need host privileges, then joins the namespaces.

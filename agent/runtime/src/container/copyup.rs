@@ -12,9 +12,9 @@ use oci_spec::runtime::LinuxIdMapping;
 use sys::path::{self, Resolve};
 
 use super::StartError;
+use super::mount_options::MountOptions;
 use super::mounts::MountContext;
-use super::options::MountOptions;
-use super::program::invalid;
+use super::process_plan::invalid;
 use crate::cgroup::host_id;
 
 /// Maximum number of copied files. The image is untrusted, and every copied file uses memory.

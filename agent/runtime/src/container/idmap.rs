@@ -7,9 +7,9 @@ use oci_spec::runtime::{LinuxIdMapping, Mount};
 use sys::mount;
 
 use super::StartError;
+use super::mount_options::MountOptions;
 use super::mounts::MountContext;
-use super::options::MountOptions;
-use super::program::invalid;
+use super::process_plan::invalid;
 use crate::sandbox::{self, IdMaps};
 
 /// Idmaps a volume if the mount requests it (`idmap` or `ridmap`). Uses the mount's mappings, or else the container's.

@@ -8,11 +8,11 @@ use nix::libc;
 use sys::process::{self, CloneArgs};
 use sys::socket;
 
-use super::explain::{FailureContext, ProcessNames};
-use super::notify::SeccompAgent;
-use super::recipe::Plan;
-use super::report::{self, StatusRecord};
-use super::{HookCallback, RunningProcess, StartError, child, host_error, interfaces};
+use super::failure_context::{FailureContext, ProcessNames};
+use super::plan_types::Plan;
+use super::seccomp_agent::SeccompAgent;
+use super::status_record::{self, StatusRecord};
+use super::{HookCallback, RunningProcess, StartError, child, host_error, net_devices};
 
 /// A record from the container's process that arrived before the helper reported the PID.
 type EarlyRecord = (StatusRecord, Option<OwnedFd>);
@@ -57,7 +57,10 @@ pub(crate) fn launch(
         }
     }
     let (notify, interfaces) = (plan.seccomp_agent.take(), std::mem::take(&mut plan.interfaces));
-    let timeout = plan.process.die_with_parent.then_some(report::RECORD_TIMEOUT);
+    let timeout = plan
+        .process
+        .die_with_parent
+        .then_some(status_record::RECORD_TIMEOUT);
     let layers = plan.root.take().map(|root| root.layers);
     drop(plan);
     let mut early = VecDeque::new();
@@ -78,7 +81,7 @@ pub(crate) fn launch(
         }
     };
     let mut before = |pid: i32| -> Result<(), StartError> {
-        interfaces::move_all(&interfaces, pid)?;
+        net_devices::move_all(&interfaces, pid)?;
         hooks(pid).map_err(StartError::Hook)
     };
     match handle_records(&ours, early, &running, &explain, notify, timeout, &mut before) {
@@ -165,5 +168,4 @@ fn handle_records(
 }
 
 #[cfg(test)]
-#[path = "launch_test.rs"]
 mod tests;

@@ -14,12 +14,12 @@ use sys::mount::{self, AttributeChange, FsContext};
 use sys::path::{self, Resolve};
 
 use super::idmap::idmap;
-use super::options::{self, MountOptions};
-use super::places::build_target;
-use super::program::invalid;
-use super::recipe::{MountKind, MountPlan};
+use super::mount_options::{self, MountOptions};
+use super::plan_types::{MountKind, MountPlan};
+use super::process_plan::invalid;
 use super::rootfs::{self, c_path};
-use super::{StartError, copyup, devices, hierarchies, host_error, inside_proc};
+use super::targets::build_target;
+use super::{StartError, cgroup_mounts, copyup, devices, host_error, proc_mounts};
 use crate::cgroup::Cgroup;
 
 /// Maximum mounts per container, including cgroup hierarchies. Every later clone copies the mount table.
@@ -72,7 +72,7 @@ pub(super) fn validate(mounts: &[Mount]) -> Result<(), StartError> {
     }
     for (index, mount) in mounts.iter().enumerate() {
         let field = format!("mounts[{index}]");
-        let options = options::parse(mount.options().as_deref().unwrap_or_default());
+        let options = mount_options::parse(mount.options().as_deref().unwrap_or_default());
         let kind = validate_mount(&field, mount, &options)?;
         build_target(mount.destination(), Resolve::InRoot, None)?;
         if let Some(source) = mount.source() {
@@ -90,7 +90,7 @@ pub(super) fn validate(mounts: &[Mount]) -> Result<(), StartError> {
 /// Validates a mount and returns its type.
 fn validate_mount<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Result<&'a str, StartError> {
     let kind = mount_type(field, mount, options)?;
-    inside_proc::validate_destination(field, mount, kind)?;
+    proc_mounts::validate_destination(field, mount, kind)?;
     Ok(kind)
 }
 
@@ -108,7 +108,7 @@ fn mount_type<'a>(field: &str, mount: &'a Mount, options: &MountOptions) -> Resu
     // Options with a value (`size=`, `mode=`) configure a file system, and mount(2) ignores them for a bind mount. An unknown
     // option without a value may be a misspelled restriction.
     let unknown = |(key, value): &&(String, Option<String>)| {
-        value.is_none() && !options::SUPERBLOCK_FLAGS.contains(&key.as_str())
+        value.is_none() && !mount_options::SUPERBLOCK_FLAGS.contains(&key.as_str())
     };
     if let Some((name, _)) = options.data.iter().find(unknown) {
         return Err(invalid(field, format!("unknown option of a bind mount: {name}")));
@@ -123,14 +123,14 @@ pub(super) fn plan(mounts: &[Mount], context: &MountContext<'_>) -> Result<Vec<M
     plan_bind_devices(context, &mut plans)?;
     for (index, mount) in mounts.iter().enumerate() {
         let field = format!("mounts[{index}]");
-        let options = options::parse(mount.options().as_deref().unwrap_or_default());
+        let options = mount_options::parse(mount.options().as_deref().unwrap_or_default());
         let kind = validate_mount(&field, mount, &options)?;
         if kind == "bind" {
             plans.push(plan_bind(&field, mount, &options, context)?);
             continue;
         }
         match kind {
-            "cgroup" | "cgroup2" => hierarchies::plan_mounts(mount, &options, context, &mut plans)?,
+            "cgroup" | "cgroup2" => cgroup_mounts::plan_mounts(mount, &options, context, &mut plans)?,
             "tmpfs" if normalize_path(mount.destination()) == Path::new("/dev") => {
                 plans.push(MountPlan {
                     target: build_target(mount.destination(), Resolve::InRoot, None)?,
@@ -551,7 +551,7 @@ fn populate_default_dev(
 /// be bind-mounted.
 pub(crate) fn precreate_dev(root: u32) -> io::Result<Option<OwnedFd>> {
     let (mount, bound) = (crate::defaults::dev_mount(), RefCell::default());
-    let options = options::parse(mount.options().as_deref().unwrap_or_default());
+    let options = mount_options::parse(mount.options().as_deref().unwrap_or_default());
     let tree = configure_tmpfs(&mount, &options, (root, root), None)?.mount(options.change.set)?;
     let old = path::umask(0); // all users need access to the nodes
     let filled = populate_default_dev(tree.as_fd(), (root, root), &bound);

@@ -11,11 +11,11 @@ use oci_spec::runtime::{Linux, LinuxNamespace, LinuxNamespaceType, Mount, Spec};
 
 use super::idmap::{id_maps, needs_user_namespace};
 use super::mounts::{self, MountContext};
-use super::program::{
+use super::plan_types::{Plan, RootPlan, Target};
+use super::process_plan::{
     UserNamespaceKind, c_string, has_variable, home_directory, invalid, plan_process, selinux_enabled,
 };
-use super::recipe::{Plan, RootPlan, Target};
-use super::{Options, StartError, Stdio, host_error, interfaces, places, rootfs, scheduling};
+use super::{Options, StartError, Stdio, host_error, net_devices, rootfs, scheduling, targets};
 use crate::cgroup::Cgroup;
 use crate::sandbox::{self, IdMaps, Sandbox};
 use sys::path::{self, Resolve};
@@ -190,7 +190,7 @@ pub(super) fn plan(
         environment_home = Some(home_directory(root.as_fd(), process.user().uid())?);
     }
     let own_network = own(libc::CLONE_NEWNET) || namespaces.joins_other(linux, libc::CLONE_NEWNET)?;
-    let interfaces = interfaces::plan(linux, own_network)?;
+    let interfaces = net_devices::plan(linux, own_network)?;
     // An overlay's options are host paths, which the child resolves after attaching the root, so the root must not cover them.
     // Use the bundle's path only in these cases, because the root user of a user namespace may lack access to the bundle.
     let is_overlay = |mount: &Mount| mount.typ().as_deref() == Some("overlay");
@@ -206,10 +206,10 @@ pub(super) fn plan(
         shares_mount_namespace: shared,
         staging_path: place,
         writable: writable_targets(annotation_paths(config, WRITABLE_ANNOTATION, &spec.rootfs))?,
-        working_directory: places::build_target(process.cwd(), Resolve::InRoot, None)?,
+        working_directory: targets::build_target(process.cwd(), Resolve::InRoot, None)?,
         mounts,
-        masked: places::restricted_targets("linux.maskedPaths", linux.masked_paths())?,
-        readonly: places::restricted_targets("linux.readonlyPaths", linux.readonly_paths())?,
+        masked: targets::restricted_targets("linux.maskedPaths", linux.masked_paths())?,
+        readonly: targets::restricted_targets("linux.readonlyPaths", linux.readonly_paths())?,
         readonly_root: config
             .root()
             .as_ref()
@@ -302,7 +302,7 @@ fn annotation_paths(config: &Spec, annotation: &str, rootfs: &Rootfs) -> Vec<Str
 }
 
 fn writable_targets(listed: Vec<String>) -> Result<Vec<Target>, StartError> {
-    let mut targets = places::restricted_targets(WRITABLE_ANNOTATION, &Some(listed))?;
+    let mut targets = targets::restricted_targets(WRITABLE_ANNOTATION, &Some(listed))?;
     // Do not mount the root on itself: the pivot would then enter a different mount.
     targets.retain(|target| !target.names.is_empty());
     Ok(targets)

@@ -69,7 +69,7 @@ pub(crate) fn make_private(tree: BorrowedFd<'_>) -> io::Result<()> {
     )
 }
 
-/// Creates an overlay and also returns its layer trees ([`RootPlan::layers`](super::recipe::RootPlan::layers)). The overlay is
+/// Creates an overlay and also returns its layer trees ([`RootPlan::layers`](super::plan_types::RootPlan::layers)). The overlay is
 /// `volatile`; otherwise every container exit would sync the whole underlying disk. The owner of `upper` must therefore discard
 /// it after a power failure.
 pub(crate) fn create_overlay(

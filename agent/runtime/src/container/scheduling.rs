@@ -9,7 +9,7 @@ use oci_spec::runtime::{
 use sys::schedule::{Cpus, MemoryPolicy, Scheduler};
 
 use super::StartError;
-use super::program::{c_string, invalid};
+use super::process_plan::{c_string, invalid};
 
 /// linux/sched.h
 fn policy_number(policy: LinuxSchedulerPolicy) -> Option<u32> {

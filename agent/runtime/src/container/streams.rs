@@ -7,8 +7,8 @@ use nix::libc::{EINVAL, ENOENT, EPERM, EROFS, O_DIRECTORY, O_NOFOLLOW, O_PATH};
 use sys::path::Resolve;
 use sys::{fd, mount, path, socket, tty};
 
-use super::recipe::{ProcessPlan, StdioPlan};
-use super::report::{Step, StepFailure, in_step};
+use super::plan_types::{ProcessPlan, StdioPlan};
+use super::status_record::{Step, StepFailure, in_step};
 
 /// Opens a pseudoterminal in the container's devpts and sends the master over the socket. With `root`, also mounts the slave on
 /// /dev/console. Without `root`, the process must already be inside the container's root.

@@ -16,16 +16,16 @@ use sys::process::Termination;
 use super::hold::NOT_RELEASED;
 use super::log::{LogError, LogWriter, Output};
 use super::oom::{self, OomGroupEmulator};
+use super::poller::{FdOwner, InputBuffer, OutputSource, Poller, ReadOutcome};
 use super::protocol::{ContainerState, Exit, Hook, OomKill};
 use super::streams::{MonitorStreams, create_pipes, receive_master};
 use super::tail::{self, Tail};
-use super::watch::{FdOwner, InputBuffer, OutputSource, Poller, ReadOutcome};
 use crate::cgroup::{Cgroup, CgroupError, PrecreatedCgroup};
 use crate::container::{self, HookCallback, Options, RunningProcess, StartError, Stdio};
 use crate::exec::{self, ExecTarget};
 use crate::sandbox::Sandbox;
 use crate::spec::{CgroupSpec, ContainerSpec, OOM_GROUP_ANNOTATION};
-use crate::{binary, moment};
+use crate::{binary, transient};
 
 /// How long to keep reading the pipes after a process exits, if another process (such as a daemon it spawned) holds them open.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
@@ -69,7 +69,7 @@ impl ContainerStartError {
         match self {
             // A transient host error does not indicate a problem with the program, so the start is retried.
             ContainerStartError::Start(StartError::Program { errno, .. })
-                if moment::is_transient_errno(*errno) =>
+                if transient::is_transient_errno(*errno) =>
             {
                 "RunContainerError"
             }
@@ -77,7 +77,7 @@ impl ContainerStartError {
             ContainerStartError::Start(StartError::Program { .. } | StartError::Died { .. }) => "StartError",
             ContainerStartError::Start(StartError::Step { .. }) => "RunContainerError",
             ContainerStartError::Start(StartError::IdmapLayer { source, .. })
-                if !moment::is_transient(source) =>
+                if !transient::is_transient(source) =>
             {
                 NEEDS_COPY
             }

@@ -13,8 +13,8 @@ use super::container::DRAIN_TIMEOUT;
 use super::frame::FrameError;
 use super::hook::RunningHook;
 use super::log::Output;
+use super::poller::{InputBuffer, OutputSource, Poller, ReadOutcome};
 use super::protocol::{self, stream};
-use super::watch::{InputBuffer, OutputSource, Poller, ReadOutcome};
 use crate::container::{RunningProcess, Size};
 
 /// Maximum descendants killed when an exec times out. This exceeds the needs of any probe; the rest die with the container.

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::watch::{FdOwner, Poller};
+use super::poller::{FdOwner, Poller};
 use crate::cgroup::{Cgroup, CgroupError};
 
 /// How long to poll for a kill after an OOM event. v1 sends the event before the kill, and may print to a slow console in

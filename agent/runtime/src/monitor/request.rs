@@ -9,10 +9,10 @@ use super::exec::Exec;
 use super::frame::{self, CHUNK_BYTES_MAX, FrameError, StreamFrame};
 use super::hold;
 use super::log::Output;
+use super::poller::{FdOwner, InputBuffer, OutputSource};
 use super::protocol::{ExecExit, Reply, Request, TerminalSize, stream};
 use super::server::{CONNECTIONS_MAX, CONTAINERS_MAX, Server};
 use super::streams;
-use super::watch::{FdOwner, InputBuffer, OutputSource};
 use crate::container::{HookCallback, Size, Stdio};
 use crate::spec::ContainerSpec;
 
@@ -275,7 +275,7 @@ impl Server {
                 format!("the pod has {CONTAINERS_MAX} containers, which is the limit; remove exited ones"),
             );
         }
-        if let Err(reason) = crate::name::validate(&spec.id) {
+        if let Err(reason) = crate::container_id::validate(&spec.id) {
             return failure_reply(
                 "CreateContainerError",
                 format!("container id {:?} {reason}", spec.id),

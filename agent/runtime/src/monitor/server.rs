@@ -17,8 +17,8 @@ use super::container::ManagedContainer;
 use super::exec::Exec;
 use super::fence::Fence;
 use super::frame::CHUNK_BYTES_MAX;
+use super::poller::{FdOwner, Poller};
 use super::protocol::{PodState, Reply, SandboxFds, VERSION};
-use super::watch::{FdOwner, Poller};
 use super::{SOCKET, SOCKET_TEMP};
 use crate::sandbox::{Sandbox, SandboxError};
 

@@ -13,8 +13,8 @@ use nix::unistd::getppid;
 use oci_spec::runtime::Spec;
 
 use super::container::start_options;
+use super::process_title::ProcessTitle;
 use super::server::{MonitorError, step};
-use super::title::ProcessTitle;
 use super::{MonitorProcess, read_spec};
 use crate::sandbox::WarmNamespaces;
 use crate::spec::WarmSpec;

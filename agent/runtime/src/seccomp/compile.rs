@@ -12,7 +12,7 @@ use oci_spec::runtime::{
 };
 use sys::seccomp::{INSTRUCTIONS_MAX, Instruction};
 
-use super::{SeccompError, newer, ranges};
+use super::{SeccompError, enosys, optimize};
 
 fn invalid(field: impl Into<String>, reason: impl Into<String>) -> SeccompError {
     SeccompError::Invalid {
@@ -239,7 +239,7 @@ fn check_size(profile: &LinuxSeccomp) -> Result<(), SeccompError> {
 }
 
 pub(super) fn compile(profile: &LinuxSeccomp) -> Result<Vec<Instruction>, SeccompError> {
-    compile_unoptimized(profile).map(ranges::optimize)
+    compile_unoptimized(profile).map(optimize::optimize)
 }
 
 /// Returns the filter as libseccomp compiles it: a binary tree with one leaf per syscall.
@@ -288,7 +288,7 @@ pub(super) fn compile_unoptimized(profile: &LinuxSeccomp) -> Result<Vec<Instruct
         .map_err(library_error("compile the filter"))?;
     let mut memory = File::from(memory);
     memory.rewind().map_err(io("read the compiled filter"))?;
-    let mut bytes = encode(&newer::enosys_prefix(profile, default, &architectures));
+    let mut bytes = encode(&enosys::enosys_prefix(profile, default, &architectures));
     memory
         .read_to_end(&mut bytes)
         .map_err(io("read the compiled filter"))?;

@@ -11,7 +11,7 @@ pub mod bpf;
 pub mod btrfs;
 pub mod cred;
 pub mod fd;
-pub mod image;
+pub mod loop_device;
 pub mod memory;
 pub mod mount;
 pub mod path;

@@ -21,7 +21,7 @@ use super::process::{CURRENT_SOCKET, NEXT_SOCKET};
 use super::resolvers::{QUERY_TIMEOUT, Resolvers};
 use super::server::Server;
 use super::zone::Zone;
-use crate::objects::ClusterItems;
+use crate::items::ClusterItems;
 
 /// Lists the upstream resolvers.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -55,7 +55,7 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     let warn = |error: io::Error| tracing::warn!(%error, "the DNS process failed to release memory");
     tokio::select! {
         done = daemon.accept(&agents, inode) => done.map_err(failed("accept an agent"))?,
-        never = service::manager::release_memory_periodically(sys::memory::release_unused, warn) => match never {},
+        never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, warn) => match never {},
     }
     // Stop reading queries, and give the forwarded ones time to complete.
     drop((daemon, agents));

@@ -10,7 +10,7 @@ use nix::sys::socket::{
 };
 
 use super::sockets::SocketStore;
-use super::{PORT, holder};
+use super::{PORT, port_owner};
 
 /// Size of the receive buffer: several thousand queries.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
@@ -72,7 +72,7 @@ impl Listeners {
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                    holder::describe_conflict(address, way)
+                    port_owner::describe_conflict(address, way)
                 }
                 Err(error) => error.to_string(),
             };

@@ -12,8 +12,8 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::message::{QueryFormat, UpstreamQuery, UpstreamResponse};
-use crate::link::random;
-use crate::resolv_conf::ResolvConf;
+use crate::auth::controller_link::random;
+use crate::util::resolv_conf::ResolvConf;
 
 /// Maximum number of resolvers for one query, as in C libraries (resolv.conf(5), MAXNS).
 const RESOLVERS_MAX: usize = 3;

@@ -14,13 +14,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::answer::{Resolution, resolve_query};
 use super::datagrams::{QUERY_BYTES_MAX, ReceiveBuffer, send_batch};
 use super::forward::{CachedResponse, Forwarder};
 use super::message::{InvalidQuery, Query, UpstreamQuery};
-use super::said::ResponseCache;
+use super::resolve::{Resolution, resolve_query};
+use super::response_cache::ResponseCache;
 use super::zone::Zone;
-use crate::link::random;
+use crate::auth::controller_link::random;
 
 /// Queries that wait for upstream resolvers. Each needs a task and a few KiB.
 const FORWARDED_MAX: usize = 1_000;

@@ -60,7 +60,7 @@ impl SocketStore {
 
 /// Sends a notification to systemd, optionally with a socket (sd_pid_notify_with_fds(3)).
 fn notify_systemd(message: &str, socket: Option<BorrowedFd<'_>>) -> io::Result<()> {
-    match (service::manager::notify_socket()?, socket) {
+    match (daemon::systemd::notify_socket()?, socket) {
         (Some(manager), Some(socket)) => {
             sys::socket::send_fds(manager.as_fd(), message.as_bytes(), &[socket])
         }

@@ -11,7 +11,7 @@ use domain::base::iana::Rtype;
 use ipnet::Ipv4Net;
 use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 
-use crate::objects::ClusterItems;
+use crate::items::ClusterItems;
 
 /// The version of the specification, for the `dns-version` record.
 const VERSION: &str = "1.1.0";

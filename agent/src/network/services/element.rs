@@ -2,7 +2,7 @@
 
 use std::net::SocketAddrV4;
 
-use crate::network::front::{ANY_ADDRESS, Frontend, decode_endpoint, endpoint_key};
+use crate::network::frontend::{ANY_ADDRESS, Frontend, decode_endpoint, endpoint_key};
 use crate::network::nft::{Data, Entry, Verdict};
 
 /// The first number of this node's endpoints for `externalTrafficPolicy: Local`.

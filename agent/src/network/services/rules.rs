@@ -7,7 +7,7 @@ use ipnet::Ipv4Net;
 
 use super::chain::Chain;
 use super::element::{AFFINITY_CHAIN_PREFIX, LOCAL_ENDPOINTS_MAX, LOCAL_OFFSET, SOURCE_RANGES_CHAIN_PREFIX};
-use crate::network::forward::FORWARDED_MARK;
+use crate::network::iptables::FORWARDED_MARK;
 use crate::network::node::VXLAN_PORT;
 use crate::network::{NetworkConfig, gateway};
 

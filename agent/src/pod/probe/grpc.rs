@@ -14,7 +14,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
-use super::ask::{ProbeOutcome, classify_connect_error, timeout_message};
+use super::attempt::{ProbeOutcome, classify_connect_error, timeout_message};
 
 const PROBE_USER_AGENT: &str = "kube-probe/1.34 bulkhead-probe";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -109,5 +109,4 @@ fn find_io_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a io::Error> 
 }
 
 #[cfg(test)]
-#[path = "grpc_test.rs"]
 mod tests;

@@ -24,7 +24,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::ask::{ProbeOutcome, classify_connect_error, timeout_message};
+use super::attempt::{ProbeOutcome, classify_connect_error, timeout_message};
 use super::url::Url;
 
 /// The maximum number of requests per attempt. Go's client stops at the tenth redirect.
@@ -281,5 +281,4 @@ static UNVERIFIED: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
 });
 
 #[cfg(test)]
-#[path = "http_test.rs"]
 mod tests;

@@ -12,7 +12,8 @@ use super::config::{self, Payload};
 use super::{PodVolumes, VolumeError};
 use crate::configs::Content;
 use crate::node_status::ResourceAmounts;
-use crate::pod::{account, downward};
+use crate::pod::oci::downward;
+use crate::pod::token;
 
 /// In Kubernetes, each namespace has a ConfigMap of this name with the cluster's CA. Here the CA arrives with the pod's token, unless a
 /// user has created this ConfigMap.
@@ -91,7 +92,7 @@ impl PodVolumes<'_> {
     pub(super) fn prepare_projected(
         &self,
         volume: &Volume,
-        account: &account::TokenResult,
+        account: &token::TokenResult,
     ) -> Result<(), VolumeError> {
         let Some((parts, mode)) = projected_sources(volume) else {
             return Ok(());
@@ -127,7 +128,7 @@ impl PodVolumes<'_> {
         &self,
         parts: Vec<ProjectedSource<'_>>,
         default_mode: Option<i32>,
-        account: &account::TokenResult,
+        account: &token::TokenResult,
     ) -> Result<Payload, VolumeError> {
         let group = self.fs_group();
         let mut payload = Payload::new();
@@ -136,7 +137,7 @@ impl PodVolumes<'_> {
                 ProjectedSource::Keys(source) => {
                     let source = source.required_until_synced(self.configs);
                     let given = account.as_ref().ok().filter(|_| source.name == CA_MAP);
-                    let given = given.and_then(|tokens| tokens.files.get_key_value(account::CA));
+                    let given = given.and_then(|tokens| tokens.files.get_key_value(token::CA));
                     let given: BTreeMap<_, _> = given
                         .map(|(key, ca)| (key.clone(), ca.clone()))
                         .into_iter()

@@ -1,10 +1,10 @@
 //! Computes the replica count that brings one metric to its target (Kubernetes, pkg/controller/podautoscaler/replica_calculator.go).
 
 use model::kinds::horizontal_pod_autoscaler::UTILIZATION;
+use model::pod_spec::sidecar;
 use model::quantity::{self, Amount};
-use model::sidecar;
 use proto::v1::{MetricTarget, MetricValueStatus, ResourceMetricSource};
-use state::conditions;
+use state::fields::conditions;
 use state::key::ObjectKey;
 use state::record::{PodRecord, millis};
 

@@ -11,13 +11,13 @@ use smol_str::SmolStr;
 use state::State;
 use state::event::{self, PendingEvent};
 use state::key::ObjectKey;
-use state::level::PREEMPTION;
+use state::kinds::storage::ClaimPlacement;
 use state::record::PodRecord;
-use state::storage::ClaimPlacement;
+use state::schema_level::PREEMPTION;
 
 use super::Reconciler;
-use super::classes::ClassKey;
-use super::places::SchedulingCycle;
+use super::pod_classes::ClassKey;
+use super::scheduling_queue::SchedulingCycle;
 use crate::controllers::Step;
 use crate::scheduler::preempt::{
     LoadsByPriority, PreemptionCandidate, PreemptionSearch, has_terminating_victims, may_preempt,

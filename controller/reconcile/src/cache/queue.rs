@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use state::key::ObjectKey;
 
-use super::classes::FixedHasher;
+use super::pod_classes::FixedHasher;
 
 /// Keys with their due times, in milliseconds since 1970. If a key is added twice, the earlier time wins.
 #[derive(Clone, Debug, Default)]

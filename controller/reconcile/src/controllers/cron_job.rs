@@ -4,8 +4,8 @@
 //! resumed schedule ignores earlier times (kubernetes#63371). A Job is named after its time and is created in the step that records the
 //! time, so a time never gets two Jobs.
 
+use model::cron::{self, Schedule};
 use model::kinds::cron_job::{DEFAULT_FAILED_HISTORY, DEFAULT_SUCCESSFUL_HISTORY, FORBID, REPLACE};
-use model::schedule::{self, Schedule};
 use model::{Kind, object};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
@@ -13,9 +13,10 @@ use proto::v1::{
     CronJob, CronJobSpec, CronJobStatus, Job, JobTemplateSpec, Object, ObjectMeta, ObjectReference,
 };
 use state::event::{EventSubject, PendingEvent};
+use state::fields::conditions;
+use state::identity;
 use state::key::ObjectKey;
 use state::record::{controller_ref, millis, timestamp};
-use state::{conditions, identity};
 
 use super::replica_set::controller_reference;
 use super::{
@@ -193,7 +194,7 @@ impl CronJobSync<'_> {
         }
         // Validation has accepted both.
         let schedule = Schedule::parse(&self.spec.schedule).ok();
-        let zone = schedule::time_zone(&self.spec.time_zone).ok();
+        let zone = cron::time_zone(&self.spec.time_zone).ok();
         let next = schedule
             .zip(zone)
             .and_then(|(schedule, zone)| schedule.next(self.now, &zone));
@@ -213,14 +214,14 @@ impl CronJobSync<'_> {
         }
         // Validation has accepted both; an unparsable schedule never runs.
         let schedule = Schedule::parse(&self.spec.schedule).ok()?;
-        let zone = schedule::time_zone(&self.spec.time_zone).ok()?;
+        let zone = cron::time_zone(&self.spec.time_zone).ok()?;
         let marks = [status.last_schedule_time, status.counts_from];
         let last = marks.into_iter().flatten().map(|time| time.seconds).max()?;
         let time = schedule.latest(last, self.now, &zone);
         let next = schedule.next(time.unwrap_or(last), &zone);
         result.requeue(next.map(|next| next.saturating_mul(1000)));
         let time = time?;
-        let shown = schedule::format_in_zone(time, &zone);
+        let shown = cron::format_in_zone(time, &zone);
         if let Some(seconds) = self.spec.starting_deadline_seconds {
             let deadline = time.saturating_add(i64::from(seconds));
             if self.now > deadline {

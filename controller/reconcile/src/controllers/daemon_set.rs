@@ -23,12 +23,12 @@ use proto::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, ObjectMeta, PodTemplateSpec, RollingUpdateDaemonSet,
 };
 use state::event::EventSubject;
-use state::int_or_percent::resolve_count;
+use state::fields::int_or_percent::resolve_count;
 use state::key::ObjectKey;
+use state::node_view::endpoints::is_selected_by_service;
 use state::record::{
     PodRecord, ROUTING_WAIT_MS_MAX, Template, controller_ref, is_recently_ready, may_be_unrouted, millis,
 };
-use state::view::endpoints::is_selected_by_service;
 
 use super::replica_set::{
     PodAdopter, admitted_pod_count, adopt_object, adoptable, creation_blocker, new_pods, pods,

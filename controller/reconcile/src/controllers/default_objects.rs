@@ -8,12 +8,12 @@ use proto::v1::{ClusterRole, Object, PolicyRule};
 use state::State;
 use state::identity;
 use state::key::ObjectKey;
-use state::level::{self, AGGREGATED_ROLES};
-use state::namespaces;
+use state::kinds::namespaces;
 use state::rbac::aggregate::{aggregated_rules, is_outdated};
 use state::rbac::defaults::{self, AUTOUPDATE};
 use state::rbac::rules;
 use state::record::Record;
+use state::schema_level::{self, AGGREGATED_ROLES};
 
 use super::{ReconcileContext, ReconcileResult, Step, expect_absent, expect_version};
 
@@ -36,7 +36,7 @@ fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
     let level = state.level();
     objects
         .iter()
-        .filter(move |object| level::for_object(object) <= level)
+        .filter(move |object| schema_level::for_object(object) <= level)
 }
 
 pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {

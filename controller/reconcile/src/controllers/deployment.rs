@@ -6,8 +6,10 @@ mod status;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use model::apply::equality;
 use model::name::SUBDOMAIN_MAX;
-use model::{Kind, object, same, template_hash};
+use model::pod_spec::template_hash;
+use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put, Scale};
 use proto::v1::{Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec};
@@ -361,5 +363,5 @@ fn has_equal_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) ->
 /// Whether a ReplicaSet's template is equivalent to this one, possibly in another notation.
 fn has_equivalent_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
     let created = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-    created.is_some_and(|created| same::templates_equal(created, template))
+    created.is_some_and(|created| equality::templates_equal(created, template))
 }

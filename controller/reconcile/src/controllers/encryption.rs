@@ -12,17 +12,17 @@
 //!
 //! A new cluster starts with the condition from [`offer`], and encrypts if its first node can.
 
-use model::encryption::{self, NAMESPACE, is_requested};
+use model::annotations::encryption::{self, NAMESPACE, is_requested};
 use model::object;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, Namespace, NamespaceStatus, Node, ObjectMeta};
-use state::conditions;
-use state::encryption::{
+use state::fields::conditions;
+use state::key::ObjectKey;
+use state::kinds::encryption::{
     ENCRYPTED, EncryptionStatus, KEYS, KEYS_PER_NODE, Phase, can_encrypt, key_reason, reported_info,
 };
-use state::key::ObjectKey;
-use state::level::ENCRYPTION;
 use state::record::{ROUTING_WAIT_MS_MAX, millis, timestamp};
+use state::schema_level::ENCRYPTION;
 
 use super::{ReconcileContext, ReconcileResult, set_status};
 

@@ -5,10 +5,10 @@ use model::object;
 use proto::v1::{
     Condition, Ingress, IngressStatus, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta,
 };
-use state::conditions;
+use state::fields::conditions;
 use state::key::ObjectKey;
-use state::level::{INGRESSES, agent_level};
-use state::nodes::load_balancer_address;
+use state::kinds::nodes::load_balancer_address;
+use state::schema_level::{INGRESSES, agent_level};
 
 use super::service::ADDRESSES_MAX;
 use super::{ReconcileContext, ReconcileResult, expect_version, set_status};

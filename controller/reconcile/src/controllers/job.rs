@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use model::Kind;
-use model::indexes::Indexes;
+use model::kinds::job::indexes::Indexes;
 use model::kinds::job::{CONTROLLER_UID, replaces_only_terminated_pods};
 use model::name::GENERATED_PREFIX_MAX;
 use proto::state::v1::operation::Operation as Op;
@@ -15,16 +15,19 @@ use proto::state::v1::precondition::Expect;
 use proto::state::v1::{GiveUp, NewPod, Precondition, Remove};
 use proto::v1::{Condition, Job, JobSpec, JobStatus, LabelSelector, ObjectMeta};
 use state::event::{EventSubject, PendingEvent};
+use state::fields::conditions;
 use state::key::ObjectKey;
+use state::kinds::job;
 use state::record::{PodRecord, controller_ref, millis, timestamp};
-use state::{conditions, identity, job, rbac};
+use state::{identity, rbac};
 
 use super::replica_set::{
     PodAdopter, active_pods, add_create_steps, admitted_pod_count, create, unfinished_pods,
     with_replica_failure,
 };
 use super::{
-    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status, victims,
+    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, scale_down,
+    set_status,
 };
 
 pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
@@ -424,7 +427,7 @@ impl JobSync<'_> {
 
     fn victims(&self, count: usize) -> Vec<(&ObjectKey, &PodRecord)> {
         if count == 0 || !job::is_indexed(self.spec) {
-            return victims::pods_to_delete(self.view, self.meta, count);
+            return scale_down::pods_to_delete(self.view, self.meta, count);
         }
         let active = active_pods(self.view.state, &self.meta.uid);
         let mut active: Vec<_> = active.collect();

@@ -9,7 +9,7 @@ use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Namespace, NamespaceStatus, ObjectMeta, ServiceAccount};
 use state::State;
-use state::conditions;
+use state::fields::conditions;
 use state::key::ObjectKey;
 use state::record::Record;
 

@@ -2,20 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use model::taint::{self, NO_EXECUTE, TolerationPeriod, UNREACHABLE};
+use model::pod_spec::taint::{self, NO_EXECUTE, TolerationPeriod, UNREACHABLE};
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Remove};
 use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
-use state::conditions;
 use state::event::{self, EventSubject, PendingEvent};
+use state::fields::conditions;
 use state::key::ObjectKey;
-use state::level::DISRUPTION_BUDGETS;
-use state::nodes::{NODE_STATUS_UNKNOWN, is_lost};
+use state::kinds::nodes::{NODE_STATUS_UNKNOWN, is_lost};
 use state::record::{PodRecord, controller_ref, millis};
+use state::schema_level::DISRUPTION_BUDGETS;
 
 use super::{
-    Lease, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, fence, set_status,
+    Lease, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, fencing, set_status,
 };
 
 /// Nodes lost within this time count as lost together, probably by one cause such as a switch or the leader's own network.
@@ -97,7 +97,7 @@ fn partition_fenced<'a>(
     let pods = pods.map(|(key, pod)| (key, pod.as_ref()));
     pods.filter(|(_, pod)| !pod.awaits_finalizers())
         .partition(|(_, pod)| {
-            let left = fence::fence_delay_ms(pod, lease_ms) - past_ms;
+            let left = fencing::fence_delay_ms(pod, lease_ms) - past_ms;
             if pod.may_run_fenced() && left > 0 {
                 result.requeue(Some(view.now.saturating_add(left)));
             }

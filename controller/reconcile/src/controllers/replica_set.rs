@@ -16,14 +16,16 @@ use proto::v1::{
 };
 use state::State;
 use state::event::EventSubject;
+use state::fields::conditions;
+use state::fields::quantity::HostPort;
 use state::key::ObjectKey;
-use state::quantity::HostPort;
+use state::node_view::endpoints::is_selected_by_service;
 use state::record::{PodRecord, Record, Template, controller_ref, millis, timestamp};
-use state::view::endpoints::is_selected_by_service;
-use state::{conditions, identity, rbac};
+use state::{identity, rbac};
 
 use super::{
-    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status, victims,
+    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, scale_down,
+    set_status,
 };
 
 /// The condition of a workload that cannot create pods.
@@ -201,7 +203,7 @@ impl ReplicaSetSync<'_> {
         } else if counts.active > wanted {
             let surplus = usize::try_from(counts.active - wanted).unwrap_or(0);
             let surplus = surplus.min(OPERATIONS_MAX);
-            let victims = victims::pods_to_delete(self.view, self.meta, surplus);
+            let victims = scale_down::pods_to_delete(self.view, self.meta, surplus);
             self.delete(
                 result,
                 &[expect_version(self.key, &self.meta.resource_version)],

@@ -1,7 +1,9 @@
 //! Stores the current and past templates of a StatefulSet or DaemonSet as ControllerRevisions.
 
+use model::apply::equality;
 use model::name::SUBDOMAIN_MAX;
-use model::{Kind, object, same, template_hash};
+use model::pod_spec::template_hash;
+use model::{Kind, object};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ControllerRevision, ControllerRevisionData, ObjectMeta, PodTemplateSpec};
@@ -62,7 +64,11 @@ impl<'a> Revisions<'a> {
         };
         // Prefer an exact match to an equivalent template, which would replace the running pods.
         let exact = all.iter().rev().find(|(_, one)| kept(one, PartialEq::eq));
-        let found = exact.or_else(|| all.iter().rev().find(|(_, one)| kept(one, same::templates_equal)));
+        let found = exact.or_else(|| {
+            all.iter()
+                .rev()
+                .find(|(_, one)| kept(one, equality::templates_equal))
+        });
         let Some((key, update)) = found.copied() else {
             create_revision(owner, result, newest.saturating_add(1));
             return None;

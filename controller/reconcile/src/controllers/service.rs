@@ -6,9 +6,9 @@ use model::object;
 use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
 use state::State;
 use state::key::ObjectKey;
-use state::nodes::load_balancer_address;
-use state::services::is_local_balancer;
-use state::view::endpoints::{as_service, serving_nodes};
+use state::kinds::nodes::load_balancer_address;
+use state::kinds::services::is_local_balancer;
+use state::node_view::endpoints::{as_service, serving_nodes};
 
 use super::{ReconcileContext, ReconcileResult, set_status};
 

@@ -15,10 +15,11 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{ObjectMeta, StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use state::event::EventSubject;
+use state::identity;
 use state::key::ObjectKey;
+use state::kinds::pod_ordinal;
+use state::node_view::endpoints::is_selected_by_service;
 use state::record::{PodRecord, ROUTING_WAIT_MS_MAX, is_recently_ready, may_be_unrouted, millis};
-use state::view::endpoints::is_selected_by_service;
-use state::{identity, ordinal};
 
 use super::replica_set::{PodAdopter, admitted_pod_count, adopt_object, adoptable, pods};
 use super::revisions::{RevisionOwner, Revisions};
@@ -142,7 +143,7 @@ impl StatefulSetSync<'_> {
 
     fn ordinal(&self, key: &ObjectKey, pod: &PodRecord) -> Option<i32> {
         pod.ordinal
-            .filter(|number| key.name() == ordinal::pod_name(self.key.name(), *number))
+            .filter(|number| key.name() == pod_ordinal::pod_name(self.key.name(), *number))
     }
 
     fn stage(&self, result: &mut ReconcileResult, key: &ObjectKey, pod: &PodRecord) -> PodStage {
@@ -224,7 +225,7 @@ impl StatefulSetSync<'_> {
         let now = state.revision().to_string();
         let named = ordinals
             .iter()
-            .map(|number| (*number, ordinal::pod_name(self.key.name(), *number)));
+            .map(|number| (*number, pod_ordinal::pod_name(self.key.name(), *number)));
         let free = named.filter(|(_, name)| !state.has_record(Kind::Pod, self.key.namespace(), name));
         let mut new: Vec<NewPod> = free
             .map(|(number, name)| NewPod {

@@ -10,7 +10,7 @@ use proto::state::v1::{BindClaim, Remove};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim};
 use state::fit::NodeInfo;
 use state::key::ObjectKey;
-use state::storage;
+use state::kinds::storage;
 
 use super::{ReconcileContext, ReconcileResult};
 

@@ -11,7 +11,7 @@ use model::kinds::persistent_volume_claim::READ_WRITE_ONCE_POD;
 use proto::v1::{PersistentVolumeClaim, PodSpec};
 use state::State;
 use state::key::ObjectKey;
-use state::storage::{self, ClaimPlacement, NodeRestriction};
+use state::kinds::storage::{self, ClaimPlacement, NodeRestriction};
 
 /// The claims and volumes that the bindings of one turn take.
 #[derive(Debug, Default)]

@@ -13,13 +13,13 @@ use model::kinds::priority_class::NEVER;
 use smol_str::SmolStr;
 use state::State;
 use state::fit::NodeInfo;
+use state::fit::node_load::NodeLoad;
 use state::key::ObjectKey;
-use state::load::NodeLoad;
 use state::record::{PodRecord, Template, millis};
 
-use super::choose::PlacementRequest;
+use super::node_selection::PlacementRequest;
 use super::{InterPodConstraints, NodeIndex};
-use crate::cache::classes::PodClasses;
+use crate::cache::pod_classes::PodClasses;
 
 /// Nodes that are evaluated pod by pod. The nodes that need the lowest-priority victims come first.
 const NODES_MAX: usize = 100;

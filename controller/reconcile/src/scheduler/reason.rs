@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::object;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, ObjectMeta, Pod, PodStatus};
-use state::conditions;
+use state::fields::conditions;
 use state::fit::{FilterFailure, NodeInfo, describe_failure};
 use state::key::ObjectKey;
 use state::record::{PodRecord, Template, millis, timestamp};

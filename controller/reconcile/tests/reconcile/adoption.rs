@@ -5,8 +5,8 @@ use model::Kind;
 use model::object::{self, from};
 use proto::v1::{JobSpec, Object, ObjectMeta};
 
-use crate::board::Leader;
 use crate::daemon_set::daemon_set_variant;
+use crate::incremental::Leader;
 use crate::job::{active_pods, finish_pod, status};
 use crate::replication_controller::controller;
 use crate::support::*;

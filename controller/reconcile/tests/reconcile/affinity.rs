@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use model::object::{self, from};
-use model::{Kind, default, read, taint};
+use model::pod_spec::taint;
+use model::{Kind, default, read};
 use proto::v1::{Deployment, Pod};
 use reconcile::scheduler::explain;
 
-use crate::board::Leader;
 use crate::daemon_set::daemon_set_variant;
+use crate::incremental::Leader;
 use crate::support::*;
 
 /// Creates n1 and n2 in zone a, and n3 and n4 in zone b. n1 and n3 have SSDs.

@@ -11,10 +11,11 @@ use proto::v1::{
     HorizontalPodAutoscalerStatus, Pod,
 };
 use reconcile::autoscaler::{self, Autoscalers, ContainerUsage, PodUsages};
-use state::{SCHEMA_LEVEL, advice, rbac::RbacUser};
+use state::rbac::RbacUser;
+use state::{SCHEMA_LEVEL, warnings};
 
-use crate::board::Leader;
-use crate::budget::run_agents;
+use crate::disruption_budget::run_agents;
+use crate::incremental::Leader;
 use crate::support::*;
 
 /// A pod's CPU request, in microseconds per second.
@@ -297,7 +298,7 @@ fn manifest_with_replicas_gets_a_warning() {
     let web = object::from(deployment("web", 3, "web:1"));
     let who = RbacUser::authenticated("", &[]);
     let told = |fixture: &Fixture, object| -> Vec<String> {
-        let advice = advice::for_applied(&fixture.leader.state, &who, &[Some(object)]).into_iter();
+        let advice = warnings::for_applied(&fixture.leader.state, &who, &[Some(object)]).into_iter();
         advice.map(|advice| advice.path).collect()
     };
     assert_eq!(

@@ -6,7 +6,7 @@ use proto::state::v1::SetStatus;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, CronJob, CronJobSpec, Job, JobSpec, JobStatus, JobTemplateSpec, ObjectMeta};
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::support::*;
 
 const MINUTE: i64 = 60_000;

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use model::Kind;
+use model::annotations::at_most_once;
 use model::object::{self, from};
-use model::{Kind, at_most_once};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Bind, DeleteOp};
 use proto::v1::int_or_string::Value;
@@ -13,7 +14,7 @@ use proto::v1::{
 };
 use state::State;
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::support::*;
 
 fn rolling(unavailable: i32, surge: i32) -> Option<DaemonSetUpdateStrategy> {

@@ -1,13 +1,13 @@
 //! Enabling and disabling pod traffic encryption, and the items that nodes receive in each phase.
 
-use model::encryption::{ANNOTATION, KEYS_ANNOTATION, PORT_ANNOTATION};
+use model::annotations::encryption::{ANNOTATION, KEYS_ANNOTATION, PORT_ANNOTATION};
 use model::object::{self, from};
 use proto::node::v1::item::Item;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, NodeStatusUpdate, StatusBatch};
 use proto::v1::{NodeAddress, NodeStatus, NodeSystemInfo};
 use reconcile::NodeLiveness;
-use state::view::items;
+use state::node_view::items;
 use state::{SCHEMA_LEVEL, State};
 
 use crate::support::*;

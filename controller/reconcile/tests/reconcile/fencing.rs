@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use model::at_most_once::{ANNOTATION, ENABLED};
+use model::annotations::at_most_once::{ANNOTATION, ENABLED};
 use model::object::from;
 use proptest::prelude::*;
 use proto::state::v1::command::Kind as Body;

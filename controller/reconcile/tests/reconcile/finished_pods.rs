@@ -8,7 +8,7 @@ use proto::state::v1::operation::Operation as Op;
 use proto::v1::{JobSpec, PodStatus};
 use state::{PodVersions, State};
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::job::{active_pods, finish_pod, leader_with_job, status, true_conditions};
 use crate::support::*;
 

@@ -298,7 +298,7 @@ fn undo_replaces_all_last_applied_configs() {
         };
         user_command("ada", "undo", 2_000, Op::Undo(Box::new(undo)))
     };
-    assert_eq!(state::level::for_command(&undo(&[])), 7);
+    assert_eq!(state::schema_level::for_command(&undo(&[])), 7);
     for refused in [&["ctl", "ctl"][..], &[""], &["m"; state::MANAGERS_MAX + 1]] {
         assert!(!state.apply(&undo(refused)).is_applied());
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use model::indexes::Indexes;
+use model::kinds::job::indexes::Indexes;
 use model::{Kind, object};
 use proptest::prelude::*;
 use proto::node::v1::item;
@@ -16,10 +16,10 @@ use proto::v1::{
     PodStatus, SuccessPolicy, SuccessPolicyRule,
 };
 use reconcile::{Lease, NodeLiveness, Reconciler};
-use state::view::NodeView;
+use state::node_view::NodeView;
 use state::{SCHEMA_LEVEL, State};
 
-use crate::budget::evict;
+use crate::disruption_budget::evict;
 use crate::job::{
     active_pods, any_pod_event, apply_pod_event, delete_pod, finish_pod, leader_with_job, put_job,
     report_pod, status, true_conditions,

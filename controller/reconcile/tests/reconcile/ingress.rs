@@ -12,12 +12,12 @@ use proto::v1::{
     IngressSpec, IngressTls, NodeAddress, NodeStatus, NodeSystemInfo, Object, ObjectMeta, ReplicaSet,
     ServiceBackendPort,
 };
-use state::level::INGRESSES;
+use state::node_view::NodeView;
 use state::rbac::{ADMINS, RbacUser};
-use state::view::NodeView;
-use state::{SCHEMA_LEVEL, State, advice};
+use state::schema_level::INGRESSES;
+use state::{SCHEMA_LEVEL, State, warnings};
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::service::service_of_type;
 use crate::support::*;
 
@@ -178,7 +178,7 @@ fn status_of_another_ingress_controller_is_kept() {
         RbacUser::authenticated("root", &[ADMINS.to_owned()]),
         get(&state, "Ingress", "shop"),
     );
-    let warned = advice::for_applied(&state, &admin, &[Some(&shop)]);
+    let warned = warnings::for_applied(&state, &admin, &[Some(&shop)]);
     assert!(
         warned
             .iter()
@@ -309,7 +309,7 @@ fn unserved_ingress_and_missing_secret_get_warnings() {
     let mut state = four_node_cluster();
     let told = |object: &Object| {
         let who = RbacUser::authenticated("ada", &[ADMINS.to_owned()]);
-        let said = advice::for_applied(&state, &who, &[Some(object)]).into_iter();
+        let said = warnings::for_applied(&state, &who, &[Some(object)]).into_iter();
         said.map(|advice| (advice.path, advice.message))
             .collect::<Vec<_>>()
     };

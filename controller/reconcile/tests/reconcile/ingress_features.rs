@@ -4,7 +4,7 @@ use model::kinds::ingress::{IngressOptions, Redirect};
 use model::{default, object, read};
 use proto::node::v1::item::Item;
 use proto::v1::{Ingress, Object};
-use state::{SCHEMA_LEVEL, State, view};
+use state::{SCHEMA_LEVEL, State, node_view};
 
 use crate::support::*;
 
@@ -37,7 +37,7 @@ fn cluster_with_node() -> State {
 }
 
 fn on_node(state: &State) -> Option<Ingress> {
-    view::items(state, "n1")
+    node_view::items(state, "n1")
         .into_iter()
         .find_map(|item| match item.item? {
             Item::Object(object) => object::into(*object),

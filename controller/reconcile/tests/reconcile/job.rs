@@ -9,7 +9,7 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{CreatePods, DeleteOp, NewPod};
 use proto::v1::{ContainerStatus, Job, JobSpec, JobStatus, Pod, PodStatus};
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::support::*;
 use crate::volumes::node_report;
 

@@ -4,7 +4,7 @@ use model::Kind;
 use model::object::{self, from};
 use proto::v1::{Namespace, NamespaceSpec, NetworkPolicy, Object};
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::support::*;
 
 fn in_shop(mut object: Object, finalizers: &[String]) -> Object {

@@ -6,8 +6,8 @@ use model::pod_security::{DEFAULT_LEVEL, ENFORCE, Level, Standard};
 use proto::v1::object::Object as Any;
 use proto::v1::{JobSpec, Object, RollingUpdateStatefulSetStrategy, StatefulSetUpdateStrategy};
 
-use crate::board::Leader;
 use crate::daemon_set::daemon_set_variant;
+use crate::incremental::Leader;
 use crate::replication_controller::controller;
 use crate::support::*;
 

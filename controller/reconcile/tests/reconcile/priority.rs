@@ -7,8 +7,8 @@ use proto::v1::{Object, ObjectMeta, Pod, PodSpec, PriorityClass, ReplicaSet};
 use reconcile::Reconciler;
 use state::{SCHEMA_LEVEL, State};
 
-use crate::board::Leader;
-use crate::budget::{BudgetLimit, budget};
+use crate::disruption_budget::{BudgetLimit, budget};
+use crate::incremental::Leader;
 use crate::simulation::Cluster;
 use crate::support::*;
 

@@ -13,7 +13,7 @@ use proto::v1::{ContainerPort, Object, OwnerReference, Pod};
 use reconcile::{Lease, NodeLiveness};
 use state::{Outcome, State, invariant};
 
-use crate::rotation::{ca_begin, ca_holder, ca_id};
+use crate::ca_rotation::{ca_begin, ca_holder, ca_id};
 use crate::support::*;
 
 const KINDS: [&str; 6] = [

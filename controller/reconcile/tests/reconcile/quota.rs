@@ -8,7 +8,7 @@ use proto::v1::{
 };
 use state::{SCHEMA_LEVEL, State};
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::support::*;
 
 fn amount(text: &str) -> Quantity {

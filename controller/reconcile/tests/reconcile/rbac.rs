@@ -10,7 +10,7 @@ use proto::v1::{
 };
 use reconcile::NodeLiveness;
 use state::rbac::{self, Access, EscalationError, Grant, RbacUser};
-use state::{SCHEMA_LEVEL, State, level};
+use state::{SCHEMA_LEVEL, State, schema_level};
 
 use crate::support::*;
 
@@ -539,7 +539,10 @@ fn aggregated_role_gets_only_the_selected_rules() {
     role.aggregation_rule = Some(AggregationRule {
         cluster_role_selectors: vec![selector],
     });
-    assert_eq!(level::for_command(&transaction(0, vec![put(all.clone())])), 6);
+    assert_eq!(
+        schema_level::for_command(&transaction(0, vec![put(all.clone())])),
+        6
+    );
     let pods = labelled("pods", "to-watch", &["v1 pods get", "v1 nodes get"]);
     run(&mut state, 1, vec![put(pods), put(all)]);
     assert_eq!(

@@ -6,7 +6,7 @@ use proto::v1::{NodeSystemInfo, Pod, PodStatus, PriorityClass, ResourceQuota};
 use reconcile::scheduler;
 use state::{SCHEMA_LEVEL, State};
 
-use crate::board::Leader;
+use crate::incremental::Leader;
 use crate::quota::{limit_range, quota};
 use crate::support::*;
 use crate::taints::toleration;
@@ -220,7 +220,7 @@ fn shrinking_pod_holds_its_capacity_until_resized() {
     labels.insert("a".to_owned(), "b".to_owned());
     leader.put_pod(shown);
     leader.report_generation("a", 1, &["Other"]);
-    leader.report_generation("a", 2, &[model::resize::IN_PROGRESS]);
+    leader.report_generation("a", 2, &[model::pod_spec::resize::IN_PROGRESS]);
     assert_eq!(
         (node_of(&leader.state, "b"), used(&leader.state)),
         (String::new(), "3".to_owned())

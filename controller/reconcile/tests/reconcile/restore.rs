@@ -553,7 +553,7 @@ fn old_backup_neither_recreates_nor_removes_volumes() {
     };
     assert_eq!(volume.metadata.as_ref().unwrap().uid, uid);
     assert!(volume.status.as_ref().unwrap().made);
-    let items = state::view::items(&state, "n1");
+    let items = state::node_view::items(&state, "n1");
     assert!(
         !items.iter().any(|item| item.key.starts_with("PersistentVolume/")),
         "{items:?}"

@@ -6,7 +6,7 @@ use model::{Kind, object};
 use proptest::prelude::*;
 use proto::state::v1::Key;
 use proto::v1::{EndpointSlice, Object, ObjectMeta, Pod, Service, ServiceSpec};
-use state::view::slices::{self, PodCache, SliceGenerator};
+use state::node_view::slices::{self, PodCache, SliceGenerator};
 use state::{NameFilter, SCHEMA_LEVEL, Scope, State, invariant};
 
 use crate::support::*;

@@ -206,8 +206,8 @@ fn pod_on_a_lost_node_stays_until_it_cannot_be_running() {
             let template = set.spec.as_mut().unwrap().template.as_mut().unwrap();
             let annotations = &mut template.metadata.as_mut().unwrap().annotations;
             annotations.insert(
-                model::at_most_once::ANNOTATION.to_owned(),
-                model::at_most_once::ENABLED.to_owned(),
+                model::annotations::at_most_once::ANNOTATION.to_owned(),
+                model::annotations::at_most_once::ENABLED.to_owned(),
             );
         }
         cluster.put(from(set));

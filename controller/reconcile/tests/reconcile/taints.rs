@@ -1,12 +1,13 @@
 //! Taints and tolerations, for scheduling and for eviction.
 
+use model::Kind;
 use model::object::{self, from};
-use model::{Kind, taint};
+use model::pod_spec::taint;
 use proto::v1::object::Object as Any;
 use proto::v1::{Pod, Taint, Toleration};
 
-use crate::board::Leader;
 use crate::daemon_set::daemon_set_variant;
+use crate::incremental::Leader;
 use crate::support::*;
 
 pub(crate) fn toleration(key: &str, effect: &str, seconds: Option<i32>) -> Toleration {

@@ -14,7 +14,7 @@ use proto::v1::{
     PersistentVolumeClaimSpec, PersistentVolumeClaimTemplate, PersistentVolumeClaimVolumeSource,
     PersistentVolumeSpec, Pod, Quantity, Volume, VolumeNodeAffinity, VolumeResources,
 };
-use state::view::items;
+use state::node_view::items;
 use state::{SCHEMA_LEVEL, State};
 
 use crate::support::*;

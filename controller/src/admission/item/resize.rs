@@ -1,7 +1,8 @@
 //! In-place resize: only the CPU and memory of a pod's containers may change. The state checks whether the new amounts are available.
 
+use model::object;
+use model::pod_spec::resize;
 use model::validate::{self, FieldError};
-use model::{object, resize};
 use proto::v1::{Object, Pod, PodSpec};
 use state::State;
 
@@ -34,7 +35,7 @@ pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> 
         }),
         Err(errors) => return errors,
     };
-    match super::part::find_forbidden_change(stored, pod) {
+    match super::pod_subresource::find_forbidden_change(stored, pod) {
         Some(path) => refuse(path, "a resize can change only the CPU and memory of containers"),
         None => validate::update(&resized, wanted),
     }

@@ -9,9 +9,9 @@ use hyper::body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::api::cost;
-use crate::api::intake::Charge;
-use crate::api::wire::{self, MESSAGE_BYTES_MAX, MessageSplitter, MethodInfo, PREFIX_BYTES};
+use crate::api::guard::buffer_quota::Charge;
+use crate::api::guard::memory_cost;
+use crate::api::guard::wire::{self, MESSAGE_BYTES_MAX, MessageSplitter, MethodInfo, PREFIX_BYTES};
 
 /// A unary request must arrive completely within this time.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -45,7 +45,7 @@ pub(super) async fn receive(
         Checks::Strict(input) => {
             let bytes = collect(body, MESSAGE_BYTES_MAX, &mut charge).await?;
             let bytes = bytes.ok_or_else(|| wire::too_large(MESSAGE_BYTES_MAX + 1))?;
-            cost::reserve_for_body(input, &bytes, &mut charge).await?;
+            memory_cost::reserve_for_body(input, &bytes, &mut charge).await?;
             wire::check_all(input, &bytes)?;
             bytes
         }
@@ -137,7 +137,7 @@ fn check_stream(body: Body, input: Option<&'static MethodInfo>, charge: Charge) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::intake::BufferQuota;
+    use crate::api::guard::buffer_quota::BufferQuota;
 
     #[tokio::test]
     async fn partial_message_is_charged_until_the_stream_is_dropped() {

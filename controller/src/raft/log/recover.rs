@@ -15,9 +15,9 @@ use std::io;
 use std::sync::Arc;
 
 use super::LogError;
-use super::core::{IndexUpdate, Segment, SegmentWriter};
 use super::format::{self, Record, SegmentEncryption, SegmentError};
 use super::index::{Index, OpenSegment};
+use super::segments::{IndexUpdate, Segment, SegmentWriter};
 use crate::store::{Dir, File};
 use seal::Keys;
 

@@ -9,9 +9,9 @@ use openraft::storage::IOFlushed;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::{mpsc, oneshot};
 
-use super::core::{FRAME_BYTES, IndexUpdate, PreallocatedSegment, SegmentWriter};
 use super::format::Record;
 use super::index::Index;
+use super::segments::{FRAME_BYTES, IndexUpdate, PreallocatedSegment, SegmentWriter};
 use super::{LogError, WriteMode};
 use crate::raft::types::{Entry, LogId, Types, Vote};
 use crate::store::Dir;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::object;
-use model::uses::{self, ObjectRef};
+use model::pod_spec::references::{self, ObjectRef};
 use proto::v1::Pod;
 use rpc::v1::{Desired, HeldPod, Leaving};
 use state::{PodVersions, State};
 
-use crate::session::account;
+use crate::session::service_account;
 
 /// The pods that an agent was sent, or listed in its Hello.
 #[derive(Debug)]
@@ -80,7 +80,7 @@ impl SentPods {
                     revision,
                 });
                 outdated.push((
-                    account::resolve_automount(state, state.resolve_volumes(pod)),
+                    service_account::resolve_automount(state, state.resolve_volumes(pod)),
                     leaving,
                 ));
             }
@@ -90,7 +90,7 @@ impl SentPods {
     }
 
     fn insert(&mut self, uid: &str, version: u64, pod: &Pod) {
-        let uses = uses::referenced_objects(pod);
+        let uses = references::referenced_objects(pod);
         for used in &uses {
             *self.references.entry(used.clone()).or_default() += 1;
         }

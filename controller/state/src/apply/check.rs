@@ -1,6 +1,6 @@
 //! Checks that apply to every written object.
 
-use model::custom;
+use model::crd;
 use proto::Message;
 use proto::v1::Object;
 
@@ -46,7 +46,7 @@ pub(super) fn check_object(key: &ObjectKey, object: &Object) -> Result<(), Rejec
     }
     // The key of a custom resource is prefixed with the name of its CRD.
     let own = match key.kind.is_custom() {
-        true => custom::split_name(key.name()).1,
+        true => crd::split_name(key.name()).1,
         false => key.name(),
     };
     if !is_valid_name(own) || (key.kind.namespaced() && !is_valid_name(key.namespace())) {

@@ -6,11 +6,11 @@ use proto::state::v1::{DeleteOp, Remove};
 use proto::v1::object::Object as Any;
 
 use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
-use crate::job::DISCARDED;
 use crate::key::ObjectKey;
-use crate::level;
-use crate::namespaces;
+use crate::kinds::job::DISCARDED;
+use crate::kinds::namespaces;
 use crate::record::{CompactStatus, PodRecord, Record};
+use crate::schema_level;
 use model::Kind;
 use model::object::{self, FOREGROUND};
 
@@ -88,7 +88,7 @@ impl ApplyContext {
     fn erase_or_mark(&mut self, key: &ObjectKey, record: &Record, foreground: bool) {
         let mut finalizers = record.finalizers().to_vec();
         finalizers.retain(|finalizer| finalizer != FOREGROUND);
-        if foreground && self.state.level() >= level::FINALIZERS {
+        if foreground && self.state.level() >= schema_level::FINALIZERS {
             finalizers.push(FOREGROUND.to_owned());
         }
         if finalizers.is_empty() && !foreground {
@@ -156,7 +156,7 @@ impl ApplyContext {
     /// Operators that react only to new generations must notice a deletion (Kubernetes,
     /// apiserver/pkg/registry/generic/registry/store.go, `markAsDeleting`). Kinds without a generation keep 0.
     fn generation_when_deleted(&self, generation: i32) -> i32 {
-        let rises = generation > 0 && self.state.level() >= level::GENERATION_ON_DELETION;
+        let rises = generation > 0 && self.state.level() >= schema_level::GENERATION_ON_DELETION;
         generation.saturating_add(i32::from(rises))
     }
 

@@ -12,12 +12,12 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Job, JobSpec, JobStatus, Object, PodStatus};
 
 use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
-use crate::conditions::{self, DISRUPTION_TARGET};
-use crate::job::{
+use crate::fields::conditions::{self, DISRUPTION_TARGET};
+use crate::key::ObjectKey;
+use crate::kinds::job::{
     DISCARDED, FinishedPod, POD_FAILURE_POLICY, blocks_replacement, count_finished_pod, is_indexed,
     pending_index_filter, trim_indexes,
 };
-use crate::key::ObjectKey;
 use crate::record::{CompactStatus, PodRecord, Record, controller_ref};
 
 impl ApplyContext {

@@ -9,11 +9,11 @@ use proto::{Message, Timestamp};
 
 use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::OBJECT_BYTES_MAX;
-use crate::cidr::NodeCidrs;
 use crate::key::ObjectKey;
-use crate::level::BETA_NODE_LABELS;
+use crate::kinds::pod_cidr::NodeCidrs;
 use crate::record::Record;
-use model::taint::NO_EXECUTE;
+use crate::schema_level::BETA_NODE_LABELS;
+use model::pod_spec::taint::NO_EXECUTE;
 use model::{Kind, object};
 
 /// The labels of every node: hostname, OS and architecture, the last two also under their deprecated names. A manifest that omits them does

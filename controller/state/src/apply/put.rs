@@ -11,18 +11,19 @@ use smol_str::SmolStr;
 use super::check::{check_applied_config, check_object, is_valid_name};
 use super::node::{set_taint_times, well_known_labels};
 use super::{ApplyContext, Rejection, RejectionReason, reject, storage, transaction};
-use crate::definitions;
-use crate::job;
+use crate::admission::qos;
 use crate::key::ObjectKey;
-use crate::level::{INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, required_agent_level};
-use crate::ordinal;
-use crate::qos;
+use crate::kinds::crds;
+use crate::kinds::job;
+use crate::kinds::pod_ordinal;
+use crate::kinds::storage::has_claims;
+use crate::last_applied;
 use crate::rbac::aggregate::with_aggregated_rules;
 use crate::record::{CompactStatus, PodRecord, Record, Template};
-use crate::said;
-use crate::storage::has_claims;
+use crate::schema_level::{INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, required_agent_level};
 use crate::{MANAGERS_MAX, OPERATIONS_MAX, REVISION_ANNOTATION};
-use model::{Kind, at_most_once, default, object};
+use model::annotations::at_most_once;
+use model::{Kind, default, object};
 
 /// Most nodes that a rejection names.
 const NODES_NAMED_MAX: usize = 5;
@@ -61,7 +62,7 @@ impl ApplyContext {
         if self.state.records.contains_key(&key) {
             self.state
                 .last_applied
-                .replace(&key, said::encode_configs(&undo.said));
+                .replace(&key, last_applied::encode_configs(&undo.said));
         }
         self.add_to_reply(&key);
         Ok(())
@@ -213,7 +214,7 @@ impl ApplyContext {
         meta.deletion_grace_period_seconds = None;
         object::init_status(&mut object);
         storage::mark_provisioned(&mut object);
-        definitions::accept_names(&self.state, &mut object, &self.time);
+        crds::accept_names(&self.state, &mut object, &self.time);
         self.store(key.clone(), object);
         Ok(())
     }
@@ -337,7 +338,7 @@ impl ApplyContext {
             }
             let is_set = owner.kind == Kind::StatefulSet;
             let is_named = match pod.ordinal {
-                Some(number) => is_set && pod.name == ordinal::pod_name(owner.name(), number),
+                Some(number) => is_set && pod.name == pod_ordinal::pod_name(owner.name(), number),
                 None => !is_set,
             };
             if !is_named {
@@ -424,11 +425,11 @@ impl ApplyContext {
         }
         let mut meta = pod.metadata.clone().unwrap_or_default();
         if old.ordinal.is_some() {
-            ordinal::strip_labels(&mut meta.labels);
+            pod_ordinal::strip_labels(&mut meta.labels);
             let shared = old.template.spec().map(|spec| spec.hostname.as_str());
             shared.unwrap_or_default().clone_into(&mut spec.hostname);
             if let Some(shared) = old.template.spec() {
-                ordinal::strip_claims(&mut spec, shared, key.name());
+                pod_ordinal::strip_claims(&mut spec, shared, key.name());
             }
         }
         if old.index.is_some() {
@@ -470,7 +471,7 @@ impl ApplyContext {
         meta.deletion_grace_period_seconds = before.deletion_grace_period_seconds;
         keep_system_metadata(meta, before, key.kind, self.state.level());
         object::copy_status(&mut new, old);
-        definitions::accept_names(&self.state, &mut new, &self.time);
+        crds::accept_names(&self.state, &mut new, &self.time);
         self.keep_binding(&mut new, old)?;
         set_taint_times(&mut new, old, self.time);
         let spec_changed = keep_immutable_fields(key, &mut new, old)?;

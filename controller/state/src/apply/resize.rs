@@ -1,27 +1,28 @@
 //! In-place pod resize. The node decides when to resize; until then the pod counts with the larger of its old and new requests. The old
 //! requests are kept in the template (`heldRequests`), so that pod records do not grow.
 
-use model::resize;
+use model::pod_spec::resize;
 use proto::v1::{ObjectMeta, PodSpec, PodStatus, Quantity};
 
 use super::{ApplyContext, Rejection, RejectionReason, reject};
+use crate::admission::qos;
+use crate::fields::quantity::{Requests, bytes, cpu, format_bytes, format_cpu, parse_entry};
 use crate::key::ObjectKey;
-use crate::quantity::{Requests, bytes, cpu, format_bytes, format_cpu, parse_entry};
 use crate::record::PodRecord;
+use crate::schema_level;
 use crate::store::State;
-use crate::{level, qos};
 
 impl State {
     /// Whether the cluster's schema level supports in-place resize.
     pub fn supports_resize(&self) -> bool {
-        self.level() >= level::RESIZE
+        self.level() >= schema_level::RESIZE
     }
 
     /// Returns why the pod's node can never grant these requests.
     fn infeasible_reason(&self, pod: &PodRecord, wanted: &Requests) -> Option<String> {
         let name = &pod.node;
         let node = self.node(name)?;
-        if level::agent_level(node) < level::RESIZE {
+        if schema_level::agent_level(node) < schema_level::RESIZE {
             return Some(format!(
                 "the agent of node {name} is of an earlier version: upgrade it first"
             ));

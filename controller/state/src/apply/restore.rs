@@ -26,15 +26,16 @@ use proto::v1::{Condition, Node, NodeStatus};
 use super::node::well_known_labels;
 use super::put::initial_status;
 use super::{ApplyContext, Rejection, RejectionReason, reject};
-use crate::cidr::{NodeCidrs, first_address};
 use crate::key::ObjectKey;
-use crate::level::LAST_APPLIED_IN_HISTORY;
-use crate::nodes::NODE_STATUS_UNKNOWN;
+use crate::kinds::namespaces;
+use crate::kinds::nodes::NODE_STATUS_UNKNOWN;
+use crate::kinds::pod_cidr::{NodeCidrs, first_address};
 use crate::rbac::defaults;
 use crate::record::{PodRecord, Record, millis};
+use crate::schema_level::LAST_APPLIED_IN_HISTORY;
 use crate::snapshot::REVISION_MAX;
 use crate::store::State;
-use crate::{REQUEST_ID_BYTES_MAX, invariant, namespaces};
+use crate::{REQUEST_ID_BYTES_MAX, invariant};
 use model::{Kind, default};
 
 /// How much a restore raises the revision: more than the old cluster can have advanced since its backup. etcd recommends the same number,
@@ -356,7 +357,7 @@ impl ApplyContext {
             r#type: "Ready".to_owned(),
             status: "Unknown".to_owned(),
             reason: NODE_STATUS_UNKNOWN.to_owned(),
-            message: crate::storage::reattach::NOT_JOINED.to_owned(),
+            message: crate::kinds::storage::reattach::NOT_JOINED.to_owned(),
             last_transition_time: Some(self.time),
             ..Default::default()
         }

@@ -7,8 +7,8 @@ use proto::state::v1::Revocation;
 
 use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::NODE_REVOCATION_SECONDS;
-use crate::level::EXPIRED_CERTIFICATES;
 use crate::record::millis;
+use crate::schema_level::EXPIRED_CERTIFICATES;
 
 /// The most revocations that are stored. At the limit, revocations that are no longer needed are dropped.
 const REVOCATIONS_MAX: usize = 10_000;

@@ -8,11 +8,12 @@ use proto::v1::{Condition, PodStatus};
 use proto::{Message, Timestamp};
 
 use super::{ApplyContext, Rejection, RejectionReason, job, node, reject};
-use crate::conditions::DISRUPTION_TARGET;
+use crate::fields::conditions;
+use crate::fields::conditions::DISRUPTION_TARGET;
 use crate::key::ObjectKey;
 use crate::record::{CompactStatus, PodRecord, Record, is_finished};
 use crate::store::State;
-use crate::{LEADER_NODE_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX, conditions};
+use crate::{LEADER_NODE_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX};
 use model::kinds::job::GIVEN_UP;
 use model::{Kind, object};
 

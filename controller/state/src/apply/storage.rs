@@ -18,9 +18,9 @@ use proto::v1::{
 use super::{ApplyContext, Rejection, RejectionReason, reject, transaction};
 use crate::identity;
 use crate::key::ObjectKey;
-use crate::level::VOLUME_SIZE_LIMITS;
+use crate::kinds::storage::{self, format_nodes};
 use crate::record::{Record, Template, controller_ref};
-use crate::storage::{self, format_nodes};
+use crate::schema_level::VOLUME_SIZE_LIMITS;
 
 /// The phase of an unbound volume.
 const AVAILABLE: &str = "Available";

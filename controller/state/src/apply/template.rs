@@ -12,8 +12,8 @@ use proto::v1::{
 
 use super::put::shared_template;
 use super::{Rejection, RejectionReason, reject};
-use crate::job;
 use crate::key::ObjectKey;
+use crate::kinds::job;
 use crate::record::{Record, Template, controller_ref};
 use crate::store::State;
 

@@ -9,12 +9,14 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Object};
 
 use super::{ApplyContext, Rejection, RejectionReason, reject};
+use crate::fields::conditions;
 use crate::fit::NodeInfo;
 use crate::history::ChangeInfo;
 use crate::key::ObjectKey;
+use crate::kinds::storage;
 use crate::record::{CompactStatus, PodRecord, Record};
 use crate::store::State;
-use crate::{OPERATIONS_MAX, conditions, fit, level, rbac, storage};
+use crate::{OPERATIONS_MAX, fit, rbac, schema_level};
 use model::{Kind, object};
 
 impl ApplyContext {
@@ -67,7 +69,7 @@ impl ApplyContext {
             record.cloned()
         };
         let (revision, before) = (self.state.revision, record(&self.state));
-        let last_applied = (self.state.level() >= level::LAST_APPLIED_IN_HISTORY)
+        let last_applied = (self.state.level() >= schema_level::LAST_APPLIED_IN_HISTORY)
             .then(|| self.state.last_applied.get_encoded(&key));
         self.apply_operation(operation)?;
         if self.state.revision == revision {
@@ -218,7 +220,7 @@ impl ApplyContext {
             );
         }
         // The scheduler may have seen an older state, without the pods that another leader bound.
-        if self.state.level() >= level::FIT_CHECK_ON_BIND
+        if self.state.level() >= schema_level::FIT_CHECK_ON_BIND
             && let Some(why) = fit::rejection_message(&node, pod)
         {
             return reject(

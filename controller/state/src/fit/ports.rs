@@ -2,7 +2,7 @@
 
 use super::NodeInfo;
 use super::reason::FilterFailure;
-use crate::quantity::HostPort;
+use crate::fields::quantity::HostPort;
 use crate::record::Template;
 
 pub(super) fn check(node: &NodeInfo, template: &Template) -> Option<FilterFailure> {

@@ -4,12 +4,12 @@
 //! Unlike Bulkhead, Kubernetes schedules pods with requests on a node under memory pressure, including the replacement of a pod that was
 //! just evicted there.
 
-use model::taint::{NO_SCHEDULE, is_tolerated, system_taint};
+use model::pod_spec::taint::{NO_SCHEDULE, is_tolerated, system_taint};
 use proto::v1::Condition;
 
 use super::NodeInfo;
 use super::reason::FilterFailure;
-use crate::conditions;
+use crate::fields::conditions;
 use crate::record::Template;
 
 /// The pressure conditions, each with its taint.

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use model::huge_pages::PageSize;
+use model::pod_spec::huge_pages::PageSize;
 
 use super::{NodeInfo, affinity};
-use crate::quantity::{HostPort, format_bytes, format_cpu};
+use crate::fields::quantity::{HostPort, format_bytes, format_cpu};
 use crate::record::Template;
 
 /// The reason why a node rejects a pod. Messages list the reasons in this order.

@@ -1,6 +1,6 @@
 //! The filter for taints and tolerations.
 
-use model::taint::{NO_EXECUTE, PREFER_NO_SCHEDULE, UNSCHEDULABLE, is_tolerated, system_taint};
+use model::pod_spec::taint::{NO_EXECUTE, PREFER_NO_SCHEDULE, UNSCHEDULABLE, is_tolerated, system_taint};
 use proto::v1::Taint;
 
 use super::NodeInfo;
@@ -53,7 +53,7 @@ pub fn tolerates_cordon(template: &Template) -> bool {
     let tolerations = template.tolerations();
     !tolerations.is_empty()
         && is_tolerated(
-            &system_taint(UNSCHEDULABLE, model::taint::NO_SCHEDULE),
+            &system_taint(UNSCHEDULABLE, model::pod_spec::taint::NO_SCHEDULE),
             tolerations,
         )
 }

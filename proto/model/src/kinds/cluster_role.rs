@@ -2,11 +2,12 @@
 
 use proto::v1::ClusterRole;
 
+use crate::kinds::{rbac, workload};
+use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
 };
 use crate::validate::Errors;
-use crate::{name, rbac, workload};
 
 impl KindRules for ClusterRole {
     const INFO: KindInfo = KindInfo {

@@ -3,13 +3,15 @@
 use proto::v1::{Condition, CronJob, CronJobSpec, CronJobStatus};
 
 use super::job;
+use crate::cron::{Schedule, time_zone};
+use crate::display::age;
+use crate::kinds::workload;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
-use crate::schedule::{Schedule, time_zone};
 use crate::validate::{self, Errors};
-use crate::{age, default, name, workload};
+use crate::{default, name};
 
 /// Job names append a dash and the scheduled minute, and must still be valid label values.
 const NAME_BYTES_MAX: usize = 52;

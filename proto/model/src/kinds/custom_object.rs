@@ -1,5 +1,5 @@
 //! CustomObject and ClusterCustomObject: the internal kinds that store custom resources. Their CRDs determine the valid content
-//! ([`crate::custom`]).
+//! ([`crate::crd`]).
 
 use proto::v1::{ClusterCustomObject, Condition, CustomObject, CustomObjectStatus, Json};
 use serde_json::Value;
@@ -9,14 +9,14 @@ use crate::rules::{
     WorkloadFields,
 };
 use crate::validate::Errors;
-use crate::{custom, name};
+use crate::{crd, name};
 
 /// The internal apiVersion of both kinds. Clients never see it.
 const API_VERSION: &str = "bulkhead.io/v1";
 
 /// Validates a stored name, which joins the CRD's name and the object's name.
 fn name_of_both(text: &str) -> name::NameResult {
-    match text.split_once(custom::SEPARATOR) {
+    match text.split_once(crd::SEPARATOR) {
         Some((definition, own)) => {
             name::validate_dns1123_subdomain(definition).and_then(|()| name::validate_dns1123_subdomain(own))
         }

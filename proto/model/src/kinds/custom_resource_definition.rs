@@ -8,14 +8,15 @@ use proto::v1::{
 };
 use serde_json::Value;
 
-use crate::custom::{self, ESTABLISHED, Schema};
-use crate::jsonpath::Template;
+use crate::crd::{self, ESTABLISHED, Schema};
+use crate::display::age;
+use crate::display::jsonpath::Template;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell, has_condition,
 };
 use crate::validate::Errors;
-use crate::{Kind, age, default, name};
+use crate::{Kind, default, name};
 
 /// Suffixes of Kubernetes' own API groups. A CRD in such a group needs the approval annotation.
 const PROTECTED_GROUP_SUFFIXES: [&str; 2] = [".k8s.io", ".kubernetes.io"];
@@ -47,7 +48,7 @@ impl KindRules for CustomResourceDefinition {
         let conversion = spec.conversion.get_or_insert_default();
         default::set_if_empty(&mut conversion.strategy, "None");
         if let Some(names) = &mut spec.names {
-            (names.singular, names.list_kind) = (custom::singular(names), custom::list_kind(names));
+            (names.singular, names.list_kind) = (crd::singular(names), crd::list_kind(names));
         }
     }
 

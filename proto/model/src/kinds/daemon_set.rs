@@ -6,12 +6,15 @@ use proto::v1::{
     PodSpec, RollingUpdateDaemonSet, Toleration,
 };
 
+use crate::annotations::at_most_once;
+use crate::kinds::workload;
+use crate::pod_spec::taint;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{at_most_once, default, name, taint, workload};
+use crate::{default, name};
 
 impl KindRules for DaemonSet {
     const INFO: KindInfo = KindInfo {

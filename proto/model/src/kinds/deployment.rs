@@ -6,12 +6,14 @@ use proto::v1::{
     RollingUpdateDeployment,
 };
 
+use crate::annotations::at_most_once;
+use crate::kinds::workload;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{at_most_once, default, name, workload};
+use crate::{default, name};
 
 impl KindRules for Deployment {
     const INFO: KindInfo = KindInfo {

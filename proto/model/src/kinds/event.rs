@@ -3,11 +3,12 @@
 use proto::Timestamp;
 use proto::v1::{Event, MicroTime};
 
+use crate::display::age;
 use crate::rules::{
     BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{age, default, name};
+use crate::{default, name};
 
 /// The namespaces for events about cluster-scoped objects.
 const CLUSTER_EVENT_NAMESPACES: [&str; 2] = [default::NAMESPACE, "kube-system"];

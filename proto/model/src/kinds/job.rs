@@ -1,16 +1,19 @@
 //! Job: pods that run to completion (Kubernetes, pkg/apis/batch/validation).
 
+pub mod indexes;
 mod policy;
 
 use proto::v1::object::Object as Any;
 use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, Object, PodTemplate, PodTemplateSpec};
 
+use crate::display::age;
+use crate::kinds::workload;
+use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::{Errors, pod};
-use crate::{age, name, workload};
 
 /// The default `backoffLimit`.
 pub const BACKOFF_LIMIT: i32 = 6;

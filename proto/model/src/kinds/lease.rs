@@ -3,12 +3,13 @@
 use proto::Timestamp;
 use proto::v1::{Lease, LeaseSpec};
 
+use crate::display::age;
+use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell,
 };
 use crate::validate::Errors;
-use crate::{age, name};
 
 impl KindRules for Lease {
     const INFO: KindInfo = KindInfo {

@@ -7,7 +7,7 @@ use proto::v1::{LimitRange, LimitRangeItem, Quantity};
 
 use super::persistent_volume_claim::STORAGE;
 use crate::default::STANDARD_RESOURCES;
-use crate::huge_pages::{PageSize, SIZES};
+use crate::pod_spec::huge_pages::{PageSize, SIZES};
 use crate::quantity::{self, Amount};
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,

@@ -2,12 +2,13 @@
 
 use proto::v1::{Condition, Namespace, NamespaceStatus};
 
+use crate::annotations::wellknown;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{name, pod_security, wellknown};
+use crate::{name, pod_security};
 
 /// The entry of `spec.finalizers` that stands for the deletion of the namespace's content.
 pub const CONTENT_FINALIZER: &str = "kubernetes";

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use proto::v1::int_or_string::Value;
 use proto::v1::{IpBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec, PodSpec};
 
+use crate::kinds::workload::validate_label_selector;
+use crate::pod_spec::sidecar;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell,
@@ -13,8 +15,7 @@ use crate::rules::{
 use crate::selector::Labels;
 use crate::text::excerpt;
 use crate::validate::Errors;
-use crate::workload::validate_label_selector;
-use crate::{default, name, sidecar};
+use crate::{default, name};
 
 /// The policy type for incoming connections.
 pub const INGRESS: &str = "Ingress";

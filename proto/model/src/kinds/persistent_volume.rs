@@ -11,7 +11,7 @@ use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
-use crate::validate::{Errors, limits, placement, volume};
+use crate::validate::{Errors, limits, scheduling, volume};
 use crate::{default, name};
 
 /// The reclaim policy that keeps the data.
@@ -166,7 +166,7 @@ fn validate_affinity(errors: &mut Errors, spec: &PersistentVolumeSpec) {
         return;
     };
     match &affinity.required {
-        Some(selector) => placement::validate_node_selector(errors, "spec.nodeAffinity.required", selector),
+        Some(selector) => scheduling::validate_node_selector(errors, "spec.nodeAffinity.required", selector),
         None => errors.add(
             "spec.nodeAffinity.required",
             "is required: without a term no node has it",

@@ -8,12 +8,13 @@ use proto::v1::{
     Quantity,
 };
 
+use crate::kinds::workload;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{default, name, quantity, workload};
+use crate::{default, name, quantity};
 
 /// The resource name of the requested size.
 pub const STORAGE: &str = "storage";

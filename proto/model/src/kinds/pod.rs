@@ -1,17 +1,19 @@
 //! Pod: containers that share a node, an address and volumes.
 
-mod change;
 mod summary;
+mod update;
 
 use proto::v1::{Condition, Pod, PodStatus};
 
+use crate::annotations::at_most_once;
+use crate::pod_spec::sidecar;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell, wide,
 };
 use crate::validate::limits::POD_NAMES_BYTES_MAX;
 use crate::validate::{self, Errors};
-use crate::{at_most_once, default, name, sidecar};
+use crate::{default, name};
 
 pub use summary::{Summary, describe_termination, summarize};
 
@@ -63,7 +65,7 @@ impl KindRules for Pod {
 
     fn validate_update(&self, before: &Self, errors: &mut Errors) {
         if let (Some(before), Some(after)) = (&before.spec, &self.spec) {
-            change::validate_update(errors, before, after);
+            update::validate_update(errors, before, after);
         }
         // The annotation is immutable, because the node reads it when the pod starts.
         let is_at_most_once = |pod: &Self| {

@@ -4,12 +4,13 @@
 use proto::v1::int_or_string::Value;
 use proto::v1::{Condition, IntOrString, PodDisruptionBudget, PodDisruptionBudgetStatus};
 
+use crate::kinds::workload;
+use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{name, workload};
 
 impl KindRules for PodDisruptionBudget {
     const INFO: KindInfo = KindInfo {

@@ -2,12 +2,13 @@
 
 use proto::v1::{Condition, ReplicaSet, ReplicaSetStatus};
 
+use crate::kinds::workload;
+use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{name, workload};
 
 impl KindRules for ReplicaSet {
     const INFO: KindInfo = KindInfo {

@@ -2,13 +2,14 @@
 
 use proto::v1::{LabelSelector, ReplicaSet, ReplicaSetSpec, ReplicationController};
 
+use crate::kinds::workload;
+use crate::name;
 use crate::object::Typed;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell,
 };
 use crate::validate::{Errors, validate_labels};
-use crate::{name, workload};
 
 impl KindRules for ReplicationController {
     const INFO: KindInfo = KindInfo {

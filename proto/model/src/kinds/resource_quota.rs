@@ -94,7 +94,8 @@ impl QuotaResource {
         }
         let is_requested = |name: &&str| STANDARD_RESOURCES.contains(name);
         // Extended resources cannot be overcommitted, so their requests equal their limits.
-        let is_extended = |name: &&str| name.starts_with(crate::huge_pages::PREFIX) || name.contains('/');
+        let is_extended =
+            |name: &&str| name.starts_with(crate::pod_spec::huge_pages::PREFIX) || name.contains('/');
         match text {
             "pods" => return Ok(QuotaResource::Pods),
             "services.loadbalancers" => return Ok(QuotaResource::LoadBalancers),
@@ -105,8 +106,8 @@ impl QuotaResource {
         let requested = text
             .strip_prefix("requests.")
             .filter(|name| is_requested(name) || is_extended(name));
-        let requested = requested
-            .or(Some(text).filter(|name| is_requested(name) || name.starts_with(crate::huge_pages::PREFIX)));
+        let requested = requested.or(Some(text)
+            .filter(|name| is_requested(name) || name.starts_with(crate::pod_spec::huge_pages::PREFIX)));
         let limited = text.strip_prefix("limits.").filter(is_requested);
         match (requested, limited) {
             (Some(name), _) => Ok(QuotaResource::Requests(name.to_owned())),

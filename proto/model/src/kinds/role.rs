@@ -2,11 +2,12 @@
 
 use proto::v1::Role;
 
+use crate::kinds::rbac;
+use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
 };
 use crate::validate::Errors;
-use crate::{name, rbac};
 
 impl KindRules for Role {
     const INFO: KindInfo = KindInfo {

@@ -2,11 +2,12 @@
 
 use proto::v1::RoleBinding;
 
+use crate::kinds::rbac;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
 };
 use crate::validate::Errors;
-use crate::{default, name, rbac};
+use crate::{default, name};
 
 impl KindRules for RoleBinding {
     const INFO: KindInfo = KindInfo {

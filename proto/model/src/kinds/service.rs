@@ -12,13 +12,14 @@ use proto::v1::{Condition, IntOrString, PodSpec, Service, ServicePort, ServiceSp
 
 use super::network_policy::{Cidr, invalid_cidr_message};
 use crate::default::set_if_empty;
+use crate::name;
+use crate::pod_spec::sidecar;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell, wide,
 };
 use crate::text::excerpt;
 use crate::validate::{Errors, validate_labels};
-use crate::{name, sidecar};
 
 /// The `clusterIP` of a headless Service, whose DNS name resolves to the pods.
 pub const HEADLESS: &str = "None";

@@ -11,12 +11,13 @@ use proto::v1::{
 
 use super::persistent_volume_claim as claim;
 
+use crate::kinds::workload;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
 use crate::validate::{self, Errors};
-use crate::{Kind, default, name, workload};
+use crate::{Kind, default, name};
 
 /// The pod management policy that creates and terminates all pods in parallel.
 pub const PARALLEL: &str = "Parallel";

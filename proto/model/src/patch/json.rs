@@ -12,7 +12,7 @@
 use serde_json::Value;
 
 use super::{PatchError, patch_error};
-use crate::json_size::{DEPTH_MAX, JsonSize, NODES_MAX};
+use crate::encoding::json_size::{DEPTH_MAX, JsonSize, NODES_MAX};
 use crate::text::excerpt;
 
 /// Maximum number of operations in one patch (Kubernetes, apiserver/pkg/endpoints/handlers/patch.go, `maxJSONPatchOperations`).

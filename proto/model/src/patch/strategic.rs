@@ -7,7 +7,7 @@ use prost_reflect::{FieldDescriptor, MessageDescriptor};
 use serde_json::{Map, Value};
 
 use super::{PatchError, patch_error};
-use crate::merge::merge_keys;
+use crate::apply::merge::merge_keys;
 use crate::schema;
 
 /// Selects how an object or a list is patched: `merge`, `replace` or `delete`.

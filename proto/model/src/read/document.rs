@@ -175,7 +175,7 @@ impl Reader<'_> {
                 .push(manifest_error(self.file, *at, path, message.clone()));
         }
         let Some(message) = message else { return };
-        if let Err(cause) = crate::plain::check_object(&kind.message_name(), &message) {
+        if let Err(cause) = crate::encoding::precheck::check_object(&kind.message_name(), &message) {
             return self.add_error(root.position, "", cause.to_string());
         }
         let mut object = schema::decode_object(&message, kind);

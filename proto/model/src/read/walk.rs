@@ -12,10 +12,11 @@ use super::scalar::{self, Boolean, ScalarType};
 use super::tree::{Entry, Node, Value};
 use super::unsupported::{self, FieldContext};
 use super::{ERRORS_MAX, NODES_MAX, Position};
+use crate::encoding::wire;
 use crate::schema::{
     Cardinality, Field, INT_OR_STRING, JSON, MICRO_TIME, MessageInfo, QUANTITY, TIMESTAMP, Type,
 };
-use crate::{custom, quantity, schema, text, wire};
+use crate::{crd, quantity, schema, text};
 use cel::time;
 
 /// Base64 as Kubernetes decodes it: excess bits in the last character are ignored.
@@ -159,7 +160,7 @@ impl<'a> Walker<'a> {
             INT_OR_STRING => return self.read_int_or_string(node, outline),
             TIMESTAMP | MICRO_TIME => return self.read_timestamp(node, outline),
             JSON => {
-                let text = custom::canonical_json(self.untyped_value(node)?).text;
+                let text = crd::canonical_json(self.untyped_value(node)?).text;
                 return Some(encode_message(outline, [("text", WireValue::Bytes(text.into()))]));
             }
             _ => {}

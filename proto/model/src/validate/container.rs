@@ -9,8 +9,9 @@ use proto::v1::{
 use super::probe::{self, ProbeType};
 use super::{Errors, downward, lifecycle, limits, security, volume};
 use crate::default::{STANDARD_RESOURCES, is_requestable};
-use crate::huge_pages::{self, PageSize};
-use crate::{extended, image, name, quantity, resize, sidecar};
+use crate::pod_spec::huge_pages::{self, PageSize};
+use crate::pod_spec::{extended_resources, image, resize, sidecar};
+use crate::{name, quantity};
 
 /// Bulkhead's resource names for block I/O limits.
 const IO_LIMITS: [&str; 4] = [
@@ -268,7 +269,7 @@ fn validate_resources(errors: &mut Errors, path: &str, resources: &ResourceRequi
         .collect();
     validate_quantities(errors, &format!("{path}.requests"), &own, &[]);
     for (name, request) in &resources.requests {
-        let is_whole = extended::forbids_overcommit(name);
+        let is_whole = extended_resources::forbids_overcommit(name);
         let Some(limit) = resources.limits.get(name) else {
             if is_whole {
                 let message = "cannot be overcommitted, and needs a limit: add it to limits";
@@ -288,9 +289,12 @@ fn validate_resources(errors: &mut Errors, path: &str, resources: &ResourceRequi
             errors.add(format!("{path}.requests[{name}]"), message);
         }
     }
-    let mut kinds = resources.limits.keys().filter(|name| extended::is_extended(name));
-    if let Some(name) = kinds.nth(extended::KINDS_MAX) {
-        let most = extended::KINDS_MAX;
+    let mut kinds = resources
+        .limits
+        .keys()
+        .filter(|name| extended_resources::is_extended(name));
+    if let Some(name) = kinds.nth(extended_resources::KINDS_MAX) {
+        let most = extended_resources::KINDS_MAX;
         let message = format!("is one too many: at most {most} extended resources are possible");
         errors.add(format!("{path}.limits[{name}]"), message);
     }
@@ -300,8 +304,8 @@ fn validate_quantities(errors: &mut Errors, path: &str, amounts: &BTreeMap<Strin
     for (name, written) in amounts {
         let path = format!("{path}[{name}]");
         let pages = PageSize::from_resource(name);
-        if extended::is_extended(name) {
-            errors.check(&path, extended::validate_name(name));
+        if extended_resources::is_extended(name) {
+            errors.check(&path, extended_resources::validate_name(name));
         } else if pages.is_none()
             && !STANDARD_RESOURCES.contains(&name.as_str())
             && !more.contains(&name.as_str())
@@ -341,7 +345,7 @@ fn validate_quantities(errors: &mut Errors, path: &str, amounts: &BTreeMap<Strin
             Ok(amount) if more.contains(&name.as_str()) && (amount.is_zero() || !amount.is_integer()) => {
                 errors.add(path, "must be a whole number above 0");
             }
-            Ok(amount) if extended::is_extended(name) && !amount.is_integer() => {
+            Ok(amount) if extended_resources::is_extended(name) && !amount.is_integer() => {
                 errors.add(path, "must be a whole number");
             }
             Ok(amount) => errors.check(&path, pages.map_or(Ok(()), |size| size.validate_amount(amount))),

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use proto::v1::{Container, LocalObjectReference, PodSpec, PodTemplateSpec};
 
 use super::{
-    EPHEMERAL_CONTAINERS_MESSAGE, Errors, container, limits, names, placement, security, taint,
+    EPHEMERAL_CONTAINERS_MESSAGE, Errors, container, dns, limits, scheduling, security, taint,
     validate_labels, validate_template_metadata, validate_well_known_keys, volume,
 };
-use crate::{Kind, name, sidecar};
+use crate::pod_spec::sidecar;
+use crate::{Kind, name};
 
 /// Validates the metadata and spec of a pod template.
 pub(crate) fn validate_template(errors: &mut Errors, path: &str, template: &PodTemplateSpec) {
@@ -32,7 +33,7 @@ pub(crate) fn validate_template(errors: &mut Errors, path: &str, template: &PodT
 
 /// Validates the spec of a pod or pod template.
 pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
-    names::validate_hostname_and_dns(errors, path, spec);
+    dns::validate_hostname_and_dns(errors, path, spec);
     if !spec.held_requests.is_empty() {
         errors.add(format!("{path}.heldRequests"), "is set by the cluster: remove it");
     }
@@ -58,10 +59,14 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     validate_labels(errors, &format!("{path}.nodeSelector"), &spec.node_selector);
     taint::validate_tolerations(errors, &format!("{path}.tolerations"), &spec.tolerations);
     if let Some(affinity) = &spec.affinity {
-        placement::validate_affinity(errors, &format!("{path}.affinity"), affinity);
+        scheduling::validate_affinity(errors, &format!("{path}.affinity"), affinity);
     }
     let constraints = &spec.topology_spread_constraints;
-    placement::validate_spread_constraints(errors, &format!("{path}.topologySpreadConstraints"), constraints);
+    scheduling::validate_spread_constraints(
+        errors,
+        &format!("{path}.topologySpreadConstraints"),
+        constraints,
+    );
     if let Some(seconds) = spec.active_deadline_seconds {
         errors.range(format!("{path}.activeDeadlineSeconds"), seconds, 1, i32::MAX);
     }

@@ -6,7 +6,7 @@ use proto::v1::{Taint, Toleration};
 
 use super::{Errors, limits};
 use crate::name;
-use crate::taint::NO_EXECUTE;
+use crate::pod_spec::taint::NO_EXECUTE;
 
 /// Maximum number of taints on a node, and of tolerations in a pod. The scheduler may compare every pair for every pending pod.
 const COUNT_MAX: usize = 64;

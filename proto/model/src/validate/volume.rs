@@ -9,8 +9,8 @@ use proto::v1::{
 };
 
 use super::{Errors, downward, limits, validate_template_metadata};
-use crate::huge_pages::PageSize;
 use crate::kinds::persistent_volume_claim;
+use crate::pod_spec::huge_pages::PageSize;
 use crate::{name, quantity};
 
 /// Maximum length of a host name (RFC 1035, section 2.3.4).
@@ -204,7 +204,7 @@ fn validate_projected(errors: &mut Errors, path: &str, volume: &ProjectedVolumeS
             Some(Source::ServiceAccountToken(token)) => {
                 let path = format!("{path}.serviceAccountToken");
                 validate_file_path(errors, &path, &token.path, &mut paths);
-                if let Some(message) = crate::audience::validation_error(&token.audience) {
+                if let Some(message) = crate::pod_spec::audience::validation_error(&token.audience) {
                     errors.add(format!("{path}.audience"), message);
                 }
                 if let Some(seconds) = token.expiration_seconds {

@@ -7,10 +7,10 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use serde::ser::{Error, Serialize, SerializeMap, Serializer};
 
+use crate::encoding::wire::{self, Fields, Value};
 use crate::schema::{
     Cardinality, Field, INT_OR_STRING, JSON, MICRO_TIME, MessageInfo, OBJECT, QUANTITY, TIMESTAMP, Type,
 };
-use crate::wire::{self, Fields, Value};
 use cel::time;
 
 /// Fields that Kubernetes clients need even when they are empty. Without them the Python client rejects a whole list, programs

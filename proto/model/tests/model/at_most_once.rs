@@ -1,7 +1,7 @@
 //! Tests of Bulkhead's pod annotations, including where the at-most-once annotation is allowed and which settings conflict with
 //! it.
 
-use crate::refusals::{assert_single_error, pod};
+use crate::helpers::{assert_single_error, pod};
 use model::read::manifests;
 use model::validate;
 

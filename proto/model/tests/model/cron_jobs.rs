@@ -1,6 +1,6 @@
 //! Validation of CronJobs.
 
-use crate::refusals::assert_single_error;
+use crate::helpers::assert_single_error;
 
 fn cron(name: &str, spec: &str) -> String {
     format!(

@@ -1,6 +1,6 @@
 //! Validation of the annotations that configure encryption of pod traffic.
 
-use crate::refusals::{assert_single_error, pod};
+use crate::helpers::{assert_single_error, pod};
 use model::read::manifests;
 
 const KEY: &str = "bulkhead.io/encryption";

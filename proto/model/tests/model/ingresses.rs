@@ -1,6 +1,6 @@
 //! Validation and table output of Ingresses.
 
-use crate::refusals::assert_single_error;
+use crate::helpers::assert_single_error;
 use model::read::manifests;
 use model::{object, rules::Cell};
 

@@ -1,7 +1,7 @@
 //! A pod that no node could run is rejected at the first excess item, with the limit in the message. A pod at the limit is
 //! accepted.
 
-use crate::refusals::{assert_single_error, pod};
+use crate::helpers::{assert_single_error, pod};
 use model::read::manifests;
 use model::validate::{self, limits};
 use model::{Kind, default, object};

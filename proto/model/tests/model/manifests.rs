@@ -1,8 +1,8 @@
 //! Realistic manifests: supported ones are parsed, defaulted, validated and written back unchanged; in the others, every unsupported field
 //! is reported.
 
-use crate::refusals::{assert_single_error, pod};
-use model::custom::Definitions;
+use crate::helpers::{assert_single_error, pod};
+use model::crd::Definitions;
 use model::read::{Manifest, manifests};
 use model::{default, object, validate, write};
 
@@ -305,7 +305,7 @@ fn field_with_only_empty_children_is_empty() {
         read.empty
     );
     assert_eq!(
-        model::merge::invalid_empty_paths(&read.object, &read.empty),
+        model::apply::merge::invalid_empty_paths(&read.object, &read.empty),
         Vec::<&str>::new()
     );
 }

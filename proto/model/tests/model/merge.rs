@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use model::merge::{self, LastApplied};
-use model::{default, read, recall, same};
+use model::apply::merge::{self, LastApplied};
+use model::apply::{equality, inference};
+use model::{default, read};
 use proptest::prelude::*;
 use proto::v1::Object;
 
@@ -44,7 +45,7 @@ impl Cluster {
         };
         default::apply_defaults(&mut merged);
         if let Some(live) = &self.live {
-            same::keep_live_spelling(&mut merged, live);
+            equality::keep_live_spelling(&mut merged, live);
         }
         self.last_applied.retain(|(name, _)| *name != manager);
         self.last_applied.push((manager, record));
@@ -377,7 +378,7 @@ fn equivalent_spelling_is_not_a_change() {
             // The same applies alongside a real change, when the whole object is replaced.
             let mut changed = object(&second.replace("web:1", "web:2"));
             default::apply_defaults(&mut changed);
-            same::keep_live_spelling(&mut changed, &there);
+            equality::keep_live_spelling(&mut changed, &there);
             let there = model::write::yaml(&there).replace("web:1", "web:2");
             assert_eq!(model::write::yaml(&changed), there, "{first}{second}");
         }
@@ -571,7 +572,7 @@ proptest! {
         let before = one.apply("ctl", &first);
         let after = one.apply("ctl", &second);
         let (_, record) = &mut one.last_applied[0];
-        *record = recall::infer_last_applied(record, &before, &after);
+        *record = inference::infer_last_applied(record, &before, &after);
         one.live = Some(before);
         let again = one.apply("ctl", &second);
         prop_assert_eq!(model::write::yaml(&again), model::write::yaml(&after));

@@ -1,6 +1,6 @@
 //! Defaulting, validation and pod selection of NetworkPolicies.
 
-use crate::refusals::assert_single_error;
+use crate::helpers::assert_single_error;
 use model::kinds::network_policy::selects;
 use model::read::manifests;
 use model::{default, object, write};

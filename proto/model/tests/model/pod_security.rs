@@ -45,7 +45,7 @@ fn verdicts_and_messages_equal_those_of_kube_apiserver() {
 #[test]
 fn restricted_accepts_defaults_but_requires_run_as_non_root() {
     let pod = |context: &str| {
-        crate::refusals::pod(
+        crate::helpers::pod(
             &format!(", securityContext: {{capabilities: {{drop: [ALL]}}{context}}}"),
             "",
         )

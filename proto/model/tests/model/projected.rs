@@ -1,6 +1,6 @@
 //! Validation of the downward API in volumes and environment variables, and of tolerations and taints.
 
-use crate::refusals::pod;
+use crate::helpers::pod;
 use model::read;
 
 /// Returns the paths of a pod's validation errors.

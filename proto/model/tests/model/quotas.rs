@@ -1,6 +1,7 @@
 //! Validation of LimitRanges and ResourceQuotas, and the rejection of ephemeral containers in manifests.
 
-use model::{default, level, object, read, validate};
+use model::encoding::level;
+use model::{default, object, read, validate};
 use proto::v1::{LimitRange, Object};
 
 fn manifest(text: &str) -> Object {

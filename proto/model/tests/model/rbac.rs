@@ -1,6 +1,6 @@
 //! Validation of ServiceAccounts, roles and bindings, and of updates to them.
 
-use crate::refusals::assert_single_error;
+use crate::helpers::assert_single_error;
 use model::read::manifests;
 use model::{default, object, validate};
 use proto::v1::{Object, Pod, RoleBinding};
@@ -191,7 +191,7 @@ fn a_pod_without_a_service_account_has_the_default_one() {
         "robot"
     );
     assert_single_error(
-        &crate::refusals::pod("", ", serviceAccountName: Robot"),
+        &crate::helpers::pod("", ", serviceAccountName: Robot"),
         "spec.serviceAccountName",
         "`Robot` is not a DNS-1123 name",
     );

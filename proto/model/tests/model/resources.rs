@@ -1,8 +1,9 @@
 //! Container resources other than CPU and memory, and in-place resize.
 
-use crate::refusals::{assert_single_error, pod};
-use model::huge_pages::{PageSize, SIZES};
-use model::{default, extended, object, read, resize};
+use crate::helpers::{assert_single_error, pod};
+use model::pod_spec::huge_pages::{PageSize, SIZES};
+use model::pod_spec::{extended_resources, resize};
+use model::{default, object, read};
 use proto::v1::{Pod, PodSpec};
 
 const RESOURCES: &str = "spec.containers[0].resources";
@@ -100,7 +101,7 @@ fn extended_resources_are_integers_without_overcommit() {
         let text = pod(&format!(", resources: {{{resources}}}"), "");
         assert_single_error(&text, &format!("{RESOURCES}.{field}"), message);
     }
-    let many = (0..=extended::KINDS_MAX).map(|number| format!("a.b/c{number:02}: 1"));
+    let many = (0..=extended_resources::KINDS_MAX).map(|number| format!("a.b/c{number:02}: 1"));
     let many = many.collect::<Vec<_>>().join(", ");
     let text = pod(&format!(", resources: {{limits: {{{many}}}}}"), "");
     assert_single_error(&text, &format!("{RESOURCES}.limits[a.b/c32]"), "is one too many");

@@ -1,6 +1,6 @@
 //! Validation of Secrets and of the pods that reference them.
 
-use crate::refusals::{assert_single_error, pod};
+use crate::helpers::{assert_single_error, pod};
 use model::read::manifests;
 use model::write;
 

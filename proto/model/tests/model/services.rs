@@ -1,6 +1,6 @@
 //! Defaulting and validation of Services, and the values that an update preserves.
 
-use crate::refusals::assert_single_error;
+use crate::helpers::assert_single_error;
 use model::kinds::service::carry_over_allocations;
 use model::read::manifests;
 use model::{default, object, validate};

@@ -1,6 +1,6 @@
 //! Validation and rollout progress of StatefulSets.
 
-use crate::refusals::assert_single_error;
+use crate::helpers::assert_single_error;
 use model::rules::Progress;
 use model::{object, read, validate};
 use proto::v1::{Object, StatefulSet, StatefulSetStatus};

@@ -3,7 +3,7 @@
 mod containers;
 mod valid_in_kubernetes;
 
-use crate::refusals::{assert_single_error, pod};
+use crate::helpers::{assert_single_error, pod};
 use containers::INVALID_CONTAINERS;
 
 fn deployment(spec: &str, pod: &str, image: &str) -> String {

@@ -1,10 +1,10 @@
 //! Checks that each well-known label and annotation is handled as its table row specifies.
 
-use crate::refusals::{assert_single_error, pod};
+use crate::helpers::{assert_single_error, pod};
 use model::Kind;
+use model::annotations::wellknown::{self, AppliesTo, Handling, INGRESSES, KeyLocation, TABLE};
 use model::kinds::ingress::support::{Support, classify};
 use model::read::manifests;
-use model::wellknown::{self, AppliesTo, Handling, INGRESSES, KeyLocation, TABLE};
 
 const POD: AppliesTo = AppliesTo::Kind(Kind::Pod);
 

@@ -109,3 +109,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
         Pin::new(&mut self.stream).poll_read(cx, into)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -478,5 +478,4 @@ impl<'a> Reader<'a> {
 }
 
 #[cfg(test)]
-#[path = "wire_test.rs"]
 mod tests;

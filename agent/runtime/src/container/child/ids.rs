@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use sys::path::{self, Resolve};
 use sys::{cred, fd, process};
 
-use super::super::recipe::Plan;
-use super::super::report::{Step, StepFailure, in_step};
+use crate::container::plan_types::Plan;
+use crate::container::status_record::{Step, StepFailure, in_step};
 
 /// Waits until the parent has written the ID maps of the new user namespace, then becomes root in it.
 pub(super) fn wait_for_id_maps(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), StepFailure> {

@@ -7,10 +7,11 @@ use nix::libc::{ENOENT, ENOTDIR};
 use sys::mount::{AttributeChange, FsContext};
 use sys::{mount, path};
 
-use super::super::recipe::{MountKind, MountPlan, Target};
-use super::super::report::{Step, StepFailure, in_step};
-use super::super::{filesystem, inside_proc};
+use super::super::filesystem;
 use super::target::{create_nested_target, create_target, open_target};
+use crate::container::plan_types::{MountKind, MountPlan, Target};
+use crate::container::proc_mounts;
+use crate::container::status_record::{Step, StepFailure, in_step};
 
 /// Applies all mounts in order. `proc` is the host's procfs.
 pub(super) fn mount_all(
@@ -18,11 +19,11 @@ pub(super) fn mount_all(
     proc: BorrowedFd<'_>,
     plans: &[MountPlan],
 ) -> Result<(), StepFailure> {
-    let mut top = [0; inside_proc::PATH_BYTES];
+    let mut top = [0; proc_mounts::PATH_BYTES];
     let top = in_step(
         Step::AttachRoot,
         1,
-        inside_proc::resolved_path(proc, root, &mut top),
+        proc_mounts::resolved_path(proc, root, &mut top),
     )?;
     let mut last_new = None;
     for (index, plan) in plans.iter().enumerate() {
@@ -41,7 +42,7 @@ fn mount_one(
 ) -> Result<(), StepFailure> {
     let place = |directory| -> Result<OwnedFd, StepFailure> {
         let place = in_step(Step::Target, index, create_target(root, &plan.target, directory))?;
-        inside_proc::validate_resolved_target(proc, top, place.as_fd(), plan, index)?;
+        proc_mounts::validate_resolved_target(proc, top, place.as_fd(), plan, index)?;
         Ok(place)
     };
     match &plan.kind {

@@ -8,7 +8,7 @@ use nix::libc::{EEXIST, EINVAL, ELOOP, ENAMETOOLONG, ENOENT, EXDEV, O_DIRECTORY,
 use sys::path::{self, Resolve};
 
 use super::super::devices::ignore_already_exists;
-use super::super::recipe::Target;
+use crate::container::plan_types::Target;
 
 /// Opens an existing target.
 pub(super) fn open_target(root: BorrowedFd<'_>, target: &Target) -> io::Result<OwnedFd> {

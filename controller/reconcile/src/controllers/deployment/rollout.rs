@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use proto::v1::{DeploymentSpec, PodTemplateSpec};
-use state::int_or_percent::resolve_count;
+use state::fields::int_or_percent::resolve_count;
 
 use super::{DeploymentSync, Revision};
 

@@ -2,8 +2,9 @@
 
 use model::object;
 use proto::v1::{Condition, Deployment, DeploymentStatus, ObjectMeta};
+use state::REVISION_ANNOTATION;
+use state::fields::conditions;
 use state::record::{millis, timestamp};
-use state::{REVISION_ANNOTATION, conditions};
 
 use super::rollout::RolloutBounds;
 use super::{DeploymentSync, Revision};

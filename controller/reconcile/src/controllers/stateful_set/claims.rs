@@ -10,8 +10,9 @@ use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put};
 use proto::v1::{ObjectMeta, OwnerReference, PersistentVolumeClaim};
+use state::identity;
 use state::key::ObjectKey;
-use state::{identity, ordinal};
+use state::kinds::pod_ordinal;
 
 use super::order::{OrderingRules, OrdinalPlan};
 use super::{Pods, StatefulSetSync};
@@ -34,9 +35,9 @@ impl StatefulSetSync<'_> {
             .flat_map(|number| templates.iter().map(move |template| (number, template)))
         {
             let is_wanted = rules.wanted.contains(&number);
-            let pod = ordinal::pod_name(self.key.name(), number);
+            let pod = pod_ordinal::pod_name(self.key.name(), number);
             let volume = template.metadata.as_ref().map_or("", |meta| &meta.name);
-            let name = ordinal::claim_name(volume, &pod);
+            let name = pod_ordinal::claim_name(volume, &pod);
             let key = ObjectKey::new(Kind::PersistentVolumeClaim, self.key.namespace(), &name);
             let uid = pods.get(&number).map(|(_, pod)| pod.uid.as_ref());
             let owners = self.claim_owners(&pod, uid.filter(|_| !is_wanted));

@@ -179,5 +179,4 @@ fn is_running(stage: PodStage) -> bool {
 }
 
 #[cfg(test)]
-#[path = "order_test.rs"]
 mod tests;

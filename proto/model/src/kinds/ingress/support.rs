@@ -10,9 +10,9 @@ use proto::v1::{Ingress, IngressBackend};
 
 use super::{EXACT, FORCED_REDIRECT, REWRITE, looks_like_pattern, pattern};
 use crate::Kind;
+use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
 use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
-use crate::wellknown::{self, AppliesTo, KeyLocation};
 
 const ENTRYPOINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 /// Annotations of other controllers that keep a site off plain HTTP. They are enforced as a redirect to HTTPS.

@@ -5,7 +5,7 @@ use proto::v1::{
 };
 
 use super::{INDEXED, replaces_only_terminated_pods};
-use crate::indexes::Indexes;
+use crate::kinds::job::indexes::Indexes;
 use crate::name;
 use crate::validate::Errors;
 

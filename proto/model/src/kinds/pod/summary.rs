@@ -3,7 +3,8 @@
 
 use proto::v1::{Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Pod};
 
-use crate::{age, sidecar};
+use crate::display::age;
+use crate::pod_spec::sidecar;
 
 /// The table summary of a pod.
 pub struct Summary {

@@ -4,7 +4,7 @@ use model::read::manifests;
 use model::{default, object};
 use proto::v1::{Pod, PodSpec};
 
-use crate::refusals::pod;
+use crate::helpers::pod;
 
 /// Reads and validates a pod with these extra fields, and returns its spec with defaults.
 #[track_caller]

@@ -1,0 +1,4 @@
+//! Tests of `dns`.
+
+mod end_to_end;
+mod records;

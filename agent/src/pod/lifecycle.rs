@@ -1,0 +1,20 @@
+//! Executes the steps of a pod's plan: starting, hooks, stopping and eviction.
+
+pub(crate) mod backoff;
+mod desired;
+pub(crate) mod early_files;
+pub(crate) mod evict;
+pub(crate) mod execute;
+pub(crate) mod fence;
+mod hold;
+pub(crate) mod hook;
+pub(crate) mod prepare;
+pub(crate) mod refusal;
+mod runs;
+pub(crate) mod start_gate;
+mod stop;
+pub(crate) mod stop_gate;
+mod termination_message;
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,191 @@
+//! Prepares a container's start: its layers, directories and specification. None of this needs the pod's network. A prepared run that
+//! was never started is prepared again.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use proto::v1::{Container, Pod};
+use runtime::spec::ContainerSpec;
+
+use super::execute::blocking;
+use super::hold::HeldContainer;
+use crate::pod::actor::{Actor, StepError};
+use crate::pod::image::{self, ImageState};
+use crate::pod::oci::container::{BuildError, BuiltRun, RunBuilder};
+use crate::pod::oci::hostname_dns;
+use crate::pod::plan::Step;
+use crate::pod::state::record;
+use agent_image::Image;
+
+/// The next run of a container.
+pub(crate) struct PreparedRun {
+    /// The container's index in the plan.
+    index: usize,
+    pod: Arc<Pod>,
+    pub(crate) number: u32,
+    pub(crate) image: Arc<Image>,
+    pub(crate) result: Result<StartableRun, CreateError>,
+}
+
+/// A run that can be started.
+pub(crate) struct StartableRun {
+    pub(crate) built: BuiltRun,
+    /// The specification that is kept in memory and on disk.
+    pub(crate) stored_spec: ContainerSpec,
+    /// Set if the monitor is already building the container.
+    pub(crate) hold: Option<HeldContainer>,
+}
+
+/// Omits the environment, which may contain Secrets.
+impl fmt::Debug for PreparedRun {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "run {} of container {}", self.number, self.index)
+    }
+}
+
+/// The waiting reason and message of a container that cannot be created.
+pub(crate) struct CreateError {
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+}
+
+impl Actor {
+    /// Whether this step starts the prepared container, and the pod has not been resized since.
+    pub(crate) fn is_prepared(&self, step: &Step) -> bool {
+        let both = self.prepared.as_ref().zip(self.pod.as_ref());
+        both.is_some_and(|(ahead, pod)| *step == Step::Start(ahead.index) && Arc::ptr_eq(&ahead.pod, pod))
+    }
+
+    /// Returns `None` if the container's image is not on the node.
+    pub(crate) async fn prepare(&self, index: usize) -> Result<Option<PreparedRun>, StepError> {
+        let container = self.container_at(index)?;
+        let known = self.record.containers.get(&container.name);
+        let number = known.map_or(0, |known| known.next);
+        let Some(image) = self.image_of(&container) else {
+            return Ok(None);
+        };
+        let made = self.create_run(&container, &image, number).await?;
+        Ok(Some(PreparedRun {
+            index,
+            pod: self.pod()?,
+            number,
+            image,
+            result: made,
+        }))
+    }
+
+    async fn create_run(
+        &self,
+        container: &Container,
+        image: &Arc<Image>,
+        number: u32,
+    ) -> Result<Result<StartableRun, CreateError>, StepError> {
+        let unmade = |reason, message| Ok(Err(CreateError { reason, message }));
+        let lowers = match self.lower_layers(container, image).await? {
+            Ok(lowers) => lowers,
+            Err(message) => return unmade("CreateContainerError", message),
+        };
+        let target = &container.target_container_name;
+        if !target.is_empty() && self.target_pid(container).is_none() {
+            let message = format!("target container {target} is not running");
+            return unmade("CreateContainerConfigError", message);
+        }
+        let pod = self.pod()?;
+        if let Err(trouble) = self.mount_nfs_volumes(&pod).await {
+            return unmade("CreateContainerError", trouble.message);
+        }
+        match self.build(container, image, lowers, number).await? {
+            Ok(made) => Ok(Ok(made)),
+            Err(error) => unmade(error.reason(), runtime::monitor::error_chain(&error)),
+        }
+    }
+
+    fn image_of(&self, container: &Container) -> Option<Arc<Image>> {
+        match &self.live.get(&container.name)?.image {
+            ImageState::Present(image) => Some(Arc::clone(image)),
+            _ => None,
+        }
+    }
+
+    /// The image's layers, or copies owned by the pod's ids if the kernel cannot idmap them.
+    async fn lower_layers(
+        &self,
+        container: &Container,
+        image: &Arc<Image>,
+    ) -> Result<Result<Vec<PathBuf>, String>, StepError> {
+        if let Some(ids) = self.slot.and_then(|slot| slot.ids)
+            && let Some(reason) = image::check_id_range(image, ids.count)
+        {
+            return Ok(Err(reason));
+        }
+        let refused = self
+            .live
+            .get(&container.name)
+            .is_some_and(|live| live.needs_shifted_layers);
+        let shifted = refused || !self.node.idmapped_mounts;
+        let Some(ids) = self.slot.and_then(|slot| slot.ids).filter(|_| shifted) else {
+            return Ok(Ok(image.layers.clone()));
+        };
+        let (node, layers) = (Arc::clone(&self.node), image.layers.clone());
+        blocking(move || {
+            let shift = |layer: &PathBuf| node.images.shifted_copy(layer, ids.start, ids.count);
+            let copies: Result<Vec<PathBuf>, _> = layers.iter().map(shift).collect();
+            copies.map_err(|error| runtime::monitor::error_chain(&error))
+        })
+        .await
+    }
+
+    async fn build(
+        &self,
+        container: &Container,
+        image: &Arc<Image>,
+        lowers: Vec<PathBuf>,
+        number: u32,
+    ) -> Result<Result<StartableRun, BuildError>, StepError> {
+        let pod = self.pod()?;
+        let (node, uid) = (Arc::clone(&self.node), self.uid.clone());
+        let (container, image) = (container.clone(), Arc::clone(image));
+        let (configs, paths) = (Arc::clone(&self.configs), self.paths.clone());
+        let slot = self.slot.unwrap_or_default();
+        let services = self.node.items.borrow().clone();
+        let domain = hostname_dns::domain(node.cluster.borrow().as_ref());
+        let target = self.target_pid(&container);
+        blocking(move || {
+            let build = RunBuilder {
+                settings: &node.settings,
+                node_name: &node.name,
+                domain: &domain,
+                uid: &uid,
+                pod: &pod,
+                container: &container,
+                configs: &configs,
+                services: &services,
+                image: &image,
+                lowers,
+                slot,
+                number,
+                paths: &paths,
+                target,
+            };
+            let built = build.build()?;
+            Ok(StartableRun {
+                stored_spec: built.store_spec(&paths)?,
+                built,
+                hold: None,
+            })
+        })
+        .await
+    }
+
+    /// The first process of the container that `targetContainerName` names, or `None` if it is not running.
+    fn target_pid(&self, container: &Container) -> Option<i32> {
+        let name = Some(container.target_container_name.as_str()).filter(|name| !name.is_empty())?;
+        let run = self.record.containers.get(name)?.current.as_ref()?;
+        let run = self.run_state(&record::run_id(name, run.number))?;
+        (run.exit.is_none() && run.pid > 0).then_some(run.pid)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+//! Reads a container's termination message, or the tail of its log as a fallback.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+
+use crate::pod::files;
+use crate::util::cri_log;
+
+/// The maximum size of a termination message; Kubernetes' limit.
+const MESSAGE_BYTES_MAX: u64 = 4_096;
+/// The maximum lines and bytes of the log fallback; the kubelet's limits.
+const LOG_LINES_MAX: usize = 80;
+const LOG_BYTES_MAX: usize = 2_048;
+/// The bytes that are read from the end of the log. That is more than those lines need with their timestamps.
+const LOG_READ_BYTES: u64 = 64 << 10;
+
+/// Reads the termination message, if the container wrote one. The contents are treated as plain text.
+pub(crate) fn read_message(path: &Path) -> io::Result<Option<String>> {
+    let bytes = files::read_prefix(path, MESSAGE_BYTES_MAX)?.unwrap_or_default();
+    Ok(non_empty_text(&bytes))
+}
+
+/// Returns the last lines of both streams, or `None` if the log is empty or was just rotated.
+pub(crate) fn read_log_tail(log: &Path) -> io::Result<Option<String>> {
+    let mut file = match File::open(log) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file?,
+    };
+    let from = file.metadata()?.len().saturating_sub(LOG_READ_BYTES);
+    file.seek(SeekFrom::Start(from))?;
+    let mut bytes = Vec::new();
+    file.take(LOG_READ_BYTES).read_to_end(&mut bytes)?;
+    let written = bytes.split(|byte| *byte == b'\n');
+    // The first line may be truncated.
+    let written = written.skip(usize::from(from > 0)).filter_map(cri_log::parse);
+    let mut lines: Vec<Vec<u8>> = vec![Vec::new()];
+    for piece in written {
+        if let Some(line) = lines.last_mut() {
+            line.extend_from_slice(piece.text);
+        }
+        if piece.is_last_piece {
+            lines.push(Vec::new());
+        }
+    }
+    let begun = lines.last().is_some_and(Vec::is_empty);
+    let most = LOG_LINES_MAX + usize::from(begun);
+    let lines = lines.split_off(lines.len().saturating_sub(most)).join(&b'\n');
+    let end = lines.get(lines.len().saturating_sub(LOG_BYTES_MAX)..);
+    Ok(non_empty_text(end.unwrap_or_default()))
+}
+
+fn non_empty_text(bytes: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(bytes).trim_end().to_owned();
+    (!text.is_empty()).then_some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tail_of(log: &str) -> Option<String> {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("0.log");
+        std::fs::write(&path, log).unwrap();
+        read_log_tail(&path).unwrap()
+    }
+
+    fn line(stream: &str, tag: &str, text: &str) -> String {
+        format!("2026-12-20T10:00:00.000000000Z {stream} {tag} {text}\n")
+    }
+
+    #[test]
+    fn log_tail_includes_both_streams() {
+        let log =
+            line("stdout", "F", "going on") + &line("stderr", "P", "no ") + &line("stderr", "F", "disk");
+        assert_eq!(tail_of(&log).unwrap(), "going on\nno disk");
+        assert_eq!(tail_of(""), None);
+        assert_eq!(read_log_tail(Path::new("/nowhere/0.log")).unwrap(), None);
+    }
+
+    #[test]
+    fn log_tail_is_limited_in_lines_and_bytes() {
+        let short: String = (0..100)
+            .map(|number| line("stdout", "F", &number.to_string()))
+            .collect();
+        let short = tail_of(&short).unwrap();
+        assert_eq!((short.lines().count(), short.lines().next()), (80, Some("20")));
+        let long: String = (0..2_000).map(|_| line("stdout", "F", &"x".repeat(99))).collect();
+        assert_eq!(
+            tail_of(&long).unwrap().len(),
+            LOG_BYTES_MAX - 1,
+            "without its last newline"
+        );
+    }
+}

@@ -1,0 +1,545 @@
+//! Converts requests and limits to the runtime's cgroup settings.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use model::pod_spec::sidecar;
+use model::quantity::Amount;
+use oci_spec::runtime::{
+    LinuxBlockIo, LinuxCpu, LinuxMemory, LinuxPids, LinuxResources, LinuxThrottleDevice,
+    LinuxThrottleDeviceBuilder,
+};
+use proto::v1::{Container, PodSpec, Quantity, ResourceRequirements};
+use runtime::cgroup::{EffectiveLimits, shares_to_weight};
+
+use crate::host::huge_pages;
+
+/// The CFS period in microseconds; the default of the kernel and of Kubernetes.
+const PERIOD_US: u64 = 100_000;
+/// The smallest CFS quota that the kernel accepts.
+const QUOTA_US_MIN: i64 = 1_000;
+/// The shares of one CPU.
+const SHARES_PER_CPU: i64 = 1_024;
+/// The range of shares that the kernel accepts.
+const SHARES_MIN: i64 = 2;
+const SHARES_MAX: i64 = 262_144;
+/// The kernel counts memory in pages.
+const PAGE_BYTES: i64 = 4_096;
+/// The maximum number of processes in a container. It stops a fork bomb and is far above the needs of ordinary programs.
+pub(crate) const PIDS_MAX: i64 = 4_096;
+
+/// The reason why limits cannot be computed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResourceError {
+    #[error("invalid amount of {name}")]
+    Quantity {
+        name: String,
+        source: model::quantity::QuantityError,
+    },
+    #[error("failed to describe a limit of block I/O")]
+    Throttle(#[source] oci_spec::OciSpecError),
+    #[error("block I/O cannot be limited: {} is not on a block device", .path.display())]
+    NoDevice { path: PathBuf },
+    #[error("failed to find the block device below {}", .path.display())]
+    Device { path: PathBuf, source: io::Error },
+}
+
+/// A block device's major and minor numbers.
+pub(crate) type Device = (i64, i64);
+
+fn amount(amounts: Option<&BTreeMap<String, Quantity>>, name: &str) -> Result<Option<Amount>, ResourceError> {
+    let Some(quantity) = amounts.and_then(|amounts| amounts.get(name)) else {
+        return Ok(None);
+    };
+    match model::quantity::from_proto(quantity) {
+        Ok(amount) if amount.is_zero() => Ok(None),
+        Ok(amount) => Ok(Some(amount)),
+        Err(source) => Err(ResourceError::Quantity {
+            name: name.to_owned(),
+            source,
+        }),
+    }
+}
+
+/// A container's requests and limits in millicores and bytes. Unset values are `None` or 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Requirements {
+    cpu_request_m: i64,
+    cpu_limit_m: Option<i64>,
+    memory_request: Option<i64>,
+    memory_limit: Option<i64>,
+}
+
+impl Requirements {
+    fn from_container(container: &Container) -> Result<Self, ResourceError> {
+        let resources = container.resources.as_ref();
+        let limits = resources.map(|resources| &resources.limits);
+        let requests = resources.map(|resources| &resources.requests);
+        let cpu_limit_m = amount(limits, "cpu")?.map(|amount| amount.cpu_millis());
+        let memory_limit = amount(limits, "memory")?.map(|amount| amount.bytes());
+        Ok(Self {
+            cpu_request_m: amount(requests, "cpu")?
+                .map(|amount| amount.cpu_millis())
+                .or(cpu_limit_m)
+                .unwrap_or(0),
+            cpu_limit_m,
+            memory_request: amount(requests, "memory")?.map(|amount| amount.bytes()),
+            memory_limit,
+        })
+    }
+
+    /// Returns the sum.
+    fn sum(self, other: Self) -> Self {
+        let both = |a: Option<i64>, b: Option<i64>| Some(a?.saturating_add(b?));
+        Self {
+            cpu_request_m: self.cpu_request_m.saturating_add(other.cpu_request_m),
+            cpu_limit_m: both(self.cpu_limit_m, other.cpu_limit_m),
+            memory_request: both(self.memory_request, other.memory_request),
+            memory_limit: both(self.memory_limit, other.memory_limit),
+        }
+    }
+
+    /// Returns the maximum of each value. A missing limit counts as the largest.
+    fn max_with(self, other: Self) -> Self {
+        let most = |a: Option<i64>, b: Option<i64>| Some(a?.max(b?));
+        Self {
+            cpu_request_m: self.cpu_request_m.max(other.cpu_request_m),
+            cpu_limit_m: most(self.cpu_limit_m, other.cpu_limit_m),
+            memory_request: most(self.memory_request, other.memory_request),
+            memory_limit: most(self.memory_limit, other.memory_limit),
+        }
+    }
+
+    fn cpu(self) -> LinuxCpu {
+        let shares = self.cpu_request_m.saturating_mul(SHARES_PER_CPU) / 1_000;
+        let mut cpu = LinuxCpu::default();
+        cpu.set_shares(u64::try_from(shares.clamp(SHARES_MIN, SHARES_MAX)).ok());
+        if let Some(limit) = self.cpu_limit_m {
+            let quota = limit.saturating_mul(PERIOD_US as i64 / 1_000).max(QUOTA_US_MIN);
+            cpu.set_period(Some(PERIOD_US)).set_quota(Some(quota));
+        }
+        cpu
+    }
+}
+
+fn pids(limit: i64) -> LinuxPids {
+    let mut pids = LinuxPids::default();
+    pids.set_limit(limit);
+    pids
+}
+
+/// Returns a container's cgroup settings. `device` returns the disk of its writable layer, and is called only for I/O limits.
+pub(crate) fn container_resources(
+    container: &Container,
+    device: impl FnOnce() -> Result<Device, ResourceError>,
+) -> Result<LinuxResources, ResourceError> {
+    let mut resources = cpu_and_memory(container)?;
+    resources.set_pids(Some(pids(PIDS_MAX)));
+    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::allocatable(), |size| {
+        size.container_limit(container)
+    }));
+    if let Some(block) = block_io(container, device)? {
+        resources.set_block_io(Some(block));
+    }
+    Ok(resources)
+}
+
+/// Returns only the CPU and memory settings, which a resize can change.
+pub(crate) fn cpu_and_memory(container: &Container) -> Result<LinuxResources, ResourceError> {
+    let requirements = Requirements::from_container(container)?;
+    let mut resources = LinuxResources::default();
+    resources.set_cpu(Some(requirements.cpu()));
+    if requirements.memory_limit.is_some() || requirements.memory_request.is_some() {
+        let mut memory = LinuxMemory::default();
+        memory
+            .set_limit(requirements.memory_limit)
+            .set_reservation(requirements.memory_request);
+        // Set the combined limit too, so that swap cannot extend the memory limit (if the kernel accounts for swap).
+        if requirements.memory_limit.is_some() && Path::new("/proc/swaps").exists() {
+            memory.set_swap(requirements.memory_limit);
+        }
+        resources.set_memory(Some(memory));
+    }
+    Ok(resources)
+}
+
+/// Returns a container's actual resources from its cgroup's values. The kernel rounds, so a value that matches the manifest after rounding
+/// is returned as written.
+pub(crate) fn read_back(
+    container: &Container,
+    seen: &EffectiveLimits,
+) -> Result<ResourceRequirements, ResourceError> {
+    let requirements = Requirements::from_container(container)?;
+    let cpu = requirements.cpu();
+    let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let pages = |bytes: Option<i64>| bytes.map(|bytes| bytes / PAGE_BYTES);
+    let millis = |millis: i64| Amount::from_millis(millis).to_decimal();
+    let bytes = |bytes: u64| Amount::from_units(signed(bytes)).to_binary();
+    let (has_shares, shares) = match seen.cpu_weight {
+        Some(weight) => (
+            cpu.shares().map(shares_to_weight) == Some(weight),
+            Some(shares_of_weight(weight)),
+        ),
+        None => (cpu.shares() == seen.cpu_shares, seen.cpu_shares),
+    };
+    let period = signed(seen.cpu_period_us.unwrap_or(PERIOD_US)).max(1);
+    let quota = seen.cpu_quota_us.map(signed);
+    let mut has = container.resources.clone().unwrap_or_default();
+    let correct =
+        |amounts: &mut BTreeMap<String, Quantity>, name: &str, is_right: bool, seen: Option<Quantity>| {
+            if !is_right {
+                amounts.remove(name);
+                amounts.extend(seen.map(|seen| (name.to_owned(), seen)));
+            }
+        };
+    let request = shares.map(|shares| millis(signed(shares).saturating_mul(1_000) / SHARES_PER_CPU));
+    correct(&mut has.requests, "cpu", has_shares, request);
+    let limit = quota.map(|quota| millis(quota.saturating_mul(1_000) / period));
+    correct(&mut has.limits, "cpu", cpu.quota() == quota, limit);
+    // Newer kernels have no soft limit in cgroup v1. The request then only reserves capacity on the node.
+    let low = seen.memory_low.map(signed);
+    let is_kept = low.is_none() || pages(low) == pages(requirements.memory_request);
+    correct(&mut has.requests, "memory", is_kept, seen.memory_low.map(bytes));
+    let is_held = pages(seen.memory_max.map(signed)) == pages(requirements.memory_limit);
+    correct(&mut has.limits, "memory", is_held, seen.memory_max.map(bytes));
+    Ok(has)
+}
+
+/// Returns the smallest number of shares that maps to this weight.
+fn shares_of_weight(weight: u64) -> u64 {
+    let (mut least, mut most) = (SHARES_MIN.unsigned_abs(), SHARES_MAX.unsigned_abs());
+    while least < most {
+        let middle = least.midpoint(most);
+        match shares_to_weight(middle) < weight {
+            true => least = middle + 1,
+            false => most = middle,
+        }
+    }
+    least
+}
+
+fn block_io(
+    container: &Container,
+    device: impl FnOnce() -> Result<Device, ResourceError>,
+) -> Result<Option<LinuxBlockIo>, ResourceError> {
+    let limits = container.resources.as_ref().map(|resources| &resources.limits);
+    let rate = |name: &str| -> Result<Option<u64>, ResourceError> {
+        Ok(amount(limits, name)?.and_then(|amount| u64::try_from(amount.bytes()).ok()))
+    };
+    let rates = [
+        rate("bulkhead.io/read-bps")?,
+        rate("bulkhead.io/write-bps")?,
+        rate("bulkhead.io/read-iops")?,
+        rate("bulkhead.io/write-iops")?,
+    ];
+    if rates.iter().all(Option::is_none) {
+        return Ok(None);
+    }
+    let (major, minor) = device()?;
+    let throttle = |rate: Option<u64>| -> Result<Option<Vec<LinuxThrottleDevice>>, ResourceError> {
+        let Some(rate) = rate else { return Ok(None) };
+        let builder = LinuxThrottleDeviceBuilder::default();
+        let built = builder.major(major).minor(minor).rate(rate).build();
+        Ok(Some(vec![built.map_err(ResourceError::Throttle)?]))
+    };
+    let [read_bps, write_bps, read_iops, write_iops] = rates;
+    let mut block = LinuxBlockIo::default();
+    block
+        .set_throttle_read_bps_device(throttle(read_bps)?)
+        .set_throttle_write_bps_device(throttle(write_bps)?)
+        .set_throttle_read_iops_device(throttle(read_iops)?)
+        .set_throttle_write_iops_device(throttle(write_iops)?);
+    Ok(Some(block))
+}
+
+/// Returns the settings of the pod's cgroup: the sum of its containers, and at least the sum of each init container and the sidecars before
+/// it.
+pub(crate) fn pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
+    let mut all: Option<Requirements> = None;
+    let together = sidecar::concurrent_sets(spec);
+    for containers in &together {
+        let mut sum: Option<Requirements> = None;
+        for container in containers {
+            let requirements = Requirements::from_container(container)?;
+            sum = Some(sum.map_or(requirements, |sum| sum.sum(requirements)));
+        }
+        let sum = sum.unwrap_or_default();
+        all = Some(all.map_or(sum, |most| most.max_with(sum)));
+    }
+    let all = all.unwrap_or_default();
+    let mut resources = LinuxResources::default();
+    let most = together.iter().map(Vec::len).max().unwrap_or(1).max(1);
+    let count = i64::try_from(most).unwrap_or(i64::MAX);
+    resources
+        .set_cpu(Some(all.cpu()))
+        .set_pids(Some(pids(PIDS_MAX.saturating_mul(count))));
+    if let Some(limit) = all.memory_limit {
+        let mut memory = LinuxMemory::default();
+        memory.set_limit(Some(limit));
+        resources.set_memory(Some(memory));
+    }
+    Ok(resources)
+}
+
+/// Returns the settings for a new pod cgroup. They also limit huge pages, because files in a volume keep their pages after the writing
+/// container has exited.
+pub(crate) fn initial_pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
+    let mut resources = pod_resources(spec)?;
+    resources.set_hugepage_limits(huge_pages::limits(&huge_pages::allocatable(), |size| {
+        size.pod_limit(spec)
+    }));
+    Ok(resources)
+}
+
+/// Returns the pod's protected memory: the sum of its containers' requests, and at least the sum of each init container and the sidecars
+/// before it.
+pub(crate) fn protected_memory(spec: &PodSpec) -> Result<u64, ResourceError> {
+    let requirements = |container: &Container| -> Result<u64, ResourceError> {
+        let request = Requirements::from_container(container)?
+            .memory_request
+            .unwrap_or(0);
+        Ok(u64::try_from(request).unwrap_or(0))
+    };
+    let mut most: u64 = 0;
+    for containers in sidecar::concurrent_sets(spec) {
+        let mut sum: u64 = 0;
+        for container in containers {
+            sum = sum.saturating_add(requirements(container)?);
+        }
+        most = most.max(sum);
+    }
+    Ok(most)
+}
+
+/// Returns the whole disk that contains a directory, because partitions cannot be throttled.
+pub(crate) fn device_of(path: &Path) -> Result<Device, ResourceError> {
+    let failed = |source| ResourceError::Device {
+        path: path.to_owned(),
+        source,
+    };
+    let device = fs::metadata(path).map_err(failed)?.dev();
+    let (major, minor) = (libc::major(device), libc::minor(device));
+    let link = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
+    if !link.exists() {
+        return Err(ResourceError::NoDevice {
+            path: path.to_owned(),
+        });
+    }
+    if !link.join("partition").exists() {
+        return Ok((major.into(), minor.into()));
+    }
+    let disk = fs::canonicalize(&link).map_err(failed)?;
+    let numbers = disk.parent().unwrap_or(&disk).join("dev");
+    let text = fs::read_to_string(&numbers).map_err(failed)?;
+    let parsed = text
+        .trim()
+        .split_once(':')
+        .and_then(|(major, minor)| Some((major.parse().ok()?, minor.parse().ok()?)));
+    parsed.ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))
+}
+
+/// Returns the container's `oom_score_adj` by Kubernetes' rule ("Node-pressure Eviction"): a larger request gives a lower score. `own` is
+/// the agent's score, because a lower one needs a capability that the monitor may lack.
+pub(crate) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes: i64, own: i32) -> i32 {
+    let all = || spec.containers.iter().chain(&spec.init_containers);
+    let requirements: Vec<Requirements> = all()
+        .filter_map(|container| Requirements::from_container(container).ok())
+        .collect();
+    let nothing = |requirements: &Requirements| {
+        requirements.cpu_request_m == 0
+            && requirements.memory_request.is_none()
+            && requirements.memory_limit.is_none()
+    };
+    if requirements.iter().all(nothing) {
+        return 1_000;
+    }
+    let guaranteed = requirements.iter().all(|requirements| {
+        requirements.cpu_limit_m == Some(requirements.cpu_request_m)
+            && requirements.memory_limit.is_some()
+            && requirements.memory_request.unwrap_or_default()
+                == requirements.memory_limit.unwrap_or_default()
+    });
+    if guaranteed {
+        return own.max(-997);
+    }
+    let request = Requirements::from_container(container)
+        .ok()
+        .and_then(|requirements| requirements.memory_request);
+    let part = request
+        .unwrap_or(0)
+        .saturating_mul(1_000)
+        .checked_div(machine_bytes)
+        .unwrap_or(0);
+    i32::try_from((1_000 - part).clamp(2, 999))
+        .unwrap_or(999)
+        .max(own)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn container_with(limits: &[(&str, &str)], requests: &[(&str, &str)]) -> Container {
+        let map = |list: &[(&str, &str)]| {
+            list.iter()
+                .map(|(name, text)| {
+                    let text = (*text).to_owned();
+                    ((*name).to_owned(), Quantity { text })
+                })
+                .collect()
+        };
+        Container {
+            resources: Some(ResourceRequirements {
+                limits: map(limits),
+                requests: map(requests),
+            }),
+            ..Container::default()
+        }
+    }
+
+    fn no_device() -> Result<Device, ResourceError> {
+        panic!("no limit asks for the device")
+    }
+
+    #[test]
+    fn cpu_and_memory_convert_to_cgroup_values() {
+        let resources = container_resources(
+            &container_with(
+                &[("cpu", "500m"), ("memory", "1Gi")],
+                &[("cpu", "50m"), ("memory", "500Mi")],
+            ),
+            no_device,
+        )
+        .unwrap();
+        let cpu = resources.cpu().clone().unwrap();
+        assert_eq!(
+            (cpu.quota(), cpu.period(), cpu.shares()),
+            (Some(50_000), Some(100_000), Some(51))
+        );
+        let memory = resources.memory().unwrap();
+        assert_eq!(
+            (memory.limit(), memory.reservation()),
+            (Some(1 << 30), Some(500 << 20))
+        );
+        assert_eq!(resources.pids().unwrap().limit(), PIDS_MAX);
+        assert!(resources.block_io().is_none());
+    }
+
+    #[test]
+    fn read_back_keeps_quantities_that_match_the_cgroup() {
+        let requirements = container_with(
+            &[("cpu", "0.5"), ("memory", "100M")],
+            &[("cpu", "333m"), ("memory", "50M")],
+        );
+        let v1 = EffectiveLimits {
+            cpu_quota_us: Some(50_000),
+            cpu_period_us: Some(100_000),
+            cpu_shares: Some(340),
+            memory_max: Some(99_999_744),
+            memory_low: Some(49_999_872),
+            ..EffectiveLimits::default()
+        };
+        let v2 = EffectiveLimits {
+            cpu_shares: None,
+            cpu_weight: Some(shares_to_weight(340)),
+            ..v1.clone()
+        };
+        let without_soft_limit = EffectiveLimits {
+            memory_low: None,
+            ..v1.clone()
+        };
+        for seen in [&v1, &v2, &without_soft_limit] {
+            assert_eq!(read_back(&requirements, seen).ok(), requirements.resources);
+        }
+        let other = EffectiveLimits {
+            cpu_quota_us: None,
+            cpu_weight: Some(1),
+            memory_max: Some(1 << 30),
+            ..v2
+        };
+        let has = container_with(&[("memory", "1Gi")], &[("cpu", "1m"), ("memory", "50M")]);
+        assert_eq!(read_back(&requirements, &other).ok(), has.resources);
+        assert_eq!(shares_to_weight(shares_of_weight(100)), 100);
+    }
+
+    #[test]
+    fn container_without_limits_has_a_pids_limit() {
+        let resources = container_resources(&Container::default(), no_device).unwrap();
+        assert_eq!(resources.pids().unwrap().limit(), PIDS_MAX);
+        assert_eq!(resources.cpu().clone().unwrap().shares(), Some(2));
+        assert!(resources.memory().is_none());
+    }
+
+    #[test]
+    fn block_limits_name_the_device() {
+        let limits = [
+            ("bulkhead.io/write-bps", "10Mi"),
+            ("bulkhead.io/read-iops", "100"),
+        ];
+        let resources = container_resources(&container_with(&limits, &[]), || Ok((254, 16))).unwrap();
+        let block = resources.block_io().clone().unwrap();
+        let write = block.throttle_write_bps_device().clone().unwrap();
+        assert_eq!(
+            (write[0].major(), write[0].minor(), write[0].rate()),
+            (254, 16, 10 << 20)
+        );
+        assert_eq!(block.throttle_read_iops_device().clone().unwrap()[0].rate(), 100);
+        assert_eq!(*block.throttle_read_bps_device(), None);
+    }
+
+    #[test]
+    fn pod_limit_is_the_sum_of_its_containers() {
+        let limited = container_with(&[("cpu", "1"), ("memory", "64Mi")], &[]);
+        let spec = PodSpec {
+            containers: vec![limited.clone(), limited.clone()],
+            init_containers: vec![container_with(&[("cpu", "500m"), ("memory", "1Gi")], &[])],
+            ..PodSpec::default()
+        };
+        let resources = pod_resources(&spec).unwrap();
+        assert_eq!(resources.cpu().clone().unwrap().quota(), Some(200_000));
+        assert_eq!(resources.memory().unwrap().limit(), Some(1 << 30));
+        assert_eq!(resources.pids().unwrap().limit(), 2 * PIDS_MAX);
+        // If one container has no limit, the pod has none.
+        let spec = PodSpec {
+            containers: vec![limited, Container::default()],
+            ..PodSpec::default()
+        };
+        assert!(pod_resources(&spec).unwrap().memory().is_none());
+        assert_eq!(pod_resources(&spec).unwrap().cpu().clone().unwrap().quota(), None);
+    }
+
+    #[test]
+    fn protected_memory_is_the_sum_of_the_requests() {
+        let asking = |memory| container_with(&[], &[("memory", memory)]);
+        let mut spec = PodSpec {
+            containers: vec![asking("64Mi"), Container::default(), asking("32Mi")],
+            init_containers: vec![asking("16Mi")],
+            ..PodSpec::default()
+        };
+        assert_eq!(protected_memory(&spec).unwrap(), 96 << 20);
+        spec.init_containers.push(asking("1Gi"));
+        assert_eq!(protected_memory(&spec).unwrap(), 1 << 30);
+    }
+
+    #[test]
+    fn oom_score_follows_the_qos_class() {
+        let score = |container: Container, own| {
+            let spec = PodSpec {
+                containers: vec![container.clone()],
+                ..PodSpec::default()
+            };
+            oom_score_adj(&spec, &container, 10 << 30, own)
+        };
+        assert_eq!(score(Container::default(), 0), 1_000);
+        let guaranteed = container_with(
+            &[("cpu", "1"), ("memory", "1Gi")],
+            &[("cpu", "1"), ("memory", "1Gi")],
+        );
+        assert_eq!(score(guaranteed.clone(), -999), -997);
+        assert_eq!(score(guaranteed, 0), 0);
+        assert_eq!(score(container_with(&[], &[("memory", "1Gi")]), -999), 900);
+    }
+}

@@ -1,0 +1,8 @@
+//! Tests of `pod`.
+
+mod claim;
+mod dns;
+mod extreme_pods;
+mod mounts;
+mod shutdown;
+pub(crate) mod test_image;

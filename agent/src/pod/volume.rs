@@ -1,0 +1,485 @@
+//! A pod's volumes on the node, and their mounts in its containers.
+
+mod config;
+mod fs_group;
+mod host_path;
+pub(super) mod projected;
+mod propagation;
+mod sub_path;
+
+use std::fs;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use model::Kind;
+use model::pod_spec::huge_pages::PageSize;
+use oci_spec::runtime::Mount;
+use proto::v1::volume::Source;
+use proto::v1::{
+    Container, EmptyDirVolumeSource, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Volume, VolumeMount,
+};
+
+use super::files::{self, FileError, Owner, Paths};
+use super::oci::security::SecurityError;
+use super::oci::selinux;
+use super::token;
+use crate::configs::{Configs, Content};
+
+/// A failure to prepare or mount a volume.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum VolumeError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{} \"{name}\" not found", .kind.singular())]
+    NotFound { kind: Kind, name: String },
+    #[error("{} references non-existent key: {key}", .kind.singular())]
+    NoKey { kind: Kind, key: String },
+    #[error("{reason}")]
+    Account { reason: String },
+    #[error("hostPath type check failed: {} is not a {kind}", .path.display())]
+    HostPathType { path: PathBuf, kind: &'static str },
+    #[error("failed to {action} {}", .path.display())]
+    HostPath {
+        action: &'static str,
+        path: PathBuf,
+        source: std::io::Error,
+    },
+    #[error("failed to open subPath `{sub_path}` of volume {volume}")]
+    SubPath {
+        sub_path: String,
+        volume: String,
+        source: std::io::Error,
+    },
+    #[error("pvc/{claim} has no volume any more")]
+    NoVolume { claim: String },
+    #[error("failed to apply the pod's fsGroup to pvc/{claim}")]
+    Claim { claim: String, source: std::io::Error },
+    #[error(transparent)]
+    Label(#[from] SecurityError),
+    #[error(
+        "mountPropagation: {propagation} needs a shared mount of the node, but {} is not on one: run `mount --make-rshared /` on the node",
+        .path.display()
+    )]
+    Propagation { path: PathBuf, propagation: String },
+    #[error("NFS volumes require `hostUsers: true`, because the kernel cannot idmap NFS mounts")]
+    NfsNeedsHostUsers,
+    #[error("the pod has no volume `{name}`")]
+    Unknown { name: String },
+    #[error("medium: {0}")]
+    Pages(String),
+    #[error("invalid sizeLimit")]
+    SizeLimit(#[source] model::quantity::QuantityError),
+}
+
+/// The owner of a volume's files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileOwnership {
+    Node,
+    /// The files come from a ConfigMap, a Secret or the pod's fields, and are read-only for containers.
+    Manifest,
+    Pod,
+    /// The files belong to the pod that currently uses the claim, with its in-container ids.
+    Claim,
+}
+
+impl FileOwnership {
+    fn for_volume(volume: &Volume) -> FileOwnership {
+        match &volume.source {
+            Some(Source::HostPath(_) | Source::Nfs(_)) => FileOwnership::Node,
+            Some(
+                Source::ConfigMap(_) | Source::Secret(_) | Source::DownwardApi(_) | Source::Projected(_),
+            ) => FileOwnership::Manifest,
+            Some(Source::PersistentVolumeClaim(_) | Source::Ephemeral(_)) => FileOwnership::Claim,
+            Some(Source::EmptyDir(_)) | None => FileOwnership::Pod,
+        }
+    }
+}
+
+/// The inputs for preparing a pod's volumes.
+pub(super) struct PodVolumes<'a> {
+    pub(super) pod: &'a Pod,
+    /// The pod's spec.
+    pub(super) spec: &'a PodSpec,
+    pub(super) namespace: &'a str,
+    pub(super) configs: &'a Configs,
+    pub(super) paths: &'a Paths,
+    pub(super) owner: &'a Owner,
+    /// The pod has a user namespace, so mounts of the node's files are idmapped.
+    pub(super) has_user_namespace: bool,
+}
+
+/// A failure to prepare the named volume.
+#[derive(Debug, thiserror::Error)]
+#[error("MountVolume.SetUp failed for volume \"{volume}\"")]
+pub(super) struct PrepareError {
+    volume: String,
+    source: VolumeError,
+}
+
+impl PodVolumes<'_> {
+    /// Creates or updates every volume. This is idempotent. `account` has the ServiceAccount's tokens. `fresh` means that no container
+    /// runs; only then are the files of claims assigned to the pod's `fsGroup`.
+    pub(super) fn prepare(&self, account: &token::TokenResult, fresh: bool) -> Result<(), PrepareError> {
+        for volume in &self.spec.volumes {
+            if FileOwnership::for_volume(volume) == FileOwnership::Claim && !fresh {
+                continue;
+            }
+            self.prepare_one(volume, account).map_err(|source| PrepareError {
+                volume: volume.name.clone(),
+                source,
+            })?;
+        }
+        if self.shares_memory() {
+            self.mount_shm().map_err(|source| PrepareError {
+                volume: "/dev/shm".to_owned(),
+                source,
+            })?;
+        }
+        Ok(())
+    }
+
+    fn fs_group(&self) -> Option<u32> {
+        self.spec
+            .security_context
+            .as_ref()
+            .and_then(|context| context.fs_group)
+    }
+
+    fn prepare_one(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
+        match &volume.source {
+            Some(Source::HostPath(host)) => host_path::prepare(host),
+            Some(Source::Nfs(_)) => Ok(()), // already mounted by a separate process
+            Some(Source::ConfigMap(_) | Source::Secret(_)) => self.prepare_files(volume, account),
+            Some(Source::DownwardApi(_) | Source::Projected(_)) => self.prepare_projected(volume, account),
+            Some(Source::PersistentVolumeClaim(claim)) => self.prepare_claim(claim),
+            Some(Source::Ephemeral(_)) => Err(unresolved_ephemeral(volume)),
+            Some(Source::EmptyDir(source)) => self.prepare_empty_dir(&volume.name, source),
+            None => self.prepare_empty_dir(&volume.name, &EmptyDirVolumeSource::default()),
+        }
+    }
+
+    /// The claim's directory exists, because it was published earlier.
+    fn prepare_claim(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<(), VolumeError> {
+        let data = self.data_of(source)?;
+        if source.read_only {
+            return Ok(());
+        }
+        let owner = self.owner_of_claims()?;
+        let context = self.spec.security_context.as_ref();
+        let trusts_root = context.is_some_and(|context| context.fs_group_change_policy == "OnRootMismatch");
+        fs_group::set_ownership(&data, self.fs_group(), &owner, trusts_root).map_err(|error| {
+            VolumeError::Claim {
+                claim: source.claim_name.clone(),
+                source: error,
+            }
+        })
+    }
+
+    fn data_of(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<PathBuf, VolumeError> {
+        let volume = source.volume.as_ref().ok_or_else(|| VolumeError::NoVolume {
+            claim: source.claim_name.clone(),
+        })?;
+        Ok(crate::volumes::data_dir(&self.paths.claims, volume))
+    }
+
+    /// The owner of a claim's files has neither the pod's ids nor its categories, because the next pod has different ones.
+    fn owner_of_claims(&self) -> Result<Owner, VolumeError> {
+        Ok(Owner {
+            root: 0,
+            label: selinux::shared_files_label(self.spec, None)?,
+        })
+    }
+
+    /// Files of a ConfigMap or a Secret.
+    fn prepare_files(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
+        let Some(source) = config::source(volume).map(|source| source.required_until_synced(self.configs))
+        else {
+            return Ok(());
+        };
+        let path = self.paths.volume(&volume.name);
+        let mount_points = self.mount_points_in(&volume.name);
+        if source.kind == Kind::Secret {
+            // Secrets are never written to a disk.
+            self.mount_tmpfs(&path, None, 0o755, self.fs_group())?;
+        }
+        let content = match (volume.name.as_str(), account) {
+            (token::VOLUME, Ok(tokens)) => Some(Content::from_bytes(&tokens.files)),
+            // Keep the existing files, as for a deleted Secret.
+            (token::VOLUME, Err(_)) if config::has_content(&path) => None,
+            (token::VOLUME, Err(reason)) => {
+                let reason = reason.clone();
+                return Err(VolumeError::Account { reason });
+            }
+            _ => source.content(self.namespace, self.configs),
+        };
+        config::prepare(
+            &path,
+            &source,
+            content,
+            &mount_points,
+            self.owner,
+            self.fs_group(),
+        )
+    }
+
+    fn prepare_empty_dir(&self, name: &str, source: &EmptyDirVolumeSource) -> Result<(), VolumeError> {
+        let path = self.paths.volume(name);
+        if !source.medium.is_empty() {
+            let limit = source
+                .size_limit
+                .as_ref()
+                .map(model::quantity::from_proto)
+                .transpose();
+            let limit = limit.map_err(VolumeError::SizeLimit)?;
+            let bytes = limit.filter(|limit| !limit.is_zero()).map(|limit| limit.bytes());
+            return match PageSize::from_medium(&source.medium, self.spec).map_err(VolumeError::Pages)? {
+                Some(size) => self.mount_hugetlbfs(&path, size, bytes),
+                None => self.mount_tmpfs(&path, bytes, 0o777, self.fs_group()),
+            };
+        }
+        if path.is_dir() {
+            return Ok(());
+        }
+        // Build the directory under a temporary name, so that an incomplete one is never used as the volume. Volume names never start
+        // with a dot.
+        let new = self.paths.volume(&format!(".{name}"));
+        files::create_dir(&new, 0o777)?;
+        self.set_root_ownership(&new, 0o777, self.fs_group())?;
+        Ok(fs::rename(&new, &path).map_err(files::file_error("finish creating", &path))?)
+    }
+
+    /// Sets the owner and mode of a volume's root. With `fsGroup`, its files belong to that group (Kubernetes, "Configure a Security
+    /// Context").
+    fn set_root_ownership(&self, path: &Path, mode: u32, group: Option<u32>) -> Result<(), VolumeError> {
+        self.owner.assign(path, 0, group.unwrap_or(0))?;
+        let mode = if group.is_some() { mode | 0o2000 } else { mode };
+        // Set the mode after the owner, because chown(2) clears set-id bits.
+        fs::set_permissions(path, fs::Permissions::from_mode(mode))
+            .map_err(files::file_error("set the mode of", path))?;
+        Ok(())
+    }
+
+    fn mount_tmpfs(
+        &self,
+        path: &Path,
+        bytes: Option<i64>,
+        mode: u32,
+        group: Option<u32>,
+    ) -> Result<(), VolumeError> {
+        Ok(files::mount_memory(
+            "tmpfs",
+            path,
+            &self.options(bytes, mode, group),
+            self.owner,
+        )?)
+    }
+
+    fn mount_hugetlbfs(&self, path: &Path, size: PageSize, bytes: Option<i64>) -> Result<(), VolumeError> {
+        // Round up, because the kernel rounds down, even to zero.
+        let bytes = bytes.map(|bytes| bytes.saturating_add(size.bytes - 1));
+        let options = format!(
+            "pagesize={},{}",
+            size.bytes,
+            self.options(bytes, 0o777, self.fs_group())
+        );
+        files::mount_memory("hugetlbfs", path, &options, self.owner)?;
+        // The `mode` option ignores set-id bits (Linux, fs/hugetlbfs/inode.c, hugetlbfs_parse_param).
+        match self.fs_group() {
+            Some(_) => Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o2777))
+                .map_err(files::file_error("set the mode of", path))?),
+            None => Ok(()),
+        }
+    }
+
+    /// The mount options that tmpfs and hugetlbfs have in common.
+    fn options(&self, bytes: Option<i64>, mode: u32, group: Option<u32>) -> String {
+        let root = self.owner.root;
+        let mode = if group.is_some() { mode | 0o2000 } else { mode };
+        let gid = root.saturating_add(group.unwrap_or(0));
+        let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
+        format!("mode={mode:o},uid={root},gid={gid}{size}")
+    }
+
+    /// Whether the containers share one /dev/shm. POSIX shared memory accompanies the IPC namespace, which belongs to the pod.
+    fn shares_memory(&self) -> bool {
+        self.spec.containers.len() > 1 && !self.spec.host_ipc
+    }
+
+    fn mount_shm(&self) -> Result<(), VolumeError> {
+        self.mount_tmpfs(&self.paths.shm(), Some(SHM_BYTES), 0o1777, None)
+    }
+
+    /// Returns a container's volume mounts and its /dev/shm mount. The descriptors must stay open until the container has started,
+    /// because the mount sources refer to them.
+    pub(super) fn mounts(&self, container: &Container) -> Result<(Vec<Mount>, Vec<OwnedFd>), VolumeError> {
+        let mut mounts = Vec::new();
+        let mut open_fds = Vec::new();
+        if self.shares_memory() {
+            let options = ["rbind", "rprivate", "nosuid", "nodev", "noexec"];
+            mounts.push(bind("/dev/shm", &self.paths.shm(), &options));
+        } else if self.spec.host_ipc {
+            let options = ["rbind", "rprivate", "nosuid", "nodev", "noexec"];
+            mounts.push(bind("/dev/shm", Path::new("/dev/shm"), &options));
+        }
+        for mount in &container.volume_mounts {
+            let volume = self.spec.volumes.iter().find(|volume| volume.name == mount.name);
+            let volume = volume.ok_or_else(|| VolumeError::Unknown {
+                name: mount.name.clone(),
+            })?;
+            mounts.push(self.mount(volume, mount, &mut open_fds)?);
+        }
+        Ok((mounts, open_fds))
+    }
+
+    fn mount(
+        &self,
+        volume: &Volume,
+        mount: &VolumeMount,
+        open_fds: &mut Vec<OwnedFd>,
+    ) -> Result<Mount, VolumeError> {
+        let mut options = vec!["rbind"];
+        let mut source = self.paths.volume(&volume.name);
+        let ownership = FileOwnership::for_volume(volume);
+        let mut read_only = mount.read_only || ownership == FileOwnership::Manifest;
+        match &volume.source {
+            Some(Source::HostPath(host)) => {
+                if host.r#type.is_empty() {
+                    // Check at every start, as container engines do.
+                    host_path::prepare(host)?;
+                }
+                source = PathBuf::from(&host.path);
+                if self.has_user_namespace {
+                    options.push("ridmap");
+                }
+            }
+            Some(Source::Nfs(share)) => {
+                // The kernel cannot idmap NFS, so the files would belong to ids that the next pod does not have.
+                if self.has_user_namespace {
+                    return Err(VolumeError::NfsNeedsHostUsers);
+                }
+                options.extend(["nodev", "nosuid"]);
+                read_only |= share.read_only;
+            }
+            Some(Source::Ephemeral(_)) => return Err(unresolved_ephemeral(volume)),
+            Some(Source::PersistentVolumeClaim(claim)) => {
+                source = self.data_of(claim)?;
+                options.extend(["nodev", "nosuid"]);
+                if self.has_user_namespace {
+                    options.push("ridmap");
+                }
+                read_only |= claim.read_only;
+            }
+            Some(
+                Source::EmptyDir(_)
+                | Source::ConfigMap(_)
+                | Source::Secret(_)
+                | Source::DownwardApi(_)
+                | Source::Projected(_),
+            )
+            | None => options.push("nodev"),
+        }
+        options.insert(1, propagation::mount_option(&mount.mount_propagation, &source)?);
+        if !mount.sub_path.is_empty() {
+            let writable = ownership != FileOwnership::Manifest;
+            let of_claims = self.owner_of_claims()?;
+            let give = match ownership {
+                FileOwnership::Node => None,
+                FileOwnership::Claim => Some(&of_claims),
+                FileOwnership::Manifest | FileOwnership::Pod => Some(self.owner),
+            };
+            let fd = sub_path::open(&source, &mount.sub_path, writable, give).map_err(|error| {
+                VolumeError::SubPath {
+                    sub_path: mount.sub_path.clone(),
+                    volume: volume.name.clone(),
+                    source: error,
+                }
+            })?;
+            source = sub_path::proc_fd_path(&fd);
+            open_fds.push(fd);
+        }
+        if read_only {
+            options.extend(["ro", "rro"]);
+        }
+        Ok(bind(&mount.mount_path, &source, &options))
+    }
+
+    /// The read-only mounts in which the runtime may create mount points for nested mounts. The node's own directories are excluded
+    /// and never modified.
+    pub(super) fn nestable_mounts<'b>(&self, container: &'b Container) -> Vec<&'b str> {
+        let own = |mount: &&VolumeMount| {
+            let mut volumes = self.spec.volumes.iter();
+            let volume = volumes.find(|volume| volume.name == mount.name);
+            volume.is_some_and(|volume| match FileOwnership::for_volume(volume) {
+                FileOwnership::Node => false,
+                FileOwnership::Manifest => true,
+                FileOwnership::Pod | FileOwnership::Claim => mount.read_only,
+            })
+        };
+        let mounts = container.volume_mounts.iter().filter(own);
+        mounts.map(|mount| mount.mount_path.as_str()).collect()
+    }
+
+    /// The paths inside a volume at which other volumes are mounted.
+    fn mount_points_in(&self, volume: &str) -> Vec<PathBuf> {
+        let mut mount_points = Vec::new();
+        for container in self.spec.init_containers.iter().chain(&self.spec.containers) {
+            let is_whole = |mount: &&VolumeMount| {
+                mount.name == volume && mount.sub_path.is_empty() && mount.sub_path_expr.is_empty()
+            };
+            for top in container.volume_mounts.iter().filter(is_whole) {
+                let others = container.volume_mounts.iter().map(|mount| &mount.mount_path);
+                let below = others.filter_map(|other| Path::new(other).strip_prefix(&top.mount_path).ok());
+                mount_points.extend(below.map(Path::to_owned));
+            }
+        }
+        mount_points
+    }
+
+    /// The current contents of the ConfigMaps and Secrets in the volumes, each with whether a missing object is known not to exist.
+    /// The volumes are updated when this changes.
+    pub(super) fn config_contents<'b>(
+        spec: &PodSpec,
+        namespace: &str,
+        configs: &'b Configs,
+    ) -> Vec<(bool, Option<Content<'b>>)> {
+        let volumes = spec.volumes.iter();
+        let sources = volumes.flat_map(|volume| {
+            config::source(volume)
+                .into_iter()
+                .chain(projected::config_sources(volume))
+        });
+        sources
+            .map(|source| {
+                (
+                    configs.is_complete_for(source.kind),
+                    source.content(namespace, configs),
+                )
+            })
+            .collect()
+    }
+}
+
+/// The error for an unresolved ephemeral volume. A controller normally replaces it with the name of its claim.
+fn unresolved_ephemeral(volume: &Volume) -> VolumeError {
+    VolumeError::NoVolume {
+        claim: volume.name.clone(),
+    }
+}
+
+/// The size of a pod's /dev/shm, the same as for a single container.
+const SHM_BYTES: i64 = 64 << 20;
+
+/// A bind mount.
+pub(super) fn bind(destination: &str, source: &Path, options: &[&str]) -> Mount {
+    let mut mount = Mount::default();
+    mount
+        .set_destination(PathBuf::from(destination))
+        .set_typ(Some("bind".to_owned()))
+        .set_source(Some(source.to_owned()))
+        .set_options(Some(options.iter().map(|option| (*option).to_owned()).collect()));
+    mount
+}
+
+#[cfg(test)]
+mod tests;

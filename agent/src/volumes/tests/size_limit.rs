@@ -1,0 +1,147 @@
+//! Tests of image and subvolume volumes against the real kernel.
+
+use std::io::{ErrorKind, Write};
+use std::process::Command;
+
+use crate::pod::NodeContext;
+use crate::tests::stub_node::StubNode;
+use crate::volumes::*;
+use skip::skip;
+
+const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
+const MIB: i64 = 1 << 20;
+const IMAGES_NEED: &str = "needs root, loop devices and mkfs.ext4";
+
+fn sh(script: &str) -> Option<String> {
+    let output = Command::new("sh").args(["-ec", script]).output().ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Moves this thread into a private mount namespace, so that its mounts disappear even if the test fails.
+fn enter_mount_namespace() -> bool {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).is_ok()
+        && sh("mount --make-rprivate /; test -e /dev/loop-control").is_some()
+}
+
+fn publish(node: &NodeContext, size: i64, image: bool) -> Result<PathBuf, VolumeError> {
+    let volume = BoundVolume {
+        uid: UID.to_owned(),
+        size,
+        image,
+        ..BoundVolume::default()
+    };
+    node.volumes.publish(&node.ledger, "me", "shop/db", &volume)?;
+    node.volumes.enforce_size(&volume)?;
+    Ok(data_dir(&node.settings.volumes_dir(), &volume))
+}
+
+fn write(file: &Path, mib: usize) -> io::Result<()> {
+    let mut file = File::create(file)?;
+    (0..mib).try_for_each(|_| file.write_all(&vec![1; 1 << 20]))?;
+    file.sync_all()
+}
+
+fn remove(node: &NodeContext) {
+    assert_eq!(
+        execute_removals(&node.volumes, &node.ledger, &[UID.to_owned()].into()),
+        None
+    );
+    assert_eq!(
+        list_directory(&node.settings.volumes_dir()).unwrap(),
+        [DISK_MARKER]
+    );
+}
+
+#[test]
+fn image_enforces_its_size_and_is_never_attached_twice() {
+    if !enter_mount_namespace() || sh("command -v mkfs.ext4").is_none() {
+        return skip("an_image_holds_its_size", IMAGES_NEED);
+    }
+    let stub = StubNode::new();
+    let node = &stub.node;
+    let refused = publish(node, i64::MAX >> 8, true).unwrap_err();
+    assert!(
+        runtime::monitor::error_chain(&refused).contains("its disk has"),
+        "{refused:?}"
+    );
+    assert_eq!(
+        list_directory(&node.settings.volumes_dir()).unwrap(),
+        [DISK_MARKER]
+    );
+
+    let data = publish(node, 16 * MIB, true).unwrap();
+    assert_eq!(list_directory(&data).unwrap(), [""; 0], "databases want it empty");
+    fs::write(data.join("rows"), "1").unwrap();
+    assert_eq!(
+        write(&data.join("much"), 17).unwrap_err().kind(),
+        ErrorKind::StorageFull
+    );
+    assert!(node.volumes.statuses()[0].held);
+
+    // No pod uses the volume, but a process still has it open.
+    let inside = File::open(&data).unwrap();
+    node.volumes.measure();
+    assert!(node.volumes.statuses()[0].used > 8 * MIB);
+    assert!(!data.exists(), "no empty directory may replace the volume");
+    publish(node, 16 * MIB, true).unwrap();
+    let file = node.settings.volumes_dir().join(UID).join("image");
+    let devices = sh(&format!("losetup --associated {}", file.display())).unwrap();
+    assert_eq!(devices.lines().count(), 1, "{devices}");
+    assert_eq!(fs::read_to_string(data.join("rows")).unwrap(), "1");
+    drop(inside);
+    remove(node);
+}
+
+#[test]
+fn an_image_grows_while_it_is_mounted() {
+    let may_grow = sh("setpriv --dump | grep -q 'bounding set:.*sys_resource'").is_some();
+    if !may_grow || !enter_mount_namespace() || sh("command -v mkfs.ext4").is_none() {
+        return skip("an_image_grows", &format!("{IMAGES_NEED}, and CAP_SYS_RESOURCE"));
+    }
+    let stub = StubNode::new();
+    let data = publish(&stub.node, 16 * MIB, true).unwrap();
+    publish(&stub.node, 64 * MIB, true).unwrap();
+    write(&data.join("much"), 40).unwrap();
+    remove(&stub.node);
+}
+
+#[test]
+fn btrfs_enforces_the_size_once_quotas_are_enabled() {
+    let (stub, disk) = (StubNode::new(), tempfile::NamedTempFile::new().unwrap());
+    let node = &stub.node;
+    let directory = node.settings.volumes_dir();
+    let (file, place) = (disk.path().display(), directory.display());
+    let mount = format!(
+        "truncate -s 256M {file}; mkfs.btrfs -q {file}; mkdir -p {place}; mount -o loop {file} {place}"
+    );
+    if !enter_mount_namespace() || sh(&mount).is_none() {
+        return skip("on_btrfs_a_volume_is_held", "needs root, btrfs and its programs");
+    }
+    assert!(!QuotaSupport::default().enforces_limits(&directory));
+    sh(&format!(
+        "btrfs quota enable {place}; btrfs quota rescan -W {place}"
+    ))
+    .unwrap();
+    let data = publish(node, 8 * MIB, false).unwrap();
+    assert_eq!(
+        write(&data.join("much"), 9).unwrap_err().kind(),
+        ErrorKind::QuotaExceeded
+    );
+    let next_agent = VolumeStore::new(&node.settings);
+    next_agent.measure();
+    assert!(next_agent.statuses()[0].held);
+    publish(node, 32 * MIB, false).unwrap();
+    write(&data.join("much"), 16).unwrap();
+    // The volume is full and contains a subvolume that a container created.
+    sh(&format!(
+        "btrfs subvolume create {0}/own; echo > {0}/own/file",
+        data.display()
+    ))
+    .unwrap();
+    write(&data.join("more"), 32).unwrap_err();
+    remove(node);
+    sh(&format!("umount {place}")).unwrap();
+}

@@ -1,0 +1,114 @@
+//! The query and headers of one request, and the gRPC calls made on its behalf.
+
+use std::sync::Arc;
+
+use http::header::AUTHORIZATION;
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Request};
+use rpc::v1::api_client::ApiClient;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
+
+use crate::convert::Converter;
+use crate::failure::{self, Failure};
+use crate::query::Query;
+use crate::response::ResponseFormat;
+use crate::watch::line_cache::LineCache;
+use crate::{Channel, KubeEndpoint};
+
+/// The prefix of impersonation headers. The gRPC API enforces them, and rejects unsupported ones.
+const IMPERSONATION: &str = "impersonate-";
+/// The header in which kubectl names its command, such as `kubectl rollout`.
+pub(crate) const COMMAND: &str = "kubectl-command";
+
+/// One request, without its body.
+pub(crate) struct RequestContext {
+    pub(crate) query: Query,
+    /// The format of objects in the response.
+    pub(crate) format: ResponseFormat,
+    headers: HeaderMap<HeaderValue>,
+    /// The listener's information about the connection, passed on to the gRPC API.
+    extensions: Extensions,
+    endpoint: KubeEndpoint,
+}
+
+impl RequestContext {
+    /// `older`: the response uses the earlier API version of the kind.
+    pub(crate) fn new(
+        endpoint: &KubeEndpoint,
+        request: Request<Body>,
+        older: bool,
+    ) -> Result<(Arc<Self>, Request<Body>), Failure> {
+        let (parts, body) = request.into_parts();
+        let query = Query::parse(parts.uri.query().unwrap_or_default());
+        let form = match ResponseFormat::parse(&parts.headers, &query)? {
+            ResponseFormat::Full if older => ResponseFormat::OlderVersion,
+            form => form,
+        };
+        let call = Self {
+            format: form,
+            query,
+            headers: parts.headers.clone(),
+            extensions: parts.extensions.clone(),
+            endpoint: endpoint.clone(),
+        };
+        Ok((Arc::new(call), Request::from_parts(parts, body)))
+    }
+
+    pub(crate) fn api(&self) -> ApiClient<Channel> {
+        self.endpoint.api.clone()
+    }
+
+    pub(crate) fn channel(&self) -> Channel {
+        self.endpoint.channel.clone()
+    }
+
+    pub(crate) fn converter(&self) -> &Converter {
+        &self.endpoint.converter
+    }
+
+    pub(crate) fn line_cache(&self) -> &LineCache {
+        &self.endpoint.line_cache
+    }
+
+    /// Seconds since 1970.
+    pub(crate) fn now(&self) -> i64 {
+        self.endpoint.process.now()
+    }
+
+    /// Wraps a gRPC message with the credentials of this request.
+    pub(crate) fn grpc_request<T>(&self, message: T) -> tonic::Request<T> {
+        let is_about_caller =
+            |name: &HeaderName| *name == AUTHORIZATION || name.as_str().starts_with(IMPERSONATION);
+        let about_caller = self.headers.iter().filter(|(name, _)| is_about_caller(name));
+        let metadata: HeaderMap = about_caller
+            .map(|(name, value)| (name.clone(), value.clone()))
+            .collect();
+        let metadata = MetadataMap::from_headers(metadata);
+        tonic::Request::from_parts(metadata, self.extensions.clone(), message)
+    }
+
+    /// Returns whether the request is a dry run. `more` are the `dryRun` values from its body.
+    pub(crate) fn dry_run<'a>(&'a self, more: impl Iterator<Item = &'a str>) -> Result<bool, Failure> {
+        let mut dry = false;
+        for value in self.query.all("dryRun").chain(more) {
+            match value {
+                "All" => dry = true,
+                "" => {}
+                other => return Err(failure::bad_request(format!("dryRun must be All, is `{other}`"))),
+            }
+        }
+        Ok(dry)
+    }
+
+    /// Returns the verb for the object's history: kubectl's command if the request names one.
+    pub(crate) fn history_verb(&self, otherwise: &str) -> String {
+        let command = self
+            .headers
+            .get(COMMAND)
+            .and_then(|command| command.to_str().ok());
+        let plain = |c: char| c.is_ascii_lowercase() || matches!(c, ' ' | '-');
+        let command = command
+            .filter(|command| command.len() <= 64 && !command.is_empty() && command.chars().all(plain));
+        command.unwrap_or(otherwise).to_owned()
+    }
+}

@@ -1,0 +1,211 @@
+//! Discovery and OpenAPI for custom resources: groups, resources and schemas.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+
+use http::{Response, StatusCode};
+use model::Kind;
+use model::crd::{Definition, Definitions, singular, sort_versions_by_priority};
+use model::display::explain;
+use serde_json::{Map, Value, json};
+use tonic::body::Body;
+
+use crate::discovery::VERBS;
+use crate::openapi::{self, PARAMETERS, TITLE};
+use crate::path::Route;
+use crate::{VERSION, response};
+
+/// The verbs of subresources.
+const SUBRESOURCE_VERBS: [&str; 3] = ["get", "patch", "update"];
+
+/// Returns the versions of each group, the preferred one first.
+fn groups(definitions: &Definitions) -> BTreeMap<&str, Vec<&str>> {
+    let mut groups: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for definition in definitions.established() {
+        let versions = groups.entry(definition.group()).or_default();
+        versions.extend(definition.versions().iter().map(|version| version.name()));
+    }
+    for versions in groups.values_mut() {
+        sort_versions_by_priority(versions);
+        versions.dedup();
+    }
+    groups
+}
+
+fn group(name: &str, versions: &[&str]) -> Value {
+    let version = |version: &&str| json!({ "groupVersion": format!("{name}/{version}"), "version": version });
+    let versions: Vec<Value> = versions.iter().map(version).collect();
+    json!({ "name": name, "versions": versions, "preferredVersion": versions.first() })
+}
+
+/// Adds the groups of CRDs to a discovery response in either format.
+pub(crate) fn add_crd_groups(document: &mut Value, definitions: &Definitions) {
+    let groups = groups(definitions);
+    if let Some(Value::Array(entries)) = document.get_mut("groups") {
+        entries.extend(groups.iter().map(|(name, versions)| group(name, versions)));
+    }
+    if let Some(Value::Array(entries)) = document.get_mut("items") {
+        entries.extend(groups.iter().map(|(name, versions)| {
+            let versions = versions.iter().map(|version| {
+                let resources = crds_in_version(definitions, name, version);
+                let resources = resources.map(|definition| aggregated_resource(definition, version));
+                let resources: Vec<Value> = resources.collect();
+                json!({ "version": version, "freshness": "Current", "resources": resources })
+            });
+            let versions: Vec<Value> = versions.collect();
+            json!({ "metadata": { "name": name, "creationTimestamp": null }, "versions": versions })
+        }));
+    }
+    if let Some(Value::Object(paths)) = document.get_mut("paths") {
+        let mut hasher = DefaultHasher::new();
+        for definition in definitions.established() {
+            (definition.name(), definition.revision()).hash(&mut hasher);
+        }
+        let hash = hasher.finish();
+        for (name, version) in groups
+            .iter()
+            .flat_map(|(name, versions)| versions.iter().map(move |version| (name, version)))
+        {
+            let path = format!("apis/{name}/{version}");
+            let url = format!("/openapi/v3/{path}?hash={hash:016X}");
+            paths.insert(path, json!({ "serverRelativeURL": url }));
+        }
+    }
+}
+
+/// Returns the CRDs of a group that have this version.
+fn crds_in_version<'a>(
+    definitions: &'a Definitions,
+    group: &'a str,
+    version: &'a str,
+) -> impl Iterator<Item = &'a Arc<Definition>> {
+    let own = definitions
+        .established()
+        .filter(move |definition| definition.group() == group);
+    own.filter(move |definition| definition.version(version).is_some())
+}
+
+/// Serves the discovery paths that concern only custom resources.
+pub(crate) fn serve_discovery(place: &Route, definitions: &Definitions) -> Option<Response<Body>> {
+    let groups = groups(definitions);
+    let known = |text: &str| {
+        let (group, version) = text.split_once('/')?;
+        let (group, versions) = groups.get_key_value(group)?;
+        let version = versions.iter().find(|known| **known == version)?;
+        Some((*group, *version))
+    };
+    let document = match place {
+        Route::Group(name) => {
+            let mut group = group(name, groups.get(name.as_str())?);
+            (group["kind"], group["apiVersion"]) = ("APIGroup".into(), "v1".into());
+            group
+        }
+        Route::Resources(text) => {
+            let (group, version) = known(text)?;
+            let resources = crds_in_version(definitions, group, version);
+            let resources: Vec<Value> = resources
+                .flat_map(|definition| legacy_resources(definition, version))
+                .collect();
+            json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": text, "resources": resources })
+        }
+        Route::OpenApiV3(text) => {
+            let (group, version) = known(text)?;
+            openapi_document(definitions, group, version)
+        }
+        _ => return None,
+    };
+    Some(response::json(StatusCode::OK, &document))
+}
+
+/// Returns the subresources, each with the group, version and kind of its content.
+fn subresources(definition: &Definition, version: &str) -> Vec<(&'static str, Value)> {
+    let own = json!({ "group": definition.group(), "version": version, "kind": definition.names().kind });
+    let scale = json!({ "group": "autoscaling", "version": "v1", "kind": "Scale" });
+    let found = definition.version(version);
+    let has_status = found.as_ref().is_some_and(|found| found.has_status());
+    let has_scale = found.as_ref().is_some_and(|found| found.scale().is_some());
+    let status = has_status.then_some(("status", own));
+    status
+        .into_iter()
+        .chain(has_scale.then_some(("scale", scale)))
+        .collect()
+}
+
+/// Describes a resource and its subresources in the legacy discovery format.
+fn legacy_resources(definition: &Arc<Definition>, version: &str) -> Vec<Value> {
+    let (names, namespaced) = (definition.names(), definition.kind().namespaced());
+    let mut resources = vec![json!({
+        "name": names.plural, "singularName": singular(names), "namespaced": namespaced, "kind": names.kind,
+        "verbs": VERBS, "shortNames": names.short_names, "categories": names.categories,
+    })];
+    for (part, shows) in subresources(definition, version) {
+        resources.push(json!({
+            "name": format!("{}/{part}", names.plural), "singularName": "", "namespaced": namespaced,
+            "group": shows["group"], "version": shows["version"], "kind": shows["kind"], "verbs": SUBRESOURCE_VERBS,
+        }));
+    }
+    resources
+}
+
+/// Describes a resource in the aggregated discovery format.
+fn aggregated_resource(definition: &Arc<Definition>, version: &str) -> Value {
+    let names = definition.names();
+    let scope = if definition.kind().namespaced() {
+        "Namespaced"
+    } else {
+        "Cluster"
+    };
+    let parts = subresources(definition, version).into_iter();
+    let parts = parts.map(
+        |(part, shows)| json!({ "subresource": part, "responseKind": shows, "verbs": SUBRESOURCE_VERBS }),
+    );
+    json!({
+        "resource": names.plural, "scope": scope, "singularResource": singular(names), "verbs": VERBS,
+        "responseKind": { "group": definition.group(), "version": version, "kind": names.kind },
+        "shortNames": names.short_names, "categories": names.categories, "subresources": Vec::from_iter(parts),
+    })
+}
+
+/// Builds the OpenAPI 3 document of a group version.
+fn openapi_document(definitions: &Definitions, group: &str, version: &str) -> Value {
+    let mut schemas = BTreeMap::new();
+    if let Ok(metadata) = explain::find(Kind::ConfigMap, "metadata") {
+        openapi::collect_schemas("ObjectMeta", &metadata, &mut schemas);
+    }
+    let mut paths = Map::new();
+    for definition in crds_in_version(definitions, group, version) {
+        let names = definition.names();
+        let own = json!({ "group": group, "version": version, "kind": names.kind });
+        let text = definition
+            .version(version)
+            .and_then(|version| version.schema_text());
+        let mut schema: Value = text
+            .and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default();
+        schema["x-kubernetes-group-version-kind"] = json!([own]);
+        for name in ["apiVersion", "kind"] {
+            schema["properties"][name] = json!({ "type": "string" });
+        }
+        schema["properties"]["metadata"] =
+            json!({ "allOf": [{ "$ref": "#/components/schemas/ObjectMeta" }] });
+        schemas.insert(format!("{group}.{version}.{}", names.kind), schema);
+        let parameters =
+            PARAMETERS.map(|name| json!({ "name": name, "in": "query", "schema": { "type": "string" } }));
+        let patch = json!({
+            "parameters": parameters, "responses": { "200": { "description": "OK" } },
+            "x-kubernetes-action": "patch", "x-kubernetes-group-version-kind": own,
+        });
+        let place = if definition.kind().namespaced() {
+            "namespaces/{namespace}/"
+        } else {
+            ""
+        };
+        let path = format!("/apis/{group}/{version}/{place}{}/{{name}}", names.plural);
+        paths.insert(path, json!({ "patch": patch }));
+    }
+    json!({
+        "openapi": "3.0.0", "info": { "title": TITLE, "version": VERSION },
+        "paths": paths, "components": { "schemas": schemas },
+    })
+}

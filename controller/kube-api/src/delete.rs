@@ -1,0 +1,319 @@
+//! DELETE of one object or of a collection.
+
+use std::collections::HashSet;
+
+use http::{Response, StatusCode};
+use model::{Kind, object};
+use proto::state::v1::{DeleteOp, Evict};
+use proto::v1::Object;
+use proto::v1::object::Object as Any;
+use proto::{Message, Timestamp};
+use rpc::v1::{DeleteRequest, EvictRequest, ListRequest, Refusals};
+use serde_json::{Value, json};
+use tonic::body::Body;
+
+use crate::context::RequestContext;
+use crate::failure::{self, Failure};
+use crate::path::Target;
+use crate::{list, response};
+
+/// Kinds that Kubernetes always marks as terminating before it removes them, so that DELETE returns the object.
+const DELETED_IN_TWO_STEPS: [Kind; 5] = [
+    Kind::Pod,
+    Kind::Namespace,
+    Kind::PersistentVolumeClaim,
+    Kind::PersistentVolume,
+    Kind::CustomResourceDefinition,
+];
+/// The other kinds with `ReturnDeletedObject` (Kubernetes, pkg/registry/*/*/storage/storage.go).
+const RETURNED_WHEN_DELETED: [Kind; 4] = [
+    Kind::Service,
+    Kind::ServiceAccount,
+    Kind::ResourceQuota,
+    Kind::StorageClass,
+];
+
+/// Kubernetes' `DeleteOptions`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct DeleteOptions {
+    grace_seconds: Option<i32>,
+    propagation: String,
+    uid: String,
+    resource_version: String,
+    dry_run: bool,
+}
+
+impl DeleteOptions {
+    /// Reads the options from the body and the query.
+    pub(crate) fn read(call: &RequestContext, body: Option<Value>) -> Result<Self, Failure> {
+        let body = body.unwrap_or_default();
+        let text = |name: &str| match body[name].as_str() {
+            None | Some("") => call.query.text(name).to_owned(),
+            Some(text) => text.to_owned(),
+        };
+        let dry_run = body["dryRun"].as_array().into_iter().flatten();
+        let dry_run = call.dry_run(dry_run.map(|value| value.as_str().unwrap_or("?")))?;
+        let grace = match &body["gracePeriodSeconds"] {
+            Value::Null => call.query.number("gracePeriodSeconds")?.map(u64::cast_signed),
+            value => Some(
+                value
+                    .as_i64()
+                    .ok_or_else(|| failure::bad_request("gracePeriodSeconds must be a number"))?,
+            ),
+        };
+        let grace_seconds = match grace.map(i32::try_from) {
+            None => None,
+            Some(Ok(seconds @ 0..)) => Some(seconds),
+            Some(_) => {
+                return Err(failure::invalid(
+                    "gracePeriodSeconds must be a non-negative number of seconds",
+                ));
+            }
+        };
+        let orphan = match &body["orphanDependents"] {
+            Value::Null if call.query.text("orphanDependents").is_empty() => None,
+            Value::Null => Some(call.query.flag("orphanDependents")?),
+            value => value.as_bool(),
+        };
+        let propagation = match (text("propagationPolicy"), orphan) {
+            (policy, None) => policy,
+            (policy, Some(_)) if !policy.is_empty() => {
+                return Err(failure::invalid(
+                    "orphanDependents and propagationPolicy exclude each other",
+                ));
+            }
+            (_, Some(true)) => "Orphan".to_owned(),
+            (_, Some(false)) => "Background".to_owned(),
+        };
+        if !matches!(&*propagation, "" | "Background" | "Foreground" | "Orphan") {
+            return Err(failure::invalid(format!(
+                "propagationPolicy must be Background, Foreground or Orphan, is `{propagation}`"
+            )));
+        }
+        let precondition = |name: &str| {
+            body["preconditions"][name]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned()
+        };
+        Ok(Self {
+            grace_seconds,
+            propagation,
+            uid: precondition("uid"),
+            resource_version: precondition("resourceVersion"),
+            dry_run,
+        })
+    }
+
+    fn operation(&self, key: proto::state::v1::Key, uid: &str) -> DeleteOp {
+        DeleteOp {
+            key: Some(key),
+            uid: uid.to_owned(),
+            propagation: self.propagation.clone(),
+            grace_period_seconds: self.grace_seconds,
+        }
+    }
+}
+
+/// Deletes one object. As in Kubernetes (apiserver/pkg/registry/generic/registry/store.go, `Delete`), the response is the object if it is
+/// terminating or if its kind always returns it. Otherwise it is a `Status` with the uid, which `kubectl delete` waits for.
+pub(crate) async fn delete_one(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<Response<Body>, Failure> {
+    // A missing object is reported only after the permission to delete it was checked.
+    let before = ignore_unreadable(list::get(call, target, false).await)?;
+    delete(call, target, options).await?;
+    let Some(before) = before else {
+        return Ok(response_without_content(target));
+    };
+    let uid = object::meta(&before).uid.clone();
+    let after = match options.dry_run {
+        true => None,
+        false => ignore_unreadable(list::get(call, target, false).await)?,
+    };
+    let terminating = after.filter(|after| object::meta(after).uid == uid);
+    Ok(
+        match terminating.or_else(|| final_object(before, options, call.now())) {
+            Some(object) => {
+                response::with_content(StatusCode::OK, "application/json", target.serialize(call, object))
+            }
+            None => deleted_status(target, &uid),
+        },
+    )
+}
+
+/// Returns the object for the response to a deletion that is already complete, or was a dry run. None: the response is a `Status`.
+fn final_object(mut object: Object, options: &DeleteOptions, now: i64) -> Option<Object> {
+    let kind = object::kind(&object);
+    let meta = object::meta_mut(&mut object);
+    let has_finalizer =
+        !meta.finalizers.is_empty() || matches!(&*options.propagation, "Foreground" | "Orphan");
+    if !has_finalizer && !DELETED_IN_TWO_STEPS.contains(&kind) {
+        return RETURNED_WHEN_DELETED.contains(&kind).then_some(object);
+    }
+    if meta.deletion_timestamp.is_none() {
+        meta.deletion_timestamp = Some(Timestamp {
+            seconds: now,
+            nanos: 0,
+        });
+        meta.deletion_grace_period_seconds = Some(0);
+        meta.generation = meta.generation.saturating_add(i32::from(meta.generation > 0));
+    }
+    if let Some(Any::Namespace(namespace)) = &mut object.object {
+        "Terminating".clone_into(&mut namespace.status.get_or_insert_default().phase);
+    }
+    Some(object)
+}
+
+/// The response for a user who may delete the object but not read it. Typed clients still need the right kind.
+fn response_without_content(target: &Target) -> Response<Body> {
+    if !DELETED_IN_TWO_STEPS.contains(&target.kind) && !RETURNED_WHEN_DELETED.contains(&target.kind) {
+        return deleted_status(target, "");
+    }
+    let mut object = json!({
+        "kind": target.kind.as_str(), "apiVersion": target.kind.api_version(), "metadata": { "name": target.name },
+    });
+    if target.kind.namespaced() {
+        object["metadata"]["namespace"] = target.namespace.as_str().into();
+    }
+    response::json(StatusCode::OK, &object)
+}
+
+fn deleted_status(target: &Target, uid: &str) -> Response<Body> {
+    let subject = target.subject();
+    let details =
+        json!({ "name": target.name, "group": subject.group(), "kind": subject.plural(), "uid": uid });
+    success_status(StatusCode::OK, details)
+}
+
+fn ignore_unreadable(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> {
+    match object {
+        Err(failure) if matches!(failure.code(), StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) => Ok(None),
+        object => object.map(Some),
+    }
+}
+
+/// Deletes one object without building a response.
+pub(crate) async fn delete(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<(), Failure> {
+    let request = DeleteRequest {
+        targets: vec![options.operation(target.key(), &options.uid)],
+        dry_run: options.dry_run,
+        resource_version: options.resource_version.clone(),
+        ..DeleteRequest::default()
+    };
+    let response = call.api().delete(call.grpc_request(request)).await;
+    response.map_err(|status| target.subject().translate_error(status))?;
+    Ok(())
+}
+
+/// Evicts a pod if its PodDisruptionBudgets allow it. After a rejection, clients such as `kubectl drain` retry.
+pub(crate) async fn evict(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<(), Failure> {
+    if !options.resource_version.is_empty() {
+        return Err(failure::bad_request(
+            "the `preconditions` of an eviction support only uid, not resourceVersion",
+        ));
+    }
+    let request = EvictRequest {
+        pod: Some(Evict {
+            pod: Some(target.key()),
+            uid: options.uid.clone(),
+            grace_period_seconds: options.grace_seconds,
+        }),
+        dry_run: options.dry_run,
+    };
+    let response = call.api().evict(call.grpc_request(request)).await;
+    let response = response
+        .map_err(|status| target.subject().translate_error(status))?
+        .into_inner();
+    match response.kept.is_empty() {
+        true => Ok(()),
+        false => Err(failure::eviction_blocked(&response.kept)),
+    }
+}
+
+/// Deletes a collection page by page. The response lists the objects as they were, like Kubernetes' `DeleteCollection`. For more than
+/// one page it is a `Status`, so that the request never holds more than one page.
+pub(crate) async fn delete_collection(
+    call: &RequestContext,
+    target: &Target,
+    options: &DeleteOptions,
+) -> Result<Response<Body>, Failure> {
+    if target.kind.namespaced() && target.namespace.is_empty() {
+        return Err(failure::method_not_allowed(&http::Method::DELETE)); // as in Kubernetes, the path must name a namespace
+    }
+    let limit = call.query.number("limit")?.unwrap_or_default();
+    let mut request = ListRequest {
+        limit: u32::try_from(limit).unwrap_or(u32::MAX),
+        r#continue: call.query.text("continue").to_owned(),
+        ..list::list_request(call, target)?
+    };
+    let first = list::fetch_page(call, target, request.clone()).await?;
+    delete_all(call, &first.get_ref().items, options).await?;
+    if limit > 0 || first.get_ref().r#continue.is_empty() {
+        return list::page_response(call, target, first).await;
+    }
+    request.r#continue = first.into_inner().r#continue;
+    while !request.r#continue.is_empty() {
+        let page = list::fetch_page(call, target, request.clone()).await?;
+        delete_all(call, &page.get_ref().items, options).await?;
+        request.r#continue = page.into_inner().r#continue;
+    }
+    let subject = target.subject();
+    Ok(success_status(
+        StatusCode::OK,
+        json!({ "group": subject.group(), "kind": subject.plural() }),
+    ))
+}
+
+/// Deletes objects in one transaction. Objects that were deleted or recreated since they were listed are skipped.
+async fn delete_all(
+    call: &RequestContext,
+    objects: &[Object],
+    options: &DeleteOptions,
+) -> Result<(), Failure> {
+    let operation = |object| options.operation(object::key(object), &object::meta(object).uid);
+    let mut targets: Vec<DeleteOp> = objects.iter().map(operation).collect();
+    // Each further attempt has fewer targets.
+    while !targets.is_empty() {
+        let request = DeleteRequest {
+            targets: targets.clone(),
+            dry_run: options.dry_run,
+            ..DeleteRequest::default()
+        };
+        let Err(status) = call.api().delete(call.grpc_request(request)).await else {
+            break;
+        };
+        let refusals = Refusals::decode(status.details()).unwrap_or_default().refusals;
+        let gone = refusals
+            .iter()
+            .filter(|refusal| matches!(&*refusal.reason, "NotFound" | "Conflict"));
+        let gone: HashSet<usize> = gone.map(|refusal| refusal.item as usize).collect();
+        if !gone.iter().any(|item| *item < targets.len()) {
+            return Err(status.into());
+        }
+        let remaining = targets
+            .into_iter()
+            .enumerate()
+            .filter(|(item, _)| !gone.contains(item));
+        targets = remaining.map(|(_, target)| target).collect();
+    }
+    Ok(())
+}
+
+/// A successful `Status` response.
+pub(crate) fn success_status(code: StatusCode, details: Value) -> Response<Body> {
+    let status = json!({
+        "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details, "code": code.as_u16(),
+    });
+    response::json(code, &status)
+}

@@ -1,0 +1,262 @@
+//! The Kubernetes REST API for kubectl, Helm and client libraries. It translates requests to the cluster's gRPC API in the same process.
+//!
+//! Each HTTP request becomes calls of `service Api` with the client's credentials, and the response gets Kubernetes' format. So RBAC,
+//! limits, audit, history and admission are the same as for every other client, and this crate has no rules about objects. It translates
+//! paths ([`path`]), bodies ([`body`], [`protobuf`]), objects ([`response`], [`table`]) and errors ([`failure`]), and serves [`discovery`]
+//! and [`openapi`].
+//!
+//! Invariant: a request for an unsupported feature fails with a `Status`. No part of a request that changes its meaning is ignored.
+
+mod body;
+mod compat_fields;
+mod context;
+mod convert;
+mod crd;
+mod delete;
+mod discovery;
+mod event;
+mod failure;
+mod ingress;
+mod list;
+mod metrics;
+mod openapi;
+mod path;
+mod protobuf;
+mod query;
+mod response;
+mod review;
+mod spdy;
+mod streaming;
+mod subresource;
+mod table;
+mod watch;
+mod write;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::BodyExt;
+use model::Kind;
+use model::crd::Definitions;
+use rpc::apply_mode::ApplyMode;
+use rpc::load::{self, BlockingPool, Share};
+use rpc::v1::WhoAmIRequest;
+use rpc::v1::api_client::ApiClient;
+use serde_json::json;
+use tonic::body::Body;
+use tower::util::BoxCloneSyncService;
+
+use context::RequestContext;
+use failure::Failure;
+use path::{Route, Target};
+
+/// The Kubernetes version that this API reports: the one whose manifests it supports. kubectl warns about a skew of more than one minor
+/// version. The product name follows a plus, because Helm treats a suffix after a minus as a pre-release.
+const VERSION: &str = concat!("v1.34.0+bulkhead.", env!("CARGO_PKG_VERSION"));
+const MINOR: &str = "34";
+
+/// The cluster's gRPC API behind its guard, called in-process.
+pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+/// Charges the bytes of a request to its user, or rejects them at the limit. Dropping it releases the charge.
+pub type ByteCharge = Box<dyn FnMut(usize) -> Result<(), tonic::Status> + Send>;
+
+/// The Kubernetes endpoint.
+#[derive(Clone)]
+pub struct KubeEndpoint {
+    api: ApiClient<Channel>,
+    /// The service behind `api`.
+    channel: Channel,
+    converter: convert::Converter,
+    process: Arc<dyn Process>,
+    line_cache: Arc<watch::line_cache::LineCache>,
+}
+
+/// Information from the controller process that no gRPC call provides.
+pub trait Process: Send + Sync {
+    /// Returns the reason if the controller is not ready.
+    fn ready(&self) -> Result<(), String>;
+    /// Seconds since 1970.
+    fn now(&self) -> i64;
+    /// Returns the CRDs. Every authenticated user may discover them.
+    fn definitions(&self) -> Definitions;
+    /// Starts accounting for one request body of this user.
+    fn start_charge(&self, user: &str) -> ByteCharge;
+}
+
+impl KubeEndpoint {
+    /// Creates an endpoint that forwards to `api`.
+    pub fn new(api: Channel, process: impl Process + 'static) -> Self {
+        Self {
+            // Both ends are in this process, and the API has limits of its own.
+            api: ApiClient::new(api.clone()).max_decoding_message_size(usize::MAX),
+            channel: api,
+            converter: convert::Converter::default(),
+            process: Arc::new(process),
+            line_cache: Arc::default(),
+        }
+    }
+
+    /// Serves a request. Its extensions must identify the connection to the gRPC API.
+    pub async fn serve(&self, request: Request<Body>) -> Response<Body> {
+        let endpoint = self.clone();
+        let serving = Box::pin(async move { endpoint.translate_or_refuse(request).await });
+        match load::run::<BlockingPool, _>(serving).await {
+            Ok((response, None)) => response,
+            Ok((response, Some(share))) => response.map(|body| hold_until_sent(body, share)),
+            Err(status) => Failure::from(status).into_response(),
+        }
+    }
+
+    async fn translate_or_refuse(&self, request: Request<Body>) -> Response<Body> {
+        let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+        match self.translate(request).await {
+            Ok(response) => response,
+            Err(failure) => {
+                tracing::debug!(%method, path, code = failure.code().as_u16(), "refused");
+                failure.into_response()
+            }
+        }
+    }
+
+    async fn translate(&self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
+        if let Some(uri) =
+            watch::rewrite_legacy_path(request.uri()).filter(|_| request.method() == Method::GET)
+        {
+            *request.uri_mut() = uri;
+        }
+        let definitions = self.process.definitions();
+        let path = request.uri().path();
+        let place = match Route::parse(path) {
+            Ok(place) => place,
+            Err(failure) => crd::resolve_path(&definitions, path).ok_or(failure)?,
+        };
+        if let Some(response) = self.serve_unauthenticated(&place, request.method()) {
+            return response;
+        }
+        let older = matches!(&place, Route::Objects(target) if target.is_older_version);
+        let (call, request) = RequestContext::new(self, request, older)?;
+        // A read authenticates through its own API call. Every other request authenticates here, so that no unauthenticated body is
+        // buffered.
+        let reads = *request.method() == Method::GET || *request.method() == Method::HEAD;
+        match &place {
+            Route::Objects(target) if reads => self.read(&call, target, request).await,
+            Route::Metrics(asked) if reads => metrics::serve(&call, asked).await,
+            _ => {
+                let who = call
+                    .api()
+                    .who_am_i(call.grpc_request(WhoAmIRequest {}))
+                    .await?
+                    .into_inner();
+                match &place {
+                    Route::Objects(target) => self.write(&call, target, request, &who.name).await,
+                    Route::EventsGroup(target) => {
+                        event::write_events_group(
+                            &call,
+                            target,
+                            request,
+                            self.process.start_charge(&who.name),
+                        )
+                        .await
+                    }
+                    Route::Review { review, namespace } => {
+                        require_method(&Method::POST, request.method())?;
+                        let body = body::read(request, self.process.start_charge(&who.name)).await?;
+                        review::serve(&call, review, namespace, &body, &who).await
+                    }
+                    _ => {
+                        require_method(&Method::GET, request.method())?;
+                        discovery::serve(&place, &call.query, request.headers(), &definitions)
+                    }
+                }
+            }
+        }
+    }
+
+    /// Serves the paths that need no authentication.
+    fn serve_unauthenticated(
+        &self,
+        place: &Route,
+        method: &Method,
+    ) -> Option<Result<Response<Body>, Failure>> {
+        let text = |code, text: String| response::with_content(code, "text/plain; charset=utf-8", text);
+        let response = match place {
+            Route::Version => response::json(
+                StatusCode::OK,
+                &json!({
+                    "major": "1", "minor": MINOR, "gitVersion": VERSION, "gitCommit": "", "gitTreeState": "clean",
+                    "buildDate": "1970-01-01T00:00:00Z", "goVersion": "", "compiler": "rustc", "platform": "linux/amd64",
+                }),
+            ),
+            Route::Liveness => text(StatusCode::OK, "ok".to_owned()),
+            Route::Readiness => match self.process.ready() {
+                Ok(()) => text(StatusCode::OK, "ok".to_owned()),
+                Err(cause) => text(StatusCode::SERVICE_UNAVAILABLE, cause),
+            },
+            _ => return None,
+        };
+        Some(require_method(&Method::GET, method).map(|()| response))
+    }
+
+    async fn read(
+        &self,
+        call: &Arc<RequestContext>,
+        target: &Target,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Failure> {
+        match (target.subresource, target.name.as_str()) {
+            (Some(part), _) => subresource::read(call, target, part, request).await,
+            (None, "") if call.query.flag("watch")? => watch::serve_watch(call, target).await,
+            (None, "") => list::list_all(call, target).await,
+            (None, _) => list::get_one(call, target).await,
+        }
+    }
+
+    async fn write(
+        &self,
+        call: &Arc<RequestContext>,
+        target: &Target,
+        request: Request<Body>,
+        user: &str,
+    ) -> Result<Response<Body>, Failure> {
+        let method = request.method().clone();
+        let hold = self.process.start_charge(user);
+        if let Some(part) = target.subresource {
+            return subresource::write(call, target, part, request, hold).await;
+        }
+        match (&method, target.name.is_empty()) {
+            (&Method::POST | &Method::PATCH, _) if target.kind == Kind::Event => {
+                event::write(call, target, request, hold).await
+            }
+            (&Method::POST, true) => write::create(call, target, body::read(request, hold).await?).await,
+            (&Method::PUT, false) => {
+                write::replace(call, target, body::read(request, hold).await?, ApplyMode::Replace).await
+            }
+            (&Method::PATCH, false) => {
+                let patch = body::Patch::read(request, hold).await?;
+                write::patch(call, target, patch, ApplyMode::Patch).await
+            }
+            (&Method::DELETE, named) => {
+                let options = delete::DeleteOptions::read(call, body::read_optional(request, hold).await?)?;
+                match named {
+                    true => delete::delete_collection(call, target, &options).await,
+                    false => delete::delete_one(call, target, &options).await,
+                }
+            }
+            _ => Err(failure::method_not_allowed(&method)),
+        }
+    }
+}
+
+/// Keeps a request's share of the memory quota until the server has sent the response body or dropped it.
+pub fn hold_until_sent(body: Body, share: Share) -> Body {
+    let share = Arc::new(share);
+    Body::new(body.map_frame(move |frame| frame.map_data(|data| load::hold_until_sent(data, share.clone()))))
+}
+
+fn require_method(wanted: &Method, method: &Method) -> Result<(), Failure> {
+    match method == wanted || (wanted == Method::GET && method == Method::HEAD) {
+        true => Ok(()),
+        false => Err(failure::method_not_allowed(method)),
+    }
+}

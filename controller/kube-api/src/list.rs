@@ -1,0 +1,324 @@
+//! GET of one object or of a list, whole or in pages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream;
+use http::{Extensions, Response, StatusCode};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use proto::Message;
+use proto::v1::Object;
+use rpc::load::{self, COST_PER_STORED_BYTE};
+use rpc::v1::{GetRequest, ListRequest, ListResponse};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::context::RequestContext;
+use crate::failure::{self, Failure};
+use crate::path::Target;
+use crate::query::Query;
+use crate::response::{self, IncludeObject, ResponseFormat};
+
+/// Retries of a page in the middle of a response, while too many responses are unread or the cluster has no leader.
+const TRIES_MAX: u32 = 30;
+const PAUSE: Duration = Duration::from_secs(1);
+const TRANSIENT_CODES: [StatusCode; 2] = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
+/// The default of `kubectl get --chunk-size`.
+const KUBECTL_LIMIT: u64 = 500;
+
+/// The API's response counts against its caller for as long as its extensions exist. So they are kept until the text is sent.
+fn charged_until_sent(mut text: Vec<u8>, count: Extensions) -> Bytes {
+    text.shrink_to_fit();
+    load::hold_until_sent(text, count)
+}
+
+/// The state that a client requests (Kubernetes, "API Concepts", resource versions).
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum RequestedVersion {
+    /// Includes every acknowledged write.
+    Newest,
+    /// This member's state, which may be stale.
+    Any,
+    NotOlder(u64),
+    Exactly(u64),
+}
+
+impl RequestedVersion {
+    fn parse(query: &Query) -> Result<Self, Failure> {
+        let revision = query.number("resourceVersion")?;
+        let exactly = match (query.text("resourceVersionMatch"), revision) {
+            // The behaviour from before `resourceVersionMatch` existed.
+            ("", _) => query.number("limit")?.is_some_and(|limit| limit > 0),
+            ("NotOlderThan", Some(_)) => false,
+            ("Exact", Some(1..)) => true,
+            ("NotOlderThan" | "Exact", _) => {
+                return Err(failure::invalid("resourceVersionMatch needs a resourceVersion"));
+            }
+            (other, _) => {
+                return Err(failure::invalid(format!(
+                    "resourceVersionMatch must be Exact or NotOlderThan, is `{other}`"
+                )));
+            }
+        };
+        Ok(match revision {
+            None => Self::Newest,
+            Some(0) => Self::Any,
+            Some(revision) if exactly => Self::Exactly(revision),
+            Some(revision) => Self::NotOlder(revision),
+        })
+    }
+
+    /// Checks the revision that was read against the request. That revision was the latest, so a later one does not belong to this cluster.
+    fn check(self, revision: u64) -> Result<(), Failure> {
+        match self {
+            Self::Newest | Self::Any => Ok(()),
+            Self::NotOlder(wanted) | Self::Exactly(wanted) if wanted > revision => {
+                Err(failure::resource_version_too_large(wanted, revision))
+            }
+            Self::NotOlder(_) => Ok(()),
+            Self::Exactly(wanted) if wanted == revision => Ok(()),
+            Self::Exactly(wanted) => Err(failure::expired(format!(
+                "the objects of resourceVersion {wanted} have expired; the current resourceVersion is {revision}"
+            ))),
+        }
+    }
+}
+
+pub(crate) async fn get_one(call: &Arc<RequestContext>, target: &Target) -> Result<Response<Body>, Failure> {
+    let stale = RequestedVersion::parse(&call.query)? == RequestedVersion::Any;
+    let (_, object, count) = fetch_object(call, target, stale).await?.into_parts();
+    let (bytes, owner, target) = (object.encoded_len(), call.clone(), target.clone());
+    let text = call
+        .converter()
+        .run(bytes, move || target.serialize(&owner, object))
+        .await?;
+    let text = charged_until_sent(text, count);
+    Ok(response::with_content(StatusCode::OK, "application/json", text))
+}
+
+/// Reads an object that the request changes or converts, and reserves the memory for that.
+pub(crate) async fn get(call: &RequestContext, target: &Target, stale: bool) -> Result<Object, Failure> {
+    // The response counts against the caller while the request waits.
+    let response = fetch_object(call, target, stale).await?;
+    load::reserve(response.get_ref().encoded_len() * COST_PER_STORED_BYTE).await?;
+    Ok(response.into_inner())
+}
+
+async fn fetch_object(
+    call: &RequestContext,
+    target: &Target,
+    stale: bool,
+) -> Result<tonic::Response<Object>, Failure> {
+    let request = GetRequest {
+        key: Some(target.key()),
+        stale,
+    };
+    let response = call.api().get(call.grpc_request(request)).await;
+    response.map_err(|status| target.subject().translate_error(status))
+}
+
+/// Returns the kind, namespace and selectors of a list or a watch.
+pub(crate) fn list_request(call: &RequestContext, target: &Target) -> Result<ListRequest, Failure> {
+    let fields = call.query.text("fieldSelector");
+    Ok(ListRequest {
+        kind: target.kind.as_str().to_owned(),
+        namespace: target.namespace.clone(),
+        label_selector: call.query.text("labelSelector").to_owned(),
+        field_selector: match &target.crd {
+            Some(custom) => custom.translate_field_selector(fields)?,
+            None => fields.to_owned(),
+        },
+        ..ListRequest::default()
+    })
+}
+
+pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Result<Response<Body>, Failure> {
+    let wanted = RequestedVersion::parse(&call.query)?;
+    let limit = call.query.number("limit")?.unwrap_or_default();
+    let continue_token = call.query.text("continue");
+    let request = ListRequest {
+        stale: wanted == RequestedVersion::Any,
+        limit: page_size(call.format, limit),
+        r#continue: continue_token.to_owned(),
+        ..list_request(call, target)?
+    };
+    let first = fetch_page(call, target, request.clone()).await?;
+    // Later pages always have the revision of the first page.
+    if continue_token.is_empty() {
+        wanted.check(first.get_ref().revision)?;
+    }
+    if limit > 0 || first.get_ref().r#continue.is_empty() {
+        return page_response(call, target, first).await;
+    }
+    // A client that sets no limit expects all objects in one response.
+    let (_, first, count) = first.into_parts();
+    let rest = first.r#continue;
+    let mut text = list_prefix(call, target, first.revision, "");
+    text.extend(serialize_items(call, target, first.items, true).await?);
+    // Further pages are fetched as the client reads the response.
+    let (call, target) = (call.clone(), target.clone());
+    let begun = stream::once(async move { Ok(Frame::data(charged_until_sent(text, count))) });
+    let more = stream::unfold(Some(rest), move |rest| {
+        let (call, target, request) = (call.clone(), target.clone(), request.clone());
+        async move {
+            let request = ListRequest {
+                r#continue: rest?,
+                ..request
+            };
+            // The status code is already sent, so an error can only abort the response.
+            Some(match next_page(&call, &target, request).await {
+                Ok((text, rest)) => (Ok(Frame::data(text)), rest),
+                Err(failure) => (Err(Status::aborted(failure.status().to_string())), None),
+            })
+        }
+    });
+    let body = Body::new(StreamBody::new(Box::pin(futures_util::StreamExt::chain(
+        begun, more,
+    ))));
+    Ok(response::with_body(StatusCode::OK, "application/json", body))
+}
+
+/// The response that consists of one page, with its `continue` token.
+pub(crate) async fn page_response(
+    call: &RequestContext,
+    target: &Target,
+    page: tonic::Response<ListResponse>,
+) -> Result<Response<Body>, Failure> {
+    let (_, page, count) = page.into_parts();
+    let mut text = list_prefix(call, target, page.revision, &page.r#continue);
+    text.extend(serialize_items(call, target, page.items, true).await?);
+    text.extend(b"]}");
+    Ok(response::with_content(
+        StatusCode::OK,
+        "application/json",
+        charged_until_sent(text, count),
+    ))
+}
+
+fn list_prefix(call: &RequestContext, target: &Target, revision: u64, token: &str) -> Vec<u8> {
+    let text = match &target.crd {
+        Some(custom) => custom.list_prefix(call.format, revision, token),
+        None => call.format.list_prefix(target.kind, revision, token),
+    };
+    text.into_bytes()
+}
+
+/// Differs from Kubernetes: with the default chunk size, the tables of `kubectl get` use the API's largest pages. kubectl requests at most
+/// five pages per second, so 150,000 pods would take a minute. Servers may return more than the limit (Kubernetes, `ListOptions.limit`).
+fn page_size(form: ResponseFormat, limit: u64) -> u32 {
+    match (form, limit) {
+        (ResponseFormat::Table(IncludeObject::Labels), KUBECTL_LIMIT) => u32::MAX,
+        _ => u32::try_from(limit).unwrap_or(u32::MAX),
+    }
+}
+
+/// Fetches the next page of an unpaginated list, and returns its text and the next `continue` token.
+async fn next_page(
+    call: &RequestContext,
+    target: &Target,
+    request: ListRequest,
+) -> Result<(Bytes, Option<String>), Failure> {
+    // A client can retry a rejected request, but not the rest of a response.
+    let mut tries = 1;
+    let (_, next, count) = loop {
+        match fetch_page(call, target, request.clone()).await {
+            Err(failure) if TRANSIENT_CODES.contains(&failure.code()) && tries < TRIES_MAX => tries += 1,
+            response => break response?.into_parts(),
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
+    let mut text = serialize_items(call, target, next.items, false).await?;
+    let rest = Some(next.r#continue).filter(|rest| !rest.is_empty());
+    if rest.is_none() {
+        text.extend(b"]}");
+    }
+    Ok((charged_until_sent(text, count), rest))
+}
+
+pub(crate) async fn fetch_page(
+    call: &RequestContext,
+    target: &Target,
+    request: ListRequest,
+) -> Result<tonic::Response<ListResponse>, Failure> {
+    let response = call.api().list(call.grpc_request(request)).await;
+    response.map_err(|status| target.subject().translate_error(status))
+}
+
+async fn serialize_items(
+    call: &RequestContext,
+    target: &Target,
+    objects: Vec<Object>,
+    first: bool,
+) -> Result<Vec<u8>, Failure> {
+    let custom = target.crd.clone();
+    let (form, now) = (call.format, call.now());
+    let bytes = objects.iter().map(Message::encoded_len).sum();
+    let write = move || {
+        let mut text = Vec::new();
+        for (index, object) in objects.into_iter().enumerate() {
+            if index > 0 || !first {
+                text.push(b',');
+            }
+            match &custom {
+                Some(custom) => response::append_json(&custom.format_item(form, &object, now), &mut text),
+                None => form.write_item(object, now, &mut text),
+            }
+        }
+        text
+    };
+    Ok(call.converter().run(bytes, write).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn wanted(query: &str) -> RequestedVersion {
+        RequestedVersion::parse(&Query::parse(query)).expect(query)
+    }
+
+    #[test]
+    fn resource_version_parameters_select_the_state() {
+        assert_eq!(wanted("limit=500"), RequestedVersion::Newest);
+        assert_eq!(wanted("resourceVersion=0&limit=500"), RequestedVersion::Any);
+        assert_eq!(wanted("resourceVersion=7"), RequestedVersion::NotOlder(7));
+        assert_eq!(wanted("resourceVersion=7&limit=5"), RequestedVersion::Exactly(7));
+        assert_eq!(
+            wanted("resourceVersion=7&limit=5&resourceVersionMatch=NotOlderThan"),
+            RequestedVersion::NotOlder(7)
+        );
+        for wrong in [
+            "resourceVersionMatch=Exact",
+            "resourceVersion=7&resourceVersionMatch=x",
+            "resourceVersion=x",
+        ] {
+            assert!(RequestedVersion::parse(&Query::parse(wrong)).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn only_kubectl_get_tables_with_default_limit_get_larger_pages() {
+        let size = |command: &'static str, accept: &'static str, limit| {
+            let headers = [("kubectl-command", command), ("accept", accept)];
+            let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            let form = ResponseFormat::parse(&headers.into_iter().collect(), &Query::parse("")).unwrap();
+            page_size(form, limit)
+        };
+        let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
+        assert_eq!(size("kubectl get", table, 500), u32::MAX);
+        assert_eq!(size("kubectl get", table, 499), 499);
+        assert_eq!(size("kubectl get", "application/json", 500), 500);
+        assert_eq!(size("", table, 500), 500);
+    }
+
+    #[test]
+    fn past_version_returns_410_and_future_version_504() {
+        let code = |wanted: RequestedVersion| wanted.check(7).err().map(|failure| failure.code().as_u16());
+        assert_eq!(code(RequestedVersion::NotOlder(5)), None);
+        assert_eq!(code(RequestedVersion::NotOlder(8)), Some(504));
+        assert_eq!(code(RequestedVersion::Exactly(7)), None);
+        assert_eq!(code(RequestedVersion::Exactly(5)), Some(410));
+    }
+}

@@ -1,0 +1,336 @@
+//! Watches: one line of JSON for each event, until the client disconnects.
+
+mod events;
+pub(crate) mod line_cache;
+
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream;
+use http::{Response, StatusCode, Uri};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
+use model::object;
+use rpc::load;
+use rpc::v1::{ListRequest, WatchEvent, WatchRequest};
+use serde_json::Value;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use crate::context::RequestContext;
+use crate::failure::{self, Failure};
+use crate::list;
+use crate::path::Target;
+use crate::query::Query;
+use crate::response::{self, ResponseFormat};
+use events::{EncodedEvent, Events};
+
+/// Rewrites the legacy path `/api/v1/watch/pods`, which the Ruby client still uses, to `/api/v1/pods?watch=true` (Kubernetes,
+/// apiserver/pkg/endpoints/request/requestinfo.go). Returns none for other paths.
+pub(crate) fn rewrite_legacy_path(uri: &Uri) -> Option<Uri> {
+    let (version, rest) = uri.path().split_once("/watch/")?;
+    if !matches!(
+        Vec::from_iter(version.split('/'))[..],
+        ["", "api", _] | ["", "apis", _, _]
+    ) {
+        return None;
+    }
+    let rest = rest.trim_end_matches('/');
+    // A watch of one object becomes a watch with a name selector.
+    let (all, one) = match rest.rsplit_once('/') {
+        Some((all, name)) if rest.split('/').count() % 2 == 0 => {
+            (all, format!("&fieldSelector=metadata.name={name}"))
+        }
+        _ => (rest, String::new()),
+    };
+    let query = uri.query().unwrap_or_default();
+    if one.matches('&').count() > 1
+        || (!one.is_empty() && !Query::parse(query).text("fieldSelector").is_empty())
+    {
+        return None; // the name is invalid, or one of two field selectors would be lost
+    }
+    format!("{version}/{all}?watch=true{one}&{query}").parse().ok()
+}
+
+/// The starting point of a watch, and the bookmarks that the client requested.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct WatchOptions {
+    start: Start,
+    /// Send a bookmark after the initial events.
+    initial_end: bool,
+    /// Send periodic bookmarks.
+    bookmarks: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Start {
+    /// Existing objects first, then changes.
+    InitialEvents,
+    /// Changes after this revision.
+    Revision(u64),
+    /// Only future changes.
+    Now,
+}
+
+impl WatchOptions {
+    fn parse(query: &Query) -> Result<Self, Failure> {
+        let bookmarks = query.flag("allowWatchBookmarks")?;
+        let revision = query.number("resourceVersion")?.unwrap_or_default();
+        let initial = match query.text("sendInitialEvents") {
+            "" => None,
+            _ => Some(query.flag("sendInitialEvents")?),
+        };
+        match (initial, query.text("resourceVersionMatch")) {
+            (None, "") | (Some(_), "NotOlderThan") => {}
+            _ => {
+                let message =
+                    "resourceVersionMatch=NotOlderThan and sendInitialEvents belong together in a watch";
+                return Err(failure::invalid(message));
+            }
+        }
+        let start = match (initial, revision) {
+            (Some(true), _) | (None, 0) => Start::InitialEvents,
+            (Some(false), 0) => Start::Now,
+            (_, revision) => Start::Revision(revision),
+        };
+        Ok(Self {
+            start,
+            initial_end: initial == Some(true),
+            bookmarks,
+        })
+    }
+}
+
+/// An open watch.
+struct OpenWatch {
+    writer: Arc<EventWriter>,
+    events: Events,
+    end: Option<Instant>,
+}
+
+/// Converts the events of one watch to lines of JSON.
+struct EventWriter {
+    call: Arc<RequestContext>,
+    target: Target,
+    wants_bookmarks: bool,
+    /// The client waits for the bookmark that ends the initial events.
+    awaits_initial_end: AtomicBool,
+}
+
+pub(crate) async fn serve_watch(
+    call: &Arc<RequestContext>,
+    target: &Target,
+) -> Result<Response<Body>, Failure> {
+    let options = WatchOptions::parse(&call.query)?;
+    let seconds = call
+        .query
+        .number("timeoutSeconds")?
+        .filter(|seconds| *seconds > 0);
+    let ListRequest {
+        kind,
+        namespace,
+        label_selector,
+        field_selector,
+        ..
+    } = list::list_request(call, target)?;
+    let revision = match options.start {
+        Start::InitialEvents => 0,
+        Start::Revision(revision) => revision,
+        Start::Now => {
+            let one = ListRequest {
+                limit: 1,
+                ..list::list_request(call, target)?
+            };
+            list::fetch_page(call, target, one).await?.get_ref().revision
+        }
+    };
+    let request = WatchRequest {
+        kind,
+        namespace,
+        label_selector,
+        field_selector,
+        revision,
+    };
+    let events = Events::open(call, request).await;
+    let events = events.map_err(|status| target.subject().translate_error(status))?;
+    let watching = OpenWatch {
+        writer: Arc::new(EventWriter {
+            call: call.clone(),
+            target: target.clone(),
+            wants_bookmarks: options.bookmarks,
+            awaits_initial_end: options.initial_end.into(),
+        }),
+        events,
+        end: seconds.and_then(|seconds| Instant::now().checked_add(Duration::from_secs(seconds))),
+    };
+    let lines = stream::unfold(Some(watching), |watching| async move {
+        let (line, watching) = watching?.next().await?;
+        Some((Ok::<_, Status>(Frame::data(line)), watching))
+    });
+    let body = Body::new(StreamBody::new(Box::pin(lines)));
+    Ok(response::with_body(StatusCode::OK, "application/json", body))
+}
+
+impl OpenWatch {
+    /// Returns the next line and the remaining watch, or none at the end.
+    async fn next(mut self) -> Option<(Bytes, Option<Self>)> {
+        loop {
+            let end = self.end;
+            let timeout = async move {
+                match end {
+                    Some(end) => tokio::time::sleep_until(end).await,
+                    None => pending().await,
+                }
+            };
+            let event = tokio::select! {
+                biased;
+                () = timeout => return None,
+                event = self.events.next() => event,
+            };
+            let converted = match event {
+                Ok(Some(event)) => self.convert(event).await,
+                Ok(None) => return None,
+                Err(status) => Err(status),
+            };
+            match converted {
+                Ok(Some(line)) => return Some((line, Some(self))),
+                Ok(None) => {}
+                // This member is stopping, or the credentials expired. The client reconnects, and then reaches another member or receives
+                // the error.
+                Err(status) if matches!(status.code(), Code::Unavailable | Code::Unauthenticated) => {
+                    return None;
+                }
+                Err(status) => {
+                    let status = Failure::from(status).status();
+                    return Some((format_line("ERROR", status.to_string().as_bytes()), None));
+                }
+            }
+        }
+    }
+
+    /// Returns the line of an event, which counts as unread until that line is sent. None: the client did not ask for this event.
+    async fn convert(&mut self, event: EncodedEvent) -> Result<Option<Bytes>, Status> {
+        let EncodedEvent { message, last_frame } = event;
+        let (bytes, writer) = (message.len(), self.writer.clone());
+        let line = move || events::decode(&message).map(|event| writer.format_event(event));
+        let line = self.writer.call.converter().run(bytes, line).await??;
+        Ok(line.map(|line| load::hold_until_sent(line, last_frame)))
+    }
+}
+
+impl EventWriter {
+    /// Returns none for a bookmark that the client did not request.
+    fn format_event(&self, event: WatchEvent) -> Option<Bytes> {
+        let form = self.call.format;
+        if event.object.is_none() {
+            let ends_initial_events = self.awaits_initial_end.swap(false, Ordering::Relaxed);
+            if !ends_initial_events && !self.wants_bookmarks {
+                return None;
+            }
+            let mark = match &self.target.crd {
+                Some(custom) => custom.bookmark(form, event.revision, ends_initial_events),
+                None => form.bookmark(self.target.kind, event.revision, ends_initial_events),
+            };
+            return Some(format_line(&event.r#type, mark.to_string().as_bytes()));
+        }
+        // These lines are not cached: initial events differ between watches, tables contain ages, and custom resources depend on their
+        // CRD.
+        let is_own =
+            event.revision == 0 || matches!(form, ResponseFormat::Table(_)) || self.target.crd.is_some();
+        Some(match is_own {
+            true => self.serialize_event(event),
+            false => self
+                .call
+                .line_cache()
+                .get_or_insert(form, event, |event| self.serialize_event(event)),
+        })
+    }
+
+    fn serialize_event(&self, event: WatchEvent) -> Bytes {
+        let mut object = event.object.unwrap_or_default();
+        // Clients resume from the object's resourceVersion, so a deleted object carries the revision of its deletion.
+        if event.r#type == "DELETED" && event.revision > 0 {
+            object::meta_mut(&mut object).resource_version = event.revision.to_string();
+        }
+        format_line(&event.r#type, &self.target.serialize(&self.call, object))
+    }
+}
+
+/// Allocates no spare capacity, because the line stays in memory until the client reads it.
+fn format_line(event_type: &str, object: &[u8]) -> Bytes {
+    let before = format!("{{\"type\":{},\"object\":", Value::from(event_type));
+    let line = [before.as_bytes(), object, b"}\n"].concat();
+    Bytes::from(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn legacy_watch_path_is_rewritten_to_a_query() {
+        let rewrite = |old: &str| rewrite_legacy_path(&old.parse().unwrap()).map(|uri| uri.to_string());
+        for (old, new) in [
+            (
+                "/api/v1/watch/pods?resourceVersion=7",
+                "/api/v1/pods?watch=true&resourceVersion=7",
+            ),
+            (
+                "/apis/apps/v1/watch/namespaces/shop/deployments",
+                "/apis/apps/v1/namespaces/shop/deployments?watch=true&",
+            ),
+            (
+                "/api/v1/watch/namespaces/shop",
+                "/api/v1/namespaces?watch=true&fieldSelector=metadata.name=shop&",
+            ),
+            (
+                "/api/v1/watch/namespaces/a/pods/b",
+                "/api/v1/namespaces/a/pods?watch=true&fieldSelector=metadata.name=b&",
+            ),
+        ] {
+            assert_eq!(rewrite(old).as_deref(), Some(new));
+        }
+        for other in [
+            "/api/v1/namespaces/watch/pods",
+            "/api/v1/watch/nodes/a&b=c",
+            "/api/v1/watch/nodes/a?fieldSelector=b=c",
+        ] {
+            assert_eq!(rewrite(other), None, "{other}");
+        }
+    }
+
+    fn parse_options(query: &str) -> Option<(Start, bool)> {
+        let options = WatchOptions::parse(&Query::parse(query)).ok()?;
+        Some((options.start, options.initial_end))
+    }
+
+    #[test]
+    fn query_parameters_select_the_start_of_a_watch() {
+        assert_eq!(parse_options("watch=true"), Some((Start::InitialEvents, false)));
+        assert_eq!(
+            parse_options("resourceVersion=0"),
+            Some((Start::InitialEvents, false))
+        );
+        assert_eq!(
+            parse_options("resourceVersion=7"),
+            Some((Start::Revision(7), false))
+        );
+        let informer = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan";
+        assert_eq!(parse_options(informer), Some((Start::InitialEvents, true)));
+        assert_eq!(
+            parse_options(&format!("{informer}&resourceVersion=7")),
+            Some((Start::InitialEvents, true))
+        );
+        let silent = "sendInitialEvents=false&resourceVersionMatch=NotOlderThan";
+        assert_eq!(parse_options(silent), Some((Start::Now, false)));
+        assert_eq!(parse_options("sendInitialEvents=true"), None);
+        assert_eq!(
+            parse_options("resourceVersionMatch=Exact&resourceVersion=7"),
+            None
+        );
+    }
+}

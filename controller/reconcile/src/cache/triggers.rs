@@ -1,0 +1,560 @@
+//! Triggers: the objects to reconcile after each kind of change.
+//!
+//! | change | reconciled objects |
+//! |---|---|
+//! | a pod's counted state | its chain of controllers; its node, if that is lost, deleted or has NoExecute taints |
+//! | only a pod's readiness or restart count | the same, slightly delayed after a recent write |
+//! | any other object | the object and its controller |
+//! | a pod's counted state, or a replica count | the namespace's PodDisruptionBudgets |
+//! | an object is created or deleted | its dependents; its namespace, if that is terminating |
+//! | a deletion begins, or owners change | owners in foreground deletion |
+//! | an orphaned pod or other adoptable object | the workloads that may adopt it |
+//! | a pod finishes | also the finished pods above the threshold |
+//! | a pod is deleted | also the StatefulSet that may wait for its name |
+//! | a namespace or ServiceAccount is created or deleted, or a Service changes | the namespace's workloads |
+//! | a PriorityClass, or a Service with node ports | all workloads |
+//! | a claim, volume or StorageClass | the object, pods that wait for claims, and the StatefulSet that may own the claim |
+//! | a volume is unbound, or a StorageClass changes | all claims |
+//! | a ResourceQuota or its usage | the namespace's workloads that a quota blocks |
+//! | a LimitRange, or a namespace's labels | the namespace's workloads |
+//! | the default Pod Security level | all workloads |
+//! | a ClusterRole | all ClusterRoles, because some aggregate others |
+//! | a node is added, deleted, lost or back, or its labels or taints change | all DaemonSets |
+//! | a lease begins or expires | the node; all lost nodes if the verdict on mass node loss changes |
+//! | a node's WireGuard support or keys | the namespace that records the progress of encryption |
+//! | a node's capacity, labels or readiness | unschedulable pods |
+//! | a ready node's address, or an IngressClass | Services and Ingresses |
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use model::annotations::encryption;
+use model::kinds::job::CONTROLLER_UID;
+use model::kinds::service::uses_node_ports_or_addresses;
+use model::selector::Labels;
+use model::{Kind, object};
+use proto::v1::{Node, Object, PersistentVolume, Service};
+use smol_str::SmolStr;
+use state::fit::NodeInfo;
+use state::key::ObjectKey;
+use state::kinds::disruption_budgets::provides_replicas;
+use state::kinds::pod_ordinal;
+use state::kinds::storage;
+use state::record::{PodRecord, controller_ref};
+use state::{BeforeAfter, Change, State, is_adoptable};
+
+use super::Reconciler;
+use super::pod_classes::{ClassKey, ClassSet, FixedHasher, PodOwner, needs_scheduling};
+use crate::controllers::{self, Lease};
+
+/// Recorded changes, kept until the state is available to resolve them to objects.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Triggers {
+    /// Objects to reconcile.
+    pub(super) keys: BTreeSet<ObjectKey>,
+    /// Nodes to read again.
+    pub(super) nodes: BTreeSet<SmolStr>,
+    /// Nodes whose pods' total requests have changed; unordered, with duplicates.
+    loads: Vec<SmolStr>,
+    /// Nodes on which the last turn reserved capacity. It is released in the next turn, when the pods have usually been bound.
+    pub(super) reserved: Vec<SmolStr>,
+    /// A node was added or deleted.
+    pub(super) has_node_set_changed: bool,
+    /// The nodes that match a DaemonSet may have changed.
+    has_daemon_nodes_changed: bool,
+    /// The check for mass node loss is due.
+    pub(super) is_mass_loss_check_due: bool,
+    /// There may be more finished pods than the threshold allows.
+    pub(super) is_pod_gc_due: bool,
+    /// Uids of controllers whose dependents have changed, and whether the reconcile is urgent.
+    owners: HashMap<Arc<str>, bool, FixedHasher>,
+    /// Uids of created or deleted objects.
+    uids: Vec<Arc<str>>,
+    /// Classes with new pods.
+    grown_classes: ClassSet,
+    /// Classes with new pods that have no controller.
+    unowned_classes: ClassSet,
+    /// Namespaces with created or deleted objects.
+    content_namespaces: BTreeSet<SmolStr>,
+    /// Namespaces whose workloads must be reconciled.
+    workload_namespaces: BTreeSet<SmolStr>,
+    /// Namespaces whose PodDisruptionBudgets must be counted again.
+    budget_namespaces: BTreeSet<SmolStr>,
+    /// Namespaces whose free quota has changed.
+    quota_namespaces: BTreeSet<SmolStr>,
+    /// An object's deletion has begun, or its owners have changed.
+    has_ownership_changed: bool,
+    is_role_changed: bool,
+    /// A cluster-wide condition for creating pods has changed.
+    has_pod_admission_changed: bool,
+    /// The addresses of LoadBalancers and Ingresses may have changed.
+    has_ingress_address_changed: bool,
+    /// Unbound claims may get volumes now.
+    has_storage_changed: bool,
+}
+
+impl Triggers {
+    pub(super) fn is_empty(&self) -> bool {
+        let sets =
+            self.keys.is_empty() && self.nodes.is_empty() && self.loads.is_empty() && self.owners.is_empty();
+        let more = self.uids.is_empty() && self.grown_classes.is_empty() && self.unowned_classes.is_empty();
+        let places = self.content_namespaces.is_empty()
+            && self.workload_namespaces.is_empty()
+            && self.budget_namespaces.is_empty();
+        let places = places && self.quota_namespaces.is_empty();
+        sets && more
+            && places
+            && !self.has_ownership_changed
+            && !self.is_role_changed
+            && !self.has_pod_admission_changed
+            && !self.has_storage_changed
+            && !self.is_mass_loss_check_due
+            && !self.is_pod_gc_due
+    }
+
+    /// Returns the objects to reconcile at once.
+    fn take_due(&mut self, state: &State) -> BTreeSet<ObjectKey> {
+        let mut due = std::mem::take(&mut self.keys);
+        if self.is_role_changed {
+            let roles = state.entries(Kind::ClusterRole, None, None);
+            due.extend(
+                roles
+                    .map(|(key, _)| key.clone())
+                    .chain(controllers::default_keys(state)),
+            );
+        }
+        if self.has_daemon_nodes_changed {
+            let sets = state.entries(Kind::DaemonSet, None, None);
+            due.extend(sets.map(|(key, _)| key.clone()));
+        }
+        if self.has_storage_changed {
+            let claims = state.entries(Kind::PersistentVolumeClaim, None, None);
+            due.extend(claims.map(|(key, _)| key.clone()));
+        }
+        if self.has_ingress_address_changed {
+            let services = state.entries(Kind::Service, None, None);
+            let ingresses = state.entries(Kind::Ingress, None, None);
+            due.extend(services.chain(ingresses).map(|(key, _)| key.clone()));
+        }
+        let workloads = |namespace: Option<&str>| {
+            let kinds = Kind::ALL.into_iter().filter(|kind| kind.creates_pods());
+            let all = kinds.flat_map(|kind| state.entries(kind, namespace, None));
+            all.map(|(key, _)| key.clone()).collect::<Vec<_>>()
+        };
+        match self.has_pod_admission_changed {
+            true => due.extend(workloads(None)),
+            false => due.extend(
+                self.workload_namespaces
+                    .iter()
+                    .flat_map(|namespace| workloads(Some(namespace.as_str()))),
+            ),
+        }
+        for namespace in &self.content_namespaces {
+            let key = ObjectKey::new(Kind::Namespace, "", namespace);
+            if state.terminating_keys().contains(&key) {
+                due.insert(key);
+            }
+        }
+        for uid in &self.uids {
+            due.extend(state.owned(uid).map(|(key, _)| key.clone()));
+        }
+        if !state.missing_owners().is_empty() {
+            let owners = self
+                .grown_classes
+                .iter()
+                .flat_map(|class| class.shape.template.owners());
+            let gone = owners.filter(|owner| state.missing_owners().contains(owner.uid.as_str()));
+            let left = gone.flat_map(|owner| state.owned(&owner.uid));
+            due.extend(left.map(|(key, _)| key.clone()));
+        }
+        for class in &self.unowned_classes {
+            due.extend(possible_adopters(state, class));
+        }
+        due
+    }
+
+    /// `sides`: the node before and after the change.
+    fn record_node(&mut self, key: &ObjectKey, sides: [Option<&Object>; 2], is_new: bool, is_any_lost: bool) {
+        self.nodes.insert(key.name().into());
+        self.has_node_set_changed |= is_new;
+        let marks = sides.map(|side| {
+            let node = object::of::<Node>(side?)?;
+            let taints = node.spec.as_ref().map(|spec| &spec.taints);
+            Some((
+                &node.metadata.as_ref()?.labels,
+                taints,
+                state::kinds::nodes::is_lost(node),
+            ))
+        });
+        self.has_daemon_nodes_changed |= is_new || marks[0] != marks[1];
+        self.is_mass_loss_check_due |= is_any_lost;
+        let [was, is] = sides.map(|side| {
+            let node = side.and_then(object::of)?;
+            Some((
+                state::kinds::nodes::load_balancer_address(node),
+                controllers::ingress_address(node),
+            ))
+        });
+        self.has_ingress_address_changed |= was != is;
+        let [was, is] = sides.map(|side| {
+            side.and_then(object::of)
+                .and_then(controllers::counts_for_encryption)
+        });
+        if was != is {
+            let namespace = ObjectKey::new(Kind::Namespace, "", encryption::NAMESPACE);
+            self.keys.insert(namespace);
+        }
+    }
+
+    fn record_owner(&mut self, pod: &PodRecord, at_once: bool) {
+        if let Some(uid) = &pod.template.controller_uid {
+            *self.owners.entry(uid.clone()).or_default() |= at_once;
+        }
+    }
+}
+
+impl Reconciler {
+    /// Records one change of the state. Changes must arrive in order.
+    pub fn observe(&mut self, change: &Change) {
+        self.revision = change.revision;
+        match change.before_after() {
+            BeforeAfter::Pod { key, before, after } => self.observe_pod(key, before, after),
+            BeforeAfter::Whole { before, after } => {
+                if let Some(key) = after.or(before).and_then(ObjectKey::from_object) {
+                    self.observe_object(key, before, after);
+                }
+            }
+        }
+    }
+
+    fn observe_pod(&mut self, key: &ObjectKey, before: Option<&PodRecord>, after: Option<&PodRecord>) {
+        for node in before
+            .iter()
+            .chain(&after)
+            .filter(|pod| pod.is_bound())
+            .map(|pod| &pod.node)
+        {
+            let is_lost =
+                self.is_any_lost && matches!(self.leases.get(node.as_str()), Some(Lease::Lost { .. }));
+            if is_lost || self.nodes.get(node).is_some_and(NodeInfo::has_no_execute_taint) {
+                self.triggers.keys.insert(ObjectKey::new(Kind::Node, "", node));
+            }
+        }
+        self.track_nomination(key, before, after);
+        self.triggers.is_pod_gc_due |= self.finished.update(key, before, after);
+        let same = |same: fn(&PodRecord, &PodRecord) -> bool| match (before, after) {
+            (Some(before), Some(after)) => same(before, after),
+            _ => false,
+        };
+        let is_class_same = same(|was, is| Arc::ptr_eq(&was.template, &is.template) && was.uid == is.uid);
+        let is_lifecycle_same = is_class_same
+            && same(|was, is| {
+                was.status.finished == is.status.finished && was.deleted.is_some() == is.deleted.is_some()
+            });
+        let is_node_same = same(|was, is| was.node == is.node);
+        let is_ready_same = same(|was, is| {
+            let since = |pod: &PodRecord| (pod.status.ready_since, pod.routing_revision);
+            let ready = |pod: &PodRecord| pod.status.ready.then_some(since(pod));
+            ready(was) == ready(is)
+        });
+        let are_tries_same =
+            same(|was, is| was.status.restarts == is.status.restarts || !is.template.restarts_on_failure());
+        if is_lifecycle_same && is_node_same && is_ready_same && are_tries_same {
+            return;
+        }
+        self.classes.update(key, before, after);
+        if let Some(loads) = &mut self.loads {
+            before.into_iter().for_each(|pod| loads.remove_pod(pod));
+            after.into_iter().for_each(|pod| loads.add_pod(pod));
+        }
+        let sides = || before.into_iter().chain(after);
+        // Binding a pod affects its controller only if the pod is at-most-once.
+        if !is_lifecycle_same || !is_ready_same || !are_tries_same || sides().any(|pod| pod.template.fenced) {
+            for pod in sides() {
+                self.triggers.record_owner(pod, !is_lifecycle_same);
+            }
+        }
+        if (!is_lifecycle_same || !is_ready_same)
+            && !self.triggers.budget_namespaces.contains(key.namespace())
+        {
+            self.triggers.budget_namespaces.insert(key.namespace().into());
+        }
+        if !is_lifecycle_same || !is_node_same {
+            for pod in sides().filter(|pod| pod.is_bound()) {
+                self.triggers.loads.push(pod.node.clone());
+                self.pending.pod_moved(|| ClassKey::for_pod(key, pod));
+            }
+        }
+        if let Some(pod) = after.filter(|pod| needs_scheduling(pod))
+            && !(is_class_same && before.is_some_and(needs_scheduling))
+        {
+            self.pending.add([ClassKey::for_pod(key, pod)]);
+        }
+        if is_lifecycle_same {
+            return;
+        }
+        self.triggers.has_ownership_changed = true;
+        if is_class_same {
+            return;
+        }
+        if after.is_none()
+            && let Some(set) = pod_ordinal::set_name_of_pod(key.name())
+        {
+            let waiting = ObjectKey::new(Kind::StatefulSet, key.namespace(), set);
+            self.triggers.keys.insert(waiting);
+        }
+        self.triggers.uids.extend(before.map(|pod| pod.uid.clone()));
+        if !self.triggers.content_namespaces.contains(key.namespace()) {
+            self.triggers.content_namespaces.insert(key.namespace().into());
+        }
+        if let Some(pod) = after {
+            let class = ClassKey::for_pod(key, pod);
+            if matches!(class.owner, PodOwner::Unowned(_)) {
+                self.triggers.unowned_classes.insert(class.clone());
+            }
+            if !pod.template.owners().is_empty() {
+                self.triggers.grown_classes.insert(class);
+            }
+        }
+    }
+
+    fn observe_object(&mut self, key: ObjectKey, before: Option<&Object>, after: Option<&Object>) {
+        let metas = [before, after].map(|side| side.map(object::meta));
+        let [was, is] = metas.map(|meta| {
+            let meta = meta?;
+            let is_terminating = meta.deletion_timestamp.is_some();
+            Some((
+                &meta.uid,
+                is_terminating,
+                &meta.owner_references,
+                &meta.finalizers,
+            ))
+        });
+        let (is_new, has_lifecycle_changed) = (was.map(|was| was.0) != is.map(|is| is.0), was != is);
+        let triggers = &mut self.triggers;
+        for meta in metas.into_iter().flatten() {
+            if let Some(manager) = controller_ref(&meta.owner_references) {
+                triggers.owners.insert(manager.uid.as_str().into(), true);
+            }
+            if is_new {
+                triggers.uids.push(meta.uid.as_str().into());
+            }
+        }
+        let place: SmolStr = match key.kind {
+            Kind::Namespace => key.name().into(),
+            _ => key.namespace().into(),
+        };
+        // A terminating namespace reports the finalizers of its objects.
+        if has_lifecycle_changed && key.kind.namespaced() {
+            triggers.content_namespaces.insert(place.clone());
+        }
+        if provides_replicas(key.kind) {
+            triggers.budget_namespaces.insert(place.clone());
+        }
+        triggers.has_ownership_changed |= has_lifecycle_changed;
+        let labels = metas.map(|meta| meta.map(|meta| &meta.labels));
+        if key.kind == Kind::Node && storage::reattach::affects_claims(before, after) {
+            self.pending.claims_changed();
+            triggers.has_storage_changed = true;
+        }
+        if key.kind == Kind::Namespace && labels[0] != labels[1] {
+            self.pending.topology_changed();
+            triggers.workload_namespaces.insert(place.clone());
+        }
+        if key.kind == Kind::Namespace {
+            let [was, is] = metas.map(|meta| meta?.annotations.get(model::pod_security::DEFAULT_LEVEL));
+            triggers.has_pod_admission_changed |= was != is;
+        }
+        match key.kind {
+            Kind::Node => triggers.record_node(&key, [before, after], is_new, self.is_any_lost),
+            Kind::Namespace if has_lifecycle_changed => {
+                triggers.workload_namespaces.insert(place);
+            }
+            Kind::ServiceAccount if is_new => {
+                triggers.keys.insert(ObjectKey::new(Kind::Namespace, "", &place));
+                triggers.workload_namespaces.insert(place);
+            }
+            // This changes whether ready pods wait for all nodes to route to them.
+            Kind::Service => {
+                let mut sides = before.into_iter().chain(after).filter_map(object::of::<Service>);
+                triggers.has_pod_admission_changed |=
+                    sides.any(|side| side.spec.as_ref().is_some_and(uses_node_ports_or_addresses));
+                triggers.workload_namespaces.insert(place);
+            }
+            Kind::PersistentVolumeClaim => {
+                self.pending.claims_changed();
+                let sets = pod_ordinal::candidate_sets_of_claim(key.name());
+                let sets = sets.map(|set| ObjectKey::new(Kind::StatefulSet, key.namespace(), set));
+                triggers.keys.extend(sets);
+            }
+            Kind::PersistentVolume => {
+                self.pending.claims_changed();
+                let volume = after.and_then(object::of::<PersistentVolume>);
+                triggers.has_storage_changed |= volume.is_some_and(|volume| !storage::is_bound(volume));
+            }
+            Kind::StorageClass => {
+                self.pending.claims_changed();
+                triggers.has_storage_changed = true;
+            }
+            Kind::EndpointSlice | Kind::Endpoints => {
+                let sides = before.into_iter().chain(after);
+                triggers
+                    .keys
+                    .extend(sides.filter_map(state::kinds::services::manual_endpoints::service_of));
+            }
+            Kind::LimitRange => {
+                triggers.workload_namespaces.insert(place);
+            }
+            Kind::ResourceQuota => {
+                triggers.quota_namespaces.insert(place);
+            }
+            Kind::IngressClass => triggers.has_ingress_address_changed = true,
+            Kind::ClusterRole | Kind::ClusterRoleBinding => triggers.is_role_changed = true,
+            Kind::PriorityClass => triggers.has_pod_admission_changed = true,
+            kind if is_adoptable(kind) => {
+                let is_free = metas[1].is_some_and(|meta| controller_ref(&meta.owner_references).is_none());
+                if is_free && (has_lifecycle_changed || labels[0] != labels[1]) {
+                    triggers.workload_namespaces.insert(place);
+                }
+            }
+            _ => {}
+        }
+        if has_lifecycle_changed || controllers::is_watched(key.kind) {
+            triggers.keys.insert(key);
+        }
+    }
+
+    /// Resolves the recorded changes and queues the affected objects.
+    pub(super) fn process_triggers(&mut self, state: &State) {
+        let is_node_new = self.triggers.has_node_set_changed;
+        let mut triggers = std::mem::take(&mut self.triggers);
+        self.triggers.has_node_set_changed = is_node_new;
+        for name in std::mem::take(&mut triggers.nodes) {
+            self.refresh_node(state, name);
+        }
+        for name in triggers.loads.drain(..) {
+            match self.nodes.set_load(&name, state.load_of(&name)) {
+                Some(is_better) => self.pending.node_changed(is_better.then_some(name)),
+                None => self.refresh_node(state, name),
+            }
+        }
+        // `Reconciler::refused` wakes the pods that can use the capacity of a rejected binding.
+        for name in triggers.reserved.drain(..) {
+            self.nodes.set_load(&name, state.load_of(&name));
+        }
+        if triggers.is_mass_loss_check_due {
+            self.check_mass_node_loss(state);
+        }
+        if triggers.has_daemon_nodes_changed {
+            self.pending.topology_changed();
+        }
+        for key in triggers.take_due(state) {
+            self.queue.add(key, self.now);
+        }
+        if triggers.is_pod_gc_due {
+            for key in self.finished.surplus() {
+                self.queue.add(key.clone(), self.now);
+            }
+        }
+        for namespace in triggers.budget_namespaces {
+            let budgets = state.entries(Kind::PodDisruptionBudget, Some(&namespace), None);
+            for (key, _) in budgets {
+                self.enqueue(key.clone(), false);
+            }
+            // Their status lists the nodes that have a ready pod.
+            for key in state.services().local_balancers(&namespace) {
+                self.enqueue(key.clone(), false);
+            }
+        }
+        if !triggers.quota_namespaces.is_empty() {
+            let is_near = |key: &ObjectKey| triggers.quota_namespaces.contains(key.namespace());
+            let short: Vec<ObjectKey> = self.quota_blocked.extract_if(.., is_near).collect();
+            for key in short {
+                self.enqueue(key, false);
+            }
+        }
+        for (uid, at_once) in triggers.owners {
+            self.enqueue_owners(state, &uid, at_once);
+        }
+        if triggers.has_ownership_changed {
+            let kinds = Kind::ALL
+                .into_iter()
+                .filter(|kind| !matches!(kind, Kind::Pod | Kind::Namespace));
+            let waiting = kinds.flat_map(|kind| {
+                let all = state.terminating_keys().range(ObjectKey::new(kind, "", "")..);
+                all.take_while(move |key| key.kind == kind)
+            });
+            for key in waiting {
+                self.enqueue(key.clone(), false);
+            }
+        }
+    }
+
+    /// Queues the object with this uid and its chain of controllers.
+    fn enqueue_owners(&mut self, state: &State, uid: &str, at_once: bool) {
+        let mut seen = BTreeSet::new();
+        let mut next = state.object_key_by_uid(uid);
+        while let Some(key) = next.filter(|key| seen.insert(*key)) {
+            self.enqueue(key.clone(), at_once);
+            let manager = state
+                .records()
+                .get(key)
+                .and_then(|record| controller_ref(record.owners()));
+            next = manager.and_then(|manager| state.object_key_by_uid(manager.uid.as_str()));
+        }
+    }
+
+    fn refresh_node(&mut self, state: &State, name: SmolStr) {
+        let key = ObjectKey::new(Kind::Node, "", &name);
+        let Some(slot) = NodeInfo::from_state(state, &name) else {
+            self.nodes.remove(&name);
+            self.pending.node_changed(None);
+            self.queue.add(key, self.now); // it may have pods left
+            return;
+        };
+        let before = self.nodes.get(&name);
+        let is_better = before.is_none_or(|before| slot.may_fit_more_than(before));
+        self.pending.node_changed(is_better.then(|| name.clone()));
+        self.nodes.insert(name, slot);
+    }
+
+    /// Updates the verdict on mass node loss: losing most nodes at once differs from losing them one by one.
+    fn check_mass_node_loss(&mut self, state: &State) {
+        let lost = || {
+            let leases = self.leases.iter();
+            leases.filter(|(_, lease)| matches!(lease, Lease::Lost { .. }))
+        };
+        let verdict = match lost().next() {
+            None => controllers::ReplacementMode::Active,
+            Some(_) => controllers::replacement_mode(state.nodes(), &self.leases),
+        };
+        if verdict != self.replacement {
+            for (name, _) in lost() {
+                self.queue.add(ObjectKey::new(Kind::Node, "", name), self.now);
+            }
+            self.replacement = verdict;
+        }
+    }
+}
+
+/// Returns the workloads that may adopt the orphans of a class: DaemonSets for pinned pods, and the other kinds for the rest.
+fn possible_adopters(state: &State, class: &ClassKey) -> Vec<ObjectKey> {
+    let PodOwner::Unowned(namespace) = &class.owner else {
+        return Vec::new();
+    };
+    let is_daemon = |kind: &Kind| *kind == Kind::DaemonSet;
+    let is_pinned = class.shape.pinned.is_some();
+    let kinds = Kind::ALL.into_iter();
+    let kinds = kinds.filter(|kind| kind.creates_pods() && is_daemon(kind) == is_pinned);
+    let sets = kinds.flat_map(|kind| state.entries(kind, Some(namespace.as_str()), None));
+    let takes = sets.filter(|(_, record)| {
+        let labels = record
+            .selector()
+            .and_then(|selector| Labels::from_selector(&selector).ok());
+        labels.is_some_and(|labels| labels.matches(class.shape.template.labels()))
+    });
+    // A Job's generated selector is not stored: the pod's label names the Job.
+    let job = class.shape.template.labels().get(CONTROLLER_UID);
+    let job = job.and_then(|uid| state.object_key_by_uid(uid.as_str()));
+    takes.map(|(key, _)| key).chain(job).cloned().collect()
+}

@@ -1,0 +1,20 @@
+//! The handlers of the API calls, one module for each group of calls.
+
+mod apply;
+pub(crate) mod backup;
+mod ca_rotation;
+mod cluster;
+mod credentials;
+mod delete;
+mod endpoints_watch;
+mod event;
+pub(crate) mod evict;
+mod history;
+mod images;
+mod last_applied;
+mod pod_calls;
+pub(crate) mod read;
+pub(crate) mod review;
+mod scale_cordon_rollback;
+mod top;
+mod watch;

@@ -1,0 +1,249 @@
+//! The revision that an undo restores, and the information that the history reveals.
+
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, Put, Transaction};
+use proto::v1::{ConfigMap, ObjectMeta, Secret};
+use rpc::v1::ApplyRequest;
+use rpc::v1::api_server::Api;
+
+use super::*;
+use crate::api::tests::service::{TestMember, admin_request, request_as};
+
+struct Cluster(State);
+
+impl Cluster {
+    fn new() -> Self {
+        let mut state = State::new();
+        let settings = ClusterSettings {
+            cluster_id: "test".to_owned(),
+            pod_cidr: "10.244.0.0/16".to_owned(),
+            service_cidr: "10.96.0.0/16".to_owned(),
+            cluster_domain: "cluster.local".to_owned(),
+            node_prefix: 24,
+            lease_ms: 0,
+        };
+        let outcome = state.apply(&Command {
+            time: Some(clock::timestamp(1_000)),
+            level: 1,
+            kind: Some(Body::Settings(settings)),
+            ..Default::default()
+        });
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
+        Self(state)
+    }
+
+    /// Applies one operation and returns the new revision.
+    fn write(&mut self, actor: &str, operation: Op) -> u64 {
+        let transaction = Transaction {
+            operations: vec![Operation {
+                operation: Some(operation),
+            }],
+            ..Default::default()
+        };
+        self.apply_transaction(actor, transaction)
+    }
+
+    fn apply_transaction(&mut self, actor: &str, transaction: Transaction) -> u64 {
+        let outcome = self.0.apply(&Command {
+            time: Some(clock::timestamp(2_000)),
+            level: 3,
+            kind: Some(Body::Transaction(transaction)),
+            actor: actor.to_owned(),
+            verb: "apply".to_owned(),
+            ..Default::default()
+        });
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
+        self.0.revision()
+    }
+
+    fn undo(&mut self, request: &UndoRequest) -> Result<u64, Status> {
+        let (decision, revision) = admit_undo(&self.0, request, "undo")?;
+        self.apply_transaction("bob", decision.transaction);
+        Ok(revision)
+    }
+
+    fn value(&self) -> Option<String> {
+        let object = self.0.get(&key())?;
+        object::into::<ConfigMap>(object)?.data.remove("key")
+    }
+}
+
+fn key() -> Key {
+    object::make_key(model::Kind::ConfigMap, "default", "a")
+}
+
+fn put_config_map(value: &str) -> Op {
+    let meta = ObjectMeta {
+        name: "a".to_owned(),
+        namespace: "default".to_owned(),
+        uid: "uid-a".to_owned(),
+        ..Default::default()
+    };
+    let map = ConfigMap {
+        metadata: Some(meta),
+        data: [("key".to_owned(), value.to_owned())].into(),
+        ..Default::default()
+    };
+    Op::Put(Box::new(Put {
+        object: Some(object::from(map)),
+    }))
+}
+
+fn delete() -> Op {
+    Op::Delete(DeleteOp {
+        key: Some(key()),
+        ..Default::default()
+    })
+}
+
+fn undo_last_change() -> UndoRequest {
+    UndoRequest {
+        key: Some(key()),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn undo_reverts_the_last_change_including_an_undo() {
+    let mut cluster = Cluster::new();
+    let first = cluster.write("ada", put_config_map("1"));
+    let second = cluster.write("ada", put_config_map("2"));
+    assert_eq!(cluster.undo(&undo_last_change()).unwrap(), first);
+    assert_eq!(cluster.value().as_deref(), Some("1"));
+    assert_eq!(cluster.undo(&undo_last_change()).unwrap(), second);
+    assert_eq!(cluster.value().as_deref(), Some("2"));
+    let history = history_entries(&cluster.0.history(&key()));
+    let history: Vec<_> = history
+        .iter()
+        .map(|it| (it.actor.as_str(), it.what.as_str(), it.paths.join(" ")))
+        .collect();
+    assert_eq!(
+        history,
+        [
+            ("ada", "created", String::new()),
+            ("ada", "changed", "data[key]".to_owned()),
+            ("bob", "changed", "data[key]".to_owned()),
+            ("bob", "changed", "data[key]".to_owned())
+        ]
+    );
+}
+
+#[test]
+fn undo_by_revision_needs_the_latest_change_of_the_object() {
+    let mut cluster = Cluster::new();
+    let first = cluster.write("ada", put_config_map("1"));
+    let second = cluster.write("ada", put_config_map("2"));
+    cluster.write("ada", put_config_map("3"));
+    let of = |revision| UndoRequest {
+        revision,
+        ..Default::default()
+    };
+    let refused = cluster.undo(&of(second)).unwrap_err();
+    assert!(
+        refused.message().contains("--to-revision"),
+        "{}",
+        refused.message()
+    );
+    assert_eq!(cluster.undo(&of(second + 1)).unwrap(), second);
+    assert_eq!(cluster.undo(&of(99)).unwrap_err().code(), Code::NotFound);
+    let to = UndoRequest {
+        to_revision: first,
+        ..undo_last_change()
+    };
+    assert_eq!(cluster.undo(&to).unwrap(), first);
+    assert_eq!(cluster.value().as_deref(), Some("1"));
+}
+
+#[test]
+fn undoing_a_deletion_recreates_the_object_with_a_new_uid() {
+    let mut cluster = Cluster::new();
+    let first = cluster.write("ada", put_config_map("1"));
+    let deleted = cluster.write("ada", delete());
+    assert_eq!(cluster.value(), None);
+    let to_nothing = UndoRequest {
+        to_revision: deleted,
+        ..undo_last_change()
+    };
+    assert!(cluster.undo(&to_nothing).is_err());
+    assert_eq!(cluster.undo(&undo_last_change()).unwrap(), first);
+    assert_eq!(cluster.value().as_deref(), Some("1"));
+    let uid = object::meta(&cluster.0.get(&key()).unwrap()).uid.clone();
+    assert_ne!(uid, "uid-a");
+}
+
+#[test]
+fn undo_without_an_earlier_revision_fails() {
+    let mut cluster = Cluster::new();
+    assert_eq!(
+        cluster.undo(&undo_last_change()).unwrap_err().code(),
+        Code::NotFound
+    );
+    cluster.write("ada", put_config_map("1"));
+    let refused = cluster.undo(&undo_last_change()).unwrap_err();
+    assert!(
+        refused.message().contains("ctl delete configmap/a"),
+        "{}",
+        refused.message()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_by_revision_does_not_reveal_forbidden_objects() {
+    let one = TestMember::new().await;
+    let secret = Secret {
+        metadata: Some(ObjectMeta {
+            name: "db".to_owned(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let item = ApplyItem {
+        object: Some(object::from(secret)),
+        ..Default::default()
+    };
+    let request = ApplyRequest {
+        items: vec![item],
+        ..Default::default()
+    };
+    let created = one
+        .service
+        .apply(admin_request(request))
+        .await
+        .unwrap()
+        .into_inner();
+    for revision in [created.revision, created.revision + 1] {
+        let request = UndoRequest {
+            revision,
+            ..Default::default()
+        };
+        let refused = one
+            .service
+            .undo(request_as("ann", &[], request))
+            .await
+            .unwrap_err();
+        let unknown = change_not_found(revision);
+        assert_eq!(
+            (refused.code(), refused.message(), refused.details()),
+            (unknown.code(), unknown.message(), unknown.details())
+        );
+    }
+    // The audit log still records the denied access.
+    let audit = one.directory().join("audit/audit.log");
+    let noted = "user ann may not get secrets db";
+    while !std::fs::read_to_string(&audit).unwrap().contains(noted) {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[test]
+fn history_shows_secret_keys_without_values() {
+    let secret = Secret {
+        data: [("password".to_owned(), b"hunter2".to_vec())].into(),
+        ..Default::default()
+    };
+    let shown = model::write::yaml(&redact_secret_values(object::from(secret)));
+    assert!(
+        shown.contains("password") && !shown.contains("aHVudGVyMg"),
+        "{shown}"
+    );
+}

@@ -1,0 +1,132 @@
+//! Recovers each manager's last apply at an earlier revision of an object. An undo restores these records too. Otherwise a manager's next
+//! apply would treat the restored fields as another manager's and never remove them.
+
+use model::apply::{inference, merge};
+use model::object;
+use proto::state::v1::{Key, LastApply, Past};
+use proto::v1::object::Object as Any;
+use proto::v1::{Object, PodTemplateSpec};
+use state::State;
+
+use super::apply::DEFAULT_MANAGER;
+
+/// The verb of an apply in the history.
+const APPLY: &str = "apply";
+
+/// Returns the managers' current last applies.
+pub(crate) fn current_last_applied(state: &State, key: &Key) -> Vec<LastApply> {
+    let last_applied = state.last_applied(key).into_iter();
+    last_applied
+        .map(|(manager, last_applied)| LastApply {
+            manager,
+            said: Some(last_applied),
+        })
+        .collect()
+}
+
+/// Returns the last applies at a revision in the history. Below schema level 7 they were not recorded. They are then inferred from the
+/// fields that later applies removed, where only one manager can have set them.
+pub(crate) fn last_applied_at(state: &State, key: &Key, past: &[Past], wanted: &Past) -> Vec<LastApply> {
+    if let Some(recorded) = &wanted.said {
+        return recorded.said.clone();
+    }
+    let mut last_applied = current_last_applied(state, key);
+    for pair in past.windows(2).rev() {
+        let [before, after] = pair else { continue };
+        if before.revision < wanted.revision {
+            break;
+        }
+        last_applied = match (&before.said, &before.object, &after.object) {
+            (Some(recorded), _, _) => recorded.said.clone(),
+            // An apply prunes only objects that its own manager had applied.
+            (None, Some(before), None) if after.verb == APPLY => vec![LastApply {
+                manager: DEFAULT_MANAGER.to_owned(),
+                said: Some(merge::to_last_applied(before)),
+            }],
+            (None, Some(before), Some(object)) if after.verb == APPLY && !after.created => {
+                infer_before_apply(last_applied, before, object)
+            }
+            (None, Some(_), Some(_)) if !after.created => last_applied,
+            _ => Vec::new(),
+        };
+    }
+    last_applied
+}
+
+fn infer_before_apply(mut last_applied: Vec<LastApply>, before: &Object, after: &Object) -> Vec<LastApply> {
+    if let [
+        LastApply {
+            said: Some(last_applied),
+            ..
+        },
+    ] = last_applied.as_mut_slice()
+    {
+        *last_applied = inference::infer_last_applied(last_applied, before, after);
+    }
+    last_applied
+}
+
+/// Returns the last applies for a workload that is rolled back to an earlier template.
+pub(crate) fn last_applied_for_rollback(
+    state: &State,
+    live: &Object,
+    template: &PodTemplateSpec,
+) -> Vec<LastApply> {
+    let key = object::key(live);
+    let past = state.history(&key);
+    // Skip the history of a deleted object with the same name.
+    let first = past
+        .iter()
+        .rposition(|past| past.created || past.object.is_none());
+    let own = past.get(first.unwrap_or(0)..).unwrap_or_default();
+    let has_it = |past: &&Past| past.object.as_ref().and_then(template_of) == Some(template);
+    let last_applied = current_last_applied(state, &key);
+    let then = match own.iter().rev().find(has_it) {
+        Some(found) => last_applied_at(state, &key, &past, found),
+        None => {
+            let mut before = live.clone();
+            set_template(&mut before, Some(template.clone()));
+            infer_before_apply(last_applied.clone(), &before, live)
+        }
+    };
+    let is_new = |one: &&LastApply| last_applied.iter().all(|other| other.manager != one.manager);
+    let new = then
+        .iter()
+        .filter(is_new)
+        .map(|one| empty_last_applied(one, live));
+    let new: Vec<LastApply> = new.collect();
+    let mut all: Vec<LastApply> = last_applied.into_iter().chain(new).collect();
+    for one in &mut all {
+        let then = then.iter().find(|other| other.manager == one.manager);
+        let template = then.and_then(|then| template_of(then.said.as_ref()?));
+        if let Some(last_applied) = &mut one.said {
+            set_template(last_applied, template.cloned());
+        }
+    }
+    all
+}
+
+fn empty_last_applied(one: &LastApply, live: &Object) -> LastApply {
+    LastApply {
+        manager: one.manager.clone(),
+        said: Some(object::kind(live).empty()),
+    }
+}
+
+fn template_of(object: &Object) -> Option<&PodTemplateSpec> {
+    match object.object.as_ref()? {
+        Any::Deployment(one) => one.spec.as_ref()?.template.as_ref(),
+        Any::StatefulSet(one) => one.spec.as_ref()?.template.as_ref(),
+        Any::DaemonSet(one) => one.spec.as_ref()?.template.as_ref(),
+        _ => None,
+    }
+}
+
+fn set_template(object: &mut Object, template: Option<PodTemplateSpec>) {
+    if let Some(pods) = object::workload_mut(object) {
+        *pods.template = template;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,379 @@
+//! The `Get`, `List` and `Why` calls.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::net::SocketAddrV4;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use model::{Kind, object};
+use proto::Message;
+use proto::state::v1::Key;
+use proto::v1::Object;
+use rpc::load::{self, Quota, Share};
+use rpc::v1::{GetRequest, ListRequest, ListResponse, WhyResponse};
+use state::State;
+use state::node_view::slices::{self, PodCache, SliceGenerator};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::delete::not_found_status;
+use crate::api::filter::Filter;
+use crate::api::{Service, blocking};
+use crate::session::controllers;
+use crate::{clock, why};
+
+/// Maximum size of a page, unless a single object is larger.
+const PAGE_BYTES_MAX: usize = 16 << 20;
+/// Maximum number of objects in a page.
+const PAGE_OBJECTS_MAX: usize = 10_000;
+/// Maximum number of pages that are assembled concurrently. Each copies its objects before it counts as an unread response.
+const SCANS_MAX: usize = 4;
+/// The share of one user in [`SCANS_MAX`].
+const USER_SCANS_MAX: usize = 2;
+/// A larger page is encoded on the blocking thread pool.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of snapshots that are kept for paginated lists.
+const SNAPSHOTS_MAX: usize = 32;
+/// The lifetime of such a snapshot. Clients request the next page within seconds.
+pub(crate) const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(120);
+
+tokio::task_local! {
+    /// The permit that limits concurrent scans, if the current call holds one.
+    static SCAN_PERMIT: Cell<Option<Share>>;
+}
+
+/// Runs a call and keeps its scan permit until `call` completes, so that pages cannot pile up while they wait to be encoded and counted.
+pub(crate) fn with_scan_permit<F: Future>(call: F) -> impl Future<Output = F::Output> {
+    SCAN_PERMIT.scope(Cell::new(None), call)
+}
+
+/// The snapshot that a list is read from.
+#[derive(Clone)]
+enum ListSnapshot {
+    State(Box<State>, Arc<PodCache>),
+    /// All events, sorted by namespace and name.
+    Events(Arc<Vec<Arc<Object>>>, u64),
+}
+
+impl ListSnapshot {
+    fn revision(&self) -> u64 {
+        match self {
+            Self::State(state, _) => state.revision(),
+            Self::Events(_, revision) => *revision,
+        }
+    }
+
+    fn is_events(&self) -> bool {
+        matches!(self, Self::Events(..))
+    }
+
+    /// Returns one page, and the key of its last object if more follow.
+    fn page(
+        &self,
+        filter: &Filter,
+        after: Option<&Key>,
+        limit: usize,
+        controllers: &[SocketAddrV4],
+    ) -> (Vec<Object>, Option<Key>) {
+        match self {
+            Self::State(state, pods) if slices::is_generated_kind(filter.kind) => {
+                let objects = SliceGenerator { state, controllers }.select(
+                    filter.scope(),
+                    filter.service(),
+                    after,
+                    pods,
+                );
+                page(objects.filter(|object| filter.matches(object)), limit)
+            }
+            Self::State(state, _) => {
+                let wanted = state
+                    .select(filter.scope(), after)
+                    .filter(|stored| filter.matches_stored(stored));
+                page(wanted.map(|stored| stored.object().into_owned()), limit)
+            }
+            Self::Events(events, _) => {
+                let start = events.partition_point(|event| {
+                    let meta = object::meta(event);
+                    after
+                        .is_some_and(|after| (&meta.namespace, &meta.name) <= (&after.namespace, &after.name))
+                });
+                let wanted = events[start..].iter().filter(|event| filter.matches(event));
+                page(wanted.map(|event| event.as_ref().clone()), limit)
+            }
+        }
+    }
+}
+
+/// Takes as many objects as fit a page, and returns the key of the last one if more follow.
+fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>, Option<Key>) {
+    let mut page = Vec::new();
+    let mut bytes = 0;
+    for object in objects.by_ref() {
+        let size = object.encoded_len() + 8;
+        if !page.is_empty() && (page.len() >= limit || bytes + size > PAGE_BYTES_MAX) {
+            let last = page.last().map(object::key);
+            return (page, last);
+        }
+        bytes += size;
+        page.push(object);
+    }
+    (page, None)
+}
+
+/// The snapshots of paginated lists, and the limit on concurrent scans.
+#[derive(Clone)]
+pub(crate) struct Paginator {
+    snapshots: Arc<Mutex<VecDeque<(Instant, ListSnapshot)>>>,
+    scan_permits: Quota,
+}
+
+impl Default for Paginator {
+    fn default() -> Self {
+        Self {
+            snapshots: Arc::default(),
+            scan_permits: Quota::new(USER_SCANS_MAX, SCANS_MAX),
+        }
+    }
+}
+
+impl Paginator {
+    /// Runs a scan of many objects on the blocking thread pool, once the current user gets a scan permit.
+    pub(crate) async fn scan<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let permit = self.scan_permits.acquire_with_timeout(&load::user(), 1).await?;
+        // The scan continues if the client disconnects, so it holds the permit.
+        let (result, permit) = blocking(move || (scan(), permit)).await?;
+        if SCAN_PERMIT.try_with(|held| held.set(Some(permit))).is_err() {
+            tracing::trace!("releasing a scan permit before the response is encoded");
+        }
+        Ok(result)
+    }
+
+    fn cache_snapshot(&self, source: ListSnapshot) {
+        let mut kept = self.snapshots.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.retain(|(since, other)| {
+            let same = other.revision() == source.revision() && other.is_events() == source.is_events();
+            !same && since.elapsed() < SNAPSHOT_LIFETIME
+        });
+        kept.push_back((Instant::now(), source));
+        while kept.len() > SNAPSHOTS_MAX {
+            kept.pop_front();
+        }
+    }
+
+    fn find_snapshot(&self, events: bool, revision: u64) -> Option<ListSnapshot> {
+        let mut kept = self.snapshots.lock().unwrap_or_else(PoisonError::into_inner);
+        kept.retain(|(since, _)| since.elapsed() < SNAPSHOT_LIFETIME);
+        let found = kept
+            .iter()
+            .find(|(_, source)| source.revision() == revision && source.is_events() == events);
+        found.map(|(_, source)| source.clone())
+    }
+}
+
+/// Formats the `continue` token `1:REVISION:NAMESPACE/NAME` from the last returned object.
+fn format_continue_token(revision: u64, key: &Key) -> String {
+    format!("1:{revision}:{}/{}", key.namespace, key.name)
+}
+
+fn parse_continue_token(text: &str, kind: Kind) -> Option<(u64, Key)> {
+    let (revision, place) = text.strip_prefix("1:")?.split_once(':')?;
+    let (namespace, name) = place.split_once('/')?;
+    Some((revision.parse().ok()?, object::make_key(kind, namespace, name)))
+}
+
+impl Service {
+    pub(crate) async fn do_get(&self, request: &GetRequest) -> Result<Object, Status> {
+        let (kind, key) = crate::api::parse_key(request.key.as_ref())?;
+        let found = if kind == Kind::Event {
+            let event = self.events.get(&key.namespace, &key.name);
+            event.map(|event| event.as_ref().clone())
+        } else {
+            self.look_up(&self.read_state(request.stale).await?, kind, &key)
+        };
+        found.ok_or_else(|| not_found_status(kind, &key))
+    }
+
+    pub(crate) async fn do_list(&self, request: ListRequest) -> Result<ListResponse, Status> {
+        let filter = Filter::parse(
+            &request.kind,
+            &request.namespace,
+            &request.label_selector,
+            &request.field_selector,
+        )?;
+        let (source, after) = if request.r#continue.is_empty() {
+            (self.new_snapshot(filter.kind, request.stale).await?, None)
+        } else {
+            let (revision, after) = parse_continue_token(&request.r#continue, filter.kind)
+                .ok_or_else(|| Status::invalid_argument("the `continue` token is invalid"))?;
+            (self.continued_snapshot(filter.kind, revision)?, Some(after))
+        };
+        let limit = match request.limit {
+            0 => PAGE_OBJECTS_MAX,
+            limit => (limit as usize).min(PAGE_OBJECTS_MAX),
+        };
+        let read = source.clone();
+        let controllers = controllers(&self.node);
+        let make = move || {
+            let (items, last) = read.page(&filter, after.as_ref(), limit, &controllers);
+            let bytes: usize = items.iter().map(Message::encoded_len).sum();
+            (items, last, bytes)
+        };
+        let (items, last, bytes) = self.pages.scan(make).await?;
+        if bytes > INLINE_BYTES_MAX {
+            load::leave_serving_thread().await;
+        }
+        let revision = source.revision();
+        let next = last.map_or_else(String::new, |key| format_continue_token(revision, &key));
+        if !next.is_empty() {
+            self.pages.cache_snapshot(source);
+        }
+        Ok(ListResponse {
+            items,
+            revision,
+            r#continue: next,
+        })
+    }
+
+    pub(crate) async fn do_why(&self, request: &GetRequest) -> Result<WhyResponse, Status> {
+        let (kind, key) = crate::api::parse_key(request.key.as_ref())?;
+        if kind == Kind::Event {
+            return Err(Status::invalid_argument(
+                "an Event has no diagnosis: specify the object that it is about",
+            ));
+        }
+        let state = self.read_state(request.stale).await?;
+        let object = self
+            .look_up(&state, kind, &key)
+            .ok_or_else(|| not_found_status(kind, &key))?;
+        let events = self.events.clone();
+        let reasons = blocking(move || {
+            let look = why::Diagnoser {
+                state: &state,
+                events: &|uid: &str| events.for_object(uid),
+                now_ms: clock::now_ms(),
+            };
+            look.reasons(&object)
+        });
+        Ok(WhyResponse {
+            reasons: reasons.await?,
+        })
+    }
+
+    async fn read_state(&self, stale: bool) -> Result<State, Status> {
+        if stale {
+            Ok(self.node.local_state())
+        } else {
+            self.state().await
+        }
+    }
+
+    /// Returns the stored or generated object with this key.
+    fn look_up(&self, state: &State, kind: Kind, key: &Key) -> Option<Object> {
+        if !slices::is_generated_kind(kind) {
+            return state.get(key);
+        }
+        let controllers = &controllers(&self.node);
+        SliceGenerator { state, controllers }.get(kind, key)
+    }
+
+    async fn new_snapshot(&self, kind: Kind, stale: bool) -> Result<ListSnapshot, Status> {
+        if kind == Kind::Event {
+            let (events, revision) = self.events.list();
+            return Ok(ListSnapshot::Events(Arc::new(events), revision));
+        }
+        let state = self.read_state(stale).await?;
+        let kept = self.pages.find_snapshot(false, state.revision());
+        Ok(kept.unwrap_or_else(|| ListSnapshot::State(Box::new(state), Arc::default())))
+    }
+
+    /// Returns the snapshot of a list's first page. A list that began at another member can continue here if nothing has changed.
+    fn continued_snapshot(&self, kind: Kind, revision: u64) -> Result<ListSnapshot, Status> {
+        let events = kind == Kind::Event;
+        if let Some(source) = self.pages.find_snapshot(events, revision) {
+            return Ok(source);
+        }
+        let state = self.node.local_state();
+        if !events && state.revision() == revision {
+            return Ok(ListSnapshot::State(Box::new(state), Arc::default()));
+        }
+        Err(Status::out_of_range(format!(
+            "the list at revision {revision} has expired on this controller: list again"
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::{ConfigMap, ObjectMeta};
+
+    use super::*;
+
+    fn config_map(number: usize, bytes: usize) -> Object {
+        object::from(ConfigMap {
+            metadata: Some(ObjectMeta {
+                name: format!("map-{number:05}"),
+                namespace: "default".to_owned(),
+                labels: [("even".to_owned(), number.is_multiple_of(2).to_string())].into(),
+                ..Default::default()
+            }),
+            data: [("key".to_owned(), "x".repeat(bytes))].into(),
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn full_page_returns_its_last_key() {
+        let (page_of, last) = page((0..10).map(|number| config_map(number, 1)), 4);
+        assert_eq!(page_of.len(), 4);
+        assert_eq!(last.unwrap().name, "map-00003");
+        let (page_of, last) = page((0..4).map(|number| config_map(number, 1)), 4);
+        assert_eq!((page_of.len(), last), (4, None));
+    }
+
+    #[test]
+    fn a_page_is_bounded_in_bytes_and_never_empty() {
+        let (page_of, last) = page((0..100).map(|number| config_map(number, 1 << 20)), 1000);
+        let bytes: usize = page_of.iter().map(Message::encoded_len).sum();
+        assert!(bytes <= PAGE_BYTES_MAX && last.is_some());
+        let (page_of, _) = page((0..2).map(|number| config_map(number, PAGE_BYTES_MAX + 1)), 1000);
+        assert_eq!(page_of.len(), 1);
+    }
+
+    #[test]
+    fn events_are_paginated() {
+        let events = (0..5).map(|number| Arc::new(config_map(number, 1))).collect();
+        let source = ListSnapshot::Events(Arc::new(events), 7);
+        let filter = Filter::parse("ConfigMap", "", "even=true", "").unwrap();
+        let (first, last) = source.page(&filter, None, 2, &[]);
+        assert_eq!(first.len(), 2);
+        let (rest, last) = source.page(&filter, last.as_ref(), 2, &[]);
+        assert_eq!((rest.len(), last), (1, None));
+    }
+
+    #[test]
+    fn continue_token_round_trips() {
+        let key = object::make_key(Kind::Pod, "web", "a.b-1");
+        assert_eq!(
+            parse_continue_token(&format_continue_token(12, &key), Kind::Pod),
+            Some((12, key))
+        );
+        for damaged in ["", "1:", "1:x:a/b", "1:5:ab", "2:5:a/b"] {
+            assert_eq!(parse_continue_token(damaged, Kind::Pod), None, "{damaged}");
+        }
+    }
+
+    #[test]
+    fn cached_snapshots_are_limited() {
+        let pages = Paginator::default();
+        for revision in 0..SNAPSHOTS_MAX as u64 + 5 {
+            pages.cache_snapshot(ListSnapshot::Events(Arc::default(), revision));
+        }
+        assert!(pages.find_snapshot(true, 4).is_none());
+        assert!(pages.find_snapshot(true, 5).is_some());
+        assert!(pages.find_snapshot(false, 5).is_none());
+    }
+}

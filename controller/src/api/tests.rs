@@ -1,0 +1,12 @@
+//! Tests of `api`.
+
+mod crd;
+mod lease;
+mod operator_writes;
+mod pod_security;
+mod rbac;
+mod rest;
+mod rest_clients;
+mod rest_writes;
+pub(crate) mod service;
+mod tenant;

@@ -1,0 +1,176 @@
+//! Details of kube-apiserver's responses that client libraries and operators rely on.
+
+use kube_api::KubeEndpoint;
+use serde_json::{Value, json};
+
+use super::rest::{TestUser, endpoint_with_roles, send_request};
+use super::service::TestMember;
+
+const CORE: &str = "/api/v1/namespaces/default";
+
+async fn as_admin(endpoint: &KubeEndpoint, method: &str, path: &str, body: Value) -> (u16, Value) {
+    let body = if body.is_null() {
+        String::new()
+    } else {
+        body.to_string()
+    };
+    send_request(endpoint, TestUser::ClusterAdmin.identity(), method, path, &body).await
+}
+
+async fn create(endpoint: &KubeEndpoint, collection: &str, object: Value) -> Value {
+    let (code, created) = as_admin(endpoint, "POST", collection, object).await;
+    assert_eq!(code, 201, "{created}");
+    created
+}
+
+fn pod(metadata: Value) -> Value {
+    json!({ "metadata": metadata, "spec": { "containers": [{ "name": "main", "image": "hello:1" }] } })
+}
+
+fn service(metadata: Value) -> Value {
+    json!({ "metadata": metadata, "spec": { "ports": [{ "port": 80 }] } })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn generation_rises_once_when_deletion_begins() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let metadata = json!({ "name": "a", "finalizers": ["example.com/keep"] });
+    for (resource, object, expected) in [
+        ("pods", pod(metadata.clone()), json!(2)),
+        ("services", service(metadata.clone()), json!(2)),
+        ("configmaps", json!({ "metadata": metadata }), Value::Null),
+    ] {
+        create(&endpoint, &format!("{CORE}/{resource}"), object).await;
+        for query in ["", "?gracePeriodSeconds=0"] {
+            let path = format!("{CORE}/{resource}/a");
+            as_admin(&endpoint, "DELETE", &format!("{path}{query}"), Value::Null).await;
+            let (_, stored) = as_admin(&endpoint, "GET", &path, Value::Null).await;
+            assert_eq!(stored["metadata"]["generation"], expected, "{stored}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_returns_the_object_where_kubernetes_does() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let named = || json!({ "name": "a" });
+    for (collection, object, kind, is_marked) in [
+        (format!("{CORE}/pods"), pod(named()), "Pod", true),
+        (format!("{CORE}/services"), service(named()), "Service", false),
+        (
+            format!("{CORE}/serviceaccounts"),
+            json!({ "metadata": named() }),
+            "ServiceAccount",
+            false,
+        ),
+        (
+            format!("{CORE}/configmaps"),
+            json!({ "metadata": named() }),
+            "Status",
+            false,
+        ),
+        (
+            "/api/v1/namespaces".to_owned(),
+            json!({ "metadata": named() }),
+            "Namespace",
+            true,
+        ),
+    ] {
+        create(&endpoint, &collection, object).await;
+        for query in ["?dryRun=All", ""] {
+            let (code, deleted) = as_admin(
+                &endpoint,
+                "DELETE",
+                &format!("{collection}/a{query}"),
+                Value::Null,
+            )
+            .await;
+            assert_eq!((code, &deleted["kind"]), (200, &json!(kind)), "{deleted}");
+            assert_eq!(
+                deleted["metadata"]["deletionTimestamp"].is_string(),
+                is_marked,
+                "{deleted}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delete_without_permission_to_read_returns_only_kind_and_name() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let rbac = "/apis/rbac.authorization.k8s.io/v1";
+    let rules = json!([{ "apiGroups": [""], "resources": ["pods"], "verbs": ["delete"] }]);
+    let metadata = json!({ "name": "cleaner" });
+    create(
+        &endpoint,
+        &format!("{rbac}/clusterroles"),
+        json!({ "metadata": metadata, "rules": rules }),
+    )
+    .await;
+    let binding = json!({
+        "metadata": metadata, "roleRef": { "kind": "ClusterRole", "name": "cleaner" },
+        "subjects": [{ "kind": "User", "name": "guest" }],
+    });
+    create(&endpoint, &format!("{rbac}/clusterrolebindings"), binding).await;
+    create(&endpoint, &format!("{CORE}/pods"), pod(json!({ "name": "a" }))).await;
+    let response = send_request(
+        &endpoint,
+        TestUser::Guest.identity(),
+        "DELETE",
+        &format!("{CORE}/pods/a"),
+        "",
+    )
+    .await;
+    let expected =
+        json!({ "kind": "Pod", "apiVersion": "v1", "metadata": { "name": "a", "namespace": "default" } });
+    assert_eq!(response, (200, expected));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletecollection_returns_the_list_and_obeys_limit() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let maps = format!("{CORE}/configmaps");
+    for name in ["a", "b", "c"] {
+        create(
+            &endpoint,
+            &maps,
+            json!({ "metadata": { "name": name, "labels": { "old": "yes" } } }),
+        )
+        .await;
+    }
+    for (query, count) in [("&limit=1", 1), ("", 2), ("", 0)] {
+        let path = format!("{maps}?labelSelector=old{query}");
+        let (_, list) = as_admin(&endpoint, "DELETE", &path, Value::Null).await;
+        assert_eq!(list["kind"], "ConfigMapList", "{list}");
+        assert_eq!(list["items"].as_array().unwrap().len(), count, "{list}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conflict_reports_that_the_object_has_been_modified() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let maps = format!("{CORE}/configmaps");
+    let outdated = create(&endpoint, &maps, json!({ "metadata": { "name": "a" } })).await;
+    let path = format!("{maps}/a");
+    as_admin(&endpoint, "PATCH", &path, json!({ "data": { "a": "b" } })).await;
+    let version = json!({ "resourceVersion": outdated["metadata"]["resourceVersion"] });
+    for (method, query, body) in [
+        ("PUT", "", outdated.clone()),
+        ("PATCH", "", json!({ "metadata": version })),
+        ("PATCH", "?fieldManager=test", json!({ "metadata": version })),
+        ("DELETE", "", json!({ "preconditions": version })),
+    ] {
+        let (code, status) = as_admin(&endpoint, method, &format!("{path}{query}"), body).await;
+        let expected = "Operation cannot be fulfilled on configmaps \"a\": the object has been modified;";
+        assert_eq!(code, 409, "{method}{query}: {status}");
+        assert!(
+            status["message"].as_str().unwrap().starts_with(expected),
+            "{status}"
+        );
+    }
+}

@@ -1,0 +1,357 @@
+//! The leader's loop: it proposes the steps of the controllers and the scheduler.
+//!
+//! It runs only while this member is the leader. The reconciler tracks the applied changes and computes the steps. The loop proposes them,
+//! waits until they are applied, and sleeps while nothing is due. Each iteration sees the results of the previous one.
+
+mod change_tracker;
+#[cfg(test)]
+mod retry_check;
+
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt, stream};
+use proto::state::v1::command_reply::Reply;
+use proto::state::v1::{Command, CommandReply, RaiseLevel, StatusBatch, command};
+use reconcile::{Batch, Lease, NodeLiveness};
+use state::State;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::change_tracker::ChangeTracker;
+use crate::clock;
+use crate::events::Events;
+use crate::leases::Leases;
+use crate::process_metrics::ProcessMetrics;
+use crate::raft::{Node, ProposeError};
+use crate::security::new_uuid;
+use crate::session::node_key;
+
+/// Longest sleep while a step waits for a time, because the clock may be set meanwhile.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest pause after an iteration without steps.
+const PAUSE: Duration = Duration::from_millis(1);
+/// Commands in flight. They share disk syncs and enter the log in order.
+const PROPOSALS_MAX: usize = 32;
+/// Pause after a command with an unknown outcome.
+const FAILED_PAUSE: Duration = Duration::from_millis(200);
+/// How often the members' schema levels are queried while the cluster's level is below this member's.
+const LEVEL_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum age of the lease data that pods of lost nodes are replaced by.
+const LOST_AGE_MAX: Duration = Duration::from_millis(100);
+/// Interval of the full reconcile that detects missed changes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 600 });
+
+/// The leader's loop and its dependencies.
+pub(crate) struct LeaderLoop {
+    pub(crate) node: Node,
+    pub(crate) leases: Leases,
+    /// The revision that all nodes have reached.
+    pub(crate) settled: watch::Receiver<u64>,
+    pub(crate) events: Events,
+    pub(crate) metrics: ProcessMetrics,
+    /// Finished pods to keep; 0: no limit.
+    pub(crate) terminated_pod_gc_threshold: usize,
+}
+
+/// The state that the loop keeps between iterations.
+struct LoopState {
+    term: u64,
+    tracker: ChangeTracker,
+    leases: Option<LeaseSnapshot>,
+}
+
+/// The outcome of one iteration.
+enum IterationOutcome {
+    /// Steps were proposed; more may follow.
+    Proposed,
+    /// The due objects needed no step.
+    NoChange,
+    /// Nothing was due.
+    Idle,
+    /// Raft has stopped.
+    Stopped,
+}
+
+/// A snapshot of the node leases.
+struct LeaseSnapshot {
+    at: Instant,
+    /// When the next lease expires, unless it is renewed.
+    next_expiry: Option<Instant>,
+    /// Lost nodes, excluding deleted ones.
+    lost: usize,
+    /// Some lease has expired, possibly of a deleted node.
+    has_expired_lease: bool,
+}
+
+impl LeaseSnapshot {
+    /// Whether the snapshot is still current.
+    fn is_current(&self) -> bool {
+        let is_ended = self.next_expiry.is_some_and(|end| end <= Instant::now());
+        !is_ended && (!self.has_expired_lease || self.at.elapsed() < LOST_AGE_MAX)
+    }
+}
+
+impl LeaderLoop {
+    /// Runs the loop in every term that this member leads, until Raft stops.
+    pub(crate) async fn run(self) {
+        let mut leadership = self.node.leadership();
+        loop {
+            let term = match leadership.wait_for(|now| now.is_me).await {
+                Ok(now) => now.term,
+                Err(_) => return,
+            };
+            let mut deposed = leadership.clone();
+            self.leases.start_term();
+            let ended = tokio::select! {
+                biased;
+                ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
+                () = self.run_term(term) => true,
+            };
+            self.leases.end_term();
+            self.metrics.reset_leader_gauges();
+            if ended {
+                return;
+            }
+        }
+    }
+
+    async fn run_term(&self, term: u64) {
+        // A new leader must first apply all entries of earlier terms.
+        while let Err(cause) = self.node.read().await {
+            tracing::info!(%cause, "the new leader waits for a quorum");
+            tokio::time::sleep(FAILED_PAUSE).await;
+        }
+        let mut loop_state = LoopState {
+            term,
+            tracker: ChangeTracker::new(&self.node, self.terminated_pod_gc_threshold),
+            leases: None,
+        };
+        let (mut levels_asked, mut checked) = (None, Instant::now());
+        let mut settled = self.settled.clone();
+        loop {
+            if levels_asked.is_none_or(|queried_at: Instant| queried_at.elapsed() >= LEVEL_INTERVAL) {
+                levels_asked = Some(Instant::now());
+                self.raise_level().await;
+                if loop_state.tracker.reconciler.level() != Some(self.node.local_state().level()) {
+                    loop_state.tracker.invalidate(); // the steps depend on the schema level
+                }
+            }
+            let pause = match self.run_iteration(&mut loop_state).await {
+                IterationOutcome::Proposed => continue,
+                IterationOutcome::Stopped => return,
+                IterationOutcome::NoChange => PAUSE,
+                IterationOutcome::Idle => Duration::ZERO,
+            };
+            if checked.elapsed() >= CHECK_INTERVAL && loop_state.tracker.is_quiet() {
+                checked = Instant::now();
+                if !loop_state.tracker.run_full_reconcile_check().await {
+                    return;
+                }
+            }
+            let (now, due) = (clock::now_ms(), loop_state.tracker.next_due_ms());
+            let wait = due.map_or(i64::MAX, |due| due.saturating_sub(now));
+            let wait = Duration::from_millis(u64::try_from(wait).unwrap_or(0));
+            let longest = if due.is_some() { INTERVAL } else { LEVEL_INTERVAL };
+            let next = Instant::now() + wait.clamp(pause, longest);
+            let end = loop_state.leases.as_ref().and_then(|leases| leases.next_expiry);
+            tokio::select! {
+                biased;
+                more = loop_state.tracker.apply_next_changes() => {
+                    if !more {
+                        return;
+                    }
+                }
+                () = self.leases.changed() => loop_state.leases = None,
+                Ok(()) = settled.changed() => loop_state.tracker.reconciler.set_settled_revision(*settled.borrow_and_update()),
+                () = tokio::time::sleep_until(end.map_or(next, |end| end.min(next))) => {}
+            }
+        }
+    }
+
+    /// Proposes the due steps and waits until they are applied.
+    async fn run_iteration(&self, loop_state: &mut LoopState) -> IterationOutcome {
+        let is_due = loop_state
+            .tracker
+            .next_due_ms()
+            .is_some_and(|due| due <= clock::now_ms());
+        let is_heard = self.leases.changed().now_or_never().is_none()
+            && !loop_state.tracker.reconciler.needs_lease_update()
+            && loop_state.leases.as_ref().is_some_and(LeaseSnapshot::is_current);
+        if !is_due && is_heard {
+            return IterationOutcome::Idle;
+        }
+        let Some(state) = loop_state.tracker.state().await else {
+            return IterationOutcome::Stopped;
+        };
+        // The reconciler may have been rebuilt, and then has no leases yet.
+        if !is_heard || loop_state.tracker.reconciler.needs_lease_update() {
+            loop_state.leases = Some(self.refresh_leases(&mut loop_state.tracker, &state));
+        }
+        let Some(batches) = compute_batches(&mut loop_state.tracker, state).await else {
+            tokio::time::sleep(FAILED_PAUSE).await;
+            return IterationOutcome::NoChange;
+        };
+        let (lost, misses) = loop_state
+            .leases
+            .as_ref()
+            .map_or((0, false), |leases| (leases.lost, leases.has_expired_lease));
+        self.metrics.record_iteration(
+            lost,
+            loop_state.tracker.reconciler.unschedulable_reasons().count(),
+        );
+        if batches.is_empty() {
+            return IterationOutcome::NoChange;
+        }
+        // A deposed leader may already have its successor's entries, and must not act on its own stale leases.
+        if misses && !self.node.is_leader_in_term(loop_state.term).await {
+            for batch in &batches {
+                loop_state
+                    .tracker
+                    .reconciler
+                    .record_failure(batch, clock::now_ms());
+            }
+            return IterationOutcome::NoChange;
+        }
+        let is_known = self
+            .propose(loop_state.term, &mut loop_state.tracker, batches)
+            .await;
+        match is_known || self.commit_barrier().await {
+            true => IterationOutcome::Proposed,
+            false => IterationOutcome::Stopped,
+        }
+    }
+
+    fn refresh_leases(&self, tracker: &mut ChangeTracker, state: &State) -> LeaseSnapshot {
+        let at = Instant::now();
+        let world = NodeLiveness {
+            settled: *self.settled.borrow(),
+            ..self.leases.snapshot(state, clock::now_ms())
+        };
+        let lost = world.leases.iter().filter(|(_, lease)| **lease != Lease::Live);
+        let leases = LeaseSnapshot {
+            at,
+            next_expiry: self.leases.next_expiry(),
+            lost: lost
+                .clone()
+                .filter(|(name, _)| state.contains(&node_key(name)))
+                .count(),
+            has_expired_lease: lost.count() > 0,
+        };
+        tracker.reconciler.update_liveness(world);
+        leases
+    }
+
+    /// Raises the cluster's schema level once every member supports a higher one.
+    async fn raise_level(&self) {
+        let used = self.node.local_state().level();
+        if used >= self.node.schema_level() {
+            return;
+        }
+        let Some(level) = self.node.common_level().await.filter(|level| *level > used) else {
+            return;
+        };
+        let raise = Command {
+            request_id: new_uuid(),
+            time: Some(clock::timestamp(clock::now_ms())),
+            kind: Some(command::Kind::RaiseLevel(RaiseLevel { level })),
+            ..Default::default()
+        };
+        match self.node.propose(raise).await {
+            Ok(_) => tracing::info!(
+                level,
+                "raised the schema level, which every controller now supports"
+            ),
+            Err(cause) => {
+                tracing::warn!(%cause, level, "failed to raise the schema level; retrying")
+            }
+        }
+    }
+
+    /// Proposes the batches in order and waits until each is applied here. Returns false if an outcome is unknown.
+    async fn propose(&self, term: u64, tracker: &mut ChangeTracker, batches: Vec<Batch>) -> bool {
+        let mut is_known = true;
+        let proposals = batches.into_iter().map(|batch| async move {
+            let answer = self.node.propose_in_term(Some(term), batch.command.clone()).await;
+            (batch, answer)
+        });
+        let mut answers = stream::iter(proposals).buffered(PROPOSALS_MAX);
+        while let Some((batch, answer)) = answers.next().await {
+            match answer.map(|CommandReply { reply }| reply) {
+                Ok(Some(Reply::Applied(_))) => {
+                    #[cfg(test)]
+                    tracker.retry_check.record_applied(&batch);
+                    self.events.record(batch.into_events().collect());
+                    continue;
+                }
+                Ok(Some(Reply::Refused(refused))) => {
+                    tracing::debug!(
+                        reason = refused.reason,
+                        message = refused.message,
+                        "the state machine rejected a step"
+                    );
+                    #[cfg(test)]
+                    tracker.retry_check.record_rejected(&batch);
+                    tracker
+                        .reconciler
+                        .record_rejection(&batch, refused.index, clock::now_ms());
+                    continue;
+                }
+                Ok(None) => {}
+                Err(cause @ ProposeError::TooLarge { .. }) => {
+                    tracing::error!(%cause, "a step of the leader's loop can't be proposed");
+                }
+                Err(cause) => {
+                    tracing::info!(%cause, "a step of the leader's loop was not confirmed");
+                    is_known = false;
+                }
+            }
+            tracker.reconciler.record_failure(&batch, clock::now_ms());
+        }
+        #[cfg(test)]
+        tracker.retry_check.finish_turn();
+        is_known
+    }
+
+    /// Commits an empty command after a proposal with an unknown outcome, so that the proposal cannot be applied later.
+    /// Returns false if Raft has stopped.
+    async fn commit_barrier(&self) -> bool {
+        loop {
+            tokio::time::sleep(FAILED_PAUSE).await;
+            let nothing = Command {
+                request_id: new_uuid(),
+                time: Some(clock::timestamp(clock::now_ms())),
+                kind: Some(command::Kind::Status(StatusBatch::default())),
+                ..Default::default()
+            };
+            match self.node.propose(nothing).await {
+                Ok(_) => return true,
+                Err(ProposeError::Stopped { cause }) => {
+                    tracing::info!(cause, "the leader's loop ends");
+                    return false;
+                }
+                Err(cause) => tracing::info!(%cause, "the leader's loop waits"),
+            }
+        }
+    }
+}
+
+/// Computes the next batches on a blocking thread, because the first iteration in a large cluster is slow. Returns `None` on failure.
+async fn compute_batches(tracker: &mut ChangeTracker, state: State) -> Option<Vec<Batch>> {
+    let mut reconciler = std::mem::take(&mut tracker.reconciler);
+    let work = move || {
+        let now = clock::now_ms();
+        let batches = reconciler.next_batches(&state, now);
+        (reconciler, now, batches)
+    };
+    match crate::blocking(work).await {
+        Ok((reconciler, now, batches)) => {
+            (tracker.reconciler, tracker.decided_ms) = (reconciler, now);
+            Some(batches)
+        }
+        Err(cause) => {
+            tracing::error!(error = %cause, "the leader's loop failed to decide");
+            tracker.invalidate();
+            None
+        }
+    }
+}

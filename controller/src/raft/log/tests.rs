@@ -1,0 +1,4 @@
+//! Tests of `log`.
+
+mod crash;
+mod encryption;

@@ -1,0 +1,7 @@
+//! Tests of `raft`.
+
+pub(crate) mod cluster;
+mod encryption;
+mod openraft_suite;
+mod schema_level;
+mod stress;

@@ -1,0 +1,3 @@
+//! Tests of `security`.
+
+pub(crate) mod certificate;

@@ -1,0 +1,224 @@
+//! A deterministic simulation of the control plane. Complete members (API, sessions, the leader's loop, log and state), agents and clients
+//! run in one thread, on a simulated network, disks and clock. The clock advances only when all tasks are idle. A seed determines
+//! everything, so every run can be reproduced.
+//!
+//! - `scenario` runs one cluster from bootstrap to the final checks.
+//! - `faults` and `long_faults` inject faults, and `convergence` checks the recovery.
+//! - `network`, `member`, `agent`, `volumes` and `fence` simulate the machines.
+//! - `client`, `deployments`, `workloads`, `constraints` and `membership` generate load.
+//! - `history` records the run, and `check` and `workload_checks` verify it.
+//!
+//! `leader_loop/retry_check.rs` checks in every scenario that rejected steps back off and do not delay other objects.
+//!
+//! All of this crate is real except TLS, TCP and HTTP/2. `store/sim.rs` replaces the disk, `simulated_host.rs` the wall clock, ids and
+//! threads, and openraft's seeded generator the election timing. tokio's choices come from the seed too, through its unstable API (`--cfg
+//! tokio_unstable`, in `.cargo/config.toml`).
+
+mod agent;
+mod check;
+mod client;
+mod constraints;
+mod convergence;
+mod deployments;
+mod faults;
+mod fence;
+mod history;
+mod long_faults;
+mod member;
+mod membership;
+mod network;
+mod scenario;
+mod volumes;
+mod workload_checks;
+mod workloads;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap};
+use std::future::Future;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Once, OnceLock};
+use std::time::Duration;
+
+use tokio::runtime::{Builder, RngSeed};
+use tokio::task::Id;
+
+use crate::raft::types::Runtime;
+use crate::security::ca::Authority;
+use crate::simulated_host;
+
+/// The total number of seeds, unless `BULKHEAD_SEEDS` overrides it.
+const SEEDS: u64 = 200;
+/// The node lease of the simulated clusters.
+const LEASE: Duration = Duration::from_millis(state::LEASE_MS as u64);
+
+thread_local! {
+    /// The host of each task. A spawned task inherits its parent's host.
+    static TASKS: RefCell<HashMap<Id, u64>> = RefCell::default();
+    /// The panics of this thread's simulation; `None` outside a simulation.
+    static PANICS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work` in a new simulation.
+fn run_in_simulation<T>(seed: u64, work: impl Future<Output = T>) -> T {
+    TASKS.take();
+    simulated_host::set_host(0);
+    let runtime = Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
+        .on_task_spawn(|task| {
+            TASKS.with_borrow_mut(|tasks| tasks.insert(task.id(), simulated_host::host()));
+        })
+        .on_before_task_poll(|task| {
+            let host = TASKS.with_borrow(|tasks| tasks.get(&task.id()).copied());
+            simulated_host::set_host(host.unwrap_or(0));
+        })
+        .on_task_terminate(|task| {
+            TASKS.with_borrow_mut(|tasks| tasks.remove(&task.id()));
+        })
+        .build()
+        .expect("a runtime without I/O");
+    runtime.block_on(async {
+        let _world = simulated_host::enter(seed);
+        Runtime::scope(seed, work).await
+    })
+}
+
+/// Runs the scenario of one seed. A panic in any task is a violation.
+fn run_seed(seed: u64) -> scenario::ScenarioReport {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let before = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            let outside = PANICS.with_borrow_mut(|panics| match panics {
+                Some(panics) => {
+                    panics.push(panic.to_string());
+                    false
+                }
+                None => true,
+            });
+            if outside {
+                before(panic);
+            }
+        }));
+    });
+    PANICS.set(Some(Vec::new()));
+    let world = AssertUnwindSafe(|| run_in_simulation(seed, scenario::run_scenario(seed, authority())));
+    let mut report = std::panic::catch_unwind(world).unwrap_or_default(); // the panic is noted below
+    report.violations.extend(PANICS.take().unwrap_or_default());
+    report
+}
+
+/// Generating a CA uses real randomness, so all seeds share one.
+fn authority() -> Arc<Authority> {
+    static AUTHORITY: OnceLock<Arc<Authority>> = OnceLock::new();
+    let made = || Arc::new(Authority::generate("simulated", 0).expect("a CA"));
+    AUTHORITY.get_or_init(made).clone()
+}
+
+fn env_number(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
+    )
+}
+
+/// Runs every fourth seed, starting at `part`, or only the seed in `BULKHEAD_SEED`.
+fn run_shard(part: u64) {
+    if let Some(level) = std::env::var_os("RUST_LOG") {
+        let level = tracing_subscriber::EnvFilter::new(level.to_string_lossy());
+        if tracing_subscriber::fmt()
+            .with_env_filter(level)
+            .with_writer(std::io::stderr)
+            .try_init()
+            .is_err()
+        {
+            eprintln!("a tracing subscriber is already installed");
+        }
+    }
+    let seeds = env_number("BULKHEAD_SEEDS").unwrap_or(SEEDS);
+    let seeds = match env_number("BULKHEAD_SEED") {
+        Some(seed) => seed..seed + 1,
+        None => 0..seeds,
+    };
+    let mut failed = Vec::new();
+    let (mut calls, mut changes, mut ended, mut led) = (0, 0, 0, 0);
+    let mut feats = BTreeMap::from(workload_checks::COVERAGE_GOALS.map(|(name, _)| (name, 0)));
+    for seed in seeds.clone().filter(|seed| seed % 4 == part) {
+        let report = run_seed(seed);
+        for feat in report.reached_goals {
+            *feats.entry(feat).or_default() += 1;
+        }
+        (calls, changes) = (calls + report.calls, changes + report.changes);
+        (ended, led) = (ended + report.ended, led + report.led);
+        if std::env::var_os("BULKHEAD_TRACE").is_some() {
+            eprint!("{}", report.trace);
+        }
+        if !report.violations.is_empty() {
+            eprintln!(
+                "seed {seed}: reproduce with BULKHEAD_SEED={seed} cargo simulation (and BULKHEAD_TRACE=1)"
+            );
+            for violation in &report.violations {
+                eprintln!("seed {seed}: {violation}");
+            }
+            failed.push(seed);
+        }
+    }
+    eprintln!(
+        "{calls} calls were answered, {changes} changes applied, {ended} processes ended, {led} terms had a leader"
+    );
+    assert!(failed.is_empty(), "seeds {failed:?} violate an invariant");
+    eprintln!("scenarios that reached each coverage goal: {feats:?}");
+    let has_all = feats.values().all(|stories| *stories > 0);
+    assert!(
+        has_all || seeds.end - seeds.start < SEEDS,
+        "some coverage goal was not reached in any scenario"
+    );
+}
+
+#[test]
+fn clusters_keep_invariants_under_faults_shard_1() {
+    run_shard(0);
+}
+
+#[test]
+fn clusters_keep_invariants_under_faults_shard_2() {
+    run_shard(1);
+}
+
+#[test]
+fn clusters_keep_invariants_under_faults_shard_3() {
+    run_shard(2);
+}
+
+#[test]
+fn clusters_keep_invariants_under_faults_shard_4() {
+    run_shard(3);
+}
+
+#[test]
+fn leader_that_cannot_receive_is_replaced() {
+    for seed in 0..20 {
+        let took = run_in_simulation(seed, scenario::measure_deaf_leader_failover(seed, authority()));
+        let took = took.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        assert!(took < Duration::from_secs(4), "seed {seed}: {took:?}");
+    }
+}
+
+#[test]
+fn same_seed_produces_the_same_trace() {
+    for seed in [3, 8, 1_000_003] {
+        let (first, second) = (run_seed(seed).trace, run_seed(seed).trace);
+        let differs = first
+            .lines()
+            .zip(second.lines())
+            .position(|(one, other)| one != other);
+        if let Some(line) = differs {
+            let at = |trace: &str| trace.lines().nth(line).unwrap_or_default().to_owned();
+            panic!("seed {seed}: line {line} is {}, then {}", at(&first), at(&second));
+        }
+        assert!(first == second, "seed {seed}: one run is longer than the other");
+        assert!(first.lines().count() > 1000, "seed {seed} ran");
+    }
+}

@@ -1,0 +1,186 @@
+//! The quota usage of one object, in thousandths (Kubernetes, pkg/quota/v1/evaluator/core).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use model::Kind;
+use model::kinds::persistent_volume_claim::STORAGE;
+use model::kinds::resource_quota::{
+    BEST_EFFORT, CROSS_NAMESPACE, NOT_BEST_EFFORT, NOT_TERMINATING, PRIORITY_CLASS, QuotaResource,
+    TERMINATING,
+};
+use model::pod_spec::sidecar;
+use proto::v1::{
+    Container, PersistentVolumeClaim, PodAffinityTerm, PodSpec, Quantity, ScopedResourceSelectorRequirement,
+    Service,
+};
+
+use super::to_thousandths;
+use crate::admission::qos;
+use crate::key::ObjectKey;
+use crate::record::Record;
+
+/// A count of one, in thousandths.
+const ONE: i128 = 1000;
+
+/// Whether a change cannot affect any usage. Most changes affect only a status.
+pub(super) fn is_unchanged(kind: Kind, old: Option<&Record>, new: Option<&Record>) -> bool {
+    match (old, new) {
+        (Some(Record::Pod(old)), Some(Record::Pod(new))) => {
+            Arc::ptr_eq(&old.template, &new.template) && old.status.finished == new.status.finished
+        }
+        (Some(_), Some(_)) => !matches!(kind, Kind::Service | Kind::PersistentVolumeClaim),
+        _ => false,
+    }
+}
+
+pub(super) fn for_record(measure: &QuotaResource, key: &ObjectKey, record: &Record) -> i128 {
+    match measure {
+        QuotaResource::Objects(kind) => one_if(*kind == key.kind),
+        // A terminating pod counts until it has finished. Kubernetes releases its quota when the grace period expires, although it may
+        // still run.
+        QuotaResource::Pods | QuotaResource::Requests(_) | QuotaResource::Limits(_) => match record {
+            Record::Pod(pod) if !pod.status.finished => {
+                pod.template.spec().map_or(0, |spec| for_new_pod(measure, spec))
+            }
+            _ => 0,
+        },
+        QuotaResource::Storage(class) => claim(record)
+            .filter(|claim| has_class(claim, class.as_deref()))
+            .map_or(0, size),
+        QuotaResource::Claims(class) => {
+            one_if(claim(record).is_some_and(|claim| has_class(claim, Some(class))))
+        }
+        QuotaResource::LoadBalancers => {
+            one_if(service_usage(record).is_some_and(|(kind, _)| kind == "LoadBalancer"))
+        }
+        QuotaResource::NodePorts => service_usage(record).map_or(0, |(_, ports)| ports),
+    }
+}
+
+/// Returns the usage of a new pod.
+pub(super) fn for_new_pod(measure: &QuotaResource, spec: &PodSpec) -> i128 {
+    match measure {
+        QuotaResource::Pods | QuotaResource::Objects(Kind::Pod) => ONE,
+        QuotaResource::Requests(name) => {
+            let held = spec.held_requests.get(name).map_or(0, to_thousandths);
+            sum(spec, |container| amount(container, name, false)).max(held)
+        }
+        QuotaResource::Limits(name) => sum(spec, |container| amount(container, name, true)),
+        _ => 0,
+    }
+}
+
+fn one_if(holds: bool) -> i128 {
+    if holds { ONE } else { 0 }
+}
+
+/// Returns the largest sum over containers that run at the same time, as in scheduling.
+fn sum(spec: &PodSpec, amount: impl Fn(&Container) -> Option<i128>) -> i128 {
+    let sums = sidecar::concurrent_sets(spec).into_iter();
+    let sums = sums.map(|containers| containers.into_iter().filter_map(&amount).sum::<i128>());
+    sums.max().unwrap_or(0)
+}
+
+/// Returns a container's request or limit. A missing request defaults to the limit.
+fn amount(container: &Container, name: &str, is_limit: bool) -> Option<i128> {
+    let resources = container.resources.as_ref()?;
+    let limit = resources.limits.get(name);
+    let quantity: Option<&Quantity> = match is_limit {
+        true => limit,
+        false => resources.requests.get(name).or(limit),
+    };
+    quantity.map(to_thousandths)
+}
+
+/// Lists the containers that do not specify a CPU or memory value that a quota counts. `name`: the quota's key.
+pub(super) fn missing_resources(name: &str, measure: &QuotaResource, spec: &PodSpec) -> Option<String> {
+    let (resource, is_limit) = match measure {
+        QuotaResource::Requests(resource) => (resource, false),
+        QuotaResource::Limits(resource) => (resource, true),
+        _ => return None,
+    };
+    if !["cpu", "memory"].contains(&resource.as_str()) {
+        return None;
+    }
+    let all = spec.init_containers.iter().chain(&spec.containers);
+    let silent = all.filter(|container| amount(container, resource, is_limit).is_none());
+    let silent: Vec<&str> = silent.map(|container| container.name.as_str()).collect();
+    (!silent.is_empty()).then(|| format!("{name} for: {}", silent.join(",")))
+}
+
+fn claim(record: &Record) -> Option<&PersistentVolumeClaim> {
+    record.typed()
+}
+
+fn has_class(claim: &PersistentVolumeClaim, class: Option<&str>) -> bool {
+    let named = claim
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.storage_class_name.as_deref());
+    class.is_none() || named == class
+}
+
+fn size(claim: &PersistentVolumeClaim) -> i128 {
+    let none = BTreeMap::new();
+    let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let requests = resources.map_or(&none, |resources| &resources.requests);
+    requests.get(STORAGE).map_or(0, to_thousandths)
+}
+
+/// Returns a Service's type and its number of node ports.
+fn service_usage(record: &Record) -> Option<(&str, i128)> {
+    let spec = record.typed::<Service>()?.spec.as_ref()?;
+    let ports = spec.ports.iter().filter(|port| port.node_port != 0).count();
+    Some((&spec.r#type, ONE * i128::try_from(ports).unwrap_or(0)))
+}
+
+/// Whether a pod matches all scopes of a quota.
+pub(super) fn matches_scopes(scopes: &[ScopedResourceSelectorRequirement], spec: &PodSpec) -> bool {
+    scopes.iter().all(|scope| matches_scope(scope, spec))
+}
+
+fn matches_scope(scope: &ScopedResourceSelectorRequirement, spec: &PodSpec) -> bool {
+    let is_idle = || qos::class(spec) == "BestEffort";
+    match scope.scope_name.as_str() {
+        TERMINATING => spec.active_deadline_seconds.is_some(),
+        NOT_TERMINATING => spec.active_deadline_seconds.is_none(),
+        BEST_EFFORT => is_idle(),
+        NOT_BEST_EFFORT => !is_idle(),
+        CROSS_NAMESPACE => has_cross_namespace_affinity(spec),
+        PRIORITY_CLASS => {
+            let class = &spec.priority_class_name;
+            match scope.operator.as_str() {
+                "In" => scope.values.contains(class),
+                "NotIn" => !scope.values.contains(class),
+                "DoesNotExist" => class.is_empty(),
+                _ => !class.is_empty(),
+            }
+        }
+        _ => false,
+    }
+}
+
+/// Whether the pod's affinity terms refer to other namespaces.
+fn has_cross_namespace_affinity(spec: &PodSpec) -> bool {
+    let Some(affinity) = &spec.affinity else {
+        return false;
+    };
+    let near = affinity.pod_affinity.iter().flat_map(|it| {
+        let preferred = it.preferred_during_scheduling_ignored_during_execution.iter();
+        let preferred = preferred.filter_map(|one| one.pod_affinity_term.as_ref());
+        it.required_during_scheduling_ignored_during_execution
+            .iter()
+            .chain(preferred)
+    });
+    let far = affinity.pod_anti_affinity.iter().flat_map(|it| {
+        let preferred = it.preferred_during_scheduling_ignored_during_execution.iter();
+        let preferred = preferred.filter_map(|one| one.pod_affinity_term.as_ref());
+        it.required_during_scheduling_ignored_during_execution
+            .iter()
+            .chain(preferred)
+    });
+    let is_elsewhere =
+        |term: &PodAffinityTerm| !term.namespaces.is_empty() || term.namespace_selector.is_some();
+    near.chain(far).any(is_elsewhere)
+}

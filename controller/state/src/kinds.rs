@@ -1,0 +1,14 @@
+//! Rules and indices for specific kinds. Both apply and the reconcilers use them.
+
+pub(crate) mod crds;
+pub mod disruption_budgets;
+pub mod encryption;
+pub(crate) mod ingress;
+pub mod job;
+pub mod namespace_content;
+pub mod namespaces;
+pub mod nodes;
+pub(crate) mod pod_cidr;
+pub mod pod_ordinal;
+pub mod services;
+pub mod storage;

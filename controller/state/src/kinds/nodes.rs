@@ -1,0 +1,31 @@
+//! Facts about a stored Node that both apply and the reconcilers need.
+
+use proto::v1::Node;
+
+use crate::fields::conditions;
+
+/// The reason of a node that is unready because its agent sends no heartbeats.
+pub const NODE_STATUS_UNKNOWN: &str = "NodeStatusUnknown";
+/// Nodes with this label serve no LoadBalancer, whatever its value.
+const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The type of the address at which a node serves.
+const INTERNAL_IP: &str = "InternalIP";
+
+/// Whether the node is marked lost in the committed state.
+pub fn is_lost(node: &Node) -> bool {
+    let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
+    conditions::get(conditions, "Ready").is_some_and(|ready| ready.reason == NODE_STATUS_UNKNOWN)
+}
+
+/// Returns the address at which a node serves LoadBalancers, unless the node is not ready or is excluded.
+pub fn load_balancer_address(node: &Node) -> Option<&str> {
+    let (meta, status) = (node.metadata.as_ref()?, node.status.as_ref()?);
+    if meta.labels.contains_key(EXCLUDE_FROM_LOAD_BALANCERS)
+        || !conditions::is_true(&status.conditions, "Ready")
+    {
+        return None;
+    }
+    let mut addresses = status.addresses.iter();
+    let own = addresses.find(|address| address.r#type == INTERNAL_IP)?;
+    Some(&own.address)
+}

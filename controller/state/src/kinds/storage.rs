@@ -1,0 +1,362 @@
+//! PersistentVolumeClaims, their volumes, and the nodes to which they restrict pods.
+//!
+//! A claim is bound in the command that binds its first pod (`apply/storage.rs`), to a volume on that node's disk. All later pods that
+//! mount it run on that node. A node deletes a volume's data while the PersistentVolume is terminating and unbound ([`needs_data_deletion`]).
+//! The object itself is the request, so there is no separate list that could be incomplete.
+
+pub mod binding_options;
+pub mod reattach;
+
+use std::collections::BTreeSet;
+
+use model::Kind;
+use model::kinds::persistent_volume::{RETAIN, is_provisioned, node_name};
+use model::kinds::persistent_volume_claim::{BOUND, READ_WRITE_ONCE_POD, STORAGE};
+use model::quantity;
+use model::selector::NodeMatcher;
+use proto::state::v1::Key;
+use proto::v1::persistent_volume_spec::Source as Place;
+use proto::v1::volume::Source;
+use proto::v1::{
+    BoundVolume, NfsVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimVolumeSource,
+    Pod, PodSpec, Volume,
+};
+
+use crate::key::ObjectKey;
+use crate::kinds::pod_ordinal;
+use crate::record::PodRecord;
+use crate::store::State;
+
+/// The nodes that a pod's claims allow.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClaimPlacement {
+    /// `None` allows every node.
+    pub restriction: Option<NodeRestriction>,
+    /// A claim is bound together with the pod, so other pods that mount it must follow to the same node.
+    pub binds_claim: bool,
+}
+
+/// The nodes that have the data of a claim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeRestriction {
+    /// The nodes' names.
+    pub nodes: BTreeSet<String>,
+    /// The claim's name.
+    pub claim: String,
+}
+
+/// Returns the name of a volume's claim. An empty claim name stands for the per-pod claim of a StatefulSet.
+fn claim_name_of(volume: &Volume, pod: &str) -> Option<String> {
+    match &volume.source {
+        Some(Source::PersistentVolumeClaim(claim)) if claim.claim_name.is_empty() => {
+            Some(pod_ordinal::claim_name(&volume.name, pod))
+        }
+        Some(Source::PersistentVolumeClaim(claim)) => Some(claim.claim_name.clone()),
+        Some(Source::Ephemeral(_)) => Some(ephemeral_claim(volume, pod)),
+        _ => None,
+    }
+}
+
+/// Returns the name of a generic ephemeral volume's claim, as in Kubernetes.
+pub(crate) fn ephemeral_claim(volume: &Volume, pod: &str) -> String {
+    format!("{pod}-{}", volume.name)
+}
+
+/// Returns the distinct claim names of a pod with this name.
+pub fn claim_names(spec: &PodSpec, pod: &str) -> BTreeSet<String> {
+    let names = spec
+        .volumes
+        .iter()
+        .filter_map(|volume| claim_name_of(volume, pod));
+    names.collect()
+}
+
+/// Whether pods of a template have claims.
+pub fn has_claims(spec: &PodSpec) -> bool {
+    spec.volumes
+        .iter()
+        .any(|volume| claim_name_of(volume, "").is_some())
+}
+
+/// Whether each pod of a template has claims of its own.
+pub fn has_per_pod_claims(spec: &PodSpec) -> bool {
+    let mut sources = spec.volumes.iter().filter_map(|volume| volume.source.as_ref());
+    sources.any(|source| match source {
+        Source::PersistentVolumeClaim(claim) => claim.claim_name.is_empty(),
+        Source::Ephemeral(_) => true,
+        _ => false,
+    })
+}
+
+/// Whether the volume's node must delete its data.
+pub fn needs_data_deletion(volume: &PersistentVolume) -> bool {
+    let meta = volume.metadata.as_ref();
+    let is_terminating = meta.is_some_and(|meta| meta.deletion_timestamp.is_some());
+    is_terminating && !is_bound(volume) && !is_retained(volume)
+}
+
+/// Whether a volume's data outlives its claim. Bulkhead never deletes data that it did not provision.
+pub(crate) fn is_retained(volume: &PersistentVolume) -> bool {
+    let policy = volume
+        .spec
+        .as_ref()
+        .map_or("", |spec| &spec.persistent_volume_reclaim_policy);
+    policy == RETAIN || !is_provisioned(volume)
+}
+
+/// Whether the volume's phase is `Bound`.
+pub fn is_bound(volume: &PersistentVolume) -> bool {
+    volume.status.as_ref().is_some_and(|status| status.phase == BOUND)
+}
+
+/// Returns a volume's capacity in bytes; 0 if it is missing or invalid.
+pub fn capacity_bytes(volume: &PersistentVolume) -> i64 {
+    let size = volume.spec.as_ref().and_then(|spec| spec.capacity.get(STORAGE));
+    size.and_then(|size| quantity::from_proto(size).ok())
+        .map_or(0, |size| size.bytes())
+}
+
+impl State {
+    /// Returns a PersistentVolumeClaim.
+    pub fn claim(&self, namespace: &str, name: &str) -> Option<&PersistentVolumeClaim> {
+        let key = ObjectKey::new(Kind::PersistentVolumeClaim, namespace, name);
+        self.records.get(&key)?.typed()
+    }
+
+    /// Returns a PersistentVolume.
+    pub fn volume(&self, name: &str) -> Option<&PersistentVolume> {
+        let key = ObjectKey::new(Kind::PersistentVolume, "", name);
+        self.records.get(&key)?.typed()
+    }
+
+    /// Returns the volume that a claim is bound to.
+    pub fn bound_volume(&self, claim: &PersistentVolumeClaim) -> Option<&PersistentVolume> {
+        let volume = self.volume(&claim.spec.as_ref()?.volume_name)?;
+        let owner = volume.spec.as_ref()?.claim_ref.as_ref()?;
+        (is_bound(volume) && owner.uid == claim.metadata.as_ref()?.uid).then_some(volume)
+    }
+
+    /// Returns the nodes that can mount a volume; `None` if all can.
+    pub fn volume_nodes(&self, volume: &PersistentVolume) -> Option<BTreeSet<String>> {
+        if let Some(home) = node_name(volume) {
+            return Some([home.to_owned()].into()); // even if that node was deleted
+        }
+        let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
+        let terms = affinity
+            .required
+            .iter()
+            .flat_map(|nodes| &nodes.node_selector_terms);
+        let terms: Vec<NodeMatcher> = terms
+            .filter_map(|term| NodeMatcher::from_term(term).ok())
+            .collect();
+        let nodes = self.nodes().filter_map(|node| node.metadata.as_ref());
+        let fitting = nodes.filter(|node| terms.iter().any(|term| term.matches(node)));
+        Some(fitting.map(|node| node.name.clone()).collect())
+    }
+
+    /// Returns the nodes that a pod's claims allow, or the reason why they allow none.
+    pub fn claim_placement(&self, pod: &ObjectKey, spec: &PodSpec) -> Result<ClaimPlacement, String> {
+        let mut reach = ClaimPlacement::default();
+        for name in claim_names(spec, pod.name()) {
+            let nowhere = |why: String| format!("pvc/{name}: {why}");
+            let claim = self.usable_claim(pod, &name).map_err(nowhere)?;
+            let offer = self.binding_options(claim).map_err(nowhere)?;
+            reach.binds_claim |= !offer.is_bound;
+            let Some(nodes) = offer.nodes(self) else {
+                continue;
+            };
+            let here = NodeRestriction { nodes, claim: name };
+            reach.restriction = Some(match reach.restriction.take() {
+                None => here,
+                Some(before) => before.intersect(&here)?,
+            });
+        }
+        Ok(reach)
+    }
+
+    /// Returns a claim if the pod may use it now, or the reason why it may not.
+    pub(crate) fn usable_claim(&self, pod: &ObjectKey, name: &str) -> Result<&PersistentVolumeClaim, String> {
+        let claim = self.claim(pod.namespace(), name);
+        let claim = claim.ok_or_else(|| "it does not exist; the pod waits for it".to_owned())?;
+        let meta = claim.metadata.as_ref();
+        if meta.is_some_and(|meta| meta.deletion_timestamp.is_some()) {
+            return Err("it is being deleted".to_owned());
+        }
+        if let Some(record) = self.records.get(pod).and_then(|record| record.pod())
+            && is_ephemeral_claim(record, pod, name)
+            && !meta.is_some_and(|meta| {
+                meta.owner_references
+                    .iter()
+                    .any(|owner| *owner.uid == *record.uid)
+            })
+        {
+            return Err("it is not owned by the pod, whose ephemeral volume needs this name".to_owned());
+        }
+        let modes = claim.spec.as_ref().map_or(&[][..], |spec| &spec.access_modes);
+        if modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD)
+            && let Some(other) = self.users_of_claim(claim).into_iter().find(|other| *other != pod)
+        {
+            return Err(format!(
+                "pod/{} uses it, and it is for one pod ({READ_WRITE_ONCE_POD})",
+                other.name()
+            ));
+        }
+        Ok(claim)
+    }
+
+    /// Returns the bound, unfinished pods that mount a claim. They block its deletion.
+    pub fn users_of_claim(&self, claim: &PersistentVolumeClaim) -> Vec<&ObjectKey> {
+        let meta = claim.metadata.as_ref();
+        let (namespace, name) = meta.map_or(("", ""), |meta| (&meta.namespace, &meta.name));
+        let volume = self.bound_volume(claim);
+        let nodes = volume.map_or_else(BTreeSet::new, |volume| match self.volume_nodes(volume) {
+            Some(nodes) => nodes,
+            None => self.by_node.keys().map(|node| node.to_string()).collect(),
+        });
+        let pods = nodes.iter().flat_map(|node| self.unfinished_pods_on(node));
+        let users = pods.filter(|(key, pod)| {
+            key.namespace() == namespace && !pod.status.finished && has_claim(key, pod, name)
+        });
+        users.map(|(key, _)| key).collect()
+    }
+
+    /// Whether a pod has persistent data that exists only on its node, so that it cannot run elsewhere.
+    pub fn has_node_local_data(&self, key: &ObjectKey, pod: &PodRecord) -> bool {
+        let Some(spec) = pod.template.spec() else {
+            return false;
+        };
+        let lasting = spec
+            .volumes
+            .iter()
+            .filter(|volume| !matches!(volume.source, Some(Source::Ephemeral(_))));
+        let mut names = lasting.filter_map(|volume| claim_name_of(volume, key.name()));
+        names.any(|name| {
+            let claim = self.claim(key.namespace(), &name);
+            let volume = claim.and_then(|claim| self.bound_volume(claim));
+            volume
+                .and_then(node_name)
+                .is_some_and(|home| home == pod.node.as_str())
+        })
+    }
+
+    /// Resolves a pod's claims to their volumes, for delivery to its node.
+    pub fn resolve_volumes(&self, mut pod: Pod) -> Pod {
+        let (namespace, name) = pod
+            .metadata
+            .as_ref()
+            .map_or(("", ""), |meta| (&meta.namespace, &meta.name));
+        let Some(spec) = &mut pod.spec else { return pod };
+        let mut read_only = BTreeSet::new();
+        for volume in &mut spec.volumes {
+            if matches!(volume.source, Some(Source::Ephemeral(_))) {
+                // The agent treats it as an ordinary claim.
+                volume.source = Some(Source::PersistentVolumeClaim(PersistentVolumeClaimVolumeSource {
+                    claim_name: ephemeral_claim(volume, name),
+                    ..PersistentVolumeClaimVolumeSource::default()
+                }));
+            }
+            let Some(Source::PersistentVolumeClaim(source)) = &mut volume.source else {
+                continue;
+            };
+            let claim = self.claim(namespace, &source.claim_name);
+            let Some(bound) = claim.and_then(|claim| self.bound_volume(claim)) else {
+                continue; // the agent reports the missing volume
+            };
+            let place = bound.spec.as_ref().and_then(|spec| spec.source.as_ref());
+            let path = match place {
+                Some(Place::HostPath(host)) => {
+                    if source.read_only {
+                        read_only.insert(volume.name.clone());
+                    }
+                    volume.source = Some(Source::HostPath(host.clone()));
+                    continue;
+                }
+                Some(Place::Nfs(share)) => {
+                    volume.source = Some(Source::Nfs(NfsVolumeSource {
+                        read_only: share.read_only || source.read_only,
+                        options: bound
+                            .spec
+                            .as_ref()
+                            .map_or(&[][..], |spec| &spec.mount_options)
+                            .to_vec(),
+                        ..share.clone()
+                    }));
+                    continue;
+                }
+                Some(Place::Local(local)) if !is_provisioned(bound) => local.path.clone(),
+                Some(Place::Local(_)) | None => String::new(),
+            };
+            source.volume = Some(BoundVolume {
+                uid: bound.metadata.as_ref().map_or("", |meta| &meta.uid).to_owned(),
+                made: bound.status.as_ref().is_some_and(|status| status.made),
+                path,
+                size: capacity_bytes(bound),
+                image: bound.status.as_ref().is_some_and(|status| status.image),
+            });
+        }
+        let containers = spec.init_containers.iter_mut().chain(&mut spec.containers);
+        for mount in containers.flat_map(|container| &mut container.volume_mounts) {
+            mount.read_only |= read_only.contains(&mount.name);
+        }
+        pod
+    }
+
+    /// Returns why a claim cannot be bound; `None` if it is bound or only waits for a pod.
+    pub fn claim_pending_reason(&self, claim: &PersistentVolumeClaim) -> Option<String> {
+        self.binding_options(claim).err()
+    }
+
+    /// Returns the pods that block the deletion of a claim.
+    pub fn pods_using_claim(&self, claim: &PersistentVolumeClaim) -> Vec<Key> {
+        let users = self.users_of_claim(claim).into_iter();
+        users.map(ObjectKey::to_proto).collect()
+    }
+
+    /// Like [`State::volume_nodes`], as a list.
+    pub fn volume_node_names(&self, volume: &PersistentVolume) -> Option<Vec<String>> {
+        Some(self.volume_nodes(volume)?.into_iter().collect())
+    }
+}
+
+impl NodeRestriction {
+    /// Intersects the nodes of two claims.
+    fn intersect(self, other: &NodeRestriction) -> Result<NodeRestriction, String> {
+        let both: BTreeSet<String> = self.nodes.intersection(&other.nodes).cloned().collect();
+        if both.is_empty() {
+            return Err(format!(
+                "pvc/{}: its data are on {}, and those of pvc/{} on {}",
+                other.claim,
+                format_nodes(&other.nodes),
+                self.claim,
+                format_nodes(&self.nodes)
+            ));
+        }
+        Ok(NodeRestriction {
+            nodes: both,
+            claim: self.claim,
+        })
+    }
+}
+
+/// Formats nodes for a message: the first, and the number of others.
+pub fn format_nodes(nodes: &BTreeSet<String>) -> String {
+    match (nodes.first(), nodes.len()) {
+        (None, _) => "no node".to_owned(),
+        (Some(first), 1) => first.clone(),
+        (Some(first), count) => format!("{first} and {} others", count - 1),
+    }
+}
+
+/// Whether this claim belongs to one of the pod's ephemeral volumes.
+fn is_ephemeral_claim(pod: &PodRecord, key: &ObjectKey, name: &str) -> bool {
+    let volumes = pod.template.spec().map_or(&[][..], |spec| &spec.volumes);
+    let mut own = volumes
+        .iter()
+        .filter(|volume| matches!(volume.source, Some(Source::Ephemeral(_))));
+    own.any(|volume| ephemeral_claim(volume, key.name()) == name)
+}
+
+fn has_claim(key: &ObjectKey, pod: &PodRecord, name: &str) -> bool {
+    let spec = pod.template.spec();
+    spec.is_some_and(|spec| claim_names(spec, key.name()).contains(name))
+}

@@ -1,0 +1,178 @@
+//! The items for Ingresses, and the Secrets with their certificates. Each node that is excluded from serving Ingresses is an item too;
+//! there are few or none.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::Kind;
+use model::annotations::wellknown;
+use model::kinds::ingress::{NODE_LABEL, certificates};
+use model::object;
+use proto::Message;
+use proto::node::v1::{Item, item};
+use proto::v1::{Ingress, Node, Object, ObjectMeta};
+
+use super::{Items, version};
+use crate::change::Change;
+use crate::key::ObjectKey;
+use crate::store::State;
+
+/// Tracks Ingresses, their classes, and the nodes' ingress label.
+#[derive(Debug, Default)]
+pub(super) struct IngressTracker {
+    /// Ingresses and nodes whose items must be recomputed.
+    due: BTreeSet<ObjectKey>,
+    /// An IngressClass changed, so all Ingresses must be recomputed.
+    has_class_changed: bool,
+    /// The Secrets that each Ingress references.
+    secrets: BTreeMap<ObjectKey, BTreeSet<String>>,
+    /// The number of Ingresses that reference each Secret, by NAMESPACE/NAME.
+    references: BTreeMap<String, usize>,
+    /// Secrets that changed, or gained or lost a reference, since the last `refresh`.
+    due_secrets: BTreeSet<String>,
+}
+
+impl IngressTracker {
+    pub(super) fn from_state(state: &State) -> Self {
+        let nodes = state.entries(Kind::Node, None, None);
+        Self {
+            due: nodes.map(|(key, _)| key.clone()).collect(),
+            has_class_changed: true,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.has_class_changed || !self.due.is_empty() || !self.due_secrets.is_empty()
+    }
+
+    pub(super) fn observe(&mut self, change: &Change) {
+        match change.kind() {
+            Some(Kind::Ingress) => self.due.extend(ObjectKey::from_object(change.object())),
+            Some(Kind::IngressClass) => self.has_class_changed = true,
+            Some(Kind::Secret) => {
+                let meta = object::meta(change.object());
+                let secret = format!("{}/{}", meta.namespace, meta.name);
+                if self.references.contains_key(&secret) {
+                    self.due_secrets.insert(secret);
+                }
+            }
+            Some(Kind::Node) => {
+                let is_out = |node: &Object| object::meta(node).labels.get(NODE_LABEL).cloned();
+                if change.before().map(is_out) != Some(is_out(change.object())) {
+                    self.due.extend(ObjectKey::from_object(change.object()));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Updates the items and returns whether any changed.
+    pub(super) fn refresh(&mut self, state: &State, items: &mut Items) -> bool {
+        let mut due = std::mem::take(&mut self.due);
+        if std::mem::take(&mut self.has_class_changed) {
+            let all = state.entries(Kind::Ingress, None, None);
+            due.extend(all.map(|(key, _)| key.clone()));
+        }
+        let mut has_changed = false;
+        for key in due {
+            let object = state.records.get(&key).and_then(|record| match key.kind {
+                Kind::Node => excluded_node(record.node()?),
+                _ => record
+                    .typed::<Ingress>()
+                    .filter(|ingress| state.has_built_in_class(ingress))
+                    .map(|ingress| strip_for_nodes(&model::kinds::ingress::support::for_nodes(ingress))),
+            });
+            let secrets = object.as_ref().map(secrets).unwrap_or_default();
+            self.set_references(&key, secrets);
+            let name = match key.namespace() {
+                "" => format!("{}/{}", key.kind.as_str(), key.name()),
+                namespace => format!("{}/{namespace}/{}", key.kind.as_str(), key.name()),
+            };
+            let item = object.map(|object| Item {
+                key: name.clone(),
+                uid: object::meta(&object).uid.clone(),
+                version: version(&object.encode_to_vec()),
+                item: Some(item::Item::Object(Box::new(object))),
+            });
+            has_changed |= items.put(&name, item);
+        }
+        for secret in std::mem::take(&mut self.due_secrets) {
+            let is_referenced = self.references.contains_key(&secret);
+            let version = is_referenced.then(|| secret_version(state, &secret));
+            has_changed |= items.certificates.set(&secret, version);
+        }
+        has_changed
+    }
+
+    /// Replaces the set of Secrets that an Ingress references.
+    fn set_references(&mut self, ingress: &ObjectKey, secrets: BTreeSet<String>) {
+        let before = self.secrets.remove(ingress).unwrap_or_default();
+        for secret in secrets.difference(&before) {
+            *self.references.entry(secret.clone()).or_default() += 1;
+        }
+        for secret in before.difference(&secrets) {
+            match self.references.get_mut(secret) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => drop(self.references.remove(secret)),
+            }
+        }
+        self.due_secrets
+            .extend(secrets.symmetric_difference(&before).cloned());
+        if !secrets.is_empty() {
+            self.secrets.insert(ingress.clone(), secrets);
+        }
+    }
+}
+
+/// Returns the resourceVersion of the Secret NAMESPACE/NAME; 0 if it does not exist.
+fn secret_version(state: &State, secret: &str) -> u64 {
+    let (namespace, name) = secret.split_once('/').unwrap_or_default();
+    let record = state.records.get(&ObjectKey::new(Kind::Secret, namespace, name));
+    record.map_or(0, |record| record.resource_version())
+}
+
+/// Returns NAMESPACE/NAME of the Secrets that an Ingress references.
+fn secrets(object: &Object) -> BTreeSet<String> {
+    let namespace = &object::meta(object).namespace;
+    let spec = object::of::<Ingress>(object).and_then(|ingress| ingress.spec.as_ref());
+    let named = spec.into_iter().flat_map(certificates);
+    named.map(|(secret, _)| format!("{namespace}/{secret}")).collect()
+}
+
+/// Strips an Ingress to the fields that nodes use: its identity, its spec and the enforced annotations.
+fn strip_for_nodes(ingress: &Ingress) -> Object {
+    let meta = ingress.metadata.clone().unwrap_or_default();
+    let annotations = meta.annotations.into_iter();
+    let of = wellknown::AppliesTo::Kind(Kind::Ingress);
+    let obeyed = |key: &str| {
+        let known = wellknown::find(wellknown::KeyLocation::Annotation, of, key);
+        known.is_some_and(|known| matches!(known.handling, wellknown::Handling::Honored(_)))
+    };
+    object::from(Ingress {
+        metadata: Some(ObjectMeta {
+            name: meta.name,
+            namespace: meta.namespace,
+            uid: meta.uid,
+            creation_timestamp: meta.creation_timestamp,
+            annotations: annotations.filter(|(key, _)| obeyed(key)).collect(),
+            ..ObjectMeta::default()
+        }),
+        spec: ingress.spec.clone(),
+        ..Ingress::default()
+    })
+}
+
+/// Returns the item content for a node whose label excludes it from serving Ingresses.
+fn excluded_node(node: &Node) -> Option<Object> {
+    let meta = node.metadata.as_ref()?;
+    let label = meta.labels.get(NODE_LABEL).filter(|value| *value == "false")?;
+    Some(object::from(Node {
+        metadata: Some(ObjectMeta {
+            name: meta.name.clone(),
+            uid: meta.uid.clone(),
+            labels: [(NODE_LABEL.to_owned(), label.clone())].into(),
+            ..ObjectMeta::default()
+        }),
+        ..Node::default()
+    }))
+}

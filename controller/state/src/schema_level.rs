@@ -1,0 +1,219 @@
+//! Schema levels: the features that members and agents support, and the level that the cluster has agreed on.
+//!
+//! Protobuf silently drops unknown fields, so nothing is proposed that some member could not apply. The leader queries each member's level
+//! and raises the cluster's level once all support a higher one. Likewise, a pod is scheduled only on a node whose agent supports its whole
+//! spec. The schema annotates each field, case and value with its level ([`model::encoding::level`]).
+//!
+//! The effect of a command may differ between versions only if the cluster's level selects the behaviour. The constants here name those
+//! levels.
+
+use model::encoding::level;
+use model::kinds::ingress::pattern::has_patterns;
+use model::{Kind, crd};
+use proto::Message;
+use proto::state::v1::Command;
+use proto::state::v1::command::Kind as Body;
+use proto::v1::object::Object as Any;
+use proto::v1::persistent_volume_spec::Source;
+use proto::v1::{Node, Object, PersistentVolume, PodSpec};
+
+use crate::SCHEMA_LEVEL_MIN;
+use crate::kinds::encryption::Phase;
+use crate::record::{PodRecord, Record};
+use crate::store::State;
+
+/// The level of finalizers, including foreground deletion.
+pub(crate) const FINALIZERS: u32 = 5;
+/// From this level on, apply rejects a binding if the pod does not fit the node.
+pub(crate) const FIT_CHECK_ON_BIND: u32 = 4;
+/// From this level on, a node's status has its agent's schema level.
+pub const AGENT_LEVEL_IN_STATUS: u32 = 4;
+/// The level of CA rotation, and of the certificate issuer in a node's status.
+pub const CA_ROTATION: u32 = 6;
+/// The level of aggregated ClusterRoles.
+pub const AGGREGATED_ROLES: u32 = 6;
+/// From this level on, the history stores last applied configurations, an undo restores them, and a recreated namespace starts without the
+/// history of its predecessor.
+pub const LAST_APPLIED_IN_HISTORY: u32 = 7;
+
+/// From this level on, clusters have all of Kubernetes' system namespaces.
+pub(crate) const SYSTEM_NAMESPACES: u32 = 7;
+/// From this level on, nodes also have the deprecated `beta.kubernetes.io` labels for OS and architecture.
+pub(crate) const BETA_NODE_LABELS: u32 = 7;
+/// From this level on, a host port is reserved only on its `hostIP`.
+pub(crate) const PORTS_BY_ADDRESS: u32 = 7;
+/// The level of PersistentVolumeClaims, and of volumes in a node's status.
+pub const VOLUMES: u32 = 9;
+/// From this level on, nodes report the claims of volumes from before a restore, and those claims are reattached.
+pub const VOLUME_REATTACHMENT: u32 = 16;
+/// From this level on every controller enforces Pod Security labels.
+pub const POD_SECURITY: u32 = 16;
+/// From this level on no controller serves an Ingress whose annotations it cannot enforce, so other classes may use any annotation.
+pub const INGRESS_FEATURES_BY_CLASS: u32 = 16;
+/// The level of evictions that respect PodDisruptionBudgets.
+pub const DISRUPTION_BUDGETS: u32 = 10;
+/// The level of preemption.
+pub const PREEMPTION: u32 = 11;
+/// The level of ephemeral containers: older agents start none.
+pub const EPHEMERAL_CONTAINERS: u32 = 11;
+/// The level of HorizontalPodAutoscalers.
+pub const AUTOSCALERS: u32 = 10;
+/// The level of Ingresses: older agents serve none.
+pub const INGRESSES: u32 = 10;
+/// The level of NetworkPolicies: older agents would leave pods open.
+pub(crate) const NETWORK_POLICIES: u32 = 10;
+/// From this level on, a pod that names a service account gets a token unless `automountServiceAccountToken` is false.
+pub(crate) const NAMED_ACCOUNT_TOKENS: u32 = 11;
+/// From this level on, the built-in controller serves Ingresses that name a well-known third-party class with no IngressClass object.
+pub(crate) const THIRD_PARTY_INGRESS_CLASSES: u32 = 11;
+/// The level of patterns in Ingress paths: older agents treat them as plain paths.
+pub(crate) const INGRESS_PATH_PATTERNS: u32 = 11;
+/// The level of `loadBalancerSourceRanges`: older agents would admit all clients.
+pub(crate) const SOURCE_RANGES: u32 = 11;
+/// The level of encryption between nodes, and of its fields in a node's status.
+pub const ENCRYPTION: u32 = 11;
+/// The level of configurable WireGuard ports: older agents always use the default ports.
+pub(crate) const ENCRYPTION_PORTS: u32 = 16;
+/// The level at which a failed Job's pods are terminated but kept: older agents would keep them running.
+pub(crate) const KEEP_TERMINATED_JOB_PODS: u32 = 11;
+/// The level of enforced volume sizes.
+pub const VOLUME_SIZE_LIMITS: u32 = 11;
+/// The level of NFS volumes: older agents would mount an empty directory instead.
+pub(crate) const NFS_VOLUMES: u32 = 11;
+/// From this level on, a node under memory, disk or PID pressure accepts no new pods.
+pub(crate) const PRESSURE: u32 = 12;
+/// The level of in-place pod resize: older agents would keep a container's initial resources.
+pub(crate) const RESIZE: u32 = 12;
+/// The level of CRDs with CEL rules: older members would accept objects that violate them.
+const CEL_RULES: u32 = 12;
+/// The level of CRDs with Unicode classes in patterns or newer CEL functions: older members would skip those patterns and rules.
+const EXTENDED_VALIDATION: u32 = 16;
+/// The level of images in a node's status.
+pub const NODE_IMAGES: u32 = 14;
+/// From this level on, `metadata.generation` rises when the deletion of an object begins.
+pub(crate) const GENERATION_ON_DELETION: u32 = 16;
+/// The level of pods that are bound at creation.
+pub const BIND_AT_CREATION: u32 = 15;
+/// From this level on a node's status has its certificate's expiry time, and a node's revocation outlasts the renewal window.
+pub const EXPIRED_CERTIFICATES: u32 = 16;
+/// The level of retryable joins: a token records its users, and the node joins in the same command.
+pub const RETRYABLE_JOINS: u32 = 7;
+
+/// Returns the lowest schema level that can apply a command.
+pub fn for_command(command: &Command) -> u32 {
+    for_encoded_command(command, &command.encode_to_vec())
+}
+
+/// Like [`for_command`], for a command that is already encoded.
+pub fn for_encoded_command(command: &Command, bytes: &[u8]) -> u32 {
+    let raised = match &command.kind {
+        Some(Body::RaiseLevel(raise)) => raise.level,
+        _ => SCHEMA_LEVEL_MIN,
+    };
+    level::required_for_encoded(bytes, "bulkhead.state.v1.Command").max(raised)
+}
+
+/// Returns the lowest schema level that supports all fields of an object.
+pub fn for_object(object: &Object) -> u32 {
+    let own = match &object.object {
+        Some(Any::Ingress(ingress)) if has_patterns(ingress) => INGRESS_PATH_PATTERNS,
+        Some(Any::CustomResourceDefinition(definition)) if crd::has_extended_validation(definition) => {
+            EXTENDED_VALIDATION
+        }
+        Some(Any::CustomResourceDefinition(definition)) if crd::has_rules(definition) => CEL_RULES,
+        _ => SCHEMA_LEVEL_MIN,
+    };
+    level::required(object, "bulkhead.v1.Object").max(own)
+}
+
+/// Returns the lowest schema level of an agent that can run a pod.
+pub(crate) fn for_pod(spec: &PodSpec) -> u32 {
+    // Only the scheduler reads these fields.
+    const SCHEDULER_FIELDS: [&str; 6] = [
+        "priority",
+        "priorityClassName",
+        "preemptionPolicy",
+        "tolerations",
+        "affinity",
+        "topologySpreadConstraints",
+    ];
+    level::required_ignoring(spec, "bulkhead.v1.PodSpec", &SCHEDULER_FIELDS).max(SCHEMA_LEVEL_MIN)
+}
+
+/// Returns the level that all agents need for an object. An older agent would admit denied traffic, misroute requests, or mount an empty
+/// directory for an NFS volume.
+pub(crate) fn required_agent_level(object: &Object) -> Option<u32> {
+    match &object.object {
+        Some(Any::NetworkPolicy(_)) => Some(NETWORK_POLICIES),
+        Some(Any::Ingress(ingress)) => has_patterns(ingress).then_some(INGRESS_PATH_PATTERNS),
+        Some(Any::PersistentVolume(volume)) => is_nfs(volume).then_some(NFS_VOLUMES),
+        Some(Any::Service(service)) => {
+            let spec = service.spec.as_ref()?;
+            (!spec.load_balancer_source_ranges.is_empty()).then_some(SOURCE_RANGES)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the schema level that a node's agent last reported.
+pub fn agent_level(node: &Node) -> u32 {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    info.map_or(0, |info| info.schema_level).max(SCHEMA_LEVEL_MIN)
+}
+
+/// Whether a volume is an NFS export.
+fn is_nfs(volume: &PersistentVolume) -> bool {
+    let source = volume.spec.as_ref().and_then(|spec| spec.source.as_ref());
+    matches!(source, Some(Source::Nfs(_)))
+}
+
+impl State {
+    /// Returns the cluster's schema level: the highest that all members are known to support. Nothing above it is proposed.
+    #[inline]
+    pub fn level(&self) -> u32 {
+        self.level.max(SCHEMA_LEVEL_MIN)
+    }
+
+    /// Returns the lowest schema level of an agent that can run a node's pods and enforce the cluster-wide settings.
+    pub fn level_needed_on(&self, node: &str) -> u32 {
+        let pods = self.pod_records_on(node);
+        let levels = pods.map(|(_, pod)| pod.template.level);
+        let policies = self.entries(Kind::NetworkPolicy, None, None).next();
+        let levels = levels.chain(policies.map(|_| NETWORK_POLICIES));
+        let mut services = self.entries(Kind::Service, None, None);
+        let guarded = services.find_map(|(_, record)| match record {
+            Record::Whole(object) => required_agent_level(object),
+            Record::Pod(_) => None,
+        });
+        let levels = levels.chain(guarded);
+        // Any node may get a pod with an NFS volume later.
+        let mut volumes = self.entries(Kind::PersistentVolume, None, None);
+        let share = volumes.find(|(_, record)| record.typed().is_some_and(is_nfs));
+        let levels = levels.chain(share.map(|_| NFS_VOLUMES));
+        // An older agent would send plaintext to nodes that drop it.
+        let is_encrypted = self.encryption().phase > Phase::Prepared;
+        let levels = levels.chain(is_encrypted.then_some(ENCRYPTION));
+        levels.max().unwrap_or(SCHEMA_LEVEL_MIN)
+    }
+
+    /// Whether a failed Job's pod can be terminated and kept: it is bound to a node whose agent supports that.
+    pub fn can_terminate_and_keep(&self, pod: &PodRecord) -> bool {
+        let knows = |node| agent_level(node) >= KEEP_TERMINATED_JOB_PODS;
+        self.level() >= KEEP_TERMINATED_JOB_PODS && self.node(&pod.node).is_some_and(knows)
+    }
+
+    /// Returns the nodes whose agents are below a level. A node that has not reported yet is omitted; its agent is checked when it
+    /// connects.
+    pub(crate) fn nodes_below(&self, level: u32) -> Vec<&str> {
+        let has_spoken = |node: &&Node| {
+            let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+            info.is_some_and(|info| !info.agent_version.is_empty())
+        };
+        let old = self
+            .nodes()
+            .filter(has_spoken)
+            .filter(|node| agent_level(node) < level);
+        old.filter_map(|node| Some(node.metadata.as_ref()?.name.as_str()))
+            .collect()
+    }
+}

@@ -1,0 +1,300 @@
+//! `ctl cluster backup FILE`, `verify FILE` and `restore FILE`: the replicated state in one encrypted file.
+
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use backup::atomic_file::AtomicFile;
+use backup::format::{Chunk, Writer};
+use backup::key::GeneratedKey;
+use model::Kind;
+use rpc::v1::backup_part::Part;
+use rpc::v1::{BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse};
+use seal::Key;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use crate::age;
+use crate::backup::check::{self, VerifiedBackup};
+use crate::backup::{key_error, read_key};
+use crate::cluster::Cluster;
+use crate::error::CtlError;
+use crate::output::{Output, Table};
+
+/// Chunks that are buffered during a restore.
+const PARTS_MAX: usize = 4;
+
+#[derive(clap::Args)]
+pub(crate) struct BackupArgs {
+    /// Backup file to write
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Encrypt the backup with the key in this file: 32 random bytes in hex or base64
+    #[arg(long, value_name = "KEY")]
+    key_file: Option<PathBuf>,
+    /// Generate a key, write it to this new file, and encrypt the backup with it
+    #[arg(long, value_name = "KEY", conflicts_with = "key_file")]
+    new_key_file: Option<PathBuf>,
+    /// Overwrite the backup file if it exists
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct VerifyArgs {
+    /// Backup file to verify
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// File with the backup's encryption key; without it, only the checksums are verified
+    #[arg(long, value_name = "KEY")]
+    key_file: Option<PathBuf>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct RestoreArgs {
+    /// Backup file to restore
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// File with the backup's encryption key (required)
+    #[arg(long, value_name = "KEY")]
+    key_file: Option<PathBuf>,
+}
+
+/// The source of a new backup's key.
+enum KeySource<'a> {
+    File(Key),
+    Fresh(GeneratedKey, &'a Path),
+}
+
+impl<'a> KeySource<'a> {
+    fn from_args(args: &'a BackupArgs, out: &mut Output) -> Result<Self, CtlError> {
+        match (&args.key_file, &args.new_key_file) {
+            (Some(path), _) => Ok(Self::File(read_key(path, out)?)),
+            (None, Some(path)) if path.exists() => Err(CtlError::rejected(format!(
+                "{} exists: use it with --key-file, or pass another path to --new-key-file",
+                path.display()
+            ))),
+            (None, Some(path)) => Ok(Self::Fresh(GeneratedKey::generate(), path)),
+            (None, None) => Err(CtlError::Usage(
+                "a backup contains every Secret of the cluster, so it is always encrypted: pass a key with --key-file \
+                 KEY, or generate one with --new-key-file KEY. Store the key separately from the backup: \
+                 the backup cannot be restored without it"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    fn key(&self) -> Key {
+        match self {
+            Self::File(key) => key.clone(),
+            Self::Fresh(fresh, _) => fresh.key(),
+        }
+    }
+}
+
+/// Runs `ctl cluster backup`.
+pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let path = &args.file;
+    if path.exists() && !args.force {
+        return Err(CtlError::rejected(format!(
+            "{} exists; use --force to overwrite it",
+            path.display()
+        )));
+    }
+    let source = KeySource::from_args(&args, out)?;
+    let key = source.key();
+    let response = cluster
+        .call(BackupRequest {}, async |mut api, request| {
+            api.backup(request).await
+        })
+        .await;
+    let mut parts = response.map_err(|status| cluster.convert_status(status))?;
+    let Some(Part::Start(start)) = next_part(&mut parts, cluster).await? else {
+        return Err(CtlError::rejected("the cluster sent a backup without a header"));
+    };
+    if let KeySource::Fresh(fresh, path) = &source {
+        fresh.write(path).map_err(key_error)?;
+        out.note(format_args!(
+            "the key is in {}: store it separately from the backup, which cannot be restored without it",
+            path.display()
+        ));
+    }
+    let failed = || format!("failed to write {}", path.display());
+    let (target, file) = AtomicFile::create(path).map_err(CtlError::io(failed()))?;
+    let writer = Writer::begin(BufWriter::new(file), &key, &start).map_err(CtlError::io(failed()))?;
+    let written = receive(&mut parts, writer, cluster, &failed).await?;
+    written
+        .into_inner()
+        .map_err(|cause| cause.into_error())
+        .and_then(|file| file.sync_all()) // otherwise the rename could reach the disk before the data
+        .map_err(CtlError::io(failed()))?;
+    // The file is read back, as a restore would read it, before it can replace an older backup.
+    let checked = check::verify_file(target.temporary(), Some(&key))?;
+    let placed = match args.force {
+        true => target.replace(),
+        false => target.persist_noclobber(),
+    };
+    placed.map_err(CtlError::io(failed()))?;
+    out.line(format_args!(
+        "cluster {} at revision {} is in {}: {} objects, {} bytes, sealed with key {}",
+        start.cluster_id,
+        start.revision,
+        path.display(),
+        total_objects(&start.counts),
+        checked.bytes,
+        checked.key
+    ))?;
+    if let Some(warning) = checked.warning() {
+        out.note(warning);
+    }
+    let mut claims = start.counts.iter();
+    if claims.any(|of| of.kind == Kind::PersistentVolumeClaim.as_str() && of.count > 0) {
+        out.note("the backup contains PersistentVolumeClaims but not their data, which is on the disks of the nodes");
+    }
+    Ok(())
+}
+
+/// Writes the chunks that follow the start message to the file.
+async fn receive<W: Write>(
+    parts: &mut Streaming<BackupPart>,
+    mut writer: Writer<W>,
+    cluster: &Cluster,
+    failed: &impl Fn() -> String,
+) -> Result<W, CtlError> {
+    let mut count = 0;
+    loop {
+        match next_part(parts, cluster).await? {
+            Some(Part::Records(records)) => writer.chunk(records).map_err(CtlError::io(failed()))?,
+            Some(Part::End(BackupEnd { parts })) if parts == count => {
+                return writer.finish().map_err(CtlError::io(failed()));
+            }
+            _ => {
+                return Err(CtlError::rejected(
+                    "the backup stream was interrupted; run the backup again",
+                ));
+            }
+        }
+        count += 1;
+    }
+}
+
+async fn next_part(parts: &mut Streaming<BackupPart>, cluster: &Cluster) -> Result<Option<Part>, CtlError> {
+    let message = parts
+        .message()
+        .await
+        .map_err(|status| cluster.convert_status(status))?;
+    Ok(message.and_then(|message| message.part))
+}
+
+/// Runs `ctl cluster verify`, which needs no cluster.
+pub(crate) fn verify(args: &VerifyArgs, out: &mut Output) -> Result<(), CtlError> {
+    let key = match &args.key_file {
+        Some(path) => Some(read_key(path, out)?),
+        None => None,
+    };
+    let checked = check::verify_file(&args.file, key.as_ref())?;
+    print_summary(&checked, out)?;
+    let verdict = match (key, checked.warning()) {
+        (Some(_), None) => {
+            "The backup is whole: every part opens, and together they are the state of a cluster."
+        }
+        (Some(_), Some(warning)) => {
+            out.note(warning);
+            "The checksums are right, and every part can be decrypted."
+        }
+        (None, _) => "The checksums are right. Whether it opens, --key-file tells.",
+    };
+    out.line(verdict)
+}
+
+fn print_summary(checked: &VerifiedBackup, out: &mut Output) -> Result<(), CtlError> {
+    let start = &checked.start;
+    let time = start
+        .time
+        .as_ref()
+        .map_or_else(|| "-".to_owned(), age::format_timestamp);
+    for (name, value) in [
+        ("Cluster", start.cluster_id.clone()),
+        ("Revision", start.revision.to_string()),
+        ("Time", time),
+        ("Schema level", start.schema_level.to_string()),
+        ("Made by", format!("controller {}", start.version)),
+        ("Key", checked.key.to_string()),
+        ("Bytes", checked.bytes.to_string()),
+    ] {
+        out.line(format_args!("{:14}{value}", format!("{name}:")))?;
+    }
+    let mut table = Table::new(["KIND", "OBJECTS"]);
+    for of in &start.counts {
+        table.row(vec![of.kind.clone(), of.count.to_string()]);
+    }
+    out.table(&table)
+}
+
+fn total_objects(counts: &[KindCount]) -> u64 {
+    counts.iter().fold(0, |sum, of| sum.saturating_add(of.count))
+}
+
+/// Runs `ctl cluster restore`.
+pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let Some(path) = &args.key_file else {
+        return Err(CtlError::Usage(
+            "a backup is encrypted: pass its key with --key-file KEY".to_owned(),
+        ));
+    };
+    let key = read_key(path, out)?;
+    // The whole file is verified before any chunk is sent.
+    let VerifiedBackup { start, .. } = check::verify_file(&args.file, Some(&key))?;
+    let (parts, stream) = mpsc::channel(PARTS_MAX);
+    let stream = ReceiverStream::new(stream);
+    let response = cluster.call_once(stream, async |mut api, stream| api.restore(stream).await);
+    let (sent, response) = tokio::join!(send_backup(&args.file, &key, parts), response);
+    sent?;
+    let restored: RestoreResponse = response.map_err(|status| restore_error(cluster, status))?;
+    out.line(format_args!(
+        "cluster {} as of revision {} is restored: {} objects, at revision {} now",
+        start.cluster_id,
+        start.revision,
+        total_objects(&restored.counts),
+        restored.revision
+    ))?;
+    out.note("Join each node again with a new token and its old name; pods stay pending until then. Certificates of the old cluster are not valid in this one.");
+    Ok(())
+}
+
+fn restore_error(cluster: &Cluster, status: Status) -> CtlError {
+    match cluster.convert_status(status) {
+        CtlError::Rejected(mut lines) => {
+            lines.push(
+                "nothing was restored, unless the connection was lost at the very end: check with `ctl get`"
+                    .to_owned(),
+            );
+            CtlError::Rejected(lines)
+        }
+        other => other,
+    }
+}
+
+/// Streams the backup. Returns `Ok` if the cluster stops reading, because the call's status then has the cause.
+async fn send_backup(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result<(), CtlError> {
+    let mut reader = check::open(path, Some(key))?;
+    let start: BackupStart = reader.start().clone();
+    let send_part = async |part| parts.send(BackupPart { part: Some(part) }).await.is_ok();
+    if !send_part(Part::Start(start)).await {
+        return Ok(());
+    }
+    let mut count = 0;
+    loop {
+        let part = match reader.next_chunk() {
+            Ok(Some(Chunk::Records(records))) => Part::Records(records),
+            Ok(None) => Part::End(BackupEnd { parts: count }),
+            Ok(Some(Chunk::Sealed)) => return Err(CtlError::rejected("the backup could not be decrypted")),
+            Err(cause) => return Err(check::error_with_path(path, &cause.into())),
+        };
+        let ended = matches!(part, Part::End(_));
+        if !send_part(part).await || ended {
+            return Ok(());
+        }
+        count += 1;
+    }
+}

@@ -1,0 +1,214 @@
+//! `ctl diff -f FILE`: prints the changes of an apply as a unified diff. The cluster computes them as it would for the real apply.
+//! The exit code is 0 without differences, 1 with differences, and above 1 after an error.
+
+use std::path::PathBuf;
+
+use model::object;
+use proto::v1::Object;
+use proto::v1::object::Object as Any;
+use rpc::v1::ApplyRequest;
+use serde_json::Value;
+
+use super::apply;
+use crate::cluster::Cluster;
+use crate::custom_resources;
+use crate::error::CtlError;
+use crate::manifest_files::ManifestFiles;
+use crate::output::Output;
+use crate::prune::PruneArgs;
+use crate::unified_diff;
+
+/// The exit code after an error, because 1 means that differences were found.
+const ERROR_EXIT_CODE: i32 = 2;
+
+#[derive(clap::Args)]
+pub(crate) struct DiffArgs {
+    /// Manifest files or directories, or - for standard input (same as -f)
+    #[arg(value_name = "FILE|DIR|-")]
+    paths: Vec<PathBuf>,
+    #[command(flatten)]
+    files: ManifestFiles,
+    #[command(flatten)]
+    pruned: PruneArgs,
+    /// Name of the field manager that would apply the manifests
+    #[arg(long, value_name = "NAME", default_value = "ctl")]
+    field_manager: String,
+}
+
+/// Prints the differences, and maps the result to the exit code.
+pub(crate) async fn run(
+    args: DiffArgs,
+    open: impl Fn() -> Result<Cluster, CtlError>,
+    namespace: Option<&str>,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    match compare(args, open, namespace, out).await {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(CtlError::Exited(1)),
+        Err(error) if error.exit_code() == 1 => {
+            for line in error.to_string().lines() {
+                out.note(format_args!("error: {line}"));
+            }
+            Err(CtlError::Exited(ERROR_EXIT_CODE))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+async fn compare(
+    args: DiffArgs,
+    open: impl Fn() -> Result<Cluster, CtlError>,
+    namespace: Option<&str>,
+    out: &mut Output,
+) -> Result<bool, CtlError> {
+    if args.paths.is_empty() && args.files.filename.is_empty() {
+        return Err(CtlError::Usage(
+            "name a manifest: `ctl diff -f FILE`, a directory, or -".to_owned(),
+        ));
+    }
+    let mut manifests = args
+        .files
+        .read_with_crds(&args.paths, async || custom_resources::fetch_crds(&open()?).await)
+        .await?;
+    apply::reject_cluster_managed_kinds(&manifests)?;
+    let cluster = &open()?;
+    apply::assign_namespaces(&mut manifests, namespace)?;
+    let prune = args.pruned.build_request(&mut manifests)?;
+    let request = ApplyRequest {
+        items: apply::to_apply_items(&manifests),
+        dry_run: true,
+        request_id: apply::new_request_id().map_err(|status| cluster.convert_status(status))?,
+        manager: args.field_manager,
+        prune,
+        ..ApplyRequest::default()
+    };
+    let response = cluster
+        .call(request, async |mut api, request| api.apply(request).await)
+        .await
+        .map_err(|status| apply::error_with_positions(cluster, &manifests, status))?;
+    apply::print_warnings(&manifests, &response, out);
+    let mut differs = false;
+    for result in response.results {
+        let Some(merged) = result.object.filter(|_| result.outcome != "unchanged") else {
+            continue;
+        };
+        let name = header_name(&merged);
+        let (live, merged) = match result.outcome.as_str() {
+            "created" => (None, Some(merged)),
+            "pruned" => (Some(merged), None),
+            _ => (cluster.find(object::key(&merged)).await?, Some(merged)),
+        };
+        let (old, new) = render_pair(live, merged);
+        let text = unified_diff::diff(&format!("LIVE/{name}"), &format!("MERGED/{name}"), &old, &new);
+        differs |= !text.is_empty();
+        out.text(&text)?;
+    }
+    Ok(differs)
+}
+
+/// Returns an object's name in the diff header, as kubectl formats it: `apps.v1.Deployment.default.web`.
+fn header_name(object: &Object) -> String {
+    let kind = object::kind(object);
+    let meta = object::meta(object);
+    let version = kind.api_version().replace('/', ".");
+    let namespace = match meta.namespace.as_str() {
+        "" => String::new(),
+        namespace => format!(".{namespace}"),
+    };
+    format!("{version}.{kind}{namespace}.{}", meta.name)
+}
+
+/// Renders both objects as YAML, without server-set fields. Secret values are masked and show only whether they differ.
+fn render_pair(live: Option<Object>, merged: Option<Object>) -> (String, String) {
+    let either = merged.as_ref().or(live.as_ref());
+    let secret = either.is_some_and(|object| matches!(object.object, Some(Any::Secret(_))));
+    let mut old = live.map_or(Value::Null, without_server_fields);
+    let mut new = merged.map_or(Value::Null, without_server_fields);
+    if secret {
+        mask_secret_values(&mut old, &mut new);
+    }
+    let text = |value: &Value| match value {
+        Value::Null => String::new(),
+        value => model::write::value_yaml(value),
+    };
+    (text(&old), text(&new))
+}
+
+fn without_server_fields(mut object: Object) -> Value {
+    object::clear_status(&mut object);
+    let meta = object::meta_mut(&mut object);
+    meta.uid.clear();
+    meta.resource_version.clear();
+    meta.generation = 0;
+    meta.creation_timestamp = None;
+    model::write::json(&object)
+}
+
+fn mask_secret_values(old: &mut Value, new: &mut Value) {
+    let before = old.get("data").cloned().unwrap_or_default();
+    let after = new.get("data").cloned().unwrap_or_default();
+    let hide = |side: &mut Value, other: &Value, differs: &str| {
+        let Some(data) = side.get_mut("data").and_then(Value::as_object_mut) else {
+            return;
+        };
+        for (key, value) in data {
+            let same = other.get(key).is_none_or(|other| *other == *value);
+            *value = Value::from(if same { "***" } else { differs });
+        }
+    };
+    hide(old, &after, "*** (before)");
+    hide(new, &before, "*** (after)");
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::{ObjectMeta, Secret};
+
+    use super::*;
+
+    fn secret(value: &str) -> Object {
+        object::from(Secret {
+            metadata: Some(ObjectMeta {
+                name: "s".to_owned(),
+                namespace: "default".to_owned(),
+                uid: value.to_owned(),
+                ..ObjectMeta::default()
+            }),
+            data: [
+                ("changes".to_owned(), value.as_bytes().to_vec()),
+                ("stays".to_owned(), b"hunter2".to_vec()),
+            ]
+            .into(),
+            ..Secret::default()
+        })
+    }
+
+    #[test]
+    fn secret_diff_marks_changes_but_hides_values() {
+        let (old, new) = render_pair(Some(secret("hunter3")), Some(secret("hunter4")));
+        let text = unified_diff::diff("old", "new", &old, &new);
+        assert!(
+            text.contains("before") && text.contains("after") && text.contains("stays"),
+            "{text}"
+        );
+        for value in ["hunter2", "hunter3", "hunter4"] {
+            let coded = model::write::yaml(&secret(value));
+            let coded = coded
+                .lines()
+                .find(|line| line.contains("changes"))
+                .unwrap()
+                .trim()
+                .to_owned();
+            assert!(!old.contains(&coded) && !new.contains(&coded), "{text}");
+        }
+        let (old, new) = render_pair(None, Some(secret("hunter3")));
+        assert!(old.is_empty() && new.contains("***"));
+        let (old, new) = render_pair(Some(secret("hunter3")), None);
+        assert!(new.is_empty() && old.contains("***"));
+    }
+
+    #[test]
+    fn header_name_matches_kubectl() {
+        assert_eq!(header_name(&secret("x")), "v1.Secret.default.s");
+    }
+}

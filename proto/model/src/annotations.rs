@@ -1,0 +1,6 @@
+//! Labels, annotations and taints that have a defined meaning in Kubernetes or Bulkhead.
+
+pub mod at_most_once;
+pub mod encryption;
+pub mod oom_kill;
+pub mod wellknown;

@@ -1,0 +1,5 @@
+//! Output for users: ages, field documentation and JSONPath templates.
+
+pub mod age;
+pub mod explain;
+pub mod jsonpath;

@@ -1,0 +1,12 @@
+//! Interprets parts of a pod spec: images, sidecars, resources, tolerations and references to other objects.
+
+pub mod audience;
+pub mod capabilities;
+pub mod extended_resources;
+pub mod huge_pages;
+pub mod image;
+pub mod references;
+pub mod resize;
+pub mod sidecar;
+pub mod taint;
+pub mod template_hash;

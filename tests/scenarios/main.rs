@@ -1,0 +1,19 @@
+//! End-to-end scenarios on real clusters with real containers. `tests/run` selects the scenarios of each lane by module name.
+
+mod api;
+mod architecture;
+mod chaos;
+mod clients;
+mod control_plane;
+mod databases;
+mod jobs;
+mod kubectl;
+mod networking;
+mod node;
+mod quickstart;
+mod reference;
+mod security;
+mod storage;
+mod updates;
+mod upgrade;
+mod workloads;

@@ -1,0 +1,6 @@
+//! Scenarios of the pod network, Services, DNS, NetworkPolicies and Ingresses.
+
+mod ingress;
+mod network_policies;
+mod pod_connectivity;
+mod services;

@@ -1,0 +1,5 @@
+//! Scenarios of persistent volumes, backup and restore.
+
+mod backup;
+mod interrupted_restore;
+mod persistent_volumes;

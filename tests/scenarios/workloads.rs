@@ -1,0 +1,9 @@
+//! Scenarios of pods and their workload controllers.
+
+mod autoscaling;
+mod daemon_sets;
+mod debugging;
+mod deployments;
+mod example_applications;
+mod pods;
+mod resize;
