@@ -15,6 +15,9 @@ use crate::network::{Network, NetworkConfig, NetworkError, Peer};
 use crate::pod_manager::PodManager;
 use crate::settings::Settings;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::wiring";
+
 /// Pause between two checks of the kernel. Foreign changes must be repaired within ten seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after a first failure; later ones last up to `CHECK_INTERVAL`.
@@ -69,7 +72,7 @@ impl NetworkReconciler {
                 Some(_) => failures + 1,
             };
             if let Some(cause) = cause.as_ref().filter(|_| said != cause) {
-                tracing::warn!(cause, "failed to reconcile the node's network; trying again");
+                tracing::warn!(target: LOG_TARGET, cause, "failed to reconcile the node's network; trying again");
             }
             if cause.is_none() {
                 (open, told) = (facts, Some(now));
@@ -115,7 +118,7 @@ impl NetworkReconciler {
         }
         let repairs = network.repair().await;
         if repairs.steps > 0 {
-            tracing::info!(changes = repairs.steps, "repaired the node's network");
+            tracing::info!(target: LOG_TARGET, changes = repairs.steps, "repaired the node's network");
         }
         for uid in &repairs.restored_pods {
             let message =
@@ -155,7 +158,7 @@ pub(crate) async fn open(
     network.start_policies(tenants, told, &policy_inputs.node).await?;
     network.retain(&uids).await?;
     network.set_peers(peers).await?;
-    tracing::info!(range = %facts.pod_range, "the node's network is up");
+    tracing::info!(target: LOG_TARGET, range = %facts.pod_range, "the node's network is up");
     Ok(network)
 }
 
@@ -167,7 +170,7 @@ pub(crate) fn routable_peers(peers: &[Told]) -> Vec<Peer> {
         if let (Ok(address), Ok(range)) = (address, range) {
             return Some(Peer { address, range });
         }
-        tracing::warn!(
+        tracing::warn!(target: LOG_TARGET,
             peer = peer.name,
             address = peer.address,
             range = peer.pod_cidr,

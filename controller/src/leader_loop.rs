@@ -26,6 +26,9 @@ use crate::raft::{Node, ProposeError};
 use crate::security::new_uuid;
 use crate::session::node_key;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "controller::drive";
+
 /// Longest sleep while a step waits for a time, because the clock may be set meanwhile.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest pause after an iteration without steps.
@@ -118,7 +121,7 @@ impl LeaderLoop {
     async fn run_term(&self, term: u64) {
         // A new leader must first apply all entries of earlier terms.
         while let Err(cause) = self.node.read().await {
-            tracing::info!(%cause, "the new leader waits for a quorum");
+            tracing::info!(target: LOG_TARGET, %cause, "the new leader waits for a quorum");
             tokio::time::sleep(FAILED_PAUSE).await;
         }
         let mut loop_state = LoopState {
@@ -257,12 +260,12 @@ impl LeaderLoop {
             ..Default::default()
         };
         match self.node.propose(raise).await {
-            Ok(_) => tracing::info!(
+            Ok(_) => tracing::info!(target: LOG_TARGET,
                 level,
                 "raised the schema level, which every controller now supports"
             ),
             Err(cause) => {
-                tracing::warn!(%cause, level, "failed to raise the schema level; retrying")
+                tracing::warn!(target: LOG_TARGET, %cause, level, "failed to raise the schema level; retrying")
             }
         }
     }
@@ -284,7 +287,7 @@ impl LeaderLoop {
                     continue;
                 }
                 Ok(Some(Reply::Refused(refused))) => {
-                    tracing::debug!(
+                    tracing::debug!(target: LOG_TARGET,
                         reason = refused.reason,
                         message = refused.message,
                         "the state machine rejected a step"
@@ -298,10 +301,10 @@ impl LeaderLoop {
                 }
                 Ok(None) => {}
                 Err(cause @ ProposeError::TooLarge { .. }) => {
-                    tracing::error!(%cause, "a step of the leader's loop can't be proposed");
+                    tracing::error!(target: LOG_TARGET, %cause, "a step of the leader's loop can't be proposed");
                 }
                 Err(cause) => {
-                    tracing::info!(%cause, "a step of the leader's loop was not confirmed");
+                    tracing::info!(target: LOG_TARGET, %cause, "a step of the leader's loop was not confirmed");
                     is_known = false;
                 }
             }
@@ -326,10 +329,10 @@ impl LeaderLoop {
             match self.node.propose(nothing).await {
                 Ok(_) => return true,
                 Err(ProposeError::Stopped { cause }) => {
-                    tracing::info!(cause, "the leader's loop ends");
+                    tracing::info!(target: LOG_TARGET, cause, "the leader's loop ends");
                     return false;
                 }
-                Err(cause) => tracing::info!(%cause, "the leader's loop waits"),
+                Err(cause) => tracing::info!(target: LOG_TARGET, %cause, "the leader's loop waits"),
             }
         }
     }
@@ -349,7 +352,7 @@ async fn compute_batches(tracker: &mut ChangeTracker, state: State) -> Option<Ve
             Some(batches)
         }
         Err(cause) => {
-            tracing::error!(error = %cause, "the leader's loop failed to decide");
+            tracing::error!(target: LOG_TARGET, error = %cause, "the leader's loop failed to decide");
             tracker.invalidate();
             None
         }

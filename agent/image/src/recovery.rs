@@ -25,6 +25,9 @@ use rustix::io::Errno;
 
 use super::{Digest, ImageError, ImageRecord, Store, lock};
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::image::recovery";
+
 /// Marks a layer whose content may not be on disk yet.
 const UNSYNCED_XATTR: &str = "trusted.bulkhead.unsynced";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -93,14 +96,14 @@ impl Store {
         let started = thread.spawn(move || {
             if let Err(error) = store.sync_layers() {
                 let error = runtime::monitor::error_chain(&error);
-                tracing::warn!(
+                tracing::warn!(target: LOG_TARGET,
                     error,
                     "image layers are not durable and will be pulled again after a restart"
                 );
             }
         });
         if let Err(error) = started {
-            tracing::warn!(%error, "cannot start the sync of image layers; the next pull retries it");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot start the sync of image layers; the next pull retries it");
         }
     }
 
@@ -120,7 +123,7 @@ impl Store {
         index.retain(|image, record| {
             let is_complete = record.layers.iter().all(|layer| self.layer_path(layer).is_dir());
             if !is_complete {
-                tracing::warn!(
+                tracing::warn!(target: LOG_TARGET,
                     image,
                     "a layer of the image is missing or was never synced; it must be pulled again"
                 );
@@ -158,7 +161,7 @@ impl Store {
         match serde_json::from_slice(&bytes) {
             Ok(index) => Ok(Some(index)),
             Err(error) => {
-                tracing::error!(
+                tracing::error!(target: LOG_TARGET,
                     path = %path.display(), %error, moved_to = %quarantine.display(),
                     "the image index is damaged; all images must be pulled or imported again"
                 );

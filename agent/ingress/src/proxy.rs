@@ -51,6 +51,9 @@ use client_limits::{Clients, Limits};
 use pool::ConnectionPool;
 use table::{Table, TableBuilder};
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::ingress::proxy";
+
 /// Threads that serve clients.
 const THREADS_MAX: usize = 8;
 /// How long connections may drain after a handover or after the last Ingress is deleted. Then their clients must reconnect.
@@ -127,11 +130,11 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     listen(&agents, Backlog::MAXALLOWABLE)
         .map_err(|errno| failed("listen on the control socket")(errno.into()))?;
     if let Err(cause) = open_files::raise_open_files() {
-        tracing::warn!(%cause, "failed to raise the limit of open files");
+        tracing::warn!(target: LOG_TARGET, %cause, "failed to raise the limit of open files");
     }
     // The proxy must not inherit the agent's protection from the OOM killer. The agent restarts it.
     if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
-        tracing::warn!(%cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
+        tracing::warn!(target: LOG_TARGET, %cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
     }
     drop_privileges(directory).map_err(failed("drop privileges"))?;
     let server =
@@ -175,12 +178,12 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threa
                 };
                 let ended = timeout(DRAIN_TIMEOUT, drained).await;
                 if ended.is_err() {
-                    tracing::info!("the drain timeout expired; closing the remaining connections");
+                    tracing::info!(target: LOG_TARGET, "the drain timeout expired; closing the remaining connections");
                 }
                 return Ok(());
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot read the greeting of the agent");
+                tracing::warn!(target: LOG_TARGET, %error, "cannot read the greeting of the agent");
                 if ports.is_none() {
                     return Ok(()); // otherwise the next agent would adopt a proxy without ports
                 }
@@ -196,7 +199,7 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threa
                 }
             }
             if let Err(error) = protocol::acknowledge(&mut agent).await {
-                tracing::warn!(%error, "cannot acknowledge a message of the agent");
+                tracing::warn!(target: LOG_TARGET, %error, "cannot acknowledge a message of the agent");
                 break;
             }
         }
@@ -209,7 +212,7 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threa
 /// Returns the agent's next message, or `None` if the connection is closed or unusable.
 async fn receive(agent: &mut UnixStream) -> Option<Desired> {
     protocol::receive_message(agent).await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot read a message of the agent");
+        tracing::warn!(target: LOG_TARGET, %error, "cannot read a message of the agent");
         None
     })
 }
@@ -229,7 +232,7 @@ fn spawn_worker(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Result<Runtim
                 std::future::pending::<()>().await; // the thread's connections keep running
             }
             (Err(error), _) | (_, Err(error)) => {
-                tracing::error!(%error, "cannot accept connections on an ingress port")
+                tracing::error!(target: LOG_TARGET, %error, "cannot accept connections on an ingress port")
             }
         }
     })

@@ -8,6 +8,9 @@ use super::encryption::EncryptionMode;
 use super::plan::{DesiredNetwork, Step, plan_steps};
 use super::{Bandwidth, Network, NetworkError, State, bandwidth, iptables, kernel, link, node, pod};
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::network::mend";
+
 /// The result of one repair pass.
 #[derive(Debug, Default)]
 pub struct RepairReport {
@@ -82,7 +85,7 @@ impl Network {
         report.restored_pods.sort();
         report.restored_pods.dedup();
         if report.steps > 0 {
-            tracing::debug!(steps = report.steps, "changed the node's network");
+            tracing::debug!(target: LOG_TARGET, steps = report.steps, "changed the node's network");
         }
         for done in [
             self.reconcile_wireguard(state, &mut report.steps),
@@ -199,7 +202,7 @@ impl Network {
         if let Err(error) = iptables::insert_rules(&self.config.bridge).await {
             let cause = runtime::monitor::error_chain(&error);
             self.warned.call_once(|| {
-                tracing::warn!(
+                tracing::warn!(target: LOG_TARGET,
                     cause,
                     "failed to add iptables rules; the host's firewall may drop pod traffic"
                 );

@@ -18,6 +18,9 @@ use crate::items::ItemTable;
 use crate::ledger::{Change, Ledger};
 use crate::pod_manager::PodManager;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::session::deeds";
+
 /// The maximum size of the queued messages; the session stops reading above it. It holds several messages of the largest size.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
 /// The minimum size at which a message is counted, so that the number of messages is bounded too.
@@ -170,7 +173,7 @@ impl UpdateTargets {
                 link.update(|identity| identity.endpoints = welcome.endpoints)
             });
             if let Err(error) = noted.await? {
-                tracing::warn!(
+                tracing::warn!(target: LOG_TARGET,
                     cause = runtime::monitor::error_chain(&error),
                     "failed to save the controllers' addresses"
                 );
@@ -187,7 +190,7 @@ impl UpdateTargets {
             objects,
             ..self.pods.compute_change(desired, kept.unwrap_or_default())
         };
-        tracing::debug!(
+        tracing::debug!(target: LOG_TARGET,
             revision = change.revision,
             pods = change.pods.len(),
             removed = change.removed.len(),

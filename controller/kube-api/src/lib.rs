@@ -51,6 +51,9 @@ use context::RequestContext;
 use failure::Failure;
 use path::{Route, Target};
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "kube";
+
 /// The Kubernetes version that this API reports: the one whose manifests it supports. kubectl warns about a skew of more than one minor
 /// version. The product name follows a plus, because Helm treats a suffix after a minus as a pre-release.
 const VERSION: &str = concat!("v1.34.0+bulkhead.", env!("CARGO_PKG_VERSION"));
@@ -113,7 +116,7 @@ impl KubeEndpoint {
         match self.translate(request).await {
             Ok(response) => response,
             Err(failure) => {
-                tracing::debug!(%method, path, code = failure.code().as_u16(), "refused");
+                tracing::debug!(target: LOG_TARGET, %method, path, code = failure.code().as_u16(), "refused");
                 failure.into_response()
             }
         }

@@ -14,6 +14,9 @@ use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 use super::ca::{BACKDATE, CaError, IssuedCertificate, NODE_CERT_LIFETIME};
 use super::trust::{ClientVerifier, TrustStore};
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "controller::security::live";
+
 /// How often the wall clock is checked. After a suspend or a clock step, clients reject the certificate until the next check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -124,10 +127,10 @@ impl ReloadableCertificate {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             match keeper.renew_if_due(clock()) {
-                Ok(true) => tracing::info!("renewed this controller's certificate"),
+                Ok(true) => tracing::info!(target: LOG_TARGET, "renewed this controller's certificate"),
                 Ok(false) => {}
                 Err(cause) => {
-                    tracing::error!(%cause, "failed to renew this controller's certificate; trying again")
+                    tracing::error!(target: LOG_TARGET, %cause, "failed to renew this controller's certificate; trying again")
                 }
             }
         }

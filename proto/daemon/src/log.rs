@@ -18,6 +18,9 @@ use tracing_subscriber::{Registry, fmt, reload};
 
 use crate::journal::Journal;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "service::log";
+
 /// The environment variable that holds the filter.
 const FILTER_VARIABLE: &str = "BULKHEAD_LOG";
 /// The environment variable that names the file to reload.
@@ -86,10 +89,10 @@ impl LogReloader {
                 std::future::pending::<()>().await;
             }
             match self.reload_filter() {
-                Ok(filter) => tracing::info!(filter, "log settings were read again"),
+                Ok(filter) => tracing::info!(target: LOG_TARGET, filter, "log settings were read again"),
                 Err(cause) => {
                     let cause: &dyn std::error::Error = &cause;
-                    tracing::warn!(cause, "log settings stay as they are");
+                    tracing::warn!(target: LOG_TARGET, cause, "log settings stay as they are");
                 }
             }
         }

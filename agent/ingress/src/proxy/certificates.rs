@@ -16,6 +16,9 @@ use super::ranked::{IngressEdit, RankedMap};
 use super::table::Table;
 use crate::references::secret_key;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::ingress::proxy::certificates";
+
 /// The name in the default certificate. Browsers show it in their warning.
 const DEFAULT_CERTIFICATE_NAME: &str = "no-certificate.invalid";
 
@@ -84,7 +87,7 @@ impl KeyPair {
                 Ok(pair) => Some(Arc::new(pair)),
                 Err(cause) => {
                     let secret = secret_key(self.secret.metadata.as_ref());
-                    tracing::warn!(secret, %cause, "cannot serve a certificate");
+                    tracing::warn!(target: LOG_TARGET, secret, %cause, "cannot serve a certificate");
                     None
                 }
             });

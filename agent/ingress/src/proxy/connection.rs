@@ -18,6 +18,9 @@ use super::Server;
 use super::body::{Activity, TrackedStream};
 use super::client_limits::Connection;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::ingress::proxy::visitor";
+
 /// How long a connection stays open without a complete request head. It exceeds the keep-alive time of browsers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a TLS handshake may take.
@@ -76,20 +79,20 @@ impl Server {
             let (stream, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
+                    tracing::warn!(target: LOG_TARGET, %error, "cannot accept a connection");
                     sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
             let Some(client) = self.clients.admit(address.ip()) else {
-                tracing::debug!(%address, "closed a connection above the limits");
+                tracing::debug!(target: LOG_TARGET, %address, "closed a connection above the limits");
                 continue;
             };
             let server = self.clone();
             tokio::spawn(async move {
                 tokio::select! {
                     biased;
-                    () = client.evicted() => tracing::debug!(%address, "evicted a connection at the limit"),
+                    () = client.evicted() => tracing::debug!(target: LOG_TARGET, %address, "evicted a connection at the limit"),
                     () = server.serve(stream, address, is_secure, client.clone()) => {}
                 }
             });
@@ -106,7 +109,7 @@ impl Server {
         client: Arc<Connection>,
     ) {
         if let Err(error) = stream.set_nodelay(true) {
-            return tracing::debug!(%address, %error, "a client disconnected");
+            return tracing::debug!(target: LOG_TARGET, %address, %error, "a client disconnected");
         }
         let activity = Activity::new();
         let stream = TrackedStream::new(stream, activity.clone());
@@ -115,7 +118,7 @@ impl Server {
             true => match timeout(HANDSHAKE_TIMEOUT, self.tls.accept(stream)).await {
                 Ok(Ok(stream)) => Box::new(stream),
                 Ok(Err(error)) => {
-                    return tracing::debug!(%address, %error, "the TLS handshake with a client failed");
+                    return tracing::debug!(target: LOG_TARGET, %address, %error, "the TLS handshake with a client failed");
                 }
                 Err(_) => return,
             },
@@ -173,7 +176,7 @@ impl Server {
             }
         };
         if let Err(error) = ended {
-            tracing::debug!(%address, %error, "a client connection failed");
+            tracing::debug!(target: LOG_TARGET, %address, %error, "a client connection failed");
         }
     }
 }

@@ -28,6 +28,9 @@ use super::replay::ReplayBody;
 use super::routes::Route;
 use super::table::{EndpointSelection, HttpVersion, Table};
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::ingress::proxy::exchange";
+
 /// Pods that are tried for one request.
 const PODS_TRIED_MAX: usize = 3;
 /// Attempts at one pod. A pod that shuts down a connection can refuse several in a row.
@@ -100,7 +103,7 @@ impl Server {
         }
         let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
         let Some(selection) = table.select_endpoints(route, client.address, turn, PODS_TRIED_MAX) else {
-            tracing::debug!(
+            tracing::debug!(target: LOG_TARGET,
                 ingress = &*route.ingress,
                 service = route.service,
                 "the Service has no ready endpoint"
@@ -217,15 +220,15 @@ impl Server {
                 {
                     Ok(sent) => return Ok(sent),
                     Err(SendError::Unreachable(cause)) => {
-                        tracing::debug!(ingress = &*route.ingress, %pod, cause, "cannot connect to a pod");
+                        tracing::debug!(target: LOG_TARGET, ingress = &*route.ingress, %pod, cause, "cannot connect to a pod");
                         break;
                     }
                     Err(SendError::Retryable(error)) => {
-                        tracing::debug!(ingress = &*route.ingress, %pod, %error, "retrying a request");
+                        tracing::debug!(target: LOG_TARGET, ingress = &*route.ingress, %pod, %error, "retrying a request");
                         reuse = Reuse::Never;
                     }
                     Err(SendError::MaybeProcessed(error)) => {
-                        tracing::debug!(ingress = &*route.ingress, %pod, %error, "a pod did not respond");
+                        tracing::debug!(target: LOG_TARGET, ingress = &*route.ingress, %pod, %error, "a pod did not respond");
                         return Err(StatusCode::BAD_GATEWAY);
                     }
                 }
@@ -273,14 +276,14 @@ fn complete_upgrade(
     tokio::spawn(async move {
         let (client, pod) = match tokio::try_join!(client, pod) {
             Ok(both) => both,
-            Err(error) => return tracing::debug!(%error, "a protocol upgrade failed"),
+            Err(error) => return tracing::debug!(target: LOG_TARGET, %error, "a protocol upgrade failed"),
         };
         let activity = Activity::new();
         let mut client = TrackedStream::new(TokioIo::new(client), activity.clone());
         let mut pod = TokioIo::new(pod);
         tokio::select! {
             copied = copy_bidirectional(&mut client, &mut pod) => if let Err(error) = copied {
-                tracing::debug!(%error, "an upgraded connection failed");
+                tracing::debug!(target: LOG_TARGET, %error, "an upgraded connection failed");
             },
             () = activity.idle_for(idle_timeout) => {}
             () = guard.connection.evicted() => {}

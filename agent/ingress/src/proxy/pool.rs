@@ -22,6 +22,9 @@ use super::connection::HEADERS_MAX;
 use super::replay::AttemptBody;
 use super::table::HttpVersion;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::ingress::proxy::pods";
+
 /// How long a pod may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an idle HTTP/1 connection is reused. Servers close theirs after two seconds or more, and a request sent at that moment is lost.
@@ -304,7 +307,7 @@ async fn connect_http1(pod: &Target) -> Result<http1::SendRequest<AttemptBody>, 
     let pod = pod.address;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%pod, %error, "a connection to a pod failed");
+            tracing::debug!(target: LOG_TARGET, %pod, %error, "a connection to a pod failed");
         }
     });
     Ok(sender)
@@ -324,7 +327,7 @@ async fn connect_http2(pod: &Target) -> Result<http2::SendRequest<AttemptBody>, 
     let pod = pod.address;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::debug!(%pod, %error, "a connection to a pod failed");
+            tracing::debug!(target: LOG_TARGET, %pod, %error, "a connection to a pod failed");
         }
     });
     Ok(sender)

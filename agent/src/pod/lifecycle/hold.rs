@@ -9,6 +9,9 @@ use super::prepare::PreparedRun;
 use crate::pod::actor::{Actor, Monitor, StepError};
 use crate::pod::monitor::{Client, MonitorError};
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "agent::pod::hold";
+
 /// The monitor discards the container when this is dropped, which includes the agent's death.
 #[derive(Debug)]
 pub(crate) struct HeldContainer(Client);
@@ -64,7 +67,9 @@ impl Actor {
         };
         match ask.await {
             Ok(hold) => made.hold = Some(hold),
-            Err(error) => tracing::debug!(uid = self.uid, %error, "failed to build a container in advance"),
+            Err(error) => {
+                tracing::debug!(target: LOG_TARGET, uid = self.uid, %error, "failed to build a container in advance")
+            }
         }
         Ok(())
     }
@@ -77,7 +82,7 @@ impl Actor {
         // The monitor responds after it has removed the container from the kernel.
         if let Err(error) = hold.0.close_and_read_reply().await {
             // The watcher reports a monitor that has died.
-            tracing::warn!(uid = self.uid, %error, "a monitor did not confirm that it discarded a held container");
+            tracing::warn!(target: LOG_TARGET, uid = self.uid, %error, "a monitor did not confirm that it discarded a held container");
         }
     }
 }

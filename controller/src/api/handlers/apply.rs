@@ -28,6 +28,9 @@ use crate::api::{
 };
 use crate::clock;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "controller::api::apply";
+
 /// The default field manager.
 pub(crate) const DEFAULT_MANAGER: &str = "ctl";
 /// Maximum length of the verb in the history, such as `rollout restart`.
@@ -93,7 +96,9 @@ impl Service {
                     return response_from_reply(self.node.local_state(), &request, &id, who, applied).await;
                 }
                 // A concurrent write interfered. The next attempt shows whether it matters.
-                Err(refusal) => tracing::debug!(attempt, ?refusal, "retrying an apply after a conflict"),
+                Err(refusal) => {
+                    tracing::debug!(target: LOG_TARGET, attempt, ?refusal, "retrying an apply after a conflict")
+                }
             }
         }
         Err(too_many_conflicts("an object"))

@@ -20,6 +20,9 @@ use crate::api::{Author, Service, blocking};
 use crate::backup_records;
 use crate::security::new_uuid;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "controller::api::backup";
+
 /// Concurrent backups on one member. Each keeps an old version of the state in memory.
 pub(crate) const BACKUPS_MAX: usize = 2;
 /// Buffered chunks of one backup. A chunk has 256 KiB, or the size of the largest object.
@@ -59,7 +62,7 @@ impl Service {
                 }
             };
             if let Err(status) = sent {
-                tracing::warn!(%status, "a backup did not complete");
+                tracing::warn!(target: LOG_TARGET, %status, "a backup did not complete");
                 // If the buffer is full, the client detects the failure by the missing `end`.
                 drop(parts.try_send(Err(status)));
             }
@@ -91,7 +94,7 @@ impl Service {
             return Err(reject(Reason::Conflict, message));
         }
         let id = new_uuid();
-        tracing::info!(
+        tracing::info!(target: LOG_TARGET,
             id,
             cluster = start.cluster_id,
             revision = start.revision,
@@ -105,13 +108,13 @@ impl Service {
             };
             // Leftover parts are dropped after ten minutes, or by the next restore.
             if let Err(cause) = self.propose_part(abandon, by).await {
-                tracing::warn!(id, %cause, "cannot discard the staged parts of a failed restore");
+                tracing::warn!(target: LOG_TARGET, id, %cause, "cannot discard the staged parts of a failed restore");
             }
             return Err(status);
         }
         let state = self.state().await?;
         let (counts, state) = blocking(move || (backup_records::count(&state), state)).await?;
-        tracing::info!(id, revision = state.revision(), "the cluster was restored");
+        tracing::info!(target: LOG_TARGET, id, revision = state.revision(), "the cluster was restored");
         Ok(RestoreResponse {
             revision: state.revision(),
             counts,
@@ -183,7 +186,7 @@ impl Service {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(refusal)) => return Err(rejection_status(vec![from_state_machine(0, &refusal)])),
                 Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
-                    tracing::info!(%status, "waiting for the last step of a restore");
+                    tracing::info!(target: LOG_TARGET, %status, "waiting for the last step of a restore");
                 }
                 Err(status) => return Err(status),
             }

@@ -25,6 +25,9 @@ use crate::api::{
 };
 use crate::clock;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "controller::api::history";
+
 /// Maximum number of changed paths reported for one change, about two lines of output.
 const PATHS_MAX: usize = 20;
 
@@ -105,7 +108,9 @@ impl Service {
             let body = Body::Transaction(decision.transaction);
             match self.propose(&by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => return Ok(answer(applied.objects.into_iter().next())),
-                Err(refusal) => tracing::debug!(attempt, ?refusal, "retrying an undo after a conflict"),
+                Err(refusal) => {
+                    tracing::debug!(target: LOG_TARGET, attempt, ?refusal, "retrying an undo after a conflict")
+                }
             }
         }
         Err(too_many_conflicts("the object"))

@@ -21,6 +21,9 @@ use crate::admission::refusal::{Reason, refusal, reject, rejection_status};
 use crate::api::{ATTEMPTS_MAX, Author, Service, attempt_id, too_many_conflicts};
 use crate::security::new_uuid;
 
+/// Log filters depend on this name, so it does not follow the module path.
+const LOG_TARGET: &str = "controller::api::change";
+
 /// The change that a call computed from the state.
 pub(crate) struct Change {
     /// Empty if nothing needs to change.
@@ -48,7 +51,7 @@ impl Service {
             match self.propose(by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => return Ok((applied.objects, applied.revision)),
                 Err(refusal) => {
-                    tracing::debug!(attempt, ?refusal, what, "retrying a change after a conflict")
+                    tracing::debug!(target: LOG_TARGET, attempt, ?refusal, what, "retrying a change after a conflict")
                 }
             }
         }
