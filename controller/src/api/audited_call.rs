@@ -19,7 +19,7 @@ use crate::security::listen::Caller;
 
 /// The caller of an API call and its address.
 #[derive(Clone, Debug)]
-pub(super) struct Requester {
+pub(crate) struct Requester {
     pub(super) who: RbacUser,
     pub(super) address: Option<SocketAddr>,
     /// The authenticated user, if the call impersonates `who`.
