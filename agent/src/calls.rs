@@ -32,7 +32,7 @@ const CALLS_MAX: usize = 128;
 const CONNECTIONS_MAX: usize = 256;
 /// Length of the queue of frames to the controller. The producer waits while it is full.
 const FRAMES_MAX: usize = 8;
-/// The controller waits ten seconds for `Carry`.
+/// The time limit for opening a call's `Carry` stream. The controller waits ten seconds for it.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a finished call waits for the controller to close it. That happens once the client has read the last frame.
 const END_TIMEOUT: Duration = Duration::from_secs(60);
@@ -117,7 +117,7 @@ impl FromClient {
 }
 
 impl CallHandler {
-    /// Calls run on the current Tokio runtime.
+    /// Creates the handler. Its calls run on the current Tokio runtime.
     pub(crate) fn new(node: Arc<NodeContext>, pods: Arc<PodManager>, health: Arc<Health>) -> Self {
         Self {
             node,

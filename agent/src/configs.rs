@@ -14,7 +14,7 @@ use crate::ledger::{Change, key_of};
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Configs {
     maps: BTreeMap<String, ConfigMap>,
-    /// Includes the certificates of all Ingresses, so a copy must share its memory.
+    /// A persistent map, because it includes the certificates of all Ingresses and must be cheap to clone.
     secrets: OrdMap<String, Arc<Secret>>,
     /// The names of the image pull Secrets, by ServiceAccount.
     pull_secrets: BTreeMap<String, Vec<String>>,
@@ -42,7 +42,8 @@ impl Configs {
         }
     }
 
-    /// For a ledger without a complete revision, such as a rebuilt one.
+    /// Creates the set for a ledger without a complete revision, such as a rebuilt one. A ConfigMap that is missing from `maps` may still
+    /// exist.
     pub(crate) fn incomplete(maps: BTreeMap<String, ConfigMap>) -> Self {
         Self {
             lacks_maps: true,

@@ -26,7 +26,7 @@ const DISK_LOW: u8 = 80;
 const IMAGE_AGE_MIN_MS: i64 = 120_000;
 /// How long the logs of a deleted pod are kept for troubleshooting.
 const LOG_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Most bytes of such logs. The oldest logs are removed first.
+/// The total size limit for the logs of deleted pods. The oldest logs are removed first.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 /// Deepest directory of logs that is counted: POD/CONTAINER/FILE.
 const LOG_DEPTH_MAX: usize = 4;
@@ -75,7 +75,7 @@ pub(crate) fn remove_images(
     let Some(statuses) = pods.statuses() else {
         return Ok(()); // the agent has just started
     };
-    // A tag may have moved since the container started.
+    // Identify used images by digest, because a tag may have moved since the container started.
     let mut used: BTreeSet<String> = statuses.iter().flat_map(digests).collect();
     for pod in pods.desired() {
         let spec = pod.spec.iter();
@@ -116,7 +116,7 @@ fn digests(status: &PodStatus) -> impl Iterator<Item = String> {
     all.filter_map(|status| digest_of(&status.image_id))
 }
 
-/// `sha256:...` in an image id such as `NAME@sha256:...`.
+/// Extracts `sha256:...` from an image id such as `NAME@sha256:...`.
 fn digest_of(image_id: &str) -> Option<String> {
     image_id
         .find("sha256:")

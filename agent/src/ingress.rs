@@ -89,7 +89,8 @@ async fn sync_proxy(
     let mut resolver = Resolver::default();
     let mut lease = node.context.lease.clone();
     loop {
-        // A controller grants the first lease after it has sent all certificates, so this is read before them.
+        // A controller grants the first lease only after it has sent all certificates. Read the lease before the items, so that a lease
+        // proves that the items include the certificates.
         let has_certificates = *lease.borrow_and_update() > 0;
         let now = services.borrow_and_update().clone();
         let is_excluded = now

@@ -55,7 +55,7 @@ pub struct ClusterItems {
     pub tunnels: BTreeMap<String, Arc<Tunnel>>,
 }
 
-/// The key of the only item of its kind.
+/// The item key of the cluster's encryption settings.
 const ENCRYPTION: &str = "Encryption";
 
 impl ClusterItems {

@@ -46,9 +46,9 @@ const CONFIG_MAPS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("conf
 const ITEMS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("items");
 /// The slots of pods, by uid.
 const SLOTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("slots");
-/// Notes about volumes, by uid.
+/// The `VolumeState` of each volume, by uid.
 const VOLUMES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("volumes");
-/// Actors' own records, by uid.
+/// The record that each pod's actor stores, by the pod's uid.
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
 
 const REVISION: &str = "revision";
@@ -63,7 +63,7 @@ const LAST_ADDRESS: &str = "address";
 /// A failed ledger operation. It has changed nothing.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
-    /// Another process has it open.
+    /// Another process has the ledger open.
     #[error("{path} is in use: another agent runs with this data directory")]
     InUse {
         /// The file.
@@ -114,11 +114,11 @@ impl<E: Into<redb::Error>> From<E> for LedgerError {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Slot {
-    /// Its user ids.
+    /// The pod's range of host user ids.
     pub ids: Option<IdRange>,
-    /// Its address.
+    /// The pod's IP address.
     pub address: Option<Ipv4Addr>,
-    /// Its SELinux categories, the smaller one first.
+    /// The pod's SELinux categories, the smaller one first.
     pub categories: Option<(u16, u16)>,
 }
 
@@ -435,7 +435,7 @@ fn scan_slots(
     let mut have = Slot::default();
     for entry in slots.iter()? {
         let (holder, bytes) = entry?;
-        // The pod of a damaged slot is restarted with a new one.
+        // Skip a damaged slot. Its pod is restarted with a new slot.
         let Some(slot) = skip_if_damaged(from_json::<Slot>(SLOTS_NAME, bytes.value()))? else {
             continue;
         };

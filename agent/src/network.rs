@@ -184,7 +184,7 @@ pub struct Network {
 /// The desired state, and the known state of the kernel.
 #[derive(Debug)]
 struct State {
-    /// By uid.
+    /// The attached pods, by uid.
     pods: BTreeMap<String, AttachedPod>,
     firewall: Firewall,
     /// `None` until the other nodes are known; existing routes are kept until then.
@@ -256,7 +256,7 @@ impl Network {
         }
         if !state.is_encryption_applied {
             let report = self.reconcile(&link::connect()?, &mut state, &[]).await?;
-            // An unreachable pod is not a failure of encryption.
+            // Ignore `report.disconnected_pods`: a pod without an interface is not a failure of encryption.
             if let Some(error) = report.errors.into_iter().next() {
                 return Err(error);
             }
@@ -376,7 +376,7 @@ impl Network {
         Ok(bandwidth::read(&link::connect()?, &[uid]).await?.swap_remove(0))
     }
 
-    /// Makes policies aware of the other nodes before [`Network::guard`] first writes them, so that a restart does not interrupt
+    /// Makes policies aware of the other nodes before [`Network::start_policies`] first writes them, so that a restart does not interrupt
     /// the connections of those nodes.
     pub async fn set_policy_peers(&self, peers: &[Peer]) -> Result<(), NetworkError> {
         self.enforcer.set_peers(&self.config, peers).await

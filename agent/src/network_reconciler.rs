@@ -35,7 +35,7 @@ pub(crate) struct NetworkReconciler {
     pub(crate) policy_inputs: PolicyInputs,
 }
 
-/// The inputs for enforcing policies from the start.
+/// The inputs that `open` needs to enforce NetworkPolicies before any pod is attached.
 #[derive(Clone)]
 pub(crate) struct PolicyInputs {
     /// This node's name.
@@ -135,7 +135,8 @@ impl NetworkReconciler {
     }
 }
 
-/// Creates or takes over the network, removes the interfaces of pods that are not in `uids`, and enforces policies for `tenants`.
+/// Creates or takes over the network, removes the interfaces of pods that are not in `uids`, and enforces NetworkPolicies for the already
+/// attached pods in `tenants`.
 pub(crate) async fn open(
     settings: &Settings,
     facts: &ClusterSettings,

@@ -344,7 +344,7 @@ pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: boo
         cgroup_mode: cgroup_mode.to_owned(),
         selinux: selinux.to_owned(),
         idmapped_mounts,
-        // The controller fills in both from the TLS handshake.
+        // The controller fills in the certificate's issuer and expiry from the TLS handshake.
         certificate_issuer: String::new(),
         certificate_expires: None,
         wireguard: encryption::has_wireguard(),

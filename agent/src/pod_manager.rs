@@ -34,7 +34,7 @@ const REPORTS_MAX: usize = 128;
 /// No report is added to a message beyond this size. With the largest status, the message stays below its limit of 4 MiB.
 const REPORT_BYTES_MAX: usize = 1 << 20;
 
-/// The process has one instance.
+/// Owns the actors of all pods on this node. The process has one instance.
 #[derive(Debug)]
 pub(crate) struct PodManager {
     node: Arc<NodeContext>,
@@ -48,7 +48,7 @@ pub(crate) struct PodManager {
 struct Inner {
     /// The pods that have an actor. A uid is in at most one of the three maps.
     entries: BTreeMap<String, Entry>,
-    /// There may be thousands: no work for a single pod or message may iterate over them.
+    /// The finished pods, which have no actor. There may be thousands, so no work for a single pod or message may iterate over them.
     finished: BTreeMap<String, FinishedPod>,
     unconfirmed: BTreeMap<String, Leftover>,
     configs: Arc<Configs>,
@@ -526,14 +526,14 @@ pub(crate) fn tenants<'a>(
     for pod in pods {
         let uid = desired::uid(pod);
         let slot = match ledger.slot(uid) {
-            // The pod gets a new slot.
+            // A pod with a damaged slot gets a new one, so it has no address yet.
             Err(LedgerError::Damaged { .. }) => None,
             slot => slot?,
         };
         let Some(address) = slot.and_then(|slot| slot.address) else {
             continue;
         };
-        // Only the uid is known of a pod whose entry was damaged.
+        // For a pod whose ledger entry was damaged, only the uid is known.
         let identity = pod.spec.is_some().then(|| Identity::from_pod(pod));
         tenants.push((uid.to_owned(), LocalPod { address, identity }));
     }

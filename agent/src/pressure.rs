@@ -41,7 +41,7 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// replacement, which would otherwise be evicted repeatedly in place of all other pods.
 const NEWCOMER_SECONDS: i64 = 60;
 
-/// The state of one period of pressure, which lasts until a long break.
+/// The state of one period of pressure. The period ends only after no threshold has been crossed for a long time.
 #[derive(Debug, Default)]
 struct Episode {
     /// Its start, in Unix seconds.
@@ -69,7 +69,7 @@ pub(crate) fn initial_pressure(settings: &Settings) -> Pressure {
 pub(crate) async fn run(node: Arc<NodeContext>, pods: Arc<PodManager>, reported: &watch::Sender<Pressure>) {
     let under_pressure = Notify::new();
     let relief = async {
-        // The current episode, and the last time at which a threshold was passed.
+        // The current episode, and the last time at which a threshold was crossed.
         let mut current: Option<(Arc<Mutex<Episode>>, Instant)> = None;
         // Wait for all statuses. Otherwise the first pod to report would be evicted.
         if tokio::time::timeout(PAUSE, wait_for_statuses(&pods))
@@ -137,7 +137,7 @@ async fn monitor_thresholds(
     }
 }
 
-/// Returns false if the signal cannot be measured.
+/// Whether the threshold is crossed now. Returns false if its signal cannot be measured.
 fn is_crossed(settings: &Settings, threshold: &Threshold) -> bool {
     measure_signal(settings, threshold.signal).is_some_and(|supply| threshold.is_crossed(supply))
 }
@@ -188,7 +188,7 @@ async fn relieve(node: &Arc<NodeContext>, pods: &Arc<PodManager>, episode: &Arc<
         });
         match found.await {
             Ok(None) => {}
-            // Measuring may have taken a while.
+            // Measuring may have taken a while, so check that the pressure still exists before evicting.
             Ok(Some(Some(_))) if !is_crossed(&node.settings, threshold) => {}
             Ok(Some(Some(Victim { uid, message }))) => {
                 let Some(pod) = pods.handle(&uid) else {
@@ -356,7 +356,7 @@ fn measure_candidate(node: &NodeContext, pod: &Pod, signal: Signal) -> Result<Ca
     })
 }
 
-/// Writable layers, volumes of `emptyDir`, and logs.
+/// Measures a pod's writable layers, `emptyDir` volumes and logs.
 fn pod_disk_usage(settings: &Settings, pod: &Pod) -> io::Result<disk_usage::DiskUsage> {
     let uid = desired::uid(pod);
     let meta = pod.metadata.as_ref().filter(|_| are_logs_on_data_disk(settings));

@@ -129,7 +129,7 @@ pub async fn run(options: RunOptions, stop: impl Future<Output = ()> + 'static) 
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// Not generic and with a boxed future, so that the agent's code is compiled once, with this crate.
+/// Boxes `run_until`. This function is not generic, so the agent's code is compiled once, with this crate, and not in each caller.
 fn run_boxed(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>> {
     Box::pin(run_until(options, stop))
 }
@@ -292,7 +292,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         }
         () = wait_until_ledger_needs_reopening(node.clone(), pods.clone()) => return Err(RunError::LedgerUnwritable),
         () = session.finished() => return Err(RunError::Session),
-        // None of these returns.
+        // None of the following futures ever completes.
         () = health.run_ticker() => {}
         () = async { cluster_state.await; reconciler.run(open).await } => {}
         () = subsystems::run(shared.clone(), objects.subscribe(), reached_sender) => {}

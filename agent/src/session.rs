@@ -56,14 +56,15 @@ const NODE_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 const POD_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// After a refused heartbeat, the next one follows after the heartbeat interval divided by this number.
 const REFUSED_RETRY_DIVISOR: u64 = 4;
-/// The agent leaves a controller that is silent for this many quarters of the interval after a heartbeat: it is down or hung. A
-/// controller that only lacks a leader responds in time. Another controller then receives a heartbeat before the lease expires.
+/// The time limit for a reply to a heartbeat, in quarters of the heartbeat interval. A controller that stays silent for longer is down or
+/// hung; one that only lacks a leader still replies in time. The agent then reconnects, so that another controller receives a heartbeat
+/// before the lease expires.
 const REPLY_TIMEOUT_QUARTERS: u64 = 5;
 /// Most unanswered heartbeats whose send time is recorded. A session without responses closes long before that.
 const SENT_MAX: usize = 256;
 /// Lowest schema level of controllers that accept `Reached` messages. Older controllers close the session on receiving one.
 const REACHED_SCHEMA_LEVEL: u32 = 8;
-/// The same for `Usage` messages.
+/// Lowest schema level of controllers that accept `Usage` messages.
 const USAGE_SCHEMA_LEVEL: u32 = 10;
 /// The heartbeat intervals that a controller may request.
 const HEARTBEAT_MS: std::ops::RangeInclusive<u64> = 50..=60_000;
@@ -309,7 +310,8 @@ impl Session {
                         });
                     }
                 },
-                // The backoff is reset only here. Otherwise a failing ledger would cause reconnects without a pause.
+                // Only successfully applied desired state resets the reconnect backoff. Otherwise a failing ledger would cause reconnects
+                // without a pause.
                 done = self.updates.apply_next() => *settled |= done? == UpdateKind::Desired,
                 _ = beats.tick() => {
                     self.check_may_heartbeat(granted, lease)?;
@@ -427,7 +429,7 @@ impl Session {
 /// received the heartbeat later.
 struct PendingHeartbeats {
     lease_ms: u64,
-    /// By sequence; milliseconds since the machine started.
+    /// The send times in milliseconds since boot, by the heartbeat's sequence number.
     at: BTreeMap<u64, u64>,
 }
 

@@ -30,7 +30,7 @@ pub struct Settings {
     pub backend: Backend,
     /// Where metrics and health are served.
     pub metrics_address: SocketAddr,
-    /// How many the node has of each extended resource.
+    /// The quantity of each extended resource that the node offers.
     pub resources: BTreeMap<String, u32>,
     /// The eviction thresholds.
     pub thresholds: Thresholds,

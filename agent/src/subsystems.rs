@@ -1,4 +1,4 @@
-//! The node's subsystems other than pods. Each one follows the table of objects and implements it, in the kernel or in a server.
+//! The node's subsystems other than pods. Each one follows the table of items and implements it, in the kernel or in a server.
 //!
 //! To add a subsystem, write a module with a function `run`, and add it to `ALL`.
 

@@ -1,7 +1,7 @@
 //! The data of PersistentVolumeClaims on this node: `volumes/UID/data` in the data directory. UID is that of the PersistentVolume, so
 //! a later claim with the same name does not find old files.
 //!
-//! Two rules apply. **A volume is never recreated.** It is built under a temporary name, renamed into place, and noted in the ledger.
+//! Two rules apply. **A volume is never recreated.** It is built under a temporary name, renamed into place, and recorded in the ledger.
 //! No pod writes to it before the cluster has recorded it too. From then on, a missing volume makes its pods wait with an error. **A
 //! volume is removed only by an order that names it**, never because a list omits it, so an unknown directory stays.
 //!
@@ -227,7 +227,8 @@ impl VolumeStore {
         let path = self.directory.join(uid);
         let note = ledger.volume_state(uid)?;
         if !path.join(DATA).is_dir() && !image::is_image(&path) {
-            // A partial directory is also an error, because a volume is renamed into place complete.
+            // An existing directory without its data also counts as missing, because a volume is renamed into place only when it is
+            // complete.
             if volume.made || note.is_some() || path.exists() {
                 return Err(VolumeError::Missing { path });
             }
@@ -377,7 +378,7 @@ impl VolumeStore {
     fn clean_up_entry(&self, name: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(name);
         if name.starts_with(CREATING_PREFIX) {
-            let _turn = locked(&self.operation_lock); // a creation in progress has renamed it by then
+            let _turn = locked(&self.operation_lock); // wait for a creation in progress to rename it
             remove_volume_dir(&path)?;
         } else if name.starts_with(REMOVING_PREFIX) {
             let project = quota::project(&path.join(DATA));

@@ -247,7 +247,8 @@ impl<'a, R: Read> Entry<'a, R> {
         )
     }
 
-    /// Format 1.0: whole blocks of decimal lines, first the number of pieces and then the offset and length of each.
+    /// Reads a sparse map in pax format 1.0. It fills whole blocks with decimal lines: first the number of data regions, then the offset
+    /// and length of each region.
     fn read_inline_sparse_map(&mut self) -> io::Result<Vec<u64>> {
         let (mut count, mut head): (Option<u64>, u64) = (None, 0);
         let (mut table, mut line): (Vec<u64>, Vec<u8>) = (Vec::new(), Vec::new());

@@ -208,7 +208,7 @@ impl<'a> DirectoryTracker<'a> {
             ))
         };
         let parent = match fd_path(parent) {
-            // readlink(2) on `/proc/self/fd/N` fails like this if the path is longer than a page.
+            // readlink(2) on `/proc/self/fd/N` fails with ENAMETOOLONG if the path is longer than a page.
             Err(error) if error.raw_os_error() == Some(Errno::NAMETOOLONG.raw_os_error()) => {
                 return Err(too_long());
             }
@@ -233,7 +233,7 @@ impl<'a> DirectoryTracker<'a> {
         for (path, time) in self.timestamps.iter().rev() {
             let set = |directory: OwnedFd| futimens(&directory, &timestamps(*time));
             match open_directory(self.root, path).and_then(set) {
-                // A later entry replaced it.
+                // The errors mean that a later archive entry has replaced the directory.
                 Ok(()) | Err(Errno::NOENT | Errno::NOTDIR) => {}
                 Err(source) => return Err(write_error(path, source)),
             }

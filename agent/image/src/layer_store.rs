@@ -104,8 +104,8 @@ impl Store {
         Ok(StoredLayer { name, bytes, id_max })
     }
 
-    /// Unpacks a layer under `tmp`, verifies it and publishes it atomically. It is durable only after [`Store::sync_layers`].
-    /// Without `expected`, it is the lowest layer of its image.
+    /// Unpacks a layer under `tmp`, verifies it and publishes it atomically. The layer is durable only after [`Store::sync_layers`]. If
+    /// `expected` is `None`, the layer is treated as the lowest layer of its image.
     pub(super) fn add_layer(
         &self,
         compressed: impl Read + Send,

@@ -473,7 +473,8 @@ fn parse_document<T: for<'a> Deserialize<'a>>(
     })
 }
 
-/// Whether the ID is in the range that every pod has. `images.json` then omits the field, which earlier releases would reject.
+/// Whether `id_max` is within the 65,536 IDs that every pod has. If so, `images.json` omits the field `id_max`, because earlier releases
+/// reject a file that has it.
 fn is_in_default_id_range(id_max: &u32) -> bool {
     *id_max < 65_536
 }

@@ -23,7 +23,8 @@ pub(super) const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY
     .union(OFlags::NOFOLLOW)
     .union(OFlags::CLOEXEC);
 
-/// Returns the directories of complete layers, topmost first; `None` if one of them failed.
+/// A function that waits until the lower layers are unpacked and returns their directories, topmost first. It returns `None` if one of them
+/// failed.
 type WaitForLayers = Box<dyn FnOnce() -> Option<Vec<PathBuf>> + Send>;
 
 /// The lower layers of a layer or an image.
@@ -43,12 +44,13 @@ pub(super) struct LayerEntry {
 }
 
 impl LowerLayers {
-    /// Takes complete layers, topmost first.
+    /// Creates the view from the directories of completely unpacked layers, topmost first.
     pub(super) fn new(layers: Vec<PathBuf>) -> Self {
         Self::deferred(|| Some(layers))
     }
 
-    /// Takes layers that are still being unpacked. The first lookup calls `wait`; most layers need none.
+    /// Creates the view for layers that are still being unpacked. The first lookup calls `wait`. Most layers are unpacked without any
+    /// lookup, and therefore never wait.
     pub(super) fn deferred(wait: impl FnOnce() -> Option<Vec<PathBuf>> + Send + 'static) -> Self {
         Self(LazyLock::new(Box::new(wait)))
     }

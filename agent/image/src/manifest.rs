@@ -94,7 +94,7 @@ impl Manifest {
             }
             (Some(manifests), ..) => Ok(Self::Index(manifests)),
             (None, Some(config), Some(mut layers), _) => {
-                // Without any standard media type, every entry is taken to be a layer.
+                // If no entry has a standard layer media type, every entry is treated as a layer.
                 if layers.iter().any(|layer| is_layer_type(&layer.media_type)) {
                     layers.retain(|layer| is_layer_type(&layer.media_type));
                 }

@@ -150,13 +150,14 @@ impl Pull<'_> {
         let file = self.download(descriptor, size).await?;
         let (store, blob) = (Arc::clone(self.store), descriptor.digest.clone());
         let (sender, receiver) = oneshot::channel();
-        // Not tokio's blocking pool: layers that wait could fill it and starve the layers that they wait for.
+        // Use a dedicated thread. In tokio's blocking pool, waiting layers could occupy all threads and starve the lower layers that they
+        // wait for.
         let thread = std::thread::Builder::new().name("image-unpack".to_owned());
         let started = thread.spawn(move || {
             let layer = task.unpack(&store, file, &blob, size);
             task.name = layer.as_ref().ok().map(|layer| layer.name.clone());
-            // Sent before the task is dropped, so that the pull reports this failure and not that of a layer above.
-            // A send fails only if the pull was cancelled.
+            // Send the result before the task is dropped and wakes the layers above, so that the pull reports this layer's failure and not
+            // theirs. The send fails only if the pull was cancelled.
             drop(sender.send(layer));
             drop(task);
         });
@@ -174,7 +175,7 @@ impl Pull<'_> {
             .await
             .map_err(ImageError::io("create", &path))?;
         if let Err(error) = self.registry.download_blob(descriptor, size, &mut file).await {
-            // A full disk needs the space, and a blob of the wrong size cannot be resumed.
+            // Delete the partial download if the disk is full, to free its space, or if the blob has the wrong size and cannot be resumed.
             if matches!(
                 error,
                 RegistryError::Write { .. } | RegistryError::SizeMismatch { .. }

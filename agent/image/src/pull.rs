@@ -133,7 +133,7 @@ impl PullError {
         matches!(self, Self::Unauthorized { .. } | Self::NotFound { .. })
     }
 
-    /// Attributes a refusal to the credential helper, if that failed.
+    /// If the credential helper failed and the registry then denied access, reports the helper's failure as the cause.
     fn or_helper_failure(self, helper_failure: Option<Self>) -> Self {
         match helper_failure {
             Some(cause) if self.is_access_denied() => Self::HelperFailed {
@@ -227,7 +227,8 @@ impl Store {
         }
     }
 
-    /// A mirror receives only the node's credentials for its own host, never those for the registry.
+    /// Pulls an image from one mirror. The mirror receives only the node's credentials for its own host, never the credentials for the
+    /// registry.
     async fn pull_from_mirror(
         self: &Arc<Self>,
         reference: &Reference,
@@ -266,14 +267,14 @@ impl Store {
         endpoint: &Endpoint,
         login: &Login,
     ) -> Result<Image, PullError> {
-        // The name that users know: `docker.io`, not the host of its API.
+        // Errors name the registry as users know it: `docker.io`, not the host of its API.
         let server = match endpoint.mirror_of {
             Some(_) => &endpoint.host,
             None => &reference.registry,
         };
         self.check_rate_limit(server, login)
             .map_err(|error| to_pull_error(server, reference, error))?;
-        // Reading the machine's CAs takes several milliseconds.
+        // Build the TLS configuration on a blocking thread, because reading the machine's CAs takes several milliseconds.
         let (settings, host) = (registries.clone(), server.clone());
         let tls = run_blocking(self, move || Ok(settings.tls_config(&host))).await??;
         let attempt = |scheme: &str| Pull {
@@ -303,7 +304,7 @@ impl Store {
             }
             other => other,
         };
-        // Also after a failure, which may leave complete layers for the next attempt.
+        // Sync even after a failed pull, because it may have left complete layers that the next attempt reuses.
         self.sync_layers_in_background();
         if let Err(PullError::Registry { source, .. }) = &pulled
             && let RegistryError::RateLimited { wait, .. } = **source
@@ -345,7 +346,7 @@ fn lacks_tls(endpoint: &Endpoint, error: &RegistryError) -> bool {
     let RegistryError::Http(error @ HttpError::Tls { host, source }) = error else {
         return false;
     };
-    // Away from the loopback, a closed connection is more likely a firewall than a server without TLS.
+    // For a host other than loopback, a closed connection is more likely caused by a firewall than by a server without TLS.
     let is_certain =
         endpoint.transport == Transport::HttpsOrHttp || source.kind() == io::ErrorKind::InvalidData;
     is_plain_http_server(error) && is_certain && *host == endpoint.host

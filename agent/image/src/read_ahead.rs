@@ -30,7 +30,7 @@ impl Producer {
             Ok(is_complete) => return is_complete,
             Err(error) => error,
         };
-        // A consumer that has left reports an error of its own.
+        // The send fails if the consumer has stopped. The consumer then reports its own error.
         drop(self.0.send(Err(error)));
         false
     }

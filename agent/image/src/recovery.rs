@@ -62,7 +62,7 @@ impl Store {
     pub(super) fn sync_layers(&self) -> Result<(), ImageError> {
         let _syncing = lock(&self.unsynced.syncing);
         let layers: BTreeSet<Digest> = std::mem::take(&mut lock(&self.unsynced.layers));
-        // Open them first: a layer that is removed and unpacked again during the sync must keep its new mark.
+        // Open the layers before the sync: a layer that is removed and unpacked again during the sync must keep its new mark.
         let mut roots: Vec<(PathBuf, File)> = Vec::new();
         for path in layers.iter().map(|layer| self.layer_path(layer)) {
             match File::open(&path) {
@@ -195,7 +195,8 @@ fn move_into(quarantine: &Path, path: &Path) -> Result<(), ImageError> {
     fs::rename(path, quarantine.join(name)).map_err(ImageError::io("quarantine", path))
 }
 
-/// Earlier releases applied the mode of an archive's `./` entry, which can lock out non-root users.
+/// Resets the mode of a layer's root directory. Earlier releases applied the mode of an archive's `./` entry, which can lock out non-root
+/// users.
 fn reset_root_mode(layer: &Path) -> io::Result<()> {
     let metadata = fs::symlink_metadata(layer)?;
     if metadata.is_dir() && metadata.mode() & 0o7777 != 0o755 {

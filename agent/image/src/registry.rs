@@ -368,7 +368,8 @@ impl RegistryClient {
             }
             let was_redirected = !same_origin(&answer.url, &request.url);
             request.url = answer.url.clone();
-            // A redirect drops the header, so an earlier token for its target has not been tried yet.
+            // Following a redirect drops the `Authorization` header. If a token for the redirect's target is cached, it has not been tried
+            // yet, so retry with it before requesting a new one.
             if !(was_redirected && self.authorizations().contains_key(&server)) {
                 // The credentials belong to the registry. The target of a redirect gets an anonymous token (CVE-2020-15157).
                 let login = if same_origin(&answer.url, &url) {

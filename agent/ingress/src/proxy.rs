@@ -126,7 +126,8 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     agents
         .set_nonblocking(true)
         .map_err(failed("open the control socket"))?;
-    // Later agents now get the pid of this process from `SO_PEERCRED`, and recognize their own version by it.
+    // Call listen(2) again, because `SO_PEERCRED` reports the process that called it last. A later agent uses that pid to check whether
+    // this proxy runs the agent's own executable.
     listen(&agents, Backlog::MAXALLOWABLE)
         .map_err(|errno| failed("listen on the control socket")(errno.into()))?;
     if let Err(cause) = open_files::raise_open_files() {

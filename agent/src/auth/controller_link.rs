@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use crate::auth::identity::{Identity, IdentityError};
 
-/// The process has one instance, in an `Arc`.
+/// Holds the node's identity and creates channels to controllers with it. The process has one instance, in an `Arc`.
 #[derive(Debug)]
 pub(crate) struct ControllerLink {
     config_dir: PathBuf,
@@ -63,7 +63,7 @@ impl ControllerLink {
         self.to_renew.subscribe()
     }
 
-    /// Creates a channel that tries the endpoint with index `first`, modulo their number, first.
+    /// Creates a channel that tries the controllers in turn, starting at the index `first` modulo the number of controllers.
     pub(crate) fn channel(&self, first: usize) -> Result<Channel, TlsError> {
         let identity = self.identity.borrow();
         let endpoints = rotated(&identity.endpoints, first);

@@ -93,7 +93,7 @@ impl Validity {
 }
 
 impl Identity {
-    /// Reads it from the configuration directory.
+    /// Reads the identity from the configuration directory.
     pub fn load(config_dir: &Path) -> Result<Self, IdentityError> {
         let path = config_dir.join(FILE);
         let bytes = match std::fs::read(&path) {
@@ -112,7 +112,7 @@ impl Identity {
         })
     }
 
-    /// Writes it to the configuration directory, atomically.
+    /// Writes the identity to the configuration directory, atomically.
     pub fn save(&self, config_dir: &Path) -> Result<(), IdentityError> {
         let path = config_dir.join(FILE);
         let bytes = serde_json::to_vec_pretty(self).map_err(|error| IdentityError::Damaged {

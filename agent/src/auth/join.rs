@@ -39,7 +39,7 @@ pub struct JoinOptions {
     pub config_dir: PathBuf,
 }
 
-/// Why the join failed. Only the record that permits a retry was written.
+/// Why the join failed. A failed join leaves only the record of the attempt on disk, which allows a retry.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The token is damaged.

@@ -84,7 +84,8 @@ pub(super) async fn run(
     match relay(&mut input, &mut output, up, down, at_end).await {
         Ok(ended) => send_exit(up, ended.code, ended.error.unwrap_or_default()).await,
         Err(stop) => {
-            // The monitor hangs up an exec process, but not a container.
+            // The client has left. The monitor hangs up an exec process by itself, but not an attached container, so close the container's
+            // stdin here.
             if start.attach && at_end == StdinOnEof::Close {
                 send_to_monitor(&mut input, &StreamFrame::Stdin(Vec::new())).await?;
             }

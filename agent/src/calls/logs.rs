@@ -20,7 +20,7 @@ use super::{CallAbort, ToClient};
 use crate::pod::PodHandle;
 use crate::util::cri_log::{LineFilter, Position};
 
-/// Bytes after which a frame is sent.
+/// A frame is sent once it has this many bytes.
 const FRAME_BYTES: usize = 64 << 10;
 /// The polling interval for file systems that report no changes. A line that does not end within this time is sent
 /// incomplete.
@@ -90,7 +90,7 @@ pub(super) async fn send(
     // A following client gets a position even before there is new output.
     let mut position_sent = watch.is_none();
     loop {
-        // Checked before the read, so that the read includes all output of an exited run.
+        // Check whether the container runs before reading, so that the read includes all output of a run that has exited.
         let is_running = |pod: &PodHandle| {
             let now = pod.container(&container.name);
             now.is_some_and(|now| now.run == Some(run) && now.running)
@@ -138,7 +138,7 @@ fn count_lines_before_tail(path: &Path, since: Option<Timestamp>, tail: u64) -> 
     let mut selection = LineFilter::new(since, u64::MAX, false);
     let mut files = LogReader::new(path.to_owned());
     while files.read(|line, place| selection.push_line(line, place, &mut Vec::new()))? {}
-    // Unfinished lines come last whenever they end, so they are never skipped.
+    // A line that is unfinished now is output after all finished lines, so it must never be counted among the lines to skip.
     let all = selection.lines + selection.buffered_lines();
     Ok(all.saturating_sub(tail).min(selection.lines))
 }

@@ -117,7 +117,8 @@ pub struct Thresholds {
 }
 
 impl Thresholds {
-    /// The kubelet's defaults. `gc` covers `imagefs.available<15%`, because images are on the same disk.
+    /// The kubelet's default thresholds, except `imagefs.available<15%`. Images are on the same disk, and image garbage collection (`gc`)
+    /// enforces that threshold.
     pub const DEFAULT: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%";
 
     /// Sets how long pressure is still reported after a threshold was last crossed.
@@ -150,7 +151,7 @@ impl FromStr for Thresholds {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pressure {
     pub(crate) memory: Option<String>,
-    /// Covers bytes and inodes.
+    /// The message of the DiskPressure condition, which covers both bytes and inodes.
     pub(crate) disk: Option<String>,
 }
 

@@ -13,7 +13,7 @@ use rpc::v1::{Endpoint, ServiceView};
 
 use crate::items::{ClusterItems, Policies};
 
-/// ExternalName Services in one chain. The limit ends a cycle.
+/// The maximum length of a chain of ExternalName Services. The limit stops a cycle.
 const ALIASES_MAX: usize = 8;
 
 /// The result of the last lookup of each DNS name; empty if it failed.

@@ -102,10 +102,10 @@ async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
     given.map_err(|_| io::Error::other("timed out waiting for the ingress proxy to hand over its ports"))?
 }
 
-/// Returns whether the proxy runs the same file as this agent.
+/// Returns whether the proxy runs the same executable file as this agent.
 ///
 /// The peer's pid is that of the last process that called `listen` (unix(7), `SO_PEERCRED`), so the proxy repeats that call. A proxy of
-/// schema level 15 does not: the pid is that of the agent that started it, which has exited.
+/// schema level 15 does not repeat it, and the pid is then that of the exited agent that started the proxy.
 fn runs_same_executable(stream: &UnixStream) -> io::Result<bool> {
     let file = |process: &str| {
         let file = fs::metadata(format!("/proc/{process}/exe"))?; // the running file, even if its path was replaced

@@ -14,9 +14,9 @@ use super::external_name::Addresses;
 
 /// Concurrent lookups. Each occupies one of the agent's blocking threads until `getaddrinfo` returns.
 const LOOKUPS_MAX: usize = 4;
-/// Addresses that are used for one name.
+/// The maximum number of addresses that are used for one name.
 const ADDRESSES_MAX: usize = 32;
-/// `getaddrinfo` returns no TTL. This is the TTL of CoreDNS's cache in Kubernetes.
+/// The interval between two lookups of a name. `getaddrinfo` returns no TTL, so this is the TTL of CoreDNS's cache in Kubernetes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay after a failed lookup.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub(super) struct Resolver {
     pub(super) cluster_ranges: Vec<Ipv4Net>,
     /// Every name in `queue` or `lookups`.
     names: HashSet<String>,
-    /// By the time of the next lookup.
+    /// The names that wait for their next lookup, ordered by its time.
     queue: BTreeSet<(Instant, String)>,
     lookups: JoinSet<(String, io::Result<Vec<IpAddr>>)>,
     /// Names whose last lookup failed.

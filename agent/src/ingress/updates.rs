@@ -137,7 +137,8 @@ impl UpdateTracker {
     }
 
     fn add_secret(&mut self, message: &mut Desired, key: String, now: &ClusterItems) {
-        // The proxy drops an unreferenced Secret by itself, and keeps one of which this agent knows nothing.
+        // Send nothing for an unreferenced Secret, because the proxy drops it by itself. Send nothing for a Secret that this agent has not
+        // received yet, so that the proxy keeps its copy.
         let Some(secret) = now.certificates.get(&key).filter(|_| self.secrets.contains(&key)) else {
             self.sent_secrets.remove(&key);
             return;

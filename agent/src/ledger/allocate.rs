@@ -12,7 +12,7 @@ use super::{LedgerError, Slot};
 /// The first user id of pods. It is above the ids of users, subordinate ids (/etc/subuid starts at 100,000) and systemd's dynamic
 /// users.
 const IDS_BEGIN: u32 = 1_000_000_000;
-/// Ids of one pod.
+/// The number of user ids in one pod's range.
 pub(super) const IDS_PER_POD: u32 = 65_536;
 /// The maximum number of ledgers on one machine. `ctl dev up` creates at most 100 nodes.
 pub(super) const PARTITIONS: u32 = 128;
@@ -25,26 +25,26 @@ const _: () = assert!(
 );
 /// SELinux categories: c0 to c1023.
 const CATEGORIES: u32 = 1024;
-/// Pairs of two different categories.
+/// The number of pairs of two different SELinux categories.
 const PAIRS: u32 = CATEGORIES * (CATEGORIES - 1) / 2;
 
 /// The resources that a pod needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SlotRequest {
-    /// User ids of its own.
+    /// The pod needs its own range of user ids.
     pub ids: bool,
-    /// An address.
+    /// The pod needs an IP address.
     pub address: bool,
-    /// SELinux categories.
+    /// The pod needs a pair of SELinux categories.
     pub categories: bool,
 }
 
 /// The resources that this ledger may allocate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pool {
-    /// Numbers of ranges.
+    /// The indices of the user id ranges in this pool.
     ranges: Range<u32>,
-    /// Numbers of pairs.
+    /// The indices of the SELinux category pairs in this pool.
     pairs: Range<u32>,
 }
 
@@ -157,7 +157,7 @@ fn choose_address(
     last: u32,
 ) -> Result<(Ipv4Addr, u32), LedgerError> {
     let first = range.network().to_bits();
-    // 0 is the network's own, 1 the bridge's, the last one the broadcast address.
+    // Offset 0 is the network address, offset 1 belongs to the bridge, and the last offset is the broadcast address.
     let end = range.broadcast().to_bits() - first;
     let usable = 2..end;
     let from = if usable.contains(&(last + 1)) { last + 1 } else { 2 };

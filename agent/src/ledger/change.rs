@@ -54,7 +54,7 @@ impl Change {
 }
 
 impl Ledger {
-    /// Commits a change. A change that only adds pods is synced with the next write, at the latest by `allot`. Until then those pods
+    /// Commits a change. A change that only adds pods is synced with the next write, at the latest by `allocate`. Until then those pods
     /// have only directories, and after a crash a controller sends them again.
     pub fn commit(&self, change: &Change) -> Result<(), LedgerError> {
         let mut transaction = self.database.begin_write()?;

@@ -30,7 +30,7 @@ pub struct Damage {
 
 /// Opens and verifies the database. Returns an empty database and the damage if verification failed.
 pub(super) fn open(path: &Path) -> Result<(Database, Option<Damage>), LedgerError> {
-    // Parts of redb's header have no checksum, and redb asserts some of their values.
+    // Catch panics: parts of redb's header have no checksum, and redb asserts some of their values.
     let reason = match panic::catch_unwind(|| open_verified(path)) {
         Ok(Ok(database)) => return Ok((database, None)),
         Ok(Err(DatabaseError::DatabaseAlreadyOpen)) => {
@@ -60,7 +60,7 @@ fn create(path: &Path) -> Result<Database, DatabaseError> {
 
 fn open_verified(path: &Path) -> Result<Database, DatabaseError> {
     let was_empty = fs::metadata(path).is_ok_and(|file| file.len() == 0);
-    // Takes the lock first: a file that another agent is just creating is not damaged.
+    // Open the database first, which takes its lock, so that a file that another agent is just creating is not reported as damaged.
     let database = create(path)?;
     if was_empty {
         return Err(StorageError::Corrupted("the file is empty".to_owned()).into());

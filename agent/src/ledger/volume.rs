@@ -1,4 +1,5 @@
-//! Notes about volumes. The directories alone are not enough, because another disk may be mounted in their place.
+//! The ledger's record of each volume's state. The volumes' directories alone are not enough, because another disk may be mounted in their
+//! place.
 
 use redb::{ReadableDatabase, ReadableTable, WriteTransaction};
 
@@ -7,11 +8,11 @@ use super::{Ledger, LedgerError, VOLUMES};
 /// The state of a volume whose directory may be missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeState {
-    /// It was created on this node and must never be recreated.
+    /// The volume was created on this node and must never be recreated.
     Created,
-    /// Its deletion was ordered while its disk was not mounted, and runs when the disk is back.
+    /// The volume's deletion was ordered while its disk was not mounted. It is deleted when the disk is back.
     PendingRemoval,
-    /// It was created before the node joined its present cluster, and no pod of this cluster has used it.
+    /// The volume was created before the node joined its present cluster, and no pod of this cluster has used it.
     Inherited,
 }
 
@@ -26,7 +27,7 @@ impl VolumeState {
 }
 
 impl Ledger {
-    /// Replaces the note of a volume.
+    /// Stores the state of a volume.
     pub fn set_volume_state(&self, uid: &str, note: VolumeState) -> Result<(), LedgerError> {
         if self.volume_state(uid)? == Some(note) {
             return Ok(()); // nothing to sync
@@ -36,10 +37,10 @@ impl Ledger {
         Ok(transaction.commit()?)
     }
 
-    /// Returns the note of a volume.
+    /// Returns the stored state of a volume.
     pub fn volume_state(&self, uid: &str) -> Result<Option<VolumeState>, LedgerError> {
         let bytes = self.read(VOLUMES, uid)?;
-        // A damaged note still proves that the volume existed.
+        // A damaged entry still proves that the volume existed.
         Ok(bytes.map(|bytes| {
             let mut notes = [VolumeState::PendingRemoval, VolumeState::Inherited].into_iter();
             notes
@@ -48,7 +49,7 @@ impl Ledger {
         }))
     }
 
-    /// Removes the note of a volume whose data was deleted.
+    /// Removes the stored state of a volume whose data was deleted.
     pub fn remove_volume_state(&self, uid: &str) -> Result<(), LedgerError> {
         if self.volume_state(uid)?.is_none() {
             return Ok(()); // nothing to sync

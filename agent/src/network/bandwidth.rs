@@ -19,14 +19,14 @@ use super::{Bandwidth, NetworkError, link, pod, uid_hash};
 pub(super) const LIMITER_PREFIX: &str = "bi-";
 /// Longest time that a packet waits for tokens. It determines the length of the queue.
 const LATENCY: &str = "25ms";
-/// Least burst: the largest packet that segmentation offload creates.
+/// The minimum burst size, which is the largest packet that segmentation offload creates.
 const BURST_BYTES_MIN: u64 = 64 << 10;
 /// A burst lasts at least one second divided by this number. A burst below the timer's resolution cannot reach the rate (tc-tbf(8)).
 const BURST_PER_SECOND: u64 = 100;
 /// TCA_TBF_PARMS, which begins with a `struct tc_ratespec`, and TCA_TBF_RATE64 (linux/pkt_sched.h).
 const TBF_PARMS: u16 = 1;
 const TBF_RATE64: u16 = 4;
-/// The offset of `tbf_rate` in a `struct tc_ratespec`.
+/// The offset of the field `rate` in a `struct tc_ratespec`.
 const RATE_OFFSET: usize = 8;
 
 /// Name of the device that limits a pod's egress.
@@ -39,7 +39,7 @@ pub(super) fn limits_equal(found: Bandwidth, wanted: Bandwidth) -> bool {
     rates_equal(found.ingress_bps, wanted.ingress_bps) && rates_equal(found.egress_bps, wanted.egress_bps)
 }
 
-/// The kernel stores rates in bytes per second.
+/// Compares two rates in whole bytes per second, because the kernel stores them in that unit.
 fn rates_equal(found: Option<u64>, wanted: Option<u64>) -> bool {
     found.map(|bps| bps / 8) == wanted.map(|bps| bps / 8)
 }
@@ -156,7 +156,7 @@ fn parse_byte_rate(options: &[u8]) -> Option<u64> {
     for option in NlasIterator::new(options) {
         let option = option.ok()?;
         match option.kind() {
-            // Present if the rate does not fit 32 bits.
+            // This attribute is present if the rate does not fit 32 bits.
             TBF_RATE64 => return Some(u64::from_ne_bytes(option.value().try_into().ok()?)),
             TBF_PARMS => {
                 let field = option.value().get(RATE_OFFSET..RATE_OFFSET + 4)?;

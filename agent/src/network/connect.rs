@@ -9,7 +9,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::pod::in_netns;
 use super::{Network, NetworkError};
 
-/// The connection is local, so a timeout means a full accept queue or a packet filter in the pod.
+/// The time limit for connecting. The connection is local, so a timeout means a full accept queue or a packet filter in the pod.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Network {

@@ -3,7 +3,7 @@
 //! A separate process (`daemon`) serves the queries, so that DNS keeps working while the agent is down. The agent opens the sockets
 //! (`listen`), starts the process (`process`), and sends it the Services (`control`).
 //!
-//! In the process, `server` reads queries, `message` parses and builds them, and `resolve` looks them up in `zone_config`. `forward` and
+//! In the process, `server` reads queries, `message` parses and builds them, and `resolve` looks them up in `zone`. `forward` and
 //! `resolvers` send all other queries upstream. No name below the cluster's domain leaves the node, and no controller is needed.
 
 mod control;
@@ -179,7 +179,7 @@ impl fmt::Display for DnsConfig {
     }
 }
 
-/// The agent's side. Its methods return when the agent stops.
+/// The part of the agent that starts the DNS process and keeps it up to date. Its methods return when the agent stops.
 struct Supervisor {
     services: watch::Receiver<Arc<ClusterItems>>,
     applied: watch::Sender<u64>,
@@ -189,7 +189,7 @@ struct Supervisor {
 impl Supervisor {
     /// Replaces the current process, and restarts the new one whenever it fails.
     async fn supervise(&mut self, directory: &Path, config: &DnsConfig) {
-        // Until the Services are known, the current process has better data than this agent.
+        // Keep the current process until this agent knows the Services, because that process has better data until then.
         if self
             .services
             .wait_for(|services| services.revision > 0)

@@ -207,8 +207,9 @@ fn rules(config: &NetworkConfig, drops_plaintext: bool) -> String {
         let [one, other] = wireguard_interfaces(bridge);
         let ours = format!("{{ \"{bridge}\", \"{one}\", \"{other}\", \"lo\" }}");
         guard += &format!("    iifname != {ours} ip saddr {cluster} drop\n");
-        // The unreachable route is not enough. A program that flushes the routes to other nodes, as systemd-networkd does with foreign
-        // routes, removes it too, and the machine's default route would then carry pod traffic unencrypted.
+        // Also drop plaintext in the firewall, because the unreachable route is not enough. A program that flushes the routes to other
+        // nodes, as systemd-networkd does with foreign routes, removes that route too, and the machine's default route would then carry pod
+        // traffic unencrypted.
         chains += &format!(
             "  chain closed {{
     type filter hook postrouting priority 0;
@@ -217,13 +218,15 @@ fn rules(config: &NetworkConfig, drops_plaintext: bool) -> String {
 "
         );
     }
-    // -100 is the priority `dstnat`; nft does not accept that name for the output hook.
-    // `fib`: host ports apply only to the node's own addresses. Packets for other machines pass through unchanged.
-    // The last two rules of `postrouting` handle the node reaching a host port by 127.0.0.1, and a pod reaching its own host port.
-    // `guard` runs before NAT is reversed, so a pod's reply to 127.0.0.1 is still addressed to the bridge.
-    // With route_localnet, pods could reach services that listen only on 127.0.0.1 (CVE-2020-8558). With IPv6 router advertisements
-    // they could become the node's router (CVE-2020-13401). The VXLAN port accepts packets with any source for any pod, so only nodes
-    // may send to it; pods may not, even through a tunnel. Between pods it is an ordinary port.
+    // Notes on the rules below:
+    // - -100 is the priority `dstnat`; nft does not accept that name for the output hook.
+    // - The `fib` rule in `ports` restricts host ports to the node's own addresses. Packets for other machines pass through unchanged.
+    // - The last two rules of `postrouting` handle the node reaching a host port by 127.0.0.1, and a pod reaching its own host port.
+    // - `guard` drops loopback addresses from pods, because with route_localnet they could reach services that listen only on 127.0.0.1
+    //   (CVE-2020-8558). It runs before NAT is reversed, so a pod's reply to 127.0.0.1 is still addressed to the bridge and passes.
+    // - `guard` drops IPv6, because with router advertisements a pod could become the node's router (CVE-2020-13401).
+    // - The node's VXLAN port accepts packets with any source for any pod, so only nodes may send to it; pods may not, even through a
+    //   tunnel. Between pods it is an ordinary port.
     format!(
         "  map {PORTS_MAP} {{ type ipv4_addr . inet_proto . inet_service : ipv4_addr . inet_service; }}
   set self {{ type ipv4_addr . ipv4_addr; flags dynamic; size 65536; }}
@@ -289,7 +292,7 @@ pub(super) async fn replace_rules(table: Table, rules: &str) -> Result<u32, Netw
     if let Ok(child) = run_batch("nft", &script).await {
         return Ok(child);
     }
-    // The table is recreated, for example because another version's sets have other types.
+    // If the rules cannot be replaced, for example because another version's sets have other types, delete and recreate the table.
     run_batch(
         "nft",
         &format!("{}table {table} {{\n{rules}}}\n", delete_table_script(table)),
@@ -306,7 +309,7 @@ async fn read_legacy_ports() -> Result<PortMap, NetworkError> {
         .collect())
 }
 
-/// `fib daddr type local [ip daddr ADDRESS] PROTOCOL dport PORT dnat ip to ADDRESS:PORT`.
+/// Parses a host port rule of the first release: `fib daddr type local [ip daddr ADDRESS] PROTOCOL dport PORT dnat ip to ADDRESS:PORT`.
 fn parse_legacy_rule(rule: &str) -> Option<(Frontend, SocketAddrV4)> {
     let (from, to) = rule.trim().split_once(LEGACY_DNAT)?;
     let (from, port) = from.rsplit_once(" dport ")?;

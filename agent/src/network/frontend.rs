@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::Protocol;
 
-/// As the address of a frontend: every address of this node.
+/// The wildcard address. A frontend with this address matches every address of this node.
 pub(super) const ANY_ADDRESS: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
 /// The address, protocol and port to which clients of a Service or a host port connect.
@@ -81,7 +81,8 @@ impl Flow {
 
     /// Looks up the flow's frontend with `at`, and falls back to the wildcard frontend. `node` is this node's address.
     pub(super) fn lookup_frontend<T>(&self, node: Ipv4Addr, at: impl Fn(Frontend) -> Option<T>) -> Option<T> {
-        // Only the kernel knows the node's other addresses. A flow that it translated was addressed to one of them.
+        // The wildcard frontend applies only to flows that are addressed to this node. The agent knows only one of the node's addresses,
+        // but a flow that the kernel has translated was also addressed to one of them.
         let is_own = self.frontend.address == node || !self.is_untranslated();
         at(self.frontend).or_else(|| at(self.frontend.with_any_address()).filter(|_| is_own))
     }

@@ -23,7 +23,7 @@ pub(super) struct HostPorts {
 /// A change of the kernel's map.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PortMapChange {
-    /// To be deleted, before the new ones are added.
+    /// The frontends to delete. They are deleted before the new ones are added.
     pub(super) deleted: Vec<Frontend>,
     pub(super) added: Vec<(Frontend, SocketAddrV4)>,
 }

@@ -13,7 +13,7 @@ use super::firewall::run_command;
 /// The bit of the packet mark that the table of Services sets on the connections that it forwards.
 pub(super) const FORWARDED_MARK: u32 = 0x0400_0000;
 
-/// Chain and rule, as `iptables -S` shows them.
+/// Returns the agent's rules, each with its chain, as `iptables -S` prints them.
 fn rules(bridge: &str) -> [String; 6] {
     [
         format!("FORWARD -i {bridge} -j ACCEPT"),
@@ -59,7 +59,7 @@ async fn list_rules() -> Result<String, NetworkError> {
 }
 
 async fn iptables(verb: &str, rule: &str) -> Result<Vec<u8>, NetworkError> {
-    // Other programs hold its lock briefly.
+    // Wait up to a second for the iptables lock, which other programs hold briefly.
     let mut arguments = vec!["-w", "1", verb];
     arguments.extend(rule.split_whitespace());
     run_command("iptables", &arguments).await

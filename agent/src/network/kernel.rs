@@ -214,7 +214,8 @@ fn parse_neighbour(message: &NeighbourMessage, ours: &BTreeMap<u32, &str>) -> Op
     }
     let mac = mac.filter(|mac| is_agent_mac(mac))?;
     if message.header.family == AddressFamily::Bridge {
-        // The bridge lists its own addresses too.
+        // The bridge's forwarding database also lists the bridge's own addresses. Only entries for a tunnel or a pod's port are the
+        // agent's.
         let is_entry = to.is_some() || link.starts_with(pod::HOST_PREFIX);
         return is_entry.then_some(Entry::Fdb { link, mac, node: to });
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::NetworkError;
 
-/// The kernel processes a carrier change within a second.
+/// The longest wait for a carrier. The kernel processes a carrier change within a second.
 const CARRIER_WAIT_MAX: Duration = Duration::from_secs(2);
 const CARRIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 

@@ -51,7 +51,7 @@ const HEADER_BYTES: usize = 16;
 
 /// Elements per message. With their attributes they must fit the 16 bits of an attribute's length.
 const MESSAGE_ELEMENTS: usize = 600;
-/// A transaction is one datagram. Replacing 65,536 elements takes 7 MiB.
+/// The size limit of a transaction, which is sent as one datagram. Replacing 65,536 elements takes 7 MiB.
 const TRANSACTION_BYTES_MAX: usize = 16 << 20;
 /// Receive buffer for notifications. The kernel reports an overflow.
 const NOTIFICATION_BUFFER_BYTES: usize = 4 << 20;
@@ -146,7 +146,7 @@ impl Verdict {
 /// A conntrack entry.
 struct ConntrackEntry {
     flow: Flow,
-    /// Attributes by which the kernel finds it.
+    /// The netlink attributes that identify this entry in a delete request.
     handle: Vec<u8>,
 }
 
@@ -222,7 +222,7 @@ fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
         let (length, kind) = (usize::from(number(0)?), number(2)?);
         let value = bytes.get(4..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        // Without the marks for nesting and byte order.
+        // Clear the flags NLA_F_NESTED and NLA_F_NET_BYTEORDER from the type.
         Some((kind & 0x3fff, value))
     })
 }
@@ -237,7 +237,7 @@ fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
 struct Message<'a> {
     kind: u16,
     flags: u16,
-    /// Port of the socket whose request it is about.
+    /// The netlink port id of the socket whose request caused this message.
     sender: u32,
     /// The payload after the netlink header.
     body: &'a [u8],
@@ -340,7 +340,7 @@ impl Netfilter {
             }
         }
         let Some((place, flags)) = last else { return Ok(()) };
-        // The flag is set on the last message, because Linux 6.1 does not acknowledge the end of a batch.
+        // Request the acknowledgement on the last message inside the batch, because Linux 6.1 does not acknowledge the end of a batch.
         request.0[place..place + 2].copy_from_slice(&(flags | ACK).to_ne_bytes());
         request.message(BATCH_END, REQUEST, 0, |_| {});
         let mut answered = false;
@@ -430,7 +430,7 @@ impl Netfilter {
             message.nest(25, |filter| filter.attribute(1, &8u32.to_ne_bytes()));
         });
         self.dump(&request, |message, connections| {
-            // Before Linux 5.8 all are listed.
+            // Kernels before Linux 5.8 ignore CTA_FILTER and list all entries, so filter them here too.
             connections
                 .extend(parse_conntrack(message).filter(|found| found.flow.frontend.protocol == protocol));
         })
@@ -447,7 +447,7 @@ impl Netfilter {
             message.nest(25, |filter| filter.attribute(2, &1u32.to_ne_bytes()));
         });
         let found = self.dump(&request, |message, connections| {
-            // Before Linux 5.8 all are listed.
+            // Kernels before Linux 5.8 ignore CTA_FILTER and list all entries, so filter them here too.
             connections.extend(parse_conntrack(message).filter(|found| *found.flow.endpoint.ip() == address));
         });
         let connections = match found {

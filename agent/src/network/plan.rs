@@ -244,14 +244,15 @@ pub(super) fn plan_steps(desired: &DesiredNetwork, observed: &ObservedNetwork) -
         }
     }
     let is_present = |entry: &Entry| observed.entries.contains(entry) && entry.link().is_none_or(is_kept);
-    // The forwarding entries of ports identify the pods that an earlier agent attached and this agent has not yet.
+    // The forwarding entries of bridge ports identify all attached pods, including pods that an earlier agent attached and that this agent
+    // has not reattached yet.
     let attached: BTreeSet<Mac> = observed.entries.iter().filter_map(pod_mac).collect();
     let missing: Vec<&Entry> = desired
         .entries
         .iter()
         .filter(|entry| !is_present(entry))
         .collect();
-    // The kernel replaces a route atomically, so no packet is without a route.
+    // Do not delete a route that a new route will replace. The kernel replaces it atomically, so every packet finds a route.
     let replaced: BTreeSet<Ipv4Net> = missing
         .iter()
         .filter_map(|entry| node_route_destination(entry))

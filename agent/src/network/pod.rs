@@ -93,7 +93,7 @@ pub(super) async fn ensure_veth(
                 port,
             });
         }
-        // The interface is left from a failed attempt, or from a deleted namespace whose pair the kernel is still removing.
+        // Remove an interface that is left from a failed attempt, or from a deleted namespace whose veth pair the kernel is still removing.
         link::remove(handle, &host).await?;
     }
     let peer = LinkMessageBuilder::<LinkUnspec>::new()
@@ -111,7 +111,8 @@ pub(super) async fn ensure_veth(
     let joined = attach_to_bridge(handle, port, bridge, mtu).await;
     joined.map_err(NetworkError::netlink(what()))?;
     in_netns(&pod.netns, move || inside.set_up()).await??;
-    // A port's state is unknown until the kernel first checks it. A bridge's state is unknown until it first loses its carrier.
+    // A port reports the operational state `Unknown` until the kernel first checks it, so wait for `Up`. A bridge reports `Unknown` until
+    // it first loses its carrier, so that state counts as up for the bridge.
     link::wait_for_carrier(handle, &host, |state| state == State::Up).await?;
     let is_up = |state| matches!(state, State::Up | State::Unknown);
     link::wait_for_carrier(handle, &config.bridge, is_up).await?;
@@ -160,7 +161,7 @@ pub(super) async fn find_broken_pods(
                     .unwrap_or(false)
         };
         let pods = pods.into_iter();
-        // A pod that cannot be checked counts as unplugged; the repair then reports the cause.
+        // A pod that cannot be checked counts as broken; the repair then reports the cause.
         pods.filter(|(_, pod)| !is_whole(pod))
             .map(|(uid, _)| uid)
             .collect()

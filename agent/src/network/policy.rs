@@ -76,7 +76,7 @@ pub struct LocalPod {
 enum Key {
     Address(Ipv4Addr),
     Port(Frontend),
-    /// An address at an interface.
+    /// An interface name and a source address that the interface may use.
     InterfaceAddress(String, Ipv4Addr),
     /// A connection from an address to itself.
     Hairpin(Ipv4Addr),
@@ -174,12 +174,12 @@ impl Policy {
 /// The pods of this node, and the policies of the cluster.
 #[derive(Debug, Default)]
 struct PolicyPlanner {
-    /// By uid.
+    /// The pods of this node, by uid.
     pods: BTreeMap<String, LocalPod>,
     /// Addresses, by interface, of pods that an earlier agent attached and that this agent does not know yet.
     inherited_pods: BTreeMap<String, Ipv4Addr>,
     source: Arc<Policies>,
-    /// By namespace, then by key.
+    /// The cluster's policies, by namespace and then by item key.
     policies: BTreeMap<String, BTreeMap<String, Policy>>,
     /// Cached sets of selected pods, with the items that they were built from.
     selected: BTreeMap<String, (Vec<Arc<SelectedPods>>, Set)>,
@@ -259,7 +259,7 @@ impl PolicyPlanner {
                         let judge = || build_verdict(&applicable, is_ingress, &mut desired.chains, &mut uses);
                         Some(verdicts.entry(same).or_insert_with(judge).clone())
                     }
-                    // Any policy might select an unknown pod.
+                    // The pod's labels are unknown, so any policy might select it. It gets a verdict only if there are no policies.
                     None => self
                         .policies
                         .is_empty()

@@ -38,7 +38,7 @@ const ENDPOINTS_MAX: usize = LOCAL_OFFSET as usize;
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct FrontendChange {
     frontend: Frontend,
-    /// To be deleted, before the new ones are added.
+    /// The elements to delete. They are deleted before the new ones are added.
     deleted: Vec<Element>,
     added: Vec<(Element, Value)>,
     /// The frontend has session affinity, or had it before this change.
@@ -68,7 +68,7 @@ struct ServicePlanner {
     /// Addresses of all pods.
     pods: Ipv4Net,
     views: Views,
-    /// By `Zone/NODE`.
+    /// The zone of each node, by the item key `Zone/NODE`.
     zones: Arc<BTreeMap<String, String>>,
     /// The frontends that each Service claims. The first claim wins if two Services have the same external address.
     claims: BTreeSet<(Frontend, String)>,
@@ -247,7 +247,7 @@ impl ServicePlanner {
                 let is_inside = self.pods.contains(&flow.client) || flow.client == self.address;
                 !endpoints.for_client(is_inside).contains(&flow.endpoint)
             }
-            // The flow may be unrelated to Services.
+            // No Service has this frontend. A translated flow is stale, but an untranslated one may be unrelated to Services.
             None => !flow.is_untranslated(),
         }
     }

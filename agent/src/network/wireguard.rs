@@ -84,7 +84,8 @@ pub(super) struct DeviceChange {
     pub(super) port: Option<u16>,
     pub(super) removed_peers: Vec<PublicKey>,
     pub(super) added_peers: Vec<(PublicKey, Peer)>,
-    /// New peers are contacted at once, so the node that learns of the other last starts the handshake without waiting for a retry.
+    /// Start a handshake with new peers at once. The node that receives the other node's key last then connects without waiting for
+    /// WireGuard's retry.
     pub(super) starts_handshake: bool,
 }
 

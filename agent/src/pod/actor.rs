@@ -219,7 +219,7 @@ impl Actor {
     pub(super) async fn run(mut self) {
         let mut cluster = self.node.cluster.clone();
         let mut network = self.node.network_changes();
-        // The initial values are not changes.
+        // Mark the initial values as seen, so that they do not wake the actor as changes.
         cluster.mark_unchanged();
         network.mark_unchanged();
         let wake = Arc::clone(&self.view.wake);
@@ -246,7 +246,7 @@ impl Actor {
             let wanted = self.desired_state(now_ms);
             let mut observed = self.observe(&wanted, now_ms);
             self.publish_status(&wanted, &observed, now_ms);
-            // The pod's address has been reported by now.
+            // Check the start delay only now, after the status with the pod's address has been published.
             let start_delay = self.start_delay();
             observed.may_start &= start_delay.is_none();
             let wait = match plan::plan(&wanted, &observed, now_ms) {
@@ -257,7 +257,8 @@ impl Actor {
                         self.on_step_failure(Some(&step), failure);
                     }
                     steps += 1;
-                    // Stray runs are also killed one per step.
+                    // The limit includes `CONTAINERS_MAX`, because each stray run, which is not in the record, also takes its own step to
+                    // kill.
                     if steps >= steps_max(self.containers.len() + CONTAINERS_MAX) {
                         self.report_no_progress(&step);
                         steps = 0;
@@ -276,7 +277,8 @@ impl Actor {
             self.discard_prepared().await;
             // Let the report be sent first: the ledger's worker thread would compete with the session for the CPU.
             tokio::task::yield_now().await;
-            // A new pod has nothing worth saving yet, and its monitor responds faster than a disk.
+            // Do not save the record of a new pod yet. It has nothing worth saving, and its monitor responds sooner than the disk write
+            // would finish.
             let is_new = self.saved.is_empty() && observed.sandbox == Sandbox::Starting;
             if !is_new && let Err(failure) = self.save_record().await {
                 self.on_step_failure(None, failure);
@@ -308,7 +310,7 @@ impl Actor {
                 Some(arrival) = self.pull_results.1.recv() => self.on_pull_result(arrival),
                 Ok(()) = cluster.changed() => self.retry_soon(),
                 Ok(()) = network.changed() => {
-                    // A new network does not know this pod.
+                    // The node's network was replaced, so the pod must be attached again.
                     self.attached = false;
                     self.retry_soon();
                 }

@@ -53,7 +53,7 @@ pub struct NodeContext {
     pub(crate) allocations: Allocations,
     /// The spare: a monitor that waits for the next pod.
     pub(crate) spares: SpareSlot,
-    /// The disk that holds the pods' ephemeral storage.
+    /// Whether the disk that holds the pods' ephemeral storage enforces quotas.
     pub(crate) quota_support: QuotaSupport,
     /// The node's network, once its range is known and it was set up.
     pub(crate) network: watch::Receiver<Option<Arc<Network>>>,

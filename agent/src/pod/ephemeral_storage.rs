@@ -36,7 +36,7 @@ pub(super) struct StorageLimit {
     message: String,
     /// A description of the directories for messages.
     description: String,
-    /// Their quota project also covers other directories.
+    /// The quota project of these directories also covers other directories, so its usage is only an upper bound.
     shares_project: bool,
 }
 
@@ -211,7 +211,7 @@ pub(super) fn set_volume_quotas(disk: &QuotaSupport, spec: &PodSpec, paths: &Pat
 /// `fileattr_set_prepare`).
 fn set_quota(disk: &QuotaSupport, spec: &PodSpec, directory: &Path, bytes: u64) -> Result<(), FileError> {
     let held = || {
-        // A directory with files either has its project from an earlier start or gets none.
+        // Only an empty directory can get a quota project. A directory with files keeps the project from an earlier start, if it has one.
         if sandbox_spec::has_user_namespace(spec)
             && fs::read_dir(directory)?.next().is_none()
             && disk.has_project_quotas(directory)

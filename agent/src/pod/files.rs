@@ -62,7 +62,7 @@ impl Paths {
         self.data.join("small")
     }
 
-    /// One of hosts, hostname, resolv.conf.
+    /// The path of one of the pod's files in /etc: hosts, hostname or resolv.conf.
     pub(super) fn etc(&self, name: &str) -> PathBuf {
         self.tmpfs_dir().join(name)
     }

@@ -14,7 +14,7 @@ use agent_image::{Credentials, Image, normalize};
 /// The reason why an image is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ImageFailure {
-    /// ErrImagePull, ErrImageNeverPull, InvalidImageName.
+    /// The container's waiting reason: ErrImagePull, ErrImageNeverPull or InvalidImageName.
     pub(super) reason: &'static str,
     pub(super) message: String,
 }

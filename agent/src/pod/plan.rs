@@ -110,7 +110,7 @@ pub(crate) struct Container {
     pub(crate) must_stop: Option<Millis>,
     /// For a sidecar: it has started at least once in this sandbox.
     pub(crate) has_started: bool,
-    /// The hook of its current run.
+    /// The state of the current run's postStart hook.
     pub(crate) post_start: Hook,
     pub(crate) pre_stop: Hook,
 }

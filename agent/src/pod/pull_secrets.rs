@@ -13,7 +13,7 @@ pub(super) fn collect(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>
     let namespace = pod.metadata.as_ref().map_or("", |meta| &*meta.namespace);
     for name in pull_secret_names(pod, namespace, configs) {
         let added = match configs.secret(&format!("{namespace}/{name}")) {
-            // The Secret may exist, because no controller has sent Secrets yet.
+            // No controller has sent Secrets yet, so this one may exist. Do not report it as missing.
             None if !configs.is_complete_for(Kind::Secret) => continue,
             None => Err("there is no such Secret".to_owned()),
             Some(secret) => match &*secret.r#type {

@@ -28,11 +28,11 @@ const IDLE_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub(crate) struct SpareSlot {
     spare: Mutex<Option<Spare>>,
-    /// A sandbox was started.
+    /// Notified whenever a sandbox starts.
     sandbox_started: Notify,
 }
 
-/// The process exits when this is dropped or the agent dies.
+/// A spare monitor process. It exits when this value is dropped or the agent dies.
 #[derive(Debug)]
 pub(super) struct Spare {
     spec: WarmSpec,

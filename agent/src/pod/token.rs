@@ -231,7 +231,7 @@ fn renewal_delay(life: Duration, random: u32) -> Duration {
     life * (600 + random % 150) / 1000
 }
 
-/// Uses the boot-time clock, so that a change of the wall clock cannot delay the renewal.
+/// Whether the renewal is due. The times are from the boot-time clock, so that a change of the wall clock cannot delay the renewal.
 fn is_due(asked_ms: u64, now_ms: u64, due: Duration) -> bool {
     Duration::from_millis(now_ms.saturating_sub(asked_ms)) >= due
 }

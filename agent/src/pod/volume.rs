@@ -159,7 +159,7 @@ impl PodVolumes<'_> {
         }
     }
 
-    /// The claim's directory exists, because it was published earlier.
+    /// Prepares the volume of a PersistentVolumeClaim. Its directory already exists, because `VolumeStore::publish` ran earlier.
     fn prepare_claim(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<(), VolumeError> {
         let data = self.data_of(source)?;
         if source.read_only {
@@ -183,7 +183,8 @@ impl PodVolumes<'_> {
         Ok(crate::volumes::data_dir(&self.paths.claims, volume))
     }
 
-    /// The owner of a claim's files has neither the pod's ids nor its categories, because the next pod has different ones.
+    /// Returns the owner for a claim's files. It has neither the pod's host ids nor its SELinux categories, because the next pod has
+    /// different ones.
     fn owner_of_claims(&self) -> Result<Owner, VolumeError> {
         Ok(Owner {
             root: 0,
@@ -191,7 +192,7 @@ impl PodVolumes<'_> {
         })
     }
 
-    /// Files of a ConfigMap or a Secret.
+    /// Creates or updates a volume with the files of a ConfigMap, a Secret or the ServiceAccount token.
     fn prepare_files(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
         let Some(source) = config::source(volume).map(|source| source.required_until_synced(self.configs))
         else {

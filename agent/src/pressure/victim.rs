@@ -8,8 +8,8 @@ use model::quantity::Amount;
 
 use crate::host::thresholds::{Availability, Signal, Threshold};
 
-/// Even an idle pod uses up to this much disk space, so its eviction is pointless. The kubelet differs: it evicts such pods too, and
-/// therefore all pods if claims or other files fill the disk.
+/// The smallest disk usage for which a pod is evicted. Even an idle pod uses up to this much, so its eviction is pointless. The kubelet
+/// differs: it evicts such pods too, and therefore all pods if PersistentVolumeClaims or other files fill the disk.
 const BYTES_MIN: u64 = 1 << 20;
 /// The same limit for inodes.
 const INODES_MIN: u64 = 256;
@@ -118,7 +118,7 @@ fn rank_first(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
     })
 }
 
-/// The message begins like the kubelet's. `volume` is the oversized claim that the pod writes to.
+/// Builds the eviction message, which begins like the kubelet's. `volume` is the oversized claim that the pod writes to.
 fn describe_victim(threshold: &Threshold, pod: &Candidate, volume: Option<&OversizedClaim>) -> Victim {
     let kib = |bytes: u64| {
         let rounded = i64::try_from(bytes.div_ceil(1 << 10) << 10).unwrap_or(i64::MAX);

@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(15);
 /// The second sample is taken sooner, so that a new agent can report early.
 const FIRST_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Takes samples only while `next` is being awaited.
+/// Measures usage periodically. It takes samples only while `next` is being awaited.
 pub(super) struct UsageMeter {
     node: Arc<NodeContext>,
     /// The time of the next sample.

@@ -15,7 +15,7 @@ const BUFFERED_BYTES_MAX: usize = 1 << 20;
 /// One line of the file: a line of the container, or a piece of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Line<'a> {
-    /// As written in the file.
+    /// The timestamp, as written in the file.
     pub(crate) time: &'a str,
     /// 0 for stdout, 1 for stderr.
     pub(crate) stream: usize,
@@ -94,7 +94,7 @@ struct Stream {
 #[derive(Clone, Debug)]
 struct FirstPiece {
     place: FileOffset,
-    /// The number of pieces read before it: of the other stream, and of both streams.
+    /// The number of pieces of the other stream that were read before this piece. `all` counts the pieces of both streams.
     others: u64,
     all: u64,
 }

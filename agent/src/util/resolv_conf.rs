@@ -14,7 +14,7 @@ const DOMAIN_BYTES_MAX: usize = 253;
 pub(crate) struct ResolvConf {
     pub(crate) servers: Vec<String>,
     pub(crate) searches: Vec<String>,
-    /// As `ndots:5`.
+    /// The options, such as `ndots:5`.
     pub(crate) options: Vec<String>,
     /// Lines with other keywords, such as `sortlist`.
     pub(crate) other_lines: Vec<String>,

@@ -3,8 +3,8 @@
 //! The volume's directory contains:
 //!
 //! - `image`: an ext4 file system whose space is fully preallocated.
-//! - `mount`: its mount point while pods use it. Pods see only `data_dir` inside it, and therefore no `lost+found`.
-//! - `data_dir`: a link to `mount/data`, for operators. It dangles while nothing is mounted, so no empty directory can be mistaken for the
+//! - `mount`: its mount point while pods use it. Pods see only `data` inside it, and therefore no `lost+found`.
+//! - `data`: a link to `mount/data`, for operators. It dangles while nothing is mounted, so no empty directory can be mistaken for the
 //!   volume.
 //!
 //! The kernel allows attaching and mounting a file twice, which corrupts it. An existing loop device is therefore reused, and the file is

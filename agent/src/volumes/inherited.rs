@@ -18,8 +18,8 @@ const CLAIM_BYTES_MAX: usize = 16 << 10;
 impl VolumeStore {
     /// Updates the list of inherited volumes from the disk and the ledger.
     pub(crate) fn find_inherited(&self, ledger: &Ledger) {
-        let _turn = locked(&self.operation_lock); // a volume that is being created has no note yet
-        let uids = list_directory(&self.directory).unwrap_or_default(); // `told` logs the error
+        let _turn = locked(&self.operation_lock); // a volume that is being created has no state yet
+        let uids = list_directory(&self.directory).unwrap_or_default(); // `statuses` logs the error
         let is_inherited = |uid: &String| match ledger.volume_state(uid) {
             Ok(note) => matches!(note, None | Some(VolumeState::Inherited)),
             Err(error) => {

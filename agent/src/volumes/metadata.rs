@@ -24,7 +24,7 @@ pub(super) struct VolumeMetadata {
 }
 
 impl VolumeMetadata {
-    /// Reads the label of a volume. If it is unreadable, the size is set again, which is harmless.
+    /// Reads the metadata of a volume. If the file is unreadable, the size is set again, which is harmless.
     pub(super) fn read(volume: &Path) -> Self {
         let text = fs::read(volume.join(NAME)).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()

@@ -127,7 +127,7 @@ fn is_write_rejected(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> i
     limit(PROBE_BYTES as u64 / 4)?;
     match write_as_a_container(&file) {
         Ok(()) => Ok(false),
-        // XFS reports a full disk instead.
+        // XFS reports an exceeded project quota as a full disk (ENOSPC).
         Err(error)
             if matches!(
                 error.kind(),

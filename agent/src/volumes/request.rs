@@ -21,7 +21,7 @@ pub(crate) struct StorageRequest {
 impl VolumeStore {
     /// Returns the requests that are stored beside the volumes, by uid. This includes volumes that no pod uses.
     pub(crate) fn stored_requests(&self) -> BTreeMap<String, StorageRequest> {
-        let uids = list_directory(&self.directory).unwrap_or_default(); // `told` logs the error
+        let uids = list_directory(&self.directory).unwrap_or_default(); // `statuses` logs the error
         let requests = uids.into_iter().filter(|name| is_uid(name)).filter_map(|uid| {
             let path = self.directory.join(&uid);
             let label = VolumeMetadata::read(&path);
@@ -46,7 +46,7 @@ impl VolumeStore {
     }
 }
 
-/// Controllers below schema level 11 send no size.
+/// Returns the size that the volume's claim requests. Controllers below schema level 11 send none.
 pub(super) fn requested_bytes(volume: &BoundVolume) -> Option<u64> {
     u64::try_from(volume.size).ok().filter(|bytes| *bytes > 0)
 }

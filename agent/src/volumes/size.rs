@@ -53,7 +53,7 @@ pub(super) async fn measure(volumes: &Arc<VolumeStore>, ledger: &Arc<Ledger>) {
 
 impl VolumeStore {
     pub(super) fn measure(&self) {
-        let there = list_directory(&self.directory).unwrap_or_default(); // `told` logs the error
+        let there = list_directory(&self.directory).unwrap_or_default(); // `statuses` logs the error
         let sizes = there.into_iter().filter(|name| is_uid(name)).filter_map(|uid| {
             let size = self.measure_volume(&uid);
             if let Err(error) = self.unmount_if_unused(&uid) {
@@ -176,7 +176,7 @@ impl VolumeStore {
     }
 }
 
-/// Rounds a size down to its `BITS` most significant bits.
+/// Rounds a size down to its `SIGNIFICANT_BITS` most significant bits.
 fn round_down(bytes: u64) -> i64 {
     let dropped = (u64::BITS - bytes.leading_zeros()).saturating_sub(SIGNIFICANT_BITS);
     i64::try_from(bytes >> dropped << dropped).unwrap_or(i64::MAX)

@@ -80,7 +80,7 @@ fn reused_source_port_avoids_a_force_deleted_pod() {
     assert_conntrack_is_flushed(before, gone);
 }
 
-/// Sends the two states in order, and checks that the nodes have deleted the first pod's conntrack entries.
+/// Sends the items before and after a pod's deletion, and checks that the nodes have deleted that pod's conntrack entries.
 fn assert_conntrack_is_flushed(before: ClusterItems, gone: ClusterItems) {
     let cluster = Cluster::new(Backend::Vxlan);
     let (one, two) = (&cluster.one, &cluster.two);

@@ -182,7 +182,7 @@ async fn a_damaged_index_is_set_aside_without_deleting_layers() {
     let node = TestNode::new();
     let image = node.pull(&server).await.unwrap();
     node.store.sync_layers().unwrap();
-    // As a container's mount does, this keeps the directory.
+    // The open descriptor stands in for a container's mount of the layer.
     let mounted = fs::File::open(&image.layers[0]).unwrap();
     let images = node.dir.path().join("images");
     fs::write(images.join("images.json"), "{\"trunc").unwrap();

@@ -53,7 +53,7 @@ pub(crate) fn challenges(headers: &HeaderMap) -> Vec<Challenge> {
     for value in headers.get_all(WWW_AUTHENTICATE) {
         for item in split_list(&String::from_utf8_lossy(value.as_bytes())) {
             let item = item.trim();
-            // A parameter, or a scheme with its first one.
+            // Each list item is either a parameter, or a scheme that may be followed by its first parameter.
             let (scheme, parameter) = match item.split_once(' ') {
                 Some((scheme, parameter)) if !scheme.contains('=') => (scheme, parameter),
                 None if !item.contains('=') => (item, ""),

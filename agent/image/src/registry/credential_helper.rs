@@ -12,9 +12,9 @@ use tokio::process::Command;
 
 use super::auth::Login;
 
-/// Helpers of cloud providers make network requests.
+/// The time limit for a helper. It is long because the helpers of cloud providers make network requests.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Tokens have a few KiB.
+/// The size limit of a helper's output. Tokens have a few KiB.
 const OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// Characters of a helper's error that appear in a pod's status.
 const MESSAGE_CHARACTERS_MAX: usize = 400;
@@ -73,7 +73,7 @@ async fn run(program: &Path, server: &str) -> Result<Login, String> {
         let message: String = message.trim().chars().take(MESSAGE_CHARACTERS_MAX).collect();
         return Err(format!("{status}: {}", message.escape_debug()));
     }
-    // The parser's message could quote a secret.
+    // Do not report the JSON parser's error, because it could quote a secret.
     let response: Response =
         serde_json::from_str(&output).map_err(|_| "its output is not JSON with Username and Secret")?;
     Ok(match response.username.as_str() {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use super::auth::Login;
 use crate::reference::Reference;
 
-/// Some tools omit the trailing `=` padding.
+/// A Base64 decoder that also accepts input without the trailing `=` padding, which some tools omit.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),

@@ -1,5 +1,5 @@
-//! The HTTP/1.1 client for registries. It uses TLS unless the URL's scheme is `http_client`, and honours the proxy environment
-//! variables. It follows redirects, but never forwards credentials to another origin.
+//! The HTTP/1.1 client for registries. It uses TLS unless the URL's scheme is `http`, and honours the proxy environment variables. It
+//! follows redirects, but never forwards credentials to another origin.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};

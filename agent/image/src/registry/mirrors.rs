@@ -13,7 +13,7 @@ use super::credentials::DockerAuth;
 use super::http_client::{host, is_loopback};
 use crate::reference::Reference;
 
-/// Endpoints of one registry. Each one that is down delays a pull by a connection timeout.
+/// The maximum number of mirror endpoints for one registry. Each endpoint that is down delays a pull by a connection timeout.
 const ENDPOINTS_MAX: usize = 16;
 
 #[derive(Default, Deserialize)]

@@ -36,7 +36,8 @@ pub struct Registries {
 /// The node's own credentials for a host.
 pub(crate) struct NodeLogin {
     pub login: Login,
-    /// A broken helper must not block public images, so this is reported only if the registry refuses the pull.
+    /// The error of the credential helper, if it failed. It is reported only if the registry refuses the pull, because a broken helper must
+    /// not block public images.
     pub helper_failure: Option<PullError>,
 }
 

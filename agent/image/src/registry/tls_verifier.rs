@@ -66,7 +66,8 @@ impl ServerCertVerifier for RegistryVerifier {
             let algorithms = self.algorithms.all;
             verify_server_cert_signed_by_trust_anchor(&parsed, &trust.roots, intermediates, now, algorithms)
                 .map_err(|error| match error {
-                    // webpki would report `CaUsedAsEndEntity`, which does not point to the fix.
+                    // Report an untrusted self-signed certificate as `UnknownIssuer`. webpki would report `CaUsedAsEndEntity`, which does
+                    // not point to the fix.
                     _ if is_self_issued(certificate) => CertificateError::UnknownIssuer.into(),
                     error => error,
                 })?;

@@ -29,7 +29,7 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring:
 pub(super) struct Certificates {
     /// NAMESPACE/NAME of the Secrets for each host or wildcard. The empty host stands for all other hosts.
     hosts: RankedMap<Arc<str>>,
-    /// By NAMESPACE/NAME.
+    /// The certificates and keys, by NAMESPACE/NAME of their Secret.
     secrets: OrdMap<String, Arc<KeyPair>>,
 }
 

@@ -12,20 +12,22 @@ use tokio_util::sync::CancellationToken;
 
 use super::body::Activity;
 
-/// Client connections of one node. Each needs about 20 KiB, and up to 64 KiB more for a request head.
+/// The maximum number of client connections on one node. Each needs about 20 KiB, and up to 64 KiB more for a request head.
 const CONNECTIONS_MAX: usize = 16_384;
-/// Idle connections of one source. A load balancer in front keeps a few hundred.
+/// The maximum number of idle connections of one source address. A load balancer in front of the node keeps a few hundred.
 const SOURCE_IDLE_MAX: usize = 1_024;
 /// File descriptors for listeners, runtimes and the agent's socket.
 const RESERVED_DESCRIPTORS: u64 = 128;
-/// A request counts once more for each this many bytes of its head, so the request limit also bounds the memory of heads.
+/// A request counts as one additional request for every multiple of this size in its head, so the request limit also bounds the memory that
+/// request heads use.
 const HEAD_BYTES_PER_UNIT: usize = 8 << 10;
 
 /// The limits of one proxy.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) connections: usize,
-    /// Connections of one source, and separately its requests in progress. One HTTP/2 connection carries many requests.
+    /// The maximum number of connections of one source address. The same limit applies separately to its requests in progress, because one
+    /// HTTP/2 connection carries many requests.
     pub(super) source: usize,
     pub(super) source_idle: usize,
 }
@@ -58,7 +60,7 @@ pub(super) struct RequestGuard {
 
 #[derive(Debug, Default)]
 struct Registry {
-    /// The source of connection ids and of the order of idle connections.
+    /// A counter that assigns connection ids and orders the idle connections.
     clock: u64,
     connections: HashMap<u64, Entry>,
     sources: HashMap<IpAddr, Source>,
@@ -79,9 +81,9 @@ struct Entry {
 
 #[derive(Debug, Default)]
 struct Source {
-    /// Ids, the oldest first.
+    /// The ids of this source's connections, the oldest first.
     connections: BTreeSet<u64>,
-    /// As [`Registry::idle`].
+    /// This source's idle connections, in the same form as [`Registry::idle`].
     idle: BTreeMap<u64, u64>,
     load: usize,
 }

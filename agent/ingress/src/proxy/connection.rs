@@ -29,9 +29,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a closing connection without a request may stay open.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The size of a request's header fields; in HTTP/1 including the request line.
+/// The size limit of a request's header fields. In HTTP/1 it includes the request line.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
-/// Header fields of an HTTP/1 message. hyper's default of 100 is below what nginx accepts.
+/// The maximum number of header fields in an HTTP/1 message. hyper's default of 100 is below what nginx accepts.
 pub(super) const HEADERS_MAX: usize = 1_000;
 /// Concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
@@ -96,7 +96,8 @@ impl Server {
                     () = server.serve(stream, address, is_secure, client.clone()) => {}
                 }
             });
-            // Lets the evicted connection close, and lets this one read its request before a burst of others evicts it.
+            // Yield, so that an evicted connection can close, and the new connection can read its request before a burst of further
+            // connections evicts it.
             tokio::task::yield_now().await;
         }
     }
@@ -149,7 +150,8 @@ impl Server {
         let mut draining = self.draining.subscribe();
         let handed_over = async {
             wait_for_drain(&mut draining).await;
-            // Clients retry when a reused connection closes, but not when a new one does.
+            // Wait for the connection's first request before closing it. Clients retry when a reused connection closes, but not when a new
+            // one does.
             tokio::select! {
                 () = requested.notified() => {}
                 () = sleep(CLOSE_TIMEOUT) => {}

@@ -31,9 +31,9 @@ use super::table::{EndpointSelection, HttpVersion, Table};
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "agent::ingress::proxy::exchange";
 
-/// Pods that are tried for one request.
+/// The maximum number of pods that are tried for one request.
 const PODS_TRIED_MAX: usize = 3;
-/// Attempts at one pod. A pod that shuts down a connection can refuse several in a row.
+/// The maximum number of attempts per pod. A pod that is shutting down a connection can refuse several attempts in a row.
 const ATTEMPTS_PER_POD_MAX: usize = 3;
 /// Bytes of a request body that are kept until the response begins, to resend the request after a GOAWAY.
 const REPLAY_BYTES_MAX: usize = 64 << 10;
@@ -64,7 +64,8 @@ impl Server {
                 "too many requests from this address are in progress",
             ),
         };
-        // hyper would send the text of an error over HTTP/2, where clients treat it as a protocol error.
+        // Remove the body from an error response to a HEAD request. hyper would send it over HTTP/2, where clients treat it as a protocol
+        // error.
         if is_head && !response.body().is_end_stream() {
             let length = std::mem::replace(response.body_mut(), ProxyBody::text("")).size_hint();
             response

@@ -31,7 +31,7 @@ pub(super) fn frame_request(request: &mut Request<impl Body>, protocol: HttpVers
         Some(length) if length > 0 || was_declared || expects_body => {
             headers.insert(CONTENT_LENGTH, length.into());
         }
-        // Without this field hyper drops the body of a GET.
+        // Without `Transfer-Encoding`, hyper drops the body of a GET request.
         None if protocol == HttpVersion::Http1 => {
             headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         }
@@ -47,7 +47,7 @@ pub(super) fn frame_response(response: &mut Response<impl Body>, method: &Method
         headers.remove(CONTENT_LENGTH);
         return false;
     }
-    // Here the field describes the body that a GET would return.
+    // In these responses, `Content-Length` describes the body that a GET would return.
     if method == Method::HEAD || status == StatusCode::NOT_MODIFIED {
         return false;
     }

@@ -28,7 +28,8 @@ const REQUEST_ID: &str = "x-request-id";
 /// The field that detects forwarding loops (RFC 8586), and the proxy's entry in it.
 const LOOP_FIELD: &str = "cdn-loop";
 const LOOP_ENTRY: &str = "bulkhead";
-/// ExternalName backends that one request may pass. A name can resolve to the nodes themselves.
+/// The maximum number of times that one request may be forwarded to an ExternalName backend. The limit stops a loop when the name resolves
+/// to the cluster's own nodes.
 const EXTERNAL_HOPS_MAX: usize = 4;
 
 /// The host that a request is for.
@@ -192,7 +193,8 @@ pub(super) fn rewrite_for_backend<T>(
         None => PathAndQuery::from_str(path)?,
         Some(query) => PathAndQuery::try_from(format!("{path}?{query}"))?,
     };
-    // Also for an HTTP/2 backend: servers that join the fields themselves accept one, and the others need it.
+    // Join the cookies for an HTTP/2 backend too. Servers that join `cookie` fields themselves also accept a single field, and all other
+    // servers need one.
     join_cookies(request.headers_mut())?;
     match selection.http_version {
         HttpVersion::Http1 => {

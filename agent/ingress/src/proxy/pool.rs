@@ -29,17 +29,19 @@ const LOG_TARGET: &str = "agent::ingress::proxy::pods";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an idle HTTP/1 connection is reused. Servers close theirs after two seconds or more, and a request sent at that moment is lost.
 const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Idle HTTP/1 connections to one pod.
+/// The maximum number of idle HTTP/1 connections to one pod.
 const IDLE_PER_POD_MAX: usize = 64;
 /// How long an HTTP/2 connection without a new request stays in the pool.
 const HTTP2_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Requests on one HTTP/2 connection. Servers should allow this many (RFC 9113, 6.5.2); more could wait behind long streams.
+/// The maximum number of concurrent requests on one HTTP/2 connection. Servers should allow this many (RFC 9113, 6.5.2); further requests
+/// could wait behind long streams.
 const STREAMS_MAX: usize = 100;
 /// Response bytes that the proxy buffers for one slow client.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// Covers the windows of all streams. Otherwise a few slow clients would stall every response on the connection.
+/// The flow-control window of an HTTP/2 connection. It covers the windows of all streams, because a few slow clients would otherwise stall
+/// every response on the connection.
 const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_MAX as u32 + 1);
-/// The head of a response, in both HTTP versions. In HTTP/1 this is also the size of the buffers.
+/// The size limit of a response head, in both HTTP versions. In HTTP/1 this is also the size of the buffers.
 const HEAD_BYTES_MAX: u32 = 128 << 10;
 
 /// The address of a backend and the way to connect to it.

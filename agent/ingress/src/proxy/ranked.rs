@@ -11,7 +11,7 @@ type Age = (Option<(i64, i32)>, String, String);
 /// Orders the values of a key: by the age of the Ingress, then by the position within the Ingress.
 type Rank = (Arc<Age>, usize);
 
-/// A clone shares its memory with the original.
+/// Maps each key to the values that Ingresses set for it, ordered by rank. A clone shares its memory with the original.
 #[derive(Clone, Debug)]
 pub(super) struct RankedMap<T>(OrdMap<Vec<u8>, OrdMap<Rank, T>>);
 

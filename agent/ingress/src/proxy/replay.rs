@@ -82,7 +82,7 @@ impl ReplayState {
     fn record(&mut self, frame: &Frame<Bytes>) {
         self.is_finished = frame.is_trailers() || self.source.is_end_stream();
         match (&mut self.recorded, frame.data_ref()) {
-            // A copy: a small `Bytes` can keep a whole read buffer alive.
+            // Copy the data instead of keeping the `Bytes`, because a small `Bytes` can keep a whole read buffer alive.
             (Some(recorded), Some(data)) if recorded.len() + data.len() <= self.recorded_max => {
                 recorded.extend_from_slice(data);
             }
@@ -137,7 +137,7 @@ impl Body for AttemptBody {
     }
 }
 
-/// Some backends merge trailer fields into the header fields.
+/// Removes the fields that only the proxy may set from a trailers frame, because some backends merge trailer fields into the header fields.
 fn without_forwarded_trailers(frame: Frame<Bytes>) -> Frame<Bytes> {
     match frame.into_trailers() {
         Ok(mut trailers) => {

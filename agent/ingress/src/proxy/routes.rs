@@ -66,9 +66,10 @@ impl Route {
 pub(super) struct Routes {
     /// The namespaces that have rules for each host or wildcard.
     hosts: RankedMap<Arc<str>>,
-    /// By host and normalized path, concatenated. Rules without a host have the empty host.
+    /// The rules with the path type `Exact`, keyed by the concatenation of host and normalized path. Rules without a host have the empty
+    /// host.
     exact: RankedMap<Arc<Route>>,
-    /// As `exact`, without a trailing slash.
+    /// The prefix rules, keyed like `exact` but without a trailing slash.
     prefixes: RankedMap<Arc<Route>>,
     /// An upper bound for the length of the paths in `prefixes`. It limits the lookups for one request.
     longest_prefix: usize,
@@ -155,7 +156,8 @@ impl Routes {
             }
             (None, None) => ("", None),
         };
-        // A `tls` entry never takes a host from rules that name it, only from the catch-alls of other namespaces.
+        // A host in the `tls` section of an Ingress without rules selects that Ingress's default backend, but only if no rule names the
+        // host. A rule without a host wins over that backend only if it is in the same namespace.
         if owner.is_none()
             && let Some(default) = self.find_tls_default(requested)
         {
@@ -183,7 +185,7 @@ impl Routes {
     }
 
     fn find_path(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
-        // Any other target, such as `*`, would become a part of the host in the key.
+        // Only a path can match. Another request target, such as `*`, would become a part of the host in the lookup key.
         if !path.starts_with('/') {
             return None;
         }

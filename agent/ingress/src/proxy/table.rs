@@ -23,7 +23,7 @@ use crate::references::{References, secret_key, secret_keys};
 pub(super) struct Table {
     pub(super) routes: Routes,
     pub(super) certificates: Certificates,
-    /// By the keys of their items.
+    /// The Services that Ingresses route to, by item key.
     services: OrdMap<String, Arc<Backend>>,
 }
 
@@ -147,7 +147,8 @@ impl Backend {
         self.ports.iter().flat_map(|port| &port.pods).copied()
     }
 
-    /// Returns whether `view` is the same ExternalName, which a restarted agent has not resolved yet.
+    /// Returns whether `view` is this same ExternalName Service without endpoints, which means that a restarted agent has not resolved its
+    /// name yet.
     fn is_pending_in(&self, view: &ServiceView) -> bool {
         let name = self.external.as_ref().map(|external| &*external.name);
         view.endpoints.is_empty() && name == Some(view.external_name.as_str())
@@ -159,7 +160,7 @@ impl Backend {
         let ports = ports.map(|(index, port)| BackendPort {
             name: port.name.clone(),
             number: port.port,
-            // KEP-3726, and the values that were in use before it.
+            // Accept the `appProtocol` values of KEP-3726, and the values that were in use before it.
             http_version: match port.app_protocol.as_str() {
                 "kubernetes.io/h2c" | "h2c" | "grpc" => HttpVersion::Http2,
                 _ => HttpVersion::Http1,
@@ -193,7 +194,7 @@ impl Backend {
 /// Applies the agent's messages to a table.
 #[derive(Debug, Default)]
 pub(super) struct TableBuilder {
-    /// By the keys of their items.
+    /// The current Ingresses, by item key.
     ingresses: BTreeMap<String, Ingress>,
     secrets: References,
     pub(super) table: Table,

@@ -148,7 +148,8 @@ impl LogReader {
             Err(error) => Err(error),
         };
         let current = self.current.as_ref().map(|_| self.inode);
-        // Checked before the listing. A file that is rotated during the listing would seem removed, and everything would be read again.
+        // Check the current file before listing the directory. A file that is rotated during the listing would seem removed, and the whole
+        // log would be read again.
         if current.is_some() && inode(&self.path)? == current {
             return Ok(None);
         }

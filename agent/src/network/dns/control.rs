@@ -27,7 +27,7 @@ const ACK: u8 = b'.';
 const UPDATE_BYTES: usize = 256 << 10;
 /// Largest body: one Service with a million endpoints fits.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// A process that takes longer to respond is considered hung.
+/// The time limit for a response. A DNS process that takes longer is considered hung.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request, as the DNS process receives it.

@@ -69,7 +69,7 @@ pub(super) struct Daemon {
     /// `None` before the first request.
     server: Option<Arc<Server>>,
     services: ClusterItems,
-    /// Copies for the next process.
+    /// Copies of the listening sockets, which are handed over to the next DNS process.
     sockets: Vec<OwnedFd>,
     readers: JoinSet<()>,
 }
@@ -172,7 +172,7 @@ fn control_socket() -> io::Result<UnixListener> {
     UnixListener::from_std(listener)
 }
 
-/// Must run before a second thread exists: these system calls affect only the calling thread.
+/// Drops the process's privileges. Call it before a second thread exists: these system calls affect only the calling thread.
 fn drop_privileges() -> io::Result<()> {
     sys::cred::setgroups(&[])?;
     sys::cred::setgid(USER)?;

@@ -39,7 +39,7 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Closes the sockets of all other addresses.
+    /// Starts with a UDP and a TCP socket missing for each of `addresses`, and closes the stored sockets of all other addresses.
     pub(super) fn new(addresses: &[IpAddr], sockets: &SocketStore) -> Self {
         let transports = [Transport::Udp, Transport::Tcp];
         let all = addresses

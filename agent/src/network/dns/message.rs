@@ -16,7 +16,7 @@ use super::zone::{RecordData, ZoneConfig};
 pub(super) const DATAGRAM_BYTES_MAX: u16 = 1_232;
 /// Largest UDP message for a client without EDNS (RFC 1035, section 4.2.1).
 const DATAGRAM_BYTES_MIN: u16 = 512;
-/// An OPT record without options.
+/// The size of an OPT record without options.
 const OPT_BYTES: usize = 11;
 /// TTL of cluster records and of negative responses, which bounds how long a client uses stale data.
 const TTL: Ttl = Ttl::from_secs(5);
@@ -29,7 +29,7 @@ type Target = StaticCompressor<BytesMut>;
 #[derive(Clone, Debug)]
 pub(super) struct Query {
     id: u16,
-    /// In the client's spelling, because clients that randomize case compare it.
+    /// The queried name in the client's spelling, because clients that randomize its case compare it in the response.
     name: Name<Bytes>,
     pub(super) kind: Rtype,
     class: Class,
@@ -467,7 +467,7 @@ fn push_record(
     let done = match data {
         RecordData::Address(address) => answer.push((owner, Class::IN, TTL, A::new(*address))),
         RecordData::Srv { number, target, .. } => match parse_name(target) {
-            // One priority, and the same weight for all.
+            // All SRV records have the same priority and the same weight.
             Some(target) => answer.push((owner, Class::IN, TTL, Srv::new(0, 100, *number, target))),
             None => Ok(()),
         },

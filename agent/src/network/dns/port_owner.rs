@@ -53,7 +53,7 @@ fn inode_if_bound(line: &str, wanted: SocketAddr) -> Option<String> {
     };
     let is_same = u16::from_str_radix(port, 16) == Ok(wanted.port())
         && (address == wanted.ip() || address.is_unspecified());
-    // After the address: peer, state, queues, timer, retransmissions, uid, time-out.
+    // Skip the seven columns between the local address and the inode: peer, state, queues, timer, retransmissions, uid and timeout.
     fields.nth(7).filter(|_| is_same).map(str::to_owned)
 }
 

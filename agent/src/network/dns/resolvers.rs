@@ -21,7 +21,7 @@ const RESOLVERS_MAX: usize = 3;
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a resolver that did not respond is tried last.
 const UNRESPONSIVE_PENALTY: Duration = Duration::from_secs(30);
-/// The last resolver may use the rest of this time, which ends shortly before the client gives up.
+/// The total time limit for a query, slightly shorter than the client's timeout. The last resolver may use all of the remaining time.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// When an unanswered query is sent again, counted from the first datagram.
 const RESEND_DELAYS: [Duration; 3] = [
@@ -56,9 +56,9 @@ struct ResolverList {
 #[derive(Clone, Copy, Debug)]
 struct Upstream {
     address: SocketAddr,
-    /// It is queried last until then.
+    /// Until this time, the resolver is queried after all others.
     unresponsive_until: Option<Instant>,
-    /// It is queried without EDNS until then.
+    /// Until this time, the resolver is queried without EDNS.
     no_edns_until: Option<Instant>,
 }
 
@@ -172,7 +172,7 @@ fn parse_server(text: &str) -> Option<SocketAddr> {
     Some(SocketAddrV6::new(address.parse().ok()?, PORT, 0, index).into())
 }
 
-/// Queries one resolver by UDP until it responds, and returns the response with the dialect that it answers. Each query uses a new
+/// Queries one resolver by UDP until it responds. Returns the response, and whether the answered query had EDNS. Each query uses a new
 /// socket, so that its port cannot be predicted. Datagrams that do not match the query are ignored.
 async fn query_udp(
     resolver: SocketAddr,
@@ -185,7 +185,7 @@ async fn query_udp(
     };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(resolver).await?;
-    // One id for each dialect, so that a late response is attributed correctly.
+    // Queries with and without EDNS have different ids, so that a late response is attributed to the right one.
     let edns_id = random() as u16;
     let id = |format: QueryFormat| {
         if format == QueryFormat::Edns {

@@ -22,11 +22,11 @@ use super::response_cache::ResponseCache;
 use super::zone::Zone;
 use crate::auth::controller_link::random;
 
-/// Queries that wait for upstream resolvers. Each needs a task and a few KiB.
+/// The maximum number of queries that wait for upstream resolvers. Each needs a task and a few KiB.
 const FORWARDED_MAX: usize = 1_000;
 /// The same limit for one pod, so that a few pods cannot block all others.
 const FORWARDED_PER_POD_MAX: usize = 200;
-/// Open TCP connections. Each needs a file descriptor.
+/// The maximum number of open TCP connections. Each needs a file descriptor.
 const CONNECTIONS_MAX: usize = 500;
 const CONNECTIONS_PER_POD_MAX: usize = 50;
 /// The idle timeout of a connection (RFC 7766, section 6.2.3: a few seconds). It also limits the time to finish sending a query

@@ -27,7 +27,7 @@ pub(super) struct Zone {
     services: Arc<ClusterItems>,
     /// Stands in for [`KUBE_DNS`] unless a Service of that name exists.
     kube_dns: ServiceView,
-    /// Names of addresses.
+    /// The names of each address, for reverse lookups.
     reverse_names: OnceLock<HashMap<Ipv4Addr, Vec<String>>>,
     /// Addresses of pods, with their namespaces.
     pods: OnceLock<HashSet<(Ipv4Addr, String)>>,

@@ -74,7 +74,7 @@ impl ChangeSubscription {
                 Err(error) => return Err(error.into()),
             };
             for message in messages(&self.buffer[..length]) {
-                // Every message except the one for a new generation has the family, and then the table's name.
+                // Every message except NFT_MSG_NEWGEN starts with the table's family, and has the table's name as attribute 1.
                 let name = message
                     .body
                     .get(4..)

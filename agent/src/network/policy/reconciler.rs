@@ -93,7 +93,7 @@ impl PolicyEnforcer {
         state.quarantine.addresses(settled, std::time::Instant::now())
     }
 
-    /// Installs a pod's policies before the pod has an interface. Returns the same as `start`.
+    /// Installs a pod's policies before the pod has an interface. Returns whether the tables were written for the first time.
     pub(in crate::network) async fn add_pod(
         &self,
         config: &NetworkConfig,

@@ -23,7 +23,7 @@ use crate::network::{NetworkConfig, Protocol};
 const CLIENT_ADDRESS: &str = "ct original ip saddr";
 const SERVER_ADDRESS: &str = "ct reply ip saddr";
 const SERVER_PORT: &str = "ct reply proto-src";
-/// `nft` accepts a port in a concatenation only after a match on protocols that have ports.
+/// Matches the protocols that have ports. `nft` accepts a port in a concatenation only after such a match.
 const WITH_PORTS: &str = "meta l4proto { tcp, udp, sctp }";
 
 /// The sets that rules refer to, by name.
@@ -276,7 +276,7 @@ fn declare_set(keyword: &str, name: &str, kind: &str, elements: &Elements) -> St
     format!("  {keyword} {name} {{ type {kind}{elements}; }}\n")
 }
 
-/// Sets and chains of policies.
+/// Returns the `nft` declarations of these sets and chains.
 pub(super) fn declarations<'a>(
     sets: impl Iterator<Item = (&'a String, &'a Set)>,
     chains: impl Iterator<Item = (&'a String, &'a String)>,
@@ -310,11 +310,12 @@ pub(super) fn replace_tables_script(config: &NetworkConfig, desired: &DesiredTab
     let itself = declare_set("set", "itself", "ipv4_addr . ipv4_addr", &desired.hairpin);
     let own = declare_set("set", "own", "ifname . ipv4_addr", &desired.allowed_sources);
     let declared = declarations(desired.sets.iter(), desired.chains.iter());
-    // Before Linux 6.17 a map lookup can miss an element that another CPU is replacing, so each lookup runs twice.
-    // A connection to a deleted pod is rejected at once, as it is without policies.
-    // An ICMP error belongs to its connection and has no ports.
-    // Policies do not apply to the node's own traffic. Other packets are checked after DNAT and before routing. The same pass marks
-    // them, so a packet that is in flight while the rules are removed has no mark.
+    // Notes on the rules below:
+    // - Before Linux 6.17 a map lookup can miss an element that another CPU is replacing, so `from` and `to` run each lookup twice.
+    // - `to` rejects a connection to a deleted pod at once, as happens without policies.
+    // - `judge` lets an ICMP error pass, because it belongs to its connection and has no ports.
+    // - Policies do not apply to the node's own traffic. Other packets are checked after DNAT and before routing.
+    // - `pass` both checks and marks a packet, so a packet that is in flight while the rules are removed has no mark.
     let policy = format!(
         "{}{itself}{declared}  chain from {{
     {CLIENT_ADDRESS} vmap @egress
@@ -347,7 +348,7 @@ pub(super) fn replace_tables_script(config: &NetworkConfig, desired: &DesiredTab
 ",
         maps.concat()
     );
-    // Ports of other bridges are not filtered.
+    // The anti-spoofing rules apply only to the veth interfaces of pods. Ports of other bridges are not filtered.
     let own = format!(
         "{own}  chain prerouting {{
     type filter hook prerouting priority -300;

@@ -5,7 +5,7 @@ use std::net::SocketAddrV4;
 use crate::network::frontend::{ANY_ADDRESS, Frontend, decode_endpoint, endpoint_key};
 use crate::network::nft::{Data, Entry, Verdict};
 
-/// The first number of this node's endpoints for `externalTrafficPolicy: Local`.
+/// The endpoint number at which the list of this node's own endpoints begins. `externalTrafficPolicy: Local` uses that list.
 pub(super) const LOCAL_OFFSET: u32 = 1 << 16;
 /// Maximum number of such endpoints; far more than a node has pods.
 pub(super) const LOCAL_ENDPOINTS_MAX: u32 = 4096;
@@ -38,7 +38,7 @@ pub(super) enum ElementKind {
     Endpoint(u32),
 }
 
-/// The parts whose key is only the frontend.
+/// The kinds of elements whose key is only the frontend.
 const KEYED_BY_FRONTEND: [ElementKind; 7] = [
     ElementKind::HasEndpoints,
     ElementKind::ExternalLocal,
@@ -65,7 +65,7 @@ impl ElementKind {
     }
 }
 
-/// Returns the sets that the agent fills. Packets fill `affinity` and `self`.
+/// Returns the names of the sets that the agent fills. The kernel fills the sets `affinity` and `self` from packets.
 pub(super) fn managed_sets() -> impl Iterator<Item = &'static str> {
     KEYED_BY_FRONTEND
         .into_iter()
@@ -108,7 +108,7 @@ impl Element {
             Some(Value::ChooseAmong(count)) => {
                 Data::Verdict(Verdict::Goto, format!("{}{count}", self.local_chain_prefix()))
             }
-            // Not `goto`: the following rules must still decide on SNAT.
+            // Use `jump`, not `goto`, because the rules after the lookup must still decide on SNAT.
             Some(Value::AffinitySeconds(seconds)) => {
                 Data::Verdict(Verdict::Jump, format!("{AFFINITY_CHAIN_PREFIX}{seconds}"))
             }
@@ -124,7 +124,7 @@ impl Element {
         }
     }
 
-    /// Decodes the result of `entry`. Returns `None` for an element that this version cannot have written.
+    /// Decodes the result of `encode`. Returns `None` for an element that this version cannot have written.
     pub(super) fn decode(entry: &Entry) -> Option<(Self, Value)> {
         let (front, number) = Frontend::decode(&entry.key)?;
         let part = match KEYED_BY_FRONTEND

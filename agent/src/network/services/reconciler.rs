@@ -193,7 +193,8 @@ impl<'a> ServiceReconciler<'a> {
             chains.push(unknown);
         }
         chains.extend(shared);
-        // An older agent's `lead` reads other sets. It keeps serving until the current sets are filled.
+        // Do not replace an installed dispatch chain yet. That of an older agent reads other sets, and keeps serving until the current sets
+        // are filled.
         let is_deferred =
             |chain: &Chain| chain.name == DISPATCH_CHAIN && self.installed.0.contains_key(DISPATCH_CHAIN);
         let differing = chains
@@ -201,7 +202,7 @@ impl<'a> ServiceReconciler<'a> {
             .filter(|chain| !self.installed.has(chain) && !is_deferred(chain));
         let differing: Vec<Chain> = differing.cloned().collect();
         if let Err(error) = self.install(&differing).await {
-            // For example, a set has the right name and another type.
+            // The update fails if, for example, an existing set has the same name but another type.
             let cause = runtime::monitor::error_chain(&error);
             tracing::info!(target: LOG_TARGET, cause, "cannot update the table of Services; recreating it");
             self.installed = InstalledChains::default();
@@ -294,7 +295,8 @@ impl<'a> ServiceReconciler<'a> {
         for affinity in self.netfilter.elements(SERVICES_TABLE, "affinity")? {
             if !parse_affinity(&affinity).is_some_and(|flow| self.planner.is_affinity_valid(&flow)) {
                 let data = Data::None;
-                // One transaction each, because any element may expire meanwhile.
+                // Delete each element in its own transaction, because any element may expire meanwhile and would fail the whole
+                // transaction.
                 let done =
                     self.netfilter
                         .commit(SERVICES_TABLE, vec![Entry { data, ..affinity }], Vec::new());

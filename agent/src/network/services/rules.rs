@@ -24,13 +24,13 @@ const ORIGINAL_NODE_PORT_KEY: &str = "ct original ip daddr & 0.0.0.0 . meta l4pr
 
 /// The chain that sends new connections to their Service.
 pub(super) const DISPATCH_CHAIN: &str = "lead";
-/// The verdict map in which schema level 15 agents keep the content of `fronts` and `size_lookup_chain`.
+/// The verdict map in which schema level 15 agents keep the content of the sets `fronts` and `sizes`.
 pub(super) const LEGACY_FRONTENDS_MAP: &str = "frontends";
 
-/// All sets and maps.
+/// The declarations of all sets and maps.
 ///
-/// `fronts` and `size_lookup_chain` are plain sets instead of one verdict map: whenever a verdict is added anywhere in the table, the kernel
-/// validates every element of every verdict map, which takes 9 ms for 10,000 Services.
+/// `fronts` and `sizes` are plain sets instead of one verdict map: whenever a verdict is added anywhere in the table, the kernel validates
+/// every element of every verdict map, which takes 9 ms for 10,000 Services.
 pub(super) const SETS: &str = "  set fronts { type ipv4_addr . inet_proto . inet_service; }
   set sizes { typeof ip daddr . meta l4proto . th dport . numgen random mod 1; }
   map outside { type ipv4_addr . inet_proto . inet_service : verdict; }
@@ -137,7 +137,8 @@ fn filter_chains(config: &NetworkConfig) -> [Chain; 8] {
         Chain::new("unknown", "goto deny"),
         Chain::base("unknown-in", "filter hook forward priority 0", &unknown),
         Chain::base("unknown-out", "filter hook output priority 0", &unknown),
-        // Runs before the FORWARD chain of iptables, where `forward` accepts the mark and the traffic of the bridge.
+        // This chain runs before the FORWARD chain of iptables, where the rules of the module `iptables` accept marked packets and the
+        // traffic of the bridge.
         Chain::base(
             "forwarded",
             "filter hook forward priority -10",
@@ -162,8 +163,8 @@ fn nat_chains(config: &NetworkConfig) -> [Chain; 6] {
     } = config;
     let gateway = gateway(*range);
     let passing = format!("ct status dnat ip saddr != {cluster} ip daddr {cluster} oifname != \"{bridge}\"");
-    // `firewall` drops packets from pods to a node's VXLAN port, including replies, so no client may be translated to that port.
-    // The kernel keeps a source port below 1024 in that range.
+    // The module `firewall` drops packets from pods to a node's VXLAN port, including replies, so SNAT must never choose that port as a
+    // client's source port. The kernel keeps a source port below 1024 in that range.
     let ports = format!("{}-65535", VXLAN_PORT + 1);
     // The table `inet bulkhead` uses the priorities -100 and 100 too; the first translation of an address wins.
     [

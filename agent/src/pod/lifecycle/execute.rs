@@ -86,7 +86,8 @@ pub(crate) async fn set_memory_protection(node: Arc<NodeContext>, uid: String, p
 }
 
 impl Actor {
-    /// Executes one step, whose effect appears in the next observation. `then` is the result of `plan::beside`.
+    /// Executes one step, whose effect appears in the next observation. `then` is the container whose work overlaps with this step; see
+    /// `plan::overlapping_container`.
     pub(crate) async fn execute(&mut self, step: &Step, then: Option<usize>) -> Result<(), StepError> {
         if !self.is_prepared(step) {
             self.discard_prepared().await;
@@ -148,7 +149,7 @@ impl Actor {
             if let Some(index) = then {
                 self.fetch_image(index);
             }
-            // The start of the sandbox repeats and reports a failure.
+            // Ignore a failure here. Starting the sandbox creates the files again and reports the error.
             match self.monitor {
                 Monitor::Absent => self.create_early_files(&pod).ok(),
                 _ => None,

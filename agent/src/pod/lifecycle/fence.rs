@@ -77,7 +77,7 @@ async fn forward_leases(
 ) {
     let mut client = None;
     loop {
-        // Read the lease first: every earlier decision, including the pod's removal, was written before it.
+        // Read the lease before the desired state. Every update that preceded this lease, including the pod's removal, is then visible.
         let until_ms = *lease.borrow_and_update();
         let wanted = desired.borrow().pod.is_some();
         let before = sent_ms.load(Ordering::Relaxed);

@@ -12,7 +12,7 @@ use crate::pod::monitor::{Client, MonitorError};
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "agent::pod::hold";
 
-/// The monitor discards the container when this is dropped, which includes the agent's death.
+/// A container that the monitor has built but not started. The monitor discards it when this value is dropped or the agent dies.
 #[derive(Debug)]
 pub(crate) struct HeldContainer(Client);
 
@@ -52,8 +52,8 @@ impl Actor {
         let Some(PreparedRun { result: Ok(made), .. }) = &mut self.prepared else {
             return Ok(());
         };
-        // A monitor opens the agent's descriptors by number. After a discarded hold, it could do so when they are already closed, and
-        // get another pod's files.
+        // Do not hold a container that needs the agent's descriptors. The monitor opens them by number, so after a discarded hold it could
+        // open a number that the agent has already reused for another pod's files.
         if !made.built.open_fds.is_empty() {
             return Ok(());
         }
@@ -81,7 +81,7 @@ impl Actor {
         };
         // The monitor responds after it has removed the container from the kernel.
         if let Err(error) = hold.0.close_and_read_reply().await {
-            // The watcher reports a monitor that has died.
+            // Only log the error. The task that watches the monitor reports it if the monitor has died.
             tracing::warn!(target: LOG_TARGET, uid = self.uid, %error, "a monitor did not confirm that it discarded a held container");
         }
     }

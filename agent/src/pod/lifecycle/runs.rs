@@ -338,7 +338,8 @@ impl Actor {
             },
         };
         let spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
-        // Otherwise it would count as succeeded, although its pod continues or it was never reported as running.
+        // A container that the agent stopped must not count as succeeded if its pod continues and would retry a failure, or if it was never
+        // reported as running because its postStart hook failed.
         let is_tried_again = spec.is_some_and(|spec| spec.restart_policy == "OnFailure");
         if run.stop.is_some()
             && self.record.stop_ms.is_none()
@@ -351,7 +352,7 @@ impl Actor {
             end.message = reason;
         }
         self.record.container(&name).record_termination(end, now());
-        // Reset first, because this step is not repeated if saving the record fails.
+        // Reset the runtime state before saving, because this step is not repeated if saving the record fails.
         reset_runtime_state(runtime_state_of(self, &container));
         // Save the termination before the monitor discards it.
         self.save_record().await?;

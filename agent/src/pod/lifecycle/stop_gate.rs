@@ -13,7 +13,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for the program to accept the last connections.
 const DRAIN_TIME: Duration = Duration::from_millis(300);
 
-/// No node routes to the pod once all nodes have reached this revision.
+/// The removal of a terminating pod from its Services. No node routes to the pod once all nodes have reached `revision`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EndpointRemoval {
     pub(crate) revision: u64,
@@ -22,7 +22,7 @@ pub(crate) struct EndpointRemoval {
 }
 
 impl EndpointRemoval {
-    /// Returns when to stop the pod. `unrouted_at` is when all nodes had reached the revision.
+    /// Returns when to stop the pod. `left_at` is the time at which all nodes had reached the revision, if they have.
     fn stops_at(&self, left_at: Option<Instant>) -> Instant {
         let latest = self.since + PROPAGATION_TIMEOUT;
         left_at.map_or(latest, |left_at| latest.min(left_at + DRAIN_TIME))

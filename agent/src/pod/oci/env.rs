@@ -64,9 +64,9 @@ impl EnvSources<'_> {
 /// The environment, and keys of ConfigMaps and Secrets that cannot be variables.
 #[derive(Debug, Default)]
 pub(crate) struct Environment {
-    /// In order; each name once.
+    /// The variables in order. Each name occurs once.
     variables: Vec<(String, String)>,
-    /// `NAMESPACE/NAME: key`
+    /// The keys that cannot be variable names, each as `NAMESPACE/NAME: key`.
     pub(crate) skipped: Vec<String>,
 }
 
@@ -85,7 +85,7 @@ impl Environment {
             .map(|(_, value)| value.as_str())
     }
 
-    /// NAME=VALUE.
+    /// Returns the variables as `NAME=VALUE` strings.
     pub(crate) fn lines(&self) -> Vec<String> {
         self.variables
             .iter()

@@ -123,8 +123,9 @@ fn may_transition_to(label: &str) -> io::Result<bool> {
     parse_access_decision(&answer, transition).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Reads `ALLOWED DECIDED AUDITALLOW AUDITDENY SEQNO FLAGS`; permissions count from 1 (Linux, security/selinux/selinuxfs.c,
-/// sel_write_access). Flag 1: the domain that asks is permissive.
+/// Parses the kernel's response `ALLOWED DECIDED AUDITALLOW AUDITDENY SEQNO FLAGS` and returns whether it grants `permission`, which counts
+/// from 1 (Linux, security/selinux/selinuxfs.c, sel_write_access). Flag 1 means that the source domain is permissive, which also counts as
+/// granted.
 fn parse_access_decision(answer: &str, permission: u32) -> Option<bool> {
     let words: Vec<&str> = answer.trim_end_matches('\0').split_whitespace().collect();
     let allowed = u32::from_str_radix(words.first()?, 16).ok()?;

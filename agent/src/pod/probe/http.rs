@@ -33,7 +33,7 @@ const REQUESTS_MAX: usize = 10;
 const BODY_BYTES_MAX: usize = 10 << 10;
 /// The maximum number of header lines in a response; more is an error.
 const HEADERS_MAX: usize = 1_000;
-/// Servers recognize probes by the prefix `kube-probe/`, and exempt them from authentication and redirects.
+/// The `User-Agent` of probes. Servers recognize probes by the prefix `kube-probe/`, and exempt them from authentication and redirects.
 const PROBE_USER_AGENT: HeaderValue = HeaderValue::from_static("kube-probe/1.34 bulkhead-probe");
 
 /// A response whose body has not been read yet.
@@ -250,7 +250,7 @@ where
         .await
         .map_err(failed)?;
     let connection = tokio::spawn(async move {
-        // The request fails with the same error.
+        // Only log a connection error, because the request fails with the same error.
         if let Err(error) = connection.await {
             tracing::trace!(%error, "a probe's connection ended");
         }
@@ -273,7 +273,8 @@ fn chain(error: &hyper::Error) -> String {
     runtime::monitor::error_chain(error)
 }
 
-/// Like Kubernetes' probes (`InsecureSkipVerify`), this checks that a container responds, not its identity.
+/// A TLS configuration that accepts any certificate. Like Kubernetes' probes (`InsecureSkipVerify`), a probe checks that a container
+/// responds, not its identity.
 static UNVERIFIED: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
     let mut config = rpc::unverified_tls::client_config();
     config.resumption = rustls::client::Resumption::disabled(); // each probe does a full handshake

@@ -8,7 +8,7 @@ use http::Uri;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
     tls: bool,
-    /// Without the brackets of an IPv6 address.
+    /// The host name or address. An IPv6 address is stored without its brackets.
     host: String,
     port: u16,
     /// Path and query as they are sent.

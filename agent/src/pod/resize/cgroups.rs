@@ -54,7 +54,8 @@ impl ResizeBlocker {
         }
     }
 
-    /// Compares without the current usage, which would otherwise cause a status update and a Raft entry at every retry.
+    /// Whether two blockers are equal except for the current memory usage. Comparing the usage would cause a status update and a Raft entry
+    /// at every retry.
     pub(super) fn is_same_cause(&self, other: &ResizeBlocker) -> bool {
         match (self, other) {
             (

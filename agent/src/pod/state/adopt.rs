@@ -320,7 +320,7 @@ impl Actor {
                 let runs = match &self.monitor {
                     Monitor::Up { .. } => self.run_state(&id).is_some_and(|run| run.exit.is_none()),
                     Monitor::Absent => false,
-                    // Unknown until the monitor's remains are removed.
+                    // Assume that the container runs until the monitor responds or its remains are removed.
                     Monitor::Starting(_) | Monitor::Dead => true,
                 };
                 if runs {
@@ -550,7 +550,7 @@ impl Actor {
     }
 }
 
-/// `back-off 2s restarting failed container; next try at 12:00:03` (UTC).
+/// Formats a message such as `back-off 2s restarting failed container; next try at 12:00:03`. The time is in UTC.
 fn back_off_message(delay_ms: i64, retry_at_ms: i64) -> String {
     let seconds = delay_ms / 1_000;
     let at = jiff::Timestamp::from_millisecond(retry_at_ms).map(|at| at.strftime("%H:%M:%S").to_string());

@@ -154,7 +154,8 @@ fn container_record(status: &ContainerStatus) -> ContainerRecord {
         image_id: status.image_id.clone(),
         ..Termination::default()
     };
-    // The last state of a waiting container is its newest run. Otherwise it is the run before.
+    // For a waiting container, the status's last state describes its newest run. For any other container, it describes the run before the
+    // newest.
     let last_number = match state.waiting {
         Some(_) => number,
         None => number.saturating_sub(1),

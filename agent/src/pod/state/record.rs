@@ -17,7 +17,8 @@ use crate::pod::plan::Signal;
 
 /// The number of terminations kept per container. The status shows the last two.
 const TERMINATIONS_MAX: usize = 2;
-/// A smaller difference between the two clocks is not a clock change, because they are never read at the same instant.
+/// The smallest difference between the wall clock and the monotonic clock that counts as a clock change. Smaller differences occur because
+/// the clocks are never read at the same instant.
 const CLOCK_JUMP_MS_MIN: i64 = 1_000;
 
 /// The record of one pod.
@@ -35,7 +36,7 @@ pub(crate) struct PodRecord {
     /// The address that it released when it finished.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_address: Option<Ipv4Addr>,
-    /// By name.
+    /// The records of the pod's containers, by name.
     pub(crate) containers: BTreeMap<String, ContainerRecord>,
     /// The status of each condition and its transition time, by type.
     pub(crate) conditions: BTreeMap<String, ConditionRecord>,
@@ -55,7 +56,7 @@ pub(crate) struct PodRecord {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Eviction {
     pub(crate) since_ms: i64,
-    /// An empty reason means `Evicted`.
+    /// The reason in the pod's status. An empty string means `Evicted`.
     pub(crate) reason: String,
     pub(crate) message: String,
     /// The cause was node pressure, not one of the pod's own limits.
@@ -131,7 +132,7 @@ pub(crate) struct Termination {
     pub(crate) number: u32,
     pub(crate) code: i32,
     pub(crate) signal: Option<i32>,
-    /// Completed, Error, OOMKilled, StartError, ContainerStatusUnknown, Fenced.
+    /// One of Completed, Error, OOMKilled, StartError, ContainerStatusUnknown and Fenced.
     pub(crate) reason: String,
     pub(crate) message: String,
     pub(crate) started_ms: i64,

@@ -98,7 +98,7 @@ pub(crate) fn rebuild_ledger(ledger: &Ledger, settings: &Settings) -> Result<usi
         recovered += usize::from(rebuild_pod(ledger, &uid, &Paths::new(settings, &uid), address)?);
     }
     if ledger.damage().is_some() || recovered > 0 {
-        // The volumes belong to this cluster. Without a note they would be offered for reattachment.
+        // The volumes belong to this cluster. Without a state in the ledger they would count as inherited and be offered for reattachment.
         for uid in fs_util::list_subdirectories(&settings.volumes_dir())
             .iter()
             .filter(|name| !name.starts_with('.'))
@@ -186,7 +186,7 @@ fn rebuild_pod(
     let Some(mut pod) = pod.filter(|pod| !has_record && pod.spec.is_some()) else {
         return Ok(false);
     };
-    // The controller sends every pod whose version the agent does not have.
+    // Clear the resource version, so that the controller sends the current pod again.
     pod.metadata.get_or_insert_default().resource_version.clear();
     let record = checkpoint.map(|checkpoint| serde_json::to_vec(&checkpoint.record));
     let record = record.transpose().map_err(|error| LedgerError::Damaged {

@@ -124,7 +124,7 @@ pub(crate) fn build_status(facts: &StatusInputs<'_>, record: &mut PodRecord) -> 
         container_statuses: main,
         ephemeral_container_statuses: ephemeral,
         nominated_node_name: String::new(),
-        // The controller derives it from the spec.
+        // The controller derives the QoS class from the spec.
         qos_class: String::new(),
         observed_generation: facts.pod.metadata.as_ref().map_or(0, |meta| meta.generation),
     }

@@ -134,10 +134,12 @@ pub(super) fn payload(
     Ok(payload)
 }
 
-/// | crash          | what a reader sees            | the next call                        |
-/// |----------------|-------------------------------|--------------------------------------|
-/// | before rename  | the old content               | makes a new directory, removes others |
-/// | after rename   | the new content               | adds links that are missing          |
+/// Writes the payload to the volume and switches readers to it atomically.
+///
+/// | crash | readers see | the next call |
+/// |---|---|---|
+/// | before `..data` is replaced | the old contents | creates a new directory and removes the others |
+/// | after `..data` is replaced | the new contents | adds the missing links |
 pub(super) fn write(
     path: &Path,
     payload: &Payload,
@@ -243,7 +245,7 @@ fn is_up_to_date(directory: &Path, payload: &Payload, mount_points: &[PathBuf]) 
         })
 }
 
-/// Only the agent writes to the directory, so the manifest's paths bound the recursion.
+/// Counts the files in a tree. Only the agent writes to the directory, so the manifest's paths bound the recursion.
 fn count_files(directory: &Path) -> io::Result<usize> {
     let mut count = 0;
     for entry in fs::read_dir(directory)? {

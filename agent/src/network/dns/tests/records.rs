@@ -173,14 +173,14 @@ fn records_match_the_kubernetes_dns_specification() {
     let zone = zone();
     let headless = "headless.default.svc.cluster.local";
     let table: &[(&str, Rtype, Rcode, &[&str])] = &[
-        // 2.2
+        // Section 2.2 of the specification.
         (
             "dns-version.cluster.local",
             Rtype::TXT,
             Rcode::NOERROR,
             &["dns-version.cluster.local 5 IN TXT \"1.1.0\""],
         ),
-        // 2.3.1 to 2.3.3
+        // Sections 2.3.1 to 2.3.3.
         (
             "kubernetes.default.svc.cluster.local",
             Rtype::A,
@@ -201,7 +201,7 @@ fn records_match_the_kubernetes_dns_specification() {
             Rcode::NOERROR,
             &["1.0.3.10.in-addr.arpa 5 IN PTR kubernetes.default.svc.cluster.local"],
         ),
-        // 2.4.1 to 2.4.3
+        // Sections 2.4.1 to 2.4.3.
         (
             headless,
             Rtype::A,
@@ -234,7 +234,7 @@ fn records_match_the_kubernetes_dns_specification() {
             &["100.0.244.10.in-addr.arpa 5 IN PTR my-pet.headless.default.svc.cluster.local"],
         ),
         ("idle.default.svc.cluster.local", Rtype::A, Rcode::NXDOMAIN, &[]),
-        // 2.6, for existing pods
+        // Section 2.6, for existing pods only.
         (
             "10-244-0-101.default.pod.cluster.local",
             Rtype::A,

@@ -39,8 +39,8 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
-    /// For any events, the plan converges (`settle`), starts no container twice, stops only running containers (`apply`), kills none before
-    /// its grace period expires, and a deletion leaves nothing.
+    /// For any events, the plan converges (`run_until_idle`), starts no container twice, stops only running containers (`apply`), kills
+    /// none before its grace period expires, and a deletion leaves nothing.
     #[test]
     fn plan_always_converges_and_deletion_leaves_nothing(
         init in 0usize..3,

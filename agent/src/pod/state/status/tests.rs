@@ -315,7 +315,7 @@ fn evicted_pod_is_failed_once_no_container_runs() {
     ];
     let status = status_of(&pod, &facts, RestartPolicy::Always, &mut record);
     assert_eq!((&*status.phase, &*status.reason), ("Running", ""));
-    // However they ended, and those too that never began.
+    // The pod is Failed even if its containers exited successfully or never started.
     for live in [CurrentState::Terminated(end(0, 0)), waiting("ContainerCreating")] {
         let facts = [
             input(false, CurrentState::Terminated(end(0, 0))),
