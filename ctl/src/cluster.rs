@@ -30,7 +30,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Objects per page. All pages of a list have the same revision.
 const PAGE_SIZE: u32 = 500;
 
-/// How often a list restarts because its revision has expired.
+/// The maximum number of times that a list restarts because its revision has expired.
 const LIST_RESTARTS_MAX: u32 = 4;
 
 /// The delay before the first retry. It doubles with each retry.
@@ -262,7 +262,8 @@ impl Cluster {
                     // The controller has stopped or crashed. Another one resumes at the same revision.
                     Ok(None) => break,
                     Err(status) if error::is_connection_lost(&status) => break,
-                    // The revision is too old, or for events it belongs to another member. The next watch lists all objects again.
+                    // The revision is too old or, in a watch of Event objects, belongs to another member. The next watch lists all objects
+                    // again.
                     Err(status) if status.code() == Code::OutOfRange => {
                         revision = 0;
                         break;
@@ -280,12 +281,13 @@ impl Cluster {
                 } else {
                     shown.insert(uid, now)
                 };
-                // Only the objects of the initial list have no revision.
+                // A change without a revision belongs to the initial list of a restarted watch. Show it only if this version of the object
+                // has not been shown yet.
                 if change.revision > 0 || before < Some(now) {
                     show(object, is_deleted)?;
                 }
             }
-            // A terminating controller may still accept each watch and close it immediately.
+            // Pause before the next watch, because a terminating controller may still accept each watch and close it immediately.
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

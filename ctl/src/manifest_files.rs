@@ -153,7 +153,7 @@ fn parse(
     let mut definitions = custom_resources::cached_crds();
     let word = Kind::CustomResourceDefinition.as_str().as_bytes();
     for (name, bytes) in files {
-        // The search avoids parsing a file twice.
+        // Collect CRDs only from files that contain the kind's name, so that the other files are not parsed twice.
         if bytes.windows(word.len()).any(|part| part == word) {
             read::collect_definitions(name, bytes, &mut definitions);
         }

@@ -27,7 +27,7 @@ pub(crate) async fn resolve_pod(
     let chosen = pods
         .iter()
         .find(|pod| is_ready(pod))
-        // For a finished Job, the last attempt.
+        // If no pod is ready, use the newest one. For a finished Job, that is the last attempt.
         .or_else(|| pods.iter().rev().max_by_key(|pod| creation_time(pod)))
         .and_then(|pod| pod.metadata.as_ref())
         .ok_or_else(|| CtlError::rejected(format!("{reference} has no pods")))?;
@@ -52,7 +52,8 @@ pub(crate) async fn resolve_container(
         return Ok(named);
     }
     let key = target::key(Kind::Pod, &cluster.namespace, pod.to_owned());
-    // A user who may read logs may lack permission to read pods. The actual call reports all other errors.
+    // Ignore errors here: a user who may read logs may lack permission to read pods, and the caller's own API call reports all other
+    // errors.
     if let Ok(Some(pod)) = cluster.get(key).await.map(object::into::<Pod>)
         && let Some(chosen) = default_container_notice(&pod)
     {

@@ -28,7 +28,7 @@ pub(crate) async fn until(
     until_from(None, cluster, key, description, seconds, out, evaluate).await
 }
 
-/// As [`until`]. If `initial_list` is set, it replaces the initial list.
+/// As [`until`]. If `initial_list` is set, it is used instead of the first list call.
 async fn until_from(
     mut initial_list: Option<ListResponse>,
     cluster: &Cluster,

@@ -112,9 +112,10 @@ const CONTROLLERS: [&str; 5] = ["cpuset", "cpu", "io", "memory", "pids"];
 /// The descriptors that a process needs to enter a cgroup: the `tasks` files for v1, and the directory for clone3 for v2.
 #[derive(Debug)]
 pub struct EntryFds {
-    /// Open for writing. The single-threaded child writes "0" to each file, which avoids a kernel lock.
+    /// The v1 `tasks` files, open for writing. The single-threaded child moves itself by writing "0" to each file, which avoids a kernel
+    /// lock.
     pub tasks: Vec<OwnedFd>,
-    /// For `CLONE_INTO_CGROUP`.
+    /// The v2 directory, for clone3's `CLONE_INTO_CGROUP`.
     pub unified: Option<OwnedFd>,
 }
 

@@ -55,7 +55,7 @@ pub fn exec_in_cgroup(
     let (kinds, user) =
         differing_namespaces(target.pid).map_err(host("inspect the container's namespaces"))?;
     if kinds & libc::CLONE_NEWNS == 0 && !options.shared_mounts {
-        // Otherwise the process would get the caller's root.
+        // Fail, because without the container's mount namespace the process would run in the caller's root file system.
         return Err(host("enter the container's mount namespace")(
             io::Error::from_raw_os_error(libc::ESRCH),
         ));

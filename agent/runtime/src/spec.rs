@@ -176,7 +176,7 @@ pub enum Rootfs {
 pub struct LogSpec {
     /// The current log file. Rotated files get a timestamp suffix.
     pub path: PathBuf,
-    /// Rotate when it would grow beyond this, in bytes.
+    /// The maximum size of one file, in bytes. The log is rotated before it would exceed this size.
     pub bytes_max: u64,
     /// How many files to keep, the current one included.
     pub files_max: u32,

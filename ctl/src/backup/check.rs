@@ -18,7 +18,7 @@ const READ_BYTES: usize = 256 << 10;
 /// A backup that passed verification.
 #[derive(Debug)]
 pub(crate) struct VerifiedBackup {
-    /// Its description.
+    /// The backup's header, which describes its content.
     pub(crate) start: BackupStart,
     /// The id of its key.
     pub(crate) key: KeyId,
@@ -113,7 +113,7 @@ fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<(), CheckError> {
     });
     let state = State::decode(records);
     if let Some(cause) = failed {
-        return Err(cause.into()); // why the state ended too early
+        return Err(cause.into()); // this read error explains why the records ended too early
     }
     if !sealed {
         check_header(reader.start(), &state?)?;

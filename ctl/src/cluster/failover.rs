@@ -17,8 +17,8 @@ use super::{Api, Cluster, MESSAGE_BYTES_MAX, RETRY_DELAY, is_tls_rejection};
 use crate::bearer::BearerInterceptor;
 use crate::error;
 
-/// How long a call is retried after its response was lost. This is longer than a terminating member drains calls (5 s). It is shorter
-/// than a member waits for a leader (10 s), so the error that there is no leader is final.
+/// How long a call is retried after its response was lost. This is longer than the time for which a terminating member drains calls (5 s).
+/// It is shorter than the time for which a member waits for a leader (10 s), so a "no leader" error is not retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay before a call is also sent to another controller. It is many times the duration of a read in a busy cluster.
 const HEDGE_DELAY: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2_000 });
@@ -79,7 +79,7 @@ impl Cluster {
         let began = Instant::now();
         let mut pause = RETRY_DELAY;
         let ask = async |member: Connection, after: Duration| {
-            // Even a zero timer waits until the next whole millisecond.
+            // Skip the timer if there is no delay, because even a zero timer waits until the next whole millisecond.
             if !after.is_zero() {
                 tokio::time::sleep(after).await;
             }

@@ -32,7 +32,7 @@ pub(crate) struct AttachArgs {
 pub(crate) async fn run(args: AttachArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let name = pods::resolve_pod(cluster, &args.pod, out).await?;
     let key = target::key(Kind::Pod, &cluster.namespace, name.clone());
-    // A user who may attach may lack permission to read pods. The actual call reports all other errors.
+    // Ignore errors here: a user who may attach may lack permission to read pods, and the attach call reports all other errors.
     let pod = cluster.get(key).await.ok().and_then(object::into::<Pod>);
     let container = pod
         .as_ref()

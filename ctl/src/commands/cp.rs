@@ -325,7 +325,7 @@ impl RemoteContainer<'_> {
                         return; // the program has exited and reports the cause
                     }
                 }
-                // A failed send means the same here.
+                // If this send fails, the program has exited too, and its exit status reports the cause.
                 drop(to.send(frame(Input::CloseStdin(true))).await);
             });
         }
@@ -393,7 +393,7 @@ impl ExecResult {
 fn local_destination(to: &Path, name: Option<&str>) -> io::Result<Destination> {
     let is_directory = to.is_dir();
     let Some(name) = name else {
-        // Copies the content of a directory.
+        // Without a name, the source directory's content is copied directly into `to`.
         if !is_directory {
             fs::create_dir(to)?;
         }

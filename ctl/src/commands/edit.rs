@@ -109,7 +109,7 @@ async fn save(draft: &str, key: &Key, live: &Object, cluster: &Cluster) -> Resul
                 target::display_key(key),
                 object::meta(&now).resource_version
             );
-            // A user who has entered the latest resourceVersion has seen that version.
+            // If the user has entered the latest resourceVersion, they have seen the concurrent change, so the save proceeds.
             if object::meta(&edited).resource_version != object::meta(&now).resource_version {
                 return Err(CtlError::rejected(message));
             }

@@ -245,7 +245,7 @@ fn latest_revision(objects: &[Object]) -> u64 {
 /// Prints objects in the selected format. `one` is true if a single object was named, as opposed to a list with one item.
 fn print(args: &GetArgs, objects: &[Object], one: bool, out: &mut Output) -> Result<(), CtlError> {
     match &args.output {
-        // One document for each object, like the changes that follow.
+        // With `--watch`, print one YAML document for each object instead of a List, to match the changes that follow.
         Some(OutputFormat::Yaml) if args.watch => objects
             .iter()
             .try_for_each(|object| out.data(&format!("---\n{}", custom_resources::to_yaml(object)))),

@@ -125,7 +125,7 @@ async fn resume_stream(cluster: &Cluster, request: &LogsRequest) -> Result<Strea
             Ok(chunks) => return Ok(chunks),
             Err(status) => status,
         };
-        // An agent that has just started adopts its pods one by one.
+        // NotFound is transient too, because an agent that has just started adopts its pods one by one.
         let is_transient = error::is_connection_lost(&status)
             || error::is_older_controller(&status)
             || status.code() == Code::NotFound;

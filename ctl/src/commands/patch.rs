@@ -77,7 +77,7 @@ fn apply_patch(object: &mut Object, patch: &Value, patch_type: How) -> Result<()
             "the patch: status: cannot be patched, because only the cluster writes it",
         ));
     }
-    // YAML has one field per line, so an error can name its position.
+    // Parse the result as YAML, which has one field per line, so that an error can name the field's position.
     let text = model::write::value_yaml(&value);
     let after = update::parse_modified("patched", text.as_bytes(), &before)?;
     if after != before {

@@ -117,7 +117,8 @@ pub(crate) async fn run(args: PortForwardArgs, cluster: &Cluster, out: &mut Outp
                 };
                 let why = error::status_messages(&status).join("; ");
                 out.note(format_args!("an error occurred forwarding {local} -> {remote}: {why}"));
-                // An agent that has just started may not know its pods yet.
+                // NotFound does not prove that the pod was deleted, because an agent that has just started may not know its pods yet. Check
+                // the pod in the API.
                 if status.code() == Code::NotFound {
                     let now = cluster.find(key.clone()).await?;
                     if now.is_none_or(|now| object::meta(&now).uid != meta.uid) {

@@ -1,4 +1,4 @@
-//! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`. Only `set_paused` and `resume` are limited to Deployments.
+//! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`. Only `pause` and `resume` are limited to Deployments.
 
 use clap::Subcommand;
 use model::rules::Progress;

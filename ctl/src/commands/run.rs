@@ -164,7 +164,7 @@ pub(crate) async fn run(
         status: None,
     };
     let mut options = args.made;
-    // Only the program's own output is printed.
+    // In an attached session, print only the program's own output, without a message about the created pod.
     options.is_silent =
         args.session.is_requested() && !options.is_client_dry_run() && !options.is_server_dry_run();
     let service = args

@@ -242,7 +242,7 @@ fn release_uid_ranges(layout: &Layout) -> Result<(), CtlError> {
         }
     }
     match std::fs::remove_dir(&directory) {
-        // The directory may hold another cluster's claim, or an agent may be creating one.
+        // A non-empty directory is not an error: it may hold another cluster's claim, or an agent may be creating one.
         Err(error)
             if !matches!(
                 error.kind(),

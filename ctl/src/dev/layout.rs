@@ -98,9 +98,9 @@ pub(super) struct Process {
     pub(super) log: PathBuf,
     /// The program and its arguments, for a restart.
     pub(super) command: Vec<String>,
-    /// Its network namespace; `None` for that of `ctl`.
+    /// The process's network namespace; `None` if it runs in the namespace of `ctl`.
     pub(super) netns: Option<PathBuf>,
-    /// The parent of its pods' cgroups.
+    /// For an agent, the parent cgroup of its pods.
     pub(super) cgroup: Option<String>,
 }
 

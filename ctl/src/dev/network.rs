@@ -67,7 +67,7 @@ pub(super) async fn existing_routes(bridge: &str) -> Result<Vec<ExistingRoute>, 
         .await
         .map_err(netlink_error(what))?;
     let mut taken = Vec::new();
-    // The other tables hold local addresses and policy routes.
+    // Only the main table counts. The other tables hold local addresses and policy routes.
     for route in routes
         .iter()
         .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN)

@@ -164,7 +164,7 @@ impl Startup<'_> {
         }
         let client_config = Config::read(config)?;
         let context = match client_config.context(Some(&self.layout.name), config) {
-            // The context's certificate may have been renewed since `init`.
+            // Keep the user's existing context, because its certificate may have been renewed since `init`.
             Ok(context) if kept.is_some() => context.clone(),
             _ => self.admin_context()?,
         };

@@ -69,7 +69,7 @@ enum MtimePolicy {
 }
 
 fn unpack(input: impl Read, directory: &Path, times: MtimePolicy) -> io::Result<()> {
-    // Otherwise the directory would be created, and a typo would go unnoticed.
+    // Require an existing directory. Otherwise unpacking would create it, and a typo in the path would go unnoticed.
     if !fs::metadata(directory).map_err(with_path(directory))?.is_dir() {
         return Err(with_path(directory)(io::ErrorKind::NotADirectory.into()));
     }

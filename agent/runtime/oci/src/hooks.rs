@@ -358,7 +358,8 @@ fn spawn(
         else {
             return fail(become_hook());
         };
-        // Joining a PID namespace applies only to children, so the hook is another child, which dies with this process.
+        // Joining a PID namespace affects only the children of a process. This process therefore spawns the hook as its own child, which is
+        // killed if this process dies.
         let enter = || -> io::Result<i32> {
             if *kinds != 0 {
                 process::setns(*target, *kinds)?;

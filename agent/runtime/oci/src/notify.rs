@@ -151,7 +151,7 @@ fn create_directory(directory: &Path, label: Option<String>) -> io::Result<()> {
 
 fn bind(directory: &Path) -> io::Result<UnixDatagram> {
     let held = fs::File::open(directory)?;
-    // A socket address holds only 108 bytes.
+    // Reach the directory through its descriptor, because a socket address holds only 108 bytes.
     let path = format!("/proc/self/fd/{}/{SOCKET}", held.as_raw_fd());
     match fs::remove_file(&path) {
         // An interrupted `start` may have left a socket behind.
@@ -203,7 +203,7 @@ impl ReadinessSocket {
             return Ok(false);
         }
         if let Err(error) = self.send_ready(main) {
-            // The program keeps running regardless.
+            // Only warn, because the container's program keeps running even if the notification is lost.
             self.log.warn(&format!(
                 "failed to forward readiness to {NOTIFY_SOCKET_VARIABLE} {:?}: {error}",
                 self.manager

@@ -107,7 +107,8 @@ impl StateDirectory {
     pub(super) fn create(root: &Path, id: &str) -> Result<Self, OciError> {
         DirBuilder::new()
             .recursive(true)
-            // The sticky bit protects it from periodic cleanup of the session's directory (XDG Base Directory Specification).
+            // The sticky bit protects the state root from periodic cleanup of the session's runtime directory (XDG Base Directory
+            // Specification).
             .mode(0o1700)
             .create(root)
             .map_err(file_error("create", root))?;

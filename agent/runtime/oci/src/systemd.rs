@@ -1,10 +1,10 @@
 //! The systemd cgroup manager, which requests a transient scope for each container over D-Bus.
 //!
-//! `Unit` identifies the scope, and `start`, `set_limits` and `stop` are the requests. `properties` passes the limits to systemd, so
-//! that its own cgroup writes do not undo the runtime's. `wire` is the D-Bus encoding and `bus` is the connection. The client is
-//! built in, because zbus would add 800 KiB and threads to a single-threaded 5 MiB runtime, for five methods and one signal.
+//! `Unit` identifies the scope, and `start`, `set_limits` and `stop` are the requests. `properties` passes the limits to systemd, so that
+//! its own cgroup writes do not undo the runtime's. `wire` is the D-Bus encoding and `bus` is the connection. The client is built in,
+//! because zbus would add 800 KiB and threads to a single-threaded 5 MiB runtime, for five methods and one signal.
 //!
-//! A scope needs an initial process, but the container must start inside the scope. A `Holder`, a child that waits for the
+//! A scope needs an initial process, but the container must start inside the scope. A `ScopePlaceholder`, a child that waits for the
 //! runtime to exit, therefore occupies the scope until the container exists.
 
 mod bus;
@@ -121,7 +121,7 @@ impl Unit {
             session: None,
         };
         let named = |text: &str, end: &str| {
-            // systemd.unit(5): letters, digits and ":-_.\\"; no "@" of templates.
+            // systemd.unit(5) allows letters, digits and ":-_.\\" in a unit name. The "@" of template units is rejected.
             let good = |byte: u8| byte.is_ascii_alphanumeric() || b":-_.\\".contains(&byte);
             text.len() <= NAME_BYTES_MAX
                 && text.len() > end.len()
@@ -145,8 +145,8 @@ impl Unit {
         Ok(unit)
     }
 
-    /// Returns the scope's cgroup path; `a-b.slice` is below `a.slice` (systemd.slice(5)). For a user instance, the path is
-    /// relative to that instance's cgroup: see `Holder::cgroup`.
+    /// Returns the scope's cgroup path; `a-b.slice` is below `a.slice` (systemd.slice(5)). For a user instance, the path is relative to
+    /// that instance's cgroup: see `ScopePlaceholder::cgroup`.
     pub fn path(&self) -> PathBuf {
         let mut path = PathBuf::from("/");
         let base = self.slice.strip_suffix(".slice").unwrap_or(&self.slice);

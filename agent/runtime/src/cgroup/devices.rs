@@ -184,7 +184,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Interprets the instructions that `program` emits.
+    /// Interprets the instructions that `compile_program` emits.
     fn run(program: &[Instruction], kind: i32, access: i32, major: i32, minor: i32) -> bool {
         let mut registers = [0i64; 11];
         let mut at = 0usize;

@@ -177,7 +177,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Polls until `reached` returns true, for at most STATE_WAIT. The kernel sends no notification for these changes.
+    /// Polls until `reached` returns true, for at most `FREEZE_TIMEOUT`. The kernel sends no notification for these changes.
     fn wait_until(
         &self,
         action: &'static str,

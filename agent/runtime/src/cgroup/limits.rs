@@ -10,9 +10,9 @@ use super::{Cgroup, CgroupError, devices, read_if_exists, write, write_reusing_f
 /// Whether the cgroup is new. Device rules can be replaced only before the cgroup has children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LimitPhase {
-    /// By `Cgroup::create`.
+    /// `Cgroup::create` sets the initial limits.
     Creation,
-    /// By `Cgroup::update`.
+    /// `Cgroup::update` changes the limits of an existing cgroup.
     Update,
 }
 
@@ -231,7 +231,7 @@ impl Cgroup {
         if let Some(tcp) = memory.kernel_tcp().filter(|tcp| *tcp != 0) {
             self.write_controller_file("memory", "memory.kmem.tcp.limit_in_bytes", &tcp.to_string())?;
         }
-        // `kernel`: the specification deprecates it and the kernel ignores what is written.
+        // The `kernel` memory limit is not written: the specification deprecates it, and the kernel ignores the value.
         Ok(())
     }
 

@@ -47,7 +47,7 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Like `file`, for a controller that exists only in v1.
+    /// Like `controller_file`, for a controller that exists only in v1.
     fn file_v1(&self, controller: &str, name: &str) -> Result<std::path::PathBuf, CgroupError> {
         if self.layout.is_v2() {
             return Err(CgroupError::Unsupported {

@@ -123,8 +123,8 @@ fn run_privileged_steps(plan: &Plan) -> Result<(), StepFailure> {
     if let Some(cpus) = &plan.initial_cpus {
         in_step(Step::Affinity, 0, cpus.apply())?;
     }
-    // Enter the cgroup first, so that all work is charged to the container. "0" means the writer and takes no lock (Linux 5.5
-    // and later).
+    // Enter the cgroup first, so that all work is charged to the container. Writing "0" moves the writing thread, and the kernel takes no
+    // lock for that (Linux 5.5 and later).
     for (index, tasks) in plan.cgroup_fds.tasks.iter().enumerate() {
         in_step(Step::EnterCgroup, index, fd::write(tasks.as_fd(), b"0"))?;
     }
@@ -184,8 +184,8 @@ fn set_up_and_exec(plan: &Plan, status: BorrowedFd<'_>) -> Result<(), StepFailur
     exec_program(plan, terminal, status)
 }
 
-/// Joins a new session keyring with the process's label. keycreate(7) applies to keys created afterwards. It is reset here,
-/// because the program must start without a key label.
+/// Joins a new session keyring that has the process's SELinux label. The `keycreate` attribute labels all keys that are created afterwards,
+/// so it is cleared again here: the program must start without a key label.
 fn join_keyring(plan: &Plan) -> Result<(), StepFailure> {
     const KEYCREATE: &CStr = c"thread-self/attr/keycreate";
     let Some(label) = &plan.process.key_label else {

@@ -8,7 +8,7 @@ use super::plan_types::{self, Plan};
 use super::status_record::{Step, StepFailure};
 use super::{StartError, proc_mounts, process_plan};
 
-/// Names for messages about a process.
+/// The program and the working directory of a process, for error messages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ProcessNames {
     pub(crate) program: String,

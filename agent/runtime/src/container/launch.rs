@@ -14,7 +14,7 @@ use super::seccomp_agent::SeccompAgent;
 use super::status_record::{self, StatusRecord};
 use super::{HookCallback, RunningProcess, StartError, child, host_error, net_devices};
 
-/// A record from the container's process that arrived before the helper reported the PID.
+/// A record from the container's process that arrived before the helper (the intermediate child) reported the PID.
 type EarlyRecord = (StatusRecord, Option<OwnedFd>);
 
 /// Runs a plan. On error, no process is left behind.
@@ -42,7 +42,8 @@ pub(crate) fn launch(
         }
     });
     let child = spawned.map_err(host_error("start a process in the container's cgroup"))?;
-    // The parent's copies would keep the container's mounts alive and its pipe ends open.
+    // Close the parent's copies of the child's descriptors: this socket now, and those in `plan` below. They would keep the container's
+    // mounts alive and its pipe ends open.
     drop(theirs);
     let explain = FailureContext::new(&plan, names);
     if let Some(ids) = &plan.ids {
@@ -100,8 +101,8 @@ pub(crate) fn launch(
     }
 }
 
-/// Returns the PID of the container's process, which the helper reports before it exits. Both processes run concurrently, so
-/// records that arrive before the PID are stored in `early`.
+/// Returns the PID of the container's process, which the helper (the intermediate child) reports before it exits. Both processes run
+/// concurrently, so records that arrive before the PID are stored in `early`.
 fn receive_pid(
     ours: &OwnedFd,
     helper: i32,

@@ -21,7 +21,7 @@ pub struct MountOptions {
     pub recursive: AttributeChange,
     /// The `MS_*` propagation type, and whether it is recursive.
     pub propagation: Option<(u64, bool)>,
-    /// `idmap` or `ridmap` (true).
+    /// `Some(false)` for `idmap`, and `Some(true)` for its recursive form `ridmap`.
     pub idmap: Option<bool>,
     /// Initialize a tmpfs with the image's files at the mount point.
     pub copy_up: bool,

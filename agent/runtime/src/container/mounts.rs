@@ -44,7 +44,7 @@ pub(super) struct MountContext<'a> {
     pub(super) label: Option<&'a str>,
     /// Devices that mknod could not create and that must be bind-mounted, in the order of `plan`'s mounts.
     pub(super) bind_devices: RefCell<Vec<devices::BindDevice>>,
-    /// The /dev that [`dev_ahead`] pre-created for these IDs.
+    /// The /dev that [`precreate_dev`] created for these IDs.
     pub(super) precreated_dev: Cell<Option<OwnedFd>>,
     /// Read-only bind mounts in which the child may need to create other mount points. They become read-only last.
     pub(super) deferred_readonly: Vec<PathBuf>,

@@ -26,7 +26,7 @@ pub(crate) struct Interface {
 /// Maximum number of interfaces per container.
 const COUNT_MAX: usize = 256;
 
-/// net/core/dev.c, dev_valid_name; runtime-spec 1.2.1, config-linux.md, Network Devices.
+/// Validates an interface name. See Linux, net/core/dev.c, dev_valid_name, and runtime-spec 1.2.1, config-linux.md, Network Devices.
 fn validate_name(field: &str, name: &str) -> Result<CString, StartError> {
     let sane = !name.is_empty()
         && name.len() < libc::IFNAMSIZ

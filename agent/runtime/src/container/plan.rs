@@ -191,8 +191,9 @@ pub(super) fn plan(
     }
     let own_network = own(libc::CLONE_NEWNET) || namespaces.joins_other(linux, libc::CLONE_NEWNET)?;
     let interfaces = net_devices::plan(linux, own_network)?;
-    // An overlay's options are host paths, which the child resolves after attaching the root, so the root must not cover them.
-    // Use the bundle's path only in these cases, because the root user of a user namespace may lack access to the bundle.
+    // Choose where the root is attached until the pivot. An overlay's options are host paths, which the child resolves after attaching the
+    // root, so the root must not cover the staging mount point then. Use the root's path in the bundle only with an overlay or a shared
+    // mount namespace, because the root user of a user namespace may lack access to the bundle.
     let is_overlay = |mount: &Mount| mount.typ().as_deref() == Some("overlay");
     let place = match config.root() {
         Some(root) if shared || (listed.iter().any(is_overlay) && root.path() != Path::new("/")) => {
@@ -269,7 +270,8 @@ pub(super) fn plan(
     plan.inside_user_namespace = options.inside_user_namespace;
     plan.clone_flags = create_flags;
     if !plan.raised_rlimits.is_empty() || plan.oom_score_adj.is_some() {
-        // These steps need host privileges, which a process spawned in a new user namespace never has.
+        // Raising rlimits and setting the OOM score need host privileges, which a process spawned in a new user namespace never has. Create
+        // the namespace now, so that the child can join it after these steps.
         namespaces.user.create_now()?;
     }
     match namespaces.user {

@@ -18,9 +18,9 @@ use crate::sandbox::IdMaps;
 /// A path in the container's root, split into components so that missing ones can be created.
 #[derive(Debug)]
 pub(crate) struct Target {
-    /// `a`, `a/b`, `a/b/c`.
+    /// The path up to each component: `a`, `a/b` and `a/b/c` for `a/b/c`.
     pub(crate) prefixes: Vec<CString>,
-    /// `a`, `b`, `c`.
+    /// The components: `a`, `b` and `c` for `a/b/c`.
     pub(crate) names: Vec<CString>,
     /// How symlinks in the path are resolved.
     pub(crate) resolve: Resolve,
@@ -37,7 +37,8 @@ pub(crate) enum MountKind {
         directory: bool,
         /// Set MS_UNBINDABLE, recursively if true. This happens last, because an unbindable mount cannot be cloned.
         unbindable: Option<bool>,
-        /// The child creates a mount before this one, so it attaches a fresh clone, which mountinfo then lists later.
+        /// Attach a fresh clone of the tree. This is set if the child creates an earlier mount of the configuration: mountinfo lists mounts
+        /// by creation time, so the parent's tree would appear too early.
         again: bool,
     },
     /// A file system that must be created inside the container's namespaces.
@@ -104,7 +105,7 @@ pub(crate) struct RootPlan {
     pub(crate) loopback: bool,
     pub(crate) hostname: Option<CString>,
     pub(crate) domainname: Option<CString>,
-    /// Path below /proc, value.
+    /// The sysctls to write, as pairs of a path below /proc and a value.
     pub(crate) sysctls: Vec<(CString, CString)>,
     pub(crate) hooks: bool,
 }
@@ -137,7 +138,7 @@ pub(crate) struct ProcessPlan {
     pub(crate) limits: Vec<Rlimit>,
     pub personality: Option<u64>,
     pub(crate) scheduler: Option<Scheduler>,
-    /// Class and level.
+    /// The I/O scheduling class and the priority level within it.
     pub(crate) io_priority: Option<(u16, u16)>,
     pub(crate) memory_policy: Option<MemoryPolicy>,
     /// Capabilities to drop from the bounding set.

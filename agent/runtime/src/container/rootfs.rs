@@ -149,7 +149,7 @@ fn mount_overlay_by_fds(
         for layer in layers {
             overlay.fd(c"lowerdir+", layer.as_fd())?;
         }
-        // Use descriptors here too, because a string value is limited to 255 bytes.
+        // Pass the upper and work directories as descriptors too, because fsconfig(2) limits a string value to 255 bytes.
         overlay.fd(c"upperdir", fs::File::open(upper)?.as_fd())?;
         overlay.fd(c"workdir", fs::File::open(work)?.as_fd())?;
         overlay.flag(c"volatile")?;

@@ -11,7 +11,7 @@ use sys::schedule::{Cpus, MemoryPolicy, Scheduler};
 use super::StartError;
 use super::process_plan::{c_string, invalid};
 
-/// linux/sched.h
+/// Returns the kernel's number for a scheduling policy (linux/sched.h).
 fn policy_number(policy: LinuxSchedulerPolicy) -> Option<u32> {
     match policy {
         LinuxSchedulerPolicy::SchedOther => Some(0),

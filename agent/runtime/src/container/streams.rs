@@ -74,7 +74,7 @@ pub(super) fn connect_stdio(plan: &ProcessPlan, terminal: Option<OwnedFd>) -> Re
         }
         (StdioPlan::Terminal { .. }, Some(slave)) => {
             in_step(Step::Stdio, 2, tty::set_controlling(slave.as_fd()))?;
-            // Safe, because this terminal was created for the container. Never chown a host device.
+            // Changing the owner is safe, because this terminal was created for the container. Never chown a host device.
             in_step(
                 Step::Stdio,
                 3,

@@ -99,7 +99,8 @@ pub(super) struct ManagedContainer {
     pub(super) running: RunningProcess,
     pub(super) cgroup: Cgroup,
     started_ms: i64,
-    /// `Program` as JSON. It is rarely read, and a parsed seccomp profile with hundreds of names is many times larger.
+    /// `ExecSettings` as JSON. The settings are rarely read, and a parsed seccomp profile with hundreds of names is many times larger than
+    /// its JSON.
     exec_settings: Vec<u8>,
     host_user: (u32, u32),
     terminal: bool,

@@ -550,7 +550,7 @@ mod tests {
             "{text}"
         );
         assert!(text.ends_with(" 1999\n"));
-        // A file that cannot be truncated either accepts no more lines.
+        // If the file cannot be truncated either, further lines are dropped.
         log.file = OpenOptions::new().write(true).open("/dev/null").unwrap();
         fill(&mut log, 100);
         assert!(log.size <= FILE_BYTES_MIN + NOTICE_BYTES_MAX);

@@ -49,7 +49,7 @@ impl Poller {
         })
     }
 
-    /// Returns a key that was never used before, so that late events for a removed member match nothing.
+    /// Returns a key that was never used before, so that late events for a removed container, exec process or connection match nothing.
     pub(super) fn next_key(&mut self) -> u64 {
         let key = self.next;
         self.next += 1;

@@ -64,8 +64,7 @@ pub enum Request {
     Exec {
         /// The container's id.
         id: String,
-        /// Program and arguments. The monitor provides the program [`crate::binary::FILES`]; older monitors report it as not
-        /// found.
+        /// Program and arguments. The monitor provides the program [`crate::binary::COPY_HELPER`]; older monitors report it as not found.
         args: Vec<String>,
         /// Connect standard input.
         stdin: bool,
@@ -74,7 +73,7 @@ pub enum Request {
         /// The initial terminal size; `None` if it is unknown or the agent is older.
         #[serde(default)]
         size: Option<TerminalSize>,
-        /// Kill it after this time, in milliseconds (probes); none for no limit.
+        /// The time after which the process is killed, in milliseconds; `None` for no limit. Probes set it.
         timeout_ms: Option<u64>,
     },
     /// Run a process in a running container, at most once per name regardless of repeated requests. It keeps running if the
@@ -86,7 +85,7 @@ pub enum Request {
         name: String,
         /// Program and arguments.
         args: Vec<String>,
-        /// Kill it after this time, in milliseconds; none for no limit.
+        /// The time after which the hook is killed, in milliseconds; `None` for no limit.
         timeout_ms: Option<u64>,
     },
     /// Stream a running container's new output. Also connects its input if it was started with `stdin`.

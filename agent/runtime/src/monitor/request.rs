@@ -261,7 +261,7 @@ impl Server {
             .ok_or_else(|| no_such_container(id))
     }
 
-    /// `holder` is the connection that has to release the container.
+    /// Starts a container. For a `Hold` request, `holder` is the connection that must send `Release` before the program runs.
     fn start(&mut self, spec: ContainerSpec, holder: Option<u64>) -> Reply {
         if self.containers.iter().any(|one| one.id == spec.id) {
             return Reply::State(self.state());

@@ -201,7 +201,7 @@ impl Server {
     }
 
     fn handle(&mut self, event: Event) {
-        // An earlier event in the same batch may have removed the member.
+        // An earlier event in the same batch may have removed this descriptor from the epoll set.
         let Some(member) = self.poller.owner(event.token) else {
             return;
         };

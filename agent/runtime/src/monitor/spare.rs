@@ -54,8 +54,8 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
         directory.as_os_str(),
     ];
     title.set(&words).map_err(step("change the command line"))?;
-    // An agent finds starting monitors by their command line. If the parent has exited, the next agent may have scanned before
-    // the command line changed.
+    // An agent finds starting monitors by their command line. If the parent agent has exited, its successor may have scanned the processes
+    // before this command line changed, and would not know this monitor. Exit in that case.
     if getppid() != parent {
         return Ok(());
     }

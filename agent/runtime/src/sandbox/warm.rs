@@ -17,7 +17,7 @@ use crate::spec::{CgroupSpec, NamespaceMode, PidNamespaceMode, SandboxSpec, Warm
 pub(crate) struct WarmNamespaces {
     spec: WarmSpec,
     namespaces: Namespaces,
-    /// The caller's own UTS namespace.
+    /// The caller's own UTS namespace, to which `assign_to` returns after setting the pod's host name.
     original_uts: File,
     /// The pre-created /dev for the first container.
     pub(super) dev: Option<OwnedFd>,

@@ -31,7 +31,7 @@ pub(super) fn flags(profile: &LinuxSeccomp) -> Result<u32, SeccompError> {
     let mut bits = 0;
     for flag in profile.flags().iter().flatten() {
         bits |= match flag {
-            // The process has only one thread.
+            // TSYNC is not needed, because the process has only one thread.
             LinuxSeccompFilterFlag::SeccompFilterFlagTsync => 0,
             LinuxSeccompFilterFlag::SeccompFilterFlagLog => 2,
             LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => 4,
@@ -185,7 +185,7 @@ fn convert_comparison(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare, Secc
         LinuxSeccompOperator::ScmpCmpEq => (ScmpCompareOp::Equal, argument.value()),
         LinuxSeccompOperator::ScmpCmpGe => (ScmpCompareOp::GreaterEqual, argument.value()),
         LinuxSeccompOperator::ScmpCmpGt => (ScmpCompareOp::Greater, argument.value()),
-        // runtime-spec 1.2, config-linux.md, Seccomp: `value` is the mask, `valueTwo` what is compared with.
+        // runtime-spec 1.2, config-linux.md, Seccomp: `value` is the mask, and the masked argument is compared with `valueTwo`.
         LinuxSeccompOperator::ScmpCmpMaskedEq => (
             ScmpCompareOp::MaskedEqual(argument.value()),
             argument.value_two().unwrap_or(0),

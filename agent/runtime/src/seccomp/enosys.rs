@@ -62,7 +62,7 @@ fn syscall_number(name: &str, arch: ScmpArch) -> Option<u32> {
 
 /// Builds instructions that return ENOSYS for syscalls of `arch` above `last`, and otherwise fall through.
 fn enosys_section(arch: u32, last: u32) -> [Instruction; 6] {
-    // linux/seccomp.h.
+    // SECCOMP_RET_ERRNO in linux/seccomp.h.
     const ERRNO: u32 = 0x0005_0000;
     let one = |code, jt, jf, k| Instruction { code, jt, jf, k };
     [

@@ -188,14 +188,14 @@ impl std::os::fd::AsFd for SignalFd {
     }
 }
 
-/// An epoll set. The caller identifies each member by a token.
+/// An epoll set. The caller identifies each registered descriptor by a token.
 #[derive(Debug)]
 pub struct Epoll(OwnedFd);
 
 /// A readiness event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The member's token.
+    /// The token with which the descriptor was registered.
     pub token: u64,
     /// Can be read, or has hung up.
     pub readable: bool,
@@ -218,17 +218,17 @@ impl Epoll {
         .map(Epoll)
     }
 
-    /// Adds a member.
+    /// Registers a descriptor.
     pub fn add(&self, fd: BorrowedFd<'_>, token: u64, readable: bool, writable: bool) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_ADD, fd, token, readable, writable)
     }
 
-    /// Changes a member's interest mask.
+    /// Changes a descriptor's interest mask.
     pub fn modify(&self, fd: BorrowedFd<'_>, token: u64, readable: bool, writable: bool) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_MOD, fd, token, readable, writable)
     }
 
-    /// Removes a member; do so before closing it.
+    /// Deregisters a descriptor. Call it before closing the descriptor.
     pub fn remove(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_DEL, fd, 0, false, false)
     }

@@ -229,7 +229,8 @@ pub fn detach_fd(proc: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
     cvt_int(unsafe { libc::umount2(path.as_ptr(), libc::MNT_DETACH) }).map(drop)
 }
 
-/// Makes the current directory, a mount's root, the root of the mount namespace, with the old one mounted over it.
+/// Makes the current directory the root of the mount namespace. The directory must be the root of a mount. Afterwards, the old root is
+/// mounted on top of the new one.
 pub fn pivot_root_to_cwd() -> io::Result<()> {
     // SAFETY: both paths are NUL-terminated.
     cvt(unsafe { libc::syscall(libc::SYS_pivot_root, c".".as_ptr(), c".".as_ptr()) }).map(drop)

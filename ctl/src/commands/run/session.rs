@@ -56,7 +56,7 @@ impl SessionArgs {
         watch_until::until(cluster, key, "to start", START_SECONDS, out, start_progress).await?;
         let has_ended = terminated_state(cluster, key).await?.is_some();
         let is_interactive = (self.stdin || self.tty) && !has_ended;
-        // Output from before the attach, such as a prompt, is in the log.
+        // Print the log first, because it holds the output from before the attach, such as a prompt.
         logs::print_pod_logs(cluster, &key.name, !is_interactive, out).await?;
         if is_interactive {
             return attach::attach_to_pod(cluster, &key.name, self.stdin, self.tty, out).await;

@@ -168,7 +168,8 @@ fn create_container(
     if globals.rootless {
         rootless::validate(&config)?;
     }
-    // These steps need the process and must run before its program.
+    // Adding the process to its RDT class and running the startContainer hooks must both happen after the process exists and before its
+    // program runs. In these cases, the process waits for a release even under `run`.
     let before = !HookPoint::StartContainer.hooks(&config).is_empty() || intel_rdt(&config).is_some();
     let waits = wait || before;
     let terminal = config
@@ -304,7 +305,7 @@ struct BuildInputs<'a> {
     rootless_config: Option<Spec>,
     placeholder: Option<ScopePlaceholder>,
     awaits_release: bool,
-    /// This command also releases the program.
+    /// This same command also lets the program run, so no separate `start` follows.
     released_here: bool,
 }
 
@@ -449,7 +450,7 @@ fn build(
     match kept {
         Ok(()) => Ok((record, running, notify)),
         Err(error) => {
-            // `destroy` kills based on the record on disk, which may be outdated.
+            // Kill the process here, because `destroy` relies on the record on disk, which may not contain its PID yet.
             cgroup.kill()?;
             sys::fd::wait_readable(running.pidfd.as_fd(), Some(KILL_TIMEOUT))
                 .map_err(step("kill the container's process"))?;

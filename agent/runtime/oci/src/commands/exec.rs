@@ -91,7 +91,7 @@ fn inherit_unset_fields(process: &mut Process, own: &Process) {
         process.set_rlimits(own.rlimits().clone());
     }
     if process.oom_score_adj().is_none() {
-        // Otherwise the process would inherit the engine's score, which protects it from the OOM killer.
+        // Use the container's score. Otherwise the process would inherit the engine's score, which protects it from the OOM killer.
         process.set_oom_score_adj(own.oom_score_adj());
     }
     if process.scheduler().is_none() {

@@ -175,7 +175,7 @@ fn adapt_for_rootless(mut config: Value) -> Value {
                         "options": ["rbind", "nosuid", "noexec", "nodev", "ro"],
                     });
                 }
-                // Group 5 is not mapped.
+                // Omit the `gid=5` option, because group 5 is not mapped in the user namespace.
                 Some("/dev/pts") => {
                     mount["options"] =
                         json!(["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620"]);

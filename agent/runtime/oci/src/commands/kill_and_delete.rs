@@ -185,7 +185,7 @@ fn unmount_root(record: &ContainerRecord) -> Result<(), OciError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(fail("stat")(error)),
         Ok(_) => {
-            // The mount is at the target of a final symlink, which `detach` does not follow.
+            // Resolve the path first. If it ends in a symlink, the mount is at the symlink's target, and `detach` does not follow symlinks.
             let place = root.canonicalize().map_err(fail("stat"))?;
             let path = CString::new(place.as_os_str().as_bytes())
                 .map_err(|error| fail("unmount")(io::Error::from(error)))?;

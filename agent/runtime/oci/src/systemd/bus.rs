@@ -17,9 +17,9 @@ const LINE_BYTES_MAX: usize = 512;
 /// Maximum signals buffered while waiting for a response; at the limit, the oldest is dropped. Only JobRemoved signals are
 /// buffered, one per job on the host.
 const SIGNALS_MAX: usize = 256;
-/// sd_booted(3).
+/// This directory exists if the host was booted with systemd (sd_booted(3)).
 const BOOTED_MARKER: &str = "/run/systemd/system";
-/// systemd's own socket speaks the same protocol without a bus between.
+/// systemd's private socket, which speaks the D-Bus protocol directly, without a bus daemon.
 const PRIVATE_SOCKET: &str = "/run/systemd/private";
 const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
 /// The private socket of a user instance, relative to the session directory.

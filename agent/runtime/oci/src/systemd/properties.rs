@@ -80,7 +80,7 @@ pub(super) fn from_annotations(annotations: &HashMap<String, String>) -> Result<
     Ok(all)
 }
 
-/// `['a', 'b']`
+/// Parses a list of quoted unit names, such as `['a', 'b']`.
 fn parse_unit_list(list: &str) -> Option<Vec<String>> {
     let list = list.strip_prefix('[')?.strip_suffix(']')?.trim();
     if list.is_empty() {
@@ -134,7 +134,8 @@ pub(super) fn from_updatable_resources(
             (Some(swap), Some(limit)) if limit > 0 && swap >= limit => {
                 all.push(u64_property("MemorySwapMax", bytes(swap - limit)));
             }
-            // Writing the cgroup file rejects the remaining cases.
+            // The remaining cases need no property: swap is unset, or the value is invalid and is rejected when the runtime writes the
+            // cgroup file.
             _ => {}
         }
     }
@@ -173,7 +174,7 @@ pub(super) fn from_updatable_resources(
         all.push(u64_property(name, weight.into()));
     }
     if v2 {
-        // These come last, matching the order of the cgroup writes.
+        // The `unified` settings come last, as they do when the runtime writes the cgroup files.
         for (name, value) in resources.unified().iter().flatten() {
             all.extend(from_unified_file(name, value.trim()));
         }

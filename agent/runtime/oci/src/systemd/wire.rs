@@ -227,7 +227,8 @@ impl Message {
                 (7, "s") => message.sender = reader.string()?.to_owned(),
                 (8, "g") => message.signature = reader.signature()?.to_owned(),
                 (0..=8, _) => return Err(MalformedMessage("a header field has the wrong type")),
-                // "unknown fields must be ignored". All existing fields are integers or strings.
+                // The D-Bus Specification: "unknown fields must be ignored". All header fields defined so far are integers or strings, so
+                // only these types are skipped.
                 (_, "u") => drop(reader.u32()?),
                 (_, "s" | "o") => drop(reader.string()?),
                 (_, "g") => drop(reader.signature()?),
@@ -348,7 +349,8 @@ impl Writer {
         self.bytes.push(0);
     }
 
-    /// An array's length does not count the padding before its first element.
+    /// Writes an array whose elements are aligned to `element` bytes. The array's length does not count the padding before its first
+    /// element.
     fn array(&mut self, element: usize, write: impl FnOnce(&mut Writer)) {
         self.write_u32(0);
         let length = self.bytes.len() - 4;

@@ -51,7 +51,8 @@ fn list_resources(bundle: &Bundle) -> BTreeSet<String> {
     found
 }
 
-/// Waits until the traces equal `before`. An orphaned child exits only when it next writes to its parent.
+/// Waits until `list_resources` returns `before` again. The wait is needed because an orphaned child exits only when it next writes to its
+/// parent.
 #[track_caller]
 fn assert_no_leaks(bundle: &Bundle, before: &BTreeSet<String>, context: &str) {
     let begin = Instant::now();

@@ -54,7 +54,7 @@ fn exec_applies_user_groups_cwd_env_and_capabilities() {
         assert_eq!(mask(set, &[]) & raw, 0);
         assert_eq!(mask(set, &["--cap", "CAP_NET_RAW"]) & raw, raw);
     }
-    // CVE-2022-29162.
+    // An added capability must not become inheritable (CVE-2022-29162).
     assert_eq!(mask("CapInh", &["--cap", "CAP_NET_RAW"]), 0);
     let process = bundle.path().join("process.json");
     let config: Value =

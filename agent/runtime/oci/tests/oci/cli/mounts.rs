@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::support::bundle::Bundle;
 
-/// The MUST options, each with the word that mountinfo then shows for a new file system in its mount options, optional fields or
-/// super options. A word with a leading '!' must be absent.
+/// The mount options that the specification marks as MUST. Each is paired with the word that mountinfo shows for a new file system with
+/// that option, in its mount options, optional fields or super options. A word with a leading '!' must be absent.
 const REQUIRED_OPTIONS: [(&str, &str); 31] = [
     ("async", "!sync"),
     ("atime", "!noatime"),
@@ -49,7 +49,7 @@ const MORE_REQUIRED_OPTIONS: [(&str, &str); 4] = [
     ("slave", "!shared"),
     ("rslave", "!shared"),
 ];
-/// The SHOULD and MAY options.
+/// The mount options that the specification marks as SHOULD or MAY, in the format of `REQUIRED_OPTIONS`.
 const OPTIONAL_OPTIONS: [(&str, &str); 23] = [
     ("mand", "rw"),
     ("nomand", "rw"),

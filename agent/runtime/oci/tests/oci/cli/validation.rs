@@ -29,7 +29,7 @@ fn assert_rejected(name: &str, values: &[(&str, Value, &str)]) {
     }
 }
 
-/// config.md.
+/// Covers the fields that config.md of the OCI runtime specification defines.
 #[test]
 fn invalid_config_values_are_rejected() {
     let rlimit = |kind: &str, soft: u64| json!({ "type": kind, "soft": soft, "hard": 10 });
@@ -80,7 +80,7 @@ fn invalid_config_values_are_rejected() {
     );
 }
 
-/// config-linux.md.
+/// Covers the fields that config-linux.md of the OCI runtime specification defines.
 #[test]
 fn invalid_linux_values_are_rejected() {
     let own = json!({ "type": "uts" });
@@ -347,7 +347,7 @@ fn every_advertised_feature_is_accepted() {
         rules
     };
     bundle.edit_config(|config| {
-        // The WAIT flag requires a profile with notifications.
+        // Skip the WAIT_KILLABLE_RECV flag, because it requires a profile with notifications.
         let flags = list("/linux/seccomp/knownFlags");
         let flags: Vec<_> = flags
             .iter()

@@ -11,7 +11,7 @@ use crate::support::engine::{
     wait_for,
 };
 
-/// Debian's client. Another one may come first in PATH.
+/// The absolute path of Debian's docker client, because another client may come first in PATH.
 const CLIENT: &str = "/usr/bin/docker";
 
 struct Docker(Daemon);

@@ -575,7 +575,7 @@ fn nested_mount_points_are_created_in_read_only_volumes() {
     let refused = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap_err();
     let told = "failed to create /data/a/deep, because its parent mount is read-only";
     assert_eq!(refused.to_string(), told);
-    // A volatile overlay cannot be mounted twice.
+    // Use a new container, because a volatile overlay cannot be mounted twice.
     let mounts = spec.config.mounts().clone();
     let mut spec = fixture.container("again", script);
     spec.config.set_mounts(mounts);

@@ -18,7 +18,7 @@ fn send_hold(pod: &Pod, spec: ContainerSpec) -> Client {
     client
 }
 
-/// Returns when the container has a process.
+/// Sends a `Hold` request and waits until the container has a process.
 fn hold_and_wait(pod: &Pod) -> Client {
     let client = send_hold(pod, pod.container("a", SCRIPT));
     pod.wait_until("a process of the pod", || pod.has_process(""));
