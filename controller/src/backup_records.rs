@@ -52,7 +52,8 @@ pub(crate) fn restore_level(first_chunk: Vec<u8>, start: &BackupStart) -> Vec<u8
     map_level(first_chunk, |level| level.max(start.schema_level))
 }
 
-/// A chunk that does not start with a header is returned unchanged; the decoder reports it.
+/// Maps the schema level in the snapshot header at the start of a chunk. A chunk that does not start with a header is returned unchanged;
+/// the decoder reports it.
 fn map_level(chunk: Vec<u8>, map: impl FnOnce(u32) -> u32) -> Vec<u8> {
     let Some((mut header, rest)) = split_header(&chunk) else {
         return chunk;
@@ -98,7 +99,7 @@ mod tests {
     #[test]
     fn no_kind_or_record_type_is_newer_than_the_record_format_level() {
         for message in ["bulkhead.v1.Object", "bulkhead.state.v1.SnapshotRecord"] {
-            // Every case of these messages is a message, so an empty one is its key and a length of zero.
+            // Every `oneof` case of these messages is itself a message, so an empty case is encoded as its field key and a length of zero.
             for number in 1..200_u32 {
                 let mut bytes = Vec::new();
                 prost::encoding::encode_key(number, prost::encoding::WireType::LengthDelimited, &mut bytes);

@@ -18,7 +18,8 @@ use crate::simulated_host::{now as wall, set_steady_ms as set, steady_ms};
 #[cfg(not(test))]
 use machine::{set, steady_ms, wall};
 
-/// The time follows smaller steps of the wall clock at once, and clocks that differ by less agree. Synchronized clocks are far closer.
+/// The largest step of the wall clock that the controller's time follows at once. Two clocks that differ by less count as agreeing;
+/// synchronized clocks are far closer.
 const JUMP_MS_MAX: u64 = 5_000;
 
 /// Returns the time since 1970.

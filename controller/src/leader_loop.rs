@@ -33,13 +33,14 @@ const LOG_TARGET: &str = "controller::drive";
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest pause after an iteration without steps.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Commands in flight. They share disk syncs and enter the log in order.
+/// Maximum number of commands in flight. They share disk syncs and enter the log in order.
 const PROPOSALS_MAX: usize = 32;
 /// Pause after a command with an unknown outcome.
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
 /// How often the members' schema levels are queried while the cluster's level is below this member's.
 const LEVEL_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum age of the lease data that pods of lost nodes are replaced by.
+/// Maximum age of the lease snapshot while any lease is expired. The pods of lost nodes are replaced on the basis of that snapshot, so it
+/// must be recent.
 const LOST_AGE_MAX: Duration = Duration::from_millis(100);
 /// Interval of the full reconcile that detects missed changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 600 });

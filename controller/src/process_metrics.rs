@@ -125,7 +125,7 @@ impl ProcessMetrics {
         loop {
             let set = match changes.recv().await {
                 Ok(StateChange::Transactions(set)) => set,
-                // The metrics miss some pods in this case.
+                // Changes were missed, so some pod starts are not measured.
                 Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };

@@ -1,5 +1,5 @@
-//! The port of the Kubernetes API. The crate `kube` translates the requests; this module provides the connections, the certificate and the
-//! process state.
+//! The port of the Kubernetes API. The crate `kube-api` translates the requests; this module provides the connections, the certificate and
+//! the process state.
 //!
 //! The port also serves gRPC, because `kubernetes.default` pointed to the gRPC port at earlier schema levels.
 
@@ -128,7 +128,7 @@ impl RestServer {
         let listener = loop {
             match bind(address).await {
                 Ok(listener) => break listener,
-                // The cluster works without this port.
+                // A failure to bind is not fatal, because the cluster works without this port.
                 Err(cause) if !is_logged => {
                     is_logged = true;
                     let cause = crate::error_chain(&cause);
@@ -201,7 +201,7 @@ async fn serve_connection(
         .http1()
         .timer(TokioTimer::new())
         .max_buf_size(HEAD_BYTES_MAX)
-        // Otherwise hyper copies each response, and drops the buffer that the guard accounts for.
+        // Without vectored writes, hyper copies each response and drops the original buffer, which the limit for unread responses tracks.
         .writev(true)
         .header_read_timeout(IDLE_TIMEOUT);
     server

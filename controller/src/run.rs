@@ -49,7 +49,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long open calls may take to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for the peer port. Its streams never end by themselves, and members retry their calls elsewhere.
+/// How long open calls on the peer port may take at shutdown. Its streams never end by themselves, and members retry their calls elsewhere.
 const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// The retry interval for writing `member.json`, which fails while the disk is full.
 const IDENTITY_WRITE_RETRY: Duration = Duration::from_secs(10);

@@ -44,7 +44,7 @@ pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     })
 }
 
-/// Ids determine ordering, so a simulation derives them from its seed.
+/// Random bytes for tests. Ids determine ordering, so a simulation derives them from its seed.
 #[cfg(test)]
 pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
     crate::simulated_host::random_bytes()

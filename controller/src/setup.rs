@@ -185,9 +185,9 @@ pub struct MemberIdentity {
     pub address: String,
     /// HOST:PORT of its peer port.
     pub peer_address: String,
-    /// Whether its log ever had entries. If so, an empty log was lost, and the member could vote twice.
+    /// Whether the member's log ever had entries. If it did, an empty log means that the log was lost, and the member could vote twice.
     pub began: bool,
-    /// Whether it may run.
+    /// Whether the member may run, or a recovery prevents that.
     #[serde(default)]
     pub standing: RecoveryState,
     /// Its ids before recoveries, the latest first.
@@ -360,7 +360,7 @@ pub(crate) fn read(path: &Path) -> Result<String, SetupError> {
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
     let tmp = path.with_added_extension("tmp");
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let directory = directory.unwrap_or(Path::new(".")); // `--output admin.yaml`
+    let directory = directory.unwrap_or(Path::new(".")); // a bare file name, as in `--output admin.yaml`
     let written = fs::OpenOptions::new()
         .write(true)
         .create(true)

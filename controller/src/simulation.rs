@@ -104,12 +104,12 @@ fn run_seed(seed: u64) -> scenario::ScenarioReport {
     });
     PANICS.set(Some(Vec::new()));
     let world = AssertUnwindSafe(|| run_in_simulation(seed, scenario::run_scenario(seed, authority())));
-    let mut report = std::panic::catch_unwind(world).unwrap_or_default(); // the panic is noted below
+    let mut report = std::panic::catch_unwind(world).unwrap_or_default(); // the panic is recorded as a violation below
     report.violations.extend(PANICS.take().unwrap_or_default());
     report
 }
 
-/// Generating a CA uses real randomness, so all seeds share one.
+/// Returns the CA that all seeds share, because generating a CA uses real randomness.
 fn authority() -> Arc<Authority> {
     static AUTHORITY: OnceLock<Arc<Authority>> = OnceLock::new();
     let made = || Arc::new(Authority::generate("simulated", 0).expect("a CA"));

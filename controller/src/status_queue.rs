@@ -31,7 +31,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Reports waiting to be proposed. Sessions only accept reports for pods bound to their node, which bounds the size.
 #[derive(Debug, Default)]
 struct PendingReports {
-    /// Nodes with a session on this member. A report from any other node would be older than those of its new session.
+    /// Nodes with a session on this member. Reports of other nodes are dropped, because they are older than the reports of that node's new
+    /// session.
     connected: BTreeSet<String>,
     /// Keyed by node name and pod UID.
     pods: BTreeMap<(String, String), PodStatusUpdate>,
@@ -179,7 +180,8 @@ impl StatusQueue {
                 continue;
             }
             let state = node.local_state();
-            // Compared with an older state, a new report could be mistaken for a duplicate.
+            // Duplicates are dropped only if the state includes those reports. Compared with an older state, a new report could be mistaken
+            // for a duplicate.
             if state.revision() >= applied_revision {
                 drop_unchanged(&state, &mut batch);
             }

@@ -66,10 +66,10 @@ pub trait File: Send + Sync + 'static {
 pub fn replace<D: Dir>(dir: &D, name: &str, bytes: &[u8]) -> io::Result<()> {
     let tmp = format!("{name}.tmp"); // beside its target: rename(2) works within one file system only
     let file = dir.create(&tmp)?;
-    file.write_at(bytes, 0)?; // 1
-    file.sync()?; // 2. or 3 could reach the disk ahead of the bytes
-    dir.rename(&tmp, name)?; // 3
-    dir.sync() // 4. fsync(2): syncing a file does not sync its directory entry
+    file.write_at(bytes, 0)?; // step 1
+    file.sync()?; // step 2: otherwise the rename could reach the disk before the data
+    dir.rename(&tmp, name)?; // step 3
+    dir.sync() // step 4: syncing a file does not sync its directory entry (fsync(2))
 }
 
 /// Reads a whole file of at most `limit` bytes. Returns `None` if it does not exist.

@@ -19,8 +19,8 @@ const CHANGES_MAX: usize = 16_384;
 /// Maximum encoded size of the retained objects, before and after each change. It lets a watch lag a busy cluster by seconds. The newest
 /// objects are shared with the state; older ones take three times their encoded size.
 const BYTES_MAX: usize = 8 << 20;
-/// From this many watches of one kind on, they are woken after a short delay, once for all changes until then. So writers and agents get
-/// the CPU first.
+/// If a kind has at least this many watches, they are woken after a short delay, once for all changes in that time. So writers and agents
+/// get the CPU first.
 const DELAYED_WAKEUP_WATCHERS: usize = 32;
 const WAKEUP_DELAY: Duration = Duration::from_millis(2);
 const _: () = assert!(CHANGES_MAX > state::OPERATIONS_MAX);
@@ -53,7 +53,7 @@ pub(crate) struct RevisionTooOld {
     oldest: u64,
 }
 
-/// The ring; clones share it. A watch names its kind, or `None` for all kinds.
+/// The ring of recent changes; clones share it. A `kind` of `None` in its methods selects all kinds.
 #[derive(Clone)]
 pub(crate) struct ChangeRing {
     kept: Arc<Mutex<RingState>>,

@@ -1,9 +1,9 @@
 //! Creates a file atomically: a temporary file in the same directory is written, synced and renamed.
 //!
-//! | crash before | files on disk                         |
-//! |--------------|---------------------------------------|
-//! | the move     | the old file or none, and a temporary |
-//! | its sync     | the old file or none, or the new one  |
+//! | crash before       | files on disk                              |
+//! |--------------------|--------------------------------------------|
+//! | the rename         | the old file or none, and a temporary file |
+//! | the directory sync | the old file or none, or the new one       |
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -70,7 +70,8 @@ impl Drop for AtomicFile {
     }
 }
 
-/// Makes a name durable (fsync(2): syncing a file does not sync its directory entry).
+/// Syncs the directory that contains `path`, so that the file's name is durable (fsync(2): syncing a file does not sync its directory
+/// entry).
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     let directory = match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,

@@ -4,12 +4,12 @@
 //! |---------|-------------------------------------------------------------------------------------|
 //! | 0       | header of a sealed file (crate `seal`), magic `BHBACKUP`                            |
 //! | 80      | version of this format, u32                                                         |
-//! | 84      | length of what follows, u32                                                         |
-//! | 88      | what it is a backup of: `BackupStart`, in the clear                                 |
-//! | then    | salt of the one part that the rest is, 32 bytes                                     |
-//! | then    | CRC-32C of all before, u32                                                          |
+//! | 84      | length of the description, u32                                                      |
+//! | 88      | description of the backup: `BackupStart`, unencrypted                               |
+//! | then    | salt of the file's single part (see `seal`), 32 bytes                               |
+//! | then    | CRC-32C of all preceding bytes, u32                                                 |
 //! | chunks  | length u32, sealed records with their tag, CRC-32C of both, u32                     |
-//! | last    | a length of 0, the tag of an empty last chunk, SHA-256 of all before                |
+//! | last    | a length of 0, the tag of an empty last chunk, SHA-256 of all preceding bytes       |
 //!
 //! Numbers are little-endian. Each tag authenticates the chunk's number, the file's header and whether the chunk is the last, so the
 //! tags detect altered, moved, missing and truncated chunks. The checksums detect damage without the key, but an attacker can

@@ -11,7 +11,7 @@ use seal::{Key, SECRET_BYTES};
 
 use super::atomic_file::sync_directory_of;
 
-/// A key with line breaks around it; a longer file is not a key.
+/// The size limit of a key file. It leaves space for line breaks around the key; a longer file cannot be a key.
 const FILE_BYTES_MAX: u64 = 1024;
 
 /// Why a key file cannot be used.
@@ -87,7 +87,7 @@ impl GeneratedKey {
         Key::from_secret(self.secret)
     }
 
-    /// Writes it into a new file that only its owner reads.
+    /// Writes the key to a new file that only its owner can read.
     pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
         let file = OpenOptions::new()
             .write(true)

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 
-/// One for zero, and one for each position of the highest bit.
+/// The number of buckets: one for the value zero, and one for each position of the highest set bit.
 const BUCKETS: usize = u64::BITS as usize + 1;
 
 /// Counts values by magnitude. `T` is the published crate's per-period metadata, which is unused here.

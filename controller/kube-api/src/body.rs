@@ -19,7 +19,8 @@ use crate::protobuf;
 const BYTES_MAX: usize = 8 << 20;
 /// The whole body must arrive within this time.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Memory for each key and value: the parsed body, the manifest reader's tree with its positions, and the typed object.
+/// The estimated memory for each key and value of a body. It covers the parsed body, the manifest reader's tree with its positions, and the
+/// typed object.
 const COST_OF_NODE: usize = 400;
 /// Memory for each byte of YAML or protobuf, whose values cannot be counted before parsing.
 const COST_OF_UNSCANNED_BYTE: usize = 48;
@@ -173,7 +174,7 @@ async fn parse(body: BufferedBody, format: Format, least: usize) -> Result<Value
             check_size(size)?;
             size.nodes * COST_OF_NODE + size.path_bytes
         }
-        // An alias can repeat any amount of text.
+        // A YAML alias can repeat any amount of text, so reserve the maximum.
         Format::Yaml if bytes.contains(&b'&') && bytes.contains(&b'*') => USER_BYTES_MAX,
         Format::Yaml | Format::Protobuf => bytes.len() * COST_OF_UNSCANNED_BYTE,
     };

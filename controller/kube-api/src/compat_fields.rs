@@ -46,8 +46,8 @@ fn amend_service(service: &mut Value) {
     }
 }
 
-/// A Service that a client reads and writes back without `clusterIP` still has the copy in `clusterIPs`. That copy then sets the address,
-/// unless the type is ExternalName.
+/// Restores a Service's `clusterIP` from `clusterIPs`, unless the type is ExternalName. A client that reads a Service and writes it back
+/// without `clusterIP` still sends the copy in `clusterIPs`.
 pub(crate) fn restore_cluster_ip(service: &mut Value) {
     let Some(Value::Object(spec)) = service.get_mut("spec") else {
         return;
@@ -65,7 +65,7 @@ pub(crate) fn restore_cluster_ip(service: &mut Value) {
     }
 }
 
-/// Clients find the pods of a Job by its selector. Without one, `kubectl logs job/NAME` would pick any pod of the namespace.
+/// Adds a Job's selector, by which clients find its pods. Without one, `kubectl logs job/NAME` would pick any pod of the namespace.
 fn amend_job(job: &mut Value) {
     let uid = job.pointer("/metadata/uid").cloned();
     if let (Some(uid), Some(Value::Object(spec))) = (uid, job.get_mut("spec")) {
@@ -91,7 +91,8 @@ fn amend_conditions(object: &mut Value) {
     }
 }
 
-/// In Kubernetes, a revision's data is a patch of its owner, which `kubectl rollout undo` sends back unchanged.
+/// Converts the data of a ControllerRevision to Kubernetes' form: a patch of the revision's owner, which `kubectl rollout undo` sends back
+/// unchanged.
 fn amend_revision(revision: &mut Value) {
     if let Some(template) = revision.pointer("/data/template").cloned() {
         revision["data"] = json!({ "spec": { "template": template } });

@@ -32,7 +32,7 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
-    /// `older`: the response uses the earlier API version of the kind.
+    /// Splits a request into its context and its body. If `older` is true, the response uses the earlier API version of the kind.
     pub(crate) fn new(
         endpoint: &KubeEndpoint,
         request: Request<Body>,

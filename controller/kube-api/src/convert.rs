@@ -10,7 +10,7 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent conversions. The JSON tree of one custom resource can take 50 times its stored size.
 const CONVERSIONS_MAX: usize = 2;
 
-/// Clones share the limit.
+/// Runs conversions to JSON and limits how many run concurrently. Clones share the limit.
 #[derive(Clone)]
 pub(crate) struct Converter(Arc<Semaphore>);
 
@@ -30,7 +30,7 @@ impl Converter {
         if bytes <= INLINE_BYTES_MAX {
             return Ok(convert());
         }
-        // The conversion continues if the client disconnects, so it holds the permit.
+        // The conversion continues if the client disconnects, so the blocking task holds the permit.
         let permit = self.0.clone().acquire_owned().await;
         let converted = tokio::task::spawn_blocking(move || (convert(), permit)).await;
         let failed = |cause| Status::internal(format!("cannot convert objects to JSON: {cause}"));

@@ -283,7 +283,7 @@ async fn delete_all(
 ) -> Result<(), Failure> {
     let operation = |object| options.operation(object::key(object), &object::meta(object).uid);
     let mut targets: Vec<DeleteOp> = objects.iter().map(operation).collect();
-    // Each further attempt has fewer targets.
+    // The loop terminates, because each further attempt has fewer targets.
     while !targets.is_empty() {
         let request = DeleteRequest {
             targets: targets.clone(),

@@ -36,7 +36,8 @@ const READ_ONLY_VERBS: &[&str] = &["get", "list", "watch"];
 /// Lets a client cache a response for a year, which kubectl does.
 const CACHE_IMMUTABLE: &str = "private, max-age=31536000, immutable";
 
-/// Both versions of aggregated discovery have the same body (Kubernetes, staging/src/k8s.io/api/apidiscovery).
+/// The versions and media types of aggregated discovery. Both versions have the same body (Kubernetes,
+/// staging/src/k8s.io/api/apidiscovery).
 const AGGREGATED: [(&str, &str); 2] = [
     (
         "v2",

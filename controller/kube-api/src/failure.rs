@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use crate::crd::CrdVersion;
 use crate::response;
 
-/// Clients search the message of a conflict for this (Kubernetes, apiserver/pkg/registry/generic/registry/store.go,
+/// The text that clients search for in the message of a conflict (Kubernetes, apiserver/pkg/registry/generic/registry/store.go,
 /// `OptimisticLockErrorMsg`).
 const MODIFIED: &str =
     "the object has been modified; please apply your changes to the latest version and try again";
@@ -285,7 +285,8 @@ impl Subject<'_> {
         let group = self.group();
         let dot = if group.is_empty() { "" } else { "." };
         failure.0.message = format!("{}{dot}{group} {:?} is invalid: {detail}", self.kind(), self.name);
-        // Unlike above, `kind` is the kind and not the resource: kubectl prints `The Deployment "web" is invalid`.
+        // Unlike in other errors, the detail `kind` is the kind and not the plural resource name: kubectl prints `The Deployment "web" is
+        // invalid`.
         failure
             .with_detail("name", self.name)
             .with_detail("group", group)

@@ -59,7 +59,7 @@ const LOG_TARGET: &str = "kube";
 const VERSION: &str = concat!("v1.34.0+bulkhead.", env!("CARGO_PKG_VERSION"));
 const MINOR: &str = "34";
 
-/// The cluster's gRPC API behind its guard, called in-process.
+/// An in-process channel to the cluster's gRPC API, including that API's authentication and request limits.
 pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 /// Charges the bytes of a request to its user, or rejects them at the limit. Dropping it releases the charge.
 pub type ByteCharge = Box<dyn FnMut(usize) -> Result<(), tonic::Status> + Send>;

@@ -21,14 +21,16 @@ use crate::path::Target;
 use crate::query::Query;
 use crate::response::{self, IncludeObject, ResponseFormat};
 
-/// Retries of a page in the middle of a response, while too many responses are unread or the cluster has no leader.
+/// Maximum number of attempts to fetch a page in the middle of a response. An attempt fails while the caller has too many unread responses
+/// or the cluster has no leader.
 const TRIES_MAX: u32 = 30;
 const PAUSE: Duration = Duration::from_secs(1);
 const TRANSIENT_CODES: [StatusCode; 2] = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
 /// The default of `kubectl get --chunk-size`.
 const KUBECTL_LIMIT: u64 = 500;
 
-/// The API's response counts against its caller for as long as its extensions exist. So they are kept until the text is sent.
+/// Keeps the extensions of a gRPC response, `count`, alive until `text` is sent. The response counts against its caller's limit for unread
+/// responses for as long as those extensions exist.
 fn charged_until_sent(mut text: Vec<u8>, count: Extensions) -> Bytes {
     text.shrink_to_fit();
     load::hold_until_sent(text, count)
@@ -49,7 +51,7 @@ impl RequestedVersion {
     fn parse(query: &Query) -> Result<Self, Failure> {
         let revision = query.number("resourceVersion")?;
         let exactly = match (query.text("resourceVersionMatch"), revision) {
-            // The behaviour from before `resourceVersionMatch` existed.
+            // Without `resourceVersionMatch`, Kubernetes' legacy rule applies: a list with a limit requests exactly this revision.
             ("", _) => query.number("limit")?.is_some_and(|limit| limit > 0),
             ("NotOlderThan", Some(_)) => false,
             ("Exact", Some(1..)) => true,
@@ -70,7 +72,8 @@ impl RequestedVersion {
         })
     }
 
-    /// Checks the revision that was read against the request. That revision was the latest, so a later one does not belong to this cluster.
+    /// Checks the revision that was read against the requested one. The revision that was read is the latest, so a higher requested
+    /// revision does not belong to this cluster.
     fn check(self, revision: u64) -> Result<(), Failure> {
         match self {
             Self::Newest | Self::Any => Ok(()),
@@ -100,7 +103,7 @@ pub(crate) async fn get_one(call: &Arc<RequestContext>, target: &Target) -> Resu
 
 /// Reads an object that the request changes or converts, and reserves the memory for that.
 pub(crate) async fn get(call: &RequestContext, target: &Target, stale: bool) -> Result<Object, Failure> {
-    // The response counts against the caller while the request waits.
+    // The gRPC response stays charged to the caller while this request waits for its memory reservation.
     let response = fetch_object(call, target, stale).await?;
     load::reserve(response.get_ref().encoded_len() * COST_PER_STORED_BYTE).await?;
     Ok(response.into_inner())

@@ -132,7 +132,7 @@ fn sum(containers: &[ContainerUsage]) -> ContainerUsage {
     }
 }
 
-/// For `kubectl get pods.metrics.k8s.io`.
+/// Formats the metrics as a table, for `kubectl get pods.metrics.k8s.io`.
 fn table(measured: &[Measured], items: &[Value]) -> Value {
     let columns = ["Name", "CPU", "Memory", "Window"].map(|name| {
         let format = if name == "Name" { "name" } else { "" };

@@ -132,7 +132,7 @@ pub(crate) fn collect_schemas(name: &str, explained: &FieldDoc, schemas: &mut BT
     }
     let mut schema = json!({ "type": "object", "properties": properties });
     if explained.name().is_empty() {
-        // A message inside a field is described by that field instead.
+        // Only a top-level message gets a description. A nested message is described by the field that contains it.
         schema["description"] = explained.description().join("\n").into();
     }
     if !required.is_empty() {
@@ -207,7 +207,7 @@ mod tests {
         }
     }
 
-    /// kubectl up to 1.27 reads it to detect dry-run support, and Argo CD to find merge keys.
+    /// kubectl up to 1.27 reads the OpenAPI 2 document to detect dry-run support, and Argo CD reads it to find merge keys.
     #[test]
     fn v2_document_has_every_kind_merge_keys_and_valid_references() {
         let document = v2::to_v2(&all_kinds_document());

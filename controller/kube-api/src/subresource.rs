@@ -1,4 +1,4 @@
-//! Subresources.
+//! The subresources of built-in kinds, such as `scale`, `log` and `eviction`: their table and their handlers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -230,7 +230,7 @@ pub(crate) async fn write(
             write::replace(call, target, body::read(request, hold).await?, mode).await
         }
         (Handler::Finalize, &Method::PUT) => {
-            // Defaulting would hide whether the client removed the finalizer `kubernetes`.
+            // Parse without defaults, because defaulting would hide whether the client removed the finalizer `kubernetes`.
             let namespace = write::parse_unvalidated(target, body::read(request, hold).await?)?.object;
             let response = write::apply(
                 call,
@@ -296,7 +296,7 @@ fn creation_time(object: &Object) -> Option<&Timestamp> {
     object::meta(object).creation_timestamp.as_ref()
 }
 
-/// For `kubectl get deployment web --subresource=scale`.
+/// Formats a `Scale` object as a table, for `kubectl get deployment web --subresource=scale`.
 fn scale_table(scale: &Value, age: &str) -> Value {
     let columns = ["Name", "Desired", "Available", "Age"].map(|name| {
         let format = if name == "Name" { "name" } else { "" };

@@ -260,7 +260,7 @@ impl EventWriter {
     }
 }
 
-/// Allocates no spare capacity, because the line stays in memory until the client reads it.
+/// Formats an event as one line of JSON. The buffer has no spare capacity, because the line stays in memory until the client reads it.
 fn format_line(event_type: &str, object: &[u8]) -> Bytes {
     let before = format!("{{\"type\":{},\"object\":", Value::from(event_type));
     let line = [before.as_bytes(), object, b"}\n"].concat();

@@ -56,7 +56,7 @@ pub(crate) async fn create(
     write_response(call, &target, result, StatusCode::CREATED)
 }
 
-/// `mode` is the mode of the resulting apply.
+/// Serves a PUT, as an apply with the given `mode`.
 pub(crate) async fn replace(
     call: &RequestContext,
     target: &Target,
@@ -65,7 +65,7 @@ pub(crate) async fn replace(
 ) -> Result<Response<Body>, Failure> {
     let (object, warnings) = if target.kind == Kind::Service {
         compat_fields::restore_cluster_ip(&mut body);
-        // Only the gRPC API can validate it: a change of the type releases the node ports of the old type.
+        // Only the gRPC API can validate a Service update, because a change of the type first releases the node ports of the old type.
         (parse_unvalidated(target, body)?.object, Vec::new())
     } else {
         parse_body(call, target, body, None)?
@@ -75,7 +75,7 @@ pub(crate) async fn replace(
     write_response(call, target, result, StatusCode::OK)
 }
 
-/// `mode` is the mode of the resulting apply.
+/// Serves a PATCH, as an apply with the given `mode`.
 pub(crate) async fn patch(
     call: &RequestContext,
     target: &Target,
@@ -494,7 +494,7 @@ mod tests {
         );
     }
 
-    /// Otherwise each `kubectl label` would start a rollout.
+    /// If an empty patch changed the stored object, each `kubectl label` would start a rollout.
     #[test]
     fn empty_patch_leaves_the_stored_object_unchanged() {
         let web = target(Kind::Deployment, "web");

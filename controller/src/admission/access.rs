@@ -2,29 +2,29 @@
 //!
 //! | call | required permissions |
 //! |---|---|
-//! | Apply | `create` or `patch` on each object (`update` in mode REPLACE); `patch` on `pods/ephemeralcontainers` in mode DEBUG and on `pods/resize` in mode RESIZE; `update` on `namespaces/finalize` in mode FINALIZE; `for_delete` on pruned objects; for roles and bindings, every permission that they grant |
+//! | Apply | `create` or `patch` on each object (`update` in mode REPLACE); `patch` on `pods/ephemeralcontainers` in mode DEBUG and on `pods/resize` in mode RESIZE; `update` on `namespaces/finalize` in mode FINALIZE; `delete` on pruned objects; for roles and bindings, every permission that they grant |
 //! | Undo | `get`, and the permissions for applying the earlier revision |
 //! | Get, Why, History | `get` |
 //! | List, Watch | `list`, `watch`; for Secrets also `get`, because the response contains their values |
 //! | Top | `list` on pods or nodes |
-//! | Delete | `for_delete` on each object |
-//! | Evict | `create` on `pods/eviction`, or `for_delete` on the pod |
+//! | Delete | `delete` on each object |
+//! | Evict | `create` on `pods/eviction`, or `delete` on the pod |
 //! | RecordEvent | `create` or `patch` on `events` in either API group; the caller must be a ServiceAccount |
-//! | Scale | `get` on the object, and `update` or `patch` on its `for_scale` |
+//! | Scale | `get` on the object, and `update` or `patch` on its `scale` subresource |
 //! | SetSchedulable, Rollback | `patch` |
 //! | Logs, Describe | `get` on `pods/log` |
 //! | Exec | `create` on `pods/exec` or `pods/attach` |
 //! | Inspect | `get` on the pod |
 //! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
-//! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `for_delete` on `tokens.bulkhead.io` |
+//! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
 //! | CreateServiceAccountToken | `create` on `serviceaccounts/token` |
-//! | Members, RemoveMember | `list`, `for_delete` on `members.bulkhead.io` |
+//! | Members, RemoveMember | `list`, `delete` on `members.bulkhead.io` |
 //! | Backup, Restore | all permissions, because a backup exposes all Secrets and a restore replaces all roles |
-//! | IssueCertificate | `create` on `certificates.bulkhead.io`, and `for_impersonation` on the user and each group |
+//! | IssueCertificate | `create` on `certificates.bulkhead.io`, and `impersonate` on the user and each group |
 //! | RenewCertificate | none if the expiry stays the same; `renew` on `certificates.bulkhead.io` to extend it |
 //! | RotateCa | all permissions, because the CA's key controls the whole cluster |
-//! | RevokeCertificates, ListRevocations | `for_delete` (the resource name is the identity), `list` on `certificates.bulkhead.io` |
-//! | ReviewAccess, ReviewRules | none for the caller itself; otherwise `create` on `subjectaccessreviews`, or `for_impersonation` on the user and each group |
+//! | RevokeCertificates, ListRevocations | `delete` (the resource name is the identity), `list` on `certificates.bulkhead.io` |
+//! | ReviewAccess, ReviewRules | none for the caller itself; otherwise `create` on `subjectaccessreviews`, or `impersonate` on the user and each group |
 //! | ReviewToken | `create` on `tokenreviews` |
 //! | Version, WhoAmI | none |
 
@@ -334,7 +334,7 @@ pub(crate) fn for_pruned_objects<'a>(objects: impl Iterator<Item = &'a Object>) 
     needs.collect()
 }
 
-/// The permission to delete a pod also allows the weaker eviction.
+/// The requirements of an eviction. The permission to delete a pod also allows evicting it, which is the weaker operation.
 pub(crate) fn for_evict(
     state: &State,
     who: &RbacUser,
@@ -348,7 +348,8 @@ pub(crate) fn for_evict(
     }))
 }
 
-/// Kubernetes serves Events in two API groups, and a role names only the group that its client writes to.
+/// The requirements for writing an Event. Either of Kubernetes' two API groups for Events is sufficient, because a role names only the
+/// group that its client writes to.
 pub(crate) fn for_event(state: &State, who: &RbacUser, verb: &str, event: &ObjectMeta) -> Vec<Requirement> {
     let older = Access::for_object(verb, Kind::Event, &event.namespace, &event.name);
     let newer = Access {
@@ -361,7 +362,8 @@ pub(crate) fn for_event(state: &State, who: &RbacUser, verb: &str, event: &Objec
     })
 }
 
-/// `kubectl scale` patches and autoscalers update. Both have the same effect, so either verb is sufficient.
+/// The requirements of a scale call. `kubectl scale` uses the verb `patch` and autoscalers use `update`. Both have the same effect, so
+/// either verb is sufficient.
 pub(crate) fn for_scale(
     state: &State,
     who: &RbacUser,
@@ -506,7 +508,7 @@ fn review_access(group: &str, resource: &str, namespace: &str) -> Access {
     }
 }
 
-/// As in Kubernetes, users and groups are resources whose only verb is `for_impersonation`.
+/// The requirements for impersonating a user and groups. As in Kubernetes, users and groups are resources whose only verb is `impersonate`.
 pub(crate) fn for_impersonation(user: &str, groups: &[String]) -> Vec<Requirement> {
     let to = |resource: &str, namespace: &str, name: &str| {
         require(

@@ -8,7 +8,8 @@ use state::State;
 use state::rbac::{self, Access, RbacUser};
 use state::warnings::ApplyWarning;
 
-/// Keys that one request loads. Validating an RSA key takes up to a millisecond; `ctl why` reports the remaining Secrets.
+/// Maximum number of private keys that one request validates. Validating an RSA key takes up to a millisecond; `ctl why` reports the
+/// remaining Secrets.
 const KEYS_MAX: usize = 16;
 
 /// Returns the warnings for objects that were just applied.

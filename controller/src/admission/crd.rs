@@ -154,7 +154,7 @@ impl Admission<'_> {
         }));
     }
 
-    /// Admits a write to the `admit_custom_status` subresource, and ignores the rest of the object.
+    /// Admits a write to the `status` subresource, and ignores the rest of the object.
     pub(super) fn admit_custom_status(
         &mut self,
         item: usize,

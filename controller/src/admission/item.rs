@@ -464,7 +464,7 @@ impl<'a> Admission<'a> {
                 self.refuse(item, path, Reason::Forbidden, message);
             }
             None if !self.namespaces.contains(namespace) => {
-                // A recreated namespace would lose its history, so an undo suggests restoring it.
+                // A newly created namespace would lack the history of the deleted one, so during an undo the message suggests `ctl undo`.
                 let verb = if self.is_undo { "undo" } else { "create" };
                 let message =
                     format!("namespace {namespace} does not exist; `ctl {verb} namespace {namespace}`");

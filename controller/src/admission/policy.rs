@@ -76,7 +76,8 @@ impl PolicyCheck<'_> {
     fn check_pod(&mut self, one: &AdmittedItem, spec: Option<&PodSpec>) {
         let Some(spec) = spec else { return };
         let live = one.live.as_ref().and_then(object::of::<proto::v1::Pod>);
-        // Like `isSignificantPodUpdate`: a pod from before the label can still be relabelled, resized and finalized.
+        // As with Kubernetes' `isSignificantPodUpdate`, an update that keeps the images is not checked. So a pod that was created before
+        // the namespace got its Pod Security label can still be relabelled, resized and finalized.
         if live
             .and_then(|pod| pod.spec.as_ref())
             .is_some_and(|old| images(old).eq(images(spec)))
@@ -143,7 +144,7 @@ impl PolicyCheck<'_> {
         let is_new_default = name == SETTINGS_NAMESPACE
             && self.after.default_pod_security() > self.before.default_pod_security();
         let is_tightened = is_new_default || self.tightened_standard(name).is_some();
-        // An older controller would admit any pod.
+        // A stricter level is rejected until all controllers enforce Pod Security, because an older controller would admit any pod.
         if is_tightened && self.before.level() < schema_level::POD_SECURITY {
             let message = format!(
                 "{ENFORCE} needs schema level {}: upgrade all controllers first; `ctl cluster members` shows their levels",
@@ -183,7 +184,8 @@ impl PolicyCheck<'_> {
 
     fn check_ingress(&mut self, one: &AdmittedItem) {
         let mut errors = self.after.unsupported_features(&one.object);
-        // An older controller serves any annotation once the class becomes a built-in one.
+        // Below this schema level, the features are checked for every class. If the class later became a built-in one, an older controller
+        // would serve the Ingress despite unsupported annotations.
         if self.before.level() < schema_level::INGRESS_FEATURES_BY_CLASS
             && let Some(ingress) = object::of::<Ingress>(&one.object)
         {
@@ -198,7 +200,7 @@ impl PolicyCheck<'_> {
             .extend(errors.into_iter().map(|error| invalid(one.item, error)));
     }
 
-    /// A Service on a tunnel's port would receive the pod traffic between nodes.
+    /// Rejects a Service on the UDP port of a tunnel, because it would receive the pod traffic between nodes.
     fn check_service(&mut self, one: &AdmittedItem, service: &Service) {
         let wanted = udp_ports(service);
         if wanted.is_empty() {

@@ -13,7 +13,7 @@ use crate::security::new_uuid;
 pub(crate) const ATTEMPTS_MAX: u32 = 16;
 /// Maximum length of a client's request ID.
 const REQUEST_ID_BYTES_MAX: usize = 120;
-/// The length of its digest: 128 bits, like the uids derived from it.
+/// The length of a scoped request ID, which is a digest: 128 bits, like the uids derived from it.
 const SCOPED_ID_BYTES: usize = 16;
 const _: () = assert!(
     2 * SCOPED_ID_BYTES + 8 <= state::REQUEST_ID_BYTES_MAX,
@@ -65,7 +65,7 @@ pub(crate) fn request_id_or_new(own: &str) -> String {
     }
 }
 
-/// Each attempt needs its own ID, because the state also remembers rejections.
+/// Returns the ID of one attempt of a request. Each attempt needs its own ID, because the state also remembers rejections by ID.
 pub(crate) fn attempt_id(id: &str, attempt: u32) -> String {
     match attempt {
         0 => id.to_owned(),

@@ -47,7 +47,7 @@ pub(crate) fn check(
         let error = match &new.object {
             Some(Any::Service(service)) => check_external_ips(old.and_then(object::of), service),
             Some(Any::Ingress(ingress)) => hosts.conflict(old.and_then(object::of), ingress),
-            // The priority class of a pod is immutable.
+            // The priority class of a pod is immutable, so only a new pod is checked.
             Some(Any::Pod(pod)) => pod
                 .spec
                 .as_ref()
@@ -112,8 +112,9 @@ fn check_external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError
     })
 }
 
-/// The leader creates a workload's pods, so the writer of the template is judged. Any change of the pod spec counts: a new image or
-/// larger requests would run with the priority that an administrator granted to something else.
+/// Checks the priority class in a workload's pod template. The leader creates the pods, so the rule must apply to the user who writes the
+/// template. Any change of the pod spec counts: a new image or larger requests would run with the priority that an administrator granted to
+/// something else.
 fn check_template_priority(old: Option<&Object>, new: &Object) -> Option<FieldError> {
     let wanted = pod_template(new)?;
     let path = format!("{}.spec", object::kind(new).template_path());

@@ -224,8 +224,8 @@ where
     })
 }
 
-/// Authenticates and checks a request. Also returns the expiry of the credentials for a streamed response, and for a unary request its
-/// charge against the user's intake.
+/// Authenticates and checks a request. For a streamed response it also returns the expiry of the credentials. For a unary request it also
+/// returns the request's charge against the user's `BufferQuota`.
 async fn authenticate_and_receive(
     mut request: Request<Body>,
     input: Option<&'static MethodInfo>,
@@ -287,7 +287,8 @@ fn denial_audit_entry(path: &str, extensions: &http::Extensions, status: &Status
     entry
 }
 
-/// Anonymous callers are counted by address, so that one of them cannot block the others.
+/// Returns the key under which a caller's quota is counted. Anonymous callers are counted by address, so that one of them cannot block the
+/// others.
 fn quota_key(caller: &Caller) -> String {
     match &caller.authenticated.identity {
         Identity::Anonymous => caller.address.ip().to_string(),

@@ -22,7 +22,7 @@ use crate::session::Sessions;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the members are queried otherwise.
 const QUERY_INTERVAL: Duration = Duration::from_secs(30);
-/// A slower response is too imprecise as a reading of a member's clock.
+/// The longest round trip of a clock query. A slower response is too imprecise as a reading of a member's clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 /// A jump that no other machine can confirm or refute is accepted after this time. If the old time was the wrong one, certificates
 /// that it makes invalid may be the reason why no other machine is connected.
@@ -36,7 +36,7 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// Takes a value that has just arrived. Returns `None` for 0, which older versions send.
+    /// Creates a reading from a wall clock value that has just arrived. Returns `None` for 0, which older versions send.
     pub(crate) fn new(wall_ms: i64) -> Option<Self> {
         (wall_ms > 0).then(|| Self {
             at: Instant::now(),
@@ -139,7 +139,7 @@ impl Clocks {
     fn choose(&self, unwitnessed: Duration) -> i64 {
         let voters = || self.members.iter().copied().chain([self.wall]);
         let has_quorum = |time: &i64| 2 * voters().filter(|other| agree(*time, *other)).count() > self.voters;
-        // The current time precedes the members' clocks so that network delays do not move it back and forth.
+        // The controller's current time is tried before the members' clocks, so that network delays do not move it back and forth.
         let mut candidates = [self.wall, self.current]
             .into_iter()
             .chain(self.members.iter().copied());

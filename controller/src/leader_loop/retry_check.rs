@@ -7,10 +7,12 @@ use std::time::Duration;
 use reconcile::Batch;
 use tokio::time::Instant;
 
-/// Backoff allows 8 attempts in this time. The rest is for objects whose backoff was reset because their conflict had passed.
+/// The period in which the rejections of an object are counted. Backoff allows 8 attempts in this time. `REJECTIONS_MAX` is higher, to
+/// allow for objects whose backoff was reset because their conflict had passed.
 const WINDOW: Duration = Duration::from_secs(2);
 const REJECTIONS_MAX: usize = 14;
-/// An object shares a rejected batch once and is then isolated. It may leave isolation without an applied step, hence the margin.
+/// Maximum number of rejected batches that an object shares with other objects. After the first one, its steps get a batch of their own. It
+/// may return to shared batches without an applied step, hence the margin.
 const SHARED_REJECTIONS_MAX: usize = 4;
 
 /// The rejections of each object since its last successful iteration.

@@ -122,8 +122,8 @@ impl BatchQueues {
     }
 }
 
-/// Only one entry is in flight. With two, entries are half as large, and the cost per entry (a sync and three messages on every member)
-/// outweighs the gain.
+/// Proposes the queued commands in batches, with only one entry in flight. With two, entries are half as large, and the cost per entry (a
+/// sync and three messages on every member) outweighs the gain.
 async fn proposals<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<QueuedProposal<CommandReply>>) {
     // A command that did not fit in the previous entry.
     let mut held = None;
@@ -146,7 +146,8 @@ async fn proposals<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<Que
 }
 
 /// Waits for the callers of the previous entry, because most of them propose again immediately. Otherwise they miss the next entry, and two
-/// groups alternate with entries of half the size. The wait is at most `took`, which is the most that it can save them.
+/// groups of callers alternate with entries of half the size. The wait is at most `took`, the duration of the previous entry, because
+/// waiting cannot save those callers more than that.
 pub(super) async fn linger<T>(queue: &mpsc::Receiver<T>, answered: usize, took: Duration) {
     let expected = queue.len() + answered * 3 / 4;
     if !LINGER_BATCH_SIZES.contains(&answered) || expected >= LINGER_BATCH_SIZES.end {

@@ -72,7 +72,7 @@ async fn compact_log<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<L
     let nearly_full = inner.disk_space.nearly_full(inner.id).is_some();
     let newest = match segments[..] {
         [_, .., newest] if nearly_full || segments.len() > SEGMENTS_MAX => newest,
-        _ => return true, // the last one stays: it is written to
+        _ => return true, // no need to compact, or only the active segment exists
     };
     let (applied, snapshot, purged) = {
         let metrics = inner.raft.metrics();

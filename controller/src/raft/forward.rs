@@ -335,7 +335,7 @@ impl<D: Dir> Node<D> {
         self.change_members(MemberChange::Move(id, member)).await
     }
 
-    /// Membership changes are idempotent, so each is retried until it is confirmed.
+    /// Sends a membership change to the leader. Changes are idempotent, so each is retried until it is confirmed.
     async fn change_members(&self, change: MemberChange) -> Result<(), ChangeError> {
         let deadline = Instant::now() + DEADLINE;
         let mut last = "no controller leads".to_owned();
@@ -373,7 +373,8 @@ impl<D: Dir> Node<D> {
                 known = Some(leader);
                 known
             } else {
-                // The leader still contacts a moved member at its old address, so that member must query the others for the leader.
+                // If this member has changed its address, the leader still contacts the old one. So this member must query the others to
+                // find the leader.
                 others.next().or(known)
             };
             match self.wait_before_retry(deadline).await {

@@ -1,7 +1,7 @@
-//! Separates a recovered cluster from the members that it was recovered without.
+//! Keeps a recovered cluster apart from the former members that its recovery removed.
 //!
-//! Each recovery starts a generation. A member's id encodes its generation, so the peer's certificate proves it, and members that
-//! join later inherit it through `Node::next_member_id`. A member refuses every call from another generation. If the caller's
+//! Each recovery starts a generation. A member's id encodes its generation, so the peer's certificate proves the generation, and members
+//! that join later inherit it through `Node::next_member_id`. A member refuses every call from another generation. If the caller's
 //! generation is earlier, the response carries [`SUPERSEDED`], and the caller stops permanently.
 
 use tonic::metadata::MetadataValue;
@@ -11,7 +11,8 @@ use super::types::MemberId;
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
 
-/// Ids in one generation. Ids follow the log index, which needs 21 years at 1,500 entries per second to reach this number.
+/// The number of member ids in one generation. Ids follow the log index, which needs 21 years at 1,500 entries per second to reach this
+/// number.
 const GENERATION_IDS: MemberId = 1_000_000_000_000;
 /// The response header for a member of an earlier generation.
 pub(super) const SUPERSEDED: &str = "bulkhead-superseded";

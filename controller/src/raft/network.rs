@@ -33,7 +33,7 @@ use crate::store::Dir;
 
 /// The largest message between members: one entry of the largest size, or many small entries, plus overhead.
 pub(super) const MESSAGE_BYTES_MAX: usize = super::log::ENTRY_BYTES_MAX + (2 << 20);
-/// A follower responds to an append after its sync. A follower with a slower disk is treated as failed.
+/// The timeout of an append. A follower responds only after its disk sync, so a follower with a slower disk is treated as failed.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The assumed minimum bandwidth between members, in bytes per second. It extends the timeout of a large entry, which would otherwise be
 /// retried forever.
@@ -197,7 +197,7 @@ impl HeartbeatStream {
 
 impl<D: Dir> NetBackoff<Types> for Peer<D> {
     fn backoff(&self) -> Option<Backoff> {
-        None // the configured one
+        None // use the backoff from openraft's configuration
     }
 }
 
@@ -372,7 +372,7 @@ impl<D: Dir> NetSnapshot<Types> for Peer<D> {
                 }
                 Err(cause) => {
                     tracing::error!(error = %cause, "failed to read the snapshot that is being sent");
-                    None // the receiver sees that it is too short
+                    None // the receiver detects the truncated snapshot
                 }
             })
         });

@@ -1,4 +1,4 @@
-//! The peer port.
+//! Serves the peer port, on which the other members connect to this member.
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::security::member_certificate::ServerTls;
 use crate::security::revocations::RevocationList;
 use crate::store::Dir;
 
-/// Connections of other members: a few lanes each, and those that are being replaced.
+/// Maximum number of connections from other members. Each member has one for each `Lane`, and more while it replaces them.
 const CONNECTIONS_MAX: usize = 256;
 /// Concurrent calls on one connection.
 const STREAMS_MAX: u32 = 1024;
@@ -44,8 +44,8 @@ impl<D: Dir> Node<D> {
         self.inner.peers.superseded().await;
     }
 
-    /// Serves the other members until `stop` resolves, with `more` services of other parts of this process beside
-    /// consensus. The TLS configuration must require certificates.
+    /// Serves the other members until `stop` resolves. `more` has the services that other parts of this process offer beside Raft. The TLS
+    /// configuration must require certificates.
     pub async fn serve(
         &self,
         listener: TcpListener,

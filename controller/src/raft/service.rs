@@ -74,7 +74,7 @@ fn leader_error_status(refusal: LeaderError) -> Status {
 }
 
 impl<D: Dir> PeerService<D> {
-    /// Also refuses a removed member, whose certificate stays valid for a while.
+    /// Like `caller_member_id`, but also refuses a removed member, whose certificate stays valid for a while.
     fn current_member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
         let id = caller_member_id(request)?;
         if self.node.members().iter().any(|found| found.id == id) {

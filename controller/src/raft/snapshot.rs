@@ -32,7 +32,7 @@ const CHUNK_HEADER: usize = 8;
 pub(super) const SEND_BYTES: usize = 1 << 20;
 /// The largest chunk that the state produces.
 const CHUNK_BYTES: usize = state::CHUNK_BYTES_MAX;
-/// Sufficient for a membership of hundreds.
+/// The size limit of a snapshot's metadata, sufficient for hundreds of members.
 const META_BYTES_MAX: usize = 1 << 20;
 const NAME: &str = "snapshot";
 const TMP: &str = ".snapshot.tmp";
@@ -186,8 +186,8 @@ impl<D: Dir> Snapshots<D> {
         Ok(snapshots)
     }
 
-    /// Whether the disk has space for a snapshot that is a quarter larger than the current one. A snapshot may use the reserve, because it
-    /// allows the log to be compacted. The space for votes and in-flight entries must remain.
+    /// Whether the disk has space for a snapshot that is a quarter larger than the current one. A snapshot may use the disk's reserve
+    /// (`store/space.rs`), because it allows the log to be compacted. The space for votes and in-flight entries must remain.
     pub(super) fn has_space(&self) -> bool {
         let space = match self.dir.space() {
             Ok(space) => space,

@@ -23,7 +23,8 @@ use crate::store::Dir;
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "controller::raft::machine";
 
-/// The most steps that are applied before the state is published. It bounds how long a reply waits for later commands.
+/// The most steps (single writes, see `estimate_cost`) that are applied before the state is published. It bounds how long a reply waits for
+/// later commands.
 const PUBLISH_STEPS_MAX: usize = 256;
 /// The most steps that are applied in place, under the readers' lock. It bounds the delay of readers and heartbeats to about ten
 /// milliseconds. A larger entry is published in parts, command by command, because applying it to a copy would take twice as long.
@@ -230,7 +231,7 @@ struct ApplyBatch {
     estimate_cost: usize,
 }
 
-/// The result of applying a part.
+/// The result of applying an `ApplyBatch`.
 #[derive(Default)]
 struct ApplyOutput {
     changes: Vec<StateChange>,
@@ -380,7 +381,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
             });
             let state = State::decode(chunks);
             if let Some(cause) = failed {
-                return Err(cause.into()); // why the state ended too early
+                return Err(cause.into()); // report the read error that truncated the state
             }
             let state = state.map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))?;
             snapshots.make_current(&written, file)?;

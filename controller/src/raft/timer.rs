@@ -71,7 +71,7 @@ pub(super) async fn run_timers<D: Dir>(member: Weak<Inner<D>>, heartbeat: Durati
         let Some(inner) = member.upgrade() else { return };
         let now = Instant::now();
         if leads {
-            inner.contact.clear(); // after losing leadership, it must not time out on the previous leader
+            inner.contact.clear(); // so that it does not time out on the previous leader after it steps down
         }
         let end = inner
             .contact
@@ -86,7 +86,7 @@ pub(super) async fn run_timers<D: Dir>(member: Weak<Inner<D>>, heartbeat: Durati
                 election_delay = lease + election_jitter(lease);
                 (inner.raft.trigger().elect(true).await, Some(now + lease))
             }
-            // While openraft's timers run, a leader may return.
+            // No leader is known, so openraft's own timers run. Check again later, because a leader may appear.
             None => (Ok(()), Some(now + lease)),
         };
         if let Err(cause) = asked {

@@ -22,7 +22,7 @@ openraft::declare_raft_types!(
 );
 
 #[cfg(not(test))]
-#[allow(deprecated)] // the other name is in a crate of its own
+#[allow(deprecated)] // the non-deprecated name of this type is in a separate crate
 type Runtime = openraft::impls::TokioRuntime;
 /// A runtime with seeded randomness, for the simulation.
 #[cfg(test)]

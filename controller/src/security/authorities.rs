@@ -3,13 +3,13 @@
 //! `CONFIG/ca.pem` and `CONFIG/ca.key` contain them, the older first. Certificates and keys are paired by their hashes, and an unpaired
 //! entry is ignored. A crash between the writes of the two files therefore leaves a working member:
 //!
-//! | step                    | `ca.key`   | `ca.pem` | a member that starts there has             |
+//! | step                    | `ca.key`   | `ca.pem` | CAs after a restart at this step           |
 //! |-------------------------|------------|----------|--------------------------------------------|
 //! | before                  | old        | old      | the old one                                |
-//! | the new one comes       | old, new   | old      | the old one, and fetches the new one again |
+//! | a new CA is added       | old, new   | old      | the old one, and fetches the new one again |
 //! |                         | old, new   | old, new | both                                       |
-//! | another takes its place | old, other | old, new | the old one, and fetches the other again   |
-//! | the old one is retired  | old, new   | new      | the new one                                |
+//! | the new CA is replaced  | old, other | old, new | the old one, and fetches the other again   |
+//! | the old CA is retired   | old, new   | new      | the new one                                |
 //! |                         | new        | new      | the new one                                |
 
 use std::path::{Path, PathBuf};
@@ -157,7 +157,7 @@ impl Authorities {
         self.write_as(&self.0.held.load(), [KEYS, CERTIFICATES])
     }
 
-    /// The order is that of the table above.
+    /// Writes the two files in the given order, which must follow the table in the module documentation.
     fn write_as(&self, cas: &CaSet, order: [&str; 2]) -> Result<(), SetupError> {
         let Some(config) = &self.0.config else {
             return Ok(());

@@ -12,17 +12,17 @@ use daemon::connection_pool::{Limits, Pool};
 use super::identity::Identity;
 use super::member_certificate::ClientAuth;
 
-/// For each of the two handshake pools. A connection there buffers at most one handshake message of 64 KiB.
+/// The limits of each of the two handshake pools. A connection there buffers at most one handshake message of 64 KiB.
 const HANDSHAKES_MAX: Limits = Limits {
     total: 512,
     per_source: 256,
 };
-/// For connections without a valid certificate. Each has the buffers of an HTTP/2 connection.
+/// The limits for connections without a valid certificate. Each has the buffers of an HTTP/2 connection.
 const UNAUTHENTICATED_MAX: Limits = Limits {
     total: 512,
     per_source: 256,
 };
-/// Connections of one node, member or user.
+/// Maximum number of connections of one node, member or user.
 pub(super) const PER_IDENTITY_MAX: usize = 1024;
 
 /// The connections of one listener.
@@ -48,7 +48,7 @@ impl Connections {
         }
     }
 
-    /// Protects later handshakes from the address of a member or node.
+    /// Gives priority to later handshakes from this address, which belongs to a member or a node.
     pub(super) fn prefer(&self, address: IpAddr) {
         self.silent.prefer(address);
         self.handshaking.prefer(address);
@@ -73,7 +73,7 @@ pub(super) struct ConnectionCounts {
 #[derive(Debug, Default)]
 struct OpenCounts {
     total: usize,
-    /// Connections of clients that may not use the reserve.
+    /// The connections of clients that may not use the reserved part of the limit; see `ConnectionCounts::admit`.
     ordinary: usize,
     by_identity: HashMap<String, usize>,
 }
@@ -99,7 +99,7 @@ impl ConnectionCounts {
     pub(super) fn admit(&self, identity: &Identity) -> Option<ConnectionPermit> {
         let is_member = matches!(identity, Identity::Member(_));
         let (may_use_reserve, ordinary_max) = match self.client_auth {
-            // The peer port refuses every call of other clients. They need a connection only to receive that error.
+            // The peer port refuses every call of a non-member. Such a client needs a connection only to receive that error.
             ClientAuth::Required => (is_member, self.total_max.div_ceil(8)),
             ClientAuth::Optional => (
                 is_member || matches!(identity, Identity::Node(_)) || identity.is_admin(),

@@ -70,7 +70,7 @@ pub(crate) struct AnonymousConnection {
     until: watch::Sender<Instant>,
 }
 
-/// The limit that a connection counts against. The fields are guards.
+/// The limit that a connection counts against. Dropping the value releases the connection's slot.
 #[derive(Debug)]
 enum ConnectionSlot {
     Unauthenticated { _slot: Slot },
@@ -130,7 +130,7 @@ pub struct Connection {
     /// Resolves when the connection must be closed, for example after a revocation. The set has one future, and polls it only after a
     /// wake-up instead of at each read.
     end: FuturesUnordered<CloseSignal>,
-    /// `None` without a certificate: the [`AnonymousConnection`] then has the place.
+    /// The connection's slot in a limit. `None` without a certificate: the [`AnonymousConnection`] then holds the slot.
     _place: Option<ConnectionSlot>,
 }
 
@@ -305,7 +305,7 @@ impl ListenerState {
     }
 }
 
-/// Runs one step of a handshake while the connection has its place in a pool.
+/// Runs one step of a handshake, and fails if the connection is evicted from its pool meanwhile.
 async fn unless_evicted<T>(slot: Slot, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::select! {
         biased;

@@ -43,7 +43,8 @@ pub(crate) fn check_expired(
     window: Duration,
     now: u64,
 ) -> Result<(), RenewalError> {
-    // A join revokes the certificates of an earlier node only while the bounded history still has that node.
+    // Compare the uids, because revocation is not enough: a join revokes the certificates of an earlier Node of the same name only while
+    // the bounded history still has that Node.
     if !certificate.node_uid.is_empty() && certificate.node_uid != node_uid {
         return Err(RenewalError::OtherNode);
     }

@@ -53,7 +53,7 @@ impl RevocationList {
     pub(super) async fn wait_for(mut self, certificate: Arc<Authenticated>) {
         while !self.includes(&certificate) {
             if self.known.changed().await.is_err() {
-                return std::future::pending().await; // this member stops
+                return std::future::pending().await; // this member is stopping
             }
         }
     }
@@ -70,7 +70,7 @@ fn issued_until(revocation: &Revocation) -> u64 {
     u64::try_from(seconds).unwrap_or(0)
 }
 
-/// Refuses a revoked certificate by the given state. A client that connected just before its revocation must not obtain a new certificate.
+/// Fails if the certificate is revoked in `state`. A client that connected just before its revocation must not obtain a new certificate.
 pub(crate) fn check(state: &State, presented: &Authenticated) -> Result<(), Status> {
     let name = presented.identity.to_string();
     match is_revoked(state.revocations(), &name, presented.issued) {

@@ -79,7 +79,7 @@ pub(crate) struct CaRotator {
 }
 
 impl CaRotator {
-    /// `live` was signed by the newest of the authorities.
+    /// Creates the rotator. `live` is this member's certificate, which the newest CA must have signed.
     pub(crate) fn new(
         node: Node,
         authorities: Authorities,

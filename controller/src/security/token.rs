@@ -79,7 +79,7 @@ pub fn create(
 ) -> (JoinToken, Token) {
     let random: [u8; 26] = random_bytes();
     let (id, secret) = random.split_at(10);
-    // With 32 characters, each is equally likely.
+    // The alphabet has 32 characters, which divides 256, so each is equally likely.
     let id = id
         .iter()
         .map(|b| char::from(b"abcdefghijkmnpqrstuvwxyz23456789"[usize::from(b % 32)]))

@@ -69,7 +69,7 @@ pub(super) struct TrustChanges(watch::Receiver<Arc<Verifiers>>);
 impl TrustChanges {
     /// Resolves when the client's `chain` no longer verifies.
     pub(super) async fn wait_until_untrusted(mut self, chain: Vec<CertificateDer<'static>>) {
-        let taken = UnixTime::since_unix_epoch(crate::clock::now()); // each call checks for later expiry
+        let taken = UnixTime::since_unix_epoch(crate::clock::now()); // a fixed time, because each call checks the expiry itself
         while self.0.changed().await.is_ok() {
             let callers = self.0.borrow_and_update().callers.clone();
             let trusted = chain
@@ -79,7 +79,7 @@ impl TrustChanges {
                 return;
             }
         }
-        std::future::pending().await // this member stops
+        std::future::pending().await // this member is stopping
     }
 }
 
@@ -107,7 +107,7 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // Signature and chain are verified against the current CAs in either case, so a retired CA is refused.
+        // Only the verification time differs. Signature and chain are always verified against the current CAs, so a retired CA is refused.
         let time = match self.required {
             true => now,
             false => renewal::verification_time(leaf, now),

@@ -1,7 +1,7 @@
 //! One agent session, from its Hello to its end.
 //!
-//! Only the next messages are queued for an agent. While the agent is slow, changes of the state only update marks. It receives one
-//! difference to the newest state when it continues to read.
+//! Only the next messages are queued for an agent. While the agent reads slowly, changes of the state only increment the session's
+//! `ChangeCounters`. When the agent continues to read, it receives one diff to the newest state.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -39,11 +39,12 @@ const LOG_TARGET: &str = "controller::session::talk";
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The session ends if the agent reads no message for this time. The agent then opens a new session.
 const STALLED_MAX: Duration = Duration::from_secs(10);
-/// The session ends if the agent sends nothing for this many leases, even if its connection is open.
+/// The session ends if the agent sends nothing for this many lease durations, even if its connection is open.
 const SILENT_LEASES_MAX: u32 = 3;
-/// Keepalive replies per lease while a heartbeat waits for the leader. An agent leaves a member that is silent for less than half a lease.
+/// The number of keepalive replies per lease duration while a heartbeat waits for the leader. An agent switches to another member after
+/// less than half a lease duration of silence.
 const KEEPALIVES_PER_LEASE: u32 = 4;
-/// The session ends if the leader grants no lease for this many leases, because another member may reach the leader.
+/// The session ends if the leader grants no lease for this many lease durations, because another member may be able to reach the leader.
 const UNGRANTED_LEASES_MAX: u32 = 2;
 /// Calls that are queued behind other messages. Further calls wait in the registry, which has its own limit.
 const OPENS_MAX: usize = 16;
@@ -174,7 +175,7 @@ async fn open_session(
         peers: desk.peers.clone(),
         items: desk.items.clone(),
         settled: desk.settled.clone(),
-        // The revisions that it awaited in its previous session are unknown here.
+        // The revisions that the agent awaited in its previous session are unknown here, so it awaits the revision of its items.
         awaited: (items_revision > 0)
             .then_some(items_revision)
             .into_iter()
@@ -205,7 +206,7 @@ async fn open_session(
         inbound,
     };
     session.update_certificates();
-    // Marks are recorded from `enter` on, and this first difference covers all earlier changes.
+    // The session is notified of changes since `register` above, and this first diff covers all earlier changes.
     session.queue_diff(true);
     session.queue_item_diff();
     drop(opening);
@@ -320,8 +321,8 @@ impl Session {
         self.replies.push_back(Down::Heartbeat(reply));
     }
 
-    /// Queues a grant after all earlier decisions. A grant lets the agent start at-most-once pods, and those must not include a pod that
-    /// was replaced.
+    /// Queues a lease grant after the diffs with all earlier decisions of the leader. A grant lets the agent start at-most-once pods, and
+    /// those must not include a pod that was replaced.
     fn queue_grant(&mut self) {
         while let Some((sequence, compared)) = self.granted
             && self.pending_diffs.is_empty()
@@ -501,8 +502,8 @@ impl Session {
     }
 }
 
-/// Whether the node must wait until all nodes have this part. Pods wait until policies admit them, or until their addresses can be reused.
-/// A key is replaced only after no node uses it.
+/// Whether the node must be notified once all nodes have applied this message. Its pods wait until the NetworkPolicies on all nodes admit
+/// them, or until their addresses can be reused. An encryption key is replaced only after no node uses it.
 fn is_awaited_by(part: &Desired, node: &str) -> bool {
     let is_told = part.items.iter().any(|item| match &item.item {
         Some(item::Item::Selected(pods)) => pods.node == node,

@@ -173,7 +173,7 @@ impl AgentView {
                 self.used.remove(&one); // the loop below sends it
                 continue;
             }
-            // An Ingress must not bring a Secret of another type to the nodes.
+            // Only TLS Secrets are sent, so that an Ingress cannot expose a Secret of another type to the nodes.
             match look_up(state, &one).filter(is_certificate) {
                 Some(secret) => send.push(secret),
                 None => gone.push(one),

@@ -20,8 +20,8 @@ impl AgentItems {
         Self { revision }
     }
 
-    /// Returns the NetworkPolicies that are newer than the agent's items. They precede its pods, which would otherwise be unprotected until
-    /// the items are collected. For `revision`, see `diff`.
+    /// Returns the NetworkPolicies that are newer than the agent's items. They are sent before the agent's pods, which would otherwise be
+    /// unprotected until the items are computed. `revision` has the same meaning as in `diff`.
     pub(super) fn policies(&self, state: &State, revision: u64) -> Vec<Desired> {
         let mut parts = MessageSplitter::default();
         policies_after(state, self.revision)
@@ -104,7 +104,7 @@ impl MessageSplitter {
         }
     }
 
-    /// Adds the fields of the last message. Its keys cover all items, and fit in one message.
+    /// Returns all messages, with the fields of `last` added to the final one. The keys in `last` cover all items, and fit in one message.
     fn finish(mut self, last: Desired) -> Vec<Desired> {
         self.make_space(last.encoded_len());
         self.full.push(Desired {

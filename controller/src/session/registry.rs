@@ -24,9 +24,9 @@ const USAGE_AGE_MAX: Duration = Duration::from_secs(60);
 /// Counters that tell a session which kinds of objects have changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct ChangeCounters {
-    /// Pods of this node.
+    /// Counts the changes of this node's pods.
     pub(super) pods: u64,
-    /// ConfigMaps and Secrets, of any pod.
+    /// Counts the changes of ConfigMaps and Secrets, whichever pods use them.
     pub(super) used: u64,
 }
 
@@ -45,7 +45,7 @@ struct Inner {
     number: u64,
     /// Set when the registry is closed: the error for new sessions.
     closed: Option<Status>,
-    /// By node.
+    /// The open sessions by node name.
     open: BTreeMap<String, SessionEntry>,
     /// Increases when the set of nodes changes.
     version: u64,

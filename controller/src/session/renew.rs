@@ -74,7 +74,8 @@ pub(super) async fn renew(
     })
 }
 
-/// Refuses a retired CA by the committed state. A member that was off during the rotation still trusts that CA in handshakes.
+/// Refuses a certificate whose CA is retired according to the committed state. A member that was off during the rotation still trusts that
+/// CA in handshakes.
 fn check_issuer(state: &State, authorities: &Authorities, certificate: &Authenticated) -> Result<(), Status> {
     let Some(rotation) = state.ca_rotation().filter(|rotation| rotation.phase == FINISHED) else {
         return Ok(());

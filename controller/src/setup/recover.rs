@@ -106,7 +106,7 @@ pub fn recover(paths: &MemberPaths, mode: RecoveryMode) -> SetupFuture<'_, Recov
     })
 }
 
-/// A member that still runs may have a quorum or later writes, or it may have been recovered already.
+/// Fails if another member responds. A member that still runs may have a quorum or later writes, or it may have been recovered already.
 async fn check_others_are_stopped(
     paths: &MemberPaths,
     loaded: &MemberConfig,

@@ -141,7 +141,7 @@ impl Scenario {
         let mut at = log.operations() + steps;
         log.set_fault(Fault::CrashAt(at));
         let putting_off = async move {
-            // Postpone the crash until it happens or another fault replaces it.
+            // Keep the crash `steps` operations ahead, so that only a burst reaches it. Stop when it happens or another fault replaces it.
             while log.fault() == Fault::CrashAt(at) && log.operations() <= at {
                 at = log.operations() + steps;
                 log.set_fault(Fault::CrashAt(at));

@@ -94,7 +94,8 @@ impl MembershipOperator {
         self.members.keys().nth(which).cloned().expect("one of them")
     }
 
-    /// With at least three voters, the survivors form a quorum, so the cluster must stay available.
+    /// Destroys a member's machine and replaces the member. With at least three voters, the survivors form a quorum, so the cluster must
+    /// stay available.
     async fn destroy_and_replace_member(&mut self) {
         let ids: Vec<MemberId> = self.members.values().copied().collect();
         for id in ids {

@@ -1,4 +1,4 @@
-//! The volumes on a simulated node. A volume is created for its first pod, and removed when an item orders that.
+//! The volumes on a simulated node. A volume is created for its first pod, and removed when the controllers request that in an item.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -54,7 +54,8 @@ const SHARED_CLAIM: &str = "
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: shared-NUMBER}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
 ";
 
-/// Two of these are applied together with their claim, so the scheduler sees both pods while the claim is unbound.
+/// A Deployment that uses a shared PersistentVolumeClaim. Two of these are applied together with the claim, so the scheduler sees both pods
+/// while the claim is unbound.
 const CLAIM_USER: &str = "---
 apiVersion: apps/v1
 kind: Deployment

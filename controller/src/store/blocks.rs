@@ -178,7 +178,7 @@ impl<F: File> Blocks<F> {
         let mut at = offset;
         while at < end {
             let number = at / block_bytes;
-            let first = number * block_bytes; // of the content
+            let first = number * block_bytes; // the block's offset in the content
             let plain = (self.len - first).min(block_bytes) as usize;
             let mut block = vec![0; plain + TAG_BYTES];
             self.file

@@ -407,7 +407,7 @@ impl File for SimFile {
             for (offset, bytes) in writes {
                 put(&mut inode.durable, offset, &bytes);
             }
-        } // else the pages are clean and lost: a second sync succeeds without them
+        } // a failed sync drops the dirty pages, so a second sync succeeds without them
         step
     }
 }

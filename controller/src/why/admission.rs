@@ -1,4 +1,4 @@
-//! Stored objects that admission rules keep from taking effect.
+//! Explains stored objects that have no effect because of an admission rule.
 
 use model::kinds::ingress::support;
 use proto::v1::Ingress;
@@ -7,7 +7,7 @@ use super::workload::CAUSES_MAX;
 use super::{Cause, Diagnoser, Severity, cause};
 
 impl Diagnoser<'_> {
-    /// The features for which the nodes answer an Ingress's paths with 503. `None` if there are none.
+    /// Reports the unsupported features for which the nodes respond to an Ingress's paths with 503. Returns `None` if there are none.
     pub(super) fn blocked_ingress(&self, ingress: &Ingress) -> Option<Vec<Cause>> {
         let errors = support::unsupported_features(ingress);
         if errors.is_empty() || !self.state.has_built_in_class(ingress) {

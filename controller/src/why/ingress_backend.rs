@@ -9,7 +9,8 @@ use rpc::external_name::{cluster_service, is_allowed};
 use super::{Cause, Diagnoser, Severity, cause};
 
 impl Diagnoser<'_> {
-    /// Returns the faults that the cluster's state shows. The nodes resolve other names, and report failures as events.
+    /// Returns the problems that are visible in the cluster's state. External names are resolved by the nodes, which report failures as
+    /// events.
     pub(super) fn external_backend(
         &self,
         subject: &str,

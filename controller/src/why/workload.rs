@@ -226,7 +226,7 @@ pub(super) fn waiting_for_dependents(subject: &str, object: &Object, diagnoser: 
     };
     let kept = &meta.finalizers;
     if !kept.is_empty() && kept.iter().all(|finalizer| finalizer != FOREGROUND) {
-        return Vec::new(); // its dependents are deleted after it
+        return Vec::new(); // background deletion: the dependents are deleted after the owner
     }
     let left = diagnoser.state.owned_by(&meta.uid).count();
     let message = format!(

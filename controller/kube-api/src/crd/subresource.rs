@@ -1,4 +1,4 @@
-//! The `status` and `scale_object` subresources of custom resources.
+//! The `status` and `scale` subresources of custom resources.
 
 use http::{Method, Request, Response, StatusCode};
 use model::{crd, patch};

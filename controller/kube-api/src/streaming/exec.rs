@@ -39,7 +39,7 @@ const PROTOCOLS: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
 
 /// Maximum number of messages queued for the node. Further input waits in the client.
 const INPUTS_MAX: usize = 16;
-/// Maximum size of one such message.
+/// Maximum size of one input message for the node.
 const INPUT_BYTES_MAX: usize = 32 << 10;
 /// The time that the client gets to close after the command exits. Closing the connection at once would lose the last output.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);

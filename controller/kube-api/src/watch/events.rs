@@ -1,7 +1,7 @@
-//! Reads the API's `Watch` call frame by frame.
+//! Reads the gRPC API's `Watch` call frame by frame, without tonic's client.
 //!
-//! The API limits unread events by the lifetime of its frames. tonic's client would copy them into a buffer that never shrinks, and
-//! drop them before the event is sent.
+//! The gRPC API limits the memory of unread events, and counts an event as unread until its frames are dropped. tonic's client would copy
+//! the frames into a buffer that never shrinks, and drop them before the event is sent.
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;

@@ -25,7 +25,7 @@ pub(super) fn copy_omitted_fields(object: &mut Object, live: &Object, is_undo: b
         if new.ephemeral_containers.is_empty() {
             new.ephemeral_containers.clone_from(&old.ephemeral_containers);
         }
-        // These are immutable; validation rejects a different value.
+        // The priority fields are immutable: omitted values are copied, and validation rejects different ones.
         if new.priority_class_name.is_empty() {
             new.priority_class_name.clone_from(&old.priority_class_name);
         }

@@ -1,4 +1,5 @@
-//! Adding `activeDeadlineSeconds` to a pod. It would move the pod between ResourceQuota scopes, and quotas are checked only at creation.
+//! Checks a write that adds `activeDeadlineSeconds` to a pod. That would move the pod between ResourceQuota scopes, and quotas are checked
+//! only at creation.
 
 use model::kinds::resource_quota::{NOT_TERMINATING, TERMINATING, scopes};
 use model::validate::FieldError;

@@ -1,4 +1,4 @@
-//! The `admit_finalize` subresource of a namespace: the only way to change `spec.finalizers` after creation.
+//! The `finalize` subresource of a namespace: the only way to change `spec.finalizers` after creation.
 
 use model::kinds::namespace::{CONTENT_FINALIZER, normalize_finalizers};
 use model::{object, validate};

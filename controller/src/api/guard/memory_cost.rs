@@ -21,7 +21,8 @@ impl load::Threads for Threads {
     }
 }
 
-/// Accounts for decoding a request body. An expensive request waits for its share; a cheap one counts against the user's intake.
+/// Accounts for the memory of decoding a request body. An expensive request waits for a share of the memory quota. A cheap one is added to
+/// `held`, the request's charge against the user's `BufferQuota`.
 pub(crate) async fn reserve_for_body(
     input: &MethodInfo,
     body: &[u8],

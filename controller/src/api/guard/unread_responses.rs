@@ -20,7 +20,7 @@ const LARGE_READ_METHODS: [&str; 7] = ["Get", "List", "History", "Why", "Describ
 
 /// The time to read a response, as in kube-apiserver (`--request-timeout`). The transfer time over the slowest supported link is added.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The speed of that link in bytes per second.
+/// The speed of the slowest supported link, in bytes per second.
 const LINK_BYTES_PER_SECOND: usize = 256 << 10;
 
 pub(crate) fn is_charged(call: &str) -> bool {

@@ -66,7 +66,8 @@ pub(crate) struct Limits {
     unread_bytes: Quota,
 }
 
-/// Carries the events from the handler of a watch past tonic's encoder to the guard, which puts it into the request's extensions.
+/// Passes the events of a watch from its handler to the guard, bypassing tonic's encoder. The guard puts this slot into the request's
+/// extensions.
 #[derive(Clone, Default)]
 pub(crate) struct EventStreamSlot(Arc<Mutex<Option<Events>>>);
 
@@ -179,7 +180,8 @@ impl WatchLimiter {
         let frames = stream::unfold(Some((self, events, false)), |watch| async move {
             let (backlog, mut events, is_queue_empty) = watch?;
             if is_queue_empty {
-                // Queued references keep old versions of objects alive, so a client that does not read gets no new ones.
+                // Wait until the client has read all earlier events before more are queued, because queued events keep old versions of
+                // objects alive.
                 drop(backlog.acquire_window(WINDOW_BYTES).await);
             }
             let queued = match events.next().await {
@@ -220,7 +222,8 @@ impl WatchLimiter {
     }
 }
 
-/// Holds a share until the task is aborted.
+/// Holds a share of the quota until the task is aborted. Closes the connection if other watches are waiting for the quota after
+/// `STALL_TIME`.
 async fn disconnect_if_stalled(share: Share, dismissed: Arc<Notify>) {
     loop {
         tokio::time::sleep(STALL_TIME).await;

@@ -14,7 +14,7 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 8 << 20;
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// Maximum decoded size of a request, without the content of its strings: an apply of 10,000 Deployments fits.
 const DECODED_BYTES_MAX: usize = 96 << 20;
-/// The same for a message of a client stream. Such messages are decoded on the serving thread and have hardly any lists.
+/// Maximum decoded size of one message of a client stream. Such messages are decoded on the serving thread and have hardly any lists.
 const STREAMED_DECODED_BYTES_MAX: usize = 1 << 20;
 /// Maximum decoded size of a request in which unknown fields are located. That takes about ten times the memory of decoding it.
 const EXAMINED_BYTES_MAX: usize = 4 << 20;

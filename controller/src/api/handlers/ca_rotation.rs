@@ -27,7 +27,7 @@ const LOG_TARGET: &str = "controller::api::rotation";
 const NAMES_MAX: usize = 10;
 
 impl Service {
-    /// Only for administrators.
+    /// Handles `RotateCa`, which only administrators may call.
     pub(crate) async fn handle_rotate_ca(
         &self,
         request: Request<RotateCaRequest>,

@@ -122,7 +122,7 @@ impl Service {
         }
     }
 
-    /// Works without a leader too, because that is when operators need it.
+    /// Lists the members. This also works without a leader, because that is when operators need it.
     pub(crate) async fn do_members(&self) -> MembersResponse {
         let leader = self.node.leadership().borrow().leader;
         // An operator who removes a machine relies on the members that are reported as voters.
@@ -175,8 +175,11 @@ impl Service {
     }
 }
 
-/// A joining member can be elected during its promotion. Until that completes, a quorum of the old voters is needed too, which is both of
-/// two. If it were reported as the leader, an operator might remove an old voter and stop the cluster permanently.
+/// Describes a member and its role.
+///
+/// A joining member can be elected during its promotion, and is then still reported as a learner. Until the promotion completes, writes
+/// also need a quorum of the old voters, which with two old voters means both. If the member were reported as the leader, an operator might
+/// remove an old voter and stop the cluster permanently.
 fn describe_member(member: MemberInfo, leader: Option<MemberId>, progress: Option<ProgressReply>) -> Member {
     let role = match &progress {
         None => "unreachable",

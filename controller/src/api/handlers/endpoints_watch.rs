@@ -54,7 +54,8 @@ fn name(object: &Object) -> &str {
     &object::meta(object).name
 }
 
-/// The object gets the revision that the reader has reached: the reader can resume from there, whatever the object was generated from.
+/// Builds the event for a generated object. Its `resourceVersion` is the revision that the watch has reached, so that the client can resume
+/// from there, whichever objects it was generated from.
 fn event(happened: ChangeType, revision: u64, object: Arc<Object>) -> QueuedEvent {
     QueuedEvent::new(revision, EventContent::Generated(happened, object, revision))
 }
@@ -200,7 +201,7 @@ impl GeneratedWatch {
     }
 }
 
-/// A changed or deleted Service may have removed any number of generated objects.
+/// Returns whether a change modifies or deletes a Service, which may remove any number of generated objects.
 fn changes_a_service(change: &Change) -> bool {
     change.change_type != ChangeType::Added && change.kind() == Some(Kind::Service)
 }

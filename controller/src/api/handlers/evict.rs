@@ -34,7 +34,8 @@ impl Service {
         authorized.finish(response).await
     }
 
-    /// A rejection is determined by a read, so retries write nothing to the log.
+    /// Evicts a pod. The budgets are checked against a read of the state first, so the retries of a blocked eviction write nothing to the
+    /// Raft log.
     async fn do_evict(&self, evict: &Evict, dry_run: bool, by: &Author) -> Result<EvictResponse, Status> {
         let (kind, key) = crate::api::parse_key(evict.pod.as_ref())?;
         if kind != model::Kind::Pod {

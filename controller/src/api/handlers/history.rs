@@ -36,7 +36,7 @@ impl Service {
         let (_, key) = crate::api::parse_key(request.key.as_ref())?;
         let state = self.state().await?;
         let revision = request.revision;
-        // Comparing objects field by field is expensive.
+        // Comparing objects field by field is expensive, so it runs on the blocking thread pool.
         blocking(move || {
             let past = state.history(&key);
             let mut entries = history_entries(&past);
@@ -83,7 +83,7 @@ impl Service {
             if let Some(applied) = stored_reply(&state, &id) {
                 let object = applied.objects.into_iter().next();
                 return Ok(UndoResponse {
-                    revision: 0, // only the first response contains it
+                    revision: 0, // unknown in a retry; only the first response has the restored revision
                     outcome: "configured".to_owned(),
                     object: object.map(redact_secret_values),
                 });
@@ -265,7 +265,7 @@ fn target_revision(state: &State, request: &UndoRequest) -> Result<Past, Status>
         return Ok(last.clone());
     }
     match past.iter().rev().nth(1) {
-        // After a deletion, the entry belongs to another object that the cluster recreated.
+        // If the last entry created the object, the entry before it belongs to a deleted object of the same name and is not restored.
         Some(before) if !last.created && before.object.is_some() => Ok(before.clone()),
         _ => {
             let message = format!(

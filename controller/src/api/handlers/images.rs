@@ -50,9 +50,9 @@ enum Chunk {
 /// The timeouts for one node.
 #[derive(Clone, Copy, Debug)]
 struct Timeouts {
-    /// For accepting one chunk.
+    /// The time that a node has to accept one chunk.
     stall: Duration,
-    /// Between two progress messages.
+    /// The longest time between two progress messages of a node.
     silence: Duration,
 }
 

@@ -1,5 +1,5 @@
-//! Recovers each manager's last apply at an earlier revision of an object. An undo restores these records too. Otherwise a manager's next
-//! apply would treat the restored fields as another manager's and never remove them.
+//! Recovers each field manager's last-applied configuration at an earlier revision of an object. An undo restores these configurations too.
+//! Otherwise a manager's next apply would treat the restored fields as another manager's and never remove them.
 
 use model::apply::{inference, merge};
 use model::object;
@@ -13,7 +13,7 @@ use super::apply::DEFAULT_MANAGER;
 /// The verb of an apply in the history.
 const APPLY: &str = "apply";
 
-/// Returns the managers' current last applies.
+/// Returns the current last-applied configuration of each field manager.
 pub(crate) fn current_last_applied(state: &State, key: &Key) -> Vec<LastApply> {
     let last_applied = state.last_applied(key).into_iter();
     last_applied
@@ -24,8 +24,8 @@ pub(crate) fn current_last_applied(state: &State, key: &Key) -> Vec<LastApply> {
         .collect()
 }
 
-/// Returns the last applies at a revision in the history. Below schema level 7 they were not recorded. They are then inferred from the
-/// fields that later applies removed, where only one manager can have set them.
+/// Returns the last-applied configurations at a revision in the history. Below schema level 7 they were not recorded. They are then
+/// inferred from the fields that later applies removed, where only one manager can have set those fields.
 pub(crate) fn last_applied_at(state: &State, key: &Key, past: &[Past], wanted: &Past) -> Vec<LastApply> {
     if let Some(recorded) = &wanted.said {
         return recorded.said.clone();
@@ -66,7 +66,7 @@ fn infer_before_apply(mut last_applied: Vec<LastApply>, before: &Object, after: 
     last_applied
 }
 
-/// Returns the last applies for a workload that is rolled back to an earlier template.
+/// Returns the last-applied configurations for a workload that is rolled back to an earlier template.
 pub(crate) fn last_applied_for_rollback(
     state: &State,
     live: &Object,

@@ -32,7 +32,7 @@ const PAGE_BYTES_MAX: usize = 16 << 20;
 const PAGE_OBJECTS_MAX: usize = 10_000;
 /// Maximum number of pages that are assembled concurrently. Each copies its objects before it counts as an unread response.
 const SCANS_MAX: usize = 4;
-/// The share of one user in [`SCANS_MAX`].
+/// Maximum number of pages that are assembled concurrently for one user, out of [`SCANS_MAX`].
 const USER_SCANS_MAX: usize = 2;
 /// A larger page is encoded on the blocking thread pool.
 const INLINE_BYTES_MAX: usize = 64 << 10;
@@ -147,7 +147,7 @@ impl Paginator {
         scan: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let permit = self.scan_permits.acquire_with_timeout(&load::user(), 1).await?;
-        // The scan continues if the client disconnects, so it holds the permit.
+        // The scan continues if the client disconnects, so the blocking task holds the permit.
         let (result, permit) = blocking(move || (scan(), permit)).await?;
         if SCAN_PERMIT.try_with(|held| held.set(Some(permit))).is_err() {
             tracing::trace!(target: LOG_TARGET, "releasing a scan permit before the response is encoded");

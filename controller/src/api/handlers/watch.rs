@@ -27,9 +27,9 @@ use crate::api::filter::Filter;
 use crate::api::guard::watch_body::{EventContent, EventStreamSlot, Events, QueuedEvent};
 use crate::watch::{ChangeBatch, ChangeRing, event_type};
 
-/// Maximum number of changes or objects that one step examines.
+/// Maximum number of changes or objects that a watch examines in one step, before it yields the thread.
 const STEP_ITEMS: usize = 256;
-/// A step also ends when its events have this size. They keep their objects alive until the reader takes them.
+/// A step also ends when its queued events have this size. Queued events keep their objects in memory until the client reads them.
 const STEP_BYTES: usize = 16 << 10;
 /// A watch without events gets a bookmark this often, so that the client can resume from a recent revision.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(30);
@@ -273,7 +273,8 @@ impl WatchState {
     /// Queues the next initial events. It examines at most [`STEP_ITEMS`] objects.
     fn queue_initial_events(&mut self) -> Result<(), Status> {
         let mut bytes = 0;
-        // They are ordered by name. So they have no revision: a reader that resumed from one would miss others.
+        // Initial events are ordered by name and not by revision. So they carry no revision: a client that resumed from one would miss
+        // other objects.
         let mut queue = |content| {
             let event = QueuedEvent::new(0, content);
             bytes += event.bytes();

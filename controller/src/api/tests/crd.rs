@@ -449,7 +449,7 @@ async fn unsupported_or_invalid_crd_is_rejected_with_its_field() {
     assert!(group.contains("spec.group"), "{group}");
 }
 
-/// An older member would accept objects that violate the rules.
+/// An older member would accept objects that violate a CRD's CEL rules.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cel_rules_need_their_schema_level() {
     let one = TestMember::new().await;

@@ -59,7 +59,7 @@ pub(super) fn entry_size(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(proposal) => ENTRY_OVERHEAD + proposal.0.len(),
         EntryPayload::Blank => ENTRY_OVERHEAD,
-        EntryPayload::Membership(_) => 8 * ENTRY_OVERHEAD, // about: a handful of members
+        EntryPayload::Membership(_) => 8 * ENTRY_OVERHEAD, // an estimate for a handful of members
     }
 }
 
@@ -81,7 +81,7 @@ impl<F: File> Index<F> {
         }
     }
 
-    /// Index after the last entry, or after what was purged.
+    /// Returns the index after the last entry, or after the last purged entry if the log is empty.
     pub(super) fn end(&self) -> u64 {
         self.first + self.slots.len() as u64
     }
@@ -135,7 +135,7 @@ impl<F: File> Index<F> {
         while self.tail_bytes > CACHE_BYTES_MAX && !self.tail.is_empty() {
             let oldest = self.slots.len() - self.tail.len();
             if self.slots[oldest].place.is_none() {
-                return; // not written yet: the writer's queue bounds how many these are
+                return; // not on disk yet; the writer's queue bounds the number of such entries
             }
             let entry = self.tail.pop_front().expect("not empty");
             self.tail_bytes -= entry_size(&entry);

@@ -260,7 +260,7 @@ impl<D: Dir> Recovery<D> {
             .back()
             .is_some_and(|last| match &*last.source.encryption {
                 SegmentEncryption::Plaintext => false,
-                SegmentEncryption::Sealed(key) => key.id() == writing, // else the old key would be needed until it is full
+                SegmentEncryption::Sealed(key) => key.id() == writing, // with an old key, start a new segment to release that key
             });
         if !goes_on {
             let mut effects = Vec::new();

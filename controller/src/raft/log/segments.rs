@@ -151,7 +151,8 @@ impl<D: Dir> SegmentWriter<D> {
         self.segment_bytes as usize - SEGMENT_HEADER - CHECKPOINT_BYTES_MAX - 64
     }
 
-    /// Drains `placed`, which has each entry's log index and its position among the frame's records.
+    /// Writes a frame, in a new segment if it does not fit in the active one. Drains `placed`, which has each entry's log index and its
+    /// position among the frame's records.
     fn write_frame(
         &mut self,
         frame: FrameBuilder,

@@ -59,7 +59,7 @@ pub(super) enum Writer<D: Dir> {
     Caller(Box<BatchExecutor<D>>),
 }
 
-/// Executes batches on the core and the index.
+/// Writes batches to the segments and updates the index.
 pub(super) struct BatchExecutor<D: Dir> {
     core: SegmentWriter<D>,
     index: Arc<Mutex<Index<D::File>>>,
@@ -221,7 +221,7 @@ impl<D: Dir> BatchExecutor<D> {
         self.writes.observe(began.elapsed().as_secs_f64());
         let mut index = self.index.lock().expect("no holder panics");
         if let Some(purged) = self.core.purged {
-            index.purge(purged); // before its segments are closed, so that no reader needs them
+            index.purge(purged); // purge before the segments are closed, so that no reader needs them
         }
         for effect in effects {
             match effect {

@@ -44,7 +44,7 @@ pub(crate) struct Cluster {
     pub(crate) levels: BTreeMap<MemberId, u32>,
 }
 
-/// More than any test has.
+/// An upper bound on the number of members in any test.
 const MEMBERS_MAX: usize = 10;
 /// How long a stopped member may need to finish writing a snapshot.
 const UNLOCK_MAX: Duration = Duration::from_secs(10);
@@ -90,7 +90,7 @@ impl Cluster {
             snapshot_entries: self.snapshot_entries,
             keep_entries: self.snapshot_entries / 2,
             segment_bytes: 8 << 20,
-            // Debug builds on a loaded machine: slower than the defaults, the same relations.
+            // Slower than the defaults but in the same ratios, for debug builds on a loaded machine.
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             schema_level: self.levels.get(&id).copied().unwrap_or(state::SCHEMA_LEVEL),
@@ -151,7 +151,7 @@ impl Cluster {
         Ok(RunningMember { node, stop, server })
     }
 
-    /// Three voters.
+    /// Creates a cluster and starts three voters.
     pub(crate) async fn with_three_voters(snapshot_entries: u64) -> (Self, Vec<RunningMember>) {
         let mut cluster = Self::new(snapshot_entries);
         let running = cluster.start_three().await;

@@ -63,7 +63,7 @@ async fn newer_schema_level_is_rejected_until_all_members_upgrade() {
     assert!(matches!(refused, ProposeError::Level { .. }), "{refused}");
     assert!(refused.to_string().contains("ctl cluster members"), "{refused}");
 
-    // The upgrade.
+    // Upgrade all members.
     for member in running {
         member.kill().await;
     }

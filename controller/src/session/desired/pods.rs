@@ -13,7 +13,7 @@ use crate::session::service_account;
 /// The pods that an agent was sent, or listed in its Hello.
 #[derive(Debug)]
 pub(super) struct SentPods {
-    /// By uid.
+    /// The pods by uid.
     pods: BTreeMap<String, SentPod>,
     /// The node's pods at the last update.
     compared: PodVersions,

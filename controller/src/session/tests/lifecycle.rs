@@ -185,7 +185,7 @@ async fn a_node_that_is_deleted_loses_its_session_and_its_certificate() {
     assert_eq!(refused.code(), Code::FailedPrecondition);
 }
 
-/// Otherwise the node would keep its previous WireGuard key forever.
+/// Without this notification, the node would keep its previous WireGuard key forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_pods_learns_when_encryption_has_settled() {
     let (ca, controllers) = cluster(1).await;
