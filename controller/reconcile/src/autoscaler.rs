@@ -42,7 +42,7 @@ pub struct ContainerUsage {
 /// The usage of each pod's containers, by pod uid.
 pub type PodUsages = BTreeMap<String, Vec<ContainerUsage>>;
 
-/// The leader's memory of all autoscalers between evaluations.
+/// The in-memory state that the leader keeps for all autoscalers between evaluations.
 #[derive(Clone, Debug, Default)]
 pub struct Autoscalers {
     by_key: BTreeMap<ObjectKey, AutoscalerMemory>,
@@ -502,7 +502,8 @@ fn metric_status(spec: &MetricSpec, value: MetricValueStatus) -> MetricStatus {
     }
 }
 
-/// Whether a status is worth a log entry. A change of only the metrics is written if `is_due` and if it exceeds 5 % of the target.
+/// Whether a new status is worth a Raft log entry. If only the metrics differ, it is written only when `is_due` and a metric has moved by
+/// more than 5 % of its target.
 fn needs_status_update(
     stored: &HorizontalPodAutoscalerStatus,
     new: &HorizontalPodAutoscalerStatus,

@@ -69,12 +69,12 @@ impl NodeLiveness {
 
 /// The leader's incremental reconciler: a cache derived from the state, a work queue and the scheduler's queue.
 ///
-/// Pass it every change with [`Reconciler::observe`] and the node leases with [`Reconciler::update_liveness`]. Call [`Reconciler::next_batches`] at the time that
-/// [`Reconciler::next_due`] returns, and report rejected batches with [`Reconciler::refused`]. A caller that has missed a change must build a new one with
-/// [`Reconciler::from_state`].
+/// Pass it every change with [`Reconciler::observe`] and the node leases with [`Reconciler::update_liveness`]. Call
+/// [`Reconciler::next_batches`] at the time that [`Reconciler::next_due`] returns, and report rejected batches with
+/// [`Reconciler::record_rejection`]. A caller that has missed a change must build a new one with [`Reconciler::from_state`].
 #[derive(Clone, Debug, Default)]
 pub struct Reconciler {
-    /// The revision of the last change that was followed.
+    /// The revision of the last observed change.
     revision: u64,
     /// The schema level, and whether the cluster had settings, at the last full reconcile.
     basis: Option<(u32, bool)>,
@@ -135,12 +135,12 @@ impl Reconciler {
         self.triggers.is_pod_gc_due = true;
     }
 
-    /// Returns the revision of the last change that was followed.
+    /// Returns the revision of the last observed change.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns the schema level of its decisions; `None` before the first decision.
+    /// Returns the cluster's schema level as of the last turn; `None` before the first turn.
     pub fn level(&self) -> Option<u32> {
         self.basis.map(|(level, _)| level)
     }
@@ -158,7 +158,7 @@ impl Reconciler {
         }
     }
 
-    /// All nodes with a lease have reached this revision.
+    /// Records that all nodes with a lease have reached this revision, and wakes the objects that waited for it.
     pub fn set_settled_revision(&mut self, revision: u64) {
         self.settled = revision;
         while self
@@ -217,7 +217,8 @@ impl Reconciler {
                 return batches;
             }
         }
-        self.is_scheduler_next = false; // a node becomes Ready before pods report that it is not
+        // Start with the reconcilers next time, so that a node is marked Ready before the scheduler reports it as unready.
+        self.is_scheduler_next = false;
         Vec::new()
     }
 
@@ -269,7 +270,7 @@ impl Reconciler {
         for (key, time) in again.into_iter().chain(postponed.iter().map(|key| (*key, now))) {
             self.queue.add(key.clone(), time);
         }
-        // An object that waits for another one's steps has not had its retry yet.
+        // A postponed object has not had its retry yet, so it is not marked as attempted.
         let reconciled = due.iter().filter(|key| !postponed.contains(key));
         for key in reconciled.chain(steps.iter().map(|(key, _)| *key)) {
             self.rejected.mark_attempted(key);
@@ -309,7 +310,7 @@ impl Reconciler {
                 self.queue.add(key.clone(), time);
             }
         }
-        // Other pods may have found no node only because the rejected bindings took its capacity.
+        // The rejected bindings had reserved node capacity. Pods that found no node may fit now.
         if batch.origin == Origin::Scheduler {
             self.pending.wake_all();
         }
@@ -328,7 +329,7 @@ impl Reconciler {
         due
     }
 
-    /// Returns the part that differs from a newly built cache for this state, if any.
+    /// Compares this cache with one that is newly built from `state`. Returns the name of a part that differs, if any.
     pub fn mismatch_with_rebuild(&self, state: &State) -> Option<&'static str> {
         let [one, other] = [self.clone(), Reconciler::from_state(state)].map(|mut reconciler| {
             reconciler.process_changes(state, self.now);

@@ -7,7 +7,7 @@
 //!    The object may be deleted.
 //! 2. Add it to [`CONTROLLERS`]. It then runs when the object, one of its dependents or the counts of its pods change.
 //! 3. Count pods with [`ReconcileContext::classes`], whose cost does not depend on the number of pods.
-//! 4. Set [`ReconcileResult::again`] for timers, and add other triggers to `cache/triggers.rs`.
+//! 4. Set [`ReconcileResult::requeue_at`] for timers, and add other triggers to `cache/triggers.rs`.
 //! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps
 //!    (`incremental/random_events.rs`).
 

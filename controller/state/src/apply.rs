@@ -109,7 +109,7 @@ fn reject<T>(reason: RejectionReason, message: impl Into<String>) -> Result<T, R
 /// The context in which one command is applied.
 struct ApplyContext {
     state: State,
-    /// `None` for a command that can only be rejected before its first change.
+    /// The undo log; `None` for a command that can only be rejected before its first change.
     savepoint: Option<Savepoint>,
     changes: Vec<Change>,
     /// The objects for the reply.

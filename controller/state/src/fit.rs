@@ -3,8 +3,8 @@
 //! The scheduler uses them to select nodes. Every member also runs them when it applies a binding, because the scheduler may have seen an
 //! older state. A change of their results therefore needs a new schema level.
 //!
-//! **To add a filter:** write a file with `fn misfit(node: &Slot, template: &Template) -> Option<Misfit>`, add it to `FILTERS`, and add a
-//! case of [`FilterFailure`] with its message. A constraint that depends on other pods belongs in the scheduler.
+//! **To add a filter:** write a file with `fn check(node: &NodeInfo, template: &Template) -> Option<FilterFailure>`, add it to `FILTERS`,
+//! and add a case of [`FilterFailure`] with its message. A constraint that depends on other pods belongs in the scheduler.
 
 pub mod affinity;
 mod constraints;

@@ -102,7 +102,7 @@ impl History {
         let revisions = versions.flat_map(|versions| &versions.revisions);
         let key = key.clone();
         revisions.filter_map(move |revision| {
-            // See `recount`.
+            // Skip an entry that another object has overwritten; see `recount`.
             let own = self.entries.get(revision).filter(|entry| entry.key == key)?;
             Some(own.to_proto(*revision))
         })
@@ -138,7 +138,7 @@ impl History {
         // A user deleted the object and the cluster recreated it, so the history is that of an earlier object.
         let is_another =
             applied.is_some() && before.is_some() && last.is_some_and(|last| last.encoded.is_none());
-        // Usually the last version differs from the new one, and `before` need not be encoded.
+        // Usually the last recorded version differs from the new one, which proves a change without encoding `before`.
         if is_another || last.is_none_or(|last| last.encoded == new) {
             let known = last.is_some() && !is_another;
             let old = before.as_ref().map(form);
@@ -176,7 +176,8 @@ impl History {
         let Some(entry) = last.and_then(|revision| self.entries.get_mut(revision)) else {
             return;
         };
-        // See `recount`. If `applied` is set already, the current object is a later one.
+        // Skip an entry that another object has overwritten (see `recount`), a deletion, and an entry that has its configurations already.
+        // In the last case the current object is a later one.
         if entry.key != *key || entry.encoded.is_none() || entry.last_applied.is_some() {
             return;
         }
@@ -260,7 +261,7 @@ impl History {
             let first = versions.revisions.first().copied();
             let entry = first.and_then(|first| self.entries.get(&first));
             let own = entry.is_some_and(|entry| entry.key == *key);
-            // Both branches shorten the list.
+            // Both branches shorten the list, so the loop terminates.
             if own {
                 self.remove_entry(first);
             } else {
@@ -285,7 +286,7 @@ impl History {
     /// with orphan propagation: only its dependents are written, but the revision is recorded for the object, and a dependent's earlier
     /// version may later overwrite that entry.
     ///
-    /// It needs no schema level, because versions without it never left the calling loop.
+    /// This needs no schema level: versions without it looped forever in this case, so they produced no different state.
     fn recount(&mut self, key: &ObjectKey) {
         let Some(versions) = self.by_key.get_mut(key) else {
             return;

@@ -34,11 +34,11 @@ pub(crate) struct NodePods {
     pub(crate) pods: KeysByPhase,
     /// The desired revision of each finished pod, by uid.
     finished_versions: OrdMap<Arc<str>, u64>,
-    /// Their total requests.
+    /// The total requests of the node's unfinished pods.
     pub(crate) load: NodeLoad,
 }
 
-/// Indices of individual kinds. **To add one**, add its field here and its line in `exchange`, which the compiler enforces. Restores,
+/// Indices of individual kinds. **To add one**, add its field here and its line in `update`, which the compiler enforces. Restores,
 /// rollbacks and the invariants then cover it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Indices {
@@ -94,7 +94,8 @@ impl State {
     pub(crate) fn remove(&mut self, key: &ObjectKey) -> Option<Record> {
         let old = self.replace_record(key, None)?;
         let last_applied = self.last_applied.forget(key);
-        // The history does not record removals by the cluster itself, but such an object can still be restored.
+        // The history does not record removals by the cluster itself. Attach the configurations anyway, because an undo can restore the
+        // object.
         if self.level() >= schema_level::LAST_APPLIED_IN_HISTORY {
             self.history.attach_last_applied(key, last_applied);
         }

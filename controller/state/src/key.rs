@@ -52,7 +52,7 @@ impl Hash for ObjectKey {
 }
 
 impl Ord for ObjectKey {
-    // Otherwise the compiler emits a call at each step of a search.
+    // Without the attribute, the compiler emits a call at each step of a search.
     #[inline(always)]
     fn cmp(&self, other: &ObjectKey) -> Ordering {
         let word = |at: usize| self.word(at).cmp(&other.word(at));

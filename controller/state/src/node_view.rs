@@ -73,13 +73,14 @@ pub fn policies_selecting(state: &State, namespace: &str, labels: &BTreeMap<Stri
     holding.map(|(key, _)| key.name().to_owned()).collect()
 }
 
-/// Whether this is the key of a selection's pods on this node.
+/// Whether this item key belongs to the pods on `node` that a NetworkPolicy rule selects.
 pub fn is_selected_on(key: &str, node: &str) -> bool {
     key.starts_with(policies::SELECTION) && key.rsplit_once('/').is_some_and(|(_, last)| last == node)
 }
 
 impl State {
-    /// For a ready pod behind a Service that is terminating with a grace period, returns the revision from which no node routes to it.
+    /// Returns the revision from which nodes no longer route to a terminating pod. `None` unless the pod is ready, is selected by a Service
+    /// and has a grace period.
     pub fn unrouted_revision(&self, uid: &str) -> Option<u64> {
         let key = self.by_uid.get(uid)?;
         let pod = self.records.get(key)?.pod()?;

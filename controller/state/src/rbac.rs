@@ -170,9 +170,9 @@ pub enum Grant {
     Admin,
     /// A binding grants a role that allows it. Both are formatted as KIND NAME.
     Bound {
-        /// `RoleBinding shop/readers`.
+        /// The binding, such as `RoleBinding shop/readers`.
         binding_parts: String,
-        /// `ClusterRole view`.
+        /// The role, such as `ClusterRole view`.
         role: String,
     },
 }
@@ -323,7 +323,7 @@ fn contains_or_wildcard(list: &[String], text: &str) -> bool {
     list.iter().any(|one| one == WILDCARD || one == text)
 }
 
-/// Also matches a subresource wildcard: `*/log` covers the `log` of every resource.
+/// Whether a rule's resources include this one. A subresource wildcard matches too: `*/log` covers the `log` of every resource.
 fn has_resource(list: &[String], resource: &str) -> bool {
     let part = resource.split_once('/').map(|(_, part)| part);
     list.iter().any(|one| {

@@ -168,7 +168,7 @@ pub struct PodRecord {
     pub node: SmolStr,
     /// Its ordinal in a StatefulSet, which determines its hostname and some labels.
     pub ordinal: Option<i32>,
-    /// Its index in an Indexed Job, which does the same.
+    /// Its completion index in an Indexed Job, which determines its hostname and some labels.
     pub index: Option<i32>,
     /// The only node that a DaemonSet's pod may run on, even while that node has no capacity.
     pub pinned_node: Option<Arc<str>>,
@@ -288,11 +288,11 @@ impl PodRecord {
         self.template.fenced && self.is_bound() && !self.status.finished
     }
 
-    /// Whether a deletion only has to wait for finalizers.
+    /// Whether a deletion with this grace period can remove the pod without waiting for its node. Finalizers may still keep it.
     #[inline]
     pub(crate) fn can_remove_at_once(&self, grace: i32) -> bool {
-        // Without a grace period a pod is removed before its node stops it. An at-most-once pod is killed at once, but removed only
-        // afterwards.
+        // Without a grace period a pod is removed before its node stops it. An at-most-once pod is killed at once too, but is removed only
+        // after it has stopped.
         (grace == 0 && !self.may_run_fenced()) || !self.is_bound() || self.status.finished
     }
 

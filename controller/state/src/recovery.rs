@@ -20,7 +20,8 @@ impl State {
             .filter_map(|(key, record)| Some((key.clone(), record.pod()?.clone())))
             .filter(|(_, pod)| pod.is_bound())
             .collect();
-        // An agent may have a version of a pod that was lost. It receives a pod again only if the pod's revision is later.
+        // An agent may hold a version of a pod that only the lost members had. A pod is resent only if its revision is later, so every
+        // bound pod gets a new one.
         for (key, pod) in bound {
             let mut pod = Arc::unwrap_or_clone(pod);
             self.revision += 2;

@@ -44,7 +44,7 @@ enum CachedReply {
 impl CachedReply {
     fn new(reply: &CommandReply, extra_objects: &[Arc<Object>]) -> Self {
         match (&reply.reply, extra_objects) {
-            // Pods are not stored whole, so they cannot be shared.
+            // Share the object only if it is not a pod: the state does not store pods whole.
             (
                 Some(Reply::Applied(
                     applied @ Applied {
@@ -65,7 +65,7 @@ impl CachedReply {
         }
     }
 
-    /// The size must not depend on the variant, so that members of all versions evict the same replies.
+    /// Returns the encoded size. It must not depend on the variant, so that members of all versions evict the same replies.
     fn len(&self) -> usize {
         match self {
             Self::Encoded(bytes) => bytes.len(),

@@ -36,7 +36,7 @@ pub type Revocations = OrdMap<String, Arc<Revocation>>;
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub(crate) revision: u64,
-    /// See `level`; 0 if it was never raised.
+    /// The schema level; 0 if it was never raised. See [`State::level`].
     pub(crate) level: u32,
     pub(crate) settings: Option<Arc<ClusterSettings>>,
     pub(crate) records: OrdMap<ObjectKey, Record>,
@@ -183,8 +183,8 @@ impl State {
             .filter_map(|(_, record)| record.node())
     }
 
-    /// Whether a node exists and is not marked lost. A lease is valid only while this is true, because at-most-once pods are replaced only
-    /// on other nodes.
+    /// Whether a node exists and is not marked lost. A node's lease is valid only while this is true, because its at-most-once pods may be
+    /// replaced once it is lost or deleted.
     pub fn is_node_alive(&self, node: &str) -> bool {
         self.node(node)
             .is_some_and(|node| !crate::kinds::nodes::is_lost(node))

@@ -334,7 +334,8 @@ impl WarningContext<'_> {
             return Vec::new();
         };
         if rbac::resolve_role_rules(self.state, &object::meta(object).namespace, role).is_none() {
-            // Kubernetes accepts this silently, but it has built-in roles that Bulkhead lacks, such as system:auth-delegator.
+            // Kubernetes accepts a missing role silently. Warn, because a manifest may rely on a built-in role of Kubernetes that Bulkhead
+            // lacks.
             let message = format!(
                 "there is no {} {}: the binding grants nothing until it exists",
                 role.kind, role.name

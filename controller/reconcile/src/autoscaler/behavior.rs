@@ -63,7 +63,8 @@ impl ScalingRules {
         }
     }
 
-    /// Applies `selectPolicy`. `by` computes each policy's limit, and `most` returns the more permissive of two limits.
+    /// Applies `selectPolicy` to the policies' replica limits. `now` is the current replica count, `by` computes each policy's limit, and
+    /// `most` returns the more permissive of two limits.
     fn select(&self, now: i32, by: impl Fn(&HpaScalingPolicy) -> i32, most: fn(i32, i32) -> i32) -> i32 {
         let all = self.policies.iter().map(by);
         match self.select.as_str() {

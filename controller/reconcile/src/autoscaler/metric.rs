@@ -41,7 +41,7 @@ enum PodGroup {
     Unmeasured,
 }
 
-/// Total usage and total target, in hundredths.
+/// The total usage and the total target of a group of pods. Both are multiplied by 100, so that percentage targets stay exact.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct UsageTotals {
     used: u128,
@@ -114,7 +114,7 @@ pub(super) fn evaluate_metric(
                 requested += request;
             }
             PodGroup::Unready => unready.push(wanted),
-            // For scaling down, assume that it uses its whole request, or the target if that is higher.
+            // For scaling down, assume that a pod without metrics uses its whole request, or the target if that is higher.
             PodGroup::Unmeasured => unmeasured.push((wanted, wanted.max(request * 100))),
         }
     }

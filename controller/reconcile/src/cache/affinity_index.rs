@@ -76,7 +76,7 @@ impl AffinityIndex {
     ) -> impl Iterator<Item = &'a ClassKey> + use<'a> {
         let labels = selector.required_labels().map(Some).chain([None]);
         let found = labels.map(|label| self.by_label.get(&index_key(namespace, label)));
-        // If no class has a required label, no class matches.
+        // Scan the smallest candidate set. If one required label has no entry, no class matches.
         let least = found.min_by_key(|keys| keys.map_or(0, HashSet::len)).flatten();
         let near = least.into_iter().flatten().map(|key| &**key);
         let namespace: SmolStr = namespace.into();

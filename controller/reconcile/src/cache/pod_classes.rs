@@ -382,7 +382,8 @@ impl PodClasses {
         group.map(|(shape, class)| (shape.template.as_ref(), class))
     }
 
-    /// Returns the per-node counts of each class of one controller. Pods without a controller are unrelated, so they have none.
+    /// Returns the per-node pod counts of each class of one controller. Returns nothing for pods without a controller, because they are not
+    /// replicas of each other.
     pub(crate) fn on_node(&self, manager: &PodOwner) -> impl Iterator<Item = &CountsByNode> {
         let group = match manager {
             PodOwner::Uid(_) => self.groups.get(manager),

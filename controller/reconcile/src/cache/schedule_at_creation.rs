@@ -69,7 +69,8 @@ impl Reconciler {
         for (step, event) in events {
             steps[step].1.events.push(event);
         }
-        // Undo the tentative counts. Only applied changes count, so a rejection needs no repair.
+        // Undo the tentative per-node counts. `observe` counts the pods once the command is applied, so a rejected command needs no
+        // rollback.
         for (key, nodes) in placed {
             self.classes.update_and_prune(&key, |class| {
                 nodes.iter().for_each(|node| class.adjust_node(node, -1, true))

@@ -1,4 +1,4 @@
-//! The scheduler's queue and turn.
+//! The scheduler's queue of pod classes, and the turn that binds their pods. A class that fits no node is parked until the cluster changes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -43,7 +43,7 @@ pub(super) struct SchedulingQueue {
     improved_nodes: BTreeSet<SmolStr>,
     /// Nodes have changed since the parked classes got their reasons.
     have_nodes_changed: bool,
-    /// When the next reason is due for an update.
+    /// When the unschedulable reason of a parked class is next due for an update.
     next_reason_update: Option<i64>,
     /// A parked class has inter-pod constraints.
     has_inter_pod_constraints: bool,
@@ -157,7 +157,7 @@ impl Reconciler {
         self.process_changes(state, now);
         self.wake_parked(state, now);
         let retried: Vec<ObjectKey> = self.unscheduled.expired(now).cloned().collect();
-        // The pod that represented a class may have been deleted since, so all classes are checked.
+        // A retry is recorded for one pod of a class. That pod may have been deleted since, so all classes are checked.
         if std::mem::take(&mut self.pending.is_all_due) || !retried.is_empty() {
             self.pending.add(self.classes.with_unscheduled_pods());
         }
@@ -199,7 +199,8 @@ impl Reconciler {
             postponed,
             ..
         } = cycle;
-        // Loads that were built in this turn include its bindings, which would be counted again when they are applied.
+        // If `self.loads` was built during this turn, it already includes the turn's bindings. Drop it, or they would be counted again when
+        // they are applied.
         let is_ahead = !had_loads && placed.iter().any(|(_, nodes)| !nodes.is_empty());
         if self.pending.parked.is_empty() || is_ahead {
             self.loads = None;
@@ -212,7 +213,7 @@ impl Reconciler {
         for node in &held {
             self.nodes.set_load(node, state.load_of(node));
         }
-        // Undo the tentative counts. Only applied changes count, so a rejection needs no repair.
+        // Undo the tentative per-node counts. `observe` counts the bindings once they are applied, so a rejected command needs no rollback.
         for (class, nodes) in placed {
             self.classes.adjust_tentative(&class, &nodes, -1);
             self.triggers.reserved.extend(nodes);
@@ -300,7 +301,7 @@ impl Reconciler {
                 self.pending.due.insert(key.clone());
                 break;
             }
-            // It represents the group, whose pods have the same claims.
+            // The first pod represents the group, because all of its pods have the same claims.
             let first = &group[0].0;
             if cycle.is_paused(first) {
                 paused += 1;
@@ -439,7 +440,7 @@ impl<'a> SchedulingCycle<'a> {
         self.retries.paused_until(pod, self.now).is_some()
     }
 
-    /// Returns `None` if the pod has to wait for the next turn.
+    /// Returns the nodes that a pod's PersistentVolumeClaims allow; `None` if the pod has to wait for the next turn.
     fn claim_placement(
         &self,
         pod: &ObjectKey,
@@ -478,7 +479,7 @@ impl<'a> SchedulingCycle<'a> {
         );
     }
 
-    /// `first`: the pod that represents the group, and backs off if the step is rejected.
+    /// Adds an operation to this turn. `first` is the pod that represents the group, and backs off if the step is rejected.
     fn add_operation(&mut self, first: &ObjectKey, operation: Op, event: Option<PendingEvent>) {
         let step = Step {
             operations: vec![operation],

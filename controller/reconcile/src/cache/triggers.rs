@@ -173,7 +173,7 @@ impl Triggers {
         due
     }
 
-    /// `sides`: the node before and after the change.
+    /// Records the change of a Node. `sides` holds the Node before and after the change.
     fn record_node(&mut self, key: &ObjectKey, sides: [Option<&Object>; 2], is_new: bool, is_any_lost: bool) {
         self.nodes.insert(key.name().into());
         self.has_node_set_changed |= is_new;
@@ -374,7 +374,7 @@ impl Reconciler {
                 triggers.keys.insert(ObjectKey::new(Kind::Namespace, "", &place));
                 triggers.workload_namespaces.insert(place);
             }
-            // This changes whether ready pods wait for all nodes to route to them.
+            // A ready pod that a Service selects is available only once all nodes route to it, so the workloads' counts may change.
             Kind::Service => {
                 let mut sides = before.into_iter().chain(after).filter_map(object::of::<Service>);
                 triggers.has_pod_admission_changed |=
@@ -438,7 +438,7 @@ impl Reconciler {
                 None => self.refresh_node(state, name),
             }
         }
-        // `Reconciler::refused` wakes the pods that can use the capacity of a rejected binding.
+        // Release the capacity that the last turn reserved. If a binding was rejected, `Reconciler::retry` wakes the pods that can use it.
         for name in triggers.reserved.drain(..) {
             self.nodes.set_load(&name, state.load_of(&name));
         }
@@ -461,7 +461,7 @@ impl Reconciler {
             for (key, _) in budgets {
                 self.enqueue(key.clone(), false);
             }
-            // Their status lists the nodes that have a ready pod.
+            // The status of a LoadBalancer with `externalTrafficPolicy: Local` lists the nodes that have a ready pod.
             for key in state.services().local_balancers(&namespace) {
                 self.enqueue(key.clone(), false);
             }
@@ -509,7 +509,7 @@ impl Reconciler {
         let Some(slot) = NodeInfo::from_state(state, &name) else {
             self.nodes.remove(&name);
             self.pending.node_changed(None);
-            self.queue.add(key, self.now); // it may have pods left
+            self.queue.add(key, self.now); // the deleted node may still have pods
             return;
         };
         let before = self.nodes.get(&name);

@@ -25,7 +25,7 @@ use super::{
 
 /// The annotation with a Job's scheduled time.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// A recorded time that is further in the future always comes from a wrong clock (cron(8) uses the same 3 hours).
+/// A recorded time more than this far in the future is always attributed to a wrong clock (cron(8) uses the same 3 hours).
 const SET_BACK_SECONDS_MAX: i64 = 3 * 3600;
 /// The clocks of two controllers may differ by this much without one of them being wrong.
 const CLOCK_SKEW_SECONDS_MAX: i64 = 30;
@@ -99,7 +99,7 @@ impl CronJobSync<'_> {
             let job_key = ObjectKey::new(Kind::Job, self.key.namespace(), &meta.name);
             status.last_schedule_time = Some(timestamp(time * 1000));
             match self.view.state.records().get(&job_key) {
-                // This time ran before the clock was set back.
+                // The Job for this time exists already: it ran before the clock was set back.
                 Some(_) if jobs.iter().any(|job| *job.key == job_key) => {}
                 // Another Job has this name, so the time is skipped.
                 Some(_) => {
@@ -158,7 +158,8 @@ impl CronJobSync<'_> {
         jobs
     }
 
-    /// Returns the status with the time from which the schedule counts.
+    /// Returns the status with `counts_from` updated: the time after which scheduled runs are due. It is reset to now when the schedule,
+    /// the time zone or `suspend` changes, or when a recorded time comes from a wrong clock.
     fn status_with_start(&self, before: &CronJobStatus) -> CronJobStatus {
         let mut status = before.clone();
         let counts_for = match self.spec.suspend {
@@ -192,7 +193,7 @@ impl CronJobSync<'_> {
         if time <= self.now + CLOCK_SKEW_SECONDS_MAX {
             return false;
         }
-        // Validation has accepted both.
+        // Validation has accepted the schedule and the time zone.
         let schedule = Schedule::parse(&self.spec.schedule).ok();
         let zone = cron::time_zone(&self.spec.time_zone).ok();
         let next = schedule
@@ -212,7 +213,7 @@ impl CronJobSync<'_> {
         if self.spec.suspend {
             return None;
         }
-        // Validation has accepted both; an unparsable schedule never runs.
+        // Validation has accepted the schedule and the time zone. An unparsable schedule never runs.
         let schedule = Schedule::parse(&self.spec.schedule).ok()?;
         let zone = cron::time_zone(&self.spec.time_zone).ok()?;
         let marks = [status.last_schedule_time, status.counts_from];
@@ -236,7 +237,7 @@ impl CronJobSync<'_> {
         match self.spec.concurrency_policy.as_str() {
             FORBID | REPLACE if active.is_empty() => Some((time, shown)),
             FORBID => None,
-            // Foreground deletion keeps its pods from running beside the next Job's.
+            // Foreground deletion keeps the old Job's pods from running beside those of the next Job.
             REPLACE => {
                 let running: Vec<&OwnedJob> =
                     active.iter().filter(|job| !job.is_terminating).copied().collect();
@@ -302,7 +303,8 @@ impl CronJobSync<'_> {
                 .iter()
                 .filter(|job| job.outcome == Some(end) && !job.is_terminating);
             let mut ended: Vec<&OwnedJob> = ended.collect();
-            // A Job that a fast clock created would otherwise displace the history of later runs.
+            // Jobs with a creation time in the future are pruned first. They come from a clock that ran ahead, and would otherwise displace
+            // the history of later runs.
             let latest = (self.now + CLOCK_SKEW_SECONDS_MAX) * 1000;
             ended.sort_by_key(|job| millis(job.meta.creation_timestamp.as_ref()) <= latest);
             let surplus = ended.len().saturating_sub(usize::try_from(limit).unwrap_or(0));

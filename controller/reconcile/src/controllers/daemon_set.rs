@@ -149,7 +149,7 @@ struct NodePods<'a> {
     finished: Vec<(&'a ObjectKey, &'a PodRecord)>,
 }
 
-/// By node.
+/// The DaemonSet's pods, by node name.
 type PodsByNode<'a> = BTreeMap<&'a str, NodePods<'a>>;
 
 impl NodePods<'_> {
@@ -239,7 +239,8 @@ impl<'a> DaemonSetSync<'a> {
         self.update_status(result, &by_node, failure_message);
     }
 
-    /// Groups the pods by node, including matching nodes without pods. Of duplicates on a node, the best stays.
+    /// Groups the pods by node, including matching nodes without pods. If a node has duplicate pods, one stays and `plan` deletes the
+    /// others.
     fn pods_by_node(&self, result: &mut ReconcileResult, plan: &mut Plan<'a>) -> PodsByNode<'a> {
         let mut template = self.template.clone();
         add_default_tolerations(template.spec.get_or_insert_default());
@@ -259,7 +260,7 @@ impl<'a> DaemonSetSync<'a> {
         });
         let mut by_node: PodsByNode = by_node.collect();
         let mut all: Vec<_> = pods(self.view.state, &self.meta.uid).collect();
-        all.sort_by_cached_key(|(_, pod)| self.created_at(pod)); // the input is ordered by key
+        all.sort_by_cached_key(|(_, pod)| self.created_at(pod)); // stable: pods of equal age stay in key order
         for (key, pod) in all {
             let node_pods = by_node
                 .entry(pod.pinned_node.as_deref().unwrap_or(&pod.node))
@@ -406,8 +407,8 @@ impl<'a> DaemonSetSync<'a> {
         }
     }
 
-    /// Whether a node keeps terminating its pods, for example under disk pressure, and so must not block the rollout. This requires that
-    /// it did so before the rollout, or that the new pods run on another node.
+    /// Whether a node keeps terminating its pods, for example under disk pressure, and so must not block the rollout. The new template must
+    /// not be the cause: either an outdated pod has finished there, or a new pod is available on some node (`is_proven`).
     fn keeps_failing(&self, node_pods: &NodePods, is_proven: bool) -> bool {
         let mut finished = node_pods.finished.iter();
         finished.any(|(_, pod)| is_proven || !self.is_up_to_date(pod))

@@ -77,7 +77,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         && let Some(Any::ClusterRole(role)) = &object.object
         && is_outdated(state, role)
     {
-        // Apply fills in the aggregated rules.
+        // Write the role back unchanged: the state machine fills in the aggregated rules.
         let seen = &object::meta(object).resource_version;
         result.put(key, seen, object.as_ref().clone());
     }
@@ -141,8 +141,8 @@ fn add_missing_defaults(result: &mut ReconcileResult, state: &State, there: &Obj
     }
 }
 
-/// Before a role of an older version becomes aggregated, moves the rules that users added to its source role. Returns whether that is still
-/// in progress.
+/// Prepares a role that an older version created for aggregation, which overwrites its rules. The rules that users added are copied to its
+/// `system:aggregate-to-*` source role. Returns whether that is still in progress.
 fn migrate_user_rules(
     result: &mut ReconcileResult,
     state: &State,

@@ -92,7 +92,7 @@ fn reconcile_deployment(
             adopt_object(result, orphan, record.object(orphan), Kind::Deployment, meta);
         }
         if !orphans.is_empty() {
-            return; // one of them may be the current revision, and all of their pods count
+            return; // wait for the adoption: an orphan may be the current revision, and its pods count
         }
     }
     let mut old = revisions(view, &meta.uid);
@@ -180,7 +180,7 @@ struct DeploymentSync<'a> {
     events: Vec<PendingEvent>,
     /// The ReplicaSets that the transaction changes.
     changed: Vec<ObjectKey>,
-    /// When the status changes by time alone.
+    /// When the status will next change without any other event, for example at the progress deadline.
     requeue_at: Option<i64>,
 }
 
@@ -194,7 +194,7 @@ impl DeploymentSync<'_> {
                 annotations.insert(REVISION_ANNOTATION.to_owned(), number.to_string());
                 let before = revisions.iter().filter(|other| other.key != revision.key);
                 let before = before.max_by_key(|other| other.number());
-                // After a rollback the annotation still describes the previous revision.
+                // After a rollback the Deployment's change cause still describes the previous revision, so an equal cause is not copied.
                 let cause = self.meta.annotations.get(CHANGE_CAUSE);
                 if let Some(cause) = cause.filter(|cause| before.and_then(|it| it.cause()) != Some(*cause)) {
                     annotations.insert(CHANGE_CAUSE.to_owned(), cause.clone());

@@ -5,7 +5,7 @@
 //! | Plain | send as their agents are configured | once every node has WireGuard; straight to the last phase if there are no pods | |
 //! | Prepared | generate and exchange keys | once every node has keys | once all nodes have this phase |
 //! | Switching | send encrypted and accept both | once all nodes have this phase | once all nodes have this phase |
-//! | Closed | accept only encrypted traffic | | |
+//! | Enforced | accept only encrypted traffic | | |
 //!
 //! Encryption is never disabled automatically. A later node without WireGuard gets no pods. Losing the annotation, for example to a
 //! manifest that replaces the namespace, changes nothing either: only the value `none` disables it.

@@ -324,7 +324,8 @@ impl JobSync<'_> {
         i32::try_from(beyond.count()).unwrap_or(i32::MAX)
     }
 
-    /// Checks only the uid: more pods may finish meanwhile, and apply checks the number of pods again.
+    /// Returns a precondition on only the Job's uid. Its resourceVersion changes whenever a pod finishes, and the state machine checks the
+    /// number of pods again.
     fn expect_uid(&self) -> Precondition {
         Precondition {
             key: Some(self.key.to_proto()),
@@ -468,7 +469,7 @@ impl JobSync<'_> {
     ) {
         // The next reconcile repairs stale counts, but a new condition requires an unchanged Job.
         let is_decided = status.conditions != before.conditions;
-        // Apply keeps its own values of these fields.
+        // The state machine maintains the index fields and ignores the values in a status update, so they are sent empty.
         let status = JobStatus {
             completed_indexes: String::new(),
             failed_indexes: String::new(),

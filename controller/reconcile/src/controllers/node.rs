@@ -40,7 +40,8 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     let name = key.name();
     let lease = view.leases.get(name);
     let Some(node) = view.state.node(name) else {
-        // No agent will confirm that these pods have stopped. No machine can join under this name meanwhile.
+        // The Node is deleted, so no agent will confirm that its pods have stopped. At-most-once pods are removed after their fence, and
+        // until then no machine can join under this name.
         let past_ms = match lease {
             Some(Lease::Lost { past_ms, .. }) => *past_ms,
             Some(Lease::Live) | None => 0,
@@ -121,7 +122,8 @@ pub(crate) fn replacement_mode<'a>(
         }
     }
     lost.sort_unstable();
-    // Check the window before each loss, so that a later single loss does not end the pause after a mass loss.
+    // Check the time window that ends at each loss, not only the latest. Otherwise a later single loss would end the pause after a mass
+    // loss.
     let losses = lost.iter().filter_map(|last| {
         let from = last.saturating_sub(MASS_LOSS_WINDOW_MS);
         // Nodes that were lost long before do not count towards the total.
@@ -243,7 +245,7 @@ fn update_conditions(
     let mut wanted = vec![match lease {
         Lease::Live => condition("Ready", "True", "AgentReady", "the agent answers"),
         Lease::Lost { .. } => {
-            // A node that never joined already has a message with the cause.
+            // Keep the stored message of a node that never joined, because it states the actual cause.
             let reported =
                 conditions::get(there, "Ready").filter(|ready| ready.reason == NODE_STATUS_UNKNOWN);
             let message = reported.map_or("the agent stopped sending heartbeats", |ready| &ready.message);

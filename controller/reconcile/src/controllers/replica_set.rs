@@ -379,7 +379,7 @@ impl PodAdopter<'_> {
         };
         let means_new_ones = template.is_some_and(|meta| selector.matches(&meta.labels));
         if !means_new_ones {
-            return false; // otherwise each new pod would be released and replaced
+            return false; // the template itself does not match: each new pod would be released and replaced
         }
         // A released at-most-once pod would run beside its replacement.
         let should_release = |template: &Template| !template.fenced && !selector.matches(template.labels());

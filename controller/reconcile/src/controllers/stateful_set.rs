@@ -161,7 +161,7 @@ impl StatefulSetSync<'_> {
             return PodStage::Finished { due };
         }
         if !pod.status.ready {
-            // The first change of readiness sets this revision.
+            // `routing_revision` is 0 until the first change of readiness, so 0 means that the pod was never ready.
             return match pod.routing_revision {
                 0 => PodStage::Starting,
                 _ => PodStage::Unready,
@@ -220,7 +220,7 @@ impl StatefulSetSync<'_> {
             .and_then(|template| template.spec.as_ref());
         let account = spec.map_or("", |spec| &spec.service_account_name);
         if !state.has_service_account(self.key.namespace(), account) {
-            return; // `why` reports this, and creating the ServiceAccount wakes the set
+            return; // `ctl why` reports this, and creating the ServiceAccount wakes the set
         }
         let now = state.revision().to_string();
         let named = ordinals
@@ -237,7 +237,7 @@ impl StatefulSetSync<'_> {
             .collect();
         let template = state.revision_template(self.key.namespace(), revision);
         let (allowed_count, _) = admitted_pod_count(self.view, self.key, template, result, new.len());
-        new.truncate(allowed_count); // `why` reports the quota that blocks the rest
+        new.truncate(allowed_count); // `ctl why` reports the quota that blocks the rest
         for pods in new.chunks(BATCH_MAX) {
             let names = pods.iter().map(|pod| pod.name.as_str());
             let events = self.subject().pod_events("SuccessfulCreate", "Created", names);

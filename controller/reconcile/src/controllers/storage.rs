@@ -33,7 +33,8 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         Kind::PersistentVolumeClaim => state
             .claim(key.namespace(), key.name())
             .is_some_and(|claim| state.users_of_claim(claim).is_empty()),
-        // A deleted node never confirms the removal. If it joins again, the data is still there and stays.
+        // A deleted node never confirms that the data is removed, so the volume does not wait for it. If that node joins again, the data
+        // stays on its disk.
         _ => state.volume(key.name()).is_some_and(|volume| {
             let is_node_there = node_name(volume).is_some_and(|node| state.node(node).is_some());
             !(storage::is_bound(volume) || storage::needs_data_deletion(volume) && is_node_there)

@@ -92,7 +92,8 @@ impl VolumeReservations {
         self.claims.extend(exclusive.map(|(key, _)| key));
     }
 
-    /// Returns the volumes that binding takes on a node, chosen in the same order; `None` if a claim gets no volume there.
+    /// Predicts the existing volumes that the state machine will bind to these claims on a node, by choosing in the same order as it does.
+    /// `None` if a claim gets no volume there.
     fn assign<'a>(&self, demands: &[UnboundClaim<'a>], node: &str) -> Option<Vec<&'a str>> {
         let mut taken = Vec::new();
         for demand in demands {
@@ -136,7 +137,7 @@ fn claims<'a>(
 
 fn unbound_claims<'a>(state: &'a State, pod: &'a ObjectKey, spec: &PodSpec) -> Vec<UnboundClaim<'a>> {
     let demands = claims(state, pod, spec).filter_map(|(key, claim)| {
-        // `claim_placement` reports a claim without an offer.
+        // Skip a claim that cannot be bound; `claim_placement` reports it.
         let offer = state.binding_options(claim).ok()?;
         if offer.is_bound || offer.candidates.is_empty() {
             return None;

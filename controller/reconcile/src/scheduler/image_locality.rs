@@ -62,7 +62,8 @@ impl ImageIndex {
         names.sort_unstable();
         names.dedup();
         let all = names.iter().filter_map(|name| self.0.get(name));
-        // If most nodes have an image, the emptiest probably has it too. A bonus for only some of them would unbalance the load.
+        // Ignore images that most nodes have: the emptiest node probably has them too, and a bonus for only some of those nodes would
+        // unbalance the load.
         let mut rare: Vec<_> = all
             .filter(|holders| holders.len() <= BONUS_NODES_MAX.max(nodes / 2))
             .collect();

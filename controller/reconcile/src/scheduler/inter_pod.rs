@@ -24,7 +24,8 @@ const MISSING_LABEL_COST: i64 = 1 << 32;
 #[derive(Debug, Default)]
 pub(crate) struct InterPodConstraints<'a> {
     rules: Vec<Rule<'a>>,
-    /// No pod matches all required `podAffinity` terms, but these pods do themselves, so the first may run anywhere.
+    /// No existing pod matches all required `podAffinity` terms, but the pods being scheduled match them. The first of these pods may
+    /// therefore run anywhere.
     is_first: bool,
 }
 
@@ -44,14 +45,14 @@ enum RuleKind<'a> {
     PreferredAntiAffinity(i64),
 }
 
-/// How a rule is evaluated while pods are scheduled one by one.
+/// Whether a rule is evaluated per node or per topology domain while the pods of a template are scheduled one by one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Granularity {
-    /// Per node: a pod changes only the node that it gets.
+    /// Per node: placing a pod changes the rule's result only for the chosen node.
     Node,
     /// Per node, and nodes with the fewest pods rank first, so that the search skips no node that becomes feasible later.
     NodeSpread,
-    /// Per domain: a pod on one node changes other nodes.
+    /// Per domain: placing a pod on one node changes the rule's result for other nodes too.
     Domain,
 }
 
@@ -231,7 +232,7 @@ impl<'a> InterPodConstraints<'a> {
         Some(sum)
     }
 
-    /// Returns the node's count for the per-node spread constraint.
+    /// Returns the number of matching pods on a node for the spread constraint whose domains are single nodes; 0 without such a constraint.
     pub(super) fn spread_count(&self, node: &NodeInfo) -> i64 {
         let rule = self
             .rules
@@ -240,7 +241,7 @@ impl<'a> InterPodConstraints<'a> {
         rule.map_or(0, |rule| rule.count_in(node.label(rule.key)))
     }
 
-    /// Whether a node with this count may get another pod.
+    /// Whether a node with this [`Self::spread_count`] may get another pod without exceeding `maxSkew`.
     pub(super) fn allows_spread_count(&self, crowd: i64) -> bool {
         let rule = self
             .rules
@@ -285,7 +286,7 @@ impl<'a> InterPodConstraints<'a> {
         }
     }
 
-    /// Explains why a rule rejects these nodes, and the change that the closest one needs.
+    /// Explains why a rule rejects these nodes, and what would have to change for the node that is closest to satisfying it.
     pub(super) fn describe_violation(&self, rule: usize, nodes: &[&NodeInfo]) -> String {
         let rule = &self.rules[rule];
         let key = rule.key;

@@ -159,7 +159,7 @@ impl NodeIndex {
     }
 }
 
-/// Moves a node within the order; `None`: it is not schedulable.
+/// Moves a node within the order by utilization. A utilization of `None` means that the node is not schedulable, and so not in the order.
 pub(super) fn reposition(
     order: &mut BTreeSet<(Utilization, SmolStr)>,
     name: SmolStr,

@@ -74,7 +74,7 @@ struct DomainGroup {
     nodes: BinaryHeap<Reverse<Rank>>,
 }
 
-/// A lower bound of ranks.
+/// A lower bound for the rank of any node that has not been visited.
 struct RankBound {
     spread_count: i64,
     cost: Cost,
@@ -110,7 +110,7 @@ struct Search<'a, 'b> {
 }
 
 impl NodeIndex {
-    /// Returns a lower bound of the same controller's pods per node.
+    /// Returns a lower bound for the number of pods of the same controller that any node has.
     fn min_siblings(&self, request: &PlacementRequest) -> u32 {
         let [there] = request.siblings.as_slice() else {
             return 0;

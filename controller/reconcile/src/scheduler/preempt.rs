@@ -103,16 +103,17 @@ pub(crate) struct Victim<'a> {
     pub(crate) violates_budget: bool,
 }
 
-/// The smallest wins: violated budgets, highest priority, sum of priorities, number of victims, then the newest victim.
+/// The cost of preempting on a node; the smallest wins. In order: the number of violated budgets, the highest victim priority, the sum of
+/// priorities, the number of victims, and the victims' age (newer is cheaper).
 type PreemptionCost = (usize, i64, i64, usize, Reverse<i64>, SmolStr);
 
 /// The preemption candidates for the pods of one template.
 pub(crate) struct PreemptionSearch<'a, 'b> {
     state: &'a State,
     request: &'b PlacementRequest<'b>,
-    /// Nodes that have not been evaluated pod by pod; the last is next.
+    /// Nodes that have not been evaluated pod by pod, each with the priority levels that it must give up. The last entry is evaluated next.
     unevaluated: Vec<(usize, SmolStr)>,
-    /// Evaluated nodes, by their price at the time of evaluation.
+    /// Evaluated nodes, by their cost at the time of evaluation.
     evaluated: BTreeMap<PreemptionCost, Vec<Victim<'a>>>,
 }
 
@@ -173,7 +174,7 @@ impl<'a, 'b> PreemptionSearch<'a, 'b> {
         })
     }
 
-    /// Evaluates a node again.
+    /// Selects the victims on a node and computes their cost, replacing any earlier result for that node.
     pub(crate) fn evaluate_node(
         &mut self,
         node_index: &NodeIndex,

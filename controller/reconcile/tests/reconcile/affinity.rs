@@ -222,7 +222,7 @@ fn required_anti_affinity_applies_in_both_directions() {
         "{}",
         leader.unschedulable_reason("web")
     );
-    // Deleting the last of these pods opens the zone.
+    // Once the last pod with anti-affinity is deleted, `web` may use the zone.
     leader.run(vec![delete("Deployment", "loud"), delete("Deployment", "louder")]);
     for _ in 0..3 {
         leader.converge();

@@ -75,7 +75,7 @@ fn rotation_phases_advance_in_order() {
         expect_rejection(&state.apply(&step(0, ca_begin(1, 1, 0)))).0,
         "AlreadyExists"
     );
-    // This member still assumes the previous CA.
+    // A request that names the previous CA as the current one is rejected.
     assert_eq!(
         expect_rejection(&state.apply(&step(0, ca_begin(2, 1, 0)))).0,
         "Conflict"

@@ -130,7 +130,7 @@ fn oldest_versions_of_an_object_are_evicted() {
     state::invariant::check(&state).unwrap();
 }
 
-/// Regression test: this once caused an endless loop in every member.
+/// Regression test: a history entry that another object overwrote caused an endless loop in every member.
 #[test]
 fn overwritten_history_entry_is_dropped() {
     let mut state = cluster();

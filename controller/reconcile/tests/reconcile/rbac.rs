@@ -199,7 +199,7 @@ fn rules_match_as_in_kubernetes() {
         // A subresource wildcard does not cover the resource itself.
         (&ann, "update deployments/scale default web", true),
         (&ann, "update deployments default web", false),
-        // `resourceNames`.
+        // A rule with `resourceNames` covers only those objects.
         (&ann, "get secrets default db", true),
         (&ann, "get secrets default other", false),
         (&ann, "list secrets default", false),

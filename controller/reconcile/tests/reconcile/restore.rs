@@ -289,7 +289,7 @@ fn restore_keeps_the_new_clusters_tokens_and_replies() {
     }
     let mut new = new_cluster();
     assert_applied(&new.apply(&token("new")));
-    // A hand-made backup that contains them does not restore them either.
+    // The old cluster's tokens and replies are not restored even from a hand-made backup that contains them.
     let mut by_hand = new.clone();
     assert_applied(&by_hand.apply(&restore("h", 1, 0, &snapshot_bytes(&old))));
     let last = Restore {
@@ -446,7 +446,7 @@ fn inconsistent_backup_is_rejected() {
         .cloned()
         .collect();
     assert_eq!(bare.len(), whole.len() - 1);
-    // The end marker has the number of records.
+    // Correct the record count in the end marker, so that only the missing namespace is wrong.
     let mut bare = bare;
     let end = bare.pop().unwrap();
     let at = end.len() - 1;

@@ -11,7 +11,7 @@ use state::{NameFilter, SCHEMA_LEVEL, Scope, State, invariant};
 
 use crate::support::*;
 
-/// Each is a prefix of the next, so that their keys are neighbours.
+/// The names share a prefix, so that their keys are neighbours.
 const NAMESPACES: [&str; 3] = ["a", "a-b", "aa"];
 
 fn with_namespaces() -> State {

@@ -30,7 +30,7 @@ pub(crate) struct Quotas {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct QuotaUsage {
     rule: Arc<ParsedQuota>,
-    /// In thousandths, one for each line of the rule.
+    /// The usage in thousandths, one value for each entry of `spec.hard`.
     used: Arc<Vec<i128>>,
 }
 
@@ -51,7 +51,7 @@ struct HardLimit {
 }
 
 impl ParsedQuota {
-    /// Validation has accepted the spec; an unparsable entry is skipped.
+    /// Parses a quota's spec. Validation has accepted it; an unparsable entry is skipped.
     fn parse(spec: &ResourceQuotaSpec) -> ParsedQuota {
         let lines = spec.hard.iter().filter_map(|(name, hard)| {
             Some(HardLimit {
@@ -66,7 +66,7 @@ impl ParsedQuota {
         }
     }
 
-    /// Returns an object's usage, one value per line.
+    /// Returns an object's usage, one value for each hard limit.
     fn usage_of(&self, key: &ObjectKey, record: &Record) -> Vec<i128> {
         let is_in_scope = match record {
             Record::Pod(pod) => pod
@@ -99,10 +99,10 @@ impl ParsedQuota {
     }
 }
 
-/// A line whose limit is exceeded.
+/// A hard limit that is exceeded.
 pub(crate) struct Excess<'a> {
     line: &'a HardLimit,
-    /// Before the write.
+    /// The usage before the write.
     used: i128,
     wanted: i128,
 }
@@ -236,7 +236,7 @@ impl QuotaUsage {
         }
     }
 
-    /// Returns the lines that exceed their limit and have grown.
+    /// Returns the hard limits whose usage exceeds them and has grown since `before`.
     fn excesses(&self, before: &[i128]) -> Vec<Excess<'_>> {
         let lines = self.rule.limits.iter().zip(self.used.iter().zip(before));
         let grown = lines.filter(|(line, (used, before))| **used > line.hard && used > before);
@@ -297,7 +297,7 @@ impl State {
                 .and_then(|status| status.used.get(&line.name))
                 .map(to_thousandths)
         };
-        // A newly added line rejects nothing.
+        // A hard limit without a stored usage was just added, and rejects nothing.
         let lines = sums.rule.limits.iter().zip(sums.used.iter());
         let before: Vec<i128> = lines
             .map(|(line, used)| stored_usage(line).unwrap_or(*used))

@@ -10,8 +10,8 @@ use crate::key::ObjectKey;
 use crate::record::Record;
 
 impl ApplyContext {
-    /// Requires that exactly the pods of DaemonSets are pinned. A node never gets a second at-most-once pod, even from a late command of
-    /// an old leader.
+    /// Requires that the pods of a DaemonSet are pinned to a node, and that other pods are not. It also rejects a second at-most-once pod
+    /// on a node, which a late command of an old leader could create.
     pub(super) fn check_pinned_nodes(
         &self,
         key: &ObjectKey,

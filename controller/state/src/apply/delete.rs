@@ -61,7 +61,7 @@ impl ApplyContext {
                 self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
             (_, Kind::Node | Kind::CustomResourceDefinition) => self.erase_or_mark(&key, &record, false),
-            // These wait for pods and nodes.
+            // A claim stays until no pod uses it, and a volume until its node has deleted the data.
             (_, Kind::PersistentVolumeClaim | Kind::PersistentVolume) => {
                 self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
@@ -153,8 +153,9 @@ impl ApplyContext {
         self.store(key.clone(), object);
     }
 
-    /// Operators that react only to new generations must notice a deletion (Kubernetes,
-    /// apiserver/pkg/registry/generic/registry/store.go, `markAsDeleting`). Kinds without a generation keep 0.
+    /// Returns the `metadata.generation` of an object whose deletion begins. It rises so that operators that react only to new generations
+    /// notice the deletion (Kubernetes, apiserver/pkg/registry/generic/registry/store.go, `markAsDeleting`). Kinds without a generation
+    /// keep 0.
     fn generation_when_deleted(&self, generation: i32) -> i32 {
         let rises = generation > 0 && self.state.level() >= schema_level::GENERATION_ON_DELETION;
         generation.saturating_add(i32::from(rises))

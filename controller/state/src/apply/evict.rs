@@ -10,7 +10,7 @@ use crate::key::ObjectKey;
 use crate::record::{PodRecord, Record};
 
 impl ApplyContext {
-    /// Checks and deletes in one step, so the second of two concurrent evictions sees the result of the first.
+    /// Checks the budgets and deletes the pod in one step, so the second of two concurrent evictions sees the result of the first.
     pub(super) fn evict(&mut self, evict: &Evict) -> Result<(), Rejection> {
         let key = transaction::parse_key(evict.pod.as_ref())?;
         if evict.grace_period_seconds.is_some_and(|seconds| seconds < 0) {

@@ -217,7 +217,7 @@ pub(super) fn preserve_counts(new: &mut Object, old: &Object) {
         status.index_failures.clone_from(&counted.index_failures);
         trim_indexes(spec, status);
     }
-    // Apply set this condition when the pod failed.
+    // Keep a `FailureTarget` condition from a pod failure policy. It is set when the pod is counted, so the writer may not have seen it.
     let target =
         conditions::get(&counted.conditions, "FailureTarget").filter(|it| it.reason == POD_FAILURE_POLICY);
     if let Some(target) = target

@@ -13,7 +13,8 @@ use crate::record::millis;
 const TOKENS_MAX: usize = 10_000;
 /// Largest token, which has an id, a hash and a name.
 const TOKEN_BYTES_MAX: usize = 1024;
-/// Most recorded users of one token, equal to its most uses. Above it, the oldest user can no longer reuse the token.
+/// Most machines that one token records as its users; the same as its maximum number of uses. Above it, the oldest machine can no longer
+/// retry its join with the token.
 const USERS_MAX: usize = 1000;
 /// Largest user record: the longest name and a hash.
 const USER_BYTES_MAX: usize = 512;

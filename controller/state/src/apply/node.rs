@@ -25,7 +25,7 @@ const WELL_KNOWN_LABELS: [&str; 5] = [
     "beta.kubernetes.io/os",
     "beta.kubernetes.io/arch",
 ];
-/// The number of labels below the schema level that adds the deprecated names.
+/// How many of `WELL_KNOWN_LABELS` a node has below the schema level `BETA_NODE_LABELS`, which adds the deprecated names.
 const STABLE_LABEL_COUNT: usize = 3;
 
 /// The operating system of a node that has not reported one.

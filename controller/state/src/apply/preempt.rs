@@ -7,8 +7,8 @@ use crate::OPERATIONS_MAX;
 use crate::record::{CompactStatus, Record};
 
 impl ApplyContext {
-    /// The scheduler may have seen an older state. So each victim must still exist, have a lower priority and be allowed by its budgets,
-    /// unless the scheduler chose to violate them.
+    /// Applies a preemption after validating it, because the scheduler may have seen an older state. Each victim must still exist and have
+    /// a lower priority. Its PodDisruptionBudgets must allow the eviction, unless the scheduler chose to violate them.
     pub(super) fn preempt(&mut self, preempt: &Preempt) -> Result<(), Rejection> {
         let key = transaction::parse_key(preempt.pod.as_ref())?;
         let Record::Pod(pod) = self.find(&key, &preempt.uid)? else {

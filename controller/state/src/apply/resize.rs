@@ -27,7 +27,8 @@ impl State {
                 "the agent of node {name} is of an earlier version: upgrade it first"
             ));
         }
-        // An agent accepts the first size that it sees of a pod without checking its capacity.
+        // An agent does not check the node's capacity for the first version of a pod that it receives, so the pod must start before a
+        // resize.
         if pod.status.decoded().start_time.is_none() {
             return Some(format!(
                 "node {name} has not started the pod yet: try again in a moment"

@@ -55,9 +55,10 @@ impl ApplyContext {
     }
 }
 
-/// The time in milliseconds after which no certificate that a revocation covers is of any use.
+/// Returns until when a revocation must be kept, in milliseconds since 1970. After that, no certificate that it covers can be used.
 ///
-/// A node can renew an expired certificate. Node revocations that earlier versions wrote expire after a day, which is too early.
+/// A node can renew an expired certificate, so its revocation must outlast the renewal window. Node revocations that earlier versions wrote
+/// expire after a day, which is too early.
 fn needed_until(revocation: &Revocation, level: u32) -> i64 {
     let expires = millis(revocation.expires.as_ref());
     if level < EXPIRED_CERTIFICATES || !revocation.identity.starts_with("system:node:") {

@@ -81,7 +81,7 @@ impl State {
 }
 
 impl ApplyContext {
-    /// A batch is never rejected. Outdated reports, about deleted pods or pods on other nodes, are skipped.
+    /// Applies a batch of status reports, and never rejects it. Outdated reports, about deleted pods or pods on other nodes, are skipped.
     pub(super) fn apply_status_batch(&mut self, batch: &StatusBatch) {
         for update in &batch.pods {
             self.apply_pod_status(update);

@@ -366,7 +366,8 @@ impl ApplyContext {
     }
 }
 
-/// Marks a built-in volume that a user recreates as provisioned. Its directory existed before, so no node may create an empty one.
+/// Sets `status.made` when a user recreates the PersistentVolume of the built-in provisioner. Its directory existed before, so the node
+/// must not create an empty one.
 pub(super) fn mark_provisioned(object: &mut Object) {
     if let Some(volume) = object::of::<PersistentVolume>(object).filter(|volume| is_provisioned(volume)) {
         let mut volume = volume.clone();

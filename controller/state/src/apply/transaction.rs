@@ -306,7 +306,7 @@ impl State {
         let [operation] = transaction.operations.as_slice() else {
             return false;
         };
-        // A pod's service account and all quotas are checked after the write.
+        // Exclude pods and namespaces with quotas: service accounts and quotas are checked after the write.
         let whole = |object: &Option<Object>| {
             object
                 .as_ref()

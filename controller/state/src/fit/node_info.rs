@@ -36,7 +36,7 @@ pub struct NodeInfo {
     pub(super) network_unavailable: bool,
     /// Its pressure conditions.
     pub(super) pressure: Pressure,
-    /// Most nodes have no taint, and this saves reading the Node.
+    /// Whether the node has any taint. Most nodes have none, and this flag saves reading the Node.
     is_tainted: bool,
     /// Schema level of its agent.
     pub(super) level: u32,
@@ -92,7 +92,7 @@ impl NodeInfo {
         Some(slot)
     }
 
-    /// Builds the slot from only the Node, without its pods.
+    /// Builds the `NodeInfo` from only the Node, without its pods.
     fn empty(object: &Arc<Object>) -> Option<NodeInfo> {
         let node = object::of::<Node>(object)?;
         let none = BTreeMap::new();
@@ -193,7 +193,7 @@ impl NodeInfo {
         spec.map_or(&[], |spec| &spec.taints)
     }
 
-    /// Returns the node's images. The session has expanded their names.
+    /// Returns the node's images. Their names were expanded to full references when the agent reported them.
     #[inline]
     pub fn images(&self) -> &[ContainerImage] {
         let status = object::of::<Node>(&self.node.object).and_then(|node| node.status.as_ref());
@@ -268,7 +268,7 @@ impl NodeInfo {
         selector::check(self, template).is_none() && affinity::check(self, template).is_none()
     }
 
-    /// Whether it accepts pods with claims.
+    /// Whether new volumes may be provisioned on the node: it is schedulable, and its agent supports volumes.
     #[inline]
     pub fn accepts_volumes(&self) -> bool {
         self.ready && !self.cordoned && !self.network_unavailable && self.level >= schema_level::VOLUMES

@@ -8,7 +8,7 @@ use crate::fields::quantity::{HostPort, Requests};
 /// The sum over unfinished pods. A terminating pod still counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
-    /// Wide enough never to overflow, so subtraction exactly undoes addition.
+    /// Millicores. `i128` never overflows here, so subtraction exactly undoes addition.
     cpu: i128,
     memory: i128,
     storage: i128,

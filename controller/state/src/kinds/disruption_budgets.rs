@@ -313,7 +313,8 @@ impl State {
         let standing = self.budget_status(budget);
         let is_allowed = match is_ready {
             true => standing.disruptions_allowed() > 0,
-            // Evicting an unready pod does not reduce the healthy count. Unlike here, Kubernetes blocks it if no pod has to be healthy.
+            // Evicting an unready pod does not reduce the healthy count. If no pod has to be healthy, Bulkhead allows the eviction, whereas
+            // Kubernetes blocks it.
             false => {
                 standing.healthy >= standing.desired || spec.unhealthy_pod_eviction_policy == ALWAYS_ALLOW
             }

@@ -59,7 +59,8 @@ impl State {
 }
 
 impl RemainingContent<'_> {
-    /// The five conditions of a terminating namespace. The three failures cannot occur here, but clients wait for the conditions.
+    /// Returns the five conditions of a terminating namespace. Three of them report failures that cannot occur in Bulkhead; they are
+    /// included because clients wait for them.
     pub fn conditions(&self) -> Vec<Condition> {
         let resources = self.resources.iter();
         let resources = resources

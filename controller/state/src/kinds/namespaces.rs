@@ -8,15 +8,15 @@ use proto::v1::{Namespace, Object, ObjectMeta};
 
 use crate::schema_level::SYSTEM_NAMESPACES;
 
-/// Below the level `SYSTEM_NAMESPACES`, only the first exists.
+/// The system namespaces. Below the schema level `SYSTEM_NAMESPACES`, only the first exists.
 const ALL: [&str; 4] = [
     default::NAMESPACE,
     "kube-system",
     "kube-public",
     "kube-node-lease",
 ];
-/// The first this many cannot be deleted (`immortalNamespaces` in Kubernetes' NamespaceLifecycle admission plugin). The last can be deleted
-/// with its contents, and is then recreated.
+/// The number of leading entries of `ALL` that cannot be deleted (`immortalNamespaces` in Kubernetes' NamespaceLifecycle admission plugin).
+/// `kube-node-lease` can be deleted with its contents, and is then recreated.
 const IMMORTAL_COUNT: usize = 3;
 
 /// Returns the system namespaces of a cluster at this schema level.

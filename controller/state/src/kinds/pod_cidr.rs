@@ -6,7 +6,7 @@ use proto::state::v1::ClusterSettings;
 
 /// The default prefix length of a node's pod CIDR.
 const NODE_PREFIX: u32 = 24;
-/// A node's CIDR needs network, gateway and broadcast addresses, and some for pods.
+/// The longest allowed prefix. A node's CIDR needs network, gateway and broadcast addresses, and some for pods.
 const NODE_PREFIX_MAX: u32 = 28;
 
 /// The division of the cluster's pod CIDR into node CIDRs.
@@ -19,7 +19,7 @@ pub(crate) struct NodeCidrs {
 }
 
 impl NodeCidrs {
-    /// The error explains why the settings are invalid.
+    /// Divides the pod CIDR of the cluster settings. The error explains why the settings are invalid.
     pub(crate) fn from_settings(settings: &ClusterSettings) -> Result<NodeCidrs, String> {
         let text = &settings.pod_cidr;
         let Some((base, prefix)) = parse(text) else {

@@ -31,7 +31,7 @@ use manual_endpoints::ManualEndpoints;
 
 /// The Service through which pods reach the API, as in Kubernetes.
 pub const KUBERNETES: &str = "kubernetes";
-/// The offsets of the `kubernetes_service` Service and of the nodes' DNS in the Service CIDR.
+/// The offsets of the `kubernetes` Service and of the nodes' DNS in the Service CIDR.
 const KUBERNETES_OFFSET: u32 = 1;
 const DNS_OFFSET: u32 = 10;
 /// The longest prefix of the Service CIDR, which leaves 14 addresses.
@@ -414,17 +414,17 @@ fn first_free(
     order.find(|number| free(*number))
 }
 
-/// Returns the key that the `kubernetes_service` Service would have if it were stored.
+/// Returns the key that the `kubernetes` Service would have if it were stored.
 pub(crate) fn kubernetes_key() -> ObjectKey {
     ObjectKey::new(Kind::Service, model::default::NAMESPACE, KUBERNETES)
 }
 
-/// Returns the address of the `kubernetes_service` Service; `None` if the Service CIDR is too small.
+/// Returns the address of the `kubernetes` Service; `None` if the Service CIDR is too small.
 pub fn kubernetes_address(settings: &ClusterSettings) -> Option<Ipv4Addr> {
     service_address_range(settings).map(|range| Ipv4Addr::from(*range.start()))
 }
 
-/// Builds the `kubernetes_service` Service from the settings; `None` if the Service CIDR is too small. Its endpoints are the members, which are not
+/// Builds the `kubernetes` Service from the settings; `None` if the Service CIDR is too small. Its endpoints are the members, which are not
 /// part of the state.
 pub(crate) fn kubernetes_service(settings: &ClusterSettings) -> Option<Service> {
     let address = kubernetes_address(settings)?;

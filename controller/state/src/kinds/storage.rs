@@ -249,7 +249,7 @@ impl State {
         let mut read_only = BTreeSet::new();
         for volume in &mut spec.volumes {
             if matches!(volume.source, Some(Source::Ephemeral(_))) {
-                // The agent treats it as an ordinary claim.
+                // The agent treats an ephemeral volume as an ordinary claim.
                 volume.source = Some(Source::PersistentVolumeClaim(PersistentVolumeClaimVolumeSource {
                     claim_name: ephemeral_claim(volume, name),
                     ..PersistentVolumeClaimVolumeSource::default()

@@ -34,7 +34,7 @@ pub(crate) struct EndpointTracker {
     selectors: SelectorIndex,
     /// The selected pods of each Service, ready or not; `None` until they are computed.
     pods: BTreeMap<ObjectKey, Option<BTreeSet<ObjectKey>>>,
-    /// The endpoints of the `kubernetes_view` Service.
+    /// The endpoints of the `kubernetes` Service.
     controllers: Vec<SocketAddrV4>,
 }
 
@@ -54,7 +54,7 @@ impl EndpointTracker {
         endpoints
     }
 
-    /// Sets the endpoints of the `kubernetes_view` Service and returns its key.
+    /// Sets the endpoints of the `kubernetes` Service and returns its key.
     pub(crate) fn set_api_endpoints(&mut self, controllers: Vec<SocketAddrV4>) -> ObjectKey {
         self.controllers = controllers;
         kubernetes_key()

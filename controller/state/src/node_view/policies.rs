@@ -94,7 +94,7 @@ fn hex(bytes: &[u8]) -> String {
 /// A selected pod's address, and the number of the named port if there is one.
 type SelectedPod = (u32, u32);
 
-/// One selection.
+/// A selection: the set of pods that one `PodQuery` matches, shared by all policies that use it.
 #[derive(Debug)]
 struct TrackedSelection {
     query: PodQuery,
@@ -289,7 +289,7 @@ impl PolicyTracker {
             && before.node == after.node
             && address(before) == address(after)
         {
-            return; // true of most status reports
+            return; // most status reports change nothing that policies depend on
         }
         let ids = [key.namespace(), ""].into_iter();
         for id in ids.filter_map(|place| self.by_namespace.get(place)).flatten() {
@@ -368,7 +368,7 @@ impl PolicyTracker {
         }
     }
 
-    /// Returns the items that changed since the last call. `state` must contain exactly the changes that were followed.
+    /// Returns the items that changed since the last call. `state` must contain exactly the observed changes.
     pub(super) fn refresh(&mut self, state: &State) -> Vec<ItemUpdate> {
         let mut updates = Vec::new();
         for due in std::mem::take(&mut self.due) {

@@ -91,7 +91,7 @@ mod tests {
     use proptest::prelude::*;
     use proto::v1::ServiceSpec;
 
-    /// The small alphabet makes labels collide.
+    /// Generates labels from a small alphabet, so that selectors often match.
     fn labels() -> impl Strategy<Value = BTreeMap<String, String>> {
         proptest::collection::btree_map("[a-c]", "[xy]", 0..4)
     }

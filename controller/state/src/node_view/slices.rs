@@ -207,7 +207,7 @@ impl SliceGenerator<'_> {
         groups.collect()
     }
 
-    /// Returns none until the pod has an address.
+    /// Builds a pod's endpoint; `None` until the pod has an address.
     fn endpoint(
         &self,
         service: &ObjectKey,

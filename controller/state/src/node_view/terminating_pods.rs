@@ -14,7 +14,8 @@ use crate::key::ObjectKey;
 use crate::record::PodRecord;
 use crate::store::State;
 
-/// Force-deleted pods that are announced. A node that missed one during this many later deletions has no connections to it any more.
+/// Most force-deleted pods that are announced at a time. A node that misses an announcement during this many later deletions no longer has
+/// connections to that pod.
 const FORCE_DELETED_MAX: usize = 1_000;
 
 /// Tracks terminating and force-deleted pods.

@@ -114,7 +114,7 @@ fn encryption_status(namespace: &Namespace) -> EncryptionStatus {
     EncryptionStatus::from_conditions(status.map_or(&[], |status| &status.conditions))
 }
 
-/// Returns `None` until the node has keys, a pod range and an address.
+/// Builds a node's WireGuard tunnel; `None` until the node has keys, a pod CIDR and an address.
 fn tunnel(node: &Node) -> Option<Tunnel> {
     let status = node.status.as_ref()?;
     let keys = &status.node_info.as_ref()?.wireguard_keys;

@@ -88,7 +88,8 @@ fn aggregate_label(to: &str) -> (String, String) {
     )
 }
 
-/// Builds an aggregated role and the role with its own rules. The result also has the rules of `before`.
+/// Builds the source role with the rules `own`, and the aggregated role that selects it. The aggregated role also starts with the rules of
+/// `before`, and is itself aggregated into the role `gives_to`.
 fn aggregated_role(
     name: &str,
     before: Option<&ClusterRole>,
@@ -249,7 +250,7 @@ mod tests {
             .collect()
     }
 
-    /// Allows extra resources, so that adding a kind does not break the test.
+    /// Whether a formatted rule has these verbs and resources. Extra resources are allowed, so that adding a kind does not break the test.
     fn rule_covers(rule: &str, verbs: &str, resources: &str) -> bool {
         let Some((found, there)) = rule.split_once(" of ") else {
             return false;

@@ -30,7 +30,8 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
     warnings
 }
 
-/// The path and the value of an object's pod spec. A pod of a workload has none: the workload received the warnings.
+/// Returns the field path and the value of an object's pod spec. `None` for a pod of a workload, because the workload received the
+/// warnings.
 fn pod_spec(applied: &Object) -> Option<(String, PodSpec)> {
     if let Some(Any::Pod(pod)) = &applied.object {
         let is_managed = controller_ref(&object::meta(applied).owner_references).is_some();
@@ -78,7 +79,8 @@ fn capability_warnings(path: &str, spec: &PodSpec, container: &Container) -> Vec
     warnings.collect()
 }
 
-/// Kubernetes accepts this combination, and the kubelet refuses to start the container (pkg/kubelet/kuberuntime, verifyRunAsNonRoot).
+/// Warns about a container that runs as root with `runAsNonRoot`. Kubernetes accepts this combination, and the kubelet refuses to start the
+/// container (pkg/kubelet/kuberuntime, verifyRunAsNonRoot).
 fn root_contradiction(path: &str, spec: &PodSpec, container: &Container) -> Option<FieldWarning> {
     let (own, pod) = (
         container.security_context.as_ref(),

@@ -55,7 +55,8 @@ fn pending_claim(state: &State, path: &str, claim: &PersistentVolumeClaim) -> Op
     ))
 }
 
-/// A rolling update runs old and new pods together, and both can mount a claim if they are on one node.
+/// Warns about a Deployment whose old and new pods may share a claim: a rolling update runs them together, and both can mount the claim if
+/// they are on one node.
 fn shared_during_rollout(state: &State, namespace: &str, deployment: &Deployment) -> Option<FieldWarning> {
     let spec = deployment.spec.as_ref()?;
     if spec
@@ -82,7 +83,7 @@ fn shared_during_rollout(state: &State, namespace: &str, deployment: &Deployment
     Some(("spec.strategy".to_owned(), message))
 }
 
-/// A pod with data on one node cannot run twice anyway, so fencing it only reduces its availability.
+/// Warns about an at-most-once pod with data on one node. It cannot run twice anyway, so the fence only reduces its availability.
 fn needless_fence(template: Option<&PodTemplateSpec>) -> Option<FieldWarning> {
     let template = template?;
     let annotations = &template.metadata.as_ref()?.annotations;

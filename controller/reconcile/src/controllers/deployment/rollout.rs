@@ -18,7 +18,8 @@ pub(super) struct RolloutBounds {
 }
 
 impl RolloutBounds {
-    /// `maxSurge` rounds up and `maxUnavailable` down. If both are 0, one pod may be unavailable, or the rollout could not progress.
+    /// Resolves the bounds of a strategy. `maxSurge` rounds up and `maxUnavailable` rounds down. If both are 0, one pod may be unavailable;
+    /// otherwise the rollout could not progress.
     pub(super) fn from_spec(spec: &DeploymentSpec) -> RolloutBounds {
         let desired = spec.replicas.unwrap_or(1).max(0);
         if is_recreate(spec) {
@@ -105,7 +106,7 @@ impl DeploymentSync<'_> {
             return Some(self.start_revision(template, replicas, newest));
         };
         let old_replicas = sum(old, |revision| revision.current_replicas);
-        // A rollout never has this few replicas, so the user has scaled up during it.
+        // A rollout never takes the total below `min_available`, so a lower total means that the user has scaled up during the rollout.
         let scaled_up = old_replicas.saturating_add(current.current_replicas) < bounds.min_available;
         if scaled_up && old_replicas > 0 && current.current_replicas > 0 {
             let capacity = surge_capacity(old, current, bounds);

@@ -140,7 +140,7 @@ impl DeploymentSync<'_> {
             // A pod that fails later does not turn a complete rollout into a failed one.
             return there.clone();
         }
-        // A template other than the failed one, whether earlier or new, gets a new deadline.
+        // After a failed rollout, switching to any other template, earlier or new, starts a new deadline.
         let another = || match current {
             Some(current) => {
                 let marked = self.meta.annotations.get(REVISION_ANNOTATION);

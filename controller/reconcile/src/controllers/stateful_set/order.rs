@@ -13,7 +13,7 @@ use crate::controllers::OPERATIONS_MAX;
 /// The lifecycle stage of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PodStage {
-    /// It is terminating.
+    /// Its deletion has been requested.
     Terminating,
     /// It has finished; `due`: its replacement may be created.
     Finished { due: bool },
@@ -23,7 +23,7 @@ pub(super) enum PodStage {
     Unready,
     /// It is ready but not yet available.
     Ready,
-    /// It is available.
+    /// It has been ready for `minReadySeconds` and, if a Service selects it, every node routes to it.
     Available,
 }
 
@@ -99,7 +99,7 @@ impl OrderingRules {
         surplus.map(|(ordinal, pod)| (*ordinal, pod.stage))
     }
 
-    /// Returns the highest surplus pod if it is available, or if it is the only unready one (processCondemned).
+    /// Returns the highest surplus pod if it is available, or if it is the only unready one (Kubernetes, `processCondemned`).
     fn next_surplus(&self, pods: &BTreeMap<i32, ObservedPod>) -> Option<i32> {
         if self
             .surplus(pods)
@@ -149,7 +149,7 @@ impl OrderingRules {
                     budget -= 1;
                     deleted.push(ordinal);
                 }
-                // It counts as unavailable already.
+                // An unready pod is unavailable already, so deleting it uses no budget.
                 (PodStage::Unready, true) => deleted.push(ordinal),
                 _ => {}
             }

@@ -82,7 +82,7 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
         pods.selects(self.state, own, own, template.labels())
     }
 
-    /// Creates a rule with empty counts.
+    /// Creates a rule with empty counts. `key` is its topology key, and `grows` is true if the pods being scheduled match the rule too.
     fn new_rule(&mut self, force: RuleKind<'a>, key: &'a str, grows: bool) -> Rule<'a> {
         let grouping = self.nodes.topologies(&[key]);
         let TopologyInfo {
@@ -190,7 +190,7 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
         self.constraints.rules.extend(rules.into_values());
     }
 
-    /// With several constraints, only nodes that have all of their labels count.
+    /// Adds the rules for topology spread constraints. With several constraints, only nodes that have all of their topology keys count.
     fn add_spread(&mut self, constraints: &[&'a SpreadConstraint]) {
         let (_, template) = self.own();
         let keys: Vec<&str> = constraints.iter().map(|one| one.key.as_str()).collect();

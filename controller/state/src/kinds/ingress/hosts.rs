@@ -88,14 +88,15 @@ impl<'a> IngressHosts<'a> {
         self.foreign_owner(namespace, host).or_else(overlapping)
     }
 
-    /// The oldest Ingress of exactly this host, unless `namespace` owns the host or has consent.
+    /// Returns the oldest Ingress with exactly this host, unless `namespace` owns the host or its owner shares it with `namespace`.
     fn foreign_owner(&self, namespace: &str, host: &str) -> Option<&'a ObjectMeta> {
         let users = self.by_host.get(host)?;
         let oldest = *users
             .iter()
             .min_by_key(|meta| millis(meta.creation_timestamp.as_ref()))?;
         let is_allowed = users.iter().any(|meta| match meta.namespace == namespace {
-            // A guest can put the host into an Ingress that is older than the owner's. That must not lock the owner out.
+            // A namespace that the host is shared with can add it to an Ingress that is older than the owner's. That must not lock the
+            // owner out.
             true => oldest.namespace == namespace || self.is_shared_with(meta, &oldest.namespace),
             false => self.is_shared_with(meta, namespace),
         });

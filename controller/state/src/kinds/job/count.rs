@@ -30,7 +30,7 @@ enum FailureAction {
     Count,
     Ignore,
     FailIndex,
-    /// With the message for the Job's condition.
+    /// The whole Job fails, with this message in its condition.
     FailJob(String),
 }
 
@@ -80,7 +80,7 @@ fn record_success(status: &mut JobStatus, index: Option<i32>) {
         Some(index) => {
             let mut done = Indexes::parse_or_empty(&status.completed_indexes);
             if Indexes::parse_or_empty(&status.failed_indexes).contains(index) || !done.insert(index) {
-                return; // another pod has decided this index
+                return; // another pod has already completed or failed this index
             }
             status.completed_indexes = done.to_string();
             status.succeeded = done.count();
@@ -113,7 +113,8 @@ fn record_index_failure(status: &mut JobStatus, index: i32, limit: i32, is_last:
     }
 }
 
-/// The first matching rule applies (Kubernetes, pkg/controller/job/pod_failure_policy.go).
+/// Evaluates the `podFailurePolicy` for a failed pod. The first matching rule applies (Kubernetes,
+/// pkg/controller/job/pod_failure_policy.go).
 fn evaluate_failure_policy(spec: &JobSpec, pod: &str, pod_status: &PodStatus) -> FailureAction {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     for (number, rule) in rules.enumerate() {

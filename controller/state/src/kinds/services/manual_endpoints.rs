@@ -59,7 +59,7 @@ pub fn service_of(object: &Object) -> Option<ObjectKey> {
     let meta = object::meta(object);
     let name = match object::try_kind(object)? {
         Kind::EndpointSlice => meta.labels.get(SERVICE_NAME_LABEL)?,
-        // The writer of this label maintains an EndpointSlice too.
+        // The skip-mirror label means that the writer of the Endpoints object also maintains an EndpointSlice.
         Kind::Endpoints if meta.labels.get(SKIP_MIRROR).is_some_and(|skip| skip == "true") => return None,
         Kind::Endpoints => &meta.name,
         _ => return None,

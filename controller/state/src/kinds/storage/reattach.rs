@@ -89,7 +89,8 @@ impl State {
         }
     }
 
-    /// A node chooses the uid, so it is validated before it becomes the uid and the path of a PersistentVolume.
+    /// Whether a reported volume has a valid uid that no object uses. The node chooses the uid, so it is validated before it becomes the
+    /// uid and the path of a PersistentVolume.
     fn is_orphan(&self, uid: &str) -> bool {
         let is_valid = (1..=UID_BYTES_MAX).contains(&uid.len())
             && uid

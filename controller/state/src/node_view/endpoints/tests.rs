@@ -468,7 +468,7 @@ enum Step {
     Gone(usize),
 }
 
-/// The small ranges make steps collide.
+/// Generates a random step. The ranges are small, so that steps often affect the same objects.
 fn step() -> impl Strategy<Value = Step> {
     let pairs = || proptest::collection::btree_map("[ab]", "[xy]", 0..3);
     prop_oneof![

@@ -99,7 +99,8 @@ impl<'a> SliceGenerator<'a> {
         };
         let start =
             after.map(|after| object::make_key(Kind::Service, &after.namespace, shared_prefix(&after.name)));
-        // The `kubernetes` Service is not stored. A Service up to `start` generates later names only if its name is a prefix of `start`.
+        // Collect the Services that a scan after `start` would miss: the `kubernetes` Service, which is not stored, and Services whose name
+        // is a prefix of `start`. No other Service up to `start` generates later names.
         let mut first = BTreeSet::from([kubernetes_key()]);
         if let Some(Key { namespace, name, .. }) = &start {
             let prefixes = (1..=name.len()).filter_map(|length| name.get(..length));
