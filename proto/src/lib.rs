@@ -13,7 +13,7 @@ pub use wire::{DecodeError, Message};
 /// The newest schema level that this version can apply and read. Commands, snapshots, members and agents each declare theirs.
 ///
 /// The level rises with every change that an older version would not understand. A field's level is its `since` option
-/// (`schema/options.proto`); `state::level` names the levels at which the behaviour of a command changes.
+/// (`schema/options.proto`); `state::schema_level` names the levels at which the behaviour of a command changes.
 pub const SCHEMA_LEVEL: u32 = 16;
 /// The level of members and agents that declare none, and of a cluster before its members agree on a higher one. Versions below this level
 /// are incompatible with this version.

@@ -15,7 +15,7 @@ const BUDGET: f64 = 0.3;
 const BUDGET_MS: u32 = 25;
 /// The idle period before CPU time and memory are read. An agent returns freed memory to the kernel every 30 seconds.
 const IDLE_PERIOD: Duration = Duration::from_secs(35);
-/// A monitor returns its freed memory after one second.
+/// The idle period before a monitor's memory is read. A monitor returns its freed memory to the kernel after one second.
 const MONITOR_IDLE_PERIOD: Duration = Duration::from_secs(3);
 /// The number of monitors that share their program's pages.
 const MONITORS: usize = 4;
@@ -86,7 +86,7 @@ fn time_apply(cluster: &Cluster, round: usize) -> Duration {
              resources:\n        limits: {{cpu: 500m, memory: 64Mi}}\n"
         ),
     );
-    // Run it directly, like podman. The harness would start `timeout` first.
+    // Run `ctl` directly, like podman. The test harness would wrap it in `timeout`, which adds to the measured time.
     let mut ctl = Command::new(tests::machine::binaries().join("ctl"));
     ctl.args(["apply", "--wait", "-f"])
         .arg(path)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tests::{Cluster, can_run, kernel};
 
 const MANY: u64 = 10_000;
-/// The cost among many finished pods may be this multiple of the cost among a tenth of them.
+/// The largest allowed ratio between the cost with all finished pods and the cost with a tenth of them.
 const RATIO_MAX: f64 = 2.0;
 /// Each query costs the controller a TLS handshake, so queries are rare.
 const QUERY_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,5 +1,5 @@
 //! Measures the cost of the Kubernetes API: the memory of an idle controller, a long list compared with `ctl`, and the effect of informers
-//! on agents and writers. Arguments select among `measure_memory`, `measure_list` and `measure_watches`.
+//! on agents and writers. Arguments select among `memory`, `list` and `watches`.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -135,7 +135,7 @@ fn measure_memory() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The pods stay pending, because this machine cannot run so many.
+/// Compares a long list of pods in kubectl and in `ctl`. The pods stay pending, because this machine cannot run so many.
 fn measure_list() -> anyhow::Result<()> {
     let cluster = Cluster::up_with(1, 1, &[]);
     let tools = Tools::new(&cluster, Release::New);

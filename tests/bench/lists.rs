@@ -12,7 +12,7 @@ use tests::{Access, Cluster, can_run, kernel, wait_for};
 
 const GROWTH: usize = 10;
 const RATIO_MAX: f64 = 2.0;
-/// The kernel reports CPU time in steps of 10 ms.
+/// The CPU time that one round must accumulate, because the kernel reports CPU time only in steps of 10 ms.
 const ROUND_CPU_TIME: Duration = Duration::from_millis(300);
 const PAGE_SIZE: usize = 50;
 const PODS_ON_NODE: usize = 10;
@@ -74,7 +74,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The image does not exist, so no container runs.
+/// Returns a Deployment whose image does not exist, so that no container runs.
 fn deployment(name: &str, replicas: usize, placement: &str) -> String {
     format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: {name}}}\nspec:\n  replicas: {replicas}\n  \

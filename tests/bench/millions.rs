@@ -108,7 +108,8 @@ async fn measure(directory: &Path, controller: &Controller, pods: u64) -> anyhow
         };
         api.apply(request).await?;
     }
-    // A pod costs one revision if it is created with its node, otherwise two. So only silence shows the end, and `assert_all_bound` verifies the result.
+    // A pod costs one revision if it is already bound when it is created, otherwise two. The final revision is therefore unknown: wait
+    // until the revision stops changing, and let `assert_all_bound` verify the result.
     let (mut seen, mut took, mut longest) = (first, Duration::ZERO, Duration::ZERO);
     while seen < first + pods || began.elapsed() < took + IDLE_PERIOD {
         ensure!(

@@ -352,7 +352,8 @@ impl Leader {
 
     /// Reports all pending pods as running, as agents would.
     fn run_pods(&mut self) {
-        // One at a time: otherwise the allocator would return all their memory to the kernel during the next measurement.
+        // Iterate instead of collecting the pods. Otherwise the allocator would return all their memory to the kernel during the next
+        // measurement.
         let pods = self
             .state
             .list(Kind::Pod, None, None)
@@ -369,7 +370,8 @@ impl Leader {
         self.reconcile_until_idle();
     }
 
-    /// Returns the cost of following a report and finding no work, without the cost of applying it.
+    /// Returns the microseconds that the reconciler needs to observe a status report that causes no work. Applying the report is not
+    /// included.
     fn measure_status_report(&mut self) -> f64 {
         let pods = self.state.list(Kind::Pod, None, None).take(50 * SAMPLES);
         let pods: Vec<Pod> = pods.filter_map(model::object::into).collect();

@@ -23,7 +23,7 @@ const LAYERS: [&str; 5] = [
     "usr/lib/postgresql",
     "usr/share/man",
 ];
-/// The size of the file that the neighbour keeps rewriting.
+/// The size of the file that a concurrent writer (the "neighbour") keeps rewriting during the second series.
 const NEIGHBOUR_MIB: usize = 512;
 
 /// A containerd with directories of its own, stopped on drop.
@@ -157,7 +157,7 @@ fn main() -> ExitCode {
          containers: [{{name: main, image: '{image}', command: [sleep, '3600']}}]}}}}"
     );
     let pod = cluster.write_file("pod.yaml", &pod).display().to_string();
-    // On the file system of the agent's store.
+    // The peers' stores must be on the same file system as the agent's store.
     let peers = tempfile::tempdir_in("/var/lib").expect("a directory for the peers");
     let containerd = Containerd::start(peers.path());
     let neighbour = peers.path().join("neighbour");

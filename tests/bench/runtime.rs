@@ -1,4 +1,4 @@
-//! Compares Bulkhead's runtime with crun and runc, alternately: one `run` of `/bin/true` until it exits, `measure_exec` into a running
+//! Compares Bulkhead's runtime with crun and runc, alternately: one `run` of `/bin/true` until it exits, `exec` into a running
 //! container, and runs per second with one and with four at a time.
 //!
 //! Prints the medians, ratios and budgets for each configuration. A peer that refuses a configuration on this machine is skipped
@@ -180,7 +180,7 @@ fn measure(configuration: &Configuration, directory: &Path, runtimes: &[PathBuf]
     });
 }
 
-/// Measures `measure_exec` into one container of each runtime, with the fullest configuration.
+/// Measures `exec` into one container of each runtime, with the fullest configuration.
 fn measure_exec(directory: &Path, runtimes: &[PathBuf]) {
     let everything = CONFIGURATIONS.last().expect("there are some");
     let config = config(everything, &seccomp_profile(), &["/bin/sleep", "1000"]);

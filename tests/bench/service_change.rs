@@ -10,7 +10,7 @@ use nix::sched::CloneFlags;
 use tests::{Cluster, can_run};
 
 const SERVICES: usize = 10_000;
-/// Services of one apply.
+/// The number of Services in one apply.
 const BATCH: usize = 500;
 /// Samples of each change at each size.
 const SAMPLES: usize = 21;

@@ -13,7 +13,7 @@ use tests::{Cluster, can_run, kernel, wait_for};
 const NODES: [&str; 3] = ["10.89.0.11:30080", "10.89.0.12:30080", "10.89.0.13:30080"];
 const CHANGES: usize = 41;
 const NAMES: usize = 10_000;
-/// Services of one apply.
+/// The number of Services in one apply.
 const SERVICES_PER_APPLY: usize = 1_000;
 const QUERIES: usize = 200_000;
 /// The number of queries in flight.
@@ -159,7 +159,7 @@ fn cpu_us_per_query(pid: i32, server: &str) -> f64 {
         .set_read_timeout(Some(Duration::from_secs(1)))
         .expect("a limit");
     let mut answer = [0; 512];
-    // RFC 1035, section 4.1.1: the number of answers.
+    // Byte 7 is the low byte of ANCOUNT, the number of answers (RFC 1035, section 4.1.1).
     let mut is_answered = || {
         socket
             .recv(&mut answer)

@@ -83,7 +83,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("oci", &["tokio", "tonic", "prost", "proto", "model", "openraft"]),
     ("model", &["tokio", "tonic", "openraft"]),
-    // It only translates, and reads the cluster through the API like every other client.
+    // `kube-api` only translates Kubernetes requests, and reads the cluster through the gRPC API like every other client.
     ("kube-api", &["state", "reconcile", "openraft"]),
 ];
 
@@ -188,7 +188,7 @@ fn pure_crates_have_no_forbidden_transitive_dependencies() {
     }
 }
 
-/// `.cargo/config.toml` passes part of the flags for this to the compiler and the rest to the linker.
+/// Full RELRO needs both the compiler flags and the linker flags in `.cargo/config.toml`.
 #[test]
 fn programs_are_linked_with_full_relro() {
     for program in ["bulkhead-controller", "bulkhead-agent", "ctl"] {

@@ -258,7 +258,8 @@ fn leader_whose_clock_jumps_ahead_loses_no_node_and_runs_nothing_early() {
     }
     let cluster = Cluster::up(3, 2);
     preload_clock_shim(&cluster);
-    // The Job outlasts a lease of 6 s, and the jump passes its deadline, the CronJob's next time and the nodes' certificates.
+    // The Job runs longer than a node's lease of 6 s. The clock jumps past the Job's deadline, the CronJob's next run and the expiry of the
+    // nodes' certificates.
     let words = [
         "create",
         "cronjob",

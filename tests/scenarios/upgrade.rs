@@ -63,7 +63,7 @@ spec:
     command: [sh, -c, 'hostname > /www/index.html; exec httpd -f -p 80 -h /www']
     ports: [{containerPort: 80, hostPort: 8080}]
 ";
-/// The number of pods with the label `restored_data`.
+/// The number of pods with the label `kept=yes`, which must keep running during the upgrade.
 const WORKLOAD_PODS: usize = 5;
 
 const SERVICE: &str = "\
@@ -206,7 +206,7 @@ fn deployment(name: &str, word: &str) -> String {
     )
 }
 
-/// Returns the container pids of all kept pods, by pod name.
+/// Returns the container pids of all pods with the label `kept=yes`, by pod name.
 fn pids_by_pod(cluster: &Cluster) -> BTreeMap<String, Vec<i32>> {
     let pods = cluster.list("pods", "kept=yes");
     let one = |pod: &Value| (string_at(pod, "/metadata/name"), cluster.container_pids(pod));
@@ -224,7 +224,7 @@ fn fetch_page(address: &str) -> Option<String> {
     Some(answer.split_once("\r\n\r\n")?.1.trim().to_owned())
 }
 
-/// Asserts that no kept container has restarted, and that each is reachable from the other node and through its agent.
+/// Asserts that no container of the `kept=yes` pods has restarted, and that each is reachable from the other node and through its agent.
 #[track_caller]
 fn assert_workloads_undisturbed(cluster: &Cluster, before: &BTreeMap<String, Vec<i32>>) {
     let pods = cluster.wait_all_ready("kept=yes", WORKLOAD_PODS, MINUTE);

@@ -198,7 +198,7 @@ impl Machine<'_> {
     /// Waits until the kernel has released the file system. Otherwise a new mount would reuse the old superblock.
     fn unmount(&self) {
         detach_below(&self.data_dir());
-        // mount_namespaces(7): this also unmounts it in the namespaces that other tests have copied meanwhile.
+        // Removing the mount point also unmounts it in the mount namespaces that other tests have copied meanwhile (mount_namespaces(7)).
         fs::remove_dir(self.data_dir()).expect("the mount point");
         wait_for("the loop device to be released", TIMEOUT, || {
             let devices = run_ok(Command::new("losetup").arg("--associated").arg(self.disk_file()));

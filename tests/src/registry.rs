@@ -28,7 +28,7 @@ pub fn settings_directory(cluster: &Cluster, node: &str) -> PathBuf {
     directory
 }
 
-/// Restarts a node without pods with an empty image store.
+/// Empties a node's image store and restarts its agent. The node must have no pods.
 pub fn clear_image_store(cluster: &Cluster, node: &str) {
     let [_, data, _] = leaks::directories(&cluster.name);
     cluster.stop(node);
@@ -129,7 +129,7 @@ impl Registry {
             let url = format!("http://{}/", registry.host);
             let code =
                 run(command_in_netns(&registry.netns, "curl").args(["-s", "--noproxy", "*", &url])).code;
-            // 52: a TLS server closed the connection.
+            // curl exits with 52 (empty reply) if a TLS server closes the plain HTTP connection.
             (code == 0 || code == 52).then_some(())
         });
         registry

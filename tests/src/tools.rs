@@ -55,7 +55,7 @@ pub fn kubeconfig(cluster: &Cluster) -> PathBuf {
 
 /// kubectl and helm with a cluster's kubeconfig. Arguments are split at spaces, except inside single quotes.
 pub struct Tools {
-    /// Their version.
+    /// The version of kubectl and helm.
     pub release: Release,
     directory: PathBuf,
     config: PathBuf,
@@ -71,7 +71,7 @@ impl Tools {
         }
     }
 
-    /// Returns their working directory.
+    /// Returns the working directory of kubectl and helm.
     pub fn directory(&self) -> &Path {
         &self.directory
     }

@@ -8,7 +8,7 @@ use super::{Error, EvalResult};
 use crate::pattern::{PATTERN_BYTES_MAX, Pattern};
 
 pub(crate) const RULE_STEPS_MAX: usize = 1_000_000;
-/// Kubernetes applies this limit to each object, and has only one object per request.
+/// The cost limit of all rules in one request. Kubernetes applies this limit to each object, and has only one object per request.
 pub(crate) const REQUEST_STEPS_MAX: usize = 10_000_000;
 const BYTES_PER_STEP: usize = 10;
 /// Compiling this many bytes of automaton costs one step.

@@ -20,7 +20,8 @@ const DFA_CACHE_BYTES_MAX: usize = 128 << 10;
 pub struct Pattern {
     source: String,
     translated: String,
-    /// The number of characters that a match can be at simultaneously: `a{1000}` has a thousand.
+    /// The number of literals and character classes in the pattern, with counted repetitions expanded: `a{1000}` has a thousand. A search
+    /// may have to track all these positions at once.
     pub positions: usize,
     /// The estimated memory of the compiled pattern.
     pub bytes: usize,

@@ -23,7 +23,8 @@ fn escape_chars(text: impl Iterator<Item = char>) -> String {
         if matches!(c, ' '..='~') {
             shown.push(c);
         } else {
-            // Escape the character after a letter, because a combining mark (such as a Hindi vowel sign) is printable only there.
+            // Put a dummy letter before the character, because `escape_debug` escapes a combining mark (such as a Hindi vowel sign) at the
+            // start of a string.
             shown.extend(['a', c].iter().collect::<String>().escape_debug().skip(1));
         }
     }

@@ -16,7 +16,8 @@ const SECONDS_MAX: i64 = 253_402_300_799;
 /// The length of 400 Gregorian years.
 const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 
-/// The program's own, so that all members say the same whatever stands on their machines.
+/// The time zone database that is bundled in the binary. All members therefore compute the same times, regardless of the tzdata on their
+/// machines.
 static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
 
 /// Looks up an IANA time zone in the bundled database. An empty name means UTC.

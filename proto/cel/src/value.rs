@@ -67,7 +67,7 @@ pub enum Type {
     Double,
     /// `string`
     Text,
-    /// `byte_len`
+    /// `bytes`
     Bytes,
     /// `list`
     List,

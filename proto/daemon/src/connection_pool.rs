@@ -16,7 +16,7 @@ const LOG_TARGET: &str = "service::waiting";
 
 /// Connections that wait in the kernel to be accepted: the default of `net.core.somaxconn`, which also caps it.
 const BACKLOG: u32 = 4096;
-/// Connections of a preferred source that do not count when the pool chooses a source for eviction. A member opens four.
+/// This many connections of a preferred source are not counted when the pool chooses a source for eviction. A member opens four.
 const PREFERRED_CONNECTIONS: usize = 8;
 /// Preferred sources that a pool remembers: more than the nodes of the largest cluster. At the limit the set starts empty again.
 const PREFERRED_SOURCES_MAX: usize = 8192;

@@ -1,5 +1,5 @@
 //! The limit of open files. The agent needs several for each pod, and the ingress proxy for each client, so both use the highest
-//! limit allowed. Containers have their own limit (`runtime::defaults::open_files`).
+//! limit allowed. Containers have their own limit (`runtime::defaults::open_files_rlimit`).
 
 use std::io;
 

@@ -12,7 +12,7 @@ const BLOCKING_THREADS_MAX: usize = 4;
 /// How long an idle blocking thread is kept.
 const BLOCKING_THREAD_IDLE: Duration = Duration::from_secs(2);
 
-/// The handle of such a thread. Dropping it cancels the work.
+/// The handle of a thread that has its own Tokio runtime. Dropping the handle cancels the work.
 #[derive(Debug)]
 pub struct RuntimeThread {
     _stop: oneshot::Sender<Infallible>,

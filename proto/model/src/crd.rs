@@ -298,7 +298,7 @@ impl<'a> Version<'a> {
         let (name, prefix) = (split_name(&meta.name).1, split_name(&meta.generate_name).1);
         let mut metadata = Map::new();
         if !prefix.is_empty() {
-            // The real suffix is chosen later. It has the same length and alphabet.
+            // Validate with a placeholder suffix. The real suffix is chosen later, and has the same length and alphabet.
             metadata.insert(
                 "name".to_owned(),
                 crate::name::generate(prefix, Default::default()).into(),

@@ -313,7 +313,7 @@ mod tests {
     use super::*;
     use crate::schema;
 
-    /// Members of earlier versions order their maps this way.
+    /// Members of earlier versions order their state's maps by this list, so the released kinds must keep their positions.
     #[test]
     fn new_kinds_are_appended_to_the_list() {
         let names = Kind::LISTED.map(Kind::as_str).join(" ");

@@ -1,8 +1,8 @@
 //! The API object model: parsing, defaulting and validation, plus quantities, selectors and names.
 //!
 //! The crate is pure: it uses no I/O, clock or randomness. The entry point for manifests is [`read::manifests`]. The API server
-//! passes objects from the wire through [`encoding::unknown_fields::fields`], [`encoding::oneof::second`], [`default::object`] and [`validate::object`], in
-//! this order.
+//! passes objects from the wire through [`encoding::unknown_fields::fields`], [`encoding::oneof::find_conflict`],
+//! [`default::apply_defaults`] and [`validate::object`], in this order.
 //!
 //! Invariants: no input causes a panic. Recursion is bounded by [`read::DEPTH_MAX`] and by the limits on CEL rules. No content of
 //! a manifest is dropped without an error that gives its position.

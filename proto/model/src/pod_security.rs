@@ -239,7 +239,8 @@ impl<'a> EvaluatedPod<'a> {
         found.map(|container| container.name.as_str()).collect()
     }
 
-    /// Whether the checks that `restricted` gained in a release apply. Some of them replace a check of `baseline`.
+    /// Whether the level is `restricted` and its version is at least 1.`minor`, so that the checks added in that release apply. Some of
+    /// them replace a check of `baseline`.
     fn is_restricted_since(&self, minor: u32) -> bool {
         self.standard.level == Level::Restricted && self.standard.version.is_at_least(minor)
     }
@@ -249,7 +250,7 @@ fn invalid_value_message(value: &str, rule: &str) -> String {
     format!("Invalid value: \"{}\": {rule}", crate::text::excerpt(value))
 }
 
-/// `"a", "b"`.
+/// Formats items as `"a", "b"`.
 fn quoted(items: impl IntoIterator<Item = impl fmt::Display>) -> String {
     Vec::from_iter(items.into_iter().map(|item| format!("\"{item}\""))).join(", ")
 }
@@ -258,12 +259,12 @@ fn plural(noun: &str, count: usize) -> String {
     format!("{noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// `container "a"` or `containers "a", "b"`.
+/// Formats names as `container "a"` or `containers "a", "b"`.
 fn format_names(noun: &str, names: &[&str]) -> String {
     format!("{} {}", plural(noun, names.len()), quoted(names))
 }
 
-/// `container "a" uses` or `containers "a", "b" use`.
+/// Formats names as `container "a" uses` or `containers "a", "b" use`.
 fn format_names_with_verb(noun: &str, names: &[&str]) -> String {
     let verb = if names.len() == 1 { "uses" } else { "use" };
     format!("{} {verb}", format_names(noun, names))

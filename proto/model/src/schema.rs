@@ -24,8 +24,8 @@ pub(crate) const MICRO_TIME: &str = "bulkhead.v1.MicroTime";
 pub(crate) const QUANTITY: &str = "bulkhead.v1.Quantity";
 pub(crate) const TIMESTAMP: &str = "google.protobuf.Timestamp";
 
-/// Parsed on first use, because it costs milliseconds and megabytes. Processes that never merge or compare objects avoid that
-/// cost.
+/// The schema's descriptors. They are parsed on first use, because parsing costs milliseconds and megabytes. Processes that never merge or
+/// compare objects avoid that cost.
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(proto::DESCRIPTORS).expect("the build compiled these descriptors")
 });

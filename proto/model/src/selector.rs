@@ -39,7 +39,7 @@ struct Requirement {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Predicate {
     In(Vec<String>),
-    /// Also true where the label is absent, as in Kubernetes.
+    /// Also matches if the label is absent, as in Kubernetes.
     NotIn(Vec<String>),
     Exists,
     Absent,
@@ -349,7 +349,8 @@ impl Fields {
         term.map(|(_, _, value)| value.as_str())
     }
 
-    /// Evaluates the selector with the fields that `known` returns. None: the result depends on another field.
+    /// Evaluates the selector with the field values that `known` returns. Returns `None` if the result depends on a field for which `known`
+    /// has no value.
     pub fn matches_known<'a>(&self, known: impl Fn(&[&str]) -> Option<Cow<'a, str>>) -> Option<bool> {
         let mut result = Some(true);
         for (path, equal, wanted) in &self.terms {
@@ -416,7 +417,8 @@ fn resolve_alias(kind: Kind, path: &[String]) -> Vec<&str> {
     }
 }
 
-/// Returns the zero value of a boolean or number that JSON omits. None: absence differs from zero for this field.
+/// Returns the zero value of a boolean or number field that JSON omits. Returns `None` for other types, and for fields where unset differs
+/// from zero.
 fn zero_value(kind: Kind, path: &[&str]) -> Option<&'static str> {
     use schema::Type;
 

@@ -1,6 +1,6 @@
 //! Validates objects. It applies Kubernetes' rules to the supported fields and rejects settings that Bulkhead does not enforce.
 //!
-//! Objects must be defaulted first ([`crate::default::object`]). Validation reports all errors, not only the first.
+//! Objects must be defaulted first ([`crate::default::apply_defaults`]). Validation reports all errors, not only the first.
 
 mod container;
 mod dns;

@@ -37,7 +37,7 @@ pub fn load(secret: &Secret) -> Result<CertifiedKey, KeyPairError> {
     let chain = chain.ok().filter(|chain| !chain.is_empty());
     let mut chain = chain.ok_or(KeyPairError::NoCertificate)?;
     let key = PrivateKeyDer::from_pem_slice(field("tls.key")).map_err(|_| {
-        // The label of RFC 7468, 11, or the header of RFC 1421, 4.6.1.1.
+        // An encrypted key has this word in its PEM label (RFC 7468, section 11) or in a PEM header (RFC 1421, section 4.6.1.1).
         match contains(field("tls.key"), b"ENCRYPTED") {
             true => KeyPairError::EncryptedKey,
             false => KeyPairError::NoKey,

@@ -20,9 +20,9 @@ use tonic::Status;
 
 /// The largest estimate for which a request stays on the serving thread: it needs about a millisecond of CPU.
 pub const LIGHT_BYTES_MAX: usize = 512 << 10;
-/// The sum of the estimates of one user's running requests. A request with a larger estimate runs alone.
+/// The limit on the total memory estimate of one user's running requests. A request with a larger estimate runs alone.
 pub const USER_BYTES_MAX: usize = 16 << 20;
-/// The sum for all users.
+/// The limit on the total memory estimate of the running requests of all users.
 pub const ALL_BYTES_MAX: usize = 3 * USER_BYTES_MAX;
 /// Memory for each byte of a request: its strings are copied by parsing, defaulting, merging and encoding.
 pub const COST_PER_REQUEST_BYTE: usize = 6;
@@ -112,7 +112,8 @@ impl Quota {
 }
 
 impl Share {
-    /// Returns whether the user's limit or the common limit is used up. A waiting request takes all that is left of either.
+    /// Returns whether the user's limit or the global limit is used up. This includes the case that another request is waiting, because a
+    /// waiter takes all remaining permits of the semaphore.
     pub fn is_contended(&self) -> bool {
         let mut permits = std::iter::once(&self.user_permit).chain(&self.global_permit);
         permits.any(|permit| permit.semaphore().available_permits() == 0)

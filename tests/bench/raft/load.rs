@@ -14,7 +14,7 @@ use crate::{bulkhead, etcd};
 /// Keys per client. The client writes them round-robin.
 const KEYS: usize = 10;
 
-/// Counts the writes of all runs, because the runs share their keys.
+/// Counts the writes of all runs. The runs share their keys, and the counter makes every written value differ.
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
 
 /// A connection to a member.

@@ -14,7 +14,7 @@ fn members_and_nodes_learn_a_controllers_new_address() {
         return;
     }
     let cluster = Cluster::up_with(3, 1, &[]);
-    // After the restart it does not know the leader, and the leader still uses its old address.
+    // Move the leader. After its restart it does not know the new leader, and the new leader still uses its old address.
     let moved = cluster.leader();
     cluster.kill(&moved);
     let added = Command::new("ip")
@@ -22,7 +22,7 @@ fn members_and_nodes_learn_a_controllers_new_address() {
         .status()
         .expect("ip");
     assert!(added.success(), "{added}");
-    // It listens only on the new address, so connections to the old one fail.
+    // The moved controller listens only on the new address, so connections to the old one fail.
     let settings = [
         ("BULKHEAD_ADDRESS", "10.89.0.9"),
         ("BULKHEAD_LISTEN", "10.89.0.9"),

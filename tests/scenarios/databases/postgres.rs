@@ -21,8 +21,9 @@ const CLIENT_OPTIONS: &str = "user=postgres connect_timeout=2 tcp_user_timeout=2
 /// The response timeout. A primary does not respond while its synchronous replica is down.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first pod is the primary, and any other is its replica. A container that finds the lock held shares its volume with another
-/// writer, and records that in the volume. The lock is released when the last database process exits, not the first.
+/// The first pod is the primary, and any other is its replica. Each container takes a file lock on its volume. A container that finds the
+/// lock held shares the volume with another writer, and records that in the volume. The lock is released when the last database process
+/// exits, not the first.
 const STATEFUL_SET: &str = r#"
 apiVersion: apps/v1
 kind: StatefulSet

@@ -23,10 +23,10 @@ const CUTS_PER_ROUND: usize = 10;
 const SEED: u64 = 0xb1ac_0075;
 /// The latest time of a timed fault after the start of `ctl`. It is long enough for the operation to complete.
 const TIMED_DELAY_US_MAX: u64 = 150_000;
-/// A fault that is triggered by a change of the node's volumes is delayed by up to 2 to this power, in microseconds. The logarithmic
-/// scale hits steps of microseconds as often as syncs of milliseconds.
+/// Some faults are triggered by a change in the node's volume directory. They are delayed by up to 2^N microseconds, where N is this value.
+/// The delay is chosen on a logarithmic scale, so it hits steps that take microseconds as often as syncs that take milliseconds.
 const TRIGGERED_DELAY_BITS_MAX: u64 = 15;
-/// The polling interval for such a change.
+/// The polling interval for changes in the node's volume directory.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// A volume whose first pod writes a unique mark to it, and signals when the mark is synced.
@@ -106,7 +106,7 @@ impl ScratchVolume {
 struct FaultInjector<'a> {
     cluster: &'a Cluster,
     rng: SeededRng,
-    /// The oldest first.
+    /// The existing scratch volumes, oldest first.
     scratch_volumes: Vec<ScratchVolume>,
     /// How often each intermediate state was found on disk after a fault.
     stage_counts: BTreeMap<String, usize>,

@@ -11,7 +11,7 @@ use tests::{Access, can_run, machine};
 
 use super::{ALL_KINDS_MANIFEST, MINUTE, cluster_with_fixtures};
 
-/// Both clients accept JSON if the server does not send protobuf.
+/// The Accept header of Prometheus and Argo CD. Both accept JSON if the server does not send protobuf.
 const ACCEPT: &str = "application/vnd.kubernetes.protobuf, */*";
 
 #[test]

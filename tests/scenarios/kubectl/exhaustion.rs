@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::MINUTE;
 
-/// Without limits, most steps below need more than a gigabyte.
+/// The controller's memory cap. Without request limits, most steps below would need more than a gigabyte.
 const CAP_MIB: u64 = 400;
 /// The longest that one write and one read of the second user may take together, on a busy test machine.
 const LATENCY_MAX: Duration = Duration::from_secs(10);
@@ -209,7 +209,7 @@ async fn check_expensive_bodies(access: &Access) -> anyhow::Result<()> {
     RejectedRequest::new(MAPS, JSON, long_key, "long keys")
         .check(&rest, 1)
         .await?;
-    // Below the limit of a body, so each is parsed.
+    // These bodies are below the size limit for a request body, so the server parses each of them.
     let containers = format!("{{\"spec\":{{\"containers\":[{}{{}}]}}}}", "{},".repeat(30_000));
     RejectedRequest::new(PODS, JSON, containers, "too many list items")
         .check(&rest, 4)
@@ -242,7 +242,7 @@ fn grpc_frame(message: &[u8]) -> Bytes {
 
 async fn check_expensive_grpc_messages(access: &Access) -> anyhow::Result<()> {
     let rest = RestClient::connect(access).await?;
-    // items[0].object.pod.spec.containers
+    // Encode two million empty containers at `items[0].object.pod.spec.containers`.
     let containers = field(2, &[]).repeat(2_000_000);
     let pod = [4, 3, 1, 1]
         .into_iter()
@@ -261,7 +261,7 @@ async fn check_expensive_grpc_messages(access: &Access) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Watches at both APIs, and writes with large responses. The client reads none of them.
+/// Opens watches at both APIs, and sends writes that have large responses. The client reads none of the responses.
 async fn check_unread_responses(access: &Access, admin: &RestClient) -> anyhow::Result<()> {
     for number in 0..LARGE_MAPS {
         create_map(admin, &format!("large-{number}"), LARGE_BYTES).await?;

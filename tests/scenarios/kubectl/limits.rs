@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use super::MINUTE;
 
-/// A quarter of the unread data. The usual peak is 300 to 400 MiB. Much of that is freed but not yet returned to the kernel, which depends
-/// on the machine's speed.
+/// The limit for the controller's peak memory: a quarter of the data that the clients leave unread. The usual peak is 300 to 400 MiB. Much
+/// of that is freed but not yet returned to the kernel, which depends on the machine's speed.
 const MEMORY_MIB_MAX: u64 = 512;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const JSON: &str = "application/json";

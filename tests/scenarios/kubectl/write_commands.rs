@@ -42,7 +42,7 @@ fn env_vars(deployment: &Value) -> Vec<String> {
         .collect()
 }
 
-/// `kubectl patch --local` runs the libraries that kube-apiserver uses.
+/// Compares the server's patch results with those of `kubectl patch --local`, which runs the libraries that kube-apiserver uses.
 fn check_patch_matches_local_patch(tools: &Tools) {
     let items =
         |names: &str| Value::from_iter(names.chars().map(|name| json!({ "name": name, "value": "1" })));
@@ -143,7 +143,7 @@ fn check_replace(tools: &Tools) {
     assert_eq!(name.trim().len(), "configmap/some-12345".len(), "{name}");
 }
 
-/// The new kubectl sends these as protobuf.
+/// Checks the `kubectl create` subcommands. The new kubectl sends their objects as protobuf.
 fn check_create(tools: &Tools) {
     tools.kubectl("create namespace made");
     for (words, pointer, wanted) in [
@@ -235,8 +235,8 @@ fn check_patch(tools: &Tools) {
     assert_eq!(spec["template"]["spec"]["containers"][0]["image"], "hello:2");
 }
 
-/// Kubernetes does not store these defaults in a template, so clients never reset them. The server must update them with their source
-/// fields.
+/// Checks defaults that derive from other fields, such as a request from its limit. Kubernetes does not store them in a template, so
+/// clients never reset them. The server must update them with their source fields.
 fn check_derived_defaults(tools: &Tools) {
     let plain = apply_empty_deployment(tools, "implied");
     let with = |fields: &str| {
@@ -363,7 +363,8 @@ fn check_wait_and_delete(tools: &Tools) {
     tools.assert_fails("get configmap held", "NotFound");
 }
 
-/// `describe` dereferences fields that Kubernetes always sets. The output of `get` must be accepted by `check_replace` unchanged.
+/// Applies, describes and replaces objects of many kinds. `kubectl describe` dereferences fields that Kubernetes always sets, and `kubectl
+/// replace` must accept the output of `kubectl get` unchanged.
 fn check_all_kinds(tools: &Tools) {
     tools.write("kinds", ALL_KINDS_MANIFEST);
     tools.kubectl("create namespace kinds");

@@ -387,7 +387,7 @@ fn pods_keep_dns_while_the_agent_is_down_and_one_process_serves_it() {
     cluster.apply(&DNS_CLIENT.replace("asker:1", "hello:1"));
     let container = cluster.container_pids(&cluster.wait_ready("asker"))[0].to_string();
     let limit = Duration::from_secs(30);
-    // `ctl exec` needs the agent.
+    // Enter the container's namespaces directly, because `ctl exec` needs the agent.
     let resolves = |name: &str, address: &str| {
         wait_for(name, limit, || {
             let inside = [

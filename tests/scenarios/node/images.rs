@@ -108,7 +108,7 @@ fn pull_from_a_private_tls_registry_needs_its_ca_and_credentials() {
         "2",
     ]);
     openssl.args(["-subj", "/CN=registry", "-addext", "subjectAltName=IP:127.0.0.1"]);
-    // The default of `openssl req -x509`.
+    // Mark the certificate as a CA, as `openssl req -x509` does by default.
     openssl.args(["-addext", "basicConstraints=critical,CA:TRUE"]);
     run(openssl.arg("-keyout").arg(&key).arg("-out").arg(&certificate));
     // The server accepts only bcrypt hashes, which crypt(3) can create.
@@ -380,7 +380,7 @@ fn an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull() {
     let cluster = Cluster::up_with(1, 1, &[]);
     tests::power::move_to_loop_disks(&cluster, &["node-1"]);
     let (layout, registry) = (hello_layout(&cluster), Registry::on_host(&cluster));
-    // Many small files, so that the sync takes longer than the cut.
+    // Use many small files, so that the power cut happens before their sync completes.
     let files = cluster.directory().join("files");
     std::fs::create_dir(&files).expect("a directory");
     let script = "mkdir data; cd data; head -c 16M /dev/urandom | split -b 8K -a 3; md5sum * > ../sums";
@@ -398,7 +398,7 @@ fn an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull() {
             assert!(std::time::Instant::now() < end, "the pull did not finish");
             std::thread::yield_now();
         }
-        // Commits the journal, as the pull is about to, but not the content of the files.
+        // Syncing the directory commits the file system's journal, as the pull is about to do, but does not write the content of the files.
         let directory = std::fs::File::open(index.parent().expect("the store"));
         directory
             .and_then(|directory| directory.sync_all())

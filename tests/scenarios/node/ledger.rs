@@ -33,7 +33,7 @@ fn flip_bits(ledger: &Path) {
     fs::write(ledger, bytes).expect("the ledger");
 }
 
-/// Also removes the checkpoints, which pods of the previous release do not have.
+/// Removes the ledger and each monitor's `checkpoint.json`. Pods of the previous release have no such file.
 fn remove_with_checkpoints(cluster: &Cluster, ledger: &Path) {
     fs::remove_file(ledger).expect("the ledger");
     let [run, ..] = tests::leaks::directories(&cluster.name);

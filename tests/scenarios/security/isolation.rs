@@ -51,7 +51,7 @@ fn limits_are_written_to_cgroup_files() {
         );
         let soft = memory.join("memory.soft_limit_in_bytes");
         let (found, wanted) = (read(&soft), (500_u64 << 20).to_string());
-        // Some kernels accept the value without storing it.
+        // Some kernels accept the soft limit without storing it, so compare with the result of writing it directly.
         std::fs::write(&soft, &wanted).expect("the group");
         assert_eq!(found, read(&soft));
     } else {
@@ -211,7 +211,7 @@ fn run_in_netns(pid: i32, command: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Here the agent must detect the damage by itself. The agent's network tests cover all the repairs.
+/// Checks that a running agent detects the missing route by itself. The agent's network tests cover all the individual repairs.
 #[test]
 fn running_agent_restores_a_deleted_pod_route() {
     if !can_run(
@@ -228,7 +228,7 @@ fn running_agent_restores_a_deleted_pod_route() {
     let before = route();
     let mut words = before.split_whitespace().skip_while(|word| *word != "dev");
     let bridge = words.nth(1).expect("a route to the pod");
-    // A restart of the machine's network does the same, and the kernel drops the bridge's routes.
+    // Take the bridge down and up, as a restart of the machine's network does. The kernel then drops the bridge's routes.
     for state in ["down", "up"] {
         run_in_netns(agent, &["ip", "link", "set", bridge, state]);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tests::{Cluster, can_run, wait_for};
 
-/// Longer than the leader needs on a busy machine.
+/// The time limit for a default role or an audit record to appear, with a margin for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const RBAC_MANIFEST: &str = "\

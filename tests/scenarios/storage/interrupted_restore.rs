@@ -140,7 +140,7 @@ fn interrupted_restore_is_atomic() {
             }
             "leader" => new.kill(&leader),
             _ => {
-                // Never the first controller, because `ctl` is connected to it.
+                // Never kill the first controller, because `ctl` is connected to it.
                 let others = ["controller-2", "controller-3"];
                 let follower = others.into_iter().find(|name| *name != leader);
                 new.kill(follower.expect("a follower"));

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tests::{Cluster, can_run, wait_for};
 
-/// A pod's CPU usage counts after 30 s. Nodes measure and the leader reconciles every 15 s.
+/// The time limit for scaling. The autoscaler ignores a pod's CPU usage for its first 30 s. Nodes measure and the leader reconciles every
+/// 15 s.
 const SCALE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A pod that uses its whole CPU limit, which is twice its request.

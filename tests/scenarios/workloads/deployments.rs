@@ -36,7 +36,7 @@ fn rollout_replaces_pods_and_undo_restores_the_old_revision() {
     cluster.ctl_ok(&["rollout", "status", "deployment/hello", "--timeout", "60s"]);
     let second = template_hashes(&cluster.wait_all_ready("app=hello", 2, MINUTE));
     assert!(first.is_disjoint(&second), "{first:?} {second:?}");
-    // A workload in place of a pod selects one of its pods.
+    // Given a workload instead of a pod, `ctl exec` selects one of the workload's pods.
     let name = cluster.ctl_ok(&["exec", "deploy/hello", "--", "hostname"]);
     let pods = cluster.list("pods", "app=hello");
     assert!(

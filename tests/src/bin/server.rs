@@ -45,7 +45,8 @@ impl Server {
             let begun = reader.fill_buf().map(|bytes| !bytes.is_empty());
             {
                 let mut state = self.lock();
-                // A shutdown removes the connections that it closes.
+                // A shutdown closes idle connections and removes them from the map, so a missing entry means that this connection is
+                // closed.
                 if state.idle.remove(&number).is_none() || !begun? {
                     return Ok(());
                 }

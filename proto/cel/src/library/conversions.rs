@@ -97,7 +97,7 @@ pub(super) fn convert_to_string(value: &Value) -> EvalResult<String> {
         Bool(flag) => flag.to_string(),
         Int(whole) => whole.to_string(),
         Uint(whole) => whole.to_string(),
-        // Go's `%g`.
+        // Doubles are formatted as by Go's `%g`.
         Double(f64::INFINITY) => "+Inf".to_owned(),
         Double(f64::NEG_INFINITY) => "-Inf".to_owned(),
         Double(number) if *number == 0.0 || number.is_nan() || (1e-4..1e6).contains(&number.abs()) => {

@@ -88,7 +88,7 @@ pub(super) fn with_signed_exponent(number: &str) -> String {
     format!("{mantissa}e{sign}{digits:0>2}")
 }
 
-/// The text of `%s`.
+/// Formats a value for the `%s` clause.
 fn display(value: &Value, meter: &mut CostMeter) -> EvalResult<String> {
     let text = match value {
         List(list) => {

@@ -13,7 +13,8 @@ pub(super) const SIGNATURES: Signatures = &[
 
 /// In the worst case a search visits every position of the pattern at every byte. This many visits cost one step, as in Kubernetes.
 const VISITS_PER_STEP: usize = 40;
-/// Covers the operators of a short pattern, which have no position.
+/// A search is charged for at least this many positions. The minimum pays for a short pattern's operators, which `Pattern::positions` does
+/// not count.
 const POSITIONS_MIN: usize = 16;
 
 pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut CostMeter) -> EvalResult {

@@ -106,7 +106,8 @@ impl Version {
         self.pre_release.len()
     }
 
-    /// Section 11: a release sorts after its pre-releases, and numeric identifiers sort before alphanumeric ones.
+    /// Orders versions by Semantic Versioning 2.0.0, section 11: a release sorts after its pre-releases, and numeric identifiers sort
+    /// before alphanumeric ones.
     fn compare(&self, other: &Self) -> Ordering {
         fn identifiers(pre_release: &str) -> impl Iterator<Item = Result<u64, &str>> {
             pre_release.split('.').map(|word| word.parse().map_err(|_| word))

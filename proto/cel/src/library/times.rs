@@ -48,7 +48,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut CostMeter) -
         ("getHours", [Duration(nanos)]) => Ok(Int(nanos / 3_600_000_000_000)),
         ("getMinutes", [Duration(nanos)]) => Ok(Int(nanos / 60_000_000_000)),
         ("getSeconds", [Duration(nanos)]) => Ok(Int(nanos / 1_000_000_000)),
-        // The total, as in Kubernetes. cel-spec specifies only the milliseconds within the second.
+        // Returns the whole duration in milliseconds, as in Kubernetes. cel-spec specifies only the milliseconds within the second.
         ("getMilliseconds", [Duration(nanos)]) => Ok(Int(nanos / 1_000_000)),
         (_, [Timestamp(nanos)]) => {
             timestamp_component(name, *nanos).map_or_else(|| no_overload(name, arguments), |it| Ok(Int(it)))

@@ -10,7 +10,7 @@ const ASCII_BYTES: usize = 128;
 const NON_ASCII_BYTES: usize = 1 << 10;
 /// The estimated size of a Unicode class such as `\p{L}`.
 const UNICODE_CLASS_BYTES: usize = 32 << 10;
-/// Case folding visits every code point of a class. This surcharge stands for that time.
+/// Case folding visits every code point of a class. This extra size is added to the estimate to account for that compile time.
 const FOLDING_BYTES: usize = 256 << 10;
 
 const SURROGATES: std::ops::Range<u32> = 0xD800..0xE000;
@@ -60,7 +60,7 @@ struct Translator<'a> {
     output: String,
     /// The size so far of the innermost open group, or of the pattern.
     group: Size,
-    /// The same for each enclosing group.
+    /// The size so far of each enclosing group.
     enclosing: Vec<Size>,
     /// The size of the operand of a following repetition.
     operand: Size,
@@ -72,9 +72,9 @@ struct Translator<'a> {
 /// The meaning of an escape or of a class member.
 enum Item {
     Character(char),
-    /// In the crate's syntax, with its estimated bytes.
+    /// A character class in the `regex` crate's syntax, with its estimated size in bytes.
     Class(String, usize),
-    /// In the crate's syntax: an assertion, or an escape that the crate accepts or reports.
+    /// Text that is copied to the output unchanged: an assertion, or an escape that the `regex` crate accepts or rejects by itself.
     Verbatim(String),
 }
 
@@ -166,7 +166,8 @@ impl Translator<'_> {
         }
     }
 
-    /// No caller reads submatches, so no group captures. This also admits the group names that only Go accepts.
+    /// Translates the start of a group. Every group becomes non-capturing, because no caller reads submatches. This also allows the group
+    /// names that only Go accepts.
     fn open_group(&mut self) {
         self.enclosing.push(std::mem::take(&mut self.group));
         let named = self.rest.strip_prefix("?P<").or(self.rest.strip_prefix("?<"));
@@ -210,7 +211,7 @@ impl Translator<'_> {
         };
         self.output.push_str(&format!("{{{counts}}}"));
         self.rest = rest;
-        // The operand has been counted once.
+        // The size already includes the first occurrence of the operand.
         self.grow(self.operand.times(count.saturating_sub(1)));
         self.operand = self.operand.times(count.max(1));
         true
@@ -242,7 +243,8 @@ impl Translator<'_> {
             }
             'x' => {
                 let digits = self.argument(2);
-                // Go accepts surrogates, which no string contains. The unassigned code point before them takes their place.
+                // Go accepts surrogate code points, which no string contains. They are replaced with the unassigned code point that
+                // precedes them.
                 let code = u32::from_str_radix(&digits, 16).ok();
                 let code = code.map(|code| {
                     if SURROGATES.contains(&code) {

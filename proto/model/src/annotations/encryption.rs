@@ -11,7 +11,7 @@ pub const ANNOTATION: &str = "bulkhead.io/encryption";
 pub const KEYS_ANNOTATION: &str = "bulkhead.io/encryption-keys";
 /// The first of the two consecutive UDP ports on which every node's WireGuard interfaces listen.
 pub const PORT_ANNOTATION: &str = "bulkhead.io/encryption-port";
-/// The ports without that annotation: WireGuard's customary port and the next one.
+/// The ports if [`PORT_ANNOTATION`] is unset: WireGuard's customary port and the next one.
 pub const DEFAULT_PORTS: [u16; 2] = [51820, 51821];
 /// The namespace that carries these annotations. Every cluster has it, and it cannot be deleted.
 pub const NAMESPACE: &str = "kube-system";

@@ -10,7 +10,7 @@
 //!   defaults.
 //! - An omitted field is kept if another manager's last apply has the same value, or if another writer set it.
 //!
-//! Maps merge by key and messages field by field. Lists follow the options `item_key`, `merge_set` and `atomic` in `schema/options.proto`, which
+//! Maps merge by key and messages field by field. Lists follow the options `key`, `set` and `atomic` in `schema/options.proto`, which
 //! correspond to Kubernetes' `patchMergeKey`, `listType` and `structType`; a list without an option is replaced. A union is a message with
 //! a `oneof` or with a field marked `decides`. A manifest that changes a union replaces it entirely (Kubernetes' `retainKeys`), and a
 //! manifest that stops mentioning it removes it.
@@ -33,7 +33,7 @@ const USER_METADATA_FIELDS: [&str; 4] = ["labels", "annotations", "ownerReferenc
 /// The last-applied records, which determine the fate of fields that a manifest omits.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LastApplied<'a> {
-    /// This manager's last apply, in the form that [`said`] returns.
+    /// This manager's last apply, in the form that [`to_last_applied`] returns.
     pub own: Option<&'a Object>,
     /// The last applies of the other managers.
     pub others: &'a [Object],
@@ -42,7 +42,7 @@ pub struct LastApplied<'a> {
 /// Merges the manifest `new` into `live`, without applying new defaults.
 ///
 /// `empty` lists the paths that the manifest explicitly sets to a zero value, which protobuf cannot distinguish from unset (see
-/// [`invalid_empty_paths`]). Both objects must have the same kind, and the `stringData` of `new` must already be merged ([`default::string_data`]).
+/// [`invalid_empty_paths`]). Both objects must have the same kind, and the `stringData` of `new` must already be merged ([`default::merge_string_data`]).
 /// The status and the cluster-owned metadata come from `new`.
 pub fn apply(live: &Object, new: &Object, empty: &BTreeSet<String>, last_applied: LastApplied<'_>) -> Object {
     let implied = last_applied.own.and_then(|applied| with_defaults(applied, live));
@@ -239,7 +239,7 @@ fn digest_text(text: &str) -> String {
 /// The last-applied values at one path of the object.
 struct AppliedValues<'a> {
     own: Option<&'a DynamicMessage>,
-    /// `said` with its defaults applied.
+    /// This manager's last apply, with its defaults applied.
     defaulted: Option<&'a DynamicMessage>,
     others: Vec<&'a DynamicMessage>,
 }
@@ -598,7 +598,7 @@ fn is_union(message: &DynamicMessage) -> bool {
     schema::MessageInfo::get(message.descriptor().full_name()).is_union
 }
 
-/// Whether [`said`] replaces this map's values with digests.
+/// Whether [`to_last_applied`] replaces this map's values with digests.
 fn is_digested(field: &FieldDescriptor) -> bool {
     let parent = field.parent_message();
     matches!(parent.full_name(), "bulkhead.v1.ConfigMap" | "bulkhead.v1.Secret")

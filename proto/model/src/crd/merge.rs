@@ -36,7 +36,7 @@ pub fn apply_conflicts(schema: &Schema, live: &Value, new: &Value, other: &Value
 
 /// The values that the managers last applied at one path.
 struct LastApplied<'a> {
-    /// By the manager that applies now.
+    /// The previous value of the manager that is applying now.
     last: Option<&'a Value>,
     others: Vec<&'a Value>,
 }
@@ -74,7 +74,8 @@ fn merge(schema: &Schema, live: &Value, new: &Value, applied: &LastApplied<'_>) 
     }
 }
 
-/// Returns the remainder of a field that the manifest omits. Defaults are removed together with the applied value that caused them.
+/// Returns the part of a live field that is kept when the manifest omits the field. The values that only this manager applied are removed,
+/// together with the defaults that they caused.
 fn merge_omitted_field(schema: &Schema, live: &Value, applied: &LastApplied<'_>) -> Option<Value> {
     let Some(last) = applied.last else {
         return Some(live.clone());
@@ -158,7 +159,8 @@ fn index_by_key<'a>(schema: &Schema, items: &'a [Value]) -> HashMap<String, &'a 
     items.iter().map(|item| (item_key(schema, item), item)).collect()
 }
 
-/// An omitted key field counts as its default (structured-merge-diff, typed/helpers.go, `keyedAssociativeListItemToPathElement`).
+/// Returns the key of a list item. An omitted key field counts as its default (structured-merge-diff, typed/helpers.go,
+/// `keyedAssociativeListItemToPathElement`).
 fn item_key(schema: &Schema, item: &Value) -> String {
     let item = defaulted(schema.items.as_deref().unwrap_or(&ANY), item);
     schema.list_type.key(&item).unwrap_or_default()

@@ -115,7 +115,7 @@ struct SchemaParser {
     /// The path of the root schema.
     root: String,
     errors: Vec<FieldError>,
-    /// Generated schemas repeat the same pattern hundreds of times.
+    /// A cache of the parsed patterns by source text, because generated schemas repeat the same pattern hundreds of times.
     patterns: BTreeMap<String, Arc<Pattern>>,
     patterns_bytes: usize,
 }

@@ -256,7 +256,8 @@ impl Validator {
     }
 }
 
-/// A typed client fails to decode a whole list if one embedded resource has malformed metadata.
+/// Checks the metadata of an embedded resource. A typed client fails to decode a whole list if one embedded resource has malformed
+/// metadata.
 fn is_valid_metadata(metadata: &Value) -> bool {
     let is_string_map = |name: &str| match &metadata[name] {
         Value::Object(entries) => entries.values().all(|value| value.is_string() || value.is_null()),

@@ -177,7 +177,7 @@ impl FieldDoc {
         self.field.as_ref().is_some_and(|field| field_options(field).set)
     }
 
-    /// Some messages appear as a scalar in manifests.
+    /// Whether the type has child fields to list. Some messages, such as `Quantity`, appear as a scalar in manifests and have none.
     fn has_fields(&self) -> bool {
         self.message
             .as_ref()

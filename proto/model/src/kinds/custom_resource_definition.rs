@@ -21,7 +21,7 @@ use crate::{Kind, default, name};
 /// Suffixes of Kubernetes' own API groups. A CRD in such a group needs the approval annotation.
 const PROTECTED_GROUP_SUFFIXES: [&str; 2] = [".k8s.io", ".kubernetes.io"];
 const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
-/// Kubernetes' own limit.
+/// Maximum number of `selectableFields` in a version, as in Kubernetes.
 const SELECTABLE_MAX: usize = 8;
 /// Maximum number of versions. Each has its own schema, and all must fit in the size limit of one object.
 const VERSIONS_MAX: usize = 32;

@@ -19,7 +19,7 @@ use crate::validate::Errors;
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// If this label is `true`, an Endpoints object is ignored, because an equivalent EndpointSlice exists.
 pub const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Kubernetes' own limits.
+/// Kubernetes' limits on the number of endpoints and ports in one slice.
 const ENDPOINTS_MAX: usize = 1_000;
 const PORTS_MAX: usize = 100;
 

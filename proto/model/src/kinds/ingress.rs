@@ -99,7 +99,8 @@ impl KindRules for Ingress {
             }
             for (index, one) in http.paths.iter().enumerate() {
                 let path = format!("{path}.http.paths[{index}]");
-                // Which patterns work depends on the class: see `support`.
+                // Regular expression paths are not validated here, because their support depends on the IngressClass. See the `support`
+                // module.
                 if !are_patterns {
                     errors.check(format!("{path}.path"), check_path(one));
                 }

@@ -23,7 +23,7 @@ pub const INGRESS: &str = "Ingress";
 pub const EGRESS: &str = "Egress";
 /// A `namespaceSelector` that requires this label with the value `true` selects the built-in ingress controller.
 pub const INGRESS_CONTROLLER: &str = "bulkhead.io/ingress-controller";
-/// Limits of one rule. Nodes store every combination of a peer and a port.
+/// The maximum numbers of peers and ports in one rule. Nodes store every combination of a peer and a port.
 const PEERS_MAX: usize = 500;
 const PORTS_MAX: usize = 100;
 

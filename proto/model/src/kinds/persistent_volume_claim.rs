@@ -70,7 +70,7 @@ impl KindRules for PersistentVolumeClaim {
             return;
         };
         if old.volume_name.is_empty() {
-            return; // it has no data yet
+            return; // an unbound claim has no data yet, so any change is allowed
         }
         let message = "cannot change: make another claim and copy the data";
         if new.access_modes != old.access_modes {

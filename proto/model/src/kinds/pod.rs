@@ -17,7 +17,7 @@ use crate::{default, name};
 
 pub use summary::{Summary, describe_termination, summarize};
 
-/// A longer reason would make the table row unreadable.
+/// Maximum length of the REASON cell. A longer reason would make the table row unreadable.
 const REASON_CHARS_MAX: usize = 80;
 
 impl KindRules for Pod {

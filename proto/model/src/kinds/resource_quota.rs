@@ -116,7 +116,7 @@ impl QuotaResource {
         }
     }
 
-    /// Whether the measure covers non-terminated pods. Scopes apply only to such measures.
+    /// Whether the resource is counted over non-terminated pods. Quota scopes apply only to such resources.
     pub fn is_pod_resource(&self) -> bool {
         matches!(
             self,

@@ -46,11 +46,11 @@ const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const PENDING: &str = "<pending>";
 /// The source range that matches every client.
 const ANYWHERE: &str = "0.0.0.0/0";
-/// Far more than typical manifests need, but few enough for every node to enforce.
+/// Maximum number of `loadBalancerSourceRanges`: far more than typical manifests need, but few enough for every node to enforce.
 const SOURCE_RANGES_MAX: usize = 250;
 /// The traffic distribution that prefers endpoints on the client's node, then in its zone.
 pub const SAME_NODE: &str = "PreferSameNode";
-/// Bounds each node's state for one Service. The largest examples in Kubernetes have a dozen ports.
+/// Maximum number of ports, which bounds each node's state for one Service. The largest examples in Kubernetes have a dozen ports.
 const PORTS_MAX: usize = 250;
 
 /// Whether the Service has or needs a cluster IP.

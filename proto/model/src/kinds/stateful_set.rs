@@ -59,7 +59,7 @@ impl KindRules for StatefulSet {
         default::set_if_empty(&mut strategy.r#type, "RollingUpdate");
         workload::default_template(&mut spec.template);
         for template in &mut spec.volume_claim_templates {
-            // Manifests exported from a cluster include these fields.
+            // Manifests exported from a cluster set `status`, `apiVersion` and `kind` in claim templates, so normalize these fields.
             template.status = None;
             for (value, is) in [
                 (
@@ -303,7 +303,7 @@ fn without_sizes(templates: &[PersistentVolumeClaim]) -> Vec<PersistentVolumeCla
     templates
 }
 
-/// Kubernetes accepts longer names but then never creates a pod (k8s#64023).
+/// Validates a StatefulSet's name. Kubernetes accepts names longer than [`NAME_MAX`] but then never creates a pod (k8s#64023).
 fn validate_name(text: &str) -> Result<(), String> {
     name::validate_dns1123_label(text)?;
     if text.len() > NAME_MAX {

@@ -18,8 +18,8 @@ const POD_SPEC_POINTERS: [&str; 2] = ["/spec/template/spec", "/spec/jobTemplate/
 /// The annotation in which `kubectl apply` sends the manifest.
 const MANIFEST: &str = "/metadata/annotations/kubectl.kubernetes.io~1last-applied-configuration";
 const REQUESTS: &str = "/resources/requests";
-/// Enough for about 200 containers. Each field causes a search through all containers, before validation has limited their number. A
-/// template with more fields keeps its defaults.
+/// Maximum number of derived fields in a template, enough for about 200 containers. Each field causes a search through all containers,
+/// before validation has limited their number. A template with more fields keeps its defaults.
 const FIELDS_MAX: usize = 1024;
 
 /// A field whose value changed although the patch did not set it.
@@ -79,7 +79,7 @@ fn defaulted(object: &Value, spec: &'static str) -> Option<Value> {
     Some(write::json(&object))
 }
 
-/// A field whose default derives from other fields ([`default::pod_spec`]). Except for the name, its parts are JSON pointers (RFC 6901).
+/// A field whose default derives from other fields ([`default::default_pod_spec`]). `spec` and `parent` are JSON pointers (RFC 6901).
 struct DerivedField {
     spec: &'static str,
     container: Option<ContainerRef>,

@@ -214,7 +214,8 @@ fn index(token: &str, length: usize) -> Result<usize, OperationError> {
     place.ok_or(OperationError::Missing)
 }
 
-/// Operations can stack values that are each shallow enough for the parser.
+/// Checks the nesting depth that results from placing `value` at `path`. The parser's limit is not enough, because successive operations
+/// can nest shallow values inside each other.
 fn check_depth(path: &str, value: &Value) -> Result<(), OperationError> {
     match path.matches('/').count() + JsonSize::from_value(value).depth > DEPTH_MAX {
         true => Err(OperationError::Depth),

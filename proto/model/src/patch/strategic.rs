@@ -19,7 +19,7 @@ const ORDER: &str = "$setElementOrder/";
 /// Maximum number of list items and members that one patch visits. A patch can name the same item many times, and each time the lists
 /// inside that item are visited again. A patch that names each item once stays below this.
 const STEPS_MAX: usize = 1_000_000;
-/// So many bytes of a key count as one more step.
+/// Every this many bytes of a merge key cost one additional step.
 const STEP_BYTES: usize = 64;
 
 /// Merges a patch into a document of the type `message`.
@@ -181,8 +181,8 @@ impl Merger {
         Ok(())
     }
 
-    /// Kubernetes' `normalizeElementOrder`: the items in `wanted` get that order. Any other item precedes one of them only if it did so
-    /// `before`. So a new item comes as early as possible.
+    /// Reorders a list like Kubernetes' `normalizeElementOrder`. The items in `wanted` get the order of `wanted`. Any other item precedes
+    /// one of them only if it also did in `before`, the order before the patch. So a new item comes as early as possible.
     fn reorder(
         &mut self,
         list: &mut Vec<Value>,
@@ -259,7 +259,7 @@ impl Merger {
     }
 }
 
-/// A strategic merge uses one key, even where server-side apply uses two.
+/// Returns the merge key of a list. A strategic merge uses one key, even where server-side apply uses two.
 fn merge_key(field: &FieldDescriptor) -> Option<&'static str> {
     merge_keys(field)?.first().copied()
 }

@@ -95,7 +95,7 @@ impl Reader<'_> {
         if !matches!(self.rules, Validation::None) {
             version.apply_defaults(&mut content);
             if let Some(fields) = content.as_object_mut().filter(|_| version.has_status()) {
-                // Only the status subresource writes it, so the manifest's status is ignored.
+                // Only the status subresource writes the status, so the manifest's status is ignored.
                 fields.shift_remove("status");
             }
             let content = version.with_header(content, &object);

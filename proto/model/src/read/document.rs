@@ -182,14 +182,16 @@ impl Reader<'_> {
         horizontal_pod_autoscaler::convert_to_v2(&mut object);
         job::remove_generated_selector(&mut object);
         if !kind.namespaced() {
-            // Kubernetes clears it too, because tools set the namespace on every object, including the Namespace itself.
+            // Clear the namespace of a cluster-scoped object, as Kubernetes does. Tools set it on every object, including the Namespace
+            // itself.
             object::meta_mut(&mut object).namespace.clear();
         }
         let mut defaulted = object.clone();
         default::apply_defaults(&mut defaulted);
         let errors = match self.rules {
             Validation::Update(before) => {
-                // Do as the server will. Otherwise the node ports of the old type would make the new type invalid.
+                // Carry over or clear a Service's allocated values, as the server will. Otherwise the node ports of the old type would make
+                // the new type invalid.
                 if let (Some(Any::Service(new)), Some(old)) = (&mut defaulted.object, object::of(before)) {
                     service::carry_over_allocations(new, old);
                 }

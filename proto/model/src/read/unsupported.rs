@@ -79,8 +79,9 @@ impl FieldContext<'_> {
     }
 }
 
-/// Returns the field that an entry sets. `serviceAccount` is a deprecated alias that applies only if `serviceAccountName` is empty
-/// (Kubernetes, pkg/apis/core/v1/conversion.go). The entry that does not apply gets the alias' name, which is no field.
+/// Returns the name of the field that an entry sets. `serviceAccount` is a deprecated alias that applies only if `serviceAccountName` is
+/// empty (Kubernetes, pkg/apis/core/v1/conversion.go). For the entry that does not apply, this returns `serviceAccount`, which is not in
+/// the schema, so that entry is ignored.
 pub(super) fn effective_field_name<'n>(entry: &'n Entry, entries: &[Entry], message: &str) -> &'n str {
     let has = |key: &str| entries.iter().any(|entry| entry.set_key == key);
     let is_empty = |key| scalar_field(entries, key).is_none_or(str::is_empty);
@@ -200,7 +201,7 @@ fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
         _ if entry.value.is_null() => true,
         // Kubernetes' bookkeeping in an exported object.
         _ if matches!(key, "managedFields" | "selfLink") => true,
-        // A status from another cluster requests nothing.
+        // A status that was exported from another cluster has no effect.
         _ if place.is_status() => true,
         // Kubernetes repeats `clusterIP` in this list.
         Value::List(items) if key == "clusterIPs" => {
@@ -216,7 +217,8 @@ fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
                 && items.iter().all(|item| is_default(item))
         }
         Value::Map(fields) if fields.is_empty() => MAP_FIELDS.contains(&key),
-        // An upper bound for the volume's size. Bulkhead provisions exactly the requested size.
+        // `limits.storage` is an upper bound for the volume's size. It has no effect, because Bulkhead provisions exactly the requested
+        // size.
         Value::Map(fields) if key == "limits" && place.message == "VolumeResources" => {
             fields.len() == 1 && fields[0].set_key == "storage"
         }

@@ -243,7 +243,8 @@ impl<'a> Walker<'a> {
             return;
         }
         if self.errors.len() >= ERRORS_MAX {
-            // This error is only counted. Computing hints for it would slow down a file with many wrong keys.
+            // Beyond the limit, errors are only counted. Skip the hint, because computing hints would slow down a file with many wrong
+            // keys.
             return self.add_child_error(entry.position, &step, "unknown field");
         }
         let names = outline

@@ -130,7 +130,8 @@ struct ExecSize {
 }
 
 impl ExecSize {
-    /// `more` is the length of any prefix that precedes the text.
+    /// Validates one argument or environment variable, and adds it to the total. `more` is the length of any prefix that precedes `text`,
+    /// such as `NAME=`.
     fn add(&mut self, errors: &mut Errors, path: String, text: &str, more: usize) {
         let bytes = text.len() + more;
         if text.contains('\0') {

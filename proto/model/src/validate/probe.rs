@@ -90,7 +90,7 @@ pub(super) fn validate_probe(
     }
 }
 
-/// Validates an `validate_exec` action.
+/// Validates an `exec` action.
 pub(super) fn validate_exec(errors: &mut Errors, path: &str, action: &ExecAction) {
     let path = format!("{path}.command");
     if action.command.is_empty() {

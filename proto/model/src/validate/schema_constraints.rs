@@ -1,4 +1,4 @@
-//! Validates the constraints that the schema declares: `required`, and the `validate_schema_constraints` of string enumerations.
+//! Validates the constraints that the schema declares: `required`, and the `values` of string enumerations.
 
 use std::fmt::Write;
 

@@ -256,7 +256,8 @@ pub(super) fn validate_container_context(
                         format!("`{}` is not a capability of Linux{hint}", excerpt(name)),
                     );
                 }
-                // Kubernetes rejects only this spelling (pkg/apis/core/validation, ValidateSecurityContext).
+                // Together with `allowPrivilegeEscalation: false`, Kubernetes rejects only the spelling with `CAP_`
+                // (pkg/apis/core/validation, ValidateSecurityContext).
                 admin |= field == "add" && name == "CAP_SYS_ADMIN";
             }
         }

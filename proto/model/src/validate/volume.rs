@@ -81,7 +81,7 @@ pub(super) fn validate_volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
                 let path = format!("{path}.ephemeral.volumeClaimTemplate");
                 validate_ephemeral(errors, &path, source);
             }
-            // Defaulting turns this into an `emptyDir`.
+            // Defaulting turns a volume without a source into an `emptyDir`.
             None => {}
         }
     }

@@ -83,7 +83,7 @@ struct SingleValue<'a> {
 impl Encoded<'_> {
     fn fields<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut all: Vec<_> = Fields(self.bytes).collect();
-        all.sort_by_key(|(number, _)| *number); // every case of a `oneof` sorts at the position of the first
+        all.sort_by_key(|(number, _)| *number); // prost writes any case of a `oneof` at the position of the first case
         let (mut rest, reader) = (all.as_slice(), self.audience);
         let required = REQUIRED
             .iter()

@@ -426,7 +426,7 @@ fn applies_are_compared_with_their_defaults() {
     });
 }
 
-/// A merge that searches the list for each item needs minutes for this.
+/// Guards against a quadratic merge: searching the list for each item would take minutes for this input.
 #[test]
 fn a_long_set_is_merged() {
     let object = json!({ "spec": Vec::from_iter(0..30_000) });

@@ -136,7 +136,7 @@ fn with_last_applied(mut change: Value, fields: &Value) -> Value {
     change
 }
 
-/// Most importantly, a pod that is no longer privileged regains its user namespace and seccomp filter.
+/// The most important case: a pod that is no longer privileged regains its user namespace and seccomp filter.
 #[test]
 fn patch_with_last_applied_equals_a_fresh_create() {
     for (old, change, new) in [

@@ -53,7 +53,7 @@ fn unsupported_kubernetes_field_is_reported_as_such() {
     accepted(&pod("lifecycle: null\nvolumeDevices: []"));
 }
 
-/// Otherwise a manifest that was applied earlier would require newer agents and recreate its pods.
+/// If explicit defaults were stored, a manifest that was applied with an earlier release would require newer agents and recreate its pods.
 #[test]
 fn explicit_default_parses_like_an_unset_field() {
     let with = |spec: &str| {

@@ -80,7 +80,7 @@ fn each_key_is_handled_as_its_row_specifies() {
             assert!(manifests("f.yaml", text.as_bytes()).is_ok(), "{text}");
         }
         if let (Some(message), AppliesTo::Kind(Kind::Ingress)) = (bad, row.applies_to) {
-            // Admission rejects it, and only for the built-in classes.
+            // Validation accepts the annotation. Admission rejects it, and only for the built-in IngressClasses.
             assert_eq!(classify(&key, "other"), Support::Unsupported(message.to_owned()));
         } else if let Some(message) = bad {
             let text = annotated(row.location, row.applies_to, &key, "other");

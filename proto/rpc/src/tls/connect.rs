@@ -63,7 +63,8 @@ pub(super) struct Connector {
 
 struct Shared {
     addresses: Vec<String>,
-    /// The first address to try. It follows the last connected address, because a new connection usually means that this address failed.
+    /// The index of the first address to try. It is the address after the last connected one, because a new connection usually means that
+    /// the last one failed.
     first: AtomicUsize,
     /// The last connected address.
     reached: ConnectedAddress,

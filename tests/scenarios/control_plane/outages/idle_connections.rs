@@ -21,7 +21,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 use super::{MINUTE, expect_new_session, flag};
 
 const MEMORY_MIB_MAX: u64 = 192;
-/// Connections of each stage to each port: more than the controller keeps of all sources together.
+/// The number of connections to each port in each stage. It exceeds the controller's limit for all source addresses together.
 const CONNECTIONS: usize = 520;
 
 /// The point at which a connection becomes idle.

@@ -120,7 +120,7 @@ fn recovered_member_keeps_its_nodes_and_old_members_are_shut_out() {
     assert!(assert_success(run_offline(&survivor, &["recover"])).contains("nothing was changed"));
     assert_eq!(read_json(&member_file(&survivor)), before);
     assert_success(run_offline(&survivor, &["recover", "--force-new-cluster"]));
-    // The state after a crash just before the last step.
+    // Simulate a crash just before the last step of the recovery.
     let mut interrupted = read_json(&member_file(&survivor));
     interrupted["standing"] = "Recovering".into();
     fs::write(member_file(&survivor), interrupted.to_string()).expect("member.json");

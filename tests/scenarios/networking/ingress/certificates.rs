@@ -79,7 +79,7 @@ fn tls_secret_is_served_or_reported() {
     assert!(why().contains("nothing is wrong"), "{}", why());
 }
 
-/// Stops a process until it is dropped.
+/// Resumes a stopped process when this value is dropped.
 struct ResumeOnDrop(Pid);
 
 impl Drop for ResumeOnDrop {
@@ -138,7 +138,7 @@ fn certificates_survive_a_restart_and_an_upgrade_of_the_agent_without_a_controll
         "an agent adopts a proxy of its own version"
     );
 
-    // To the agent, another file is another version.
+    // Simulate an upgrade: the agent treats a different executable file as a different version.
     let agent = programs.path().join("bulkhead-agent");
     fs::remove_file(&agent).expect("the link");
     fs::copy(machine::binaries().join("bulkhead-agent"), &agent).expect("a copy");

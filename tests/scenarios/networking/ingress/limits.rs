@@ -1,4 +1,4 @@
-//! One client opens more connections than its share.
+//! One client opens more connections than the ingress proxy allows for one source address.
 
 use std::io::{ErrorKind, Write};
 use std::net::TcpStream;
@@ -9,11 +9,11 @@ use tests::{Cluster, MemoryCap, can_run, wait_for};
 
 use super::{MINUTE, NODE, SITE, curl, proxy_pids, wait_until_served};
 
-/// Without a limit, their unfinished heads take 240 MB.
+/// Without a limit, the incomplete request heads of this many connections would take 240 MB.
 const CONNECTIONS: usize = 4_000;
 const HEAD_BYTES: usize = 60_000;
 const MEMORY_MIB: u64 = 192;
-/// The documented limit.
+/// The documented limit on idle connections from one source address.
 const SOURCE_IDLE_MAX: usize = 1_024;
 const SECOND_CLIENT: &str = "10.89.0.200";
 

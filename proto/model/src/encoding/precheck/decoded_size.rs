@@ -20,7 +20,7 @@ const ENTRY_BYTES: usize = 64;
 /// The cost of each key and value of embedded JSON. With these weights, any document within the limits of [`JsonSize`] fits an object.
 const JSON_NODE_BYTES: usize = 48;
 const JSON_PATH_DIVISOR: usize = 16;
-/// The most that one encoded byte can take. It applies to bytes that cannot be examined.
+/// The most memory that one encoded byte can take after decoding. Bytes that cannot be examined are charged at this rate.
 const WORST_BYTES: usize = 1 << 10;
 
 /// An object exceeds [`OBJECT_DECODED_BYTES_MAX`].
@@ -61,7 +61,8 @@ impl WireSchema {
         let (mut fields, mut size) = (Fields(bytes), 0);
         while !fields.0.is_empty() {
             let unread = fields.0.len();
-            // The decoder skips groups, which `Fields` cannot, and continues after them.
+            // `Fields` stops at a protobuf group (a deprecated wire type), but the decoder skips the group and continues. So the unread
+            // bytes are charged at the worst-case rate.
             let Some((number, value)) = fields.next().filter(|_| depth > 0) else {
                 size += unread * WORST_BYTES;
                 break;

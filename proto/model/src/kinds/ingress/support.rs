@@ -1,6 +1,6 @@
 //! Which annotations and paths of an Ingress the built-in ingress controller can honour.
 //!
-//! Validation does not ask this, because an Ingress of another controller's class may use anything. Admission refuses unsupported
+//! Validation does not check this, because an Ingress of another controller's class may use anything. Admission refuses unsupported
 //! features for the built-in classes. An Ingress can still reach a built-in class with them, for example when its IngressClass is
 //! deleted. Nodes then answer its paths with 503 ([`for_nodes`]).
 
@@ -55,7 +55,8 @@ const CONTROLLER_DOMAINS: [&str; 23] = [
     "tyk.io",
     "zalando.org",
 ];
-/// An annotation of those domains is only ignored if its name has one of these words. Any other one may restrict access.
+/// An annotation in one of [`CONTROLLER_DOMAINS`] is ignored only if its name contains one of these words. Any other annotation in those
+/// domains may restrict access.
 const TUNING_WORDS: [&str; 14] = [
     "affinity",
     "balanc",

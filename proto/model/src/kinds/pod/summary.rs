@@ -10,8 +10,8 @@ use crate::pod_spec::sidecar;
 pub struct Summary {
     /// The number of containers that are running and ready.
     pub ready: usize,
-    /// Deviation: the time of the last restart, as in `3 (2m ago)`, is omitted. It would shift the later columns for scripts that
-    /// select columns by position.
+    /// The RESTARTS column. Deviation: the time of the last restart, as in `3 (2m ago)`, is omitted. It would shift the later columns for
+    /// scripts that select columns by position.
     pub restarts: i64,
     /// The STATUS column.
     pub status: String,
