@@ -209,7 +209,7 @@ async fn client_dry_run(
     Ok(response)
 }
 
-/// Writes objects that have no manifest in one `ApplyArgs` call.
+/// Writes objects that have no manifest in one `Apply` call.
 pub(crate) async fn apply_objects(
     cluster: &Cluster,
     objects: Vec<Object>,

@@ -27,7 +27,7 @@ pub(crate) struct DeleteArgs {
     #[command(flatten)]
     selected: SelectionArgs,
     /// How to treat dependents: delete them afterwards (`background`), delete them first (`foreground`), or keep them (`orphan`)
-    #[arg(long, value_name = "HOW", default_value = "background", value_parser = ["background", "foreground", "orphan"])]
+    #[arg(long, value_name = "POLICY", default_value = "background", value_parser = ["background", "foreground", "orphan"])]
     cascade: String,
     /// Seconds that a pod gets to terminate; 0 kills it immediately
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(i32).range(0..))]

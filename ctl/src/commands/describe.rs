@@ -172,7 +172,7 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
         Ok(list) => list.items,
         // The user may lack permission to list the events of all namespaces.
         Err(CtlError::Rejected(lines)) => {
-            return print_field(out, "Events", &format!("not to be had: {}", lines.join("; ")));
+            return print_field(out, "Events", &format!("unavailable: {}", lines.join("; ")));
         }
         Err(failed) => return Err(failed),
     };
@@ -310,7 +310,7 @@ async fn print_pod(pod: &Pod, cluster: &Cluster, out: &mut Output) -> Result<(),
     let ends = match (spec.node_name.is_empty(), cluster.api().describe(request).await) {
         (false, Ok(response)) => response.into_inner().ends,
         (false, Err(status)) => {
-            print_field(out, "Last words", &format!("not to be had: {}", status.message()))?;
+            print_field(out, "Terminations", &format!("unavailable: {}", status.message()))?;
             Vec::new()
         }
         (true, _) => Vec::new(),

@@ -31,7 +31,7 @@ pub(crate) struct PatchArgs {
     #[arg(long = "type", value_name = "TYPE", default_value = "strategic", value_parser = ["strategic", "merge", "json"])]
     how: String,
     /// Patch a subresource; `resize` changes the CPU and memory of a running pod's containers
-    #[arg(long, value_name = "PART", value_parser = ["resize"])]
+    #[arg(long, value_name = "SUBRESOURCE", value_parser = ["resize"])]
     subresource: Option<String>,
     /// `server` runs all checks in the cluster but changes nothing
     #[arg(long, value_name = "WHERE", value_parser = ["server", "none"], default_value = "none")]

@@ -58,7 +58,7 @@ struct CommonTopArgs {
     )]
     selector: String,
     /// Sort by this resource, the highest usage first
-    #[arg(long, value_name = "FIGURE")]
+    #[arg(long, value_name = "RESOURCE")]
     sort_by: Option<SortKey>,
     /// Omit the column headings
     #[arg(long)]

@@ -17,7 +17,7 @@ pub(crate) struct WaitArgs {
     #[arg(required = true, value_name = "KIND/NAME")]
     targets: Vec<String>,
     /// Condition to wait for: `ready`, `create`, `delete`, `condition=NAME[=STATUS]`, `phase=PHASE` or `jsonpath=PATH[=VALUE]`
-    #[arg(long = "for", value_name = "WHAT", default_value = "ready")]
+    #[arg(long = "for", value_name = "CONDITION", default_value = "ready")]
     what: String,
     #[command(flatten)]
     selected: SelectionArgs,

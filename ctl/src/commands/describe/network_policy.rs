@@ -42,7 +42,7 @@ async fn selected_pod_names(policy: &NetworkPolicy, cluster: &Cluster) -> Result
     let pods = match cluster.list(&query).await {
         Ok(list) => list.items,
         // The user may lack permission to list pods.
-        Err(CtlError::Rejected(lines)) => return Ok(format!("not to be had: {}", lines.join("; "))),
+        Err(CtlError::Rejected(lines)) => return Ok(format!("unavailable: {}", lines.join("; "))),
         Err(failed) => return Err(failed),
     };
     let pods = pods.into_iter().filter_map(object::into::<Pod>);

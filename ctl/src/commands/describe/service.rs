@@ -42,7 +42,7 @@ pub(super) async fn print_service(
         Ok(list) => list.items,
         // The user may lack permission to list pods.
         Err(CtlError::Rejected(lines)) => {
-            return print_field(out, "Endpoints", &format!("not to be had: {}", lines.join("; ")));
+            return print_field(out, "Endpoints", &format!("unavailable: {}", lines.join("; ")));
         }
         Err(failed) => return Err(failed),
     };
@@ -73,7 +73,7 @@ async fn print_manual_endpoints(
     let slices = match cluster.list(&query).await {
         Ok(list) => list.items,
         Err(CtlError::Rejected(lines)) => {
-            return print_field(out, "Endpoints", &format!("not to be had: {}", lines.join("; ")));
+            return print_field(out, "Endpoints", &format!("unavailable: {}", lines.join("; ")));
         }
         Err(failed) => return Err(failed),
     };
