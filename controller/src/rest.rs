@@ -38,9 +38,6 @@ use crate::security::member_certificate::{ClientAuth, ReloadableCertificate, is_
 use crate::security::revocations::RevocationList;
 use crate::security::unix_now;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::ingress::proxy::visitor";
-
 /// The offset below the API port: 7443 gives Kubernetes' usual 6443. Members derive each other's ports from it.
 const PORT_OFFSET: u16 = 1000;
 /// From this schema level on every member has the port.
@@ -163,7 +160,7 @@ impl RestServer {
                         let answering = serve_connection(connection, endpoint.clone(), self.api.clone(), stopped.clone());
                         connections.spawn(answering);
                     }
-                    Some(Err(cause)) => tracing::debug!(target: LOG_TARGET, %cause, "cannot accept a connection"),
+                    Some(Err(cause)) => tracing::debug!(%cause, "cannot accept a connection"),
                     None => return Err(RunError::TaskFailed("the Kubernetes API listener stopped".to_owned())),
                 },
                 Some(ended) = connections.join_next() => if let Err(cause) = ended {
