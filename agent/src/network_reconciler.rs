@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rpc::v1::Peer as Told;
+use rpc::v1::Peer as PeerMessage;
 use tokio::sync::watch;
 
 use crate::cluster::ClusterSettings;
@@ -30,7 +30,7 @@ pub(crate) struct NetworkReconciler {
     pub(crate) settings: Settings,
     pub(crate) pods: Arc<PodManager>,
     pub(crate) cluster_settings: watch::Receiver<Option<ClusterSettings>>,
-    pub(crate) peers: watch::Receiver<Vec<Told>>,
+    pub(crate) peers: watch::Receiver<Vec<PeerMessage>>,
     pub(crate) network: watch::Sender<Option<Arc<Network>>>,
     pub(crate) policy_inputs: PolicyInputs,
 }
@@ -48,7 +48,7 @@ impl NetworkReconciler {
     pub(crate) async fn run(mut self, open: Option<ClusterSettings>) {
         let mut open = open;
         let mut settles_at = Instant::now() + REATTACH_PERIOD;
-        let mut told: Option<Vec<Told>> = None;
+        let mut told: Option<Vec<PeerMessage>> = None;
         let (mut failures, mut said) = (0, None);
         loop {
             let facts = self.cluster_settings.borrow_and_update().clone();
@@ -91,7 +91,7 @@ impl NetworkReconciler {
         }
     }
 
-    async fn open(&self, facts: &ClusterSettings, peers: &[Told]) -> Result<(), NetworkError> {
+    async fn open(&self, facts: &ClusterSettings, peers: &[PeerMessage]) -> Result<(), NetworkError> {
         let pods = (self.pods.uids(), self.pods.tenants());
         let network = open(
             &self.settings,
@@ -164,8 +164,8 @@ pub(crate) async fn open(
 }
 
 /// The nodes that have an address and a range; the others have no pods that could be reached.
-pub(crate) fn routable_peers(peers: &[Told]) -> Vec<Peer> {
-    let route = |peer: &Told| {
+pub(crate) fn routable_peers(peers: &[PeerMessage]) -> Vec<Peer> {
+    let route = |peer: &PeerMessage| {
         let address: Result<Ipv4Addr, _> = peer.address.parse();
         let range = peer.pod_cidr.parse();
         if let (Ok(address), Ok(range)) = (address, range) {
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_node_without_address_has_no_route() {
-        let peer = |address: &str| Told {
+        let peer = |address: &str| PeerMessage {
             name: "n2".to_owned(),
             address: address.to_owned(),
             pod_cidr: "10.244.2.0/24".to_owned(),

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use model::pod_spec::references::ObjectRef;
 use proto::Message;
 use proto::v1::{Pod, PodStatus};
-use rpc::v1::{Desired as Told, HeldPod, PodReport};
+use rpc::v1::{Desired as DesiredMessage, HeldPod, PodReport};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Notify, watch};
 
@@ -115,7 +115,7 @@ impl PodManager {
     }
 
     /// Computes the change for a controller's message. `kept` lists the ConfigMaps and Secrets that stay although no pod uses them.
-    pub(crate) fn compute_change(&self, message: Told, kept: BTreeSet<ObjectRef>) -> Change {
+    pub(crate) fn compute_change(&self, message: DesiredMessage, kept: BTreeSet<ObjectRef>) -> Change {
         let inner = self.lock();
         let uses_nothing = Pod::default();
         let mut held = CurrentObjects {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use tests::cluster::string_at as text_of;
+use tests::cluster::string_at;
 use tests::{Cluster, can_run, kernel, wait_for};
 
 /// Kills per round.
@@ -121,7 +121,7 @@ fn run_round(mut seeded: SeededRng) {
     wait_for("one container for each pod", Duration::from_secs(60), || {
         (container_counts(&cluster, &pods) == vec![1; pods.len()]).then_some(())
     });
-    let wanted: Vec<String> = pods.iter().map(|pod| text_of(pod, "/metadata/uid")).collect();
+    let wanted: Vec<String> = pods.iter().map(|pod| string_at(pod, "/metadata/uid")).collect();
     wait_for(
         "the removal of deleted pods' cgroups",
         Duration::from_secs(60),
@@ -170,8 +170,8 @@ fn assert_members_agree(cluster: &Cluster) {
         assert!(!items.is_empty(), "{own}: {list}");
         let versions = items.iter().map(|item| {
             (
-                text_of(item, "/metadata/uid"),
-                text_of(item, "/metadata/resourceVersion"),
+                string_at(item, "/metadata/uid"),
+                string_at(item, "/metadata/resourceVersion"),
             )
         });
         versions.collect::<std::collections::BTreeMap<_, _>>()

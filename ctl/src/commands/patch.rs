@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use model::object;
-use model::patch::{PatchType as How, apply_to_object};
+use model::patch::{PatchType as PatchFormat, apply_to_object};
 use proto::v1::Object;
 use serde_json::Value;
 
@@ -49,9 +49,9 @@ pub(crate) async fn run(args: PatchArgs, cluster: &Cluster, out: &mut Output) ->
     let patch: Value = serde_saphyr::from_str(&text)
         .map_err(|cause| CtlError::Usage(format!("the patch is neither JSON nor YAML: {cause}")))?;
     let patch_type = match args.how.as_str() {
-        "merge" => How::Merge,
-        "json" => How::Json,
-        _ => How::Strategic,
+        "merge" => PatchFormat::Merge,
+        "json" => PatchFormat::Json,
+        _ => PatchFormat::Strategic,
     };
     let dry_run = args.dry_run == "server";
     let modify = |object: &mut Object| apply_patch(object, &patch, patch_type);

@@ -1,7 +1,7 @@
 //! Tests heartbeats against a mock controller while the agent is busy.
 
 use std::net::SocketAddr;
-use std::sync::mpsc as heard;
+use std::sync::mpsc as std_mpsc;
 
 use proto::v1::{NodeSystemInfo, ObjectMeta, Pod};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
@@ -30,9 +30,9 @@ type ResponseStream = ReceiverStream<Result<ControllerMessage, Status>>;
 
 /// A controller that grants and reports every heartbeat, assigns one pod, and opens one call.
 struct MockController {
-    beats: heard::Sender<u64>,
+    beats: std_mpsc::Sender<u64>,
     /// The source addresses of the session and of the call.
-    callers: heard::Sender<SocketAddr>,
+    callers: std_mpsc::Sender<SocketAddr>,
 }
 
 fn controller_frame(message: controller_message::Message) -> Result<ControllerMessage, Status> {
@@ -155,8 +155,8 @@ struct Fixture {
     stub: StubNode,
     pods: Arc<PodManager>,
     session: Session,
-    beats: heard::Receiver<u64>,
-    callers: heard::Receiver<SocketAddr>,
+    beats: std_mpsc::Receiver<u64>,
+    callers: std_mpsc::Receiver<SocketAddr>,
     _controller: RuntimeThread,
 }
 
@@ -168,8 +168,8 @@ impl Fixture {
         listener.set_nonblocking(true).unwrap();
         identity.endpoints = vec![listener.local_addr().unwrap().to_string()];
         identity.save(&light.node.settings.config_dir).unwrap();
-        let (sender, beats) = heard::channel();
-        let (told, callers) = heard::channel();
+        let (sender, beats) = std_mpsc::channel();
+        let (told, callers) = std_mpsc::channel();
         let controller = RuntimeThread::start("controller", move || async move {
             let listener = TcpListener::from_std(listener).unwrap();
             let served = Server::builder()

@@ -6,7 +6,7 @@ use model::kinds::storage_class;
 use model::object::{self, from};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Command, DeleteOp, NodeStatusUpdate, Remove, StatusBatch, command::Kind as Body};
-use proto::v1::persistent_volume_spec::Source as Place;
+use proto::v1::persistent_volume_spec::Source as VolumeSource;
 use proto::v1::volume::Source;
 use proto::v1::{
     EphemeralVolumeSource, HostPathVolumeSource, LocalVolumeSource, NodeSelector, NodeSelectorRequirement,
@@ -447,7 +447,7 @@ fn static_volume(name: &str, class: &str, size: &str, source: Place) -> Persiste
 fn claim_binds_the_smallest_static_volume_and_keeps_its_data() {
     let mut state = cluster_with_nodes(&["n1", "n2"]);
     let host = || {
-        Place::HostPath(HostPathVolumeSource {
+        VolumeSource::HostPath(HostPathVolumeSource {
             path: "/srv".to_owned(),
             ..Default::default()
         })
@@ -497,7 +497,7 @@ fn pods_follow_static_local_volumes() {
     let mut state = cluster_with_nodes(&["n1", "n2", "n3"]);
     let local = |name: &str, node: &str| {
         let path = "/mnt/disk".to_owned();
-        let mut volume = static_volume(name, "disks", "10Gi", Place::Local(LocalVolumeSource { path }));
+        let mut volume = static_volume(name, "disks", "10Gi", VolumeSource::Local(LocalVolumeSource { path }));
         let is_there = NodeSelectorRequirement {
             key: "kubernetes.io/hostname".to_owned(),
             operator: "In".to_owned(),

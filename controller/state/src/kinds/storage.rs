@@ -15,7 +15,7 @@ use model::kinds::persistent_volume_claim::{BOUND, READ_WRITE_ONCE_POD, STORAGE}
 use model::quantity;
 use model::selector::NodeMatcher;
 use proto::state::v1::Key;
-use proto::v1::persistent_volume_spec::Source as Place;
+use proto::v1::persistent_volume_spec::Source as VolumeSource;
 use proto::v1::volume::Source;
 use proto::v1::{
     BoundVolume, NfsVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimVolumeSource,
@@ -264,14 +264,14 @@ impl State {
             };
             let place = bound.spec.as_ref().and_then(|spec| spec.source.as_ref());
             let path = match place {
-                Some(Place::HostPath(host)) => {
+                Some(VolumeSource::HostPath(host)) => {
                     if source.read_only {
                         read_only.insert(volume.name.clone());
                     }
                     volume.source = Some(Source::HostPath(host.clone()));
                     continue;
                 }
-                Some(Place::Nfs(share)) => {
+                Some(VolumeSource::Nfs(share)) => {
                     volume.source = Some(Source::Nfs(NfsVolumeSource {
                         read_only: share.read_only || source.read_only,
                         options: bound
@@ -283,8 +283,8 @@ impl State {
                     }));
                     continue;
                 }
-                Some(Place::Local(local)) if !is_provisioned(bound) => local.path.clone(),
-                Some(Place::Local(_)) | None => String::new(),
+                Some(VolumeSource::Local(local)) if !is_provisioned(bound) => local.path.clone(),
+                Some(VolumeSource::Local(_)) | None => String::new(),
             };
             source.volume = Some(BoundVolume {
                 uid: bound.metadata.as_ref().map_or("", |meta| &meta.uid).to_owned(),
