@@ -67,7 +67,7 @@ pub(crate) async fn run(args: PatchArgs, cluster: &Cluster, out: &mut Output) ->
     ))
 }
 
-fn apply_patch(object: &mut Object, patch: &Value, patch_type: How) -> Result<(), CtlError> {
+fn apply_patch(object: &mut Object, patch: &Value, patch_type: PatchFormat) -> Result<(), CtlError> {
     let mut before = object.clone();
     object::clear_status(&mut before);
     let value = apply_to_object(&before, patch, patch_type)

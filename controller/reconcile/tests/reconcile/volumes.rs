@@ -421,7 +421,7 @@ fn reapplied_claim_keeps_its_volume_and_can_grow() {
     );
 }
 
-fn static_volume(name: &str, class: &str, size: &str, source: Place) -> PersistentVolume {
+fn static_volume(name: &str, class: &str, size: &str, source: VolumeSource) -> PersistentVolume {
     let size = Quantity {
         text: size.to_owned(),
     };
