@@ -88,6 +88,8 @@ impl Reader {
                 Ok(Decoded::Close(_)) => Message::Close,
                 Ok(Decoded::Pong(_) | Decoded::Frame(_)) => continue,
                 Err(Error::Io(cause)) if cause.kind() == ErrorKind::WouldBlock => return Ok(None),
+                // The close message was already returned, and no message follows it.
+                Err(Error::ConnectionClosed | Error::AlreadyClosed) => return Ok(None),
                 Err(cause) => return Err(cause),
             }));
         }
@@ -207,7 +209,8 @@ mod tests {
             masked(0xc0 | BINARY, b"extension"),
             masked(PING, b"fragmented"),
             masked(0x80 | PING, &[0; 126]),
-            vec![0x80 | BINARY, 0xff, 0, 0, 0, 1, 0, 0, 0, 0],
+            // Only the header of a 4 GiB frame: its length and its mask.
+            vec![0x80 | BINARY, 0xff, 0, 0, 0, 1, 0, 0, 0, 0, 1, 2, 3, 4],
         ] {
             let mut reader = Reader::default();
             reader.push(&bytes);
