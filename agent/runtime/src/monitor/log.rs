@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::spec::LogSpec;
 
@@ -62,6 +62,8 @@ pub struct LogWriter {
     dropped: DroppedLines,
     /// The last rotation failed, and the failure was logged.
     rotation_failed: bool,
+    /// The timestamp in the name of the file that was rotated last.
+    last_rotation: Timestamp,
 }
 
 /// Lines dropped since the last successful write.
@@ -90,6 +92,7 @@ impl LogWriter {
             stderr: Vec::new(),
             dropped: DroppedLines::default(),
             rotation_failed: false,
+            last_rotation: Timestamp::UNIX_EPOCH,
         })
     }
 
@@ -259,7 +262,10 @@ impl LogWriter {
             remove(path)?;
         }
         let mut name = self.spec.path.clone().into_os_string();
-        name.push(now.strftime(".%Y%m%d-%H%M%S.%9f").to_string());
+        // Names must be unique and ascending, but one write can rotate twice, and the clock can be set back.
+        let next = self.last_rotation.checked_add(SignedDuration::from_nanos(1));
+        self.last_rotation = next.map_or(now, |next| next.max(now));
+        name.push(self.last_rotation.strftime(".%Y%m%d-%H%M%S.%9f").to_string());
         let name = PathBuf::from(name);
         match fs::rename(&self.spec.path, &name) {
             // The file was deleted to free space. Continue with a new one, because the deleted file would grow invisibly.
@@ -364,217 +370,4 @@ impl Batch {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NOW: &str = "2026-11-24T10:00:00.123456789Z";
-
-    fn writer(directory: &Path, bytes_max: u64, files_max: u32) -> LogWriter {
-        LogWriter::open(LogSpec {
-            path: directory.join("0.log"),
-            bytes_max,
-            files_max,
-        })
-        .unwrap()
-    }
-
-    fn now() -> Timestamp {
-        NOW.parse().unwrap()
-    }
-
-    #[test]
-    fn unterminated_last_line_is_tagged_partial() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut log = writer(directory.path(), 1 << 20, 2);
-        log.write(Output::Stdout, b"one\ntw", now());
-        log.write(Output::Stderr, b"oops\n\n", now());
-        log.write(Output::Stdout, b"o\nthree", now());
-        log.flush(Output::Stdout, now());
-        let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
-        let expected = format!(
-            "{NOW} stdout F one\n{NOW} stderr F oops\n{NOW} stderr F \n{NOW} stdout F two\n{NOW} stdout P three\n"
-        );
-        assert_eq!(text, expected);
-    }
-
-    #[test]
-    fn overlong_line_is_split_into_partial_lines() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut log = writer(directory.path(), 1 << 20, 2);
-        let mut line = vec![b'x'; LINE_BYTES_MAX * 2 + 5];
-        line.push(b'\n');
-        for part in line.chunks(1000) {
-            log.write(Output::Stdout, part, now());
-        }
-        let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
-        let tags: Vec<&str> = text.lines().map(|line| line.split(' ').nth(2).unwrap()).collect();
-        assert_eq!(tags, ["P", "P", "F"]);
-        let joined: usize = text
-            .lines()
-            .map(|line| line.split(' ').nth(3).unwrap().len())
-            .sum();
-        assert_eq!(joined, line.len() - 1);
-    }
-
-    #[test]
-    fn a_line_of_exactly_the_limit_is_not_lost() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut log = writer(directory.path(), 1 << 20, 2);
-        let mut line = vec![b'y'; LINE_BYTES_MAX];
-        line.extend_from_slice(b"\nnext\n");
-        log.write(Output::Stdout, &line, now());
-        let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
-        assert!(
-            text.ends_with(&format!("{NOW} stdout F next\n")),
-            "{}",
-            text.len()
-        );
-        assert_eq!(text.bytes().filter(|byte| *byte == b'y').count(), LINE_BYTES_MAX);
-    }
-
-    #[test]
-    fn rotation_respects_limits_and_leaves_no_gaps() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut log = writer(directory.path(), FILE_BYTES_MIN, 3);
-        let start = now();
-        let mut lines = 0u64;
-        for step in 0..200i64 {
-            let at = start + jiff::SignedDuration::from_micros(step);
-            let mut text = String::new();
-            for _ in 0..20 {
-                text.push_str(&format!("{lines:0100}\n"));
-                lines += 1;
-            }
-            log.write(Output::Stdout, text.as_bytes(), at);
-        }
-        let path = directory.path().join("0.log");
-        let mut files = rotated_files(&path).unwrap();
-        assert_eq!(files.len(), 2);
-        files.push(path);
-        let mut numbers = Vec::new();
-        for file in &files {
-            let text = fs::read_to_string(file).unwrap();
-            assert!(text.len() as u64 <= FILE_BYTES_MIN && !text.is_empty());
-            numbers.extend(
-                text.lines()
-                    .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()),
-            );
-        }
-        assert_eq!(numbers.last(), Some(&(lines - 1)));
-        assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1));
-        assert_eq!(
-            fs::read_dir(directory.path()).unwrap().count(),
-            3,
-            "nothing else is left"
-        );
-    }
-
-    #[test]
-    fn deleted_log_file_is_recreated() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut log = writer(directory.path(), FILE_BYTES_MIN, 3);
-        let path = directory.path().join("0.log");
-        log.write(Output::Stdout, b"old\n", now());
-        fs::remove_file(&path).unwrap();
-        let line = [&[b'x'; 1000][..], b"\n"].concat();
-        for _ in 0..40 {
-            log.write(Output::Stdout, &line, now());
-        }
-        assert!(fs::metadata(&path).unwrap().len() > 0);
-    }
-
-    /// Writes `steps` batches of twenty numbered lines, one microsecond apart.
-    fn fill(log: &mut LogWriter, steps: i64) {
-        let line = "x".repeat(100);
-        for step in 0..steps {
-            let at = now() + jiff::SignedDuration::from_micros(step);
-            let text: String = (0..20)
-                .map(|index| format!("{line} {}\n", step * 20 + index))
-                .collect();
-            log.write(Output::Stdout, text.as_bytes(), at);
-        }
-    }
-
-    fn bytes_in(directory: &Path) -> u64 {
-        let files = fs::read_dir(directory).unwrap();
-        files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
-    }
-
-    #[test]
-    fn inode_exhaustion_drops_the_oldest_lines() {
-        use std::os::fd::AsRawFd;
-        let disk = sys::mount::FsContext::open(c"tmpfs").unwrap();
-        // The root directory uses one inode.
-        disk.string(c"nr_inodes", c"3").unwrap();
-        let disk = disk.mount(0).unwrap();
-        let directory = PathBuf::from(format!("/proc/self/fd/{}", disk.as_raw_fd()));
-        let mut log = writer(&directory, FILE_BYTES_MIN, 5);
-        fill(&mut log, 100);
-        assert!(bytes_in(&directory) <= 2 * (FILE_BYTES_MIN + NOTICE_BYTES_MAX));
-        let path = directory.join("0.log");
-        let old = rotated_files(&path).unwrap();
-        assert_eq!(old.len(), 1);
-        let text = [&old[0], &path]
-            .map(|path| fs::read_to_string(path).unwrap())
-            .concat();
-        let told = text
-            .lines()
-            .filter(|line| line.contains("bulkhead: older log lines were dropped"));
-        assert_eq!(told.count(), 2);
-        let own = text.lines().filter(|line| line.contains(" stdout F "));
-        let numbers: Vec<u64> = own
-            .map(|line| line.rsplit(' ').next().unwrap().parse().unwrap())
-            .collect();
-        assert_eq!(numbers.last(), Some(&1_999));
-        assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "no hole");
-    }
-
-    #[test]
-    fn log_is_truncated_when_rename_fails() {
-        let directory = tempfile::tempdir().unwrap();
-        // With a timestamp suffix, the name exceeds NAME_MAX.
-        let spec = LogSpec {
-            path: directory.path().join("n".repeat(250)),
-            bytes_max: FILE_BYTES_MIN,
-            files_max: 5,
-        };
-        let mut log = LogWriter::open(spec.clone()).unwrap();
-        fill(&mut log, 100);
-        assert!(bytes_in(directory.path()) <= FILE_BYTES_MIN + NOTICE_BYTES_MAX);
-        let text = fs::read_to_string(&spec.path).unwrap();
-        assert!(
-            text.lines()
-                .next()
-                .unwrap()
-                .contains("older log lines were dropped"),
-            "{text}"
-        );
-        assert!(text.ends_with(" 1999\n"));
-        // If the file cannot be truncated either, further lines are dropped.
-        log.file = OpenOptions::new().write(true).open("/dev/null").unwrap();
-        fill(&mut log, 100);
-        assert!(log.size <= FILE_BYTES_MIN + NOTICE_BYTES_MAX);
-        assert!(log.dropped.lines > 1_000);
-    }
-
-    #[test]
-    fn full_disk_drops_lines_and_logs_the_count() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut log = writer(directory.path(), 1 << 20, 2);
-        let good = std::mem::replace(
-            &mut log.file,
-            OpenOptions::new().write(true).open("/dev/full").unwrap(),
-        );
-        log.write(Output::Stdout, b"a\nb\n", now());
-        log.write(Output::Stdout, b"c\n", now());
-        log.file = good;
-        log.write(Output::Stdout, b"d\n", now());
-        let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
-        assert!(
-            text.starts_with(&format!("{NOW} stderr F bulkhead: 3 log lines were dropped: ")),
-            "{text}"
-        );
-        assert!(text.ends_with(&format!("{NOW} stdout F d\n")), "{text}");
-        assert_eq!(text.lines().count(), 2);
-    }
-}
+mod tests;
