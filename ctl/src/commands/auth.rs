@@ -84,7 +84,12 @@ struct CanIArgs {
     #[arg(long, conflicts_with_all = ["verb", "resource", "subresource", "all_namespaces", "quiet"])]
     list: bool,
     /// Subresource, such as log, exec or scale
-    #[arg(long, value_name = "SUBRESOURCE", default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        value_name = "SUBRESOURCE",
+        default_value = "",
+        hide_default_value = true
+    )]
     subresource: String,
     /// Check the action in all namespaces
     #[arg(short = 'A', long)]

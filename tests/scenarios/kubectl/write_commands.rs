@@ -250,7 +250,7 @@ fn check_derived_defaults(tools: &Tools) {
     assert_eq!(larger["containers"][0]["resources"]["requests"]["memory"], "2Gi");
     let smaller = tools.run("set resources deployment implied --limits=memory=64Mi");
     assert!(
-        smaller.code == 0 && smaller.stderr.contains("requests[memory]: was"),
+        smaller.code == 0 && smaller.stderr.contains("requests[memory]: changed from"),
         "{smaller:?}"
     );
 }

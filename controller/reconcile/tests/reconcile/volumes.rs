@@ -497,7 +497,12 @@ fn pods_follow_static_local_volumes() {
     let mut state = cluster_with_nodes(&["n1", "n2", "n3"]);
     let local = |name: &str, node: &str| {
         let path = "/mnt/disk".to_owned();
-        let mut volume = static_volume(name, "disks", "10Gi", VolumeSource::Local(LocalVolumeSource { path }));
+        let mut volume = static_volume(
+            name,
+            "disks",
+            "10Gi",
+            VolumeSource::Local(LocalVolumeSource { path }),
+        );
         let is_there = NodeSelectorRequirement {
             key: "kubernetes.io/hostname".to_owned(),
             operator: "In".to_owned(),

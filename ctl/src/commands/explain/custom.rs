@@ -100,9 +100,7 @@ fn type_name(schema: &Value) -> String {
 }
 
 fn description(schema: &Value) -> Vec<String> {
-    let words = schema["description"]
-        .as_str()
-        .unwrap_or("No description.");
+    let words = schema["description"].as_str().unwrap_or("No description.");
     let paragraphs = words.split("\n\n");
     paragraphs
         .map(|paragraph| paragraph.split_whitespace().collect::<Vec<_>>().join(" "))

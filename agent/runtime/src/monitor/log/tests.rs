@@ -141,7 +141,7 @@ fn deleted_log_file_is_recreated() {
 fn fill(log: &mut LogWriter, steps: i64) {
     let line = "x".repeat(100);
     for step in 0..steps {
-        let at = now() + jiff::SignedDuration::from_micros(step);
+        let at = now() + SignedDuration::from_micros(step);
         let text: String = (0..20)
             .map(|index| format!("{line} {}\n", step * 20 + index))
             .collect();

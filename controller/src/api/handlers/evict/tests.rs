@@ -209,7 +209,10 @@ async fn blocked_eviction_names_the_budget_and_writes_nothing() {
     let before = one.service.node.local_state().revision();
     let response = evict(&one, "root", false).await.unwrap();
     assert!(
-        response.never && response.kept.starts_with("poddisruptionbudget/all blocks the eviction"),
+        response.never
+            && response
+                .kept
+                .starts_with("poddisruptionbudget/all blocks the eviction"),
         "{response:?}"
     );
     assert_eq!(one.service.node.local_state().revision(), before);
