@@ -197,7 +197,7 @@ fn running_pod_is_resized_but_not_below_its_memory_usage() {
                 "--requests",
                 "cpu=300m,memory=48Mi",
             ],
-            "would be Guaranteed",
+            "from Burstable to Guaranteed",
         ),
     ] {
         let output = cluster.ctl(words);
