@@ -76,7 +76,7 @@ pub(crate) fn remove_images(
         return Ok(()); // the agent has just started
     };
     // Identify used images by digest, because a tag may have moved since the container started.
-    let mut used: BTreeSet<String> = statuses.iter().flat_map(digests).collect();
+    let mut used: BTreeSet<String> = statuses.iter().flat_map(used_image_digests).collect();
     for pod in pods.desired() {
         let spec = pod.spec.iter();
         let containers = spec.flat_map(|spec| {
@@ -95,7 +95,7 @@ pub(crate) fn remove_images(
             return Ok(());
         }
         let image = store.resolve(&reference).ok().flatten();
-        if image.is_some_and(|image| is_new(image.created_ms, now)) {
+        if image.is_some_and(|image| is_too_new_to_remove(image.created_ms, now)) {
             continue;
         }
         tracing::info!(target: LOG_TARGET, reference, "the disk is filling up: removing an unused image");
@@ -105,12 +105,12 @@ pub(crate) fn remove_images(
 }
 
 /// Whether an image is too new to remove. A creation time in the future means that the clock was set back, so it is not new.
-fn is_new(created_ms: i64, now_ms: i64) -> bool {
+fn is_too_new_to_remove(created_ms: i64, now_ms: i64) -> bool {
     (0..IMAGE_AGE_MIN_MS).contains(&now_ms.saturating_sub(created_ms))
 }
 
 /// Returns the digests of the images that a pod's containers run or have run.
-fn digests(status: &PodStatus) -> impl Iterator<Item = String> {
+fn used_image_digests(status: &PodStatus) -> impl Iterator<Item = String> {
     let init = status.init_container_statuses.iter();
     let all = init.chain(&status.container_statuses);
     all.filter_map(|status| digest_of(&status.image_id))
@@ -258,8 +258,10 @@ mod tests {
 
     #[test]
     fn image_is_new_only_within_the_minimum_age() {
-        assert!(is_new(1_000, 1_000) && is_new(1_000, 1_000 + IMAGE_AGE_MIN_MS - 1));
-        assert!(!is_new(1_000, 1_000 + IMAGE_AGE_MIN_MS) && !is_new(1_000, 999));
+        assert!(
+            is_too_new_to_remove(1_000, 1_000) && is_too_new_to_remove(1_000, 1_000 + IMAGE_AGE_MIN_MS - 1)
+        );
+        assert!(!is_too_new_to_remove(1_000, 1_000 + IMAGE_AGE_MIN_MS) && !is_too_new_to_remove(1_000, 999));
     }
 
     #[test]
@@ -275,7 +277,7 @@ mod tests {
             container_statuses: vec![of("main@sha256:2"), of("")],
             ..PodStatus::default()
         };
-        let found: Vec<String> = digests(&status).collect();
+        let found: Vec<String> = used_image_digests(&status).collect();
         assert_eq!(found, ["sha256:1", "sha256:2"], "also those of init containers");
     }
 }

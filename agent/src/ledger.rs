@@ -192,7 +192,7 @@ impl Ledger {
 
     /// Returns the desired pods. A pod with a damaged entry has only its uid.
     pub fn pods(&self) -> Result<Vec<Pod>, LedgerError> {
-        let pods = self.messages::<Pod>(PODS)?.into_iter();
+        let pods = self.read_table_entries::<Pod>(PODS)?.into_iter();
         let whole = |uid: String, pod: Option<Pod>| {
             let own = |pod: &Pod| pod.metadata.as_ref().is_some_and(|meta| meta.uid == uid);
             pod.filter(own).unwrap_or_else(|| Pod {
@@ -208,7 +208,7 @@ impl Ledger {
 
     /// ConfigMaps of this node's pods, by NAMESPACE/NAME.
     pub fn config_maps(&self) -> Result<BTreeMap<String, ConfigMap>, LedgerError> {
-        let maps = self.messages(CONFIG_MAPS)?.into_iter();
+        let maps = self.read_table_entries(CONFIG_MAPS)?.into_iter();
         Ok(maps.filter_map(|(key, map)| Some((key, map?))).collect())
     }
 
@@ -230,7 +230,7 @@ impl Ledger {
 
     /// The cluster-wide items, such as Services and NetworkPolicies.
     pub fn items(&self) -> Result<StoredItems, LedgerError> {
-        let entries = self.messages::<Item>(ITEMS)?;
+        let entries = self.read_table_entries::<Item>(ITEMS)?;
         let all = entries.len();
         let items: Vec<Item> = entries.into_iter().filter_map(|(_, item)| item).collect();
         let stored = self.read_value(ITEMS_REVISION)?;
@@ -409,7 +409,7 @@ impl Ledger {
     }
 
     /// Returns all entries of a table with their keys. A damaged entry is `None`.
-    fn messages<M: Message + Default>(
+    fn read_table_entries<M: Message + Default>(
         &self,
         table: TableDefinition<'_, &'static str, &'static [u8]>,
     ) -> Result<Vec<(String, Option<M>)>, LedgerError> {

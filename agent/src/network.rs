@@ -279,12 +279,20 @@ impl Network {
         node: &str,
     ) -> Result<(), NetworkError> {
         let is_first_write = self.enforcer.start(&self.config, pods, services, node).await?;
-        self.add_gates(&link::connect()?, is_first_write).await
+        self.add_fail_closed_rules(&link::connect()?, is_first_write)
+            .await
     }
 
     /// Adds the routing rules that drop every packet that the policy tables have not checked.
-    async fn add_gates(&self, handle: &rtnetlink::Handle, is_first_write: bool) -> Result<(), NetworkError> {
-        for gate in node::gates(&self.config).into_iter().filter(|_| is_first_write) {
+    async fn add_fail_closed_rules(
+        &self,
+        handle: &rtnetlink::Handle,
+        is_first_write: bool,
+    ) -> Result<(), NetworkError> {
+        for gate in node::fail_closed_rules(&self.config)
+            .into_iter()
+            .filter(|_| is_first_write)
+        {
             kernel::add_entry(handle, &plan::Entry::FailClosedRule(gate), 0).await?;
         }
         Ok(())
@@ -332,7 +340,7 @@ impl Network {
         let known = self
             .enforcer
             .add_pod(&self.config, &pod.uid, pod.address, &pod.identity);
-        self.add_gates(&handle, known.await?).await?;
+        self.add_fail_closed_rules(&handle, known.await?).await?;
         let plugged = pod::ensure_veth(&handle, &self.config, self.mtu(&state), &pod.uid, &attached).await?;
         let port = pod::host_veth_name(&pod.uid);
         for entry in pod::entries(&self.config.bridge, &port, pod.address) {
@@ -431,7 +439,7 @@ impl Network {
         }
         let link = self.config.bridge.clone();
         kernel::delete_entry(&handle, &plan::Entry::Rule { link }).await?;
-        for gate in node::gates(&self.config) {
+        for gate in node::fail_closed_rules(&self.config) {
             kernel::delete_entry(&handle, &plan::Entry::FailClosedRule(gate)).await?;
         }
         kernel::delete_own_routes(&handle).await?;

@@ -48,8 +48,8 @@ impl NetworkReconciler {
     pub(crate) async fn run(mut self, open: Option<ClusterSettings>) {
         let mut open = open;
         let mut settles_at = Instant::now() + REATTACH_PERIOD;
-        let mut told: Option<Vec<PeerMessage>> = None;
-        let (mut failures, mut said) = (0, None);
+        let mut received: Option<Vec<PeerMessage>> = None;
+        let (mut failures, mut configured_mode) = (0, None);
         loop {
             let facts = self.cluster_settings.borrow_and_update().clone();
             let now = self.peers.borrow_and_update().clone();
@@ -61,7 +61,7 @@ impl NetworkReconciler {
                 None => Ok(()),
                 Some(_) if is_open => {
                     // `routable_peers` logs invalid peers, so it runs only when they change.
-                    let peers = (told.as_ref() != Some(&now)).then(|| routable_peers(&now));
+                    let peers = (received.as_ref() != Some(&now)).then(|| routable_peers(&now));
                     self.repair(peers, settles_at <= Instant::now()).await
                 }
                 Some(facts) => self.open(facts, &now).await,
@@ -71,13 +71,13 @@ impl NetworkReconciler {
                 None => 0,
                 Some(_) => failures + 1,
             };
-            if let Some(cause) = cause.as_ref().filter(|_| said != cause) {
+            if let Some(cause) = cause.as_ref().filter(|_| configured_mode != cause) {
                 tracing::warn!(target: LOG_TARGET, cause, "failed to reconcile the node's network; trying again");
             }
             if cause.is_none() {
-                (open, told) = (facts, Some(now));
+                (open, received) = (facts, Some(now));
             }
-            said = cause;
+            configured_mode = cause;
             let pause = if failures == 0 {
                 CHECK_INTERVAL
             } else {
@@ -92,7 +92,7 @@ impl NetworkReconciler {
     }
 
     async fn open(&self, facts: &ClusterSettings, peers: &[PeerMessage]) -> Result<(), NetworkError> {
-        let pods = (self.pods.uids(), self.pods.tenants());
+        let pods = (self.pods.uids(), self.pods.pods_for_policies());
         let network = open(
             &self.settings,
             facts,
@@ -152,11 +152,13 @@ pub(crate) async fn open(
         services: facts.service_range,
         node_address: settings.node_address,
     };
-    let told = policy_inputs.items.clone();
-    let said = EncryptionMode::from_services(&told.borrow(), &policy_inputs.node);
-    let network = Network::open_with_encryption(config, said).await?;
+    let received = policy_inputs.items.clone();
+    let configured_mode = EncryptionMode::from_cluster_items(&received.borrow(), &policy_inputs.node);
+    let network = Network::open_with_encryption(config, configured_mode).await?;
     network.set_policy_peers(peers).await?;
-    network.start_policies(tenants, told, &policy_inputs.node).await?;
+    network
+        .start_policies(tenants, received, &policy_inputs.node)
+        .await?;
     network.retain(&uids).await?;
     network.set_peers(peers).await?;
     tracing::info!(target: LOG_TARGET, range = %facts.pod_range, "the node's network is up");

@@ -296,9 +296,9 @@ impl PodManager {
     }
 
     /// The desired pods, as NetworkPolicies see them. A pod whose address cannot be read is isolated until it is attached again.
-    pub(crate) fn tenants(&self) -> Vec<(String, LocalPod)> {
+    pub(crate) fn pods_for_policies(&self) -> Vec<(String, LocalPod)> {
         let pods = self.desired();
-        let tenants = tenants(&self.node.ledger, pods.iter().map(AsRef::as_ref));
+        let tenants = addressed_pods_for_policies(&self.node.ledger, pods.iter().map(AsRef::as_ref));
         tenants.unwrap_or_else(|error| {
             tracing::warn!(target: LOG_TARGET, %error, "failed to read the addresses of pods");
             Vec::new()
@@ -429,7 +429,7 @@ impl PodManager {
                     self.mark_dirty(&uid);
                 }
                 () = handle.wait_until_finished(), if may_retire => {
-                    if self.retire(&uid, actor) {
+                    if self.replace_actor_with_summary(&uid, actor) {
                         return;
                     }
                     may_retire = false;
@@ -446,7 +446,7 @@ impl PodManager {
     }
 
     /// Replaces the actor of a finished pod with its summary. Returns false if the actor is already removing the pod.
-    fn retire(&self, uid: &str, actor: u64) -> bool {
+    fn replace_actor_with_summary(&self, uid: &str, actor: u64) -> bool {
         let mut inner = self.lock();
         let entry = inner.entries.get(uid).filter(|entry| entry.actor == actor);
         let finished = entry.and_then(|entry| {
@@ -518,7 +518,7 @@ async fn delay_first_report(mut report: watch::Receiver<PodReport>) {
 }
 
 /// Returns the pods that have an address in the ledger, with their identities. The other pods have no interface yet.
-pub(crate) fn tenants<'a>(
+pub(crate) fn addressed_pods_for_policies<'a>(
     ledger: &Ledger,
     pods: impl Iterator<Item = &'a Pod>,
 ) -> Result<Vec<(String, LocalPod)>, LedgerError> {

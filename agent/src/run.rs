@@ -36,7 +36,7 @@ use crate::node::Node;
 use crate::node_status::{NodeStatusBuilder, system_info};
 use crate::pod::state::recover;
 use crate::pod::{Allocations, NodeContext, spare};
-use crate::pod_manager::{Inventory, PodManager, tenants};
+use crate::pod_manager::{Inventory, PodManager, addressed_pods_for_policies};
 use crate::session::{Session, UpdateTargets};
 use crate::settings::Settings;
 use crate::util::durable;
@@ -188,7 +188,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let stored_peers = peers.borrow().clone();
     let opened = match &stored_settings {
         Some(facts) => {
-            let tenants = tenants(&ledger, inventory.pods().iter())?;
+            let tenants = addressed_pods_for_policies(&ledger, inventory.pods().iter())?;
             open_initial_network(
                 &settings,
                 facts,

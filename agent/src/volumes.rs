@@ -142,7 +142,7 @@ impl VolumeStore {
     }
 
     fn removed(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        locked(&self.removed)
+        lock_ignoring_poison(&self.removed)
     }
 
     /// The volumes for the node's status.
@@ -151,11 +151,11 @@ impl VolumeStore {
             tracing::warn!(%error, "failed to list volumes");
             Vec::new()
         });
-        let unsynced = locked(&self.unsynced).clone(); // read after the listing, so that it covers every listed volume
+        let unsynced = lock_ignoring_poison(&self.unsynced).clone(); // read after the listing, so that it covers every listed volume
         present.retain(|uid| !unsynced.contains(uid));
-        let new = locked(&self.unrecorded).clone();
+        let new = lock_ignoring_poison(&self.unrecorded).clone();
         present.sort_by_key(|uid| !new.contains(uid)); // pods are waiting for these
-        let sizes = locked(&self.sizes).clone();
+        let sizes = lock_ignoring_poison(&self.sizes).clone();
         let present = present.into_iter().filter(|name| is_uid(name)).map(|uid| {
             let size = sizes.get(&uid).copied().unwrap_or_default();
             NodeVolume {
@@ -205,12 +205,12 @@ impl VolumeStore {
         claim: &str,
         volume: &BoundVolume,
     ) -> Result<(), VolumeError> {
-        let _turn = locked(&self.operation_lock);
+        let _turn = lock_ignoring_poison(&self.operation_lock);
         let uid = &volume.uid;
         if !is_uid(uid) {
             return Err(VolumeError::Uid { uid: uid.clone() });
         }
-        if let Some(pod) = self.terminating_user(ledger, uid, pod)? {
+        if let Some(pod) = self.terminating_pod_using_volume(ledger, uid, pod)? {
             return Err(VolumeError::InUse { pod });
         }
         if !volume.path.is_empty() {
@@ -234,22 +234,22 @@ impl VolumeStore {
             }
             self.create(claim, volume)?;
         }
-        if locked(&self.unsynced).contains(uid) {
+        if lock_ignoring_poison(&self.unsynced).contains(uid) {
             sync(&self.directory)?;
-            locked(&self.unsynced).remove(uid);
+            lock_ignoring_poison(&self.unsynced).remove(uid);
             self.changed.notify_one();
         }
         if image::is_image(&path) {
             image::mount(&path)?;
         }
-        let mut new = locked(&self.unrecorded);
+        let mut new = lock_ignoring_poison(&self.unrecorded);
         if volume.made {
             new.remove(uid);
         } else {
             new.insert(uid.clone());
         }
         drop(new);
-        if locked(&self.inherited).remove(uid).is_some() {
+        if lock_ignoring_poison(&self.inherited).remove(uid).is_some() {
             self.changed.notify_one();
         }
         Ok(ledger.set_volume_state(uid, VolumeState::Created)?)
@@ -278,13 +278,13 @@ impl VolumeStore {
             create_directory(&data, 0o777)?;
         }
         label.write(&new)?; // syncs the directory too
-        locked(&self.unsynced).insert(uid.clone());
+        lock_ignoring_poison(&self.unsynced).insert(uid.clone());
         let path = self.directory.join(uid);
         fs::rename(&new, &path).map_err(file_error("finish creating", &path))
     }
 
     /// Uids and names of this node's pods that use a volume.
-    fn users(&self, uid: &str) -> Result<Vec<(String, String)>, VolumeError> {
+    fn pods_using_volume(&self, uid: &str) -> Result<Vec<(String, String)>, VolumeError> {
         let mut users = Vec::new();
         for pod in list_directory(&self.monitors).map_err(file_error("inspect", &self.monitors))? {
             let path = self.monitors.join(&pod).join(LAST_POD_FILE);
@@ -311,8 +311,13 @@ impl VolumeStore {
     }
 
     /// Returns a terminating pod that still uses a volume. Desired pods may share a volume.
-    fn terminating_user(&self, ledger: &Ledger, uid: &str, but: &str) -> Result<Option<String>, VolumeError> {
-        for (other, name) in self.users(uid)? {
+    fn terminating_pod_using_volume(
+        &self,
+        ledger: &Ledger,
+        uid: &str,
+        but: &str,
+    ) -> Result<Option<String>, VolumeError> {
+        for (other, name) in self.pods_using_volume(uid)? {
             if other != but && !ledger.is_desired(&other)? {
                 return Ok(Some(name));
             }
@@ -322,11 +327,11 @@ impl VolumeStore {
 
     /// Executes a removal order. The volume is renamed at once, and its files are deleted later.
     fn remove(&self, ledger: &Ledger, uid: &str) -> Result<(), VolumeError> {
-        let _turn = locked(&self.operation_lock);
+        let _turn = lock_ignoring_poison(&self.operation_lock);
         if !is_uid(uid) {
             return Err(VolumeError::Uid { uid: uid.to_owned() });
         }
-        if let Some(pod) = self.terminating_user(ledger, uid, "")? {
+        if let Some(pod) = self.terminating_pod_using_volume(ledger, uid, "")? {
             return Err(VolumeError::InUse { pod });
         }
         if ledger.volume_state(uid)?.is_some() && !self.has_disk(ledger)? {
@@ -378,7 +383,7 @@ impl VolumeStore {
     fn clean_up_entry(&self, name: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(name);
         if name.starts_with(CREATING_PREFIX) {
-            let _turn = locked(&self.operation_lock); // wait for a creation in progress to rename it
+            let _turn = lock_ignoring_poison(&self.operation_lock); // wait for a creation in progress to rename it
             remove_volume_dir(&path)?;
         } else if name.starts_with(REMOVING_PREFIX) {
             let project = quota::project(&path.join(DATA));
@@ -392,7 +397,7 @@ impl VolumeStore {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -506,7 +511,7 @@ fn execute_removals(volumes: &VolumeStore, ledger: &Ledger, orders: &BTreeSet<St
     volumes.removed().retain(|uid| orders.contains(uid));
     let mut again = None;
     // Log each cause once, not at every attempt.
-    let mut kept = locked(&volumes.removal_errors);
+    let mut kept = lock_ignoring_poison(&volumes.removal_errors);
     kept.retain(|uid, _| orders.contains(uid));
     for uid in orders {
         let Err(error) = volumes.remove(ledger, uid) else {

@@ -312,7 +312,7 @@ impl LeaderLoop {
             tracker.reconciler.record_failure(&batch, clock::now_ms());
         }
         #[cfg(test)]
-        tracker.retry_check.finish_turn();
+        tracker.retry_check.finish_iteration();
         is_known
     }
 

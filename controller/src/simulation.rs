@@ -200,7 +200,10 @@ fn clusters_keep_invariants_under_faults_shard_4() {
 #[test]
 fn leader_that_cannot_receive_is_replaced() {
     for seed in 0..20 {
-        let took = run_in_simulation(seed, scenario::measure_deaf_leader_failover(seed, authority()));
+        let took = run_in_simulation(
+            seed,
+            scenario::measure_failover_after_inbound_cut(seed, authority()),
+        );
         let took = took.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
         assert!(took < Duration::from_secs(4), "seed {seed}: {took:?}");
     }

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_report_of_a_pod_wins_and_gone_stays_gone() {
+    fn latest_pod_report_wins_and_removal_is_final() {
         let mut pending = PendingReports::default();
         pending.add_pods(
             "n1",

@@ -23,7 +23,7 @@ pub(crate) fn cells(object: &Object, wide: bool) -> Vec<String> {
 }
 
 fn visible_cells(row: Vec<Cell>, wide: bool) -> impl Iterator<Item = Cell> {
-    row.into_iter().filter(move |cell| wide || !cell.wide)
+    row.into_iter().filter(move |cell| wide || !cell.wide_cell)
 }
 
 /// Formats one object as indented JSON.

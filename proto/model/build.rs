@@ -13,7 +13,7 @@ const FILES: [&str; 2] = ["node.proto", "state.proto"];
 const TIMESTAMP: &str = "google.protobuf.Timestamp";
 const OBJECT: &str = "bulkhead.v1.Object";
 
-type Code = Result<String, Box<dyn Error>>;
+type CodeResult = Result<String, Box<dyn Error>>;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={SCHEMA}");
@@ -36,7 +36,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     )?)
 }
 
-fn generate_message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> Code {
+fn generate_message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> CodeResult {
     let (full_name, options) = (message.full_name(), message.options());
     let mut fields = String::new();
     for one in message.fields() {
@@ -73,7 +73,7 @@ fn generate_message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> C
     ))
 }
 
-fn generate_field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
+fn generate_field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> CodeResult {
     let (name, number, has_presence) = (field.name(), field.number(), field.supports_presence());
     let holds = match field.kind() {
         Kind::String => "String".to_owned(),
@@ -109,7 +109,7 @@ fn generate_field(field: &FieldDescriptor, all: &[MessageDescriptor]) -> Code {
     ))
 }
 
-fn generate_field_options(field: &FieldDescriptor) -> Code {
+fn generate_field_options(field: &FieldDescriptor) -> CodeResult {
     let options = field.options();
     let since = match option(&options, "since").and_then(Value::as_u32) {
         None if field.parent_message().full_name() == OBJECT => "Some(UNSUPPORTED_LEVEL)".to_owned(),

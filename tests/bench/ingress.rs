@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     let small =
         std::env::var("BULKHEAD_BENCH_INGRESSES").map_or(1_000, |count| count.parse().expect("a number"));
     let pair = rcgen::generate_simple_self_signed(["*.example.com".to_owned()]).expect("a certificate");
-    let mut site = Site {
+    let mut site = IngressFixture {
         cluster: Cluster::up_with(1, 1, &[]),
         data: json!({"tls.crt": pair.cert.pem(), "tls.key": pair.signing_key.serialize_pem()}),
         count: 0,
@@ -64,14 +64,14 @@ fn main() -> ExitCode {
     }
 }
 
-struct Site {
+struct IngressFixture {
     cluster: Cluster,
     /// The content of every Secret.
     data: serde_json::Value,
     count: usize,
 }
 
-impl Site {
+impl IngressFixture {
     /// Adds Ingresses, and waits until the node serves the last one.
     fn add(&mut self, count: usize) {
         self.cluster

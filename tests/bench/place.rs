@@ -293,10 +293,10 @@ impl Leader {
             ..Default::default()
         };
         let outcome = self.state.apply(&command);
-        self.follow(&outcome);
+        self.observe_outcome(&outcome);
     }
 
-    fn follow(&mut self, outcome: &Outcome) {
+    fn observe_outcome(&mut self, outcome: &Outcome) {
         assert!(outcome.is_applied(), "{:?}", outcome.reply);
         outcome
             .changes
@@ -304,7 +304,7 @@ impl Leader {
             .for_each(|change| self.reconciler.observe(change));
     }
 
-    fn run(&mut self, operation: Op) {
+    fn apply_operation(&mut self, operation: Op) {
         let operations = vec![Operation {
             operation: Some(operation),
         }];
@@ -315,7 +315,7 @@ impl Leader {
     }
 
     fn put(&mut self, object: Object) {
-        self.run(Op::Put(Box::new(Put { object: Some(object) })));
+        self.apply_operation(Op::Put(Box::new(Put { object: Some(object) })));
     }
 
     /// Creates a PriorityClass. Gives every tenth node a taint that the pods tolerate, and the next node one that they do not.
@@ -343,7 +343,7 @@ impl Leader {
             for batch in self.reconciler.next_batches(&self.state, self.now) {
                 // The leader applies the commands of its reconcilers in the same way.
                 let outcome = self.state.apply_without_objects(&batch.command);
-                self.follow(&outcome);
+                self.observe_outcome(&outcome);
                 batch.into_events().for_each(|event| drop(black_box(event)));
             }
             self.now += 1;
@@ -404,7 +404,7 @@ impl Leader {
         self.reconcile_until_idle();
         let began = thread_cpu_ms();
         for replicas in 2..SAMPLES + 2 {
-            self.run(Op::Scale(Scale {
+            self.apply_operation(Op::Scale(Scale {
                 key: Some(Key {
                     kind: "Deployment".to_owned(),
                     namespace: "default".to_owned(),

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tests::cluster::run;
-use tests::registry::{self, Layout, Registry, succeed};
+use tests::registry::{self, Layout, Registry, run_successfully};
 use tests::{Cluster, ImageRoot, SetOnDrop, can_run, wait_for};
 
 const ROUNDS: usize = 5;
@@ -91,7 +91,7 @@ fn time_command(command: &mut Command, neighbour: Option<&Path>) -> f64 {
             "conv=notrunc",
             &format!("count={NEIGHBOUR_MIB}"),
         ]);
-        succeed(dd.arg(format!("of={}", path.display())));
+        run_successfully(dd.arg(format!("of={}", path.display())));
     };
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -106,7 +106,7 @@ fn time_command(command: &mut Command, neighbour: Option<&Path>) -> f64 {
             });
         }
         let started = Instant::now();
-        succeed(command);
+        run_successfully(command);
         started.elapsed().as_secs_f64()
     })
 }
@@ -149,7 +149,7 @@ fn main() -> ExitCode {
     registry.configure_as_endpoint(&cluster, "node-1", &registry.host);
     println!(
         "compressed image: {}",
-        succeed(Command::new("du").args(["-sh", "."]).current_dir(&layout.0))
+        run_successfully(Command::new("du").args(["-sh", "."]).current_dir(&layout.0))
     );
     let image = format!("{}/bench:1", registry.host);
     let pod = format!(
@@ -178,12 +178,12 @@ fn main() -> ExitCode {
                 containerd.ctr().args(["images", "pull", "--plain-http", &image]),
                 neighbour,
             ));
-            succeed(containerd.ctr().args(["images", "rm", "--sync", &image]));
+            run_successfully(containerd.ctr().args(["images", "rm", "--sync", &image]));
             times[2].push(time_command(
                 podman(peers.path()).args(["pull", "-q", "--tls-verify=false", &image]),
                 neighbour,
             ));
-            succeed(podman(peers.path()).args(["rmi", &image]));
+            run_successfully(podman(peers.path()).args(["rmi", &image]));
         }
         println!("{series}");
         let [own, containerd, podman] = times;

@@ -92,7 +92,7 @@ fn main() {
     hide_unified_hierarchy();
     let profile = seccomp_profile();
     for configuration in CONFIGURATIONS {
-        prepare(configuration, directory.path(), &profile);
+        prepare_bundle(configuration, directory.path(), &profile);
         measure(configuration, directory.path(), &runtimes);
     }
     measure_exec(directory.path(), &runtimes);
@@ -155,7 +155,7 @@ fn hide_unified_hierarchy() {
     println!("the v2 tree of the hybrid layout is hidden from all three, as crun refuses it");
 }
 
-fn prepare(configuration: &Configuration, directory: &Path, profile: &Value) {
+fn prepare_bundle(configuration: &Configuration, directory: &Path, profile: &Value) {
     let config = config(configuration, profile, &["/bin/true"]);
     std::fs::write(directory.join("config.json"), config.to_string()).expect("a configuration");
     if configuration.users {
@@ -205,7 +205,7 @@ fn measure_exec(directory: &Path, runtimes: &[PathBuf]) {
 
 /// Measures runs per second at this concurrency, with the fullest configuration.
 fn measure_rate(at_once: usize, directory: &Path, runtimes: &[PathBuf]) {
-    prepare(
+    prepare_bundle(
         CONFIGURATIONS.last().expect("there are some"),
         directory,
         &seccomp_profile(),

@@ -61,7 +61,7 @@ fn main() {
     let mut times = <[Vec<Duration>; 4]>::default();
     for round in 0..=ROUNDS {
         let pod = |kind| pod(run.path(), directory.path(), &image, &top.0, kind, round);
-        let ((warm, further), (cold, _)) = (pod(Kind::Warm), pod(Kind::Cold));
+        let ((warm, further), (cold, _)) = (pod(StartMode::Warm), pod(StartMode::Cold));
         std::thread::sleep(SETTLE_TIME);
         let bare = bare_plan.time_start().expect("a bare clone3");
         // The first round warms the caches.
@@ -81,7 +81,7 @@ fn main() {
 
 /// Whether a spare monitor is ready for the pod.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Kind {
+enum StartMode {
     Warm,
     Cold,
 }
@@ -188,14 +188,14 @@ fn pod(
     directory: &Path,
     image: &Path,
     above: &Cgroup,
-    kind: Kind,
+    kind: StartMode,
     round: usize,
 ) -> (Duration, Duration) {
     let (name, top) = (format!("{kind:?}-{round}"), &above.path());
     let (home, monitor_home) = (directory.join(&name), run.join(&name));
     let first = container(&home, image, top, "first");
     let second = container(&home, image, top, "second");
-    let spare = (kind == Kind::Warm).then(|| {
+    let spare = (kind == StartMode::Warm).then(|| {
         above.precreate_children().expect("groups");
         let spec = WarmSpec {
             users: IDS,

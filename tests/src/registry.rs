@@ -14,7 +14,7 @@ const GATEWAY: &str = "10.89.0.1";
 
 /// Runs a program that must succeed, and returns its output.
 #[track_caller]
-pub fn succeed(command: &mut Command) -> String {
+pub fn run_successfully(command: &mut Command) -> String {
     let output = run(command);
     assert_eq!(output.code, 0, "{command:?}: {}", output.stderr);
     output.stdout.trim().to_owned()
@@ -48,8 +48,8 @@ impl Layout {
     /// Creates an image without layers among the test's files.
     pub fn new(cluster: &Cluster, name: &str) -> Self {
         let layout = Self(cluster.directory().join(name));
-        succeed(Command::new("umoci").args(["init", "--layout"]).arg(&layout.0));
-        succeed(&mut layout.umoci(&["new"]));
+        run_successfully(Command::new("umoci").args(["init", "--layout"]).arg(&layout.0));
+        run_successfully(&mut layout.umoci(&["new"]));
         layout
     }
 
@@ -67,14 +67,14 @@ impl Layout {
     pub fn add_layer(&self, directory: &Path, arguments: &[&str]) {
         let archive = self.0.with_extension("tar");
         let mut tar = Command::new("tar");
-        succeed(
+        run_successfully(
             tar.arg("-cf")
                 .arg(&archive)
                 .arg("-C")
                 .arg(directory)
                 .args(arguments),
         );
-        succeed(self.umoci(&["raw", "add-layer"]).arg(&archive));
+        run_successfully(self.umoci(&["raw", "add-layer"]).arg(&archive));
     }
 
     /// Adds the 1,024 zero bytes that builders write for a step without changes.
@@ -145,7 +145,7 @@ impl Registry {
         let mut command = self.skopeo();
         command.args(["--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false"]);
         command.args(flags).arg(format!("oci:{}:1", layout.0.display()));
-        succeed(command.arg(format!("docker://{}/{name}", self.host)));
+        run_successfully(command.arg(format!("docker://{}/{name}", self.host)));
     }
 
     /// Makes this registry a node's plain HTTP endpoint for `registry`.
@@ -156,7 +156,7 @@ impl Registry {
             self.host
         );
         std::fs::write(&path, settings).expect("registries.yaml");
-        succeed(Command::new("sync").arg("--file-system").arg(path));
+        run_successfully(Command::new("sync").arg("--file-system").arg(path));
     }
 }
 

@@ -127,8 +127,11 @@ impl Tools {
     /// Asserts that kubectl's output contains `wanted`.
     #[track_caller]
     pub fn assert_prints(&self, args: &str, wanted: &str) {
-        let said = self.kubectl(args);
-        assert!(said.contains(wanted), "kubectl {args}: no `{wanted}` in\n{said}");
+        let stdout = self.kubectl(args);
+        assert!(
+            stdout.contains(wanted),
+            "kubectl {args}: no `{wanted}` in\n{stdout}"
+        );
     }
 
     /// Asserts that kubectl fails and that its error output contains `wanted`.
@@ -151,14 +154,14 @@ impl Tools {
     pub fn spawn(&self, args: &str) -> BackgroundProcess {
         // No `timeout` wrapper: a kill would terminate the wrapper instead of kubectl.
         let mut command = self.configure(Command::new(self.release.programs().join("kubectl")), args);
-        let (said, says) = std::io::pipe().expect("a pipe");
+        let (stdout, says) = std::io::pipe().expect("a pipe");
         command
             .stdout(says.try_clone().expect("a descriptor"))
             .stderr(says);
-        let (child, said) = (command.spawn().expect("kubectl"), BufReader::new(said));
+        let (child, stdout) = (command.spawn().expect("kubectl"), BufReader::new(stdout));
         let (sender, lines) = channel();
         // The thread exits at the end of the output, or when the receiver is dropped.
-        std::thread::spawn(move || said.lines().try_for_each(|line| sender.send(line)).is_ok());
+        std::thread::spawn(move || stdout.lines().try_for_each(|line| sender.send(line)).is_ok());
         BackgroundProcess { child, lines }
     }
 }

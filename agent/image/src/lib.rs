@@ -313,7 +313,7 @@ impl Store {
 
     /// Adds `reference` for a complete local image that has one of `digests`. The new record gets the first digest, which is the
     /// one that the reference resolves to in the registry.
-    fn reuse(&self, reference: &str, digests: &[Digest]) -> Result<Option<Image>, ImageError> {
+    fn reuse_local_image(&self, reference: &str, digests: &[Digest]) -> Result<Option<Image>, ImageError> {
         let [digest, ..] = digests else {
             return Ok(None);
         };

@@ -390,7 +390,7 @@ impl Pull<'_> {
             .await
             .map_err(|error| self.to_pull_error(error))?;
         if let Some(digest) = &resolved
-            && let Some(image) = self.reuse(vec![digest.clone()]).await?
+            && let Some(image) = self.reuse_local_image(vec![digest.clone()]).await?
         {
             return Ok(image);
         }
@@ -410,7 +410,7 @@ impl Pull<'_> {
             Manifest::Index(entries) => self.select_platform_image(entries).await?,
         };
         // Earlier releases recorded the digest of the platform's manifest, and other tags may resolve to the same manifest.
-        if let Some(image) = self.reuse(vec![digest.clone(), own]).await? {
+        if let Some(image) = self.reuse_local_image(vec![digest.clone(), own]).await? {
             return Ok(image);
         }
         let parsed: ConfigDocument = parse_document(&config, || format!("configuration of {name}"))?;
@@ -428,9 +428,9 @@ impl Pull<'_> {
         Ok(run_blocking(self.store, add).await?)
     }
 
-    async fn reuse(&self, digests: Vec<Digest>) -> Result<Option<Image>, ImageError> {
+    async fn reuse_local_image(&self, digests: Vec<Digest>) -> Result<Option<Image>, ImageError> {
         let (store, name) = (Arc::clone(self.store), self.reference.to_string());
-        run_blocking(self.store, move || store.reuse(&name, &digests)).await
+        run_blocking(self.store, move || store.reuse_local_image(&name, &digests)).await
     }
 
     /// Selects this platform's image from an index, including nested indexes. Returns its manifest digest, manifest and

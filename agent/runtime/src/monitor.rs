@@ -54,7 +54,7 @@ use crate::cgroup::Layout;
 use crate::sandbox::{Sandbox, WarmNamespaces};
 use crate::spec::SandboxSpec;
 use fence::Fence;
-use server::{Server, step};
+use server::{Server, step_error};
 
 /// An environment variable that reduces a monitor's memory use (mallopt(3) has no equivalent). It disables glibc's cache of freed
 /// chunks, each of which keeps its page resident.
@@ -77,7 +77,7 @@ const SPEC_BYTES_MAX: u64 = 1 << 20;
 pub fn run(directory: &Path) -> Result<(), MonitorError> {
     let spec = read_spec(directory)?;
     if spec.users.is_none() {
-        crate::binary::protect().map_err(step("run from a read-only mount"))?;
+        crate::binary::protect().map_err(step_error("run from a read-only mount"))?;
     }
     MonitorProcess::new()?.serve(directory, spec, None)
 }
@@ -95,18 +95,19 @@ impl MonitorProcess {
         // process has created a user namespace that denies setgroups.
         match sys::cred::setgroups(&[]) {
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
-            result => result.map_err(step("drop the supplementary groups"))?,
+            result => result.map_err(step_error("drop the supplementary groups"))?,
         }
         // Start a new session, so that signals to the agent's session do not reach the monitor.
         match sys::process::setsid() {
             // EPERM: the agent has already started the monitor as a process group leader.
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
-            result => result.map_err(step("start a session"))?,
+            result => result.map_err(step_error("start a session"))?,
         }
-        let told = sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step("duplicate standard output"))?;
+        let readiness_pipe =
+            sys::fd::dup_above(io::stdout().as_fd(), 3).map_err(step_error("duplicate standard output"))?;
         let layout = Layout::detect()?;
         Ok(Self {
-            ready_fd: told,
+            ready_fd: readiness_pipe,
             layout,
         })
     }
@@ -118,16 +119,16 @@ impl MonitorProcess {
         warm: Option<WarmNamespaces>,
     ) -> Result<(), MonitorError> {
         let Self {
-            ready_fd: told,
+            ready_fd: readiness_pipe,
             layout,
         } = self;
         become_daemon(directory)?;
         let signals = [libc::SIGCHLD, libc::SIGTERM, libc::SIGINT];
-        sys::process::block_signals(&signals).map_err(step("block signals"))?;
-        let signals = SignalFd::new(&signals).map_err(step("watch signals"))?;
-        sys::process::set_child_subreaper().map_err(step("become a child subreaper"))?;
+        sys::process::block_signals(&signals).map_err(step_error("block signals"))?;
+        let signals = SignalFd::new(&signals).map_err(step_error("watch signals"))?;
+        sys::process::set_child_subreaper().map_err(step_error("become a child subreaper"))?;
         let fence = spec.fence.map(Fence::new).transpose();
-        let fence = fence.map_err(step("create the fence timers"))?;
+        let fence = fence.map_err(step_error("create the fence timers"))?;
         let sandbox = match warm {
             Some(warm) => Sandbox::from_warm(warm, &spec, &layout)?,
             None => Sandbox::create(&spec, &layout)?,
@@ -135,8 +136,8 @@ impl MonitorProcess {
         drop(spec);
         let server = Server::new(directory, sandbox, signals, fence)?;
         // The agent may have exited in the meantime; the next agent finds the socket.
-        drop(sys::fd::write(told.as_fd(), READY));
-        drop(told);
+        drop(sys::fd::write(readiness_pipe.as_fd(), READY));
+        drop(readiness_pipe);
         server.run()
     }
 }
@@ -175,10 +176,10 @@ fn become_daemon(directory: &Path) -> Result<(), MonitorError> {
     })?;
     let streams = [(null.as_fd(), 0), (log.as_fd(), 1), (log.as_fd(), 2)];
     for (fd, number) in streams {
-        sys::fd::dup_onto(fd, number).map_err(step("redirect the standard streams"))?;
+        sys::fd::dup_onto(fd, number).map_err(step_error("redirect the standard streams"))?;
     }
     // Do not keep a directory busy that may be unmounted or removed later.
-    std::env::set_current_dir("/").map_err(step("leave the working directory"))
+    std::env::set_current_dir("/").map_err(step_error("leave the working directory"))
 }
 
 /// A path to a directory that is short enough to hold a socket name (108 bytes, unix(7)).

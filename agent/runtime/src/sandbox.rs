@@ -65,7 +65,7 @@ pub enum SandboxError {
     },
 }
 
-fn step(action: &'static str) -> impl FnOnce(io::Error) -> SandboxError {
+fn step_error(action: &'static str) -> impl FnOnce(io::Error) -> SandboxError {
     move |source| SandboxError::Step { action, source }
 }
 
@@ -158,7 +158,7 @@ impl Sandbox {
             },
         )?;
         let entry = leaf.open_entry_fds()?;
-        let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
+        let (ours, theirs) = socket::seqpacket_pair().map_err(step_error("create a socket pair"))?;
         let user = self.user();
         let highest = (0..64)
             .take_while(|bit| cred::has_bounding(*bit).is_ok())
@@ -208,7 +208,7 @@ impl Sandbox {
             exit_signal: libc::SIGCHLD,
             cgroup: entry.unified.as_ref().map(AsFd::as_fd),
         };
-        let helper = process::spawn(args, body).map_err(step("start a helper process"))?;
+        let helper = process::spawn(args, body).map_err(step_error("start a helper process"))?;
         drop(theirs);
         // Two messages arrive in either order: the PID from the helper, and the status from init.
         let mut pid = None;
@@ -216,7 +216,7 @@ impl Sandbox {
         let mut failure = None;
         while failure.is_none() && (pid.is_none() || !ready) {
             let mut message = [0; 8];
-            match fd::read(ours.as_fd(), &mut message).map_err(step("start the pod's init"))? {
+            match fd::read(ours.as_fd(), &mut message).map_err(step_error("start the pod's init"))? {
                 4 => {
                     pid = Some(i32::from_le_bytes([
                         message[0], message[1], message[2], message[3],
@@ -229,16 +229,16 @@ impl Sandbox {
                 _ => failure = Some(io::ErrorKind::UnexpectedEof.into()),
             }
         }
-        process::wait_pid(helper).map_err(step("wait for a helper process"))?;
+        process::wait_pid(helper).map_err(step_error("wait for a helper process"))?;
         if let Some(pid) = pid {
             self.init = Some((
                 pid,
-                process::pidfd_open(pid).map_err(step("open a pidfd for the pod's init"))?,
+                process::pidfd_open(pid).map_err(step_error("open a pidfd for the pod's init"))?,
             ));
         }
         match (failure, pid) {
             (None, Some(pid)) => {
-                self.pid = Some(open_namespace(pid, "pid").map_err(step("open the pod's namespaces"))?);
+                self.pid = Some(open_namespace(pid, "pid").map_err(step_error("open the pod's namespaces"))?);
                 Ok(())
             }
             (failure, _) => {
@@ -258,12 +258,12 @@ impl Sandbox {
         };
         match process::pidfd_send_signal(pidfd.as_fd(), libc::SIGKILL) {
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
-            result => result.map_err(step("kill the pod's init"))?,
+            result => result.map_err(step_error("kill the pod's init"))?,
         }
         match process::wait(pidfd.as_fd()) {
             // ECHILD: the caller reaps all of its children and has already reaped this one.
             Err(error) if error.raw_os_error() == Some(libc::ECHILD) => Ok(()),
-            result => result.map(drop).map_err(step("kill the pod's init")),
+            result => result.map(drop).map_err(step_error("kill the pod's init")),
         }
     }
 

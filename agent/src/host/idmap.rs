@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn releases_are_compared_by_number() {
+    fn kernel_versions_are_compared_numerically() {
         assert_eq!(parse_kernel_version("6.1.0-13-amd64\n"), Some((6, 1)));
         assert!(parse_kernel_version("5.4.0").unwrap() < OVERLAY_IDMAP_KERNEL);
         assert!(parse_kernel_version("5.19").unwrap() >= OVERLAY_IDMAP_KERNEL);

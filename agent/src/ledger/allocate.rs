@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_are_different_and_in_order() {
+    fn category_pairs_are_distinct_and_ordered() {
         let all: BTreeSet<(u16, u16)> = (0..PAIRS).map(category_pair).collect();
         assert_eq!(all.len(), PAIRS as usize);
         assert!(all.iter().all(|(a, b)| a < b && *b < 1024));

@@ -89,7 +89,7 @@ pub struct RemoteNode {
 
 impl EncryptionMode {
     /// Reads the settings from the node's items. `node` is the name of this node.
-    pub(crate) fn from_services(services: &ClusterItems, node: &str) -> Self {
+    pub(crate) fn from_cluster_items(services: &ClusterItems, node: &str) -> Self {
         let Some(config) = &services.encryption else {
             return match services.revision {
                 0 => Self::Unknown,
@@ -333,7 +333,7 @@ pub(crate) async fn run(
         let (mode, revision) = {
             let services = services.borrow_and_update();
             (
-                EncryptionMode::from_services(&services, &node_name),
+                EncryptionMode::from_cluster_items(&services, &node_name),
                 services.revision,
             )
         };

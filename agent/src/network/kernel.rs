@@ -38,7 +38,7 @@ const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(84);
 const PODS_TABLE: u8 = 84;
 const PODS_PRIORITY: u32 = 32_700;
 /// The priority of the fail-closed rules: before every table except `local`.
-const GATES_PRIORITY: u32 = 32_690;
+const FAIL_CLOSED_PRIORITY: u32 = 32_690;
 /// The least preferred metric, so that any other route to the same range wins (kernel, networking/vrf.rst, which proposes this
 /// value for the same purpose).
 const LAST_METRIC: u32 = 4_278_198_272;
@@ -260,12 +260,12 @@ fn parse_route(message: &RouteMessage, ours: &BTreeMap<u32, &str>) -> Option<Ent
 
 /// Parses a routing rule that an agent created.
 fn parse_rule(message: &RuleMessage) -> Option<Entry> {
-    parse_gate(message)
+    parse_fail_closed_rule(message)
         .map(Entry::FailClosedRule)
         .or_else(|| parse_pods_rule(message))
 }
 
-fn parse_gate(message: &RuleMessage) -> Option<FailClosedRule> {
+fn parse_fail_closed_rule(message: &RuleMessage) -> Option<FailClosedRule> {
     let has = |attribute| message.attributes.contains(&attribute);
     let (mut link, mut to) = (None, None);
     for attribute in &message.attributes {
@@ -284,11 +284,11 @@ fn parse_gate(message: &RuleMessage) -> Option<FailClosedRule> {
         (None, Some(to)) if is_closed => FailClosedRule::To(to),
         _ => return None,
     };
-    has(RuleAttribute::Priority(gate_priority(&gate))).then_some(gate)
+    has(RuleAttribute::Priority(fail_closed_rule_priority(&gate))).then_some(gate)
 }
 
-fn gate_priority(gate: &FailClosedRule) -> u32 {
-    GATES_PRIORITY
+fn fail_closed_rule_priority(gate: &FailClosedRule) -> u32 {
+    FAIL_CLOSED_PRIORITY
         + match gate {
             FailClosedRule::Node(_) => 0,
             FailClosedRule::From(_) => 1,
@@ -296,8 +296,8 @@ fn gate_priority(gate: &FailClosedRule) -> u32 {
         }
 }
 
-fn gate_rule(handle: &Handle, gate: &FailClosedRule) -> RuleAddRequest<Ipv4Addr> {
-    let request = handle.rule().add().v4().priority(gate_priority(gate));
+fn fail_closed_rule_request(handle: &Handle, gate: &FailClosedRule) -> RuleAddRequest<Ipv4Addr> {
+    let request = handle.rule().add().v4().priority(fail_closed_rule_priority(gate));
     let mut request = match gate {
         FailClosedRule::Node(range) => {
             let request = request.input_interface("lo").action(RuleAction::ToTable);
@@ -390,7 +390,7 @@ pub(super) async fn add_entry(handle: &Handle, entry: &Entry, index: u32) -> Res
             handle.route().add(message).replace().execute().await
         }
         Entry::Rule { link } => pods_rule(handle, link).execute().await,
-        Entry::FailClosedRule(gate) => match gate_rule(handle, gate).execute().await {
+        Entry::FailClosedRule(gate) => match fail_closed_rule_request(handle, gate).execute().await {
             // An earlier agent created the rule.
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EEXIST => Ok(()),
             done => done,
@@ -431,7 +431,7 @@ pub(super) async fn delete_entry(handle: &Handle, entry: &Entry) -> Result<(), N
             handle.rule().del(message).execute().await
         }
         Entry::FailClosedRule(gate) => {
-            let message = gate_rule(handle, gate).message_mut().clone();
+            let message = fail_closed_rule_request(handle, gate).message_mut().clone();
             handle.rule().del(message).execute().await
         }
     };

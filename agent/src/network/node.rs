@@ -69,7 +69,9 @@ pub(super) fn desired_state<'a>(
     }
     desired.entries.insert(Entry::Rule { link: bridge.clone() });
     if has_policy_tables {
-        desired.entries.extend(gates(config).map(Entry::FailClosedRule));
+        desired
+            .entries
+            .extend(fail_closed_rules(config).map(Entry::FailClosedRule));
     }
     // Packets for an unassigned pod address must not follow the default route.
     desired.entries.insert(Entry::Route {
@@ -159,7 +161,7 @@ pub(super) fn desired_state<'a>(
 }
 
 /// Returns the routing rules that isolate pods while the policy tables are missing.
-pub(super) fn gates(config: &NetworkConfig) -> [FailClosedRule; 3] {
+pub(super) fn fail_closed_rules(config: &NetworkConfig) -> [FailClosedRule; 3] {
     let range = config.range.trunc();
     [
         FailClosedRule::Node(range),

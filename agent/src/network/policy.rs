@@ -122,7 +122,7 @@ type Elements = BTreeMap<Key, Data>;
 struct Set {
     /// The element type, in the syntax of `nft`.
     kind: &'static str,
-    selection_elements: Arc<Elements>,
+    elements: Arc<Elements>,
 }
 
 const ADDRESS_SET_TYPE: &str = "ipv4_addr";
@@ -314,7 +314,7 @@ impl PolicyPlanner {
                 Some((_, set)) => set.clone(),
                 None => Set {
                     kind,
-                    selection_elements: Arc::new(selection_elements(&received)),
+                    elements: Arc::new(selection_elements(&received)),
                 },
             };
             self.selected.insert(name.clone(), (received, set.clone()));
@@ -324,7 +324,7 @@ impl PolicyPlanner {
         for (name, nodes) in uses.nodes() {
             let set = cached.remove(name).unwrap_or_else(|| Set {
                 kind: ADDRESS_SET_TYPE,
-                selection_elements: Arc::new(nodes.elements(&self.peers)),
+                elements: Arc::new(nodes.elements(&self.peers)),
             });
             self.node_sets.insert(name.clone(), set.clone());
             sets.insert(name.clone(), set);
@@ -341,7 +341,7 @@ impl PolicyPlanner {
             });
             let set = Set {
                 kind: PORT_SET_TYPE,
-                selection_elements: Arc::new(named.map(|front| (Key::Port(front), Data::None)).collect()),
+                elements: Arc::new(named.map(|front| (Key::Port(front), Data::None)).collect()),
             };
             sets.insert(name, set);
         }

@@ -58,13 +58,13 @@ impl Network {
     ) -> Result<RepairReport, NetworkError> {
         let pods = state.pods.iter().map(|(uid, pod)| (uid.as_str(), pod.address));
         let guarded = self.enforcer.has_written().await;
-        let told = state.encryption.config();
+        let encryption_config = state.encryption.config();
         let others = node::RemoteNodes {
             peers: state
                 .peers
                 .as_deref()
                 .filter(|_| state.encryption != EncryptionMode::Unknown),
-            encryption: told,
+            encryption: encryption_config,
             has_wireguard: self.has_wireguard,
         };
         let desired = node::desired_state(&self.config, self.mtu(state), others, pods, guarded);

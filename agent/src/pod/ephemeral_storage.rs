@@ -123,7 +123,7 @@ fn storage_limit(container: &Container) -> Option<&Quantity> {
 }
 
 /// The limit for all of a pod's containers together.
-fn pod_bytes(spec: &PodSpec) -> Option<i64> {
+fn pod_limit_bytes(spec: &PodSpec) -> Option<i64> {
     let sums = sidecar::concurrent_sets(spec).into_iter().map(|together| {
         let limits = together.into_iter().filter_map(storage_limit);
         let bytes = limits.filter_map(|limit| Some(model::quantity::from_proto(limit).ok()?.bytes()));
@@ -150,7 +150,7 @@ pub(super) fn limits(
             ..limit
         }));
     }
-    let sum = pod_bytes(spec).map(|bytes| Quantity {
+    let sum = pod_limit_bytes(spec).map(|bytes| Quantity {
         text: model::quantity::Amount::from_units(bytes).to_binary().text,
     });
     let text = sum.as_ref().map_or("", |sum| &sum.text);
@@ -195,14 +195,14 @@ pub(super) fn find_exceeded_limit(limits: &[StorageLimit]) -> Result<Option<Stri
 
 /// Sets the quota of the pod's directory, which must still be empty.
 pub(super) fn set_pod_quota(disk: &QuotaSupport, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
-    pod_bytes(spec).map_or(Ok(()), |bytes| {
+    pod_limit_bytes(spec).map_or(Ok(()), |bytes| {
         set_quota(disk, spec, &paths.data, bytes.unsigned_abs())
     })
 }
 
 /// Sets the quota of each limited volume, which thereby leaves the pod's project.
 pub(super) fn set_volume_quotas(disk: &QuotaSupport, spec: &PodSpec, paths: &Paths) -> Result<(), FileError> {
-    let most = pod_bytes(spec).map_or(u64::MAX, i64::unsigned_abs);
+    let most = pod_limit_bytes(spec).map_or(u64::MAX, i64::unsigned_abs);
     let mut limited = volumes(spec, paths).filter_map(|(path, limit)| Some((path, limit?.bytes)));
     limited.try_for_each(|(path, bytes)| set_quota(disk, spec, &path, bytes.min(most)))
 }
@@ -258,7 +258,7 @@ mod tests {
         }
     }
 
-    fn nothing(_: &str) -> Vec<PathBuf> {
+    fn no_container_paths(_: &str) -> Vec<PathBuf> {
         Vec::new()
     }
 
@@ -273,7 +273,7 @@ mod tests {
             ],
             ..PodSpec::default()
         };
-        let found = limits(&spec, &paths("/data".as_ref()), nothing);
+        let found = limits(&spec, &paths("/data".as_ref()), no_container_paths);
         let names: Vec<&str> = found.iter().map(|limit| limit.description.as_str()).collect();
         assert_eq!(
             (names, found[0].bytes),
@@ -292,7 +292,7 @@ mod tests {
             ],
             ..PodSpec::default()
         };
-        let limits = limits(&spec, &paths, nothing);
+        let limits = limits(&spec, &paths, no_container_paths);
         for limit in &limits {
             fs::create_dir_all(&limit.paths[0]).unwrap();
             fs::write(limit.paths[0].join("file"), vec![1; 50 << 10]).unwrap();

@@ -52,7 +52,7 @@ impl Paths {
 
     /// The pod's resolver configuration as chosen for its sandbox. It is a separate copy, because containers can write to the mounted
     /// file.
-    fn resolver(&self) -> PathBuf {
+    fn stored_resolv_conf(&self) -> PathBuf {
         self.monitor.join("resolv.conf")
     }
 
@@ -140,17 +140,20 @@ impl Owner {
 
     /// Labels a file or directory.
     pub(super) fn set_label(&self, path: &Path) -> Result<(), FileError> {
-        self.label_by(|label, flags| rustix::fs::lsetxattr(path, SELINUX, label, flags))
+        self.set_label_with(|label, flags| rustix::fs::lsetxattr(path, SELINUX, label, flags))
             .map_err(file_error("label", path))
     }
 
     /// Labels an open file. This also works for an O_PATH descriptor, which fsetxattr(2) rejects.
     pub(super) fn set_label_on_fd(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
         let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
-        self.label_by(|label, flags| rustix::fs::setxattr(path, SELINUX, label, flags))
+        self.set_label_with(|label, flags| rustix::fs::setxattr(path, SELINUX, label, flags))
     }
 
-    fn label_by(&self, set: impl FnOnce(&[u8], XattrFlags) -> rustix::io::Result<()>) -> io::Result<()> {
+    fn set_label_with(
+        &self,
+        set: impl FnOnce(&[u8], XattrFlags) -> rustix::io::Result<()>,
+    ) -> io::Result<()> {
         let Some(label) = &self.label else { return Ok(()) };
         match set(label.as_bytes(), XattrFlags::empty()) {
             // A file system without extended attributes has one label for all its files.
@@ -207,7 +210,7 @@ pub(super) fn store_resolv_conf(
     pod: &Pod,
     names: Option<&ClusterDns>,
 ) -> Result<(), FileError> {
-    let path = paths.resolver();
+    let path = paths.stored_resolv_conf();
     let Some(names) = names else {
         return remove_file(&path);
     };
@@ -243,7 +246,7 @@ pub(super) fn write_etc(
         _ => read_node_file(Path::new("/etc/hosts"))?,
     };
     let hosts = hostname_dns::build_hosts(pod.spec.as_ref().unwrap_or(&default), &name, address, of_node);
-    let resolver = match read_node_file(&paths.resolver())? {
+    let resolver = match read_node_file(&paths.stored_resolv_conf())? {
         Some(settled) => settled,
         None => node_resolv_conf(uses_host_network(pod))?,
     };

@@ -90,7 +90,11 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
                     });
                 }
             };
-            let mut rows: Vec<IsolationRow> = rows.into_iter().map(row).chain(of_network.clone()).collect();
+            let mut rows: Vec<IsolationRow> = rows
+                .into_iter()
+                .map(to_isolation_row)
+                .chain(of_network.clone())
+                .collect();
             if sandbox.as_ref().is_some_and(|sandbox| sandbox.users.is_some()) {
                 rlimits::mark_ineffective(&mut rows, container.pid);
             }
@@ -143,7 +147,7 @@ fn inspect_container(
     Ok(inspect::compare(&container.spec, sandbox, &observed))
 }
 
-fn row(row: LayerComparison) -> IsolationRow {
+fn to_isolation_row(row: LayerComparison) -> IsolationRow {
     IsolationRow {
         layer: row.layer.to_owned(),
         expected: row.expected,
@@ -241,12 +245,12 @@ mod tests {
             limits(Some(10_000_001), Some(1_000)),
             limits(Some(10_000_000), None),
         );
-        let said: Vec<_> = rows
+        let descriptions: Vec<_> = rows
             .iter()
             .map(|row| (row.layer.as_str(), row.observed.as_str(), row.isolated))
             .collect();
         assert_eq!(
-            said,
+            descriptions,
             [
                 ("network ingress", "10000000 bit/s", true),
                 ("network egress", "unlimited", false)

@@ -389,12 +389,12 @@ pub(super) fn start(
             .stderr(words)
             .spawn(),
     };
-    let told = child.as_mut().ok().and_then(|child| child.stdout.take());
-    match (child, told) {
-        (Ok(child), Some(told)) => Ok(StartingMonitor {
+    let readiness_pipe = child.as_mut().ok().and_then(|child| child.stdout.take());
+    match (child, readiness_pipe) {
+        (Ok(child), Some(readiness_pipe)) => Ok(StartingMonitor {
             directory: directory.to_owned(),
             child,
-            ready_pipe: told,
+            ready_pipe: readiness_pipe,
         }),
         (Err(error), _) => Err(failed(error)),
         (Ok(_), None) => Err(failed(io::ErrorKind::BrokenPipe.into())),

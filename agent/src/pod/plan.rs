@@ -226,7 +226,7 @@ pub(crate) enum Signal {
 /// One step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    Allot,
+    AllocateSlot,
     StartSandbox,
     PrepareVolumes,
     AttachNetwork,
@@ -259,7 +259,7 @@ pub(crate) enum Step {
     CleanUp,
     RemoveFiles,
     /// Releases the ids and the address of a finished pod that is not deleted.
-    Vacate,
+    ReleaseSlot,
     Release,
 }
 
@@ -284,14 +284,14 @@ pub(crate) fn plan(wanted: &DesiredState, observed: &ObservedState, now: Millis)
     }
     // The remaining steps concern the whole pod, and back off after a failure.
     if let Some(at) = observed.retry_at.filter(|at| *at > now) {
-        wait.until(at);
-        return wait.next();
+        wait.wake_no_later_than(at);
+        return wait.into_wait_action();
     }
     if wanted.stop.is_some() {
         return plan_teardown(observed, wait, Step::Release).unwrap_or(NextAction::Removed);
     }
     if observed.evicted || final_result(wanted.restart, observed).is_some() {
-        return plan_teardown(observed, wait, Step::Vacate).unwrap_or(NextAction::Wait(None));
+        return plan_teardown(observed, wait, Step::ReleaseSlot).unwrap_or(NextAction::Wait(None));
     }
     if wanted.suspend.is_some() {
         return plan_sandbox_stop(observed, wait).unwrap_or(NextAction::Wait(None)); // the machine is shutting down; the pod restarts after boot
@@ -300,7 +300,7 @@ pub(crate) fn plan(wanted: &DesiredState, observed: &ObservedState, now: Millis)
 }
 
 /// Returns the container that the following step will concern, so that the work can overlap with this step. Its image is fetched
-/// during `Allot`, and it is built during `AttachNetwork`.
+/// during `AllocateSlot`, and it is built during `AttachNetwork`.
 pub(crate) fn overlapping_container(
     step: &Step,
     wanted: &DesiredState,
@@ -308,12 +308,12 @@ pub(crate) fn overlapping_container(
     now: Millis,
 ) -> Option<usize> {
     match step {
-        Step::Allot => (observed.slot, observed.sandbox) = (true, Sandbox::Starting),
+        Step::AllocateSlot => (observed.slot, observed.sandbox) = (true, Sandbox::Starting),
         Step::AttachNetwork => observed.network = true,
         _ => return None,
     }
     match (step, plan(wanted, &observed, now)) {
-        (Step::Allot, NextAction::Do(Step::FetchImage(index))) => Some(index),
+        (Step::AllocateSlot, NextAction::Do(Step::FetchImage(index))) => Some(index),
         (Step::AttachNetwork, NextAction::Do(Step::Start(index))) => Some(index),
         _ => None,
     }
@@ -356,11 +356,11 @@ fn policy_restarts(restart: RestartPolicy, ok: bool) -> bool {
 struct EarliestWakeup(Option<Millis>);
 
 impl EarliestWakeup {
-    fn until(&mut self, at: Millis) {
+    fn wake_no_later_than(&mut self, at: Millis) {
         self.0 = Some(self.0.map_or(at, |before| before.min(at)));
     }
 
-    fn next(self) -> NextAction {
+    fn into_wait_action(self) -> NextAction {
         NextAction::Wait(self.0)
     }
 }
@@ -385,9 +385,9 @@ fn plan_teardown(observed: &ObservedState, wait: EarliestWakeup, last: Step) -> 
 /// Returns `None` once the monitor and the network are removed.
 fn plan_sandbox_stop(observed: &ObservedState, wait: EarliestWakeup) -> Option<NextAction> {
     match observed.sandbox {
-        Sandbox::Starting => return Some(wait.next()),
+        Sandbox::Starting => return Some(wait.into_wait_action()),
         Sandbox::Dead => return Some(NextAction::Do(Step::CleanUp)),
-        Sandbox::Up if has_runs(observed) => return Some(wait.next()),
+        Sandbox::Up if has_runs(observed) => return Some(wait.into_wait_action()),
         Sandbox::Up | Sandbox::Absent => {}
     }
     if observed.network {
@@ -406,7 +406,7 @@ fn plan_startup(
         return NextAction::Do(Step::CleanUp);
     }
     if !observed.slot {
-        return NextAction::Do(Step::Allot);
+        return NextAction::Do(Step::AllocateSlot);
     }
     if observed.sandbox == Sandbox::Absent {
         // Remove the previous sandbox's network first.
@@ -423,7 +423,7 @@ fn plan_startup(
         match container.image {
             Image::Needed => return NextAction::Do(Step::FetchImage(index)),
             Image::Failed { retry_at } if retry_at <= now => return NextAction::Do(Step::FetchImage(index)),
-            Image::Failed { retry_at } => wait.until(retry_at),
+            Image::Failed { retry_at } => wait.wake_no_later_than(retry_at),
             Image::Pulling | Image::Present => {}
         }
     }
@@ -431,7 +431,7 @@ fn plan_startup(
         return NextAction::Do(Step::PrepareVolumes);
     }
     if observed.sandbox == Sandbox::Starting {
-        return wait.next();
+        return wait.into_wait_action();
     }
     if wanted.network && !observed.network {
         return NextAction::Do(Step::AttachNetwork);
@@ -447,7 +447,7 @@ fn plan_startup(
                 State::Running { .. } | State::Ended => None,
             };
             match retry_at {
-                Some(at) if at > now => wait.until(at),
+                Some(at) if at > now => wait.wake_no_later_than(at),
                 // The actor is woken when the monitor receives a lease.
                 _ if container.image == Image::Present && observed.may_start => {
                     return NextAction::Do(Step::Start(index));
@@ -459,7 +459,7 @@ fn plan_startup(
             break;
         }
     }
-    wait.next()
+    wait.into_wait_action()
 }
 
 /// Whether a container must be started, now or after a back-off.

@@ -88,7 +88,7 @@ pub(super) fn has_probes(container: &Container) -> bool {
 
 /// Whether a failure is early and therefore not counted. Slow attempts also use up the first period, so that a hanging container
 /// cannot outlive its startup probe's limit.
-fn is_early(retry_delay: Duration, since_first: Duration, period: Duration) -> bool {
+fn is_early_failure(retry_delay: Duration, since_first: Duration, period: Duration) -> bool {
     retry_delay < period && since_first < period
 }
 
@@ -166,7 +166,7 @@ impl Prober {
             let attempt_start = Instant::now();
             let answer = attempt::probe_once(probe, &self.container, &self.target, timeout).await;
             let success = matches!(answer, ProbeOutcome::Success | ProbeOutcome::Warning(_));
-            if !success && is_early(retry_delay, first.elapsed(), period) {
+            if !success && is_early_failure(retry_delay, first.elapsed(), period) {
                 tokio::time::sleep_until(attempt_start + retry_delay).await;
                 retry_delay = retry_delay.saturating_mul(2);
                 continue;
@@ -229,9 +229,9 @@ mod tests {
     #[test]
     fn failures_count_after_the_first_period_however_long_each_attempt_took() {
         let seconds = Duration::from_secs;
-        assert!(is_early(FIRST_RETRY_DELAY, seconds(1), seconds(10)));
-        assert!(!is_early(FIRST_RETRY_DELAY, seconds(10), seconds(10)));
-        assert!(!is_early(seconds(10), seconds(1), seconds(10)));
+        assert!(is_early_failure(FIRST_RETRY_DELAY, seconds(1), seconds(10)));
+        assert!(!is_early_failure(FIRST_RETRY_DELAY, seconds(10), seconds(10)));
+        assert!(!is_early_failure(seconds(10), seconds(1), seconds(10)));
     }
 
     #[test]

@@ -60,7 +60,7 @@ pub(super) const CA: &str = "ca.crt";
 
 /// The lifetime of a pod's tokens in seconds, or `None` if it has no token. All tokens are renewed together, with the shortest
 /// requested lifetime.
-fn life_seconds(pod: &Pod) -> Option<u32> {
+fn token_lifetime_seconds(pod: &Pod) -> Option<u32> {
     let usual = u32::try_from(model::default::TOKEN_SECONDS).unwrap_or_default();
     let projected = pod.spec.as_ref().and_then(references::shortest_token_lifetime);
     let mounted = is_automounted(pod).then_some(usual);
@@ -112,7 +112,7 @@ pub(super) fn with_volume(pod: Arc<Pod>) -> Arc<Pod> {
 impl Actor {
     /// Starts requesting tokens if the pod needs them.
     pub(super) fn start_token_renewal(&mut self, pod: &Pod) {
-        let Some(life_seconds) = life_seconds(pod).filter(|_| self.token_renewer.is_none()) else {
+        let Some(life_seconds) = token_lifetime_seconds(pod).filter(|_| self.token_renewer.is_none()) else {
             return;
         };
         let namespace = pod.metadata.as_ref().map(|meta| meta.namespace.clone());

@@ -161,7 +161,7 @@ impl PodVolumes<'_> {
 
     /// Prepares the volume of a PersistentVolumeClaim. Its directory already exists, because `VolumeStore::publish` ran earlier.
     fn prepare_claim(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<(), VolumeError> {
-        let data = self.data_of(source)?;
+        let data = self.claim_data_dir(source)?;
         if source.read_only {
             return Ok(());
         }
@@ -176,7 +176,7 @@ impl PodVolumes<'_> {
         })
     }
 
-    fn data_of(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<PathBuf, VolumeError> {
+    fn claim_data_dir(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<PathBuf, VolumeError> {
         let volume = source.volume.as_ref().ok_or_else(|| VolumeError::NoVolume {
             claim: source.claim_name.clone(),
         })?;
@@ -271,7 +271,7 @@ impl PodVolumes<'_> {
         Ok(files::mount_memory(
             "tmpfs",
             path,
-            &self.options(bytes, mode, group),
+            &self.memory_mount_options(bytes, mode, group),
             self.owner,
         )?)
     }
@@ -282,7 +282,7 @@ impl PodVolumes<'_> {
         let options = format!(
             "pagesize={},{}",
             size.bytes,
-            self.options(bytes, 0o777, self.fs_group())
+            self.memory_mount_options(bytes, 0o777, self.fs_group())
         );
         files::mount_memory("hugetlbfs", path, &options, self.owner)?;
         // The `mode` option ignores set-id bits (Linux, fs/hugetlbfs/inode.c, hugetlbfs_parse_param).
@@ -294,7 +294,7 @@ impl PodVolumes<'_> {
     }
 
     /// The mount options that tmpfs and hugetlbfs have in common.
-    fn options(&self, bytes: Option<i64>, mode: u32, group: Option<u32>) -> String {
+    fn memory_mount_options(&self, bytes: Option<i64>, mode: u32, group: Option<u32>) -> String {
         let root = self.owner.root;
         let mode = if group.is_some() { mode | 0o2000 } else { mode };
         let gid = root.saturating_add(group.unwrap_or(0));
@@ -364,7 +364,7 @@ impl PodVolumes<'_> {
             }
             Some(Source::Ephemeral(_)) => return Err(unresolved_ephemeral(volume)),
             Some(Source::PersistentVolumeClaim(claim)) => {
-                source = self.data_of(claim)?;
+                source = self.claim_data_dir(claim)?;
                 options.extend(["nodev", "nosuid"]);
                 if self.has_user_namespace {
                     options.push("ridmap");

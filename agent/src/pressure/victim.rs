@@ -91,7 +91,7 @@ pub(super) fn choose(
         });
         *baselines = current;
     }
-    let pod = rank_first(threshold.signal, candidates)?;
+    let pod = highest_ranked_candidate(threshold.signal, candidates)?;
     Some(describe_victim(
         threshold,
         &pod,
@@ -109,7 +109,7 @@ fn minimum_usage(signal: Signal) -> u64 {
 }
 
 /// Ranks like the kubelet: pods above their request first, then by lowest priority, then by largest excess.
-fn rank_first(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
+fn highest_ranked_candidate(signal: Signal, candidates: Vec<Candidate>) -> Option<Candidate> {
     let candidates = candidates.into_iter();
     let possible = candidates.filter(|pod| pod.priority < CRITICAL && pod.uses >= minimum_usage(signal));
     possible.min_by_key(|pod| {
@@ -156,7 +156,7 @@ mod tests {
         };
         let mut left: Vec<Candidate> = pods.iter().map(candidate).collect();
         let mut order = Vec::new();
-        while let Some(victim) = rank_first(signal, left.clone()) {
+        while let Some(victim) = highest_ranked_candidate(signal, left.clone()) {
             left.retain(|pod| *pod != victim);
             order.push(victim.uid);
         }

@@ -151,7 +151,7 @@ impl LineFilter {
         };
         let others = self.streams[1 - line.stream].read;
         let all = others + self.streams[line.stream].read;
-        let is_late_enough = || self.is_late_enough(line.time);
+        let is_late_enough = || self.is_at_or_after_since(line.time);
         let stream = &self.streams[line.stream];
         let mark = match stream.mark {
             _ if stream.pieces_to_discard > 0 => stream.mark,
@@ -259,7 +259,7 @@ impl LineFilter {
         position
     }
 
-    fn is_late_enough(&self, time: &str) -> bool {
+    fn is_at_or_after_since(&self, time: &str) -> bool {
         self.since
             .is_none_or(|since| time.parse::<Timestamp>().is_ok_and(|time| time >= since))
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use proto::v1::NodeVolume;
 
 use super::metadata::VolumeMetadata;
-use super::{VolumeStore, is_uid, list_directory, locked};
+use super::{VolumeStore, is_uid, list_directory, lock_ignoring_poison};
 use crate::ledger::{Ledger, VolumeState};
 
 /// The total size of the claim names in one node status, which is dropped whole above 64 KiB. Volumes beyond the limit are offered
@@ -18,7 +18,7 @@ const CLAIM_BYTES_MAX: usize = 16 << 10;
 impl VolumeStore {
     /// Updates the list of inherited volumes from the disk and the ledger.
     pub(crate) fn find_inherited(&self, ledger: &Ledger) {
-        let _turn = locked(&self.operation_lock); // a volume that is being created has no state yet
+        let _turn = lock_ignoring_poison(&self.operation_lock); // a volume that is being created has no state yet
         let uids = list_directory(&self.directory).unwrap_or_default(); // `statuses` logs the error
         let is_inherited = |uid: &String| match ledger.volume_state(uid) {
             Ok(note) => matches!(note, None | Some(VolumeState::Inherited)),
@@ -33,7 +33,7 @@ impl VolumeStore {
             (uid, claim)
         };
         let claims: BTreeMap<String, String> = inherited.map(with_claim).collect();
-        let mut known = locked(&self.inherited);
+        let mut known = lock_ignoring_poison(&self.inherited);
         if *known != claims {
             *known = claims;
             self.changed.notify_one();
@@ -42,7 +42,7 @@ impl VolumeStore {
 
     /// Sets the claim of each inherited volume in a node status.
     pub(super) fn add_inherited_claims(&self, volumes: &mut [NodeVolume]) {
-        let inherited = locked(&self.inherited);
+        let inherited = lock_ignoring_poison(&self.inherited);
         let mut bytes = 0;
         for volume in volumes {
             let Some(claim) = inherited.get(&volume.uid) else {

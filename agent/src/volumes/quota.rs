@@ -15,7 +15,7 @@ use std::sync::Mutex;
 use sys::cred;
 use sys::quota::{self, Quota};
 
-use super::{locked, subvolume};
+use super::{lock_ignoring_poison, subvolume};
 
 /// The agent's first project id. Administrators number theirs from 1 (projid(5)).
 const PROJECTS_BEGIN: u32 = 1 << 30;
@@ -51,7 +51,7 @@ impl QuotaSupport {
 
     /// Whether the kernel enforces limits in a directory. Each disk is probed once.
     pub(super) fn enforces_limits(&self, directory: &Path) -> bool {
-        let mut known = locked(&self.0);
+        let mut known = lock_ignoring_poison(&self.0);
         let device = match fs::metadata(directory) {
             Ok(found) => found.dev(),
             Err(_) => return false, // there is no directory to limit

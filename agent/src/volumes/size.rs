@@ -10,8 +10,8 @@ use proto::v1::BoundVolume;
 
 use super::metadata::VolumeMetadata;
 use super::{
-    DATA, VolumeError, VolumeStore, file_error, image, is_uid, list_directory, locked, quota, request,
-    subvolume,
+    DATA, VolumeError, VolumeStore, file_error, image, is_uid, list_directory, lock_ignoring_poison, quota,
+    request, subvolume,
 };
 use crate::host::disk_usage::bytes_in;
 use crate::ledger::Ledger;
@@ -69,7 +69,7 @@ impl VolumeStore {
             }
         });
         let sizes: BTreeMap<String, VolumeSize> = sizes.collect();
-        let mut known = locked(&self.sizes);
+        let mut known = lock_ignoring_poison(&self.sizes);
         if *known != sizes {
             *known = sizes;
             self.changed.notify_one();
@@ -78,7 +78,7 @@ impl VolumeStore {
 
     /// Updates the reported size of a volume ahead of the periodic measurement.
     pub(crate) fn record_size(&self, uid: &str, bytes: u64) {
-        let mut sizes = locked(&self.sizes);
+        let mut sizes = lock_ignoring_poison(&self.sizes);
         let size = sizes.entry(uid.to_owned()).or_default();
         if std::mem::replace(&mut size.bytes, round_down(bytes)) != size.bytes {
             self.changed.notify_one();
@@ -91,8 +91,8 @@ impl VolumeStore {
         if !image::is_image(&path) {
             return Ok(());
         }
-        let _turn = locked(&self.operation_lock);
-        match self.users(uid)?.is_empty() {
+        let _turn = lock_ignoring_poison(&self.operation_lock);
+        match self.pods_using_volume(uid)?.is_empty() {
             true => image::unmount(&path),
             false => Ok(()),
         }
@@ -105,7 +105,11 @@ impl VolumeStore {
             is_enforced: is_held,
         });
         if image::is_image(&path) {
-            let last = || locked(&self.sizes).get(uid).map_or(0, |size| size.bytes);
+            let last = || {
+                lock_ignoring_poison(&self.sizes)
+                    .get(uid)
+                    .map_or(0, |size| size.bytes)
+            };
             return Ok(Some(size(
                 image::used_bytes(&path)?.map_or_else(last, round_down),
                 true,
@@ -130,9 +134,9 @@ impl VolumeStore {
         let Some(bytes) = bytes.filter(|_| volume.path.is_empty()) else {
             return Ok(());
         };
-        let _turn = locked(&self.operation_lock);
+        let _turn = lock_ignoring_poison(&self.operation_lock);
         let is_enforced = self.apply_size(&volume.uid, bytes)?;
-        let mut sizes = locked(&self.sizes);
+        let mut sizes = lock_ignoring_poison(&self.sizes);
         let size = sizes.entry(volume.uid.clone()).or_default();
         if size.is_enforced != is_enforced {
             size.is_enforced = is_enforced;
@@ -189,8 +193,11 @@ mod tests {
     #[test]
     fn reported_size_is_accurate_to_a_few_percent() {
         for bytes in [0, 1, 31, 4096, 123_456_789, u64::MAX >> 1] {
-            let told = round_down(bytes).unsigned_abs();
-            assert!(told <= bytes && bytes - told <= bytes / 16, "{bytes}: {told}");
+            let rounded = round_down(bytes).unsigned_abs();
+            assert!(
+                rounded <= bytes && bytes - rounded <= bytes / 16,
+                "{bytes}: {rounded}"
+            );
         }
         assert_eq!(round_down(1 << 30), 1 << 30);
         assert_eq!(round_down((1 << 30) + 1), 1 << 30);

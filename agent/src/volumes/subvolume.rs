@@ -23,13 +23,13 @@ pub(super) fn is_subvolume(path: &Path) -> bool {
     is_btrfs(path) && fs::symlink_metadata(path).is_ok_and(|found| found.ino() == ROOT_INODE)
 }
 
-fn split(path: &Path) -> io::Result<(File, &[u8])> {
+fn open_parent_and_name(path: &Path) -> io::Result<(File, &[u8])> {
     let name = path.file_name().unwrap_or_default();
     Ok((File::open(path.parent().unwrap_or(path))?, name.as_bytes()))
 }
 
 pub(super) fn create(path: &Path) -> io::Result<()> {
-    let (parent, name) = split(path)?;
+    let (parent, name) = open_parent_and_name(path)?;
     btrfs::create(parent.as_fd(), name)
 }
 
@@ -42,7 +42,7 @@ pub(super) fn remove(path: &Path) -> io::Result<()> {
     if !is_subvolume(path) {
         return Ok(());
     }
-    let (parent, name) = split(path)?;
+    let (parent, name) = open_parent_and_name(path)?;
     match btrfs::destroy(parent.as_fd(), name) {
         // A container has created nested subvolumes. They can be removed like directories once they are empty.
         Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {

@@ -17,13 +17,13 @@ use nix::sched::CloneFlags;
 mod chains;
 mod clients;
 mod connect;
+mod dns;
 mod encryption;
-mod exchanges;
+mod endpoint_churn;
 mod forward;
 mod lab;
-mod mending;
-mod names;
 mod policy;
+mod repair;
 mod sctp;
 mod services;
 

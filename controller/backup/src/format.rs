@@ -177,7 +177,7 @@ pub struct Reader<R> {
     input: R,
     start: BackupStart,
     key: KeyId,
-    opener: Option<Opener>,
+    create_opener: Option<Opener>,
     head: [u8; 32],
     hash: Sha256,
     offset: u64,
@@ -222,7 +222,7 @@ impl<R: Read> Reader<R> {
         let salt: [u8; SALT_BYTES] = head[salt_at..crc_at].try_into().expect("as long as a salt");
         let opener = match key {
             None => None,
-            Some(key) => Some(opener(&header, key, id, &salt)?),
+            Some(key) => Some(create_opener(&header, key, id, &salt)?),
         };
         let mut hash = Sha256::new();
         hash.update(&head);
@@ -230,7 +230,7 @@ impl<R: Read> Reader<R> {
             input,
             start,
             key: id,
-            opener,
+            create_opener: opener,
             offset: head.len() as u64,
             head: Sha256::digest(&head).into(),
             hash,
@@ -270,7 +270,7 @@ impl<R: Read> Reader<R> {
             return damaged(begin, "a chunk has a wrong checksum");
         }
         let number = self.next_chunk_number(begin)?;
-        let Some(opener) = &self.opener else {
+        let Some(opener) = &self.create_opener else {
             return Ok(Some(Chunk::Sealed));
         };
         match opener.open(number, &associated_data(&self.head, false), &mut sealed) {
@@ -287,7 +287,11 @@ impl<R: Read> Reader<R> {
             return damaged(begin, "the checksum of the whole file does not match");
         }
         let mut opened = |opener: &Opener| opener.open(number, &associated_data(&self.head, true), &mut tag);
-        if self.opener.as_ref().is_some_and(|opener| opened(opener).is_err()) {
+        if self
+            .create_opener
+            .as_ref()
+            .is_some_and(|opener| opened(opener).is_err())
+        {
             return damaged(begin, "the trailer fails authentication: it was altered or moved");
         }
         let mut more = [0];
@@ -320,7 +324,12 @@ impl<R: Read> Reader<R> {
     }
 }
 
-fn opener(header: &[u8], key: &Key, needed: KeyId, salt: &[u8; SALT_BYTES]) -> Result<Opener, FormatError> {
+fn create_opener(
+    header: &[u8],
+    key: &Key,
+    needed: KeyId,
+    salt: &[u8; SALT_BYTES],
+) -> Result<Opener, FormatError> {
     let keys = Keys::new("".as_ref(), vec![key.clone()]);
     match seal::open_file(header, MAGIC, 0, &keys) {
         Ok(file) => Ok(file.opener(salt)),

@@ -86,7 +86,7 @@ impl ResponseFormat {
             "metadata": { "resourceVersion": object::meta(&object).resource_version },
             "columnDefinitions": object::try_kind(&object).map(table::columns),
         });
-        text.extend_from_slice(before_items(&table, "rows").as_bytes());
+        text.extend_from_slice(serialize_up_to_items(&table, "rows").as_bytes());
         self.write_item(object, now, text);
         text.extend(b"]}");
     }
@@ -151,7 +151,7 @@ impl ResponseFormat {
             }
         };
         (list["kind"], list["apiVersion"]) = (name.into(), version.into());
-        before_items(&list, items)
+        serialize_up_to_items(&list, items)
     }
 
     /// Builds a watch bookmark. `ends_initial_events` marks the end of the initial events.
@@ -191,7 +191,7 @@ impl ResponseFormat {
 }
 
 /// Serializes a list or a table up to the opening bracket of its items.
-fn before_items(list: &Value, items: &str) -> String {
+fn serialize_up_to_items(list: &Value, items: &str) -> String {
     let mut text = list.to_string();
     text.pop(); // remove the closing brace
     text.push_str(&format!(",\"{items}\":["));

@@ -34,7 +34,7 @@ const COLUMNS: &[(Kind, &[&str], &[&str])] = &[
 
 /// One cell with its column.
 struct TableCell {
-    capitalize_heading: &'static str,
+    heading: &'static str,
     is_wide: bool,
     text: String,
 }
@@ -43,7 +43,7 @@ struct TableCell {
 pub(crate) fn columns(kind: Kind) -> Value {
     let table_cells = row(&kind.empty(), 0).into_iter();
     let columns = table_cells.map(|place| {
-        let name = capitalize_heading(place.capitalize_heading);
+        let name = capitalize_heading(place.heading);
         let format = if name == "Name" { "name" } else { "" };
         json!({
             "name": name, "type": "string", "format": format, "description": "", "priority": u8::from(place.is_wide),
@@ -76,17 +76,23 @@ fn row(object: &Object, now: i64) -> Vec<TableCell> {
                 None => kubernetes_only_cell(object, heading),
             };
             table_cells.push(TableCell {
-                capitalize_heading: heading,
+                heading,
                 is_wide,
                 text,
             });
         }
     }
-    let rest = cells.into_iter().map(|Cell { column, wide, text }| TableCell {
-        capitalize_heading: column,
-        is_wide: wide || order.is_some(),
-        text,
-    });
+    let rest = cells.into_iter().map(
+        |Cell {
+             column,
+             wide_cell: wide,
+             text,
+         }| TableCell {
+            heading: column,
+            is_wide: wide || order.is_some(),
+            text,
+        },
+    );
     table_cells.extend(rest);
     table_cells
 }

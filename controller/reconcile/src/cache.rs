@@ -197,7 +197,7 @@ impl Reconciler {
         }
         let times = [
             self.queue.next_due(),
-            self.pending.due(),
+            self.pending.next_due(),
             self.unscheduled.next_retry(),
         ];
         times.into_iter().flatten().min()

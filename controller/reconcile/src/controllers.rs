@@ -33,8 +33,8 @@ mod stateful_set;
 mod storage;
 
 pub(crate) use default_objects::keys as default_keys;
-pub(crate) use encryption::counts as counts_for_encryption;
-pub use encryption::offer as offer_encryption;
+pub use encryption::initial_status_operation as offer_encryption;
+pub(crate) use encryption::node_encryption_inputs as counts_for_encryption;
 pub(crate) use ingress::ingress_address;
 pub(crate) use node::{ReplacementMode, replacement_mode};
 

@@ -221,7 +221,7 @@ pub enum HeaderError {
 
 /// Authentication failed because the sealed bytes were modified or moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Altered;
+pub struct AuthenticationError;
 
 /// The key material for sealing and opening one file.
 #[derive(Clone)]
@@ -360,9 +360,9 @@ pub struct Opener(LessSafeKey);
 
 impl Opener {
     /// Decrypts `bytes`, which hold the ciphertext followed by its tag, and removes the tag.
-    pub fn open(&self, position: u32, place: &[u8], bytes: &mut Vec<u8>) -> Result<(), Altered> {
+    pub fn open(&self, position: u32, place: &[u8], bytes: &mut Vec<u8>) -> Result<(), AuthenticationError> {
         let opened = self.0.open_in_place(nonce(position), Aad::from(place), bytes);
-        let len = opened.map_err(|_| Altered)?.len();
+        let len = opened.map_err(|_| AuthenticationError)?.len();
         bytes.truncate(len);
         Ok(())
     }
@@ -397,17 +397,34 @@ mod tests {
             opened(sealer.salt(), 3, b"here", bytes.clone()).unwrap(),
             b"secret"
         );
-        assert_eq!(opened(sealer.salt(), 4, b"here", bytes.clone()), Err(Altered));
-        assert_eq!(opened(sealer.salt(), 3, b"there", bytes.clone()), Err(Altered));
-        assert_eq!(opened(&[0; SALT_BYTES], 3, b"here", bytes.clone()), Err(Altered));
+        assert_eq!(
+            opened(sealer.salt(), 4, b"here", bytes.clone()),
+            Err(AuthenticationError)
+        );
+        assert_eq!(
+            opened(sealer.salt(), 3, b"there", bytes.clone()),
+            Err(AuthenticationError)
+        );
+        assert_eq!(
+            opened(&[0; SALT_BYTES], 3, b"here", bytes.clone()),
+            Err(AuthenticationError)
+        );
         for at in 0..bytes.len() {
             let mut flipped = bytes.clone();
             flipped[at] ^= 1;
-            assert_eq!(opened(sealer.salt(), 3, b"here", flipped), Err(Altered), "{at}");
+            assert_eq!(
+                opened(sealer.salt(), 3, b"here", flipped),
+                Err(AuthenticationError),
+                "{at}"
+            );
         }
         let (_, other) = begin_file(&key, MAGIC, 7);
         let elsewhere = other.opener(sealer.salt()).open(3, b"here", &mut bytes);
-        assert_eq!(elsewhere, Err(Altered), "another file under the same key");
+        assert_eq!(
+            elsewhere,
+            Err(AuthenticationError),
+            "another file under the same key"
+        );
     }
 
     #[test]

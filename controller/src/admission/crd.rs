@@ -41,7 +41,7 @@ impl Admission<'_> {
         object: &mut Object,
         given: &Object,
         live: &Object,
-        said: Option<&Object>,
+        applied: Option<&Object>,
         others: &[Object],
     ) {
         let Some(definition) = self.find_crd(given) else {
@@ -55,10 +55,10 @@ impl Admission<'_> {
         if let (Some(mut live), Some(new), Some(version)) = bodies {
             // The CRD may have dropped a field since the object was stored.
             version.prune(&mut live);
-            let said = said.and_then(crd::body);
+            let applied = applied.and_then(crd::body);
             let others: Vec<_> = others.iter().filter_map(crd::body).collect();
             let others: Vec<_> = others.iter().collect();
-            let joined = crd::merge_applied(version.schema(), &live, &new, said.as_ref(), &others);
+            let joined = crd::merge_applied(version.schema(), &live, &new, applied.as_ref(), &others);
             crd::set_body(object, joined);
         }
     }
@@ -178,14 +178,17 @@ impl Admission<'_> {
         };
         let mut whole = object.clone();
         crd::set_body(&mut whole, crd::body(&live).unwrap_or_default());
-        let mut said = crd::content(&whole);
-        version.prune(&mut said);
-        version.apply_defaults(&mut said);
-        let mut errors = version.validate(&said);
+        let mut applied = crd::content(&whole);
+        version.prune(&mut applied);
+        version.apply_defaults(&mut applied);
+        let mut errors = version.validate(&applied);
         errors.retain(is_in_status);
         self.check_schema_and_rules(item, errors, &version, &whole, Some(&live));
         let fresh = self.check_preconditions(item, &object, &live);
-        crd::set_status(&mut object, said.get_mut("status").map(serde_json::Value::take));
+        crd::set_status(
+            &mut object,
+            applied.get_mut("status").map(serde_json::Value::take),
+        );
         let uid = object::meta(&live).uid.clone();
         let key = object::key(&live);
         let mut only = object::with_key(object::kind(&live), &key.namespace, &key.name);

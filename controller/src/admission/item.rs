@@ -161,9 +161,9 @@ impl<'a> Admission<'a> {
             self.check_field_conflicts(item, &key, &object, live);
         }
         let is_aggregated = rbac::aggregation_rule(&object).is_some();
-        let said = matches!(mode, ApplyMode::Apply | ApplyMode::ApplyWithoutForce)
+        let applied = matches!(mode, ApplyMode::Apply | ApplyMode::ApplyWithoutForce)
             .then(|| self.merge(&key, given, &mut object, live.as_ref()));
-        if let (Some(live), None) = (&live, &said) {
+        if let (Some(live), None) = (&live, &applied) {
             copy_omitted_fields(&mut object, live, self.is_undo);
         }
         if let Some(Any::ClusterRole(role)) = &mut object.object
@@ -204,7 +204,7 @@ impl<'a> Admission<'a> {
             item,
             object,
             live,
-            last_applied: said.flatten(),
+            last_applied: applied.flatten(),
             is_status: false,
         })
     }
@@ -241,8 +241,8 @@ impl<'a> Admission<'a> {
             .last_applied(key)
             .into_iter()
             .partition(|(manager, _)| manager == self.manager);
-        let before = mine.into_iter().next().map(|(_, said)| said);
-        let others: Vec<Object> = others.into_iter().map(|(_, said)| said).collect();
+        let before = mine.into_iter().next().map(|(_, applied)| applied);
+        let others: Vec<Object> = others.into_iter().map(|(_, applied)| applied).collect();
         let known = LastApplied {
             own: before.as_ref(),
             others: &others,
@@ -260,14 +260,14 @@ impl<'a> Admission<'a> {
     fn check_field_conflicts(&mut self, item: usize, key: &Key, object: &Object, live: &Object) {
         let mut wanted = object.clone();
         default::merge_string_data(&mut wanted);
-        for (manager, said) in self.state.last_applied(key) {
+        for (manager, applied) in self.state.last_applied(key) {
             if manager == self.manager {
                 continue;
             }
-            let mut paths = conflicts::conflicting_paths(live, &wanted, &said);
+            let mut paths = conflicts::conflicting_paths(live, &wanted, &applied);
             if object::kind(live).is_custom() {
                 paths.retain(|path| path.starts_with("metadata"));
-                paths.extend(self.custom_resource_conflicts(live, &wanted, &said));
+                paths.extend(self.custom_resource_conflicts(live, &wanted, &applied));
             }
             for path in paths {
                 let message = format!("conflict with {manager:?}, which applied a different value");
@@ -278,17 +278,17 @@ impl<'a> Admission<'a> {
 
     /// Checks that `apiVersion` and `kind` match the type of the object.
     fn check_type_meta(&mut self, item: usize, kind: Kind, object: &Object) {
-        let (api_version, said) = object::type_meta(object);
+        let (api_version, applied) = object::type_meta(object);
         if !api_version.is_empty() && api_version != kind.api_version() {
             let message = format!("must be {} for {kind}, is `{api_version}`", kind.api_version());
             self.refuse(item, "apiVersion", Reason::Invalid, message);
         }
-        if !said.is_empty() && said != kind.as_str() {
+        if !applied.is_empty() && applied != kind.as_str() {
             self.refuse(
                 item,
                 "kind",
                 Reason::Invalid,
-                format!("must be {kind}, is `{said}`"),
+                format!("must be {kind}, is `{applied}`"),
             );
         }
     }

@@ -258,7 +258,7 @@ async fn authenticate_and_receive(
         None => certificate.clone().map(bearer::certificate_expiry),
     };
     let user = identity.to_string();
-    load::identify(&user, &shared.work);
+    load::set_request_user(&user, &shared.work);
     let charge = shared.request_bytes.start_charge(user);
     parts.extensions.insert(identity);
     if let Some(real) = real {

@@ -18,13 +18,13 @@ const SHARED_REJECTIONS_MAX: usize = 4;
 /// The rejections of each object since its last successful iteration.
 #[derive(Default)]
 pub(super) struct RetryCheck {
-    streaks: BTreeMap<String, Streak>,
+    streaks: BTreeMap<String, RejectionStreak>,
     rejected: BTreeSet<String>,
     applied: BTreeSet<String>,
 }
 
 #[derive(Default)]
-struct Streak {
+struct RejectionStreak {
     turns: Vec<Instant>,
     /// Rejected batches that also had steps of other objects.
     shared: Vec<Instant>,
@@ -57,7 +57,7 @@ impl RetryCheck {
         }
     }
 
-    pub(super) fn finish_turn(&mut self) {
+    pub(super) fn finish_iteration(&mut self) {
         for name in self.applied.difference(&self.rejected) {
             self.streaks.remove(name);
         }

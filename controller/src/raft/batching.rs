@@ -50,24 +50,27 @@ type QueuedProposal<A> = QueuedCall<EncodedCommand, A>;
 
 /// The sending ends of the queues.
 pub(super) struct Batcher {
-    proposals: mpsc::Sender<QueuedProposal<CommandReply>>,
-    reads: mpsc::Sender<QueuedCall<(), u64>>,
+    process_proposals: mpsc::Sender<QueuedProposal<CommandReply>>,
+    process_reads: mpsc::Sender<QueuedCall<(), u64>>,
 }
 
 /// The receiving ends of the queues.
 pub(super) struct BatchQueues {
-    proposals: mpsc::Receiver<QueuedProposal<CommandReply>>,
-    reads: mpsc::Receiver<QueuedCall<(), u64>>,
+    process_proposals: mpsc::Receiver<QueuedProposal<CommandReply>>,
+    process_reads: mpsc::Receiver<QueuedCall<(), u64>>,
 }
 
 impl Batcher {
     pub(super) fn new() -> (Self, BatchQueues) {
         let (proposals, proposed) = mpsc::channel(QUEUE_MAX);
         let (reads, read) = mpsc::channel(QUEUE_MAX);
-        let here = Self { proposals, reads };
+        let here = Self {
+            process_proposals: proposals,
+            process_reads: reads,
+        };
         let there = BatchQueues {
-            proposals: proposed,
-            reads: read,
+            process_proposals: proposed,
+            process_reads: read,
         };
         (here, there)
     }
@@ -78,12 +81,12 @@ impl Batcher {
         command: EncodedCommand,
         hint: Option<MemberId>,
     ) -> Attempt<CommandReply> {
-        enqueue_and_wait(&self.proposals, command, hint).await
+        enqueue_and_wait(&self.process_proposals, command, hint).await
     }
 
     /// Makes one attempt to get the log index that a new read must wait for.
     pub(super) async fn read_index(&self, hint: Option<MemberId>) -> Attempt<u64> {
-        enqueue_and_wait(&self.reads, (), hint).await
+        enqueue_and_wait(&self.process_reads, (), hint).await
     }
 }
 
@@ -117,14 +120,17 @@ fn stopped<T>() -> Attempt<T> {
 impl BatchQueues {
     /// Starts the tasks that process the queues until the member is dropped.
     pub(super) fn spawn_workers<D: Dir>(self, member: &Weak<Inner<D>>) {
-        tokio::spawn(proposals(member.clone(), self.proposals));
-        tokio::spawn(reads(member.clone(), self.reads));
+        tokio::spawn(process_proposals(member.clone(), self.process_proposals));
+        tokio::spawn(process_reads(member.clone(), self.process_reads));
     }
 }
 
 /// Proposes the queued commands in batches, with only one entry in flight. With two, entries are half as large, and the cost per entry (a
 /// sync and three messages on every member) outweighs the gain.
-async fn proposals<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<QueuedProposal<CommandReply>>) {
+async fn process_proposals<D: Dir>(
+    member: Weak<Inner<D>>,
+    mut queue: mpsc::Receiver<QueuedProposal<CommandReply>>,
+) {
     // A command that did not fit in the previous entry.
     let mut held = None;
     loop {
@@ -228,7 +234,7 @@ async fn propose<D: Dir>(node: Node<D>, mut batch: Vec<QueuedProposal<CommandRep
     }
 }
 
-async fn reads<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<QueuedCall<(), u64>>) {
+async fn process_reads<D: Dir>(member: Weak<Inner<D>>, mut queue: mpsc::Receiver<QueuedCall<(), u64>>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, QUEUE_MAX).await > 0 {
         let Some(inner) = member.upgrade() else { return };

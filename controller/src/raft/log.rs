@@ -172,7 +172,7 @@ impl<D: Dir> LogStore<D> {
     }
 
     /// How long writes to the disk take, their sync included, in seconds.
-    pub(super) fn writes(&self) -> &Histogram {
+    pub(super) fn write_latency(&self) -> &Histogram {
         &self.writes
     }
 

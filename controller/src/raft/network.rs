@@ -173,7 +173,10 @@ impl HeartbeatStream {
     /// Opens the stream with its first heartbeat, and returns the response.
     async fn open(mut client: RaftClient<Channel>, first: Envelope) -> Result<(Self, Envelope), Status> {
         let (heartbeats, queue) = mpsc::channel(1);
-        heartbeats.send(first).await.map_err(|_| Self::ended())?;
+        heartbeats
+            .send(first)
+            .await
+            .map_err(|_| Self::stream_ended_error())?;
         let answers = client.append(ReceiverStream::new(queue)).await?.into_inner();
         let mut beats = Self { heartbeats, answers };
         let response = beats.next_response().await?;
@@ -182,15 +185,18 @@ impl HeartbeatStream {
 
     /// Sends a heartbeat. Fails if the stream or its connection is closed.
     async fn send(&mut self, heartbeat: Envelope) -> Result<Envelope, Status> {
-        self.heartbeats.send(heartbeat).await.map_err(|_| Self::ended())?;
+        self.heartbeats
+            .send(heartbeat)
+            .await
+            .map_err(|_| Self::stream_ended_error())?;
         self.next_response().await
     }
 
     async fn next_response(&mut self) -> Result<Envelope, Status> {
-        self.answers.message().await?.ok_or_else(Self::ended)
+        self.answers.message().await?.ok_or_else(Self::stream_ended_error)
     }
 
-    fn ended() -> Status {
+    fn stream_ended_error() -> Status {
         Status::unavailable("the stream of heartbeats has ended")
     }
 }
@@ -413,22 +419,26 @@ mod tests {
     const LARGE: usize = 900_000;
 
     /// A transport that delays a large message for longer than `APPEND_TIMEOUT`.
-    struct Slow(Peers);
+    struct SlowTransport(Peers);
 
-    impl Transport for Slow {
+    impl Transport for SlowTransport {
         fn channel(&self, id: MemberId, member: &Member, lane: Lane) -> Result<Channel, TlsError> {
             self.0.set_address(id, member);
             let channel = self.0.channel(id, lane).expect("it is known")?;
-            let slow = move |request: http::Request<Body>| channel.clone().oneshot(request.map(slowly));
+            let slow =
+                move |request: http::Request<Body>| channel.clone().oneshot(request.map(delay_large_frames));
             Ok(Channel::new(tower::service_fn(slow)))
         }
     }
 
-    fn slowly(body: Body) -> Body {
-        Body::new(StreamBody::new(StreamExt::then(BodyStream::new(body), pass)))
+    fn delay_large_frames(body: Body) -> Body {
+        Body::new(StreamBody::new(StreamExt::then(
+            BodyStream::new(body),
+            delay_if_large,
+        )))
     }
 
-    async fn pass(frame: Result<Frame<Bytes>, Status>) -> Result<Frame<Bytes>, Status> {
+    async fn delay_if_large(frame: Result<Frame<Bytes>, Status>) -> Result<Frame<Bytes>, Status> {
         let data = frame.as_ref().ok().and_then(Frame::data_ref);
         if data.is_some_and(|data| data.len() >= LARGE) {
             tokio::time::sleep(APPEND_TIMEOUT + Duration::from_secs(1)).await;
@@ -442,7 +452,7 @@ mod tests {
         let subject = Subject::Member { id: 1, hosts: vec![] };
         let live = ReloadableCertificate::new(&cluster.ca.issue(&subject, unix_now()).unwrap()).unwrap();
         let trust = TrustStore::new(cluster.ca.certificate()).unwrap();
-        let peers = Peers::new(Slow(live.client_config(&trust).into()));
+        let peers = Peers::new(SlowTransport(live.client_config(&trust).into()));
         let (log, snapshots) = (SimDir::new(Fault::None, 1), SimDir::new(Fault::None, 2));
         let first = Node::start(cluster.config(1), log, snapshots, peers)
             .await

@@ -222,8 +222,8 @@ impl<D: Dir> Node<D> {
         let peers = peers.into();
         let (segment_bytes, write_by) = (config.segment_bytes, config.write_by);
         let keys = config.keys;
-        let room = SpaceTracker::default();
-        disk::check_free_space(&room, &log, config.id);
+        let disk_space = SpaceTracker::default();
+        disk::check_free_space(&disk_space, &log, config.id);
         let directory = log.clone();
         let open = move || -> Result<_, StartError> {
             // Open the log last: it may create a segment, and nothing must be written if a key is missing.
@@ -240,7 +240,7 @@ impl<D: Dir> Node<D> {
         let (store, snapshots) = opened?;
         let timings = Timings {
             proposals: Histogram::new(LATENCY_BUCKETS),
-            log_writes: store.writes().clone(),
+            log_writes: store.write_latency().clone(),
         };
         let machine = StateMachine::new(
             snapshots.clone(),
@@ -279,7 +279,7 @@ impl<D: Dir> Node<D> {
             batcher: gather,
             timings,
             directory,
-            disk_space: room,
+            disk_space,
             full_majority: ArcSwapOption::empty(),
         });
         gathered.spawn_workers(&Arc::downgrade(&inner));
@@ -436,7 +436,7 @@ impl<D: Dir> Node<D> {
         &self.inner.snapshots
     }
 
-    pub(super) fn write_by(&self) -> WriteMode {
+    pub(super) fn write_mode(&self) -> WriteMode {
         self.inner.write_by
     }
 

@@ -73,13 +73,13 @@ impl Peers {
         self.superseded.cancelled().await;
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<MemberId, PeerChannels>> {
+    fn lock_channels(&self) -> MutexGuard<'_, HashMap<MemberId, PeerChannels>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a member's address for later calls.
     pub fn set_address(&self, id: MemberId, member: &Member) {
-        let mut entries = self.known();
+        let mut entries = self.lock_channels();
         if entries.get(&id).is_none_or(|there| there.member != *member) {
             let (member, channels) = (member.clone(), HashMap::new());
             entries.insert(id, PeerChannels { member, channels });
@@ -88,7 +88,7 @@ impl Peers {
 
     /// Returns the channel to a member, or `None` if the member is unknown.
     pub fn channel(&self, id: MemberId, lane: Lane) -> Option<Result<Channel, TlsError>> {
-        let mut entries = self.known();
+        let mut entries = self.lock_channels();
         let PeerChannels { member, channels } = entries.get_mut(&id)?;
         if let Some(channel) = channels.get(&lane) {
             return Some(Ok(channel.clone()));
@@ -101,14 +101,14 @@ impl Peers {
 
     /// Makes later calls open new connections, which present the current certificate. Open calls continue.
     pub fn reset_channels(&self) {
-        for entries in self.known().values_mut() {
+        for entries in self.lock_channels().values_mut() {
             entries.channels.clear();
         }
     }
 
     /// Forgets a member that was removed.
     pub fn forget(&self, id: MemberId) {
-        self.known().remove(&id);
+        self.lock_channels().remove(&id);
     }
 }
 

@@ -204,7 +204,7 @@ impl<D: Dir> RaftService for PeerService<D> {
             if received > header.len {
                 return Err(Status::invalid_argument("the snapshot is longer than announced"));
             }
-            let written = blocking(self.node.write_by(), move || {
+            let written = blocking(self.node.write_mode(), move || {
                 incoming.write(&data)?;
                 Ok(incoming)
             });
@@ -215,7 +215,7 @@ impl<D: Dir> RaftService for PeerService<D> {
         }
         let snapshots = self.node.snapshots().clone();
         let meta = header.meta.clone();
-        let file = blocking(self.node.write_by(), move || {
+        let file = blocking(self.node.write_mode(), move || {
             let file = incoming.finish()?;
             // Verified before openraft receives it, because a failure during installation stops this member.
             if snapshots.verify(&file)? != meta {

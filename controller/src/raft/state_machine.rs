@@ -133,7 +133,7 @@ impl<D: Dir> StateMachine<D> {
             return Ok(());
         }
         let mut done = ApplyOutput::default();
-        if part.estimate_cost <= IN_PLACE_STEPS_MAX {
+        if part.cost <= IN_PLACE_STEPS_MAX {
             let applied = &self.published.applied;
             applied.send_modify(|applied| done = part.apply_to(applied));
         } else {
@@ -228,7 +228,7 @@ struct ApplyBatch {
     commands: Vec<(Command, bool)>,
     /// The last entry that is complete after these commands.
     last: Option<LogId>,
-    estimate_cost: usize,
+    cost: usize,
 }
 
 /// The result of applying an `ApplyBatch`.
@@ -326,18 +326,18 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
             pending.part.commands.reserve(count);
             for command in commands {
                 let steps = estimate_cost(&command);
-                if pending.part.estimate_cost + steps > IN_PLACE_STEPS_MAX {
+                if pending.part.cost + steps > IN_PLACE_STEPS_MAX {
                     self.publish(&mut pending).await?;
                     tokio::task::yield_now().await; // heartbeats share this thread
                 }
-                pending.part.estimate_cost += steps;
+                pending.part.cost += steps;
                 pending.part.commands.push((command, responder.is_some()));
             }
             pending.part.last = Some(entry.log_id);
             pending
                 .responders
                 .extend(responder.map(|responder| (responder, count)));
-            if pending.part.estimate_cost >= PUBLISH_STEPS_MAX {
+            if pending.part.cost >= PUBLISH_STEPS_MAX {
                 self.publish(&mut pending).await?;
                 tokio::task::yield_now().await;
             }

@@ -154,11 +154,11 @@ impl Authorities {
 
     /// Writes the CAs to their files, if there is a configuration directory.
     pub(crate) fn write(&self) -> Result<(), SetupError> {
-        self.write_as(&self.0.held.load(), [KEYS, CERTIFICATES])
+        self.write_files_in_order(&self.0.held.load(), [KEYS, CERTIFICATES])
     }
 
     /// Writes the two files in the given order, which must follow the table in the module documentation.
-    fn write_as(&self, cas: &CaSet, order: [&str; 2]) -> Result<(), SetupError> {
+    fn write_files_in_order(&self, cas: &CaSet, order: [&str; 2]) -> Result<(), SetupError> {
         let Some(config) = &self.0.config else {
             return Ok(());
         };
@@ -257,7 +257,8 @@ impl CaUpdateGuard<'_> {
     pub(crate) fn add(&self, current: &Authority, next: Authority) -> Result<(), SetupError> {
         let current = Authority::load(current.certificate(), current.key())?;
         let cas = CaSet::from_list(vec![current, next])?;
-        self.authorities.write_as(&cas, [KEYS, CERTIFICATES])?;
+        self.authorities
+            .write_files_in_order(&cas, [KEYS, CERTIFICATES])?;
         self.install(cas)
     }
 
@@ -266,7 +267,8 @@ impl CaUpdateGuard<'_> {
     pub(crate) fn keep_only(&self, one: &Authority) -> Result<bool, SetupError> {
         let cas = CaSet::from_list(vec![Authority::load(one.certificate(), one.key())?])?;
         // The files are always rewritten, because a crash may have left the old key.
-        self.authorities.write_as(&cas, [CERTIFICATES, KEYS])?;
+        self.authorities
+            .write_files_in_order(&cas, [CERTIFICATES, KEYS])?;
         let others = self.authorities.0.held.load().old.is_some();
         if others {
             self.install(cas)?;

@@ -184,7 +184,7 @@ impl Authority {
                 source,
             })
             .map_err(CaError::Certificate)?;
-        if sha256 != spki_of(&pair) {
+        if sha256 != public_key_sha256(&pair) {
             return Err(CaError::Mismatch);
         }
         let name = common_name(&der).ok_or(CaError::Nameless)?;
@@ -290,7 +290,7 @@ fn ca_params(name: &str, below: u8, now: u64) -> CertificateParams {
     params
 }
 
-fn spki_of(pair: &KeyPair) -> [u8; 32] {
+fn public_key_sha256(pair: &KeyPair) -> [u8; 32] {
     use rcgen::PublicKeyData;
     use sha2::{Digest, Sha256};
     Sha256::digest(pair.subject_public_key_info()).into()

@@ -85,7 +85,7 @@ impl ServerTls {
     }
 }
 
-fn certified(issued: &IssuedCertificate) -> Result<CertifiedKey, TlsError> {
+fn to_certified_key(issued: &IssuedCertificate) -> Result<CertifiedKey, TlsError> {
     let chain = rpc::tls::certificates(&issued.certificate, "certificate")?;
     let key = rpc::tls::private_key(&issued.key)?;
     let key = any_supported_type(&key).map_err(|source| TlsError::Unusable {
@@ -103,12 +103,12 @@ fn certified(issued: &IssuedCertificate) -> Result<CertifiedKey, TlsError> {
 impl ReloadableCertificate {
     /// Starts with the certificate `issued`.
     pub fn new(issued: &IssuedCertificate) -> Result<Self, TlsError> {
-        Ok(Self(Arc::new(ArcSwap::from_pointee(certified(issued)?))))
+        Ok(Self(Arc::new(ArcSwap::from_pointee(to_certified_key(issued)?))))
     }
 
     /// Presents `issued` in all later handshakes.
     pub fn replace(&self, issued: &IssuedCertificate) -> Result<(), TlsError> {
-        self.0.store(Arc::new(certified(issued)?));
+        self.0.store(Arc::new(to_certified_key(issued)?));
         Ok(())
     }
 

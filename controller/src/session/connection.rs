@@ -16,7 +16,7 @@ use rpc::v1::{
     Welcome, item,
 };
 use state::State;
-use state::node_view::{Items, is_selected_on};
+use state::node_view::{Items, is_selection_key_for_node};
 use state::schema_level::INGRESSES;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -75,8 +75,8 @@ pub(super) async fn serve(
         Ok(()) => tracing::info!(target: LOG_TARGET, node = name, "a session was ended by the agent"),
         Err(status) => {
             tracing::info!(target: LOG_TARGET, node = name, %status, "a session has ended");
-            let told = tokio::time::timeout(STALLED_MAX, outbox.send(Err(status))).await;
-            if !matches!(told, Ok(Ok(()))) {
+            let sent = tokio::time::timeout(STALLED_MAX, outbox.send(Err(status))).await;
+            if !matches!(sent, Ok(Ok(()))) {
                 tracing::debug!(target: LOG_TARGET, node = name, "failed to send the reason to the agent");
             }
         }
@@ -510,7 +510,11 @@ fn is_awaited_by(part: &Desired, node: &str) -> bool {
         Some(item::Item::Encryption(_)) => true,
         _ => false,
     });
-    is_told || part.removed_items.iter().any(|key| is_selected_on(key, node))
+    is_told
+        || part
+            .removed_items
+            .iter()
+            .any(|key| is_selection_key_for_node(key, node))
 }
 
 /// Returns the next message; short messages have priority.

@@ -110,7 +110,7 @@ impl AgentView {
             ..Default::default()
         };
         let pods = self.pods.update(state, node, &mut head);
-        let pullers = self.pullers(state);
+        let pullers = self.accounts_with_pull_secrets(state);
         if complete || pullers != self.pullers {
             self.pullers = pullers;
             head.pullers_changed = true;
@@ -123,13 +123,11 @@ impl AgentView {
                 _ => head.removed_config_maps.push(key),
             }
         }
-        if self
-            .peers
-            .as_ref()
-            .is_none_or(|known| !Arc::ptr_eq(known, peers) && others(known, node).ne(others(peers, node)))
-        {
+        if self.peers.as_ref().is_none_or(|known| {
+            !Arc::ptr_eq(known, peers) && other_peers(known, node).ne(other_peers(peers, node))
+        }) {
             head.peers_changed = true;
-            head.peers = others(peers, node).cloned().collect();
+            head.peers = other_peers(peers, node).cloned().collect();
         }
         self.peers = Some(peers.clone());
         let has_changes = complete
@@ -145,7 +143,7 @@ impl AgentView {
     }
 
     /// Returns the pods' ServiceAccounts that have image pull Secrets.
-    fn pullers(&self, state: &State) -> Vec<Puller> {
+    fn accounts_with_pull_secrets(&self, state: &State) -> Vec<Puller> {
         let named = self.pods.used();
         let accounts: BTreeSet<&ObjectRef> =
             named.filter(|(kind, _)| *kind == Kind::ServiceAccount).collect();
@@ -202,7 +200,7 @@ impl AgentView {
     }
 }
 
-fn others<'a>(peers: &'a Peers, node: &'a str) -> impl Iterator<Item = &'a Peer> {
+fn other_peers<'a>(peers: &'a Peers, node: &'a str) -> impl Iterator<Item = &'a Peer> {
     peers.values().filter(move |peer| peer.name != node)
 }
 

@@ -58,7 +58,7 @@ impl Inner {
         *self.reached.entry(entry.reached).or_default() += 1;
         let older = self.open.insert(node.to_owned(), entry);
         match &older {
-            Some(older) => self.forget(older.reached),
+            Some(older) => self.uncount_revision(older.reached),
             None => self.version += 1,
         }
         older
@@ -66,12 +66,12 @@ impl Inner {
 
     fn remove(&mut self, node: &str) -> Option<SessionEntry> {
         let entry = self.open.remove(node)?;
-        self.forget(entry.reached);
+        self.uncount_revision(entry.reached);
         self.version += 1;
         Some(entry)
     }
 
-    fn forget(&mut self, revision: u64) {
+    fn uncount_revision(&mut self, revision: u64) {
         if let Some(count) = self.reached.get_mut(&revision) {
             *count -= 1;
             if *count == 0 {
@@ -108,7 +108,7 @@ pub(super) struct Inbox {
 impl Inbox {
     /// Records that the agent has applied this revision.
     pub(super) fn record_applied_revision(&self, revision: u64) {
-        self.place.reached(revision);
+        self.place.set_applied_revision(revision);
     }
 
     /// Records the node's wall clock from a heartbeat.
@@ -334,14 +334,14 @@ impl Registration {
         }
     }
 
-    fn reached(&self, revision: u64) {
+    fn set_applied_revision(&self, revision: u64) {
         let mut inner = self.sessions.inner();
         let entry = inner.open.get_mut(&self.node);
         let Some(entry) = entry.filter(|entry| entry.number == self.number) else {
             return; // replaced by a newer session
         };
         let before = std::mem::replace(&mut entry.reached, revision);
-        inner.forget(before);
+        inner.uncount_revision(before);
         *inner.reached.entry(revision).or_default() += 1;
         self.sessions.moved.notify_one();
     }

@@ -24,7 +24,7 @@ const FAULTS: [InjectFault; 20] = [
     Scenario::crash_one_member,
     Scenario::crash_many_members,
     Scenario::crash_at_a_write,
-    Scenario::crash_amid_many_writes,
+    Scenario::crash_during_write_burst,
     Scenario::fail_a_write,
     Scenario::fill_a_disk,
     Scenario::slow_a_disk,
@@ -127,7 +127,7 @@ impl Scenario {
 
     /// Slows a log's disk, and crashes it during the next burst of operations, which is a segment roll or removal. Those operations are
     /// rare, so a crash at a random operation seldom hits them.
-    pub(super) fn crash_amid_many_writes(&mut self) {
+    pub(super) fn crash_during_write_burst(&mut self) {
         let (id, steps) = (self.any_member(), 5 + self.random.below(4));
         let slow = self.random.millis(100, 400);
         let Some(machine) = self.machines.get(&id).filter(|machine| machine.is_running()) else {

@@ -107,7 +107,7 @@ pub(super) async fn run_scenario(seed: u64, authority: Arc<Authority>) -> Scenar
 }
 
 /// Cuts the leader's inbound links, and returns the time until another member gets a write acknowledged.
-pub(super) async fn measure_deaf_leader_failover(
+pub(super) async fn measure_failover_after_inbound_cut(
     seed: u64,
     authority: Arc<Authority>,
 ) -> Result<Duration, String> {
@@ -332,7 +332,7 @@ impl Scenario {
         }
         // A scenario has few segment rolls, so this fault must be armed early.
         if self.random.below(3) == 0 {
-            self.crash_amid_many_writes();
+            self.crash_during_write_burst();
         }
         while Instant::now() < until {
             let next = (Instant::now() + self.random.millis(50, 2500)).min(until);

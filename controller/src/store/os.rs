@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_process_is_kept_out() {
+    fn locked_directory_cannot_be_opened_again() {
         let dir = tempfile::tempdir().unwrap();
         let first = OsDir::open(dir.path()).unwrap();
         let refused = OsDir::open(dir.path()).unwrap_err();

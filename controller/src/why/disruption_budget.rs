@@ -19,7 +19,7 @@ impl Diagnoser<'_> {
         let Some(blocked) = self.state.budget_blocker(budget) else {
             return Vec::new();
         };
-        let message = format!("no pod may be evicted: {}", blocked.blocked_message);
+        let message = format!("no pod may be evicted: {}", blocked.message);
         if blocked.is_permanent {
             let hint = "change the budget or the number of replicas: `ctl drain` fails as long as such a pod is on the node";
             return vec![cause(Severity::Error, &subject, "NeverMet", message).hint(hint)];

@@ -1,7 +1,7 @@
 //! Diagnoses an Ingress: its class, the nodes that serve it, its backends and its certificates.
 
 use model::kinds::ingress::{
-    TLS_SECRET, backends, certificates, format_addresses, host_matches, is_served_by_others,
+    TLS_SECRET, backends, certificates, format_addresses, host_matches, is_served_by_third_party,
 };
 use model::kinds::service::EXTERNAL_NAME;
 use model::{Kind, object};
@@ -21,7 +21,7 @@ impl Diagnoser<'_> {
         let (Some(spec), subject) = (&ingress.spec, format!("ingress/{}", meta.name)) else {
             return Vec::new();
         };
-        if is_served_by_others(ingress) {
+        if is_served_by_third_party(ingress) {
             return Vec::new(); // another ingress controller is responsible
         }
         if let Err(why) = self.state.check_ingress_served(ingress) {
@@ -62,7 +62,7 @@ impl Diagnoser<'_> {
         };
         let spec = service.spec.clone().unwrap_or_default();
         if spec.r#type == EXTERNAL_NAME {
-            return self.external_backend(subject, namespace, backend, &spec);
+            return self.diagnose_external_backend(subject, namespace, backend, &spec);
         }
         let wanted = backend.port.clone().unwrap_or_default();
         let is_it = |port: &&ServicePort| match wanted.name.as_str() {

@@ -11,7 +11,7 @@ use super::{Cause, Diagnoser, Severity, cause};
 impl Diagnoser<'_> {
     /// Returns the problems that are visible in the cluster's state. External names are resolved by the nodes, which report failures as
     /// events.
-    pub(super) fn external_backend(
+    pub(super) fn diagnose_external_backend(
         &self,
         subject: &str,
         namespace: &str,

@@ -27,13 +27,16 @@ impl Diagnoser<'_> {
 
         let mut causes = self.terminating_pod(pod);
         if !bound && !ended && meta.deletion_timestamp.is_none() {
-            causes.extend(self.unscheduled(&subject, pod, status));
+            causes.extend(self.diagnose_unscheduled_pod(&subject, pod, status));
             return causes;
         }
         let node = pod.spec.as_ref().map_or("", |spec| spec.node_name.as_str());
         if !ended {
             causes.extend(self.node_problems(node));
-            causes.extend(self.cannot_move(pod).or_else(|| self.may_still_run(pod)));
+            causes.extend(
+                self.diagnose_volumes_on_lost_node(pod)
+                    .or_else(|| self.diagnose_stateful_pod_on_lost_node(pod)),
+            );
         }
         if let Some(isolated) = condition(&status.conditions, "Isolated").filter(|it| it.status == "False") {
             causes.push(
@@ -144,7 +147,7 @@ impl Diagnoser<'_> {
         vec![if late { found.hint(hint) } else { found }]
     }
 
-    fn unscheduled(&self, subject: &str, pod: &Pod, status: &PodStatus) -> Vec<Cause> {
+    fn diagnose_unscheduled_pod(&self, subject: &str, pod: &Pod, status: &PodStatus) -> Vec<Cause> {
         let meta = pod.metadata.clone().unwrap_or_default();
         let key = object::make_key(Kind::Pod, &meta.namespace, &meta.name);
         let reasons = scheduler::explain(self.state, &key);
@@ -157,7 +160,7 @@ impl Diagnoser<'_> {
             non_empty_or(&reported.message, "no node fits")
         });
         if !status.nominated_node_name.is_empty() {
-            return vec![self.preempting(subject, pod, &status.nominated_node_name)];
+            return vec![self.preemption_cause(subject, pod, &status.nominated_node_name)];
         }
         let mut causes = vec![cause(Severity::Error, subject, "Unschedulable", summary)];
         for reason in &reasons {
@@ -175,7 +178,7 @@ impl Diagnoser<'_> {
     }
 
     /// Names the pods that are being preempted for this pod.
-    fn preempting(&self, subject: &str, pod: &Pod, node: &str) -> Cause {
+    fn preemption_cause(&self, subject: &str, pod: &Pod, node: &str) -> Cause {
         let meta = pod.metadata.clone().unwrap_or_default();
         let own = format!("{}/{} ", meta.namespace, meta.name);
         let ends_for_it = |other: &Pod| {

@@ -101,7 +101,7 @@ impl Diagnoser<'_> {
     }
 
     /// Reports a StatefulSet's pod on a lost node. It is not replaced, because the original may still be running.
-    pub(super) fn may_still_run(&self, pod: &Pod) -> Option<Cause> {
+    pub(super) fn diagnose_stateful_pod_on_lost_node(&self, pod: &Pod) -> Option<Cause> {
         let meta = pod.metadata.as_ref()?;
         let mut managers = meta
             .owner_references

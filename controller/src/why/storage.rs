@@ -26,8 +26,8 @@ impl Diagnoser<'_> {
                 "it is deleted with its data once these pods no longer use it: {}",
                 format_names(&pods)
             );
-            let told = cause(Severity::Waiting, &subject, "InUse", message);
-            return vec![told.hint("delete the workload that owns these pods, or scale it to 0")];
+            let reported = cause(Severity::Waiting, &subject, "InUse", message);
+            return vec![reported.hint("delete the workload that owns these pods, or scale it to 0")];
         }
         if claim.status.as_ref().is_some_and(|status| status.phase == BOUND) {
             let volume = claim.spec.as_ref().map_or("", |spec| &spec.volume_name);
@@ -53,7 +53,7 @@ impl Diagnoser<'_> {
     }
 
     /// Reports a pod whose volumes are on its lost node. It cannot be rescheduled, even if the node is deleted.
-    pub(super) fn cannot_move(&self, pod: &Pod) -> Option<Cause> {
+    pub(super) fn diagnose_volumes_on_lost_node(&self, pod: &Pod) -> Option<Cause> {
         let (meta, spec) = (pod.metadata.as_ref()?, pod.spec.as_ref()?);
         let node = spec.node_name.as_str();
         let lost = self.state.get(&object::make_key(Kind::Node, "", node))?;
@@ -191,22 +191,23 @@ impl Diagnoser<'_> {
 
     /// Data on a node that has no PersistentVolume, for example after a restore. The data stays until a user removes it.
     pub(super) fn orphaned_volumes(&self, node: &Node) -> Option<Cause> {
-        let told = node.status.iter().flat_map(|status| &status.volumes);
-        let left = told.filter(|told| !told.removed && self.state.key_by_uid(&told.uid).is_none());
+        let reported = node.status.iter().flat_map(|status| &status.volumes);
+        let left =
+            reported.filter(|reported| !reported.removed && self.state.key_by_uid(&reported.uid).is_none());
         let left: Vec<String> = left
-            .map(|told| match told.claim.as_str() {
-                "" => provisioned_path(&told.uid),
+            .map(|reported| match reported.claim.as_str() {
+                "" => provisioned_path(&reported.uid),
                 claim => format!(
                     "{} (a new claim {claim} is reattached to it)",
-                    provisioned_path(&told.uid)
+                    provisioned_path(&reported.uid)
                 ),
             })
             .collect();
         let name = node.metadata.as_ref().map_or("", |meta| &meta.name);
         let message = format!("it has data without a PersistentVolume: {}", format_names(&left));
-        let told = cause(Severity::Info, &format!("node/{name}"), "VolumesLeft", message);
+        let reported = cause(Severity::Info, &format!("node/{name}"), "VolumesLeft", message);
         let hint = "they are below the agent's data directory: remove them if they are no longer needed";
-        (!left.is_empty()).then(|| told.hint(hint))
+        (!left.is_empty()).then(|| reported.hint(hint))
     }
 
     /// Reports the node that has a volume's data, and whether that node is available.
@@ -243,8 +244,8 @@ impl Diagnoser<'_> {
             false => ", in a directory that Bulkhead did not create",
         };
         let uid = volume.metadata.as_ref().map_or("", |meta| &meta.uid);
-        let told = status.and_then(|status| status.volumes.iter().find(|one| one.uid == uid));
-        let used = told.map(|told| told.used).filter(|used| *used > 0);
+        let reported = status.and_then(|status| status.volumes.iter().find(|one| one.uid == uid));
+        let used = reported.map(|reported| reported.used).filter(|used| *used > 0);
         let requested_size = size.map_or("", |size| &size.text);
         let wanted = size
             .and_then(|size| quantity::from_proto(size).ok())
@@ -254,11 +255,11 @@ impl Diagnoser<'_> {
             |used| format!("about {} are used of {requested_size}", format_bytes(used)),
         );
         // Nodes do not report on volumes that Bulkhead did not provision.
-        let kept = match told {
-            Some(told) if told.held && volume.status.as_ref().is_some_and(|status| status.image) => {
+        let kept = match reported {
+            Some(reported) if reported.held && volume.status.as_ref().is_some_and(|status| status.image) => {
                 "; its size is enforced (image)"
             }
-            Some(told) if told.held => "; its size is enforced (quota)",
+            Some(reported) if reported.held => "; its size is enforced (quota)",
             Some(_) => "; its size is measured, not enforced",
             None => "",
         };

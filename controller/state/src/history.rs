@@ -128,7 +128,9 @@ impl History {
         applied: Option<AppliedConfigs>,
         change: &ChangeInfo<'_>,
     ) {
-        let form = |record: &Record| -> Box<[u8]> { form(record.object(key)).encode_to_vec().into() };
+        let form = |record: &Record| -> Box<[u8]> {
+            without_system_fields(record.object(key)).encode_to_vec().into()
+        };
         let new = after.as_ref().map(form);
         let last = self
             .by_key
@@ -356,7 +358,7 @@ impl fmt::Debug for History {
 }
 
 /// Returns an object without the fields that the cluster sets.
-fn form(mut form: Object) -> Object {
+fn without_system_fields(mut form: Object) -> Object {
     object::clear_status(&mut form);
     let meta = object::meta_mut(&mut form);
     meta.annotations.remove(REVISION_ANNOTATION);

@@ -53,7 +53,7 @@ pub(crate) struct Indices {
     /// CustomResourceDefinitions.
     pub(crate) definitions: Definitions,
     /// The capacity of each node.
-    pub(crate) slots: NodeInfos,
+    pub(crate) node_infos: NodeInfos,
 }
 
 impl Indices {
@@ -71,7 +71,7 @@ impl Indices {
             budgets,
             quotas,
             definitions,
-            slots,
+            node_infos: slots,
         } = self;
         services.update(key, old, new);
         requested_nodes.update(key, old, new);

@@ -74,7 +74,7 @@ pub fn policies_selecting(state: &State, namespace: &str, labels: &BTreeMap<Stri
 }
 
 /// Whether this item key belongs to the pods on `node` that a NetworkPolicy rule selects.
-pub fn is_selected_on(key: &str, node: &str) -> bool {
+pub fn is_selection_key_for_node(key: &str, node: &str) -> bool {
     key.starts_with(policies::SELECTION) && key.rsplit_once('/').is_some_and(|(_, last)| last == node)
 }
 

@@ -169,9 +169,9 @@ pub enum Grant {
     /// The user is an administrator.
     Admin,
     /// A binding grants a role that allows it. Both are formatted as KIND NAME.
-    Bound {
+    UserBinding {
         /// The binding, such as `RoleBinding shop/readers`.
-        binding_parts: String,
+        binding: String,
         /// The role, such as `ClusterRole view`.
         role: String,
     },
@@ -181,8 +181,8 @@ impl std::fmt::Display for Grant {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Grant::Admin => write!(f, "the group {ADMINS} may do everything"),
-            Grant::Bound {
-                binding_parts: binding,
+            Grant::UserBinding {
+                binding: binding,
                 role,
             } => write!(f, "{binding} gives {role}"),
         }
@@ -197,8 +197,8 @@ pub fn authorize(state: &State, who: &RbacUser, access: &Access) -> Option<Grant
     let bound = bindings_for(state, who, binding_namespace(access));
     bound.into_iter().find_map(|bound| {
         let allowed = bound.rules.iter().any(|rule| rule_matches(rule, access));
-        allowed.then(|| Grant::Bound {
-            binding_parts: bound.binding_parts.to_string(),
+        allowed.then(|| Grant::UserBinding {
+            binding: bound.binding.to_string(),
             role: format!("{} {}", bound.role.kind, bound.role.name),
         })
     })
@@ -289,14 +289,14 @@ pub fn effective_rules(state: &State, who: &RbacUser, namespace: &str) -> Vec<Po
 }
 
 /// A binding that applies to a user, with its role's rules.
-struct Bound<'a> {
-    binding_parts: &'a ObjectKey,
+struct UserBinding<'a> {
+    binding: &'a ObjectKey,
     role: &'a RoleRef,
     rules: &'a [PolicyRule],
 }
 
 /// Returns the user's ClusterRoleBindings, then the RoleBindings of the namespace unless it is empty.
-fn bindings_for<'a>(state: &'a State, who: &RbacUser, namespace: &'a str) -> Vec<Bound<'a>> {
+fn bindings_for<'a>(state: &'a State, who: &RbacUser, namespace: &'a str) -> Vec<UserBinding<'a>> {
     let everywhere = state.entries(Kind::ClusterRoleBinding, None, None);
     let there = (!namespace.is_empty()).then(|| state.entries(Kind::RoleBinding, Some(namespace), None));
     let mut bound = Vec::new();
@@ -309,8 +309,8 @@ fn bindings_for<'a>(state: &'a State, who: &RbacUser, namespace: &'a str) -> Vec
             continue;
         }
         if let Some(rules) = resolve_role_rules(state, key.namespace(), role) {
-            bound.push(Bound {
-                binding_parts: key,
+            bound.push(UserBinding {
+                binding: key,
                 role,
                 rules,
             });

@@ -130,19 +130,21 @@ fn snapshot_records(state: State) -> impl Iterator<Item = Part> + Send {
         revocations,
         rotation,
         replies,
-        last_applied: said,
+        last_applied: last_applied,
         history,
         staged_restore: stage,
         ..
     } = state;
     // Iterate key by key, like the objects, so that the unvisited part stays shared with the original.
-    let applied_keys: Vec<ObjectKey> = said.keys().cloned().collect();
-    let said = applied_keys.into_iter().flat_map(move |key| {
-        let all = said.get_decoded(&key).map(|(manager, said)| StoredSaid {
-            key: Some(key.to_proto()),
-            manager: manager.to_owned(),
-            said: Some(said),
-        });
+    let applied_keys: Vec<ObjectKey> = last_applied.keys().cloned().collect();
+    let last_applied = applied_keys.into_iter().flat_map(move |key| {
+        let all = last_applied
+            .get_decoded(&key)
+            .map(|(manager, last_applied)| StoredSaid {
+                key: Some(key.to_proto()),
+                manager: manager.to_owned(),
+                said: Some(last_applied),
+            });
         all.collect::<Vec<_>>()
     });
     let revisions = history.revisions();
@@ -187,7 +189,7 @@ fn snapshot_records(state: State) -> impl Iterator<Item = Part> + Send {
                 .map(|(_, revocation)| Part::Revocation(revocation.as_ref().clone())),
         )
         .chain(rotation.map(|rotation| Part::CaRotation(Arc::unwrap_or_clone(rotation))))
-        .chain(said.map(Part::Said))
+        .chain(last_applied.map(Part::Said))
         .chain(past.map(Part::Past))
         .chain(replies.into_iter().map(Part::Reply))
         .chain(staged.map(Part::Restore))
@@ -305,7 +307,7 @@ impl Decoder {
                 Some(reply) => self.state.replies.push(&request_id, &reply, &[]),
                 None => return inconsistent("a cached reply is empty"),
             },
-            Part::Said(said) => self.load_last_applied(&said)?,
+            Part::Said(last_applied) => self.load_last_applied(&last_applied)?,
             Part::Past(past) => {
                 if past.revision > self.state.revision || !self.state.history.load_entry(&past) {
                     return inconsistent("a history entry is out of order");
@@ -369,10 +371,11 @@ impl Decoder {
 
     fn load_last_applied(&mut self, stored: &StoredSaid) -> Result<(), DecodeError> {
         let key = stored.key.as_ref().and_then(ObjectKey::from_proto);
-        let (Some(key), Some(said)) = (key, &stored.said) else {
+        let (Some(key), Some(last_applied)) = (key, &stored.said) else {
             return inconsistent("a last applied configuration has no object");
         };
-        if !self.state.records.contains_key(&key) || !self.state.last_applied.set(&key, &stored.manager, said)
+        if !self.state.records.contains_key(&key)
+            || !self.state.last_applied.set(&key, &stored.manager, last_applied)
         {
             return inconsistent("a last applied configuration has no object, or too many managers");
         }

@@ -51,7 +51,7 @@ pub fn for_applied(state: &State, who: &RbacUser, applied: &[Option<&Object>]) -
         .flatten()
         .copied()
         .filter_map(ObjectKey::from_object);
-    let look = WarningContext {
+    let context = WarningContext {
         state,
         user: who,
         applied_keys: keys.collect(),
@@ -60,7 +60,7 @@ pub fn for_applied(state: &State, who: &RbacUser, applied: &[Option<&Object>]) -
     let objects = applied.iter().enumerate();
     let objects = objects.filter_map(|(item, object)| Some((item, (*object)?)));
     let each = objects.flat_map(|(item, object)| {
-        let warnings = look.warnings_for(object).into_iter();
+        let warnings = context.warnings_for(object).into_iter();
         warnings.map(move |(path, message)| ApplyWarning { item, path, message })
     });
     each.take(WARNINGS_MAX).collect()

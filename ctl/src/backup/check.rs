@@ -123,11 +123,11 @@ fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<(), CheckError> {
 
 /// Checks that the state matches the header.
 fn check_header(start: &BackupStart, state: &State) -> Result<(), CheckError> {
-    let same = |what: &str, said: String, found: String| match said == found {
+    let same = |what: &str, declared: String, found: String| match declared == found {
         true => Ok(()),
         false => Err(CheckError::HeaderMismatch {
             what: what.to_owned(),
-            said,
+            said: declared,
             found,
         }),
     };
@@ -139,9 +139,9 @@ fn check_header(start: &BackupStart, state: &State) -> Result<(), CheckError> {
         state.revision().to_string(),
     )?;
     for kind in Kind::ALL {
-        let said = start.counts.iter().find(|of| of.kind == kind.as_str());
-        let said = said.map_or(0, |of| of.count);
-        same(kind.plural(), said.to_string(), state.count(kind).to_string())?;
+        let declared = start.counts.iter().find(|of| of.kind == kind.as_str());
+        let declared = declared.map_or(0, |of| of.count);
+        same(kind.plural(), declared.to_string(), state.count(kind).to_string())?;
     }
     Ok(())
 }

@@ -341,8 +341,8 @@ impl RemoteContainer<'_> {
                     }
                 }
                 Some(Frame::Stderr(bytes)) => {
-                    let room = STDERR_BYTES_MAX.saturating_sub(stderr.len()).min(bytes.len());
-                    stderr.extend_from_slice(&bytes[..room]);
+                    let remaining = STDERR_BYTES_MAX.saturating_sub(stderr.len()).min(bytes.len());
+                    stderr.extend_from_slice(&bytes[..remaining]);
                 }
                 Some(Frame::End(end)) => ended = Some(end),
                 None => {}
@@ -362,7 +362,10 @@ impl RemoteContainer<'_> {
             return Ok(());
         }
         let PodRef { name, container, .. } = &self.pod;
-        let ExecResult { end, stderr: said } = ended;
+        let ExecResult {
+            end,
+            stderr: stderr_text,
+        } = ended;
         if let (Packer::Tar(why), false) = (&self.packer, end.error.is_empty()) {
             let of = if container.is_empty() {
                 String::new()
@@ -375,11 +378,11 @@ impl RemoteContainer<'_> {
                 end.error
             )));
         }
-        let said = match (said.as_str(), end.error.as_str()) {
+        let stderr_text = match (stderr_text.as_str(), end.error.as_str()) {
             ("", "") => format!("the copy failed with exit code {}", end.exit_code),
-            ("", said) | (said, _) => said.to_owned(),
+            ("", stderr_text) | (stderr_text, _) => stderr_text.to_owned(),
         };
-        Err(CtlError::rejected(format!("pod/{name}:{path}: {said}")))
+        Err(CtlError::rejected(format!("pod/{name}:{path}: {stderr_text}")))
     }
 }
 

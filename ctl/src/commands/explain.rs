@@ -172,7 +172,7 @@ fn push_paragraphs(text: &mut String, about: &[String]) {
 mod tests {
     use super::*;
 
-    fn explained(path: &str, recursive: bool) -> Result<String, String> {
+    fn explain_to_string(path: &str, recursive: bool) -> Result<String, String> {
         let args = ExplainArgs {
             path: Some(path.to_owned()),
             recursive,
@@ -183,12 +183,12 @@ mod tests {
 
     #[test]
     fn field_is_formatted_as_in_kubectl() {
-        let shown = explained("deploy.spec.strategy", false).unwrap();
+        let shown = explain_to_string("deploy.spec.strategy", false).unwrap();
         let expected = "GROUP:      apps\nKIND:       Deployment\nVERSION:    v1\n\nFIELD: strategy <DeploymentStrategy>\n\n\
             DESCRIPTION:\n    How pods of an old template are replaced.\n\nFIELDS:\n  type\t<string>\n  enum: RollingUpdate, Recreate\n";
         assert!(shown.starts_with(expected), "{shown}");
         assert!(shown.lines().all(|line| line.len() <= WIDTH), "{shown}");
-        let leaf = explained("pod.spec.restartPolicy", false).unwrap();
+        let leaf = explain_to_string("pod.spec.restartPolicy", false).unwrap();
         assert!(
             leaf.contains("FIELD: restartPolicy <string>\nENUM:\n    Always\n    OnFailure\n    Never\n"),
             "{leaf}"
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn recursive_lists_nested_fields_with_types() {
-        let shown = explained("pods", true).unwrap();
+        let shown = explain_to_string("pods", true).unwrap();
         for line in [
             "  spec\t<PodSpec> -required-",
             "    containers\t<[]Container> -required-",
@@ -211,12 +211,12 @@ mod tests {
 
     #[test]
     fn unknown_kind_or_field_gets_a_suggestion() {
-        let refused = explained("deployment.spec.stratgy", false).unwrap_err();
+        let refused = explain_to_string("deployment.spec.stratgy", false).unwrap_err();
         assert_eq!(
             refused,
             "Deployment.spec.stratgy: unknown field; did you mean `strategy`?"
         );
-        let refused = explained("deploymnt", false).unwrap_err();
+        let refused = explain_to_string("deploymnt", false).unwrap_err();
         assert!(refused.contains("did you mean"), "{refused}");
     }
 }

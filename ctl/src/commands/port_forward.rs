@@ -344,7 +344,7 @@ mod tests {
     use super::*;
 
     /// Parses a manifest and applies the server's defaults.
-    fn read(text: &str) -> Object {
+    fn parse_manifest(text: &str) -> Object {
         let mut read = model::read::manifests("m.yaml", text.as_bytes()).unwrap();
         let mut object = read.remove(0).object;
         model::default::apply_defaults(&mut object);
@@ -354,7 +354,7 @@ mod tests {
     fn pod() -> Pod {
         let ports = "[{name: http, containerPort: 8080}, {name: dns, containerPort: 53, protocol: UDP}]";
         let containers = format!("[{{name: web, image: i, ports: {ports}}}]");
-        let pod = read(&format!(
+        let pod = parse_manifest(&format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: web}}, spec: {{containers: {containers}}}}}"
         ));
         object::into(pod).unwrap()
@@ -363,7 +363,7 @@ mod tests {
     fn service(address: &str) -> Service {
         let ports =
             "[{name: web, port: 80, targetPort: http, protocol: TCP}, {name: dns, port: 53, protocol: UDP}]";
-        let service = read(&format!(
+        let service = parse_manifest(&format!(
             "{{apiVersion: v1, kind: Service, metadata: {{name: web}}, spec: {{clusterIP: {address}, ports: {ports}}}}}"
         ));
         object::into(service).unwrap()

@@ -147,7 +147,7 @@ fn parse_change(word: &str) -> Result<TaintChange, CtlError> {
 mod tests {
     use super::*;
 
-    fn steps(text: &str) -> Vec<TaintChange> {
+    fn parse_taint_changes(text: &str) -> Vec<TaintChange> {
         let words: Vec<String> = text.split(' ').map(str::to_owned).collect();
         parse_arguments(&words).unwrap().1
     }
@@ -164,7 +164,7 @@ mod tests {
     fn taints_are_added_overwritten_and_removed() {
         let mut node = object::with_key(Kind::Node, "", "n1");
         let mut run = |text: &str, overwrite| {
-            let done = apply_changes(&mut node, &steps(text), overwrite);
+            let done = apply_changes(&mut node, &parse_taint_changes(text), overwrite);
             done.map(|()| formatted_taints(&node))
                 .map_err(|error| error.to_string())
         };

@@ -211,7 +211,7 @@ impl Startup<'_> {
         let (bridge, subnet) = (&self.layout.bridge, self.record.subnet);
         network::add_bridge(bridge, self.host()).await?;
         for number in 1..=self.args.controllers {
-            let ports = [API_PORT, PEER_PORT, KUBE_PORT].map(|first| port(first, number));
+            let ports = [API_PORT, PEER_PORT, KUBE_PORT].map(|first| controller_port(first, number));
             network::check_ports(self.host(), &ports)?;
         }
         if let Some(Addresses { pods, .. }) = before {
@@ -236,10 +236,10 @@ impl Startup<'_> {
     }
 
     fn api_address(&self, number: u32) -> String {
-        format!("{}:{}", self.host(), port(API_PORT, number))
+        format!("{}:{}", self.host(), controller_port(API_PORT, number))
     }
 
-    fn program(&self, name: &str) -> String {
+    fn program_path(&self, name: &str) -> String {
         self.bin.join(name).display().to_string()
     }
 
@@ -262,9 +262,9 @@ impl Startup<'_> {
             text("--address"),
             self.host().to_string(),
             text("--port"),
-            port(API_PORT, number).to_string(),
+            controller_port(API_PORT, number).to_string(),
             text("--peer-port"),
-            port(PEER_PORT, number).to_string(),
+            controller_port(PEER_PORT, number).to_string(),
         ]
     }
 
@@ -276,7 +276,7 @@ impl Startup<'_> {
 
     /// Initializes the cluster with the first controller.
     fn init_first_controller(&self, pods: Ipv4Addr) -> Result<(), CtlError> {
-        let mut init = vec![self.program("bulkhead-controller"), "init".to_owned()];
+        let mut init = vec![self.program_path("bulkhead-controller"), "init".to_owned()];
         init.extend(self.controller_flags(1));
         init.extend(self.directory_flags("controller-1"));
         if std::env::var_os("BULKHEAD_POD_CIDR").is_none() {
@@ -299,7 +299,7 @@ impl Startup<'_> {
 
     fn run_controller(&mut self, number: u32) -> Result<(), CtlError> {
         let name = format!("controller-{number}");
-        let mut command = vec![self.program("bulkhead-controller"), "run".to_owned()];
+        let mut command = vec![self.program_path("bulkhead-controller"), "run".to_owned()];
         command.extend(self.directory_flags(&name));
         command.extend([
             "--run-dir".to_owned(),
@@ -312,7 +312,7 @@ impl Startup<'_> {
         };
         command.extend([
             "--metrics-address".to_owned(),
-            format!("{metrics}:{}", port(METRICS_PORT, number)),
+            format!("{metrics}:{}", controller_port(METRICS_PORT, number)),
         ]);
         command.extend(self.args.controller_arg.iter().cloned());
         self.launch(Process {
@@ -331,7 +331,7 @@ impl Startup<'_> {
     async fn join_controller(&mut self, cluster: &Cluster, number: u32) -> Result<(), CtlError> {
         let name = format!("controller-{number}");
         let token = self.create_join_token(cluster, "member", &name).await?;
-        let mut join = vec![self.program("bulkhead-controller"), "join".to_owned()];
+        let mut join = vec![self.program_path("bulkhead-controller"), "join".to_owned()];
         join.extend([
             "--server".to_owned(),
             self.api_address(1),
@@ -360,7 +360,7 @@ impl Startup<'_> {
         let servers: Vec<String> = (1..=self.args.controllers)
             .map(|number| self.api_address(number))
             .collect();
-        let mut join = vec![self.program("bulkhead-agent"), "join".to_owned()];
+        let mut join = vec![self.program_path("bulkhead-agent"), "join".to_owned()];
         join.extend([
             "--server".to_owned(),
             servers.join(","),
@@ -370,14 +370,14 @@ impl Startup<'_> {
         join.extend(["--name".to_owned(), name.clone()]);
         join.extend(self.directory_flags(&name));
         process::run_to_completion(&join)?;
-        let mut command = vec![self.program("bulkhead-agent"), "run".to_owned()];
+        let mut command = vec![self.program_path("bulkhead-agent"), "run".to_owned()];
         command.extend(self.directory_flags(&name));
         let mut flag = |name: &str, value: String| command.extend([name.to_owned(), value]);
         flag("--run-dir", self.layout.run.join(&name).display().to_string());
         flag("--log-dir", self.layout.log.join(&name).display().to_string());
         flag("--cgroup-parent", self.layout.node_cgroup(&name));
         flag("--node-address", address.to_string());
-        flag("--runtime", self.program("bulkhead-runtime"));
+        flag("--runtime", self.program_path("bulkhead-runtime"));
         command.extend(self.args.agent_arg.iter().cloned());
         self.launch(Process {
             log: self.layout.log.join(format!("{name}.log")),
@@ -512,7 +512,7 @@ async fn has_leader(cluster: &Cluster) -> Result<bool, CtlError> {
     Ok(members.iter().any(|member| member.role == "leader"))
 }
 
-fn port(first: u16, number: u32) -> u16 {
+fn controller_port(first: u16, number: u32) -> u16 {
     first + PORT_STEP * u16::try_from(number - 1).unwrap_or_default()
 }
 

@@ -184,12 +184,12 @@ impl Amount {
 
     /// Returns the amount in thousandths, rounded up.
     pub fn cpu_millis(self) -> i64 {
-        ceil(self.nano, NANO / 1000)
+        div_round_up(self.nano, NANO / 1000)
     }
 
     /// Returns the amount in whole units, rounded up.
     pub fn bytes(self) -> i64 {
-        ceil(self.nano, NANO)
+        div_round_up(self.nano, NANO)
     }
 
     /// Returns the amount in units as a floating-point approximation.
@@ -258,7 +258,7 @@ impl Amount {
     }
 }
 
-fn ceil(nano: i128, step: i128) -> i64 {
+fn div_round_up(nano: i128, step: i128) -> i64 {
     let whole = nano.div_euclid(step) + i128::from(nano.rem_euclid(step) != 0);
     i64::try_from(whole).unwrap_or(if whole < 0 { i64::MIN } else { i64::MAX })
 }

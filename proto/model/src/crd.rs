@@ -248,7 +248,7 @@ impl<'a> Version<'a> {
                 let text = schema.and_then(|schema| schema.open_apiv3_schema.as_ref());
                 let value = text.and_then(|json| serde_json::from_str(&json.text).ok());
                 // Schema errors were already reported when the CRD was written.
-                value.map_or_else(Schema::anything, |value: Value| Schema::parse(&value, "").0)
+                value.map_or_else(Schema::allow_any, |value: Value| Schema::parse(&value, "").0)
             });
             schemas.collect()
         });

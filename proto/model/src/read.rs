@@ -283,7 +283,7 @@ struct Reader<'a> {
     file: &'a str,
     rules: Validation<'a>,
     /// The known custom resource definitions, if any.
-    collect_definitions: Option<&'a Definitions>,
+    definitions: Option<&'a Definitions>,
     errors: ManifestErrors,
     /// If set, objects of unsupported kinds are recorded here and are not errors.
     skipped: Option<ManifestErrors>,
@@ -297,7 +297,7 @@ impl<'a> Reader<'a> {
         Self {
             file,
             rules,
-            collect_definitions: definitions,
+            definitions,
             errors: ManifestErrors::default(),
             skipped: None,
             manifests: Vec::new(),

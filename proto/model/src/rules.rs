@@ -163,7 +163,7 @@ pub struct Cell {
     /// The column heading.
     pub column: &'static str,
     /// Whether the cell appears only with `-o wide`.
-    pub wide: bool,
+    pub wide_cell: bool,
     /// The cell's content.
     pub text: String,
 }
@@ -172,15 +172,15 @@ pub struct Cell {
 pub(crate) fn cell(column: &'static str, text: impl ToString) -> Cell {
     Cell {
         column,
-        wide: false,
+        wide_cell: false,
         text: text.to_string(),
     }
 }
 
 /// A cell that appears only with `-o wide`.
-pub(crate) fn wide(column: &'static str, text: impl ToString) -> Cell {
+pub(crate) fn wide_cell(column: &'static str, text: impl ToString) -> Cell {
     Cell {
-        wide: true,
+        wide_cell: true,
         ..cell(column, text)
     }
 }

@@ -49,7 +49,7 @@ fn classify(c: char) -> Option<Lookalike> {
 }
 
 /// Names the character and its fix: `a no-break space (U+00A0); type a plain one`.
-fn advice(c: char, like: Lookalike) -> String {
+fn describe_lookalike(c: char, like: Lookalike) -> String {
     let (name, instead) = match like {
         Lookalike::Space(name) => (name, "type a plain space".to_owned()),
         Lookalike::Invisible(name) => (name, "remove it".to_owned()),
@@ -79,7 +79,7 @@ pub fn lookalike_hint(message: &str) -> Option<String> {
     Some(format!(
         "`{}` is {}",
         escape_unprintable(&c.to_string()),
-        advice(c, like)
+        describe_lookalike(c, like)
     ))
 }
 
@@ -94,7 +94,11 @@ pub(crate) fn find_syntax_lookalike(text: &str, number: usize) -> Option<(usize,
     let mut near = lines.into_iter().enumerate().rev();
     near.find_map(|(above, line)| {
         let (column, c, like) = lookalike_in_line(line)?;
-        Some((first + above, column, format!("this is {}", advice(c, like))))
+        Some((
+            first + above,
+            column,
+            format!("this is {}", describe_lookalike(c, like)),
+        ))
     })
 }
 

@@ -52,12 +52,12 @@ pub struct Share {
 }
 
 /// The result of a function that runs on another thread.
-pub type Running<T> = Pin<Box<dyn Future<Output = Result<T, JoinError>> + Send>>;
+pub type ThreadFuture<T> = Pin<Box<dyn Future<Output = Result<T, JoinError>> + Send>>;
 
 /// Runs a function on another thread. The simulation substitutes its own implementation.
 pub trait Threads {
     /// Returns the result of `work`, or an error if it panicked.
-    fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Running<T>;
+    fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> ThreadFuture<T>;
 }
 
 impl Quota {
@@ -148,13 +148,13 @@ where
 }
 
 /// Sets the authenticated user of the current request, and the quota that [`reserve`] uses.
-pub fn identify(user: &str, quota: &Quota) {
+pub fn set_request_user(user: &str, quota: &Quota) {
     if let Some(state) = current() {
         state.account.get_or_init(|| (user.to_owned(), quota.clone()));
     }
 }
 
-/// Returns the user of the current request. It is empty before [`identify`].
+/// Returns the user of the current request. It is empty before [`set_request_user`].
 pub fn user() -> String {
     let user = current().and_then(|state| Some(state.account.get()?.0.clone()));
     user.unwrap_or_default()
@@ -247,7 +247,7 @@ where
 pub struct BlockingPool;
 
 impl Threads for BlockingPool {
-    fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Running<T> {
+    fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> ThreadFuture<T> {
         Box::pin(tokio::task::spawn_blocking(work))
     }
 }
@@ -268,7 +268,7 @@ mod tests {
     ) -> (Result<ThreadId, Code>, Option<Share>) {
         let quota = quota.clone();
         let request = async move {
-            identify(user, &quota);
+            set_request_user(user, &quota);
             reserve(bytes).await.map_err(|status| status.code())?;
             Ok(thread::current().id())
         };

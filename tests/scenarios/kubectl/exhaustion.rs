@@ -55,7 +55,7 @@ fn expensive_requests_stay_below_a_memory_cap_while_another_user_is_served() -> 
         .build()?;
     let outcome = runtime.block_on(async {
         let admin = RestClient::connect(&admin).await?;
-        create_map(&admin, "small", 1000).await?;
+        create_config_map(&admin, "small", 1000).await?;
         let (stop, stopped) = watch::channel(false);
         let steps = async {
             let report = |step: &str| {
@@ -95,7 +95,7 @@ async fn run_second_user(rest: &RestClient, stopped: watch::Receiver<bool>) -> a
         pace.tick().await;
         let (began, name) = (Instant::now(), format!("second-{rounds}"));
         let round = async {
-            create_map(rest, &name, 10).await?;
+            create_config_map(rest, &name, 10).await?;
             let list = format!("{MAPS}?fieldSelector=metadata.name={name}");
             rest.get(&list, JSON).await?.json().await
         };
@@ -109,7 +109,7 @@ async fn run_second_user(rest: &RestClient, stopped: watch::Receiver<bool>) -> a
     Ok(())
 }
 
-async fn create_map(rest: &RestClient, name: &str, bytes: usize) -> anyhow::Result<()> {
+async fn create_config_map(rest: &RestClient, name: &str, bytes: usize) -> anyhow::Result<()> {
     let map = json!({ "metadata": { "name": name }, "data": { "a": "x".repeat(bytes) } });
     let response = rest.post(MAPS, &map).await?;
     ensure!(response.code == 201, "{name}: {}", response.json().await?);
@@ -264,7 +264,7 @@ async fn check_expensive_grpc_messages(access: &Access) -> anyhow::Result<()> {
 /// Opens watches at both APIs, and sends writes that have large responses. The client reads none of the responses.
 async fn check_unread_responses(access: &Access, admin: &RestClient) -> anyhow::Result<()> {
     for number in 0..LARGE_MAPS {
-        create_map(admin, &format!("large-{number}"), LARGE_BYTES).await?;
+        create_config_map(admin, &format!("large-{number}"), LARGE_BYTES).await?;
     }
     let (rest, mut unread) = (RestClient::connect(access).await?, JoinSet::new());
     let (path, watch) = (format!("{MAPS}?watch=true"), grpc_frame(&field(1, b"ConfigMap")));

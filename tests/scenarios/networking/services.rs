@@ -343,7 +343,7 @@ fn dns_processes(cluster: &Cluster, node: &str) -> Vec<i32> {
 }
 
 /// Answers every A query with 192.0.2.7, inside the network namespace of `pid`, at the address that /etc/resolv.conf names first.
-fn start_upstream(pid: i32) {
+fn start_upstream_dns(pid: i32) {
     let file = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let mut servers = file
         .lines()
@@ -383,7 +383,7 @@ fn pods_keep_dns_while_the_agent_is_down_and_one_process_serves_it() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    start_upstream(cluster.process("node-1").pid);
+    start_upstream_dns(cluster.process("node-1").pid);
     cluster.apply(&DNS_CLIENT.replace("asker:1", "hello:1"));
     let container = cluster.container_pids(&cluster.wait_ready("asker"))[0].to_string();
     let limit = Duration::from_secs(30);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::string_at;
-use tests::registry::{self, Layout, Registry, succeed as run};
+use tests::registry::{self, Layout, Registry, run_successfully as run};
 use tests::{Cluster, ImageRoot, PowerCut, SmallDisk, can_run, wait_for};
 
 const TOOLS: &[&str] = &[

@@ -171,7 +171,7 @@ async fn header_flood(access: Access) -> usize {
 }
 
 /// Announces a message of 1 GiB and returns the number of bytes that the controller accepts.
-async fn endless_message(access: Access) -> u64 {
+async fn send_endless_message(access: Access) -> u64 {
     let requests = connect_h2(&access).await.expect("a session");
     let mut requests = requests.ready().await.expect("a session");
     let (response, mut stream) = requests
@@ -295,7 +295,7 @@ async fn write(access: &Access, name: &str, bytes: usize) {
 }
 
 /// Opens 10,000 watches of one kind, and returns the number that receive a change.
-async fn many_watches(access: Access) -> usize {
+async fn count_notified_watches(access: Access) -> usize {
     let mut open = open_watches(&access, 10_000).await;
     write(&access, "seen-by-all", 100).await;
     let mut seen = 0;
@@ -317,7 +317,7 @@ async fn many_watches(access: Access) -> usize {
 }
 
 /// Writes 80 MiB while 400 watches are never read.
-async fn slow_watches(access: Access) {
+async fn write_with_unread_watches(access: Access) {
     let open = open_watches(&access, 400).await;
     for number in 0..400 {
         write(&access, &format!("large-{number}"), 200 << 10).await;
@@ -339,7 +339,7 @@ fn abusive_grpc_client_does_not_starve_other_clients() {
     assert!(ended > 0, "no connection was closed for its resets");
     let refused = target.run_while_serving("header flood", header_flood(access()));
     assert_eq!(refused, 50, "requests with 800 KiB of headers were accepted");
-    let sent = target.run_while_serving("a message of 1 GiB", endless_message(access()));
+    let sent = target.run_while_serving("a message of 1 GiB", send_endless_message(access()));
     assert!(sent < 64 << 20, "{sent} bytes were accepted");
     let kept = target.run_then_check("idle connections", open_idle_connections(access(), true, 5_000));
     assert!(kept < 1_100, "{kept} idle connections of one caller are kept");
@@ -356,9 +356,12 @@ fn many_and_slow_watches_use_bounded_memory() {
         return;
     }
     let target = Target::new();
-    let seen = target.run_while_serving("10,000 watches", many_watches(target.access.clone()));
+    let seen = target.run_while_serving("10,000 watches", count_notified_watches(target.access.clone()));
     assert_eq!(seen, 10_000);
-    target.run_while_serving("readers that do not read", slow_watches(target.access.clone()));
+    target.run_while_serving(
+        "readers that do not read",
+        write_with_unread_watches(target.access.clone()),
+    );
     wait_for("the last write to be listed", TIMEOUT, || {
         let text = target.cluster.ctl_ok(&["get", "configmaps"]);
         text.contains("large-399").then_some(())

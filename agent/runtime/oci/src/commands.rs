@@ -139,7 +139,7 @@ fn print_json(value: &serde_json::Value) {
     println!("{value:#}");
 }
 
-fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
+fn step_error(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
     move |source| OciError::Step { action, source }
 }
 
@@ -151,7 +151,10 @@ fn select_stdio(
     arguments: &Arguments,
 ) -> Result<(Stdio, Option<Console>), OciError> {
     match (terminal, arguments.non_empty_value("console-socket")) {
-        (false, None) => Ok((Stdio::inherit().map_err(step("copy the standard streams"))?, None)),
+        (false, None) => Ok((
+            Stdio::inherit().map_err(step_error("copy the standard streams"))?,
+            None,
+        )),
         (false, Some(_)) => Err(invalid(
             "cannot use console socket if the process has no terminal",
         )),
@@ -159,7 +162,7 @@ fn select_stdio(
             "cannot allocate tty if the runtime will detach without setting console socket",
         )),
         (true, None) => {
-            let (console, socket) = Console::pair().map_err(step("create a socket pair"))?;
+            let (console, socket) = Console::pair().map_err(step_error("create a socket pair"))?;
             let size = Console::size();
             // As in runc.
             let stdio = Stdio::Terminal {
@@ -229,11 +232,11 @@ pub(super) fn reserve_passed_fds(arguments: &Arguments) -> Result<Vec<OwnedFd>, 
     if end >= PASSED_FDS_MAX {
         return Err(invalid(format!("{} descriptors are too many to pass", end - 3)));
     }
-    let null = File::open("/dev/null").map_err(step("open /dev/null"))?;
+    let null = File::open("/dev/null").map_err(step_error("open /dev/null"))?;
     let mut next = OwnedFd::from(null);
     // Each duplicate takes the lowest free number.
     while (next.as_raw_fd() as u32) < end {
-        let above = sys::fd::dup_above(next.as_fd(), 3).map_err(step("reserve a descriptor number"))?;
+        let above = sys::fd::dup_above(next.as_fd(), 3).map_err(step_error("reserve a descriptor number"))?;
         fillers.push(std::mem::replace(&mut next, above));
     }
     Ok(fillers)
@@ -284,7 +287,7 @@ fn protect_binary(config: &Spec) -> Result<(), OciError> {
     if namespaces.is_some_and(|list| list.iter().any(own)) && !has_root {
         return Ok(());
     }
-    runtime::binary::protect().map_err(step("run from a read-only mount"))
+    runtime::binary::protect().map_err(step_error("run from a read-only mount"))
 }
 
 /// Like `protect_binary`, for a container without a user namespace. It runs before the full parse, which a re-execution would repeat.
@@ -292,7 +295,7 @@ fn protect_binary_before_parse(config: &[u8]) -> Result<(), OciError> {
     if requests_user_namespace(config) {
         return Ok(());
     }
-    runtime::binary::protect().map_err(step("run from a read-only mount"))
+    runtime::binary::protect().map_err(step_error("run from a read-only mount"))
 }
 
 /// Opens and locks a container, for subcommands that change it.

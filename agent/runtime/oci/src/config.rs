@@ -66,7 +66,7 @@ pub(super) fn parse<T: DeserializeOwned>(
         Err(error) => error,
     };
     // If the repair does not help, report the first error, which identifies the field.
-    let Ok(UniqueKeyValue(mut value)) = serde_json::from_slice(text) else {
+    let Ok(JsonWithUniqueKeys(mut value)) = serde_json::from_slice(text) else {
         return Err(malformed(first));
     };
     let mut unknown = Vec::new();
@@ -85,11 +85,13 @@ pub(super) fn parse<T: DeserializeOwned>(
 }
 
 /// A JSON value that rejects duplicate object keys (runtime-spec 1.2, glossary.md, JSON). A plain `Value` would keep the last.
-struct UniqueKeyValue(Value);
+struct JsonWithUniqueKeys(Value);
 
-impl<'de> Deserialize<'de> for UniqueKeyValue {
+impl<'de> Deserialize<'de> for JsonWithUniqueKeys {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(UniqueKeyVisitor).map(UniqueKeyValue)
+        deserializer
+            .deserialize_any(UniqueKeyVisitor)
+            .map(JsonWithUniqueKeys)
     }
 }
 
@@ -128,7 +130,7 @@ impl<'de> Visitor<'de> for UniqueKeyVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
-        while let Some(UniqueKeyValue(item)) = items.next_element()? {
+        while let Some(JsonWithUniqueKeys(item)) = items.next_element()? {
             list.push(item);
         }
         Ok(Value::Array(list))
@@ -136,7 +138,7 @@ impl<'de> Visitor<'de> for UniqueKeyVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
-        while let Some((name, UniqueKeyValue(value))) = entries.next_entry::<String, _>()? {
+        while let Some((name, JsonWithUniqueKeys(value))) = entries.next_entry::<String, _>()? {
             if map.insert(name, value).is_some() {
                 return Err(A::Error::custom("duplicate object key"));
             }

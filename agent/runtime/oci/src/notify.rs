@@ -32,7 +32,7 @@ const BATCH_MAX: usize = 16;
 /// Send timeout, in case the manager's queue is full.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
+fn step_error(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
     move |source| OciError::Step { action, source }
 }
 
@@ -224,7 +224,7 @@ impl ReadinessSocket {
 
     /// Waits until the program is ready or its process `pid` has exited.
     pub(super) fn wait(self, process: BorrowedFd<'_>, pid: i32) -> Result<(), OciError> {
-        let fail = || step("wait for the container's readiness");
+        let fail = || step_error("wait for the container's readiness");
         loop {
             let mut polled = [
                 PollFd::new(self.socket.as_fd(), PollFlags::POLLIN),

@@ -68,7 +68,7 @@ pub(super) fn systemd_session_directory() -> Result<Option<PathBuf>, OciError> {
     Ok(configured.map(PathBuf::from))
 }
 
-fn step(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
+fn step_error(action: &'static str) -> impl FnOnce(io::Error) -> OciError {
     move |source| OciError::Step { action, source }
 }
 
@@ -124,10 +124,10 @@ pub(super) fn enter_user_namespace(config: &Spec) -> Result<Option<Spec>, OciErr
         to_id_maps(linux.gid_mappings().as_ref()),
     );
     create_user_namespace(&uids, &gids)?;
-    process::unshare(libc::CLONE_NEWNS).map_err(step("create a mount namespace"))?;
+    process::unshare(libc::CLONE_NEWNS).map_err(step_error("create a mount namespace"))?;
     // The host's unmounts still propagate in, but no mount propagates to the host.
     mount::mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
-        .map_err(step("disable mount propagation to the host"))?;
+        .map_err(step_error("disable mount propagation to the host"))?;
     linux
         .set_namespaces(Some(namespaces))
         .set_uid_mappings(None)
@@ -147,7 +147,7 @@ fn create_user_namespace(uids: &[IdMap], gids: &[IdMap]) -> Result<(), OciError>
     for (program, maps, _) in wanted.into_iter().filter(|(_, _, own)| !own) {
         helpers.push(IdMapHelper::start(program, maps)?);
     }
-    process::unshare(libc::CLONE_NEWUSER).map_err(step(
+    process::unshare(libc::CLONE_NEWUSER).map_err(step_error(
         "create a user namespace (sysctl user.max_user_namespaces or a policy may forbid it)",
     ))?;
     let write = |file: &str, text: &str| {
@@ -206,8 +206,8 @@ impl IdMapHelper {
         }
         let (words, environment) = (CStrings::new(words), CStrings::new(Vec::new()));
         let file = path::open(path::cwd(), &name, libc::O_PATH, 0, path::Resolve::Unrestricted)
-            .map_err(step("open newuidmap or newgidmap"))?;
-        let (go, wait) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
+            .map_err(step_error("open newuidmap or newgidmap"))?;
+        let (go, wait) = socket::seqpacket_pair().map_err(step_error("create a socket pair"))?;
         let body = || {
             fd::close_inherited(go.as_fd());
             let mut byte = [0];
@@ -222,7 +222,7 @@ impl IdMapHelper {
             exit_signal: libc::SIGCHLD,
             ..CloneArgs::default()
         };
-        let pid = process::spawn(args, body).map_err(step("start a helper process"))?;
+        let pid = process::spawn(args, body).map_err(step_error("start a helper process"))?;
         Ok(IdMapHelper {
             program,
             pid,
@@ -233,8 +233,8 @@ impl IdMapHelper {
     fn finish(self) -> Result<(), OciError> {
         let configured = socket::send(self.start_socket.as_fd(), b"0");
         drop(self.start_socket);
-        let ended = process::wait_pid(self.pid).map_err(step("wait for a helper process"))?;
-        configured.map_err(step("send to a helper process"))?;
+        let ended = process::wait_pid(self.pid).map_err(step_error("wait for a helper process"))?;
+        configured.map_err(step_error("send to a helper process"))?;
         match ended {
             Termination::Exited(0) => Ok(()),
             _ => Err(invalid(format!(

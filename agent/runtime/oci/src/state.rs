@@ -320,7 +320,7 @@ pub(super) fn list_ids(root: &Path) -> Result<Vec<String>, OciError> {
 }
 
 /// Returns the user name of the container's creator, or the UID if it has no name.
-pub(super) fn owner(root: &Path, id: &str) -> Result<String, OciError> {
+pub(super) fn owner_name(root: &Path, id: &str) -> Result<String, OciError> {
     let path = root.join(id);
     let uid = fs::metadata(&path).map_err(file_error("stat", &path))?.uid();
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default(); // without the file, no user has a name

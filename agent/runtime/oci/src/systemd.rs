@@ -48,14 +48,14 @@ pub enum SystemdError {
     #[error("cannot parse systemd's response")]
     Malformed(#[from] MalformedMessage),
     /// systemd returned an error.
-    #[error("systemd rejected {call}: {string_property} ({name})")]
+    #[error("systemd rejected {call}: {message} ({name})")]
     Rejected {
         /// The called method.
         call: &'static str,
         /// Name of the error.
         name: String,
         /// The error message.
-        string_property: String,
+        message: String,
     },
     /// A job did not complete successfully.
     #[error("systemd's job for {unit} finished with result {result:?}; see `systemctl status {unit}`")]

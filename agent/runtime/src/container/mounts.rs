@@ -320,7 +320,7 @@ fn plan_new_filesystem(
         kind: MountKind::New {
             fstype: field_c_string(field, kind)?,
             options: data,
-            attributes: attributes(options),
+            attributes: new_mount_attributes(options),
             propagation: options.propagation.map_or(0, |(flag, _)| flag),
             label: root_label,
         },
@@ -328,7 +328,7 @@ fn plan_new_filesystem(
 }
 
 /// A new mount has no submounts, so recursive attributes apply only to the mount itself.
-fn attributes(options: &MountOptions) -> u64 {
+fn new_mount_attributes(options: &MountOptions) -> u64 {
     options.recursive.set & !options.change.clear | options.change.set
 }
 
@@ -350,7 +350,7 @@ fn plan_overlay(field: &str, mount: &Mount, options: &MountOptions) -> Result<Mo
         kind: MountKind::Overlay {
             source: mount.source().as_deref().map(c_path).transpose()?,
             options: field_c_string(field, &all)?,
-            attributes: attributes(options),
+            attributes: new_mount_attributes(options),
             propagation: options.propagation.map_or(0, |(flag, _)| flag),
         },
     })

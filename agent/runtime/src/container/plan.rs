@@ -216,7 +216,7 @@ pub(super) fn plan(
             .as_ref()
             .and_then(oci_spec::runtime::Root::readonly)
             .unwrap_or(false),
-        propagation: propagation(linux.rootfs_propagation().as_deref())?,
+        propagation: mount_namespace_propagation(linux.rootfs_propagation().as_deref())?,
         root_propagation: root_propagation(linux.rootfs_propagation().as_deref()),
         loopback: own(libc::CLONE_NEWNET),
         hostname: name("hostname", config.hostname())?,
@@ -472,7 +472,7 @@ fn open_namespace(path: &Path) -> Result<OwnedFd, StartError> {
 }
 
 /// Returns the propagation type of the mount namespace until the pivot. It controls whether host mount events still arrive.
-fn propagation(name: Option<&str>) -> Result<u64, StartError> {
+fn mount_namespace_propagation(name: Option<&str>) -> Result<u64, StartError> {
     Ok(match name.unwrap_or_default() {
         "" | "rslave" | "slave" | "shared" | "rshared" => libc::MS_SLAVE,
         "private" | "rprivate" | "unbindable" | "runbindable" => libc::MS_PRIVATE,

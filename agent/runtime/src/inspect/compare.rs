@@ -239,7 +239,7 @@ fn normalize_limit(value: Option<i64>) -> Option<u64> {
 /// The kernel counts memory in pages.
 const PAGE_BYTES: u64 = 4096;
 
-fn pages(value: Option<u64>) -> Option<u64> {
+fn bytes_to_pages(value: Option<u64>) -> Option<u64> {
     value.map(|value| value / PAGE_BYTES)
 }
 
@@ -291,8 +291,8 @@ fn compare_limits(resources: &LinuxResources, observed: &ObservedIsolation, rows
     // v1 soft limits are deprecated (Documentation/admin-guide/cgroup-v1/memory.rst, section 7), and newer kernels accept the
     // value but ignore it. The runtime cannot change that, and a soft limit provides no isolation.
     let has_none = seen.oom_group.is_none() && seen.memory_low.is_none();
-    let is_left = low.is_none() || has_none || pages(low) == pages(seen.memory_low);
-    let same = pages(limit) == pages(seen.memory_max) && is_left;
+    let is_left = low.is_none() || has_none || bytes_to_pages(low) == bytes_to_pages(seen.memory_low);
+    let same = bytes_to_pages(limit) == bytes_to_pages(seen.memory_max) && is_left;
     rows.push(row(
         "memory",
         text(limit, low),

@@ -61,13 +61,13 @@ impl Connection {
     }
 
     /// Returns the number of output bytes not yet sent.
-    pub(super) fn pending(&self) -> usize {
+    pub(super) fn pending_output_bytes(&self) -> usize {
         self.out.len() - self.sent
     }
 
     /// Whether more output may be produced.
     pub(super) fn has_capacity(&self) -> bool {
-        self.pending() < OUT_BYTES_MAX
+        self.pending_output_bytes() < OUT_BYTES_MAX
     }
 
     /// Reads once. Returns false if the peer has disconnected.

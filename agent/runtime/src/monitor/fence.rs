@@ -180,7 +180,7 @@ mod tests {
 
     use super::*;
 
-    fn limit(grace_ms: u64, until: u64) -> FenceDeadline {
+    fn new_fence_deadline(grace_ms: u64, until: u64) -> FenceDeadline {
         FenceDeadline {
             grace_ms,
             until,
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn start_is_forbidden_before_the_first_renewal() {
-        let mut limit = limit(100, 0);
+        let mut limit = new_fence_deadline(100, 0);
         assert!(!limit.may_start(5));
         assert_eq!(limit.next_action(false, 5), FenceAction::Nothing);
         limit.renew(10);
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn expiry_signals_then_kills_after_the_grace_period() {
-        let mut limit = limit(100, 50);
+        let mut limit = new_fence_deadline(100, 50);
         assert_eq!(
             (limit.next_action(true, 49), limit.next_action_at()),
             (FenceAction::Nothing, 50)
@@ -216,13 +216,13 @@ mod tests {
 
     #[test]
     fn suspend_past_the_grace_period_kills_immediately() {
-        let mut limit = limit(100, 50);
+        let mut limit = new_fence_deadline(100, 50);
         assert_eq!(limit.next_action(true, 5000), FenceAction::Kill);
     }
 
     #[test]
     fn late_renewal_allows_restart_but_does_not_cancel_termination() {
-        let mut limit = limit(100, 50);
+        let mut limit = new_fence_deadline(100, 50);
         assert_eq!(limit.next_action(true, 60), FenceAction::End);
         limit.renew(10_000);
         assert!(!limit.may_start(70));
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn renewal_never_shortens_the_deadline() {
-        let mut limit = limit(0, 50);
+        let mut limit = new_fence_deadline(0, 50);
         limit.renew(20);
         assert_eq!(limit.next_action(true, 30), FenceAction::Nothing);
         assert_eq!(limit.next_action(true, 50), FenceAction::Kill, "without grace");
@@ -250,7 +250,7 @@ mod tests {
             grace in 0_u64..200,
             steps in prop::collection::vec((1_u64..150, prop::option::of(0_u64..300), any::<bool>()), 1..60),
         ) {
-            let mut limit = limit(grace, 0);
+            let mut limit = new_fence_deadline(grace, 0);
             let (mut now, mut runs, mut allowed) = (0, false, 0);
             let mut ended_by: Option<u64> = None;
             for (pause, renewed, event) in steps {

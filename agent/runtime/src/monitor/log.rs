@@ -99,7 +99,7 @@ impl LogWriter {
     /// Logs data from a stream. Complete lines are written immediately, and an incomplete line is buffered.
     pub fn write(&mut self, output: Output, bytes: &[u8], now: Timestamp) {
         let mut rest = bytes;
-        let mut pending = std::mem::take(self.pending(output));
+        let mut pending = std::mem::take(self.partial_line_mut(output));
         let mut batch = Batch {
             bytes: Vec::new(),
             lines: 0,
@@ -128,13 +128,13 @@ impl LogWriter {
         if pending.is_empty() && pending.capacity() > IDLE_BYTES_MAX {
             pending = Vec::new();
         }
-        *self.pending(output) = pending;
+        *self.partial_line_mut(output) = pending;
         self.append(batch, now);
     }
 
     /// Writes the buffered incomplete line, marked as partial. Call it when the stream closes.
     pub fn flush(&mut self, output: Output, now: Timestamp) {
-        let pending = std::mem::take(self.pending(output));
+        let pending = std::mem::take(self.partial_line_mut(output));
         if pending.is_empty() {
             return;
         }
@@ -147,7 +147,7 @@ impl LogWriter {
         self.append(batch, now);
     }
 
-    fn pending(&mut self, output: Output) -> &mut Vec<u8> {
+    fn partial_line_mut(&mut self, output: Output) -> &mut Vec<u8> {
         match output {
             Output::Stdout => &mut self.stdout,
             Output::Stderr => &mut self.stderr,

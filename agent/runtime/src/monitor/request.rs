@@ -69,7 +69,7 @@ impl Server {
             return Ok(());
         };
         connection.flush()?;
-        let interest = (readable, connection.pending() > 0);
+        let interest = (readable, connection.pending_output_bytes() > 0);
         if matches!(connection.mode, Mode::Closing) && !interest.1 {
             self.close(key);
             return Ok(());

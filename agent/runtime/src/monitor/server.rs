@@ -75,7 +75,7 @@ pub enum MonitorError {
     },
 }
 
-pub(super) fn step(action: &'static str) -> impl FnOnce(io::Error) -> MonitorError {
+pub(super) fn step_error(action: &'static str) -> impl FnOnce(io::Error) -> MonitorError {
     move |source| MonitorError::Step { action, source }
 }
 
@@ -156,7 +156,7 @@ impl Server {
             }),
             Err(error) => {
                 sandbox.destroy()?;
-                Err(step("open the monitor's socket")(error))
+                Err(step_error("open the monitor's socket")(error))
             }
         }
     }
@@ -174,7 +174,7 @@ impl Server {
             let events = self
                 .poller
                 .wait(self.timeout())
-                .map_err(step("wait for events"))?;
+                .map_err(step_error("wait for events"))?;
             for event in events {
                 self.handle(event);
             }

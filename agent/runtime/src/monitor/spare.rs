@@ -14,7 +14,7 @@ use oci_spec::runtime::Spec;
 
 use super::container::start_options;
 use super::process_title::ProcessTitle;
-use super::server::{MonitorError, step};
+use super::server::{MonitorError, step_error};
 use super::{MonitorProcess, read_spec};
 use crate::sandbox::WarmNamespaces;
 use crate::spec::WarmSpec;
@@ -32,17 +32,17 @@ const HEAP_BYTES: usize = 48 << 10;
 pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), MonitorError> {
     let parent = getppid();
     let spec: WarmSpec = serde_json::from_slice(spec.as_encoded_bytes())
-        .map_err(|error| step("parse the spare's specification")(error.into()))?;
+        .map_err(|error| step_error("parse the spare's specification")(error.into()))?;
     let process = MonitorProcess::new()?;
-    let title = ProcessTitle::find().map_err(step("find the command line"))?;
+    let title = ProcessTitle::find().map_err(step_error("find the command line"))?;
     let warm = WarmNamespaces::create(spec)?;
-    warm_up().map_err(step("prepare the default seccomp filter"))?;
+    warm_up().map_err(step_error("prepare the default seccomp filter"))?;
     prefault_memory();
     let mut name = Vec::new();
     io::stdin()
         .take(NAME_BYTES_MAX as u64)
         .read_to_end(&mut name)
-        .map_err(step("wait for a pod"))?;
+        .map_err(step_error("wait for a pod"))?;
     if name.is_empty() {
         return Ok(());
     }
@@ -53,7 +53,7 @@ pub fn run(program: &OsStr, monitors: &Path, spec: &OsStr) -> Result<(), Monitor
         "--dir".as_ref(),
         directory.as_os_str(),
     ];
-    title.set(&words).map_err(step("change the command line"))?;
+    title.set(&words).map_err(step_error("change the command line"))?;
     // An agent finds starting monitors by their command line. If the parent agent has exited, its successor may have scanned the processes
     // before this command line changed, and would not know this monitor. Exit in that case.
     if getppid() != parent {

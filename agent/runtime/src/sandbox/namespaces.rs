@@ -10,7 +10,7 @@ use sys::{cred, fd, process, socket};
 use super::sysctl::{self, SysctlWrite};
 use super::{
     IdMaps, SandboxError, become_root, c_string, decode_errno, encode_status, open_namespace, send_status,
-    step,
+    step_error,
 };
 use crate::spec::{NamespaceMode, SandboxSpec};
 
@@ -55,8 +55,8 @@ impl PendingNamespaces {
             .map(|name| c_string("hostname", name))
             .transpose()?;
         let sysctls = sysctl::plan_writes(spec, true)?;
-        let proc = crate::container::open_proc().map_err(step("open /proc"))?;
-        let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
+        let proc = crate::container::open_proc().map_err(step_error("open /proc"))?;
+        let (ours, theirs) = socket::seqpacket_pair().map_err(step_error("create a socket pair"))?;
         let ids = spec.users.map(|range| {
             let ids = vec![(0, range.start, range.count)];
             IdMaps {
@@ -95,12 +95,12 @@ impl PendingNamespaces {
             exit_signal: libc::SIGCHLD,
             cgroup: None,
         };
-        let pid = process::spawn(args, body).map_err(step("start a helper process"))?;
+        let pid = process::spawn(args, body).map_err(step_error("start a helper process"))?;
         drop(theirs);
         let started = ids.as_ref().map_or(Ok(()), |ids| {
             ids.write(pid)
                 .and_then(|()| socket::send(ours.as_fd(), b"0"))
-                .map_err(step("write the ID maps of a user namespace"))
+                .map_err(step_error("write the ID maps of a user namespace"))
         });
         Ok(Some(PendingNamespaces {
             pid,
@@ -126,7 +126,7 @@ impl PendingNamespaces {
                 0 => Ok(None),
                 _ => open_namespace(pid, name)
                     .map(Some)
-                    .map_err(step("open the pod's namespaces")),
+                    .map_err(step_error("open the pod's namespaces")),
             };
             Ok(Namespaces {
                 user: open(libc::CLONE_NEWUSER, "user")?,
@@ -137,14 +137,14 @@ impl PendingNamespaces {
         });
         // The helper exits when this socket closes.
         drop(ours);
-        process::wait_pid(pid).map_err(step("wait for a helper process"))?;
+        process::wait_pid(pid).map_err(step_error("wait for a helper process"))?;
         opened
     }
 }
 
 /// Reads the helper's result: an errno, and the 1-based index of the rejected sysctl, if any.
 fn receive_status(ours: &OwnedFd, sysctls: &[SysctlWrite]) -> Result<(), SandboxError> {
-    let failed = step("create the pod's namespaces");
+    let failed = step_error("create the pod's namespaces");
     let mut answer = [0; 8];
     match fd::read(ours.as_fd(), &mut answer) {
         Ok(8) => {}

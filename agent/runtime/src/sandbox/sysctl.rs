@@ -10,7 +10,8 @@ use sys::process::CloneArgs;
 use sys::{fd, path, process, socket};
 
 use super::{
-    Sandbox, SandboxError, c_string, decode_errno, encode_status, join_user_namespace, send_status, step,
+    Sandbox, SandboxError, c_string, decode_errno, encode_status, join_user_namespace, send_status,
+    step_error,
 };
 use crate::spec::SandboxSpec;
 
@@ -122,8 +123,8 @@ pub(super) fn apply_remaining(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(
     if writes.is_empty() {
         return Ok(());
     }
-    let proc = crate::container::open_proc().map_err(step("open /proc"))?;
-    let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
+    let proc = crate::container::open_proc().map_err(step_error("open /proc"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(step_error("create a socket pair"))?;
     let user = sandbox.user();
     let mut done = vec![false; writes.len()];
     let namespaces = [
@@ -169,13 +170,13 @@ pub(super) fn apply_remaining(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(
         exit_signal: libc::SIGCHLD,
         cgroup: None,
     };
-    let pid = process::spawn(args, body).map_err(step("start a helper process"))?;
+    let pid = process::spawn(args, body).map_err(step_error("start a helper process"))?;
     drop(theirs);
     let mut answer = [0; 8];
     let count = fd::read(ours.as_fd(), &mut answer);
-    process::wait_pid(pid).map_err(step("wait for a helper process"))?;
-    if count.map_err(step("set sysctls"))? != answer.len() {
-        return Err(step("set sysctls")(io::ErrorKind::UnexpectedEof.into()));
+    process::wait_pid(pid).map_err(step_error("wait for a helper process"))?;
+    if count.map_err(step_error("set sysctls"))? != answer.len() {
+        return Err(step_error("set sysctls")(io::ErrorKind::UnexpectedEof.into()));
     }
     match decode_errno(answer) {
         0 => Ok(()),
@@ -183,7 +184,7 @@ pub(super) fn apply_remaining(sandbox: &Sandbox, spec: &SandboxSpec) -> Result<(
             let index = u32::from_le_bytes([answer[4], answer[5], answer[6], answer[7]]) as usize;
             Err(match writes.get(index) {
                 Some(one) => one.to_error(errno),
-                None => step("set sysctls")(io::Error::from_raw_os_error(errno)),
+                None => step_error("set sysctls")(io::Error::from_raw_os_error(errno)),
             })
         }
     }

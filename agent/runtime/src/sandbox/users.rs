@@ -8,12 +8,12 @@ use nix::libc;
 use sys::process::CloneArgs;
 use sys::{fd, process, socket};
 
-use super::{SandboxError, open_namespace, step};
+use super::{SandboxError, open_namespace, step_error};
 
 /// Returns the host UID and GID of a user namespace's root, or of the first mapped ID if root is unmapped. A child joins the
 /// namespace so that the maps can be read.
 pub(crate) fn root_host_ids(users: &OwnedFd) -> Result<(u32, u32), SandboxError> {
-    let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(step_error("create a socket pair"))?;
     let body = || {
         fd::close_inherited(ours.as_fd());
         let mut byte = [0];
@@ -26,22 +26,23 @@ pub(crate) fn root_host_ids(users: &OwnedFd) -> Result<(u32, u32), SandboxError>
         exit_signal: libc::SIGCHLD,
         cgroup: None,
     };
-    let pid = process::spawn(args, body).map_err(step("join a user namespace"))?;
+    let pid = process::spawn(args, body).map_err(step_error("join a user namespace"))?;
     drop(theirs);
     let mut byte = [0];
     let result = match fd::read(ours.as_fd(), &mut byte) {
-        Ok(1) => first_id(pid, "uid_map").and_then(|uid| Ok((uid, first_id(pid, "gid_map")?))),
+        Ok(1) => read_root_or_first_host_id(pid, "uid_map")
+            .and_then(|uid| Ok((uid, read_root_or_first_host_id(pid, "gid_map")?))),
         Ok(_) => Err(io::Error::from_raw_os_error(libc::EPERM)),
         Err(error) => Err(error),
     };
     drop(ours);
-    process::wait_pid(pid).map_err(step("wait for a helper process"))?;
-    result.map_err(step("find root of a user namespace"))
+    process::wait_pid(pid).map_err(step_error("wait for a helper process"))?;
+    result.map_err(step_error("find root of a user namespace"))
 }
 
 /// Returns the host ID for ID 0, or else for the first mapped ID (user_namespaces(7): each line is first inside ID, first outside
 /// ID, count).
-fn first_id(pid: i32, map: &str) -> io::Result<u32> {
+fn read_root_or_first_host_id(pid: i32, map: &str) -> io::Result<u32> {
     let text = fs::read_to_string(format!("/proc/{pid}/{map}"))?;
     let maps = || {
         text.lines().filter_map(|line| {
@@ -78,7 +79,7 @@ impl IdMaps {
 
 /// Creates a user namespace with these ID maps.
 pub(crate) fn create_user_namespace(maps: &IdMaps) -> Result<OwnedFd, SandboxError> {
-    let (ours, theirs) = socket::seqpacket_pair().map_err(step("create a socket pair"))?;
+    let (ours, theirs) = socket::seqpacket_pair().map_err(step_error("create a socket pair"))?;
     let body = || {
         fd::close_inherited(ours.as_fd());
         let mut byte = [0];
@@ -89,10 +90,10 @@ pub(crate) fn create_user_namespace(maps: &IdMaps) -> Result<OwnedFd, SandboxErr
         exit_signal: libc::SIGCHLD,
         cgroup: None,
     };
-    let pid = process::spawn(args, body).map_err(step("create a user namespace"))?;
+    let pid = process::spawn(args, body).map_err(step_error("create a user namespace"))?;
     drop(theirs);
     let result = maps.write(pid).and_then(|()| open_namespace(pid, "user"));
     drop(ours);
-    process::wait_pid(pid).map_err(step("wait for a helper process"))?;
-    result.map_err(step("write the ID maps of a user namespace"))
+    process::wait_pid(pid).map_err(step_error("wait for a helper process"))?;
+    result.map_err(step_error("write the ID maps of a user namespace"))
 }

@@ -8,7 +8,7 @@ use nix::libc::CLONE_NEWUTS;
 use sys::{cred, process};
 
 use super::namespaces::{Namespaces, PendingNamespaces};
-use super::{SandboxError, c_string, step, sysctl};
+use super::{SandboxError, c_string, step_error, sysctl};
 use crate::container::{precreate_dev, selinux_enabled};
 use crate::spec::{CgroupSpec, NamespaceMode, PidNamespaceMode, SandboxSpec, WarmSpec};
 
@@ -51,13 +51,13 @@ impl WarmNamespaces {
             fence: None,
         };
         super::validate(&placeholder)?;
-        let home = File::open("/proc/self/ns/uts").map_err(step("open the monitor's UTS namespace"))?;
+        let home = File::open("/proc/self/ns/uts").map_err(step_error("open the monitor's UTS namespace"))?;
         let namespaces = PendingNamespaces::start(&placeholder)?
             .map_or(Ok(Namespaces::default()), PendingNamespaces::finish)?;
         // With SELinux, /dev must be created with its container's label, so it cannot be pre-created.
         let dev = (!selinux_enabled()).then(|| precreate_dev(spec.users.start));
         Ok(Self {
-            dev: dev.transpose().map_err(step("create /dev"))?.flatten(),
+            dev: dev.transpose().map_err(step_error("create /dev"))?.flatten(),
             spec,
             namespaces,
             original_uts: home,
@@ -79,7 +79,7 @@ impl WarmNamespaces {
         process::setns(uts.as_fd(), CLONE_NEWUTS)
             .and_then(|()| cred::sethostname(&name))
             .and_then(|()| process::setns(self.original_uts.as_fd(), CLONE_NEWUTS))
-            .map_err(step("set the pod's host name"))?;
+            .map_err(step_error("set the pod's host name"))?;
         Ok(self.namespaces)
     }
 }

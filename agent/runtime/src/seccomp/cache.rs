@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_stays_bounded() {
+    fn cache_directory_stays_bounded() {
         let directory = tempfile::tempdir().unwrap();
         for errno in 1..=FILES_MAX as u32 + 5 {
             get_or_compile(&small_profile(errno), directory.path()).unwrap();

@@ -282,16 +282,18 @@ pub(super) fn compile_unoptimized(profile: &LinuxSeccomp) -> Result<Vec<Instruct
                 .map_err(library_error(format!("add the rule for {name}")))?;
         }
     }
-    let memory = sys::fd::memfd(c"seccomp").map_err(io("create a memory file"))?;
+    let memory = sys::fd::memfd(c"seccomp").map_err(syscall_error("create a memory file"))?;
     filter
         .export_bpf(memory.as_fd())
         .map_err(library_error("compile the filter"))?;
     let mut memory = File::from(memory);
-    memory.rewind().map_err(io("read the compiled filter"))?;
+    memory
+        .rewind()
+        .map_err(syscall_error("read the compiled filter"))?;
     let mut bytes = encode(&enosys::enosys_prefix(profile, default, &architectures));
     memory
         .read_to_end(&mut bytes)
-        .map_err(io("read the compiled filter"))?;
+        .map_err(syscall_error("read the compiled filter"))?;
     decode(&bytes).ok_or_else(|| {
         invalid(
             "linux.seccomp",
@@ -300,7 +302,7 @@ pub(super) fn compile_unoptimized(profile: &LinuxSeccomp) -> Result<Vec<Instruct
     })
 }
 
-fn io(action: &'static str) -> impl FnOnce(std::io::Error) -> SeccompError {
+fn syscall_error(action: &'static str) -> impl FnOnce(std::io::Error) -> SeccompError {
     move |source| SeccompError::Io { action, source }
 }
 

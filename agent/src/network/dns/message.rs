@@ -162,10 +162,10 @@ impl Query {
 
     /// Returns the largest response that the client accepts by UDP.
     pub(super) fn udp_size_limit(&self) -> usize {
-        let told = self
+        let pushed = self
             .edns
             .map_or(DATAGRAM_BYTES_MIN, |extension| extension.udp_payload_size);
-        told.clamp(DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX).into()
+        pushed.clamp(DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX).into()
     }
 
     /// Builds a response with only an error code.
@@ -193,8 +193,8 @@ impl Query {
         let is_answered = !reply.records.is_empty() || self.kind == Rtype::CNAME && !reply.aliases.is_empty();
         if !is_answered && reply.rcode != Rcode::SERVFAIL {
             let soa = parse_name(&zone.domain).zip(soa_record(zone));
-            let told = soa.map(|(apex, soa)| authority.push((apex, Class::IN, TTL, soa)));
-            if !matches!(told, Some(Ok(()))) {
+            let pushed = soa.map(|(apex, soa)| authority.push((apex, Class::IN, TTL, soa)));
+            if !matches!(pushed, Some(Ok(()))) {
                 tracing::debug!(zone = zone.domain, "the SOA record does not fit the response");
             }
         }
@@ -317,7 +317,7 @@ impl Query {
     fn finish_response(&self, mut additional: AdditionalBuilder<Target>, rcode: OptRcode) -> Bytes {
         if let Some(extension) = self.edns {
             additional.clear_push_limit();
-            let told = additional.opt(|opt| {
+            let pushed = additional.opt(|opt| {
                 opt.set_udp_payload_size(DATAGRAM_BYTES_MAX);
                 opt.set_dnssec_ok(extension.dnssec);
                 if rcode != OptRcode::NOERROR {
@@ -325,7 +325,7 @@ impl Query {
                 }
                 Ok(())
             });
-            told.expect("space was reserved for the OPT record");
+            pushed.expect("space was reserved for the OPT record");
         }
         additional.finish().into_target().freeze()
     }

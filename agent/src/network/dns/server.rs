@@ -111,10 +111,14 @@ impl Server {
                         cache.insert(question, &reply);
                         answers.push((reply, from));
                     }
-                    QueryAction::Forward { query, aliases, room } => {
+                    QueryAction::Forward {
+                        query,
+                        aliases,
+                        room: size_limit,
+                    } => {
                         let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
                         tokio::spawn(async move {
-                            let reply = server.forward(&query, aliases, room, pod).await;
+                            let reply = server.forward(&query, aliases, size_limit, pod).await;
                             send_batch(&socket, &[(reply, from)]).await;
                         });
                     }
@@ -166,9 +170,11 @@ impl Server {
             let reply = match step {
                 QueryAction::Ignore => return Ok(()),
                 QueryAction::Respond(reply) | QueryAction::RespondAndCache(reply) => reply,
-                QueryAction::Forward { query, aliases, room } => {
-                    self.forward(&query, aliases, room, from).await
-                }
+                QueryAction::Forward {
+                    query,
+                    aliases,
+                    room: size_limit,
+                } => self.forward(&query, aliases, size_limit, from).await,
             };
             let length = u16::try_from(reply.len()).map_err(io::Error::other)?;
             let whole = [length.to_be_bytes().as_slice(), &reply].concat();
@@ -176,35 +182,39 @@ impl Server {
         }
     }
 
-    /// Starts handling a query. `room` limits the response's size; for UDP it is `None`, and the query sets the limit.
-    fn handle_query(&self, bytes: &[u8], zone: &Zone, room: Option<usize>) -> QueryAction {
+    /// Starts handling a query. `size_limit` limits the response's size; for UDP it is `None`, and the query sets the limit.
+    fn handle_query(&self, bytes: &[u8], zone: &Zone, size_limit: Option<usize>) -> QueryAction {
         let query = match Query::parse(bytes) {
             Ok(query) => query,
             Err(InvalidQuery::ErrorResponse(reply)) => return QueryAction::Respond(reply),
             Err(InvalidQuery::Ignored) => return QueryAction::Ignore,
         };
-        let room = room.unwrap_or_else(|| query.udp_size_limit());
+        let size_limit = size_limit.unwrap_or_else(|| query.udp_size_limit());
         match resolve_query(&query, zone, random()) {
             Resolution::Local(reply) if reply.records.len() < 2 => {
-                QueryAction::RespondAndCache(query.local_response(&reply, &zone.config, room))
+                QueryAction::RespondAndCache(query.local_response(&reply, &zone.config, size_limit))
             }
             // Not cached, because the order of the records is random.
             Resolution::Local(reply) => {
-                QueryAction::Respond(query.local_response(&reply, &zone.config, room))
+                QueryAction::Respond(query.local_response(&reply, &zone.config, size_limit))
             }
             Resolution::Forward { aliases } => match UpstreamQuery::from_query(&query, aliases.last()) {
                 None => QueryAction::Respond(query.error_response(Rcode::SERVFAIL)),
                 Some(upstream_query) => match self.forwarder.cached(&upstream_query) {
                     Some(cached) => {
-                        QueryAction::Respond(response_from_cache(&query, &aliases, &cached, room))
+                        QueryAction::Respond(response_from_cache(&query, &aliases, &cached, size_limit))
                     }
-                    None => QueryAction::Forward { query, aliases, room },
+                    None => QueryAction::Forward {
+                        query,
+                        aliases,
+                        room: size_limit,
+                    },
                 },
             },
         }
     }
 
-    async fn forward(&self, query: &Query, aliases: Vec<String>, room: usize, from: IpAddr) -> Bytes {
+    async fn forward(&self, query: &Query, aliases: Vec<String>, size_limit: usize, from: IpAddr) -> Bytes {
         let cached = match (
             self.forwarded_queries.acquire(from),
             UpstreamQuery::from_query(query, aliases.last()),
@@ -213,14 +223,19 @@ impl Server {
             _ => None,
         };
         match cached {
-            Some(cached) => response_from_cache(query, &aliases, &cached, room),
+            Some(cached) => response_from_cache(query, &aliases, &cached, size_limit),
             None => query.error_response(Rcode::SERVFAIL),
         }
     }
 }
 
-fn response_from_cache(query: &Query, aliases: &[String], cached: &CachedResponse, room: usize) -> Bytes {
-    query.forwarded_response(aliases, &cached.response, cached.age(), room)
+fn response_from_cache(
+    query: &Query,
+    aliases: &[String],
+    cached: &CachedResponse,
+    size_limit: usize,
+) -> Bytes {
+    query.forwarded_response(aliases, &cached.response, cached.age(), size_limit)
 }
 
 /// A counter of slots, with a total limit and a limit per client.

@@ -211,12 +211,12 @@ fn node_status_reports_the_transport_and_missing_wireguard() {
 fn mode_is_unknown_until_the_first_revision() {
     let mut services = ClusterItems::default();
     assert_eq!(
-        EncryptionMode::from_services(&services, "n1"),
+        EncryptionMode::from_cluster_items(&services, "n1"),
         EncryptionMode::Unknown
     );
     services.revision = 7;
     assert_eq!(
-        EncryptionMode::from_services(&services, "n1"),
+        EncryptionMode::from_cluster_items(&services, "n1"),
         EncryptionMode::Plain
     );
     let tunnel = |node: &str, key: String| proto::node::v1::Tunnel {
@@ -238,7 +238,7 @@ fn mode_is_unknown_until_the_first_revision() {
             .tunnels
             .insert(format!("Tunnel/{name}"), Arc::new(tunnel));
     }
-    let EncryptionMode::Encrypted(told) = EncryptionMode::from_services(&services, "n1") else {
+    let EncryptionMode::Encrypted(told) = EncryptionMode::from_cluster_items(&services, "n1") else {
         panic!("encryption is enabled");
     };
     assert_eq!(

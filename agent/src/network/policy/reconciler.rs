@@ -321,7 +321,7 @@ impl State {
         let mut policy = ElementDiff::default();
         for (name, set) in &before.sets {
             if let Some(now) = desired.sets.get(name) {
-                policy.add(name, &set.selection_elements, &now.selection_elements);
+                policy.add(name, &set.elements, &now.elements);
             }
         }
         policy.add("itself", &before.hairpin, &desired.hairpin);

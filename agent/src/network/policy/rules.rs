@@ -281,7 +281,7 @@ pub(super) fn declarations<'a>(
     sets: impl Iterator<Item = (&'a String, &'a Set)>,
     chains: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> String {
-    let sets = sets.map(|(name, one)| declare_set("set", name, one.kind, &one.selection_elements));
+    let sets = sets.map(|(name, one)| declare_set("set", name, one.kind, &one.elements));
     let chains = chains.map(|(name, rules)| format!("  chain {name} {{\n{rules}  }}\n"));
     sets.chain(chains).collect()
 }

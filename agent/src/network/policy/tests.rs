@@ -74,7 +74,7 @@ fn pods_share_a_chain_and_a_new_peer_adds_one_element() {
     table.set_policies(&cluster_policies(policies(), &[1, 2]));
     let after = table.desired_tables();
     assert_eq!((&before.chains, &before.ingress), (&after.chains, &after.ingress));
-    assert_eq!(after.sets["sel-x"].selection_elements.len(), 2);
+    assert_eq!(after.sets["sel-x"].elements.len(), 2);
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn block_with_a_node_address_admits_its_tunnel_and_bridge_addresses() {
     let admitted = |table: &mut PolicyPlanner| -> Vec<String> {
         let sets = table.desired_tables().sets;
         sets.values()
-            .flat_map(|set| set.selection_elements.keys().map(Key::to_string))
+            .flat_map(|set| set.elements.keys().map(Key::to_string))
             .collect()
     };
     let block = proto::v1::IpBlock {

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 
 use super::chain::{Chain, InstalledChains};
 use super::element::{Element, Value, managed_sets};
-use super::rules::{DISPATCH_CHAIN, LEGACY_FRONTENDS_MAP, SETS, SharedChain, drop_unknown, fixed_chains};
+use super::rules::{
+    DISPATCH_CHAIN, LEGACY_FRONTENDS_MAP, SETS, SharedChain, fixed_chains, provisional_unknown_chain,
+};
 use super::{FrontendChange, ServicePlanner};
 use crate::items::ClusterItems;
 use crate::network::firewall::{delete_table_script, run_batch as execute};
@@ -188,7 +190,7 @@ impl<'a> ServiceReconciler<'a> {
         );
         let mut chains = fixed_chains(self.config);
         if !chains.iter().all(|chain| self.installed.has(chain)) {
-            let unknown = drop_unknown();
+            let unknown = provisional_unknown_chain();
             chains.retain(|chain| chain.name != unknown.name);
             chains.push(unknown);
         }

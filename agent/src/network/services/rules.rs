@@ -93,7 +93,7 @@ pub(super) fn fixed_chains(config: &NetworkConfig) -> Vec<Chain> {
 
 /// Returns the form of the chain `unknown` for a table that is still being filled. It drops instead of rejecting, so that the
 /// client retries.
-pub(super) fn drop_unknown() -> Chain {
+pub(super) fn provisional_unknown_chain() -> Chain {
     Chain::new("unknown", "drop")
 }
 

@@ -125,7 +125,7 @@ impl Actor {
         }
         let evicted = self.record.evicted.as_ref().map(|evicted| evicted.since_ms);
         let halted = self.desired.borrow().shutdown_since;
-        let halted = halted.map(|since| since_ms(since.elapsed(), now_ms));
+        let halted = halted.map(|since| wall_clock_start_ms(since.elapsed(), now_ms));
         let rest = evicted.into_iter().chain(halted).min();
         DesiredState {
             restart: sandbox_spec::restart_policy(pod_spec),
@@ -170,7 +170,7 @@ fn with_absolute_mounts(mut pod: Arc<Pod>) -> Arc<Pod> {
 }
 
 /// Converts a monotonic duration to its start time on the current wall clock.
-fn since_ms(lasts: Duration, now_ms: i64) -> i64 {
+fn wall_clock_start_ms(lasts: Duration, now_ms: i64) -> i64 {
     now_ms.saturating_sub(i64::try_from(lasts.as_millis()).unwrap_or(i64::MAX))
 }
 

@@ -93,7 +93,7 @@ impl Actor {
             self.discard_prepared().await;
         }
         match step {
-            Step::Allot => self.allocate_slot(then).await,
+            Step::AllocateSlot => self.allocate_slot(then).await,
             Step::StartSandbox => self.start_sandbox().await,
             Step::PrepareVolumes => self.prepare_volumes().await,
             Step::AttachNetwork => self.attach_network(then).await,
@@ -118,7 +118,7 @@ impl Actor {
             Step::Shutdown => self.shutdown().await,
             Step::CleanUp => self.clean_up().await,
             Step::RemoveFiles => self.remove_files().await,
-            Step::Vacate => self.release_slot().await,
+            Step::ReleaseSlot => self.release_slot().await,
             Step::Release => self.release().await,
         }
     }

@@ -298,7 +298,7 @@ impl RunBuilder<'_> {
         let held = security::capabilities(self.container)?;
         let context = self.container.security_context.as_ref();
         let escalation = context.and_then(|context| context.allow_privilege_escalation);
-        let mut limits = vec![defaults::open_files_rlimit(own_open_files())];
+        let mut limits = vec![defaults::open_files_rlimit(own_open_files_limit())];
         if sandbox_spec::has_user_namespace(pod_spec) {
             limits.extend(rlimits::for_capabilities(&held));
         }
@@ -555,7 +555,7 @@ fn memory_bytes() -> Result<i64, FileError> {
 }
 
 /// The agent's own hard limit of open files. A higher limit needs a capability that the monitor may lack.
-fn own_open_files() -> u64 {
+fn own_open_files_limit() -> u64 {
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     most.unwrap_or(u64::MAX)
 }

@@ -103,8 +103,9 @@ fn truncate_to_label(name: &str) -> String {
 
 /// Returns the cluster domain, or the default if it is not known yet.
 pub(crate) fn domain(facts: Option<&ClusterSettings>) -> String {
-    let told = facts.map(|facts| facts.domain.clone());
-    told.filter(|domain| !domain.is_empty())
+    let cluster_domain = facts.map(|facts| facts.domain.clone());
+    cluster_domain
+        .filter(|domain| !domain.is_empty())
         .unwrap_or_else(|| DOMAIN.to_owned())
 }
 

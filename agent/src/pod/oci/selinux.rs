@@ -176,29 +176,29 @@ mod tests {
     use super::*;
     use proto::v1::{PodSecurityContext, SecurityContext};
 
-    fn with(context: SecurityContext) -> Container {
+    fn container_with_context(context: SecurityContext) -> Container {
         Container {
             security_context: Some(context),
             ..Container::default()
         }
     }
 
-    fn at(level: &str) -> Option<SeLinuxOptions> {
+    fn options_with_level(level: &str) -> Option<SeLinuxOptions> {
         Some(SeLinuxOptions {
             level: level.to_owned(),
             ..SeLinuxOptions::default()
         })
     }
 
-    fn container_at(level: &str) -> Container {
-        with(SecurityContext {
-            se_linux_options: at(level),
+    fn container_with_level(level: &str) -> Container {
+        container_with_context(SecurityContext {
+            se_linux_options: options_with_level(level),
             ..SecurityContext::default()
         })
     }
 
     fn privileged() -> Container {
-        with(SecurityContext {
+        container_with_context(SecurityContext {
             privileged: Some(true),
             ..SecurityContext::default()
         })
@@ -218,7 +218,7 @@ mod tests {
         let pod = |level: Option<&str>, containers: Vec<Container>| {
             let spec = PodSpec {
                 security_context: Some(PodSecurityContext {
-                    se_linux_options: level.and_then(at),
+                    se_linux_options: level.and_then(options_with_level),
                     ..PodSecurityContext::default()
                 }),
                 containers,
@@ -231,11 +231,14 @@ mod tests {
         assert_eq!(pod(None, vec![Container::default()]), "s0:c5,c900");
         assert_eq!(pod(Some("s0:c1,c2"), vec![Container::default()]), "s0:c1,c2");
         assert_eq!(
-            pod(None, vec![container_at("s0:c1,c2"), container_at("s0:c1,c2")]),
+            pod(
+                None,
+                vec![container_with_level("s0:c1,c2"), container_with_level("s0:c1,c2")]
+            ),
             "s0:c1,c2"
         );
         assert_eq!(
-            pod(None, vec![container_at("s0:c1,c2"), Container::default()]),
+            pod(None, vec![container_with_level("s0:c1,c2"), Container::default()]),
             "s0:c5,c900"
         );
         assert_eq!(pod(None, vec![Container::default(), privileged()]), "s0:c5,c900");
@@ -256,7 +259,7 @@ mod tests {
 
     #[test]
     fn unknown_label_is_rejected_with_selinux_and_unenforced_without() {
-        let (spec, container) = (PodSpec::default(), container_at("no level"));
+        let (spec, container) = (PodSpec::default(), container_with_level("no level"));
         let label = "system_u:system_r:container_t:no level";
         let given = labels(&spec, &container, None);
         if is_enabled() {

@@ -16,7 +16,7 @@ pub(super) fn plan_containers(
     wait: &mut EarliestWakeup,
 ) -> Option<NextAction> {
     if let Some(at) = observed.container_retry_at.filter(|at| *at > now) {
-        wait.until(at);
+        wait.wake_no_later_than(at);
         return None;
     }
     let up = observed.sandbox == Sandbox::Up;
@@ -66,7 +66,7 @@ pub(super) fn plan_containers(
             return Some(NextAction::Do(Step::RemoveStray(id)));
         }
         match next_kill_at(stray.killed, now) {
-            Some(at) => wait.until(at),
+            Some(at) => wait.wake_no_later_than(at),
             None => return Some(NextAction::Do(Step::KillStray(id))),
         }
     }
@@ -94,7 +94,7 @@ pub(super) fn plan_sidecar_restart(
             continue;
         }
         match (retry_at.filter(|at| *at > now), container.image) {
-            (Some(at), _) => wait.until(at),
+            (Some(at), _) => wait.wake_no_later_than(at),
             (None, Image::Present) => return Some(Step::Start(index)),
             (None, Image::Needed) => return Some(Step::FetchImage(index)),
             (None, Image::Pulling | Image::Failed { .. }) => {}
@@ -132,7 +132,7 @@ impl Run<'_> {
                     when,
                 });
             }
-            Hook::Running { until: Some(until) } => wait.until(until),
+            Hook::Running { until: Some(until) } => wait.wake_no_later_than(until),
             Hook::Running { until: None } | Hook::Done => {}
         }
         None
@@ -170,7 +170,7 @@ impl Run<'_> {
         };
         match stopping.signal {
             Signal::Waits if waits && now < deadline => {
-                wait.until(deadline);
+                wait.wake_no_later_than(deadline);
                 return self.plan_hook(HookKind::PreStop, self.container.pre_stop, wait);
             }
             Signal::Waits => return Some(Step::Signal(self.index)),
@@ -178,12 +178,12 @@ impl Run<'_> {
             Signal::AtOnce => {}
         }
         if now < deadline {
-            wait.until(deadline);
+            wait.wake_no_later_than(deadline);
             return None;
         }
         match next_kill_at(stopping.killed, now) {
             Some(at) => {
-                wait.until(at);
+                wait.wake_no_later_than(at);
                 None
             }
             None => Some(Step::Kill(self.index)),

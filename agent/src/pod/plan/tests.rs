@@ -46,7 +46,7 @@ pub(super) const RUN: DesiredState = DesiredState {
 /// Simulates a successful step of `execute`.
 pub(super) fn apply(observed: &mut ObservedState, step: &Step, now: Millis) {
     match step {
-        Step::Allot => observed.slot = true,
+        Step::AllocateSlot => observed.slot = true,
         Step::StartSandbox => {
             assert_eq!(observed.sandbox, Sandbox::Absent, "one monitor at a time");
             observed.sandbox = Sandbox::Starting;
@@ -157,7 +157,7 @@ pub(super) fn apply(observed: &mut ObservedState, step: &Step, now: Millis) {
             observed.files = false;
             observed.volumes = false;
         }
-        Step::Vacate | Step::Release => {
+        Step::ReleaseSlot | Step::Release => {
             assert!(!observed.files && !observed.network && observed.sandbox == Sandbox::Absent);
             observed.slot = false;
         }
@@ -209,7 +209,7 @@ fn images_are_fetched_while_the_monitor_starts() {
     assert_eq!(
         steps,
         [
-            Step::Allot,
+            Step::AllocateSlot,
             Step::StartSandbox,
             Step::FetchImage(0),
             Step::FetchImage(1),
@@ -388,7 +388,7 @@ fn finished_or_evicted_pod_releases_its_ids_and_address() {
         observed.evicted = evicted;
         observed.containers[0].state = State::Ended;
         let (steps, next) = run_until_idle(&wanted, &mut observed, 200);
-        assert_eq!(steps[2..], [Step::Shutdown, Step::RemoveFiles, Step::Vacate]);
+        assert_eq!(steps[2..], [Step::Shutdown, Step::RemoveFiles, Step::ReleaseSlot]);
         assert_eq!(next, NextAction::Wait(None));
         assert_eq!(plan(&wanted, &observed, 1_000_000), NextAction::Wait(None));
     }

@@ -187,8 +187,8 @@ async fn exec_and_wait(
     loop {
         match session.receive().await? {
             StreamFrame::Stdout(bytes) | StreamFrame::Stderr(bytes) => {
-                let room = OUTPUT_BYTES_MAX.saturating_sub(output.len());
-                output.extend_from_slice(&bytes[..bytes.len().min(room)]);
+                let remaining = OUTPUT_BYTES_MAX.saturating_sub(output.len());
+                output.extend_from_slice(&bytes[..bytes.len().min(remaining)]);
             }
             StreamFrame::Exit(ended) => {
                 if let Some(error) = ended.error {

@@ -125,7 +125,10 @@ async fn evaluate_response(mut head: PendingResponse, deadline: Instant) -> Prob
     let body = match timeout_at(deadline, read_body(&mut head.body, head.open_ended)).await {
         Ok(Ok(body)) => body,
         Ok(Err(error)) => {
-            return ProbeOutcome::Unknown(format!("the response was truncated: {}", chain(&error)));
+            return ProbeOutcome::Unknown(format!(
+                "the response was truncated: {}",
+                describe_hyper_error(&error)
+            ));
         }
         Err(_) => return ProbeOutcome::Unknown("timed out reading the response".to_owned()),
     };
@@ -149,8 +152,8 @@ async fn read_body(body: &mut Incoming, open_ended: bool) -> Result<Vec<u8>, hyp
             Some(Err(error)) if open_ended && is_unexpected_eof(&error) => break,
             Some(Err(error)) => return Err(error),
         };
-        let room = BODY_BYTES_MAX - bytes.len();
-        bytes.extend_from_slice(&data[..data.len().min(room)]);
+        let remaining = BODY_BYTES_MAX - bytes.len();
+        bytes.extend_from_slice(&data[..data.len().min(remaining)]);
     }
     Ok(bytes)
 }
@@ -224,7 +227,7 @@ async fn send_get(
     if !url.is_tls() {
         return exchange(stream, request).await;
     }
-    let connector = tokio_rustls::TlsConnector::from(Arc::clone(&UNVERIFIED));
+    let connector = tokio_rustls::TlsConnector::from(Arc::clone(&UNVERIFIED_TLS_CONFIG));
     let stream = connector.connect(server_name(url, peer), stream).await;
     exchange(stream.map_err(|error| failed(&error))?, request).await
 }
@@ -239,7 +242,7 @@ async fn exchange<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<Pendin
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let failed = |error: hyper::Error| ProbeOutcome::Failed(chain(&error));
+    let failed = |error: hyper::Error| ProbeOutcome::Failed(describe_hyper_error(&error));
     let (mut sender, connection) = http1::Builder::new()
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)
@@ -269,13 +272,13 @@ where
     })
 }
 
-fn chain(error: &hyper::Error) -> String {
+fn describe_hyper_error(error: &hyper::Error) -> String {
     runtime::monitor::error_chain(error)
 }
 
 /// A TLS configuration that accepts any certificate. Like Kubernetes' probes (`InsecureSkipVerify`), a probe checks that a container
 /// responds, not its identity.
-static UNVERIFIED: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
+static UNVERIFIED_TLS_CONFIG: LazyLock<Arc<rustls::ClientConfig>> = LazyLock::new(|| {
     let mut config = rpc::unverified_tls::client_config();
     config.resumption = rustls::client::Resumption::disabled(); // each probe does a full handshake
     Arc::new(config)

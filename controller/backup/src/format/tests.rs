@@ -161,7 +161,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_written_is_read(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..500), 0..8)) {
+    fn backup_round_trips(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..500), 0..8)) {
         let key = Key::generate();
         let bytes = write_backup(&key, &chunks);
         let (was, read_chunks) = read(&bytes, Some(&key)).unwrap();
@@ -188,7 +188,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_make_it_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_input_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let bytes = [&MAGIC[..], &bytes].concat();
         prop_assert!(read(&bytes, None).is_err());
     }

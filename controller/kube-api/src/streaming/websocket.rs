@@ -132,7 +132,7 @@ mod tests {
     const PONG: u8 = 10;
 
     /// Encodes a frame as a client does.
-    fn masked(first: u8, payload: &[u8]) -> Vec<u8> {
+    fn masked_client_frame(first: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = encode_binary(payload);
         let header = frame.len() - payload.len();
         frame[0] = first;
@@ -157,13 +157,13 @@ mod tests {
     fn messages_are_reassembled_from_any_chunk_size() {
         let long = vec![7; 70_000];
         let sent = [
-            masked(0x80 | TEXT, b"\0ls"),
-            masked(0x80 | PONG, b"ignored"),
-            masked(BINARY, b"ab"),
-            masked(0x80 | PING, b"?"),
-            masked(0x80 | CONTINUATION, b"cd"),
-            masked(0x80 | BINARY, &long),
-            masked(0x80 | CLOSE, &[]),
+            masked_client_frame(0x80 | TEXT, b"\0ls"),
+            masked_client_frame(0x80 | PONG, b"ignored"),
+            masked_client_frame(BINARY, b"ab"),
+            masked_client_frame(0x80 | PING, b"?"),
+            masked_client_frame(0x80 | CONTINUATION, b"cd"),
+            masked_client_frame(0x80 | BINARY, &long),
+            masked_client_frame(0x80 | CLOSE, &[]),
         ];
         let wanted = [
             Message::Data(b"\0ls".to_vec()),
@@ -195,8 +195,8 @@ mod tests {
     fn message_size_is_limited_across_fragments() {
         for (last_bytes, is_accepted) in [(1, true), (2, false)] {
             let mut reader = Reader::default();
-            reader.push(&masked(BINARY, &vec![0; MESSAGE_BYTES_MAX - 1]));
-            reader.push(&masked(0x80 | CONTINUATION, &vec![0; last_bytes]));
+            reader.push(&masked_client_frame(BINARY, &vec![0; MESSAGE_BYTES_MAX - 1]));
+            reader.push(&masked_client_frame(0x80 | CONTINUATION, &vec![0; last_bytes]));
             assert_eq!(reader.next().is_ok_and(|message| message.is_some()), is_accepted);
         }
     }
@@ -205,10 +205,10 @@ mod tests {
     fn protocol_violations_are_rejected() {
         for bytes in [
             encode_binary(b"no mask"),
-            masked(0x80 | CONTINUATION, b"nothing before"),
-            masked(0xc0 | BINARY, b"extension"),
-            masked(PING, b"fragmented"),
-            masked(0x80 | PING, &[0; 126]),
+            masked_client_frame(0x80 | CONTINUATION, b"nothing before"),
+            masked_client_frame(0xc0 | BINARY, b"extension"),
+            masked_client_frame(PING, b"fragmented"),
+            masked_client_frame(0x80 | PING, &[0; 126]),
             // Only the header of a 4 GiB frame: its length and its mask.
             vec![0x80 | BINARY, 0xff, 0, 0, 0, 1, 0, 0, 0, 0, 1, 2, 3, 4],
         ] {

@@ -44,29 +44,29 @@ enum PodGroup {
 /// The total usage and the total target of a group of pods. Both are multiplied by 100, so that percentage targets stay exact.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct UsageTotals {
-    used: u128,
+    measured_usage: u128,
     target: u128,
     pods: u128,
 }
 
 impl UsageTotals {
     fn add(&mut self, used: u128, wanted: u128) {
-        self.used += used;
+        self.measured_usage += used;
         self.target += wanted;
         self.pods += 1;
     }
 
     fn is_above_target(self) -> bool {
-        self.used > self.target
+        self.measured_usage > self.target
     }
 
     fn is_below_target(self) -> bool {
-        self.used < self.target
+        self.measured_usage < self.target
     }
 
     /// Whether the usage is within the tolerance of 10 %.
     fn is_within_tolerance(self) -> bool {
-        self.used.abs_diff(self.target) * 10 <= self.target
+        self.measured_usage.abs_diff(self.target) * 10 <= self.target
     }
 
     /// Returns the replica count that meets the target. It stays at `current` if the result would scale in the opposite direction, as can
@@ -75,7 +75,7 @@ impl UsageTotals {
         if self.is_within_tolerance() {
             return current;
         }
-        let recommendation = (self.used * self.pods).div_ceil(self.target.max(1));
+        let recommendation = (self.measured_usage * self.pods).div_ceil(self.target.max(1));
         let recommendation = i32::try_from(recommendation).unwrap_or(i32::MAX);
         match self.is_above_target() {
             true => recommendation.max(current),
@@ -98,16 +98,20 @@ pub(super) fn evaluate_metric(
     let value = target
         .average_value
         .as_ref()
-        .map(|value| amount(source, &value.text));
+        .map(|value| parse_amount(source, &value.text));
     let (mut counted, mut requested) = (UsageTotals::default(), 0);
     let (mut unready, mut unmeasured) = (Vec::new(), Vec::new());
     for pod in pods {
-        let request = if is_share { request(source, pod)? } else { 0 };
+        let request = if is_share {
+            requested_amount(source, pod)?
+        } else {
+            0
+        };
         let wanted = match is_share {
             true => request * percent,
             false => value.unwrap_or(0) * 100,
         };
-        let used = used(source, pod);
+        let used = measured_usage(source, pod);
         match classify_pod(source, pod, used.is_some(), now) {
             PodGroup::Counted => {
                 counted.add(used.unwrap_or(0) * 100, wanted);
@@ -127,10 +131,12 @@ pub(super) fn evaluate_metric(
             ),
         });
     }
-    let share = (counted.used).checked_div(requested).filter(|_| is_share);
+    let share = (counted.measured_usage)
+        .checked_div(requested)
+        .filter(|_| is_share);
     let value = MetricValueStatus {
         average_utilization: share.map(|share| i32::try_from(share).unwrap_or(i32::MAX)),
-        average_value: Some(to_quantity(source, counted.used / 100 / counted.pods)),
+        average_value: Some(to_quantity(source, counted.measured_usage / 100 / counted.pods)),
     };
     let mut all = counted;
     for (wanted, most) in unmeasured {
@@ -145,9 +151,9 @@ pub(super) fn evaluate_metric(
     }
     let turns = counted.is_above_target() && all.is_below_target()
         || counted.is_below_target() && all.is_above_target();
-    let wish = if turns { current } else { all.recommend(current) };
+    let recommendation = if turns { current } else { all.recommend(current) };
     Ok(MetricResult {
-        recommendation: wish,
+        recommendation,
         value,
     })
 }
@@ -190,7 +196,7 @@ fn selects_container(source: &ResourceMetricSource, container: &str) -> bool {
 }
 
 /// Returns a pod's usage in millionths of a CPU or in bytes; `None` if the selected containers have no measurement.
-fn used(source: &ResourceMetricSource, pod: &MeasuredPod) -> Option<u128> {
+fn measured_usage(source: &ResourceMetricSource, pod: &MeasuredPod) -> Option<u128> {
     let meant = pod
         .usage?
         .iter()
@@ -202,7 +208,7 @@ fn used(source: &ResourceMetricSource, pod: &MeasuredPod) -> Option<u128> {
     used.reduce(|sum, one| sum + one)
 }
 
-fn request(source: &ResourceMetricSource, pod: &MeasuredPod) -> Result<u128, String> {
+fn requested_amount(source: &ResourceMetricSource, pod: &MeasuredPod) -> Result<u128, String> {
     let (name, mut sum) = (source.name.as_str(), None);
     let containers = pod
         .record
@@ -221,13 +227,13 @@ fn request(source: &ResourceMetricSource, pod: &MeasuredPod) -> Result<u128, Str
                 pod.key.name()
             ));
         };
-        sum = Some(sum.unwrap_or(0) + amount(source, &request.text));
+        sum = Some(sum.unwrap_or(0) + parse_amount(source, &request.text));
     }
     sum.ok_or_else(|| format!("pod {} has no container {}", pod.key.name(), source.container))
 }
 
 /// Parses a quantity into millionths of a CPU or bytes; 0 if invalid. Stored quantities are validated.
-fn amount(source: &ResourceMetricSource, text: &str) -> u128 {
+fn parse_amount(source: &ResourceMetricSource, text: &str) -> u128 {
     let amount = quantity::parse(text).unwrap_or_default();
     let units = match source.name.as_str() {
         "cpu" => amount.cpu_millis().saturating_mul(1000),

@@ -86,7 +86,11 @@ impl AffinityIndex {
     }
 
     /// Returns the classes whose anti-affinity may select pods with these labels, unordered and without duplicates.
-    pub(crate) fn repelling(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&ClassKey> {
+    pub(crate) fn anti_affinity_candidates(
+        &self,
+        namespace: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> Vec<&ClassKey> {
         if self.anti_affinity.is_empty() {
             return Vec::new();
         }

@@ -346,7 +346,7 @@ impl PodClasses {
     }
 
     /// Returns the label indices for inter-pod affinity.
-    pub(crate) fn relations(&self) -> &AffinityIndex {
+    pub(crate) fn affinity_index(&self) -> &AffinityIndex {
         &self.relations
     }
 
@@ -384,7 +384,7 @@ impl PodClasses {
 
     /// Returns the per-node pod counts of each class of one controller. Returns nothing for pods without a controller, because they are not
     /// replicas of each other.
-    pub(crate) fn on_node(&self, manager: &PodOwner) -> impl Iterator<Item = &CountsByNode> {
+    pub(crate) fn counts_by_node(&self, manager: &PodOwner) -> impl Iterator<Item = &CountsByNode> {
         let group = match manager {
             PodOwner::Uid(_) => self.groups.get(manager),
             PodOwner::Unowned(_) => None,

@@ -140,7 +140,7 @@ impl Reconciler {
                         continue;
                     };
                     let node = offer.node.clone();
-                    if nominated.as_ref() != Some(&node) || !offer.select_victims.is_empty() {
+                    if nominated.as_ref() != Some(&node) || !offer.victims.is_empty() {
                         cycle.preempt_victims(first, (pod_key, pod), offer);
                     }
                     node
@@ -165,10 +165,10 @@ impl SchedulingCycle<'_> {
         (key, pod): (&ObjectKey, &PodRecord),
         offer: PreemptionCandidate,
     ) {
-        let events = offer.select_victims.iter();
+        let events = offer.victims.iter();
         let events = events.map(|victim| event::preempted(victim.key, victim.pod, key, self.now));
         let events = events.collect();
-        let victims = offer.select_victims.iter().map(|victim| Victim {
+        let victims = offer.victims.iter().map(|victim| Victim {
             pod: Some(victim.key.to_proto()),
             uid: victim.pod.uid.as_ref().to_owned(),
             breaks_budget: victim.violates_budget,
@@ -180,7 +180,7 @@ impl SchedulingCycle<'_> {
             victims: victims.collect(),
         };
         self.victims
-            .extend(offer.select_victims.iter().map(|victim| victim.key.clone()));
+            .extend(offer.victims.iter().map(|victim| victim.key.clone()));
         self.propose(first, preempt, events);
     }
 

@@ -116,7 +116,7 @@ impl SchedulingQueue {
         self.have_nodes_changed = true;
     }
 
-    pub(super) fn due(&self) -> Option<i64> {
+    pub(super) fn next_due(&self) -> Option<i64> {
         let is_changed =
             !self.parked.is_empty() && (self.have_nodes_changed || !self.improved_nodes.is_empty());
         match is_changed || self.is_all_due || !self.due.is_empty() {
@@ -359,7 +359,7 @@ impl Reconciler {
             Err(_) => Vec::new(),
             Ok(reach) => {
                 let beside = match shape.pinned {
-                    None => classes.on_node(&key.owner).collect(),
+                    None => classes.counts_by_node(&key.owner).collect(),
                     Some(_) => Vec::new(), // there is only one candidate
                 };
                 let ask = PlacementRequest {

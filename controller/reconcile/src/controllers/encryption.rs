@@ -10,7 +10,7 @@
 //! Encryption is never disabled automatically. A later node without WireGuard gets no pods. Losing the annotation, for example to a
 //! manifest that replaces the namespace, changes nothing either: only the value `none` disables it.
 //!
-//! A new cluster starts with the condition from [`offer`], and encrypts if its first node can.
+//! A new cluster starts with the condition from [`initial_status_operation`], and encrypts if its first node can.
 
 use model::annotations::encryption::{self, NAMESPACE, is_requested};
 use model::object;
@@ -107,7 +107,7 @@ fn format_names(nodes: &[&str]) -> String {
 
 /// Returns the operation that makes a new cluster encrypt from its first pod on, if its first node has WireGuard. Apply it before any node
 /// joins.
-pub fn offer(now: i64) -> Op {
+pub fn initial_status_operation(now: i64) -> Op {
     let meta = ObjectMeta {
         name: NAMESPACE.to_owned(),
         ..Default::default()
@@ -243,7 +243,7 @@ fn status_update(meta: &ObjectMeta, conditions: Vec<Condition>) -> Namespace {
 }
 
 /// Returns the fields of a node that this reconciler depends on.
-pub(crate) fn counts(node: &Node) -> Option<(bool, usize)> {
+pub(crate) fn node_encryption_inputs(node: &Node) -> Option<(bool, usize)> {
     reported_info(node).map(|info| (can_encrypt(node), info.wireguard_keys.len()))
 }
 

@@ -125,7 +125,7 @@ fn pods_per_node<'a>(view: &ReconcileContext<'a>, set: &'a ObjectMeta) -> BTreeM
         .filter(|uid| *uid != set.uid);
     let mut on_node: BTreeMap<&str, u32> = BTreeMap::new();
     for uid in siblings.chain([set.uid.as_str()]) {
-        for (node, here) in view.classes.on_node(&PodOwner::Uid(uid.into())).flatten() {
+        for (node, here) in view.classes.counts_by_node(&PodOwner::Uid(uid.into())).flatten() {
             *on_node.entry(node).or_default() += here.active;
         }
     }

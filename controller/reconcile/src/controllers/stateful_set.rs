@@ -95,13 +95,13 @@ impl StatefulSetSync<'_> {
             .iter()
             .map(|(ordinal, (key, pod))| {
                 let observed = ObservedPod {
-                    stage: self.stage(result, key, pod),
+                    stage: self.pod_stage(result, key, pod),
                     outdated: revision_of(pod) != revisions.update,
                 };
                 (*ordinal, observed)
             })
             .collect();
-        let rules = self.rules();
+        let rules = self.ordering_rules();
         let next = rules.plan(&observed);
         if self.sync_claims(result, &rules, &pods, &next) {
             return; // the claims' owners must be updated before their pods are deleted
@@ -118,7 +118,7 @@ impl StatefulSetSync<'_> {
         self.update_status(result, &rules, &observed, &pods, &revisions);
     }
 
-    fn rules(&self) -> OrderingRules {
+    fn ordering_rules(&self) -> OrderingRules {
         let start = self.spec.ordinals.as_ref().map_or(0, |ordinals| ordinals.start);
         let end = start.saturating_add(self.spec.replicas.unwrap_or(1).max(0));
         let kept = start.saturating_add(partition(self.spec)).min(end);
@@ -146,7 +146,7 @@ impl StatefulSetSync<'_> {
             .filter(|number| key.name() == pod_ordinal::pod_name(self.key.name(), *number))
     }
 
-    fn stage(&self, result: &mut ReconcileResult, key: &ObjectKey, pod: &PodRecord) -> PodStage {
+    fn pod_stage(&self, result: &mut ReconcileResult, key: &ObjectKey, pod: &PodRecord) -> PodStage {
         if pod.deleted.is_some() {
             return PodStage::Terminating;
         }

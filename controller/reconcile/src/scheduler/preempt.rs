@@ -92,7 +92,7 @@ pub(crate) fn has_terminating_victims(state: &State, node: &str, template: &Temp
 pub(crate) struct PreemptionCandidate<'a> {
     pub(crate) node: SmolStr,
     /// Empty if terminating pods already free enough.
-    pub(crate) select_victims: Vec<Victim<'a>>,
+    pub(crate) victims: Vec<Victim<'a>>,
 }
 
 /// A pod that would be preempted.
@@ -170,7 +170,7 @@ impl<'a, 'b> PreemptionSearch<'a, 'b> {
         let (price, victims) = self.evaluated.pop_first()?;
         Some(PreemptionCandidate {
             node: price.5,
-            select_victims: victims,
+            victims,
         })
     }
 

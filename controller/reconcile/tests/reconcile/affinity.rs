@@ -233,7 +233,7 @@ fn required_anti_affinity_applies_in_both_directions() {
 }
 
 #[test]
-fn pod_affinity_follows_pods_and_frees_the_first() {
+fn pod_affinity_colocates_pods_and_lets_the_first_run_anywhere() {
     let mut leader = two_zone_cluster();
     leader.deploy_with("web", 2, &pod_affinity("podAffinity", "zone", "{app: cache}"));
     assert_eq!(leader.distribution("web"), "- 2");

@@ -208,7 +208,7 @@ fn unready_pod_eviction_follows_the_unhealthy_pod_policy() {
         leader.run(vec![put(from(budget))]);
         let kept = leader.state.eviction_blocker(&key("Pod", &crashing));
         assert_eq!(kept.is_none(), is_allowed, "{least} {policy}");
-        assert!(kept.is_none_or(|kept| kept.blocked_message.contains("unhealthyPodEvictionPolicy")));
+        assert!(kept.is_none_or(|kept| kept.message.contains("unhealthyPodEvictionPolicy")));
     }
 }
 

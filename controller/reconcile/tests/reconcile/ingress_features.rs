@@ -36,7 +36,7 @@ fn cluster_with_node() -> State {
     state
 }
 
-fn on_node(state: &State) -> Option<Ingress> {
+fn ingress_sent_to_node(state: &State) -> Option<Ingress> {
     node_view::items(state, "n1")
         .into_iter()
         .find_map(|item| match item.item? {
@@ -46,13 +46,13 @@ fn on_node(state: &State) -> Option<Ingress> {
 }
 
 #[test]
-fn protected_paths_have_no_backend_after_the_class_falls_to_the_nodes() {
+fn protected_paths_have_no_backend_when_the_built_in_controller_takes_over() {
     let mut state = cluster_with_node();
     let class = "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: nginx}, spec: {controller: k8s.io/ingress-nginx}}";
     let class = parse("class", class);
     let protected = ingress("nginx.ingress.kubernetes.io/auth-type: basic", "/admin.*");
     run(&mut state, 1, vec![put(class.clone()), put(protected)]);
-    assert_eq!(on_node(&state), None);
+    assert_eq!(ingress_sent_to_node(&state), None);
 
     let removal = proto::state::v1::DeleteOp {
         key: Some(object::key(&class)),
@@ -64,7 +64,7 @@ fn protected_paths_have_no_backend_after_the_class_falls_to_the_nodes() {
         vec![proto::state::v1::operation::Operation::Delete(removal)],
     );
     reconcile_until_idle(&mut state);
-    let path = on_node(&state)
+    let path = ingress_sent_to_node(&state)
         .unwrap()
         .spec
         .unwrap()
@@ -94,7 +94,11 @@ fn https_only_annotations_become_a_forced_redirect() {
     ] {
         let mut state = cluster_with_node();
         run(&mut state, 1, vec![put(ingress(annotation, "/"))]);
-        let annotations = on_node(&state).unwrap().metadata.unwrap().annotations;
+        let annotations = ingress_sent_to_node(&state)
+            .unwrap()
+            .metadata
+            .unwrap()
+            .annotations;
         assert_eq!(
             IngressOptions::from_annotations(&annotations).redirect,
             Redirect::Always,

@@ -226,8 +226,8 @@ fn rules_match_as_in_kubernetes() {
         assert_eq!(is_allowed(&state, who, text), expected, "{} {text}", who.name);
     }
     let grant = rbac::authorize(&state, &bob, &access("list pods default")).unwrap();
-    let expected = Grant::Bound {
-        binding_parts: "RoleBinding default/bob".to_owned(),
+    let expected = Grant::UserBinding {
+        binding: "RoleBinding default/bob".to_owned(),
         role: "ClusterRole reader".to_owned(),
     };
     assert_eq!(grant, expected);

@@ -505,7 +505,7 @@ proptest! {
             state.apply(&command);
             invariant::check(&state).unwrap();
         }
-        let mut altered = snapshot_bytes(&old_small().for_backup());
+        let mut altered = snapshot_bytes(&small_source_state().for_backup());
         let at = at.index(altered.len());
         altered[at] ^= flip;
         for command in restore_commands("s", 1, &[altered]) {
@@ -515,7 +515,7 @@ proptest! {
     }
 }
 
-fn old_small() -> State {
+fn small_source_state() -> State {
     let mut state = cluster_with_bound_pod("p");
     run(&mut state, 3_000, vec![put(config_map("c", "1"))]);
     state

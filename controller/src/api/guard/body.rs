@@ -84,13 +84,13 @@ async fn collect(body: Body, bytes_max: usize, charge: &mut Charge) -> Result<Op
 
 /// Wraps the body of a streaming request. Each message is passed on when it is complete, and checked if `input` gives its type.
 fn check_stream(body: Body, input: Option<&'static MethodInfo>, charge: Charge) -> Body {
-    struct Checked {
+    struct CheckedStream {
         body: Body,
         input: Option<&'static MethodInfo>,
         frames: MessageSplitter,
         held: Charge,
     }
-    let start = Some(Checked {
+    let start = Some(CheckedStream {
         body,
         input,
         frames: MessageSplitter::default(),

@@ -1,7 +1,7 @@
 //! Accounts for the memory that a call needs, before the call allocates it (see [`rpc::load`]).
 
 use model::object;
-use rpc::load::{self, COST_PER_REQUEST_BYTE, COST_PER_STORED_BYTE, LIGHT_BYTES_MAX, Running};
+use rpc::load::{self, COST_PER_REQUEST_BYTE, COST_PER_STORED_BYTE, LIGHT_BYTES_MAX, ThreadFuture};
 use rpc::v1::ApplyItem;
 use tonic::Status;
 
@@ -16,7 +16,7 @@ const CALL_BYTES: usize = 4 << 10;
 pub(crate) struct Threads;
 
 impl load::Threads for Threads {
-    fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Running<T> {
+    fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> ThreadFuture<T> {
         Box::pin(crate::blocking(work))
     }
 }

@@ -82,7 +82,7 @@ pub(crate) struct WatchLimiter {
 }
 
 /// The memory reserved for one unsent event.
-struct Room {
+struct EventReservation {
     _window: OwnedSemaphorePermit,
     /// For a large event: the task that holds its share of the quota.
     _quota: Option<AbortOnDropHandle<()>>,
@@ -204,7 +204,7 @@ impl WatchLimiter {
     }
 
     /// Reserves the memory for an event. An event that is larger than the window waits until it is the only unread one.
-    async fn reserve(&self, bytes: usize) -> Room {
+    async fn reserve(&self, bytes: usize) -> EventReservation {
         let small = u32::try_from(bytes).ok().filter(|bytes| *bytes <= WINDOW_BYTES);
         let window = self.acquire_window(small.unwrap_or(WINDOW_BYTES)).await;
         let quota = match small {
@@ -215,7 +215,7 @@ impl WatchLimiter {
                 Some(AbortOnDropHandle::new(holding))
             }
         };
-        Room {
+        EventReservation {
             _window: window,
             _quota: quota,
         }
@@ -235,7 +235,7 @@ async fn disconnect_if_stalled(share: Share, dismissed: Arc<Notify>) {
 
 /// Encodes a length-prefixed message (gRPC, doc/PROTOCOL-HTTP2.md). A large message gets a separate frame for its last byte: the
 /// Kubernetes endpoint keeps the last frame until it has sent the event as JSON, and can free the rest.
-fn encode(event: &WatchEvent, reservation: Room) -> [Option<Bytes>; 2] {
+fn encode(event: &WatchEvent, reservation: EventReservation) -> [Option<Bytes>; 2] {
     let message = event.encode_to_vec();
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
     let mut frame = [&[0][..], &length.to_be_bytes(), &message].concat();

@@ -127,17 +127,17 @@ pub(crate) fn admit_undo(
     let wanted = target_revision(state, request)?;
     let revision = wanted.revision;
     let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
-    let said = match knows {
+    let applied = match knows {
         true => last_applied::last_applied_at(state, &key, &state.history(&key), &wanted),
         false => last_applied::current_last_applied(state, &key),
     };
-    let item = restore_item(state, wanted, &said);
+    let item = restore_item(state, wanted, &applied);
     let admission_request = AdmissionRequest {
         items: &[item],
         id,
         manager: "",
         prune: None,
-        undo: knows.then_some(said.as_slice()),
+        undo: knows.then_some(applied.as_slice()),
         may_skip_dry_run: false,
     };
     let now = clock::timestamp(clock::now_ms());
@@ -166,8 +166,8 @@ fn undo_requirements(state: &State, request: &UndoRequest) -> Result<Vec<Require
     }
 }
 
-/// Builds the apply item that restores a revision. `said` holds the managers' last applies at that revision.
-fn restore_item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
+/// Builds the apply item that restores a revision. `applied` holds the managers' last applies at that revision.
+fn restore_item(state: &State, wanted: Past, applied: &[LastApply]) -> ApplyItem {
     let key = wanted.key.unwrap_or_default();
     let live = state.get(&key);
     let mut object = wanted.object;
@@ -180,7 +180,7 @@ fn restore_item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
         meta.finalizers = restored_finalizers(
             there.unwrap_or_default(),
             &last_applied::current_last_applied(state, &key),
-            said,
+            applied,
         );
     }
     ApplyItem {
@@ -195,12 +195,13 @@ fn restore_item(state: &State, wanted: Past, said: &[LastApply]) -> ApplyItem {
 
 /// Finalizers from manifests revert with those manifests. Finalizers that other clients added are kept.
 fn restored_finalizers(there: &[String], now: &[LastApply], then: &[LastApply]) -> Vec<String> {
-    let said = |all: &[LastApply]| -> BTreeSet<String> {
-        let said = all.iter().filter_map(|one| one.said.as_ref());
-        said.flat_map(|said| object::meta(said).finalizers.clone())
+    let applied = |all: &[LastApply]| -> BTreeSet<String> {
+        let applied = all.iter().filter_map(|one| one.said.as_ref());
+        applied
+            .flat_map(|applied| object::meta(applied).finalizers.clone())
             .collect()
     };
-    let (now, then) = (said(now), said(then));
+    let (now, then) = (applied(now), applied(then));
     let stay = there
         .iter()
         .filter(|finalizer| !now.contains(*finalizer) || then.contains(*finalizer));

@@ -254,12 +254,12 @@ impl Service {
             .ok_or_else(|| not_found_status(kind, &key))?;
         let events = self.events.clone();
         let reasons = blocking(move || {
-            let look = why::Diagnoser {
+            let diagnoser = why::Diagnoser {
                 state: &state,
                 events: &|uid: &str| events.for_object(uid),
                 now_ms: clock::now_ms(),
             };
-            look.reasons(&object)
+            diagnoser.reasons(&object)
         });
         Ok(WhyResponse {
             reasons: reasons.await?,

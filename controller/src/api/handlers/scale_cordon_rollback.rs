@@ -273,7 +273,7 @@ pub(crate) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
             )
         })?,
     };
-    let template = without_hash(wanted.1);
+    let template = without_template_hash(wanted.1);
     let live = object.clone();
     let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
     let mut transaction = Transaction::default();
@@ -316,7 +316,7 @@ fn revisions(state: &State, uid: &str) -> BTreeMap<u64, PodTemplateSpec> {
     numbered.collect()
 }
 
-fn without_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
+fn without_template_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
     let mut template = template.clone();
     if let Some(meta) = &mut template.metadata {
         meta.labels.remove(template_hash::LABEL);

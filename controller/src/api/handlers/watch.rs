@@ -111,7 +111,7 @@ impl Service {
             }
             authorization::check(&node.local_state(), &who, &needed)
         };
-        let events = while_allowed(events, REAUTHORIZE_INTERVAL, allowed);
+        let events = end_when_unauthorized(events, REAUTHORIZE_INTERVAL, allowed);
         let Some(outlet) = outlet else {
             return Ok(events.map_ok(QueuedEvent::into_event).boxed());
         };
@@ -189,7 +189,7 @@ impl Service {
 }
 
 /// Ends a watch with an error when `allowed` fails.
-fn while_allowed(
+fn end_when_unauthorized(
     events: Events,
     interval: Duration,
     allowed: impl Fn() -> Result<(), Status> + Send + 'static,
@@ -519,7 +519,7 @@ mod tests {
     #[tokio::test]
     async fn watch_is_terminated_when_permission_is_revoked() {
         let refused = || Err(Status::permission_denied("no more"));
-        let mut watch = while_allowed(stream::pending().boxed(), Duration::from_millis(1), refused);
+        let mut watch = end_when_unauthorized(stream::pending().boxed(), Duration::from_millis(1), refused);
         let ended = watch.next().await.unwrap();
         assert_eq!(ended.unwrap_err().code(), Code::PermissionDenied);
         assert!(watch.next().await.is_none());

@@ -77,7 +77,7 @@ fn any_flipped_bit_is_noticed() {
 }
 
 #[test]
-fn a_crash_leaves_the_old_or_the_new_one() {
+fn crash_leaves_the_old_or_the_new_snapshot() {
     for crash_at in 0..40 {
         let dir = SimDir::new(Fault::CrashAt(crash_at), crash_at);
         let result = [write(&dir, 1, 700).is_ok(), write(&dir, 2, 900).is_ok()];

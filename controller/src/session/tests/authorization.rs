@@ -68,7 +68,7 @@ const EVERYBODY: [Caller; 10] = [
 
 /// The identities that may make a call.
 #[derive(Clone, Copy, Debug)]
-enum May {
+enum AllowedCallers {
     /// Every client that can connect, because the call checks a join token.
     Anybody,
     /// Every client with a user certificate or a ServiceAccount token.
@@ -83,25 +83,25 @@ enum May {
     Members,
 }
 
-impl May {
+impl AllowedCallers {
     fn include(self, who: Caller) -> bool {
         let rank = match who {
             // The TLS handshake fails.
             Caller::WrongCa | Caller::Expired => return false,
-            Caller::Anonymous | Caller::ForgedToken => return matches!(self, May::Anybody),
-            Caller::Node => return matches!(self, May::Anybody | May::Nodes),
+            Caller::Anonymous | Caller::ForgedToken => return matches!(self, AllowedCallers::Anybody),
+            Caller::Node => return matches!(self, AllowedCallers::Anybody | AllowedCallers::Nodes),
             Caller::UnboundUser => 0,
             Caller::Reader | Caller::Account => 1,
             Caller::NamespaceAdmin => 2,
             Caller::Admin => 3,
         };
         match self {
-            May::Anybody => true,
-            May::Users => true,
-            May::Readers => rank >= 1,
-            May::NamespaceAdmins => rank >= 2,
-            May::Admins => rank >= 3,
-            May::Recorders | May::Nodes | May::Members => false,
+            AllowedCallers::Anybody => true,
+            AllowedCallers::Users => true,
+            AllowedCallers::Readers => rank >= 1,
+            AllowedCallers::NamespaceAdmins => rank >= 2,
+            AllowedCallers::Admins => rank >= 3,
+            AllowedCallers::Recorders | AllowedCallers::Nodes | AllowedCallers::Members => false,
         }
     }
 }
@@ -172,7 +172,7 @@ fn binding(name: &str, role: &str, user: &str) -> Object {
 }
 
 /// A reference to a nonexistent pod, for which an authorized caller gets NOT_FOUND.
-fn absent() -> PodRef {
+fn missing_pod_ref() -> PodRef {
     PodRef {
         namespace: "default".to_owned(),
         name: "absent".to_owned(),
@@ -181,7 +181,7 @@ fn absent() -> PodRef {
 }
 
 /// Rows of service, method, request and allowed callers. A method may have several rows.
-fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
+fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
     let some_key = |kind: &str| Some(key(kind, "default", "absent"));
     let delete = |kind: &str| {
         bytes(DeleteRequest {
@@ -214,42 +214,67 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
         })
     };
     let exec = exec_input::Input::Start(ExecStart {
-        pod: Some(absent()),
+        pod: Some(missing_pod_ref()),
         command: vec!["true".to_owned()],
         ..Default::default()
     });
     let forward = port_forward_input::Input::Start(PortForwardStart {
-        pod: Some(absent()),
+        pod: Some(missing_pod_ref()),
         port: 80,
     });
     let import = import_input::Input::Start(ImportStart::default());
     let too_many_labels = (0..100).map(|number| (number.to_string(), String::new()));
     vec![
-        ("Api", "Apply", apply(config("a")), May::NamespaceAdmins),
+        (
+            "Api",
+            "Apply",
+            apply(config("a")),
+            AllowedCallers::NamespaceAdmins,
+        ),
         (
             "Api",
             "Apply",
             apply(binding("more", "view", "friend")),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
         (
             "Api",
             "Apply",
             apply(binding("root", "cluster-admin", "friend")),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
-        ("Api", "Get", get("Pod", "default"), May::Readers),
-        ("Api", "Get", get("Secret", "default"), May::NamespaceAdmins),
-        ("Api", "Get", get("Pod", "other"), May::Admins),
-        ("Api", "Get", get("Node", ""), May::Admins),
-        ("Api", "List", list("Pod", "default"), May::Readers),
-        ("Api", "List", list("Pod", ""), May::Admins),
-        ("Api", "List", list("Secret", "default"), May::NamespaceAdmins),
-        ("Api", "Watch", watch("Pod", "default"), May::Readers),
-        ("Api", "Watch", watch("Pod", ""), May::Admins),
-        ("Api", "Watch", watch("Secret", "default"), May::NamespaceAdmins),
-        ("Api", "Delete", delete("ConfigMap"), May::NamespaceAdmins),
-        ("Api", "Delete", delete("Node"), May::Admins),
+        ("Api", "Get", get("Pod", "default"), AllowedCallers::Readers),
+        (
+            "Api",
+            "Get",
+            get("Secret", "default"),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        ("Api", "Get", get("Pod", "other"), AllowedCallers::Admins),
+        ("Api", "Get", get("Node", ""), AllowedCallers::Admins),
+        ("Api", "List", list("Pod", "default"), AllowedCallers::Readers),
+        ("Api", "List", list("Pod", ""), AllowedCallers::Admins),
+        (
+            "Api",
+            "List",
+            list("Secret", "default"),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        ("Api", "Watch", watch("Pod", "default"), AllowedCallers::Readers),
+        ("Api", "Watch", watch("Pod", ""), AllowedCallers::Admins),
+        (
+            "Api",
+            "Watch",
+            watch("Secret", "default"),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        (
+            "Api",
+            "Delete",
+            delete("ConfigMap"),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        ("Api", "Delete", delete("Node"), AllowedCallers::Admins),
         (
             "Api",
             "Scale",
@@ -257,7 +282,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 key: some_key("Deployment"),
                 ..Default::default()
             }),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
         (
             "Api",
@@ -269,11 +294,11 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 }),
                 ..Default::default()
             }),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
         // The request has the same fields as a list request.
-        ("Api", "Top", list("Pod", "default"), May::Readers),
-        ("Api", "Top", list("Pod", ""), May::Admins),
+        ("Api", "Top", list("Pod", "default"), AllowedCallers::Readers),
+        ("Api", "Top", list("Pod", ""), AllowedCallers::Admins),
         (
             "Api",
             "SetSchedulable",
@@ -281,7 +306,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 nodes: vec!["n1".to_owned()],
                 unschedulable: false,
             }),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
         (
             "Api",
@@ -290,7 +315,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 key: some_key("Deployment"),
                 revision: 0,
             }),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
         (
             "Api",
@@ -299,7 +324,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 key: some_key("Deployment"),
                 revision: 0,
             }),
-            May::Readers,
+            AllowedCallers::Readers,
         ),
         (
             "Api",
@@ -308,7 +333,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 key: some_key("Secret"),
                 revision: 0,
             }),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
         (
             "Api",
@@ -317,62 +342,77 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 key: some_key("Deployment"),
                 ..Default::default()
             }),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
-        ("Api", "Why", get("Pod", "default"), May::Readers),
-        ("Api", "Why", get("Secret", "default"), May::NamespaceAdmins),
+        ("Api", "Why", get("Pod", "default"), AllowedCallers::Readers),
+        (
+            "Api",
+            "Why",
+            get("Secret", "default"),
+            AllowedCallers::NamespaceAdmins,
+        ),
         (
             "Api",
             "Logs",
             bytes(LogsRequest {
-                pod: Some(absent()),
+                pod: Some(missing_pod_ref()),
                 ..Default::default()
             }),
-            May::Readers,
+            AllowedCallers::Readers,
         ),
         (
             "Api",
             "Exec",
             bytes(ExecInput { input: Some(exec) }),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
         (
             "Api",
             "PortForward",
             bytes(PortForwardInput { input: Some(forward) }),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
-        ("Api", "Inspect", bytes(absent()), May::Readers),
-        ("Api", "Describe", bytes(absent()), May::Readers),
+        (
+            "Api",
+            "Inspect",
+            bytes(missing_pod_ref()),
+            AllowedCallers::Readers,
+        ),
+        (
+            "Api",
+            "Describe",
+            bytes(missing_pod_ref()),
+            AllowedCallers::Readers,
+        ),
         (
             "Api",
             "ImportImage",
             bytes(ImportInput { input: Some(import) }),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
-        ("Api", "ListImages", Vec::new(), May::Admins),
-        ("Api", "CreateToken", token("node"), May::Admins),
-        ("Api", "CreateToken", token("member"), May::Admins),
+        ("Api", "ListImages", Vec::new(), AllowedCallers::Admins),
+        ("Api", "CreateToken", token("node"), AllowedCallers::Admins),
+        ("Api", "CreateToken", token("member"), AllowedCallers::Admins),
         (
             "Api",
             "CreateServiceAccountToken",
             account_token("default"),
-            May::NamespaceAdmins,
+            AllowedCallers::NamespaceAdmins,
         ),
         (
             "Api",
             "CreateServiceAccountToken",
             account_token("other"),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
-        ("Api", "ListTokens", Vec::new(), May::Admins),
+        ("Api", "ListTokens", Vec::new(), AllowedCallers::Admins),
         (
             "Api",
             "RevokeToken",
             bytes(RevokeTokenRequest {
                 id: "absent".to_owned(),
             }),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
         (
             "Api",
@@ -380,12 +420,12 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
             bytes(RevokeCertificatesRequest {
                 identity: "nobody".to_owned(),
             }),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
-        ("Api", "ListRevocations", Vec::new(), May::Admins),
-        ("Api", "RenewCertificate", Vec::new(), May::Users),
-        ("Api", "RotateCa", Vec::new(), May::Admins),
-        ("Api", "Members", Vec::new(), May::Admins),
+        ("Api", "ListRevocations", Vec::new(), AllowedCallers::Admins),
+        ("Api", "RenewCertificate", Vec::new(), AllowedCallers::Users),
+        ("Api", "RotateCa", Vec::new(), AllowedCallers::Admins),
+        ("Api", "Members", Vec::new(), AllowedCallers::Admins),
         (
             "Api",
             "RemoveMember",
@@ -393,11 +433,16 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 name: "absent".to_owned(),
                 force: false,
             }),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
-        ("Api", "Backup", Vec::new(), May::Admins),
-        ("Api", "Restore", bytes(BackupPart::default()), May::Admins),
-        ("Api", "Version", Vec::new(), May::Users),
+        ("Api", "Backup", Vec::new(), AllowedCallers::Admins),
+        (
+            "Api",
+            "Restore",
+            bytes(BackupPart::default()),
+            AllowedCallers::Admins,
+        ),
+        ("Api", "Version", Vec::new(), AllowedCallers::Users),
         (
             "Api",
             "IssueCertificate",
@@ -405,14 +450,14 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 name: "friend".to_owned(),
                 ..Default::default()
             }),
-            May::Admins,
+            AllowedCallers::Admins,
         ),
-        ("Api", "ReviewAccess", review(""), May::Users),
-        ("Api", "ReviewAccess", review("friend"), May::Admins),
-        ("Api", "RecordEvent", Vec::new(), May::Recorders),
-        ("Api", "ReviewRules", Vec::new(), May::Users),
-        ("Api", "ReviewToken", Vec::new(), May::Admins),
-        ("Api", "WhoAmI", Vec::new(), May::Users),
+        ("Api", "ReviewAccess", review(""), AllowedCallers::Users),
+        ("Api", "ReviewAccess", review("friend"), AllowedCallers::Admins),
+        ("Api", "RecordEvent", Vec::new(), AllowedCallers::Recorders),
+        ("Api", "ReviewRules", Vec::new(), AllowedCallers::Users),
+        ("Api", "ReviewToken", Vec::new(), AllowedCallers::Admins),
+        ("Api", "WhoAmI", Vec::new(), AllowedCallers::Users),
         (
             "Join",
             "JoinNode",
@@ -420,35 +465,40 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, May)> {
                 labels: too_many_labels.collect(),
                 ..Default::default()
             }),
-            May::Anybody,
+            AllowedCallers::Anybody,
         ),
-        ("Join", "JoinMember", Vec::new(), May::Anybody),
-        ("Node", "Session", bytes(AgentMessage::default()), May::Nodes),
+        ("Join", "JoinMember", Vec::new(), AllowedCallers::Anybody),
+        (
+            "Node",
+            "Session",
+            bytes(AgentMessage::default()),
+            AllowedCallers::Nodes,
+        ),
         (
             "Node",
             "Carry",
             bytes(CarryUp {
                 frame: Some(carry_up::Frame::CallId("absent".to_owned())),
             }),
-            May::Nodes,
+            AllowedCallers::Nodes,
         ),
-        ("Node", "Renew", Vec::new(), May::Nodes),
-        ("Node", "PodToken", Vec::new(), May::Nodes),
-        ("Raft", "Append", Vec::new(), May::Members),
-        ("Raft", "Vote", Vec::new(), May::Members),
-        ("Raft", "PreVote", Vec::new(), May::Members),
-        ("Raft", "Transfer", Vec::new(), May::Members),
-        ("Raft", "Snapshot", Vec::new(), May::Members),
-        ("Raft", "Propose", Vec::new(), May::Members),
-        ("Raft", "ReadIndex", Vec::new(), May::Members),
-        ("Raft", "ChangeMembers", Vec::new(), May::Members),
-        ("Raft", "Progress", Vec::new(), May::Members),
-        ("Relay", "RenewLeases", Vec::new(), May::Members),
-        ("Relay", "Barrier", Vec::new(), May::Members),
-        ("Relay", "Call", Vec::new(), May::Members),
-        ("Relay", "RecordEvents", Vec::new(), May::Members),
-        ("Relay", "Usage", Vec::new(), May::Members),
-        ("Relay", "FetchCa", Vec::new(), May::Members),
+        ("Node", "Renew", Vec::new(), AllowedCallers::Nodes),
+        ("Node", "PodToken", Vec::new(), AllowedCallers::Nodes),
+        ("Raft", "Append", Vec::new(), AllowedCallers::Members),
+        ("Raft", "Vote", Vec::new(), AllowedCallers::Members),
+        ("Raft", "PreVote", Vec::new(), AllowedCallers::Members),
+        ("Raft", "Transfer", Vec::new(), AllowedCallers::Members),
+        ("Raft", "Snapshot", Vec::new(), AllowedCallers::Members),
+        ("Raft", "Propose", Vec::new(), AllowedCallers::Members),
+        ("Raft", "ReadIndex", Vec::new(), AllowedCallers::Members),
+        ("Raft", "ChangeMembers", Vec::new(), AllowedCallers::Members),
+        ("Raft", "Progress", Vec::new(), AllowedCallers::Members),
+        ("Relay", "RenewLeases", Vec::new(), AllowedCallers::Members),
+        ("Relay", "Barrier", Vec::new(), AllowedCallers::Members),
+        ("Relay", "Call", Vec::new(), AllowedCallers::Members),
+        ("Relay", "RecordEvents", Vec::new(), AllowedCallers::Members),
+        ("Relay", "Usage", Vec::new(), AllowedCallers::Members),
+        ("Relay", "FetchCa", Vec::new(), AllowedCallers::Members),
     ]
 }
 
@@ -531,7 +581,7 @@ async fn call(
 }
 
 /// A member that has its default roles, with a reader and an administrator of the namespace default.
-async fn with_users() -> (std::sync::Arc<Authority>, Vec<Controller>) {
+async fn cluster_with_users() -> (std::sync::Arc<Authority>, Vec<Controller>) {
     let (ca, controllers) = cluster(1).await;
     let controller = &controllers[0];
     let roles = |state: &state::State| state.get(&object::make_key(Kind::ClusterRole, "", "view"));
@@ -575,7 +625,7 @@ async fn every_rpc_authorizes_exactly_the_expected_identities() {
         .collect();
     assert_eq!(calls, rows, "each call of the schema needs a row");
 
-    let (ca, controllers) = with_users().await;
+    let (ca, controllers) = cluster_with_users().await;
     let controller = &controllers[0];
     let peers = controller.member().peer_address;
     let mut wrong = Vec::new();

@@ -9,7 +9,7 @@ type ParseAmount = fn(&str) -> i64;
 
 /// Kubernetes' rule: Guaranteed when every container has limits for CPU and memory and its requests equal them, BestEffort
 /// when none has any, Burstable otherwise.
-pub(crate) fn class(spec: &PodSpec) -> &'static str {
+pub(crate) fn compute_qos_class(spec: &PodSpec) -> &'static str {
     let all = || spec.containers.iter().chain(&spec.init_containers);
     let amount = |container: &Container, name: &str, read: ParseAmount| {
         let resources = container.resources.as_ref();

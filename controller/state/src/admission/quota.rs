@@ -389,16 +389,16 @@ impl State {
         for (key, sums) in quotas.in_namespace(namespace) {
             let takes = sums.rule.usage_of_new_pod(&spec);
             let lines = || sums.rule.limits.iter().zip(sums.used.iter().zip(&takes));
-            let room = lines()
+            let remaining = lines()
                 .filter(|(_, (_, one))| **one > 0)
                 .map(|(line, (used, one))| {
                     usize::try_from((line.hard - used).max(0) / one).unwrap_or(usize::MAX)
                 });
-            let room = room.min().unwrap_or(usize::MAX);
-            if room >= least.pods {
+            let remaining = remaining.min().unwrap_or(usize::MAX);
+            if remaining >= least.pods {
                 continue;
             }
-            let count = i128::try_from(room + 1).unwrap_or(i128::MAX);
+            let count = i128::try_from(remaining + 1).unwrap_or(i128::MAX);
             let excesses =
                 lines().filter(|(line, (used, one))| **one > 0 && *used + *one * count > line.hard);
             let excesses = excesses.map(|(line, (used, one))| Excess {
@@ -408,7 +408,7 @@ impl State {
             });
             let excesses: Vec<Excess> = excesses.collect();
             least = Allowance {
-                pods: room,
+                pods: remaining,
                 reason: Some(Excess::message(&excesses, key.name())),
                 reason_with_usage: Some(Excess::message_with_usage(&excesses, key.name())),
             };

@@ -35,7 +35,7 @@ impl ApplyContext {
         let Some(key) = ObjectKey::from_object(object) else {
             return reject(RejectionReason::Invalid, "the object is empty");
         };
-        self.write_new(&key, object)?;
+        self.write_and_reset_namespace_history(&key, object)?;
         self.add_to_reply(&key);
         Ok(())
     }
@@ -82,7 +82,7 @@ impl ApplyContext {
         let manager = apply.manager.as_str();
         check_applied_config(&key, manager, Some(config))?;
         let revision = self.state.revision;
-        self.write_new(&key, object)?;
+        self.write_and_reset_namespace_history(&key, object)?;
         // Removing the last finalizer deletes the object, and its applied configurations with it.
         let there = self.state.records.contains_key(&key);
         if there && !self.state.last_applied.set(&key, manager, config) {
@@ -99,7 +99,11 @@ impl ApplyContext {
 
     /// Writes an object for a put or an apply. A recreated namespace does not inherit the history of a deleted one. An undo does not come
     /// here: it keeps that history, so that the namespace's objects can be restored too.
-    fn write_new(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Rejection> {
+    fn write_and_reset_namespace_history(
+        &mut self,
+        key: &ObjectKey,
+        object: &Object,
+    ) -> Result<(), Rejection> {
         let is_new_namespace = key.kind == Kind::Namespace && !self.state.records.contains_key(key);
         self.write(key, object)?;
         if is_new_namespace && self.state.level() >= LAST_APPLIED_IN_HISTORY {
@@ -516,7 +520,7 @@ fn check_no_new_finalizers(
 pub(super) fn initial_status(spec: &PodSpec) -> CompactStatus {
     CompactStatus::new(&PodStatus {
         phase: "Pending".to_owned(),
-        qos_class: qos::class(spec).to_owned(),
+        qos_class: qos::compute_qos_class(spec).to_owned(),
         ..Default::default()
     })
 }

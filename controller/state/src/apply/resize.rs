@@ -70,7 +70,7 @@ impl ApplyContext {
         if old.status.finished {
             return refused(RejectionReason::Invalid, "it has finished".to_owned());
         }
-        let (was, is) = (qos::class(before), qos::class(spec));
+        let (was, is) = (qos::compute_qos_class(before), qos::compute_qos_class(spec));
         if was != is {
             return refused(
                 RejectionReason::Invalid,

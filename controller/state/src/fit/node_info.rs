@@ -71,7 +71,7 @@ impl NodeInfos {
             return;
         }
         if let Some(Record::Whole(node)) = new
-            && let Some(slot) = NodeInfo::empty(node)
+            && let Some(slot) = NodeInfo::without_pods(node)
         {
             self.0.insert(key.name().into(), Arc::new(slot));
         } else {
@@ -83,7 +83,7 @@ impl NodeInfos {
 impl NodeInfo {
     /// Returns the node with its current load; `None` if it does not exist.
     pub fn from_state(state: &State, name: &str) -> Option<NodeInfo> {
-        let mut slot = NodeInfo::clone(state.indices.slots.0.get(name)?);
+        let mut slot = NodeInfo::clone(state.indices.node_infos.0.get(name)?);
         if state.level() < schema_level::PRESSURE {
             slot.pressure = Pressure::default();
         }
@@ -93,7 +93,7 @@ impl NodeInfo {
     }
 
     /// Builds the `NodeInfo` from only the Node, without its pods.
-    fn empty(object: &Arc<Object>) -> Option<NodeInfo> {
+    fn without_pods(object: &Arc<Object>) -> Option<NodeInfo> {
         let node = object::of::<Node>(object)?;
         let none = BTreeMap::new();
         let status = node.status.as_ref();
@@ -229,14 +229,15 @@ impl NodeInfo {
 
     /// Returns its capacity of an extended resource. Few pods request one, so the value is not cached.
     #[inline]
-    pub(super) fn extended(&self, name: &str) -> i64 {
+    pub(super) fn extended_capacity(&self, name: &str) -> i64 {
         let has = self.allocatable().and_then(|has| parse_entry(has, name, bytes));
         has.unwrap_or(0)
     }
 
     #[inline]
     pub(super) fn free_extended(&self, name: &str) -> i64 {
-        self.extended(name).saturating_sub(self.load.extended(name))
+        self.extended_capacity(name)
+            .saturating_sub(self.load.extended(name))
     }
 
     #[inline]

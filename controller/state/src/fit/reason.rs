@@ -90,7 +90,7 @@ pub fn describe_failure(misfit: &FilterFailure, slots: &[&NodeInfo], template: &
             format_bytes(requests.storage),
             format_bytes(most(NodeInfo::free_storage))
         ),
-        FilterFailure::Extended(name, _) if slots.iter().all(|slot| slot.extended(name) == 0) => {
+        FilterFailure::Extended(name, _) if slots.iter().all(|slot| slot.extended_capacity(name) == 0) => {
             match PageSize::from_resource(name) {
                 Some(_) => format!("have no {name} (reserve huge pages in the nodes' kernels)"),
                 None => format!("have no {name} (declare it with the agent's `--resource` flag)"),

@@ -86,7 +86,7 @@ impl Budgets {
             .into_iter()
             .chain(new.map(|pod| (pod, 1)))
         {
-            let selecting_budgets: Vec<ObjectKey> = self.selecting(key, pod).cloned().collect();
+            let selecting_budgets: Vec<ObjectKey> = self.budgets_for_pod(key, pod).cloned().collect();
             for budget in selecting_budgets {
                 if let Some(sums) = self.sums.get_mut(&budget) {
                     sums.count(pod, one);
@@ -135,7 +135,7 @@ impl Budgets {
     }
 
     /// The budgets that select a pod.
-    fn selecting<'a>(
+    fn budgets_for_pod<'a>(
         &'a self,
         key: &'a ObjectKey,
         pod: &'a PodRecord,
@@ -181,7 +181,7 @@ pub struct BlockedEviction {
     /// The budget that blocks the eviction.
     pub budget: Key,
     /// The explanation, which names the budget's field.
-    pub blocked_message: String,
+    pub message: String,
     /// Waiting cannot help unless the budget or the replicas change.
     pub is_permanent: bool,
 }
@@ -192,7 +192,7 @@ impl std::fmt::Display for BlockedEviction {
         write!(
             f,
             "{kind}/{} blocks the eviction: {}",
-            self.budget.name, self.blocked_message
+            self.budget.name, self.message
         )
     }
 }
@@ -265,7 +265,7 @@ impl State {
         if budgets.sums.is_empty() || is_idle || pod.status.decoded().phase == "Pending" {
             return None;
         }
-        let kept = budgets.selecting(key, pod).filter_map(|budget| {
+        let kept = budgets.budgets_for_pod(key, pod).filter_map(|budget| {
             let budget = self.records.get(budget)?.typed::<PodDisruptionBudget>()?;
             self.check_budget(budget, pod.status.ready)
         });
@@ -283,7 +283,7 @@ impl State {
             if !pod.status.ready {
                 return self.pod_eviction_blocker(key, pod).is_some();
             }
-            let selecting_budgets: Vec<&ObjectKey> = budgets.selecting(key, pod).collect();
+            let selecting_budgets: Vec<&ObjectKey> = budgets.budgets_for_pod(key, pod).collect();
             let allowed = |budget: &ObjectKey| {
                 let budget = self.records.get(budget).and_then(|record| record.typed());
                 budget.map_or(0, |budget| self.budget_status(budget).disruptions_allowed())
@@ -321,7 +321,7 @@ impl State {
         };
         (!is_allowed).then(|| BlockedEviction {
             budget: object::make_key(Kind::PodDisruptionBudget, &meta.namespace, &meta.name),
-            blocked_message: blocked_message(spec, standing, is_ready),
+            message: blocked_message(spec, standing, is_ready),
             is_permanent: standing.always_blocks(),
         })
     }

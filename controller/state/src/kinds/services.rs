@@ -155,7 +155,7 @@ impl ServiceIndex {
         };
         if has_cluster_ip(spec) && spec.cluster_ip.is_empty() {
             let found = service_address_range(settings).and_then(|range| {
-                let reserved = (size(&range) / 16).clamp(16, 256);
+                let reserved = (range_size(&range) / 16).clamp(16, 256);
                 let built_in = [KUBERNETES_OFFSET, DNS_OFFSET].map(|place| range.start() + place - 1);
                 first_free(&range, reserved, seed, |number| {
                     let address = Allocation::Address(Ipv4Addr::from(number));
@@ -189,8 +189,8 @@ impl ServiceIndex {
                         .iter()
                         .all(|other| u32::try_from(other.node_port) != Ok(port))
                 };
-                let range = number(*NODE_PORTS.start())..=number(*NODE_PORTS.end());
-                let reserved = (size(&range) / 32).clamp(16, 128);
+                let range = port_number(*NODE_PORTS.start())..=port_number(*NODE_PORTS.end());
+                let reserved = (range_size(&range) / 32).clamp(16, 128);
                 let found = first_free(&range, reserved, seed, |port| own(port) && of_others(port));
                 let Some(port) = found else {
                     let path = format!("spec.ports[{index}].nodePort");
@@ -357,11 +357,11 @@ fn port_allocations(spec: &ServiceSpec, index: usize, port: &ServicePort) -> Vec
     all
 }
 
-fn number(port: i32) -> u32 {
+fn port_number(port: i32) -> u32 {
     u32::try_from(port).unwrap_or(0)
 }
 
-fn size(range: &RangeInclusive<u32>) -> u32 {
+fn range_size(range: &RangeInclusive<u32>) -> u32 {
     range.end() - range.start() + 1
 }
 

@@ -1,7 +1,7 @@
 //! Warnings for Ingresses: no controller, no trusted certificate, or annotations without effect.
 
 use model::kinds::ingress::support::{Support, classify};
-use model::kinds::ingress::{class_name, is_served_by_others};
+use model::kinds::ingress::{class_name, is_served_by_third_party};
 use model::{Kind, object};
 use proto::v1::{Ingress, Object};
 
@@ -33,7 +33,7 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
     let is_known = state.settings().is_some() && !class_name(ingress).is_empty();
     if let Err(why) = state.check_ingress_served(ingress)
         && is_known
-        && !is_served_by_others(ingress)
+        && !is_served_by_third_party(ingress)
     {
         let message = format!(
             "no ingress controller serves it: {why}; remove the field to use the built-in controller"

@@ -44,11 +44,13 @@ fn scale_target(autoscaler: &HorizontalPodAutoscaler) -> Option<Key> {
 
 /// Whether any field manager's last applied configuration sets `replicas`.
 fn manifest_sets_replicas(state: &State, key: &Key) -> bool {
-    let said = state.last_applied(key).into_iter();
-    said.map(|(_, said)| said).any(|mut said| {
-        let pods = object::workload_mut(&mut said);
-        pods.and_then(|pods| *pods.replicas?).is_some()
-    })
+    let last_applied = state.last_applied(key).into_iter();
+    last_applied
+        .map(|(_, last_applied)| last_applied)
+        .any(|mut last_applied| {
+            let pods = object::workload_mut(&mut last_applied);
+            pods.and_then(|pods| *pods.replicas?).is_some()
+        })
 }
 
 fn format_key(key: &Key) -> String {

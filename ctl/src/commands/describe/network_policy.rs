@@ -97,18 +97,28 @@ fn format_peer(peer: &NetworkPolicyPeer) -> String {
             false => format!("{} without {}", block.cidr, block.except.join(", ")),
         };
     }
-    let pods = match peer.pod_selector.as_ref().map_or_else(String::new, text).as_str() {
+    let pods = match peer
+        .pod_selector
+        .as_ref()
+        .map_or_else(String::new, format_label_selector)
+        .as_str()
+    {
         "" => "all pods".to_owned(),
         labels => format!("pods {labels}"),
     };
-    match peer.namespace_selector.as_ref().map(text).as_deref() {
+    match peer
+        .namespace_selector
+        .as_ref()
+        .map(format_label_selector)
+        .as_deref()
+    {
         None => pods,
         Some("") => format!("{pods} of all namespaces"),
         Some(labels) => format!("{pods} of namespaces {labels}"),
     }
 }
 
-fn text(selector: &LabelSelector) -> String {
+fn format_label_selector(selector: &LabelSelector) -> String {
     Labels::from_selector(selector).map_or_else(|error| error.to_string(), |labels| labels.to_string())
 }
 

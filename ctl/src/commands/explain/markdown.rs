@@ -94,14 +94,19 @@ mod tests {
     use super::*;
 
     /// Collects the fields, at any depth, that `text` does not list.
-    fn walk(found: &FieldDoc, seen: &mut BTreeSet<String>, missing: &mut Vec<String>, text: &str) {
+    fn collect_missing_fields(
+        found: &FieldDoc,
+        seen: &mut BTreeSet<String>,
+        missing: &mut Vec<String>,
+        text: &str,
+    ) {
         for field in found.fields() {
             let kind = field.type_name();
             if !text.contains(&format!("| `{}` | ", field.name())) {
                 missing.push(format!("{} of {kind}", field.name()));
             }
             if seen.insert(kind) {
-                walk(&field, seen, missing, text);
+                collect_missing_fields(&field, seen, missing, text);
             }
         }
     }
@@ -125,7 +130,7 @@ mod tests {
         let (mut seen, mut missing) = (BTreeSet::new(), Vec::new());
         for kind in Kind::ALL {
             assert!(text.contains(&format!("\n## {kind}\n")), "{kind}");
-            walk(&explain::find(kind, "").unwrap(), &mut seen, &mut missing, &text);
+            collect_missing_fields(&explain::find(kind, "").unwrap(), &mut seen, &mut missing, &text);
         }
         assert_eq!(missing, Vec::<String>::new());
         let headings: BTreeSet<String> = text

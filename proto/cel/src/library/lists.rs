@@ -109,18 +109,23 @@ fn extremum(items: &[Value], side: Ordering, meter: &mut CostMeter) -> EvalResul
 }
 
 fn flatten(items: &[Value], depth: i64, meter: &mut CostMeter) -> EvalResult {
-    fn append(flat: &mut Vec<Value>, items: &[Value], depth: i64, meter: &mut CostMeter) -> EvalResult<()> {
+    fn append_flattened(
+        flat: &mut Vec<Value>,
+        items: &[Value],
+        depth: i64,
+        meter: &mut CostMeter,
+    ) -> EvalResult<()> {
         meter.charge_steps(items.len())?;
         for item in items {
             match item {
-                Value::List(inner) if depth > 0 => append(flat, &inner.items, depth - 1, meter)?,
+                Value::List(inner) if depth > 0 => append_flattened(flat, &inner.items, depth - 1, meter)?,
                 other => flat.push(other.clone()),
             }
         }
         Ok(())
     }
     let mut flat = Vec::new();
-    append(&mut flat, items, depth, meter)?;
+    append_flattened(&mut flat, items, depth, meter)?;
     Ok(Value::list(flat))
 }
 

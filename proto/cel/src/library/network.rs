@@ -72,7 +72,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut CostMete
             ("getHostname", Some(url)) => Value::string(url.hostname),
             ("getPort", Some(url)) => Value::string(url.port),
             ("getEscapedPath", Some(url)) => Value::string(&percent_encode(url.path)),
-            ("getQuery", Some(url)) => query(url.query, meter)?,
+            ("getQuery", Some(url)) => parse_query(url.query, meter)?,
             _ => return no_overload(name, arguments),
         },
         _ => return no_overload(name, arguments),
@@ -195,7 +195,7 @@ fn percent_encode(path: &str) -> String {
     text
 }
 
-fn query(text: &str, meter: &mut CostMeter) -> EvalResult {
+fn parse_query(text: &str, meter: &mut CostMeter) -> EvalResult {
     let mut all = BTreeMap::<Key, Vec<Value>>::new();
     for pair in text.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
         meter.charge_steps(2)?;

@@ -10,7 +10,7 @@ use super::defaulting::defaulted;
 use super::schema::{ListType, Schema};
 
 /// The schema of values that no schema specifies.
-static ANY: Schema = Schema::unknown();
+static ANY: Schema = Schema::allow_any_const();
 
 /// Merges `new`, the manifest of one manager, into `live`. `last` is the previous manifest of that manager; `others` are the last manifests
 /// of the other managers.

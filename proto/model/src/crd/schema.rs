@@ -133,12 +133,12 @@ enum Context {
 
 impl Schema {
     /// Returns the schema that allows any value.
-    pub fn anything() -> Self {
-        Self::unknown()
+    pub fn allow_any() -> Self {
+        Self::allow_any_const()
     }
 
-    /// The `const` form of `anything`, for statics.
-    pub(super) const fn unknown() -> Self {
+    /// The `const` form of `allow_any`, for statics.
+    pub(super) const fn allow_any_const() -> Self {
         Self {
             value_type: None,
             nullable: true,
@@ -198,7 +198,7 @@ impl SchemaParser {
     fn parse_schema(&mut self, value: &Value, path: &str, context: Context) -> Schema {
         let Value::Object(keywords) = value else {
             self.add_error(path, "type", "is required: a schema is a mapping");
-            return Schema::anything();
+            return Schema::allow_any();
         };
         let mut schema = Schema::default();
         let (mut limits, mut has_limits) = (Constraints::default(), false);
@@ -321,7 +321,7 @@ impl SchemaParser {
                 }
             }
             "additionalProperties" => match value {
-                Value::Bool(true) => schema.additional_properties = Some(Box::new(Schema::anything())),
+                Value::Bool(true) => schema.additional_properties = Some(Box::new(Schema::allow_any())),
                 Value::Bool(false) => {}
                 value => {
                     let below = self.parse_schema(value, &format!("{path}.additionalProperties"), context);

@@ -74,10 +74,10 @@ impl WireSchema {
     /// Returns true if the bytes are a valid message of this type with only known fields and no duplicates. False is inconclusive.
     pub fn decodes_losslessly(&self, message: &str, bytes: &[u8]) -> bool {
         let index = self.index_by_name.get(message);
-        index.is_some_and(|index| self.walk(*index, bytes, DEPTH_MAX))
+        index.is_some_and(|index| self.is_lossless(*index, bytes, DEPTH_MAX))
     }
 
-    fn walk(&self, index: usize, bytes: &[u8], depth: usize) -> bool {
+    fn is_lossless(&self, index: usize, bytes: &[u8], depth: usize) -> bool {
         let (mut fields, mut seen) = (Fields(bytes), 0);
         while !fields.0.is_empty() {
             let Some((number, value)) = fields.next() else {
@@ -91,7 +91,7 @@ impl WireSchema {
                 (FieldType::Number, Value::Bytes(list)) => field.duplicate_bit == 0 && is_packed(list),
                 (FieldType::Text, Value::Bytes(text)) => str::from_utf8(text).is_ok(),
                 (FieldType::Message(below), Value::Bytes(bytes)) => {
-                    depth > 0 && self.walk(below, bytes, depth - 1)
+                    depth > 0 && self.is_lossless(below, bytes, depth - 1)
                 }
                 _ => false,
             };

@@ -80,7 +80,7 @@ impl KindRules for HorizontalPodAutoscaler {
         }
         let behavior = spec.behavior.clone().unwrap_or_default();
         for (field, rules) in [("scaleUp", behavior.scale_up), ("scaleDown", behavior.scale_down)] {
-            check_rules(
+            validate_scaling_rules(
                 errors,
                 &format!("spec.behavior.{field}"),
                 &rules.unwrap_or_default(),
@@ -214,13 +214,18 @@ fn check_metric(errors: &mut Errors, path: &str, metric: &MetricSpec) {
         match (source, metric.r#type == kind) {
             (None, true) => errors.add(path, format!("is required with type {kind}")),
             (Some(_), false) => errors.add(path, format!("needs type {kind}")),
-            (Some(source), true) => check_source(errors, &path, source, kind == CONTAINER_RESOURCE),
+            (Some(source), true) => validate_metric_source(errors, &path, source, kind == CONTAINER_RESOURCE),
             (None, false) => {}
         }
     }
 }
 
-fn check_source(errors: &mut Errors, path: &str, source: &ResourceMetricSource, is_of_container: bool) {
+fn validate_metric_source(
+    errors: &mut Errors,
+    path: &str,
+    source: &ResourceMetricSource,
+    is_of_container: bool,
+) {
     errors.required(format!("{path}.name"), &source.name);
     match (is_of_container, source.container.is_empty()) {
         (true, true) => errors.add(format!("{path}.container"), "is required"),
@@ -250,7 +255,7 @@ fn check_source(errors: &mut Errors, path: &str, source: &ResourceMetricSource, 
     }
 }
 
-fn check_rules(errors: &mut Errors, path: &str, rules: &HpaScalingRules) {
+fn validate_scaling_rules(errors: &mut Errors, path: &str, rules: &HpaScalingRules) {
     let window = rules.stabilization_window_seconds.unwrap_or(0);
     let field = format!("{path}.stabilizationWindowSeconds");
     errors.range(field, window, 0, WINDOW_SECONDS_MAX);

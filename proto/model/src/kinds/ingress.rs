@@ -194,7 +194,7 @@ fn is_served(ingress: &Ingress) -> bool {
 }
 
 /// Whether a third-party controller has reported an address for an Ingress that the built-in controller does not serve.
-pub fn is_served_by_others(ingress: &Ingress) -> bool {
+pub fn is_served_by_third_party(ingress: &Ingress) -> bool {
     !is_served(ingress) && load_balancer_addresses(ingress).next().is_some()
 }
 
@@ -441,7 +441,7 @@ fn parse_size(text: &str) -> Option<u64> {
 }
 
 /// Validates the value of [`SHARE_HOSTS`].
-pub(crate) fn check_namespaces(text: &str) -> Result<(), String> {
+pub(crate) fn validate_shared_namespaces(text: &str) -> Result<(), String> {
     let mut names = text.split(',').map(str::trim);
     names.try_for_each(|one| match one {
         "" | "*" => Ok(()),

@@ -60,7 +60,7 @@ impl KindRules for Lease {
             rules::name_cell(self),
             cell("HOLDER", spec.holder_identity.unwrap_or_default()),
             rules::age_cell(self, now),
-            rules::wide("RENEWED", age::since(renewed.as_ref(), now)),
+            rules::wide_cell("RENEWED", age::since(renewed.as_ref(), now)),
         ]
     }
 }

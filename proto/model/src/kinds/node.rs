@@ -5,7 +5,7 @@ use proto::v1::{Condition, Node, NodeStatus};
 use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, wide,
+    WorkloadFields, cell, wide_cell,
 };
 use crate::validate::{Errors, taint};
 
@@ -66,13 +66,13 @@ impl KindRules for Node {
             cell("STATUS", status_text(self)),
             rules::age_cell(self, now),
             cell("VERSION", info.agent_version),
-            wide("INTERNAL-IP", address.map_or("", |address| &address.address)),
-            wide("POD-CIDR", self.spec.as_ref().map_or("", |spec| &spec.pod_cidr)),
-            wide("POD-TRAFFIC", info.pod_traffic),
-            wide("OS-IMAGE", info.os_image),
-            wide("KERNEL-VERSION", info.kernel_version),
-            wide("CGROUPS", info.cgroup_mode),
-            wide("SELINUX", info.selinux),
+            wide_cell("INTERNAL-IP", address.map_or("", |address| &address.address)),
+            wide_cell("POD-CIDR", self.spec.as_ref().map_or("", |spec| &spec.pod_cidr)),
+            wide_cell("POD-TRAFFIC", info.pod_traffic),
+            wide_cell("OS-IMAGE", info.os_image),
+            wide_cell("KERNEL-VERSION", info.kernel_version),
+            wide_cell("CGROUPS", info.cgroup_mode),
+            wide_cell("SELINUX", info.selinux),
         ]
     }
 }

@@ -123,7 +123,7 @@ impl KindRules for PersistentVolume {
             cell("VOLUMEATTRIBUTESCLASS", "<unset>"),
             cell("REASON", ""),
             rules::age_cell(self, now),
-            rules::wide("NODE", node_name(self).unwrap_or_default()),
+            rules::wide_cell("NODE", node_name(self).unwrap_or_default()),
         ]
     }
 }

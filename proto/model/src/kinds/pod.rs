@@ -9,7 +9,7 @@ use crate::annotations::at_most_once;
 use crate::pod_spec::sidecar;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, wide,
+    WorkloadFields, cell, wide_cell,
 };
 use crate::validate::limits::POD_NAMES_BYTES_MAX;
 use crate::validate::{self, Errors};
@@ -121,8 +121,8 @@ impl KindRules for Pod {
             cell("STATUS", word),
             cell("RESTARTS", restarts),
             rules::age_cell(self, now),
-            wide("IP", self.status.as_ref().map_or("", |status| &status.pod_ip)),
-            wide("NODE", self.spec.as_ref().map_or("", |spec| &spec.node_name)),
+            wide_cell("IP", self.status.as_ref().map_or("", |status| &status.pod_ip)),
+            wide_cell("NODE", self.spec.as_ref().map_or("", |spec| &spec.node_name)),
             // The free-text column must come last.
             cell("REASON", truncate_reason(reason)),
         ]

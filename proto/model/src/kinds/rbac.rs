@@ -6,7 +6,7 @@ use crate::default::{ACCOUNT_KIND, RBAC_GROUP, USER_KINDS, set_if_empty};
 use crate::display::age;
 use crate::name;
 use crate::object::Typed;
-use crate::rules::{Cell, cell, wide};
+use crate::rules::{Cell, cell, wide_cell};
 use crate::validate::Errors;
 
 /// Applies the defaults to a binding.
@@ -49,7 +49,7 @@ pub(crate) fn subject_cells(subjects: &[Subject]) -> [Cell; 3] {
             "" => subject.name.clone(),
             namespace => format!("{namespace}/{}", subject.name),
         });
-        wide(column, shown.collect::<Vec<_>>().join(", "))
+        wide_cell(column, shown.collect::<Vec<_>>().join(", "))
     })
 }
 

@@ -16,7 +16,7 @@ use crate::name;
 use crate::pod_spec::sidecar;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, wide,
+    WorkloadFields, cell, wide_cell,
 };
 use crate::text::excerpt;
 use crate::validate::{Errors, validate_labels};
@@ -182,7 +182,7 @@ impl KindRules for Service {
             cell("EXTERNAL-IP", format_external_ips(self)),
             cell("PORT(S)", format_ports(spec)),
             rules::age_cell(self, now),
-            wide("SELECTOR", format_selector(spec)),
+            wide_cell("SELECTOR", format_selector(spec)),
         ]
     }
 }

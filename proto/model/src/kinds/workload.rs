@@ -3,7 +3,7 @@
 use proto::v1::int_or_string::Value;
 use proto::v1::{Container, IntOrString, LabelSelector, PodTemplateSpec};
 
-use crate::rules::{Cell, wide};
+use crate::rules::{Cell, wide_cell};
 use crate::selector::Labels;
 use crate::text::excerpt;
 use crate::validate::{Errors, pod, validate_labels};
@@ -24,9 +24,9 @@ pub(crate) fn cells(template: Option<&PodTemplateSpec>, selector: Option<&LabelS
     let labels = selector.into_iter().flat_map(|selector| &selector.match_labels);
     let labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
     [
-        wide("CONTAINERS", join(|container| &container.name)),
-        wide("IMAGES", join(|container| &container.image)),
-        wide("SELECTOR", labels.join(",")),
+        wide_cell("CONTAINERS", join(|container| &container.name)),
+        wide_cell("IMAGES", join(|container| &container.image)),
+        wide_cell("SELECTOR", labels.join(",")),
     ]
 }
 

@@ -167,7 +167,7 @@ impl Merger {
         let (mut present, mut wanted) = (before.clone(), Positions::new());
         let merged = patch_items.iter().enumerate();
         for (index, item) in merged.filter(|(_, item)| !has(item, "delete")) {
-            let identity = self.identity(item, key)?;
+            let identity = self.item_identity(item, key)?;
             wanted.entry(identity.clone()).or_insert(index);
             let place = *present.entry(identity).or_insert_with(|| {
                 list.push(Value::Null);
@@ -192,7 +192,7 @@ impl Merger {
     ) -> Result<(), PatchError> {
         let (mut named, mut others) = (Vec::new(), Vec::new());
         for item in std::mem::take(list) {
-            let identity = self.identity(&item, key)?;
+            let identity = self.item_identity(&item, key)?;
             let previous = before.get(&identity).copied();
             match wanted.get(&identity) {
                 Some(rank) => named.push((*rank, previous, item)),
@@ -221,7 +221,7 @@ impl Merger {
             return Ok(());
         }
         for item in std::mem::take(list) {
-            if !removed.contains_key(&self.identity(&item, key)?) {
+            if !removed.contains_key(&self.item_identity(&item, key)?) {
                 list.push(item);
             }
         }
@@ -235,13 +235,13 @@ impl Merger {
     ) -> Result<Positions, PatchError> {
         let mut positions = Positions::new();
         for (index, item) in items.into_iter().enumerate() {
-            positions.entry(self.identity(item, key)?).or_insert(index);
+            positions.entry(self.item_identity(item, key)?).or_insert(index);
         }
         Ok(positions)
     }
 
     /// Returns the merge key of an item, or the whole item in a list without one, as JSON text.
-    fn identity(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
+    fn item_identity(&mut self, item: &Value, key: Option<&str>) -> Result<String, PatchError> {
         let identity = key.map_or(item, |key| &item[key]).to_string();
         self.charge_steps(1 + identity.len() / STEP_BYTES)?;
         Ok(identity)

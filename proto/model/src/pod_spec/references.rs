@@ -41,7 +41,7 @@ pub fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
         match source {
             volume::Source::ConfigMap(map) => names.extend([(Kind::ConfigMap, &*map.name)]),
             volume::Source::Secret(secret) => names.extend([(Kind::Secret, &*secret.secret_name)]),
-            volume::Source::Projected(volume) => names.extend(projected(volume)),
+            volume::Source::Projected(volume) => names.extend(projected_references(volume)),
             volume::Source::EmptyDir(_)
             | volume::Source::HostPath(_)
             | volume::Source::Nfs(_)
@@ -62,7 +62,7 @@ pub fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
         .collect()
 }
 
-fn projected(volume: &ProjectedVolumeSource) -> impl Iterator<Item = (Kind, &str)> {
+fn projected_references(volume: &ProjectedVolumeSource) -> impl Iterator<Item = (Kind, &str)> {
     let sources = volume.sources.iter().filter_map(|one| one.source.as_ref());
     sources.filter_map(|source| match source {
         volume_projection::Source::Secret(secret) => Some((Kind::Secret, &*secret.name)),

@@ -50,7 +50,7 @@ impl Reader<'_> {
     /// Returns the CRD of a kind, if it serves the given version.
     pub(super) fn find_definition(&self, api_version: &str, kind: &str) -> Option<Arc<Definition>> {
         let (group, version) = api_version.split_once('/')?;
-        let definition = self.collect_definitions?.find_by_kind(group, kind)?;
+        let definition = self.definitions?.find_by_kind(group, kind)?;
         definition.version(version)?;
         Some(definition.clone())
     }
@@ -64,8 +64,8 @@ impl Reader<'_> {
         let mut walk = Walker::new(meta, &mut self.nodes);
         let (mut metadata, mut content) = (ObjectMeta::default(), Map::new());
         for entry in entries {
-            let length = walk.enter(&entry.set_key, entry.position);
-            match entry.set_key.as_str() {
+            let length = walk.enter(&entry.key, entry.position);
+            match entry.key.as_str() {
                 "apiVersion" | "kind" => {}
                 "metadata" => {
                     if let Some(message) = walk.read_message(&entry.value, meta) {
@@ -74,7 +74,7 @@ impl Reader<'_> {
                 }
                 _ => {
                     let value = walk.untyped_value(&entry.value);
-                    content.extend(value.map(|value| (entry.set_key.clone(), value)));
+                    content.extend(value.map(|value| (entry.key.clone(), value)));
                 }
             }
             walk.leave(length);

@@ -118,7 +118,7 @@ impl Reader<'_> {
                 let is_reported = self.errors.errors.len() < ERRORS_MAX;
                 match is_reported.then(|| find_misspelled_key(root, name)).flatten() {
                     Some(entry) => {
-                        let message = format!("is missing; is `{}` meant?", text::excerpt(&entry.set_key));
+                        let message = format!("is missing; is `{}` meant?", text::excerpt(&entry.key));
                         self.add_error(entry.position, name, message);
                     }
                     None => {
@@ -146,9 +146,9 @@ impl Reader<'_> {
     fn read_list(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
         let Value::Map(entries) = &root.value else { return };
         for entry in entries {
-            if !LIST_FIELDS.contains(&entry.set_key.as_str()) {
-                let hint = schema::did_you_mean(schema::closest_name(&entry.set_key, LIST_FIELDS).as_deref());
-                self.add_error(entry.position, &entry.set_key, format!("unknown field{hint}"));
+            if !LIST_FIELDS.contains(&entry.key.as_str()) {
+                let hint = schema::did_you_mean(schema::closest_name(&entry.key, LIST_FIELDS).as_deref());
+                self.add_error(entry.position, &entry.key, format!("unknown field{hint}"));
             }
         }
         match walk::find_entry(root, "items").map(|entry| &entry.value) {
@@ -232,10 +232,10 @@ fn find_misspelled_key<'n>(root: &'n Node, name: &str) -> Option<&'n Entry> {
     };
     let first = entries.iter().take(KEYS_MAX);
     let others: Vec<&Entry> = first
-        .filter(|entry| entry.set_key != name && entry.set_key.len() < 2 * name.len())
+        .filter(|entry| entry.key != name && entry.key.len() < 2 * name.len())
         .collect();
-    let nearest = schema::closest_name(name, others.iter().map(|entry| entry.set_key.as_str()))?;
-    others.into_iter().find(|entry| entry.set_key == nearest)
+    let nearest = schema::closest_name(name, others.iter().map(|entry| entry.key.as_str()))?;
+    others.into_iter().find(|entry| entry.key == nearest)
 }
 
 /// Whether `path` is `ancestor` or one of its descendants.

@@ -117,7 +117,7 @@ pub(super) fn is_canonical(text: &str) -> bool {
 }
 
 /// Whether a leading 0 makes the number octal, as in `010`, which the author may have meant as ten.
-pub(super) fn is_old_octal(text: &str) -> bool {
+pub(super) fn is_legacy_octal(text: &str) -> bool {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     digits.len() > 1
         && digits.starts_with('0')

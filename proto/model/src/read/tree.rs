@@ -31,7 +31,7 @@ pub(super) enum Value {
 }
 
 pub(super) struct Entry {
-    pub(super) set_key: String,
+    pub(super) key: String,
     pub(super) position: Position,
     pub(super) value: Rc<Node>,
 }
@@ -390,7 +390,7 @@ impl Builder {
                 if let Some((name, at)) = key.take() {
                     *height = (*height).max(node.height);
                     entries.push(Entry {
-                        set_key: name,
+                        key: name,
                         position: at,
                         value: node,
                     });

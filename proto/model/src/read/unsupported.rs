@@ -83,11 +83,11 @@ impl FieldContext<'_> {
 /// empty (Kubernetes, pkg/apis/core/v1/conversion.go). For the entry that does not apply, this returns `serviceAccount`, which is not in
 /// the schema, so that entry is ignored.
 pub(super) fn effective_field_name<'n>(entry: &'n Entry, entries: &[Entry], message: &str) -> &'n str {
-    let has = |key: &str| entries.iter().any(|entry| entry.set_key == key);
+    let has = |key: &str| entries.iter().any(|entry| entry.key == key);
     let is_empty = |key| scalar_field(entries, key).is_none_or(str::is_empty);
     let alias_applies =
         || !has("serviceAccountName") || is_empty("serviceAccountName") && !is_empty("serviceAccount");
-    match (message, entry.set_key.as_str()) {
+    match (message, entry.key.as_str()) {
         ("PodSpec", "serviceAccount") if alias_applies() => "serviceAccountName",
         ("PodSpec", "serviceAccountName") if alias_applies() => "serviceAccount",
         (_, key) => key,
@@ -112,12 +112,12 @@ pub(super) struct FieldProblem {
 pub(super) fn find_problems(entry: &Entry, place: &FieldContext) -> Vec<FieldProblem> {
     let mut reasons = match place.is_status() {
         true => Vec::new(),
-        false => misspelled(entry),
+        false => find_misspellings(entry),
     };
     if !is_no_op(entry, place) {
         reasons.push(FieldProblem {
             at: entry.position,
-            relative_path: entry.set_key.clone(),
+            relative_path: entry.key.clone(),
             message: unsupported_message(entry, place),
         });
     }
@@ -126,15 +126,15 @@ pub(super) fn find_problems(entry: &Entry, place: &FieldContext) -> Vec<FieldPro
 
 /// Builds the error message, with advice, for an unsupported field.
 fn unsupported_message(entry: &Entry, place: &FieldContext) -> String {
-    let instead = REPLACEMENTS.iter().find(|(name, _)| *name == entry.set_key);
+    let instead = REPLACEMENTS.iter().find(|(name, _)| *name == entry.key);
     let what = match instead {
         Some((_, what)) => *what,
         // Removing only the source would turn the volume into an `emptyDir`.
         None if place.message == "Volume" => "remove the volume and its mounts",
         None => "remove it",
     };
-    let word = scalar_field(place.entries, &entry.set_key).filter(|word| word.len() >= HINT_MIN);
-    let near = word.and_then(|word| schema::closest_name(word, no_op_values(place.message, &entry.set_key)));
+    let word = scalar_field(place.entries, &entry.key).filter(|word| word.len() >= HINT_MIN);
+    let near = word.and_then(|word| schema::closest_name(word, no_op_values(place.message, &entry.key)));
     format!(
         "not supported yet: {what}{}",
         schema::did_you_mean(near.as_deref())
@@ -154,23 +154,23 @@ fn is_list(message: &str, field: &str) -> bool {
 }
 
 /// Finds misspellings in an unsupported object that would otherwise be accepted.
-fn misspelled(entry: &Entry) -> Vec<FieldProblem> {
-    let Some((key, fields)) = OBJECT_FIELDS.iter().find(|(name, _)| *name == entry.set_key) else {
+fn find_misspellings(entry: &Entry) -> Vec<FieldProblem> {
+    let Some((key, fields)) = OBJECT_FIELDS.iter().find(|(name, _)| *name == entry.key) else {
         return Vec::new();
     };
-    misspelled_in(&entry.value, key, fields)
+    find_misspellings_in(&entry.value, key, fields)
 }
 
-fn misspelled_in(node: &Node, path: &str, fields: &[Field]) -> Vec<FieldProblem> {
+fn find_misspellings_in(node: &Node, path: &str, fields: &[Field]) -> Vec<FieldProblem> {
     let Value::Map(entries) = &node.value else {
         return Vec::new();
     };
     let wrong = entries.iter().filter_map(|entry| {
-        let Some((name, words)) = fields.iter().find(|(name, _)| *name == entry.set_key) else {
-            let near = schema::closest_name(&entry.set_key, fields.iter().map(|(name, _)| *name));
+        let Some((name, words)) = fields.iter().find(|(name, _)| *name == entry.key) else {
+            let near = schema::closest_name(&entry.key, fields.iter().map(|(name, _)| *name));
             return Some(FieldProblem {
                 at: entry.position,
-                relative_path: format!("{path}.{}", excerpt(&entry.set_key)),
+                relative_path: format!("{path}.{}", excerpt(&entry.key)),
                 message: format!("unknown field{}", schema::did_you_mean(near.as_deref())),
             });
         };
@@ -187,7 +187,7 @@ fn misspelled_in(node: &Node, path: &str, fields: &[Field]) -> Vec<FieldProblem>
 /// Whether the entry has no effect. Helm templates render `readinessGates: []` and `overhead: null`, Kubernetes writes its defaults, and
 /// some fields are irrelevant to Bulkhead.
 fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
-    let key = entry.set_key.as_str();
+    let key = entry.key.as_str();
     let is_default = |node: &Node| match &node.value {
         // A string may be quoted, but a number or boolean may not.
         Value::Scalar { text, plain }
@@ -220,7 +220,7 @@ fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
         // `limits.storage` is an upper bound for the volume's size. It has no effect, because Bulkhead provisions exactly the requested
         // size.
         Value::Map(fields) if key == "limits" && place.message == "VolumeResources" => {
-            fields.len() == 1 && fields[0].set_key == "storage"
+            fields.len() == 1 && fields[0].key == "storage"
         }
         Value::Map(_) if is_misspelled(&entry.value, key) => true,
         // Every node runs Linux.
@@ -236,12 +236,12 @@ fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
 
 fn is_misspelled(node: &Node, key: &str) -> bool {
     let part = OBJECT_FIELDS.iter().find(|(name, _)| *name == key);
-    part.is_some_and(|(_, fields)| !misspelled_in(node, "", fields).is_empty())
+    part.is_some_and(|(_, fields)| !find_misspellings_in(node, "", fields).is_empty())
 }
 
 /// Returns the value of a field if it is a non-null scalar.
 pub(super) fn scalar_field<'n>(entries: &'n [Entry], key: &str) -> Option<&'n str> {
-    let entry = entries.iter().find(|entry| entry.set_key == key)?;
+    let entry = entries.iter().find(|entry| entry.key == key)?;
     as_scalar(&entry.value)
 }
 

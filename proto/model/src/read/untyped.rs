@@ -34,9 +34,9 @@ impl Walker<'_> {
             tree::Value::Map(entries) => {
                 let mut fields = Map::new();
                 for entry in entries {
-                    let length = self.enter(&entry.set_key, entry.position);
+                    let length = self.enter(&entry.key, entry.position);
                     if let Some(value) = self.untyped_value(&entry.value) {
-                        fields.insert(entry.set_key.clone(), value);
+                        fields.insert(entry.key.clone(), value);
                     }
                     self.leave(length);
                 }

@@ -192,7 +192,7 @@ impl<'a> Walker<'a> {
             // Setting a second case of a `oneof` would silently discard the first.
             if let Some(other) = conflicting_oneof_key(outline, field, entries, entry) {
                 let at = self.positions.get(&self.path).copied().unwrap_or(node.position);
-                self.add_error(at, format!("{other} and {} exclude each other", entry.set_key));
+                self.add_error(at, format!("{other} and {} exclude each other", entry.key));
                 continue;
             }
             let at = if matches!(entry.value.value, Value::Scalar { .. }) {
@@ -228,9 +228,9 @@ impl<'a> Walker<'a> {
 
     /// Handles a key that is not a supported field at this position. `entries` holds the entry and its siblings.
     fn handle_unsupported_key(&mut self, entry: &Entry, entries: &[Entry], outline: &MessageInfo) {
-        let step = text::excerpt(&entry.set_key);
-        let is_known = outline.field(&entry.set_key).is_some();
-        if is_known || outline.reserved.contains(&entry.set_key.as_str()) {
+        let step = text::excerpt(&entry.key);
+        let is_known = outline.field(&entry.key).is_some();
+        if is_known || outline.reserved.contains(&entry.key.as_str()) {
             let place = FieldContext {
                 entries,
                 message: outline.name(),
@@ -252,9 +252,9 @@ impl<'a> Walker<'a> {
             .iter()
             .map(|field| field.name)
             .chain(outline.reserved.iter().copied());
-        let suggestion = schema::closest_name(&entry.set_key, names);
+        let suggestion = schema::closest_name(&entry.key, names);
         let elsewhere =
-            || find_field_path(self.root, &entry.set_key).map(|path| format!("; did you mean `{path}`?"));
+            || find_field_path(self.root, &entry.key).map(|path| format!("; did you mean `{path}`?"));
         let hint = match suggestion {
             Some(_) => schema::did_you_mean(suggestion.as_deref()),
             None => elsewhere().unwrap_or_default(),
@@ -311,7 +311,7 @@ impl<'a> Walker<'a> {
             if !self.count_node(entry.position) {
                 return None;
             }
-            let length = self.enter(&format!("[{}]", entry.set_key), entry.position);
+            let length = self.enter(&format!("[{}]", entry.key), entry.position);
             let value = match (kind, entry.value.is_null()) {
                 // A label written as `app:` has an empty string as its value, as in Kubernetes.
                 (Type::String | Type::Bytes, true) => Some(WireValue::zero(kind)),
@@ -322,7 +322,7 @@ impl<'a> Walker<'a> {
                 (_, false) => self.read_value(&entry.value, kind),
             };
             if let Some(value) = value {
-                let key = WireValue::Bytes(entry.set_key.as_str().into());
+                let key = WireValue::Bytes(entry.key.as_str().into());
                 values.push(WireValue::Bytes(encode_message(
                     pair,
                     [("key", key), ("value", value)],
@@ -387,7 +387,7 @@ impl<'a> Walker<'a> {
 
     fn read_quantity(&mut self, node: &Node, outline: &MessageInfo) -> Option<Vec<u8>> {
         let (text, plain) = self.read_scalar(node, "a quantity such as 500m or 1Gi")?;
-        if let Some(octal) = scalar::parse_integer(text).filter(|_| plain && scalar::is_old_octal(text)) {
+        if let Some(octal) = scalar::parse_integer(text).filter(|_| plain && scalar::is_legacy_octal(text)) {
             // Kubernetes parses `010` as 8.
             self.add_error(
                 node.position,
@@ -456,14 +456,14 @@ fn conflicting_oneof_key<'n>(
     entry: &Entry,
 ) -> Option<&'n str> {
     let oneof = field.oneof?;
-    let before = entries.iter().take_while(|other| other.set_key != entry.set_key);
+    let before = entries.iter().take_while(|other| other.key != entry.key);
     let mut written = before.filter(|other| !other.value.is_null());
     let other = written.find(|other| {
         outline
-            .field(&other.set_key)
+            .field(&other.key)
             .is_some_and(|case| case.oneof == Some(oneof))
     })?;
-    Some(&other.set_key)
+    Some(&other.key)
 }
 
 /// Finds the shallowest path in the object that has a field of this name. Most unknown fields are only misplaced, such as
@@ -579,7 +579,7 @@ fn decode_base64(text: &str) -> Result<Vec<u8>, String> {
 /// Looks up a key in a mapping. The caller reads `apiVersion` and `kind` with it before the walk.
 pub(super) fn find_entry<'n>(node: &'n Rc<Node>, key: &str) -> Option<&'n Entry> {
     match &node.value {
-        Value::Map(entries) => entries.iter().find(|entry| entry.set_key == key),
+        Value::Map(entries) => entries.iter().find(|entry| entry.key == key),
         _ => None,
     }
 }

@@ -14,12 +14,13 @@ fn assert_accepted(text: &str) {
 }
 
 /// Joins `count` items, each generated from its index.
-fn many(count: usize, one: impl Fn(usize) -> String) -> String {
+fn join_generated(count: usize, one: impl Fn(usize) -> String) -> String {
     (0..count).map(one).collect::<Vec<_>>().join(", ")
 }
 
 fn containers(init: usize, main: usize) -> String {
-    let list = |prefix: char, count| many(count, |number| format!("{{name: {prefix}{number}, image: i}}"));
+    let list =
+        |prefix: char, count| join_generated(count, |number| format!("{{name: {prefix}{number}, image: i}}"));
     format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{initContainers: [{}], containers: [{}]}}}}\n",
         list('i', init),
@@ -155,14 +156,14 @@ fn paths_must_fit_file_system_limits() {
 
 #[test]
 fn volume_mount_and_probe_counts_are_limited() {
-    let volumes = |count| many(count, |number| format!("{{name: v{number}}}"));
-    let mounts = |count| many(count, |number| format!("{{name: v0, mountPath: /m{number}}}"));
+    let volumes = |count| join_generated(count, |number| format!("{{name: v{number}}}"));
+    let mounts = |count| join_generated(count, |number| format!("{{name: v0, mountPath: /m{number}}}"));
     let probes = |count| {
         let one =
             |number| format!("{{name: c{number}, image: i, livenessProbe: {{exec: {{command: [a]}}}}}}");
         format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{containers: [{}]}}}}\n",
-            many(count, one)
+            join_generated(count, one)
         )
     };
     let mounted = |count| {

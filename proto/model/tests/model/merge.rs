@@ -212,7 +212,7 @@ fn changing_strategy_type_drops_the_old_settings() {
 }
 
 #[test]
-fn a_variable_and_a_volume_change_their_source() {
+fn apply_can_switch_the_source_of_an_env_var_or_volume() {
     let with = |variable: &str, volume: &str| {
         deployment(
             "",

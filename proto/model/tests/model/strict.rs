@@ -266,7 +266,7 @@ fn kind_errors_distinguish_unsupported_unknown_and_missing() {
 }
 
 #[test]
-fn tags_and_merges_are_refused() {
+fn yaml_tags_and_merge_keys_are_rejected() {
     let refused = error_lines(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata:\n  <<: {a: b}\n  c: !!str 5\n  on: x\n",
     );
@@ -307,7 +307,7 @@ fn an_unrendered_template_is_recognised() {
 }
 
 #[test]
-fn an_object_written_twice_is_refused() {
+fn duplicate_object_is_rejected() {
     let one = "apiVersion: v1\nkind: Namespace\nmetadata: {name: a}\n";
     assert_errors(
         &format!("{one}---\n{one}"),

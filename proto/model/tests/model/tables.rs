@@ -7,7 +7,7 @@ use proto::v1::{Condition, Deployment, DeploymentSpec, DeploymentStatus, Node, O
 /// Returns a kind's column headings, with the `-o wide` columns in brackets.
 fn heading(kind: Kind) -> String {
     let row = object::table_row(&object::with_key(kind, "", ""), 0);
-    let columns = row.iter().map(|cell| match cell.wide {
+    let columns = row.iter().map(|cell| match cell.wide_cell {
         true => format!("[{}]", cell.column),
         false => cell.column.to_owned(),
     });

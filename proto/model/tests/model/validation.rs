@@ -261,7 +261,7 @@ fn each_invalid_deployment_yields_exactly_its_error() {
 }
 
 #[test]
-fn mounts_are_checked_against_each_other() {
+fn duplicate_or_invalid_mounts_are_rejected() {
     let with = |mounts: &str| pod(&format!(", volumeMounts: [{mounts}]"), ", volumes: [{name: v}]");
     for (mounts, path, message) in [
         (
@@ -310,7 +310,7 @@ fn mounts_are_checked_against_each_other() {
 }
 
 #[test]
-fn metadata_is_checked() {
+fn invalid_metadata_is_rejected() {
     let map = |meta: &str, data: &str| {
         format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{{meta}}}, {data}}}\n")
     };

@@ -14,11 +14,11 @@ use sha2::{Digest, Sha256};
 pub fn spki_sha256(certificate: &CertificateDer<'_>) -> Result<[u8; 32], Error> {
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone().into_owned())?;
-    Ok(hash(&roots))
+    Ok(hash_root_spki(&roots))
 }
 
 /// The root store omits the SEQUENCE header, which has to be restored for the hash.
-fn hash(roots: &RootCertStore) -> [u8; 32] {
+fn hash_root_spki(roots: &RootCertStore) -> [u8; 32] {
     let spki = roots.roots[0].subject_public_key_info.as_ref();
     let mut hasher = Sha256::new();
     hasher.update([0x30]);
@@ -62,7 +62,7 @@ impl ServerCertVerifier for PinnedCa {
     ) -> Result<ServerCertVerified, Error> {
         for candidate in intermediates {
             let mut roots = RootCertStore::empty();
-            if roots.add(candidate.clone().into_owned()).is_err() || hash(&roots) != self.sha256 {
+            if roots.add(candidate.clone().into_owned()).is_err() || hash_root_spki(&roots) != self.sha256 {
                 continue;
             }
             let provider = Arc::new(rustls::crypto::ring::default_provider());

@@ -27,7 +27,7 @@ fn serve_once() -> u16 {
 }
 
 /// Routes `/NAME` to an ExternalName Service in the namespace `tenant`, and removes the prefix.
-fn alias(name: &str, target: &str, port: u16) -> String {
+fn external_name_manifests(name: &str, target: &str, port: u16) -> String {
     format!(
         "---
 apiVersion: v1
@@ -67,11 +67,11 @@ fn external_name_reaches_services_and_other_hosts_but_not_the_nodes_loopback() {
         .expect("an address");
     // The test's network has no DNS server. `getaddrinfo` resolves a decimal number as an address (inet_aton(3)).
     let aliases = [
-        alias("inside", "web.default.svc.cluster.local", 80),
-        alias("outside", &OUTSIDE.to_bits().to_string(), serve_once()),
-        alias("direct", &pod.to_bits().to_string(), 8080),
-        alias("local", "localhost", port),
-        alias("number", "2130706433", port),
+        external_name_manifests("inside", "web.default.svc.cluster.local", 80),
+        external_name_manifests("outside", &OUTSIDE.to_bits().to_string(), serve_once()),
+        external_name_manifests("direct", &pod.to_bits().to_string(), 8080),
+        external_name_manifests("local", "localhost", port),
+        external_name_manifests("number", "2130706433", port),
     ];
     cluster.apply(&aliases.concat());
     wait_until_served("http", "/inside", &[]);

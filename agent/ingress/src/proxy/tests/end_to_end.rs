@@ -116,8 +116,8 @@ fn closed_port() -> u16 {
 struct TestProxy {
     server: Arc<Server>,
     builder: TableBuilder,
-    http_ingress: SocketAddr,
-    connect_tls: SocketAddr,
+    http_address: SocketAddr,
+    https_address: SocketAddr,
     _thread: RuntimeThread,
 }
 
@@ -133,8 +133,8 @@ impl TestProxy {
         let mut proxy = Self {
             server,
             builder: TableBuilder::default(),
-            http_ingress: plain,
-            connect_tls: secure,
+            http_address: plain,
+            https_address: secure,
             _thread: thread,
         };
         proxy.apply(items, secrets);
@@ -151,7 +151,7 @@ impl TestProxy {
     }
 
     async fn connect(&self) -> hyper::client::conn::http1::SendRequest<Body> {
-        let stream = TcpStream::connect(self.http_ingress).await.unwrap();
+        let stream = TcpStream::connect(self.http_address).await.unwrap();
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .unwrap();
@@ -257,7 +257,7 @@ async fn bodies_are_streamed_with_their_trailers() {
         ],
         Vec::new(),
     );
-    let stream = TcpStream::connect(proxy.http_ingress).await.unwrap();
+    let stream = TcpStream::connect(proxy.http_address).await.unwrap();
     let (mut client, connection) =
         hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
@@ -354,7 +354,7 @@ async fn connect_tls(
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let stream = TcpStream::connect(proxy.connect_tls).await.unwrap();
+    let stream = TcpStream::connect(proxy.https_address).await.unwrap();
     let name = ServerName::try_from(host).unwrap();
     TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }

@@ -16,7 +16,7 @@ use super::super::{GlobalOptions, Log, NO_CGROUP, OciError, invalid, rootless, s
 use super::console::{self, Console};
 use super::{
     KILL_TIMEOUT, json, kill_and_delete, open_container, prepare_passed_fds, protect_binary,
-    protect_binary_before_parse, report_pid, select_stdio, step,
+    protect_binary_before_parse, report_pid, select_stdio, step_error,
 };
 use crate::systemd::{ScopePlaceholder, Unit};
 use runtime::capability;
@@ -143,7 +143,7 @@ fn create_container(
     let id = arguments.id()?;
     let bundle = match arguments.non_empty_value("bundle") {
         Some(bundle) => PathBuf::from(bundle),
-        None => std::env::current_dir().map_err(step("find the working directory"))?,
+        None => std::env::current_dir().map_err(step_error("find the working directory"))?,
     };
     let bundle = bundle.canonicalize().map_err(|source| OciError::File {
         action: "find",
@@ -439,7 +439,7 @@ fn build(
     let kept = (|| {
         record.creating = false;
         record.pid = running.pid;
-        record.start_time = start_time(running.pid).map_err(step("check the container's process"))?;
+        record.start_time = start_time(running.pid).map_err(step_error("check the container's process"))?;
         if let Some(group) = &record.rdt {
             // The process is still waiting, so its program and all of its children inherit the class.
             group.add_process(running.pid)?;
@@ -453,7 +453,7 @@ fn build(
             // Kill the process here, because `destroy` relies on the record on disk, which may not contain its PID yet.
             cgroup.kill()?;
             sys::fd::wait_readable(running.pidfd.as_fd(), Some(KILL_TIMEOUT))
-                .map_err(step("kill the container's process"))?;
+                .map_err(step_error("kill the container's process"))?;
             Err(error)
         }
     }
@@ -507,11 +507,11 @@ fn stop(record: &ContainerRecord) -> Result<(), OciError> {
     };
     match sys::process::pidfd_send_signal(process.as_fd(), super::SIGKILL) {
         Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // already exited
-        result => result.map_err(step("kill the container's process"))?,
+        result => result.map_err(step_error("kill the container's process"))?,
     }
     sys::fd::wait_readable(process.as_fd(), Some(KILL_TIMEOUT))
         .map(drop)
-        .map_err(step("wait for the container to exit"))
+        .map_err(step_error("wait for the container to exit"))
 }
 
 /// Starts a created container and runs its startContainer and poststart hooks.
@@ -530,7 +530,7 @@ fn release(
     if !HookPoint::Poststart.hooks(&record.config).is_empty() {
         released
             .wait()
-            .map_err(step("wait for the container's program"))?;
+            .map_err(step_error("wait for the container's program"))?;
     }
     run_poststart_hooks(globals, directory, record)
 }
@@ -558,7 +558,7 @@ pub(super) fn run(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32,
     let signals = if detach {
         None
     } else {
-        Some(console::block_forwarded_signals().map_err(step("set up signal forwarding"))?)
+        Some(console::block_forwarded_signals().map_err(step_error("set up signal forwarding"))?)
     };
     let NewContainer {
         directory,
@@ -595,7 +595,9 @@ pub(super) fn run(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32,
             Err(error) => return Err(error),
         }
     }
-    Ok(ended.map_err(step("wait for the container's process"))?.code())
+    Ok(ended
+        .map_err(step_error("wait for the container's process"))?
+        .code())
 }
 
 #[cfg(test)]

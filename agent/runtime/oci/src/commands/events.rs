@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::super::arguments::Arguments;
 use super::super::state::{ContainerRecord, Status, read_unlocked};
 use super::super::{GlobalOptions, OciError, invalid};
-use super::step;
+use super::step_error;
 use stats::stats;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
@@ -63,7 +63,9 @@ fn stream_events(record: &ContainerRecord, process: &OwnedFd, interval: Duration
         let timeout = PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
         match poll(&mut polled, timeout) {
             Err(nix::errno::Errno::EINTR) => continue,
-            result => result.map_err(io::Error::from).map_err(step("wait for events"))?,
+            result => result
+                .map_err(io::Error::from)
+                .map_err(step_error("wait for events"))?,
         };
         let is = |index: usize| {
             polled
@@ -74,7 +76,7 @@ fn stream_events(record: &ContainerRecord, process: &OwnedFd, interval: Duration
         let (ended, woken) = (is(0), is(1));
         if let (true, Some(oom)) = (woken, &oom) {
             let mut count = [0; 8];
-            sys::fd::read(oom.as_fd(), &mut count).map_err(step("read the OOM event counter"))?;
+            sys::fd::read(oom.as_fd(), &mut count).map_err(step_error("read the OOM event counter"))?;
         }
         if ended {
             return Ok(0);
@@ -105,7 +107,7 @@ fn print_event(record: &ContainerRecord, kind: &str, data: Option<Value>) -> Res
     match writeln!(io::stdout(), "{event}") {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(step("write an event")(error)),
+        Err(error) => Err(step_error("write an event")(error)),
     }
 }
 

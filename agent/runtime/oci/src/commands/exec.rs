@@ -10,7 +10,7 @@ use super::super::state::{ContainerRecord, Status};
 use super::super::{GlobalOptions, Log, OciError, invalid, seccomp_cache_directory};
 use super::{
     SIGKILL, console, json, open_container, prepare_passed_fds, protect_binary, report_pid, select_stdio,
-    step,
+    step_error,
 };
 use runtime::capability;
 use runtime::cgroup::Cgroup;
@@ -225,7 +225,7 @@ pub(super) fn exec(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32
     let signals = if detach {
         None
     } else {
-        Some(console::block_forwarded_signals().map_err(step("set up signal forwarding"))?)
+        Some(console::block_forwarded_signals().map_err(step_error("set up signal forwarding"))?)
     };
     let (stdio, console) = select_stdio(process.terminal().unwrap_or(false), detach, arguments)?;
     let seccomp = record
@@ -257,15 +257,16 @@ pub(super) fn exec(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32
     };
     if let Err(error) = report_pid(arguments, &running) {
         // Kill the process, because the caller would not know its PID.
-        sys::process::pidfd_send_signal(running.pidfd.as_fd(), SIGKILL).map_err(step("kill the process"))?;
-        sys::process::wait(running.pidfd.as_fd()).map_err(step("kill the process"))?;
+        sys::process::pidfd_send_signal(running.pidfd.as_fd(), SIGKILL)
+            .map_err(step_error("kill the process"))?;
+        sys::process::wait(running.pidfd.as_fd()).map_err(step_error("kill the process"))?;
         return Err(error);
     }
     let Some(signals) = signals else {
         return Ok(0);
     };
     let ended = console::wait_in_foreground(console, &signals, running.pidfd.as_fd(), None)
-        .map_err(step("wait for the process"))?;
+        .map_err(step_error("wait for the process"))?;
     Ok(ended.code())
 }
 

@@ -11,7 +11,7 @@ use super::super::arguments::Arguments;
 use super::super::hooks::{self, HookPoint};
 use super::super::state::{ContainerRecord, StateDirectory, Status, list_ids, mount_id, read_unlocked};
 use super::super::{GlobalOptions, OciError, invalid};
-use super::{KILL_TIMEOUT, SIGKILL, open_container, step};
+use super::{KILL_TIMEOUT, SIGKILL, open_container, step_error};
 use runtime::signal;
 
 pub(super) fn kill(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
@@ -52,7 +52,7 @@ pub(super) fn kill(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32
         Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {
             return Err(invalid("container not running")); // already exited
         }
-        result => result.map_err(step("signal the container's process"))?,
+        result => result.map_err(step_error("signal the container's process"))?,
     }
     if signal == SIGKILL && !has_own_pid_namespace(&record) {
         // Without a private PID namespace, the init process's exit does not kill the other processes.
@@ -77,7 +77,7 @@ fn has_own_pid_namespace(record: &ContainerRecord) -> bool {
 fn send_signal(pid: i32, signal: i32) -> Result<(), OciError> {
     match sys::process::kill(pid, signal) {
         Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => Ok(()),
-        result => result.map_err(step("signal a process of the container")),
+        result => result.map_err(step_error("signal a process of the container")),
     }
 }
 
@@ -140,14 +140,14 @@ pub(super) fn destroy(
     if let Some(process) = record.open_pidfd()? {
         match sys::process::pidfd_send_signal(process.as_fd(), SIGKILL) {
             Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => {} // already exited
-            result => result.map_err(step("kill the container's process"))?,
+            result => result.map_err(step_error("kill the container's process"))?,
         }
         if cgroup.exists() {
             // This kills all processes at once, including frozen ones.
             cgroup.kill()?;
         }
         sys::fd::wait_readable(process.as_fd(), Some(KILL_TIMEOUT))
-            .map_err(step("wait for the container to exit"))?;
+            .map_err(step_error("wait for the container to exit"))?;
     }
     if let Some(unit) = &record.unit {
         // Stop the unit before removing its directories, which belong to systemd. Kill first: systemd would signal surviving

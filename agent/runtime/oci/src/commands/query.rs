@@ -6,9 +6,9 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::super::arguments::Arguments;
-use super::super::state::{list_ids, owner, read_unlocked};
+use super::super::state::{list_ids, owner_name, read_unlocked};
 use super::super::{GlobalOptions, OciError, invalid};
-use super::{print_json, step};
+use super::{print_json, step_error};
 
 pub(super) fn state(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, OciError> {
     let (record, status) = read_unlocked(&globals.state_root, arguments.id()?)?;
@@ -43,7 +43,7 @@ pub(super) fn ps(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32, 
             let output = Command::new("ps")
                 .args(options)
                 .output()
-                .map_err(step("run ps (--format json does not need it)"))?;
+                .map_err(step_error("run ps (--format json does not need it)"))?;
             if !output.status.success() {
                 return Err(invalid(format!(
                     "ps {}: {}",
@@ -86,7 +86,7 @@ pub(super) fn list(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32
     for id in list_ids(root)? {
         let one = read_unlocked(root, &id).and_then(|(record, status)| {
             let mut one = record.to_oci_state(status);
-            one["owner"] = owner(root, &id)?.into();
+            one["owner"] = owner_name(root, &id)?.into();
             Ok(one)
         });
         match one {
@@ -146,7 +146,7 @@ fn format_table(found: &[Value]) -> String {
 fn print_lines(text: &str) -> Result<(), OciError> {
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(step("write to standard output")(error))
+            Err(step_error("write to standard output")(error))
         }
         _ => Ok(()),
     }

@@ -216,7 +216,7 @@ impl Connection {
                     return Err(SystemdError::Rejected {
                         call: member,
                         name: answer.error,
-                        string_property: text,
+                        message: text,
                     });
                 }
                 MessageKind::Signal if answer.member == JOB_REMOVED => {

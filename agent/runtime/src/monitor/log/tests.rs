@@ -138,7 +138,7 @@ fn deleted_log_file_is_recreated() {
 }
 
 /// Writes `steps` batches of twenty numbered lines, one microsecond apart.
-fn fill(log: &mut LogWriter, steps: i64) {
+fn write_numbered_lines(log: &mut LogWriter, steps: i64) {
     let line = "x".repeat(100);
     for step in 0..steps {
         let at = now() + SignedDuration::from_micros(step);
@@ -163,7 +163,7 @@ fn inode_exhaustion_drops_the_oldest_lines() {
     let disk = disk.mount(0).unwrap();
     let directory = PathBuf::from(format!("/proc/self/fd/{}", disk.as_raw_fd()));
     let mut log = writer(&directory, FILE_BYTES_MIN, 5);
-    fill(&mut log, 100);
+    write_numbered_lines(&mut log, 100);
     assert!(bytes_in(&directory) <= 2 * (FILE_BYTES_MIN + NOTICE_BYTES_MAX));
     let path = directory.join("0.log");
     let old = rotated_files(&path).unwrap();
@@ -193,7 +193,7 @@ fn log_is_truncated_when_rename_fails() {
         files_max: 5,
     };
     let mut log = LogWriter::open(spec.clone()).unwrap();
-    fill(&mut log, 100);
+    write_numbered_lines(&mut log, 100);
     assert!(bytes_in(directory.path()) <= FILE_BYTES_MIN + NOTICE_BYTES_MAX);
     let text = fs::read_to_string(&spec.path).unwrap();
     assert!(
@@ -206,7 +206,7 @@ fn log_is_truncated_when_rename_fails() {
     assert!(text.ends_with(" 1999\n"));
     // If the file cannot be truncated either, further lines are dropped.
     log.file = OpenOptions::new().write(true).open("/dev/null").unwrap();
-    fill(&mut log, 100);
+    write_numbered_lines(&mut log, 100);
     assert!(log.size <= FILE_BYTES_MIN + NOTICE_BYTES_MAX);
     assert!(log.dropped.lines > 1_000);
 }

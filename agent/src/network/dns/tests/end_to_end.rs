@@ -76,7 +76,7 @@ impl TestServer {
         writeln!(file, "nameserver {}", SERVER.0).unwrap();
         let place = DnsConfig::parse("10.244.1.0/24 10.244.0.0/16 10.96.0.0/16 cluster.local").unwrap();
         let web = view("default", "web", "10.96.0.7");
-        let (told, services) = watch::channel(services([web]));
+        let (response, services) = watch::channel(services([web]));
         let (sender, mut reached) = watch::channel(0);
         let mut supervisor = Supervisor {
             services,
@@ -104,7 +104,7 @@ impl TestServer {
         });
         reached.wait_for(|reached| *reached == 1).await.unwrap();
         Self {
-            services: told,
+            services: response,
             applied: reached,
             _resolvers: file,
         }
@@ -211,8 +211,8 @@ async fn start_resolver(address: Ipv4Addr, behavior: ResolverBehavior, last: u8)
                 let stranger = UdpSocket::bind((address, 0)).await.unwrap();
                 stranger.send_to(&reply(query, false, 66), from).await.unwrap();
             }
-            let told = reply(query, behavior == ResolverBehavior::Truncating, last);
-            socket.send_to(&told, from).await.unwrap();
+            let response = reply(query, behavior == ResolverBehavior::Truncating, last);
+            socket.send_to(&response, from).await.unwrap();
         }
     });
     tokio::spawn(async move {
@@ -220,9 +220,9 @@ async fn start_resolver(address: Ipv4Addr, behavior: ResolverBehavior, last: u8)
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut query = vec![0; stream.read_u16().await.unwrap().into()];
             stream.read_exact(&mut query).await.unwrap();
-            let told = reply(&query, false, last);
-            stream.write_u16(told.len() as u16).await.unwrap();
-            stream.write_all(&told).await.unwrap();
+            let response = reply(&query, false, last);
+            stream.write_u16(response.len() as u16).await.unwrap();
+            stream.write_all(&response).await.unwrap();
         }
     });
     count

@@ -98,8 +98,8 @@ fn only_a_needed_image_is_fetched_during_allocation() {
     let first_with = |image| {
         let mut observed = pod(0, 1);
         observed.containers[0].image = image;
-        assert_eq!(plan(&RUN, &observed, 0), NextAction::Do(Step::Allot));
-        overlapping_container(&Step::Allot, &RUN, observed, 0)
+        assert_eq!(plan(&RUN, &observed, 0), NextAction::Do(Step::AllocateSlot));
+        overlapping_container(&Step::AllocateSlot, &RUN, observed, 0)
     };
     assert_eq!(first_with(Image::Needed), Some(0));
     for image in [Image::Present, Image::Pulling, Image::Failed { retry_at: 1 }] {

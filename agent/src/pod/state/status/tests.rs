@@ -363,7 +363,7 @@ fn a_crash_keeps_its_reason() {
 }
 
 #[test]
-fn a_weak_layer_is_a_condition_and_messages_are_bounded() {
+fn weak_isolation_sets_a_condition_and_messages_are_truncated() {
     let pod = pod(&[], &["a"]);
     let verdict = IsolationVerdict {
         weak: vec![

@@ -57,28 +57,28 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
         self.constraints
     }
 
-    fn own(&self) -> (&'a str, &'a Template) {
+    fn namespace_and_template(&self) -> (&'a str, &'a Template) {
         (&self.shape.namespace, &self.shape.template)
     }
 
-    fn relations(&self) -> &'a AffinityIndex {
-        self.classes.relations()
+    fn affinity_index(&self) -> &'a AffinityIndex {
+        self.classes.affinity_index()
     }
 
     /// Returns the nodes of each class that a term selects.
     fn selected_classes(&self, pods: &'a AffinityTerm) -> Vec<(&'a PodShape, &'a CountsByNode)> {
-        let (own, _) = self.own();
+        let (own, _) = self.namespace_and_template();
         let Some(selector) = &pods.selector else {
             return Vec::new();
         };
         let namespaces = pods.namespaces(self.state, own).into_iter();
-        let keys = namespaces.flat_map(|namespace| self.relations().matching(namespace, selector));
+        let keys = namespaces.flat_map(|namespace| self.affinity_index().matching(namespace, selector));
         let found = keys.filter_map(|key| Some((&key.shape, &self.classes.get(key)?.on_node)));
         found.filter(|(_, on_node)| !on_node.is_empty()).collect()
     }
 
     fn selects_self(&self, pods: &AffinityTerm) -> bool {
-        let (own, template) = self.own();
+        let (own, template) = self.namespace_and_template();
         pods.selects(self.state, own, own, template.labels())
     }
 
@@ -133,7 +133,7 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
     /// Counts only the pods that match all terms (Kubernetes, interpodaffinity, `updateWithAffinityTerms`).
     fn add_affinity(&mut self, terms: &'a [AffinityTerm]) {
         let Some(first) = terms.first() else { return };
-        let (own, _) = self.own();
+        let (own, _) = self.namespace_and_template();
         let mut selected = self.selected_classes(first);
         selected.retain(|(shape, _)| {
             let labels = shape.template.labels();
@@ -155,9 +155,12 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
 
     /// Adds the required anti-affinity of existing pods. The template's own rules already cover pods of the same template.
     fn add_existing_anti_affinity(&mut self) {
-        let (own, template) = self.own();
+        let (own, template) = self.namespace_and_template();
         let mut rules: BTreeMap<&str, Rule> = BTreeMap::new();
-        for key in self.relations().repelling(own, template.labels()) {
+        for key in self
+            .affinity_index()
+            .anti_affinity_candidates(own, template.labels())
+        {
             let theirs = &key.shape;
             let Some(class) = self.classes.get(key).filter(|_| theirs != self.shape) else {
                 continue;
@@ -192,7 +195,7 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
 
     /// Adds the rules for topology spread constraints. With several constraints, only nodes that have all of their topology keys count.
     fn add_spread(&mut self, constraints: &[&'a SpreadConstraint]) {
-        let (_, template) = self.own();
+        let (_, template) = self.namespace_and_template();
         let keys: Vec<&str> = constraints.iter().map(|one| one.key.as_str()).collect();
         if keys.is_empty() {
             return;
@@ -229,10 +232,10 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
                 };
                 has_crowd = true;
             }
-            let (own, _) = self.own();
+            let (own, _) = self.namespace_and_template();
             let selected = selector
                 .into_iter()
-                .flat_map(|selector| self.relations().matching(own, selector));
+                .flat_map(|selector| self.affinity_index().matching(own, selector));
             for class in selected.filter_map(|key| self.classes.get(key)) {
                 self.count_pods(&mut rule, &class.on_node, |node, here| match counts(node) {
                     true => here.active,

@@ -423,7 +423,7 @@ proptest! {
 
     /// After an undo, any next manifest gives the same result as if the undone change had never happened.
     #[test]
-    fn an_undo_leaves_nothing_of_what_it_takes_back(
+    fn undone_change_does_not_affect_later_applies(
         steps in prop::collection::vec(step(), 0..5),
         taken_back in manifest(),
         next in manifest(),

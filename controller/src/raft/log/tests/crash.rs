@@ -354,7 +354,7 @@ fn append_and_purge_in_one_batch_survive_any_crash() {
 }
 
 #[test]
-fn any_flipped_bit_before_the_last_frame_refuses_to_start() {
+fn flipped_bit_before_the_last_frame_fails_recovery() {
     block_on(async {
         let dir = SimDir::new(Fault::None, 1);
         let mut store = open(&dir).unwrap();
@@ -410,7 +410,7 @@ fn failed_preallocation_is_retried_on_roll() {
 }
 
 #[test]
-fn a_missing_segment_refuses_to_start() {
+fn missing_segment_fails_recovery() {
     block_on(async {
         let dir = SimDir::new(Fault::None, 1);
         let mut store = open(&dir).unwrap();

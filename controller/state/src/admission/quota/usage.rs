@@ -141,7 +141,7 @@ pub(super) fn matches_scopes(scopes: &[ScopedResourceSelectorRequirement], spec:
 }
 
 fn matches_scope(scope: &ScopedResourceSelectorRequirement, spec: &PodSpec) -> bool {
-    let is_idle = || qos::class(spec) == "BestEffort";
+    let is_idle = || qos::compute_qos_class(spec) == "BestEffort";
     match scope.scope_name.as_str() {
         TERMINATING => spec.active_deadline_seconds.is_some(),
         NOT_TERMINATING => spec.active_deadline_seconds.is_none(),

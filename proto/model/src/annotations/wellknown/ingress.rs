@@ -38,13 +38,13 @@ pub const INGRESSES: &[WellKnownKey] = &[
         Annotation,
         INGRESS,
         ingress::SHARE_HOSTS,
-        Honored(ingress::check_namespaces),
+        Honored(ingress::validate_shared_namespaces),
     ),
     row(
         Annotation,
         AppliesTo::Kind(Kind::Namespace),
         ingress::SHARE_HOSTS,
-        Honored(ingress::check_namespaces),
+        Honored(ingress::validate_shared_namespaces),
     ),
     row(
         Annotation,

@@ -203,7 +203,7 @@ impl RuleEvaluator<'_> {
 
 /// Converts JSON to a CEL value.
 fn to_cel_value(schema: &Schema, json: &Json) -> Value {
-    static UNKNOWN: Schema = Schema::unknown();
+    static UNKNOWN: Schema = Schema::allow_any_const();
     match json {
         Json::Null => Value::Null,
         Json::Bool(flag) => Value::Bool(*flag),

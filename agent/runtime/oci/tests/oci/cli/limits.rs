@@ -117,8 +117,8 @@ fn memory_limit_below_usage_is_rejected() {
     ] {
         low["checkBeforeUpdate"] = json!(true);
         fs::write(&resources, json!({ "memory": low }).to_string()).unwrap();
-        let said = bundle.expect_failure(&["update", "--resources", resources.to_str().unwrap(), "c"]);
-        assert!(said.contains(words) && said.contains("in use"), "{said}");
+        let stderr = bundle.expect_failure(&["update", "--resources", resources.to_str().unwrap(), "c"]);
+        assert!(stderr.contains(words) && stderr.contains("in use"), "{stderr}");
     }
     assert_eq!(
         read_cgroup_file(&bundle, "memory", file).trim(),
@@ -164,8 +164,8 @@ fn a_quota_and_its_period_are_changed_together() {
     }
     if !layout().is_v2() {
         // This exceeds the parent's limit in either order.
-        let said = bundle.expect_failure(&["update", "--cpu-quota", "600000", "c"]);
-        assert!(said.contains("cpu.cfs_quota_us"), "{said}");
+        let stderr = bundle.expect_failure(&["update", "--cpu-quota", "600000", "c"]);
+        assert!(stderr.contains("cpu.cfs_quota_us"), "{stderr}");
     }
 }
 
@@ -196,13 +196,13 @@ fn unlimited_memory_also_lifts_the_swap_limit() {
 #[test]
 fn oom_score_is_configured_or_inherited() {
     let bundle = Bundle::new("oomscore", "cat /proc/self/oom_score_adj");
-    for (said, seen) in [
+    for (stderr, seen) in [
         (json!(100), "100\n"),
         (Value::Null, "321\n"),
         (json!(321), "321\n"),
         (json!(500), "500\n"),
     ] {
-        bundle.edit_config(|config| config["process"]["oomScoreAdj"] = said);
+        bundle.edit_config(|config| config["process"]["oomScoreAdj"] = stderr);
         // Simulate a caller with a non-default score.
         let script = format!(
             "echo 321 > /proc/self/oom_score_adj; exec {} --root {} run c",
@@ -394,8 +394,8 @@ fn unified_files_are_written_even_if_unknown() {
     bundle.expect_success(&["delete", "c"]);
     for (file, value) in [("no_such.max", "1"), ("memory.no_such", "1"), ("pids.max", "x")] {
         unified(json!({ file: value }));
-        let said = bundle.expect_failure(&["create", "c"]);
-        assert!(said.contains(file), "{said}");
+        let stderr = bundle.expect_failure(&["create", "c"]);
+        assert!(stderr.contains(file), "{stderr}");
         assert!(!cgroup_directory(&bundle, "").exists());
     }
 }

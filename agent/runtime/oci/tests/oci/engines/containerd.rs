@@ -109,7 +109,7 @@ impl Containerd {
     }
 
     /// Reads a limit from the container's cgroup, using the v1 or v2 file name.
-    fn limit(&self, name: &str, controller: &str, files: [&str; 2]) -> String {
+    fn read_cgroup_limit(&self, name: &str, controller: &str, files: [&str; 2]) -> String {
         let cgroup = Cgroup::open(&Layout::detect().unwrap(), &self.0.cgroup_path.join(name)).unwrap();
         let directory = cgroup.controller(controller).unwrap();
         let text = files
@@ -199,11 +199,11 @@ fn containerd_runs_containers() {
     assert_ne!(effective(&["--cap-add", "CAP_SYS_ADMIN"]) & 1 << 21, 0);
     ctr.run_detached("limits", &["--memory-limit", "67108864", "--cpus", "0.5"]);
     assert_eq!(
-        ctr.limit("limits", "memory", ["memory.limit_in_bytes", "memory.max"]),
+        ctr.read_cgroup_limit("limits", "memory", ["memory.limit_in_bytes", "memory.max"]),
         "67108864"
     );
     assert!(
-        ctr.limit("limits", "cpu", ["cpu.cfs_quota_us", "cpu.max"])
+        ctr.read_cgroup_limit("limits", "cpu", ["cpu.cfs_quota_us", "cpu.max"])
             .starts_with("50000")
     );
     ctr.succeed(&["tasks", "kill", "--signal", "KILL", "limits"]);
@@ -346,7 +346,7 @@ fn containerd_sets_and_updates_limits() {
     ];
     ctr.succeed(&[&flags[..], &more].concat());
     wait_for("the program's first output", || ctr.logs("limits") == "started\n");
-    let pids = || ctr.limit("limits", "pids", ["pids.max", "pids.max"]);
+    let pids = || ctr.read_cgroup_limit("limits", "pids", ["pids.max", "pids.max"]);
     assert_eq!(pids(), "33");
     let resources = json!({ "pids": { "limit": 44 }, "memory": { "limit": 64 << 20 } });
     let kind = "types.containerd.io/opencontainers/runtime-spec/1/LinuxResources";
@@ -359,7 +359,10 @@ fn containerd_sets_and_updates_limits() {
     grpc::call(&ctr.0.path("socket"), method, &request).unwrap();
     assert_eq!(pids(), "44");
     let memory = ["memory.limit_in_bytes", "memory.max"];
-    assert_eq!(ctr.limit("limits", "memory", memory), (64 << 20).to_string());
+    assert_eq!(
+        ctr.read_cgroup_limit("limits", "memory", memory),
+        (64 << 20).to_string()
+    );
     assert_eq!(ctr.status("limits"), "RUNNING");
     ctr.succeed(&["tasks", "kill", "--signal", "KILL", "limits"]);
     wait_for("the container to exit", || ctr.status("limits") == "STOPPED");

@@ -176,10 +176,10 @@ fn exec_joins_init_cgroup_when_controllers_are_delegated() {
         ("../c-beside", "bad sub cgroup path"),
     ] {
         let output = named(name);
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.code() == Some(255) && said.contains(words),
-            "{name}: {said}"
+            output.status.code() == Some(255) && stderr.contains(words),
+            "{name}: {stderr}"
         );
     }
     bundle.expect_success(&["delete", "--force", "c"]);

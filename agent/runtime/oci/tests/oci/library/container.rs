@@ -137,8 +137,8 @@ fn a_failed_start_leaves_nothing_behind() {
         .run(&fixture.container("first", "true"), Some(&sandbox), &cgroup)
         .unwrap();
     let before = count();
-    type Break = fn(&mut ContainerSpec);
-    let breaks: [(&str, Break, &str); 7] = [
+    type SpecMutation = fn(&mut ContainerSpec);
+    let breaks: [(&str, SpecMutation, &str); 7] = [
         (
             "program",
             |spec| set_args(spec, &["nonsense"]),
