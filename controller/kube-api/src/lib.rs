@@ -2,8 +2,8 @@
 //!
 //! Each HTTP request becomes calls of `service Api` with the client's credentials, and the response gets Kubernetes' format. So RBAC,
 //! limits, audit, history and admission are the same as for every other client, and this crate has no rules about objects. It translates
-//! paths ([`path`]), bodies ([`body`], [`protobuf`]), objects ([`response`], [`table`]) and errors ([`failure`]), and serves [`discovery`]
-//! and [`openapi`].
+//! paths (`path`), bodies (`body`, `protobuf`), objects (`response`, `table`) and errors (`failure`), and serves `discovery`
+//! and `openapi`.
 //!
 //! Invariant: a request for an unsupported feature fails with a `Status`. No part of a request that changes its meaning is ignored.
 

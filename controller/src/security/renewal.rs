@@ -1,7 +1,7 @@
 //! The rules for renewing a node's certificate after it has expired, as it does when a cluster is powered off for a day.
 //!
 //! The handshake accepts an expired node certificate of a trusted CA. Every call except `Renew` then fails in
-//! `listen::identity_in`, and `Renew` applies [`check_expired`].
+//! `listen::identity_in`, and `Renew` applies `check_expired`.
 
 use std::time::Duration;
 

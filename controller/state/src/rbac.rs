@@ -181,10 +181,7 @@ impl std::fmt::Display for Grant {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Grant::Admin => write!(f, "the group {ADMINS} may do everything"),
-            Grant::UserBinding {
-                binding: binding,
-                role,
-            } => write!(f, "{binding} gives {role}"),
+            Grant::UserBinding { binding, role } => write!(f, "{binding} gives {role}"),
         }
     }
 }

@@ -130,7 +130,7 @@ fn snapshot_records(state: State) -> impl Iterator<Item = Part> + Send {
         revocations,
         rotation,
         replies,
-        last_applied: last_applied,
+        last_applied,
         history,
         staged_restore: stage,
         ..
