@@ -25,7 +25,7 @@ pub use prost_types::Timestamp;
 /// The API objects, such as Pod, Deployment and Service.
 #[allow(missing_docs, unused_qualifications, clippy::all, clippy::unwrap_used)]
 pub mod v1 {
-    pub use crate::template::{PodTemplate, PodTemplateSpec};
+    pub use crate::template::{PodTemplateSpec, TemplateContent};
 
     include!(concat!(env!("OUT_DIR"), "/bulkhead.v1.rs"));
 }

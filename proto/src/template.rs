@@ -12,13 +12,13 @@ use prost::encoding::{DecodeContext, WireType};
 
 use crate::v1::{ObjectMeta, PodSpec};
 
-/// The `PodTemplateSpec` message of `schema/pod.proto`. It dereferences to a [`PodTemplate`], which is copied on write.
+/// The `PodTemplateSpec` message of `schema/pod.proto`. It dereferences to a [`TemplateContent`], which is copied on write.
 #[derive(Clone, Debug, Default)]
-pub struct PodTemplateSpec(Arc<PodTemplate>);
+pub struct PodTemplateSpec(Arc<TemplateContent>);
 
 /// The metadata and spec of a workload's pods.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct PodTemplate {
+pub struct TemplateContent {
     /// Labels and annotations of the pods.
     #[prost(message, optional, tag = "1")]
     pub metadata: Option<ObjectMeta>,
@@ -27,29 +27,29 @@ pub struct PodTemplate {
     pub spec: Option<PodSpec>,
 }
 
-impl From<PodTemplate> for PodTemplateSpec {
-    fn from(content: PodTemplate) -> Self {
+impl From<TemplateContent> for PodTemplateSpec {
+    fn from(content: TemplateContent) -> Self {
         Self(Arc::new(content))
     }
 }
 
-impl From<PodTemplateSpec> for PodTemplate {
+impl From<PodTemplateSpec> for TemplateContent {
     fn from(shared: PodTemplateSpec) -> Self {
         Arc::unwrap_or_clone(shared.0)
     }
 }
 
 impl Deref for PodTemplateSpec {
-    type Target = PodTemplate;
+    type Target = TemplateContent;
 
     #[inline]
-    fn deref(&self) -> &PodTemplate {
+    fn deref(&self) -> &TemplateContent {
         &self.0
     }
 }
 
 impl DerefMut for PodTemplateSpec {
-    fn deref_mut(&mut self) -> &mut PodTemplate {
+    fn deref_mut(&mut self) -> &mut TemplateContent {
         Arc::make_mut(&mut self.0)
     }
 }

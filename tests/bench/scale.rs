@@ -16,7 +16,7 @@ use proto::state::v1::{
 };
 use proto::v1::{
     Condition, Container, ContainerStatus, Node, NodeStatus, Object, ObjectMeta, PodSpec, PodStatus,
-    PodTemplate, PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, object,
+    PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, TemplateContent, object,
 };
 use state::State;
 
@@ -244,7 +244,7 @@ fn add_replica_set(state: &mut State, set: usize, costs: &mut Costs) {
         metadata: Some(meta(name.clone())),
         spec: Some(ReplicaSetSpec {
             replicas: Some(PODS_PER_REPLICA_SET as i32),
-            template: Some(PodTemplateSpec::from(PodTemplate {
+            template: Some(PodTemplateSpec::from(TemplateContent {
                 metadata: Some(ObjectMeta {
                     labels: labels.into(),
                     ..Default::default()

@@ -369,7 +369,7 @@ mod tests {
 
     use http_body_util::BodyExt;
     use model::{patch, read};
-    use proto::v1::{ControllerRevision, ControllerRevisionData, PodSpec, PodTemplate, PodTemplateSpec};
+    use proto::v1::{ControllerRevision, ControllerRevisionData, PodSpec, PodTemplateSpec, TemplateContent};
 
     use super::*;
 
@@ -476,7 +476,7 @@ mod tests {
 
     #[test]
     fn controller_revision_data_is_a_rollback_patch() {
-        let template = PodTemplateSpec::from(PodTemplate {
+        let template = PodTemplateSpec::from(TemplateContent {
             spec: Some(PodSpec {
                 hostname: "old".to_owned(),
                 ..PodSpec::default()

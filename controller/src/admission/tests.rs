@@ -8,7 +8,7 @@ use proto::state::v1::{Applied, ClusterSettings, DeleteOp, NodeJoin, RaiseLevel}
 use proto::v1::object::Object as Any;
 use proto::v1::{
     ConfigMap, Container, Deployment, DeploymentSpec, LabelSelector, Namespace, Node, Object, ObjectMeta,
-    OwnerReference, Pod, PodSpec, PodStatus, PodTemplate, PodTemplateSpec,
+    OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent,
 };
 
 use super::*;
@@ -159,7 +159,7 @@ pub(super) fn deployment(replicas: Option<i32>) -> Object {
                 match_labels: labels.clone().into(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec::from(PodTemplate {
+            template: Some(PodTemplateSpec::from(TemplateContent {
                 metadata: Some(ObjectMeta {
                     labels: labels.into(),
                     ..Default::default()

@@ -5,7 +5,7 @@ use model::object;
 use proto::state::v1::DeleteOp;
 use proto::v1::{
     Container, Deployment, DeploymentSpec, DeploymentStrategy, LabelSelector, Object, ObjectMeta, PodSpec,
-    PodTemplate, PodTemplateSpec, Quantity, ResourceRequirements,
+    PodTemplateSpec, Quantity, ResourceRequirements, TemplateContent,
 };
 use rpc::v1::{ApplyItem, ApplyRequest, DeleteRequest, ListRequest, ScaleRequest, SetSchedulableRequest};
 use tokio::time::Instant;
@@ -194,7 +194,7 @@ fn deployment(name: &str, replicas: i32, image: &str) -> Object {
             at_most_once::ENABLED.to_owned(),
         )
     });
-    let template = PodTemplateSpec::from(PodTemplate {
+    let template = PodTemplateSpec::from(TemplateContent {
         metadata: Some(ObjectMeta {
             labels: labels(),
             annotations: asks.into_iter().collect(),

@@ -11,8 +11,8 @@ use proto::state::v1::{
 use proto::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateWaiting, ContainerStatus, Deployment,
     DeploymentSpec, Job, LabelSelector, Namespace, Node, NodeStatus, ObjectMeta, Pod, PodSpec, PodStatus,
-    PodTemplate, PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, StatefulSet,
-    StatefulSetSpec,
+    PodTemplateSpec, Quantity, ReplicaSet, ReplicaSetSpec, ResourceRequirements, StatefulSet,
+    StatefulSetSpec, TemplateContent,
 };
 use reconcile::Reconciler;
 
@@ -409,7 +409,7 @@ fn deployment_deduplicates_the_reasons_of_its_pods() {
                 match_labels: labels.clone().into(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec::from(PodTemplate {
+            template: Some(PodTemplateSpec::from(TemplateContent {
                 metadata: Some(ObjectMeta {
                     labels: labels.into(),
                     ..Default::default()
@@ -500,7 +500,7 @@ fn stateful_set_names_the_pod_that_blocks_the_next() {
                 match_labels: labels.clone(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec::from(PodTemplate {
+            template: Some(PodTemplateSpec::from(TemplateContent {
                 metadata: Some(ObjectMeta {
                     labels,
                     ..Default::default()
@@ -537,7 +537,7 @@ fn generic_diagnosis_reports_progress_and_pod_reasons() {
                 match_labels: labels.clone(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec::from(PodTemplate {
+            template: Some(PodTemplateSpec::from(TemplateContent {
                 metadata: Some(ObjectMeta {
                     labels,
                     ..Default::default()

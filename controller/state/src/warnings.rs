@@ -14,7 +14,7 @@ use std::sync::Arc;
 use model::default::SERVICE_ACCOUNT;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
-use proto::v1::{Object, PodSpec, PodTemplate, PolicyRule, RoleRef, Subject};
+use proto::v1::{Object, PodSpec, PolicyRule, RoleRef, Subject, TemplateContent};
 
 use crate::SCHEMA_LEVEL;
 use crate::key::ObjectKey;
@@ -95,7 +95,7 @@ pub fn for_manifests(manifests: &[Object]) -> Vec<ApplyWarning> {
 /// Returns the pod spec of a workload's template.
 fn template_spec(object: &Object) -> Option<PodSpec> {
     let mut object = object.clone();
-    PodTemplate::from(object::workload_mut(&mut object)?.template.take()?).spec
+    TemplateContent::from(object::workload_mut(&mut object)?.template.take()?).spec
 }
 
 /// A service account: namespace and name.

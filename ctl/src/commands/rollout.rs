@@ -5,7 +5,7 @@ use model::rules::Progress;
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
-use proto::v1::{Deployment, DeploymentSpec, Object, ObjectMeta, PodTemplate, PodTemplateSpec};
+use proto::v1::{Deployment, DeploymentSpec, Object, ObjectMeta, PodTemplateSpec, TemplateContent};
 use rpc::v1::RollbackRequest;
 
 use crate::cluster::{Cluster, Query};
@@ -245,7 +245,7 @@ impl Revision {
     }
 
     fn row(self) -> Vec<String> {
-        let containers = PodTemplate::from(self.template)
+        let containers = TemplateContent::from(self.template)
             .spec
             .unwrap_or_default()
             .containers;

@@ -125,7 +125,7 @@ fn remove(index: &mut Index, mark: u64, key: &ClassKey) {
 mod tests {
     use super::*;
     use crate::cache::pod_classes::{PodOwner, PodShape};
-    use proto::v1::{ObjectMeta, PodTemplate, PodTemplateSpec};
+    use proto::v1::{ObjectMeta, PodTemplateSpec, TemplateContent};
     use state::record::Template;
 
     #[test]
@@ -142,7 +142,7 @@ mod tests {
                 owner: PodOwner::Unowned(namespace.into()),
                 shape: PodShape {
                     namespace: namespace.into(),
-                    template: Arc::new(Template::new(PodTemplateSpec::from(PodTemplate {
+                    template: Arc::new(Template::new(PodTemplateSpec::from(TemplateContent {
                         metadata,
                         spec: None,
                     }))),

@@ -115,7 +115,7 @@ impl ImageBonuses {
 
 #[cfg(test)]
 mod tests {
-    use proto::v1::{Container, PodSpec, PodTemplate};
+    use proto::v1::{Container, PodSpec, TemplateContent};
 
     use super::*;
 
@@ -128,7 +128,7 @@ mod tests {
             containers: containers.collect(),
             ..PodSpec::default()
         });
-        Template::new(PodTemplate { metadata: None, spec }.into())
+        Template::new(TemplateContent { metadata: None, spec }.into())
     }
 
     fn add_image(holders: &mut ImageIndex, node: &str, name: &str, size_bytes: i64) {

@@ -10,7 +10,7 @@ use proto::state::v1::{Bind, DeleteOp};
 use proto::v1::int_or_string::Value;
 use proto::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, DaemonSetUpdateStrategy, IntOrString, LabelSelector,
-    ObjectMeta, Pod, PodStatus, PodTemplate, PodTemplateSpec, RollingUpdateDaemonSet,
+    ObjectMeta, Pod, PodStatus, PodTemplateSpec, RollingUpdateDaemonSet, TemplateContent,
 };
 use state::State;
 
@@ -35,7 +35,7 @@ fn rolling(unavailable: i32, surge: i32) -> Option<DaemonSetUpdateStrategy> {
 /// Builds one of five DaemonSet variants: plain, `maxSurge`, `OnDelete`, a node selector, and at-most-once.
 pub(crate) fn daemon_set_variant(image: &str, shape: usize) -> DaemonSet {
     let labels: BTreeMap<String, String> = [("app".to_owned(), "log".to_owned())].into();
-    let mut template = PodTemplateSpec::from(PodTemplate {
+    let mut template = PodTemplateSpec::from(TemplateContent {
         metadata: Some(ObjectMeta {
             labels: labels.clone(),
             ..Default::default()

@@ -13,8 +13,8 @@ use proto::state::v1::{
 use proto::v1::object::Object as Any;
 use proto::v1::{
     Condition, ConfigMap, Container, Deployment, DeploymentSpec, Job, JobSpec, LabelSelector, Namespace,
-    Node, NodeAddress, NodeStatus, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus, PodTemplate,
-    PodTemplateSpec, Quantity, ResourceRequirements, StatefulSet, StatefulSetSpec,
+    Node, NodeAddress, NodeStatus, Object, ObjectMeta, OwnerReference, Pod, PodSpec, PodStatus,
+    PodTemplateSpec, Quantity, ResourceRequirements, StatefulSet, StatefulSetSpec, TemplateContent,
 };
 use reconcile::{NodeLiveness, Reconciler};
 use state::{Outcome, State, invariant};
@@ -177,7 +177,7 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
                 match_labels: labels.clone(),
                 ..Default::default()
             }),
-            template: Some(PodTemplateSpec::from(PodTemplate {
+            template: Some(PodTemplateSpec::from(TemplateContent {
                 metadata: Some(ObjectMeta {
                     labels,
                     ..Default::default()
@@ -193,7 +193,7 @@ pub(crate) fn deployment(name: &str, replicas: i32, image: &str) -> Deployment {
 /// Builds a Job with this spec, and a default template if the spec has none.
 pub(crate) fn job(name: &str, spec: JobSpec) -> Job {
     let template = || {
-        PodTemplateSpec::from(PodTemplate {
+        PodTemplateSpec::from(TemplateContent {
             metadata: None,
             spec: Some(PodSpec {
                 restart_policy: "Never".to_owned(),

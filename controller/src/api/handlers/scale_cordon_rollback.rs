@@ -327,7 +327,7 @@ fn without_template_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
 #[cfg(test)]
 mod tests {
     use proto::state::v1::{ClusterSettings, Command, NodeJoin};
-    use proto::v1::{Container, DeploymentSpec, LabelSelector, PodSpec, PodTemplate};
+    use proto::v1::{Container, DeploymentSpec, LabelSelector, PodSpec, TemplateContent};
     use reconcile::Reconciler;
     use tonic::Code;
 
@@ -373,7 +373,7 @@ mod tests {
                     match_labels: labels.clone().into(),
                     ..Default::default()
                 }),
-                template: Some(PodTemplateSpec::from(PodTemplate {
+                template: Some(PodTemplateSpec::from(TemplateContent {
                     metadata: Some(ObjectMeta {
                         labels: labels.into(),
                         ..Default::default()

@@ -3,7 +3,7 @@
 use model::object;
 use proto::v1::{
     Deployment, DeploymentSpec, LabelSelector, NodeStatus, NodeSystemInfo, ObjectMeta, PodStatus,
-    PodTemplate, PodTemplateSpec,
+    PodTemplateSpec, TemplateContent,
 };
 use rcgen::{CertificateParams, KeyPair};
 use rpc::v1::agent_message::Message as Up;
@@ -88,7 +88,7 @@ async fn reconnected_session_receives_only_the_diff() {
                     match_labels: labels.clone(),
                     ..Default::default()
                 }),
-                template: Some(PodTemplateSpec::from(PodTemplate {
+                template: Some(PodTemplateSpec::from(TemplateContent {
                     metadata: Some(ObjectMeta {
                         labels,
                         ..Default::default()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proto::state::v1::{Apply, CreatePods, NewPod, Undo};
 use proto::v1::object::Object as Any;
-use proto::v1::{NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplate, PodTemplateSpec};
+use proto::v1::{NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent};
 use smol_str::SmolStr;
 
 use super::check::{check_applied_config, check_object, is_valid_name};
@@ -556,7 +556,7 @@ pub(crate) fn shared_template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> Po
         finalizers: meta.finalizers,
         ..Default::default()
     };
-    PodTemplateSpec::from(PodTemplate {
+    PodTemplateSpec::from(TemplateContent {
         metadata: Some(shared),
         spec,
     })

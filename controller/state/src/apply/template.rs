@@ -7,7 +7,7 @@ use model::kinds::daemon_set;
 use model::kinds::stateful_set::{REVISION, mount_claims};
 use proto::state::v1::CreatePods;
 use proto::v1::{
-    ControllerRevision, OwnerReference, PodTemplate, PodTemplateSpec, ReplicationController, StatefulSet,
+    ControllerRevision, OwnerReference, PodTemplateSpec, ReplicationController, StatefulSet, TemplateContent,
 };
 
 use super::put::shared_template;
@@ -34,7 +34,7 @@ impl State {
         record: &Record,
         content: PodTemplateSpec,
     ) -> Result<Arc<Template>, Rejection> {
-        let PodTemplate { metadata, spec } = content.into();
+        let TemplateContent { metadata, spec } = content.into();
         let (mut meta, mut spec) = (metadata.unwrap_or_default(), spec.unwrap_or_default());
         meta.owner_references = vec![OwnerReference {
             api_version: owner.kind.api_version().to_owned(),

@@ -3,7 +3,7 @@
 use model::kinds::network_policy::selects;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
-use proto::v1::{NetworkPolicy, Object, PodTemplate, PodTemplateSpec};
+use proto::v1::{NetworkPolicy, Object, PodTemplateSpec, TemplateContent};
 
 use super::{FieldWarning, format_names};
 use crate::node_view::policies_selecting;
@@ -16,7 +16,7 @@ pub(super) fn warning(state: &State, applied: &Object) -> Option<FieldWarning> {
     match &applied.object {
         Some(Any::NetworkPolicy(policy)) => policy_warning(state, policy),
         Some(Any::Pod(pod)) => {
-            let template = PodTemplateSpec::from(PodTemplate {
+            let template = PodTemplateSpec::from(TemplateContent {
                 metadata: pod.metadata.clone(),
                 spec: pod.spec.clone(),
             });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::object;
 use proto::v1::{
     Container, ContainerPort, Deployment, DeploymentSpec, LabelSelector, Object, ObjectMeta, PodSpec,
-    PodTemplate, PodTemplateSpec,
+    PodTemplateSpec, TemplateContent,
 };
 
 use super::metadata_with_name;
@@ -75,7 +75,7 @@ impl DeploymentArgs {
                     match_labels: labels.clone(),
                     ..LabelSelector::default()
                 }),
-                template: Some(PodTemplateSpec::from(PodTemplate {
+                template: Some(PodTemplateSpec::from(TemplateContent {
                     metadata: Some(ObjectMeta {
                         labels,
                         ..ObjectMeta::default()

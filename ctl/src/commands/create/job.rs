@@ -1,7 +1,7 @@
 //! `ctl create job`: a Job from an image or from a CronJob's template.
 
 use model::object;
-use proto::v1::{Container, Job, JobSpec, Object, PodSpec, PodTemplate, PodTemplateSpec};
+use proto::v1::{Container, Job, JobSpec, Object, PodSpec, PodTemplateSpec, TemplateContent};
 
 use super::metadata_with_name;
 use crate::create_options::{self, CreateOptions};
@@ -49,7 +49,7 @@ pub(super) fn job_spec(image: &str, command: &[String], restart_policy: &str) ->
         ..Container::default()
     };
     JobSpec {
-        template: Some(PodTemplateSpec::from(PodTemplate {
+        template: Some(PodTemplateSpec::from(TemplateContent {
             metadata: None,
             spec: Some(PodSpec {
                 containers: vec![container],

@@ -4,7 +4,7 @@ pub mod indexes;
 mod policy;
 
 use proto::v1::object::Object as Any;
-use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, Object, PodTemplate, PodTemplateSpec};
+use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, Object, PodTemplateSpec, TemplateContent};
 
 use crate::display::age;
 use crate::kinds::workload;
@@ -237,7 +237,7 @@ pub fn replaces_only_terminated_pods(spec: &JobSpec) -> bool {
 /// Whether only the scheduling directives differ. A queue controller sets them when it resumes a suspended Job.
 fn differs_only_in_scheduling(before: &JobSpec, after: &JobSpec) -> bool {
     let parts = |spec: &JobSpec| {
-        let template = PodTemplate::from(spec.template.clone().unwrap_or_default());
+        let template = TemplateContent::from(spec.template.clone().unwrap_or_default());
         let (mut meta, mut pods) = (
             template.metadata.unwrap_or_default(),
             template.spec.unwrap_or_default(),

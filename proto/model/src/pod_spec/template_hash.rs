@@ -37,11 +37,11 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{Container, ObjectMeta, PodSpec, PodTemplate};
+    use proto::v1::{Container, ObjectMeta, PodSpec, TemplateContent};
 
     #[test]
     fn the_hash_ignores_its_own_label_and_nothing_else() {
-        let mut template = PodTemplateSpec::from(PodTemplate {
+        let mut template = PodTemplateSpec::from(TemplateContent {
             metadata: Some(ObjectMeta::default()),
             spec: Some(PodSpec {
                 containers: vec![Container {

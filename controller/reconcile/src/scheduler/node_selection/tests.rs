@@ -8,9 +8,8 @@ use proptest::prelude::*;
 use proto::v1::{
     Affinity, Condition, Container, ContainerImage, LabelSelector, Node, NodeAffinity,
     NodeSelectorRequirement, NodeSelectorTerm, NodeSpec, NodeStatus, ObjectMeta, PodAffinity,
-    PodAffinityTerm, PodAntiAffinity, PodSpec, PodStatus, PodTemplate, PodTemplateSpec,
-    PreferredSchedulingTerm, Quantity, ResourceRequirements, Taint, TopologySpreadConstraint,
-    WeightedPodAffinityTerm,
+    PodAffinityTerm, PodAntiAffinity, PodSpec, PodStatus, PodTemplateSpec, PreferredSchedulingTerm, Quantity,
+    ResourceRequirements, Taint, TemplateContent, TopologySpreadConstraint, WeightedPodAffinityTerm,
 };
 use state::State;
 use state::key::ObjectKey;
@@ -161,7 +160,7 @@ fn template((app, constraints): &PodParams) -> PodTemplateSpec {
         }
     }
     let requests = [("cpu".to_owned(), quantity("500m".to_owned()))].into();
-    PodTemplateSpec::from(PodTemplate {
+    PodTemplateSpec::from(TemplateContent {
         metadata: Some(ObjectMeta {
             labels: labels(*app),
             ..ObjectMeta::default()
