@@ -8,6 +8,7 @@ mod control_plane;
 mod databases;
 mod jobs;
 mod kubectl;
+mod kubernetes;
 mod networking;
 mod node;
 mod quickstart;

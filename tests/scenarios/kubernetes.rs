@@ -1,0 +1,1 @@
+//! Behaviour of the Kubernetes API that operators, charts and Kubernetes' conformance suite depend on.
