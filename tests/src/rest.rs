@@ -1,4 +1,7 @@
-//! A low-level HTTP/2 client for the Kubernetes API, for requests and misbehaviour that real clients cannot produce.
+//! Clients for the Kubernetes API. [`KubeClient`] is blocking and suits most scenarios. [`RestClient`] is a low-level HTTP/2 client, for
+//! concurrent requests and for misbehaviour that real clients cannot produce.
+
+mod blocking;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,11 +16,13 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::ClientConfig;
 
 use crate::Access;
+pub use blocking::{KubeClient, PatchType, Reply, Watch};
 
 /// The Kubernetes API's port is the gRPC API's port minus this offset.
-const PORT_OFFSET: u16 = 1000;
+pub(crate) const PORT_OFFSET: u16 = 1000;
 /// The connection's flow-control window. It is as large as in Go's client, so that unread streams do not block other streams.
 const WINDOW_BYTES: u32 = 1 << 30;
 
@@ -29,8 +34,17 @@ pub struct RestClient(SendRequest<Bytes>);
 pub async fn connect_tls(access: &Access) -> anyhow::Result<TlsStream<TcpStream>> {
     let mut config = rpc::tls::client_config(&access.ca, Some((&access.cert, &access.key)))?;
     config.alpn_protocols.clear();
-    let api: SocketAddr = access.endpoints[0].parse()?;
-    let stream = TcpStream::connect((api.ip(), api.port() - PORT_OFFSET)).await?;
+    connect_to(kubernetes_address(access, 0)?, config).await
+}
+
+/// Returns the address of a member's Kubernetes API.
+fn kubernetes_address(access: &Access, member: usize) -> anyhow::Result<SocketAddr> {
+    let api: SocketAddr = access.endpoints.get(member).context("no such member")?.parse()?;
+    Ok(SocketAddr::new(api.ip(), api.port() - PORT_OFFSET))
+}
+
+async fn connect_to(address: SocketAddr, config: ClientConfig) -> anyhow::Result<TlsStream<TcpStream>> {
+    let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let connector = TlsConnector::from(Arc::new(config));
     Ok(connector.connect(CONTROLLER_NAME.try_into()?, stream).await?)
@@ -39,9 +53,19 @@ pub async fn connect_tls(access: &Access) -> anyhow::Result<TlsStream<TcpStream>
 impl RestClient {
     /// Opens a new connection.
     pub async fn connect(access: &Access) -> anyhow::Result<Self> {
+        Self::handshake(connect_tls(access).await?).await
+    }
+
+    /// As [`RestClient::connect`], but negotiates HTTP/2 with ALPN, which kube-apiserver requires.
+    pub async fn connect_with_alpn(access: &Access) -> anyhow::Result<Self> {
+        let config = rpc::tls::client_config(&access.ca, Some((&access.cert, &access.key)))?;
+        Self::handshake(connect_to(kubernetes_address(access, 0)?, config).await?).await
+    }
+
+    async fn handshake(stream: TlsStream<TcpStream>) -> anyhow::Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_connection_window_size(WINDOW_BYTES);
-        let (requests, connection) = builder.handshake(connect_tls(access).await?).await?;
+        let (requests, connection) = builder.handshake(stream).await?;
         tokio::spawn(async move {
             if let Err(cause) = connection.await {
                 println!("a connection closed: {cause}");
@@ -57,6 +81,36 @@ impl RestClient {
         path: &str,
         headers: &[(&str, &str)],
     ) -> anyhow::Result<(ResponseFuture, SendStream<Bytes>)> {
+        self.send_headers(method, path, headers, method == "GET").await
+    }
+
+    /// Sends a request with any method and body, and returns the response with its body unread.
+    pub async fn send(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Bytes,
+    ) -> anyhow::Result<RestResponse> {
+        let (response, mut stream) = self.send_headers(method, path, headers, body.is_empty()).await?;
+        let sent = match body.is_empty() {
+            true => Ok(()),
+            false => stream.send_data(body, true),
+        };
+        // A server may respond and reset the stream before it has read the body.
+        let response = response
+            .await
+            .with_context(|| format!("sending the body: {sent:?}"))?;
+        Ok(RestResponse::new(response))
+    }
+
+    async fn send_headers(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        is_complete: bool,
+    ) -> anyhow::Result<(ResponseFuture, SendStream<Bytes>)> {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("https://{CONTROLLER_NAME}{path}"));
@@ -64,7 +118,7 @@ impl RestClient {
             request = request.header(*name, *value);
         }
         let mut ready = self.0.clone().ready().await?;
-        Ok(ready.send_request(request.body(())?, method == "GET")?)
+        Ok(ready.send_request(request.body(())?, is_complete)?)
     }
 
     /// Sends a GET, which must return 200, and returns the response with its body unread.
@@ -138,14 +192,21 @@ impl RestResponse {
 
     /// Reads the next watch event without parsing it.
     pub async fn next_line(&mut self) -> anyhow::Result<Vec<u8>> {
+        self.read_line().await?.context("the watch has closed")
+    }
+
+    /// Returns `None` at the end of the body.
+    async fn read_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let mut seen = 0;
         loop {
             if let Some(end) = self.buffer[seen..].iter().position(|byte| *byte == b'\n') {
                 let rest = self.buffer.split_off(seen + end + 1);
-                return Ok(std::mem::replace(&mut self.buffer, rest));
+                return Ok(Some(std::mem::replace(&mut self.buffer, rest)));
             }
             seen = self.buffer.len();
-            ensure!(self.read_chunk().await?, "the watch has closed");
+            if !self.read_chunk().await? {
+                return Ok(None);
+            }
         }
     }
 }

@@ -96,6 +96,7 @@ async fn record(
         event: object::into(event),
         patch,
         dry_run: call.dry_run(std::iter::empty())?,
+        ..RecordEventRequest::default()
     };
     let recorded = call.api().record_event(call.grpc_request(request)).await;
     let recorded = recorded.map_err(|status| target.subject().translate_error(status))?;

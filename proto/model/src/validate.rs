@@ -2,6 +2,7 @@
 //!
 //! Objects must be defaulted first ([`crate::default::apply_defaults`]). Validation reports all errors, not only the first.
 
+mod cause;
 mod container;
 mod dns;
 mod downward;
@@ -28,6 +29,7 @@ use crate::kinds::each;
 use crate::rules::KindRules;
 use crate::text::excerpt;
 use crate::{Kind, default, name, object, schema};
+pub use cause::Cause;
 use limits::OBJECT_BYTES_MAX;
 
 /// Kubernetes' size limit for the values of a ConfigMap or Secret. An object's annotations are limited to a quarter of it.
@@ -48,6 +50,24 @@ pub struct FieldError {
     pub path: String,
     /// A description of the problem and the allowed values.
     pub message: String,
+    /// The type of the error, which the Kubernetes API reports to clients.
+    pub cause: Cause,
+}
+
+impl FieldError {
+    /// Creates an error about an invalid value.
+    pub fn new(path: impl Into<String>, message: impl Into<String>) -> Self {
+        Self::with_cause(Cause::Invalid, path, message)
+    }
+
+    /// Creates an error of any type.
+    pub fn with_cause(cause: Cause, path: impl Into<String>, message: impl Into<String>) -> Self {
+        Self {
+            path: path.into(),
+            message: message.into(),
+            cause,
+        }
+    }
 }
 
 impl std::fmt::Display for FieldError {
@@ -67,13 +87,18 @@ pub(crate) struct Errors {
 
 impl Errors {
     pub(crate) fn add(&mut self, path: impl Into<String>, message: impl Into<String>) {
-        if self.list.len() >= ERRORS_MAX {
-            return;
+        self.add_as(Cause::Invalid, path, message);
+    }
+
+    pub(crate) fn add_as(&mut self, cause: Cause, path: impl Into<String>, message: impl Into<String>) {
+        if self.list.len() < ERRORS_MAX {
+            self.list.push(FieldError::with_cause(cause, path, message));
         }
-        self.list.push(FieldError {
-            path: path.into(),
-            message: message.into(),
-        });
+    }
+
+    /// Reports a required field that is not set.
+    pub(crate) fn missing(&mut self, path: impl Into<String>) {
+        self.add_as(Cause::Required, path, "is required");
     }
 
     /// Records the error in `result`, if any.
@@ -86,13 +111,15 @@ impl Errors {
     /// Reports an error if `text` is empty. Returns true if it is set.
     pub(crate) fn required(&mut self, path: String, text: &str) -> bool {
         if text.is_empty() {
-            self.add(path, "is required");
+            self.missing(path);
         }
         !text.is_empty()
     }
 
     pub(crate) fn one_of(&mut self, path: String, text: &str, allowed: &[&str]) {
-        self.check(path, schema::one_of(text, allowed));
+        if let Err(message) = schema::one_of(text, allowed) {
+            self.add_as(Cause::NotSupported, path, message);
+        }
     }
 
     pub(crate) fn range(&mut self, path: String, number: i32, low: i32, high: i32) {
@@ -189,7 +216,7 @@ fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
     if !meta.name.is_empty() {
         errors.check("metadata.name", check(&meta.name));
     } else if meta.generate_name.is_empty() {
-        errors.add("metadata.name", "is required");
+        errors.missing("metadata.name");
     }
     if !meta.generate_name.is_empty() {
         let generated = name::generate(&meta.generate_name, [0; name::SUFFIX_LEN]);

@@ -238,6 +238,7 @@ impl Service {
             items,
             revision,
             r#continue: next,
+            remaining: None,
         })
     }
 
