@@ -38,6 +38,8 @@ pub(crate) fn refusal(item: usize, path: &str, reason: Reason, message: impl Int
     Refusal {
         item: u32::try_from(item).unwrap_or(u32::MAX),
         path: path.to_owned(),
+        cause: String::new(),
+        value: String::new(),
         message: message.into(),
         reason: reason.as_str().to_owned(),
     }
@@ -45,7 +47,10 @@ pub(crate) fn refusal(item: usize, path: &str, reason: Reason, message: impl Int
 
 /// Converts a validation error of one item.
 pub(crate) fn invalid(item: usize, error: FieldError) -> Refusal {
-    refusal(item, &error.path, Reason::Invalid, error.message)
+    Refusal {
+        cause: error.cause.as_str().to_owned(),
+        ..refusal(item, &error.path, Reason::Invalid, error.message)
+    }
 }
 
 /// Converts the state's rejection of one item.
@@ -54,6 +59,8 @@ pub(crate) fn from_state_machine(item: usize, refused: &Refused) -> Refusal {
         item: u32::try_from(item).unwrap_or(u32::MAX),
         path: String::new(),
         message: refused.message.clone(),
+        cause: String::new(),
+        value: String::new(),
         reason: refused.reason.clone(),
     }
 }
@@ -80,6 +87,8 @@ pub(crate) fn rejection_status(mut refusals: Vec<Refusal>) -> Status {
             item,
             path: String::new(),
             message: format!("and {} more", count - fit),
+            cause: String::new(),
+            value: String::new(),
             reason: Reason::Invalid.as_str().to_owned(),
         });
     }

@@ -55,7 +55,7 @@ pub(crate) fn check(
                 .and_then(|spec| check_priority_class("spec", spec)),
             _ => check_template_priority(old, new),
         };
-        if let Some(FieldError { path, message }) = error {
+        if let Some(FieldError { path, message, .. }) = error {
             let message = format!(
                 "{message} (namespace {namespace} enforces Pod Security level {})",
                 level.as_str()
@@ -107,6 +107,7 @@ fn check_external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError
     let mut addresses = new.spec.as_ref()?.external_i_ps.iter();
     let added = addresses.find(|address| !assigned.contains(address))?;
     Some(FieldError {
+        cause: model::validate::Cause::Forbidden,
         path: "spec.externalIPs".to_owned(),
         message: format!("only an administrator may add the external IP {added}"),
     })
@@ -128,6 +129,7 @@ fn check_template_priority(old: Option<&Object>, new: &Object) -> Option<FieldEr
 fn check_priority_class(path: &str, spec: &PodSpec) -> Option<FieldError> {
     let class = &spec.priority_class_name;
     class.starts_with(SYSTEM_CLASSES).then(|| FieldError {
+        cause: model::validate::Cause::Forbidden,
         path: format!("{path}.priorityClassName"),
         message: format!("only an administrator may use the priority class {class}"),
     })

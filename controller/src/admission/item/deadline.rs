@@ -20,6 +20,7 @@ pub(super) fn check_quota_scope(state: &State, live: &Object, wanted: &Object) -
     };
     let mut quotas = state.list(Kind::ResourceQuota, Some(&object::meta(live).namespace), None);
     quotas.find(is_scoped_by_deadline).map(|quota| FieldError {
+        cause: model::validate::Cause::Forbidden,
         path: "spec.activeDeadlineSeconds".to_owned(),
         message: format!(
             "cannot be added to an existing pod, because it changes the pod's scope in {}: delete the pod and create it again",

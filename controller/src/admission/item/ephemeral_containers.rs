@@ -14,6 +14,7 @@ pub(super) fn add_ephemeral_containers(
 ) -> Result<Object, FieldError> {
     let refuse = |path: &str, message: String| {
         Err(FieldError {
+            cause: model::validate::Cause::Forbidden,
             path: path.to_owned(),
             message,
         })

@@ -189,6 +189,7 @@ impl SchemaParser {
     fn add_error(&mut self, path: &str, field: &str, message: impl Into<String>) {
         if self.errors.len() < ERRORS_MAX {
             self.errors.push(FieldError {
+                cause: crate::validate::Cause::Invalid,
                 path: format!("{path}.{field}"),
                 message: message.into(),
             });

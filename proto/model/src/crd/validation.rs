@@ -31,6 +31,7 @@ impl Validator {
     fn add_error(&mut self, message: impl Into<String>) {
         if self.errors.len() < ERRORS_MAX {
             self.errors.push(FieldError {
+                cause: crate::validate::Cause::Invalid,
                 path: self.path.clone(),
                 message: message.into(),
             });

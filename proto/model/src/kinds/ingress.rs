@@ -222,7 +222,7 @@ pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
     for (index, one) in load_balancer_addresses(ingress).enumerate() {
         let mut refuse = |field: &str, message: String| {
             let path = format!("status.loadBalancer.ingress[{index}].{field}");
-            errors.push(FieldError { path, message });
+            errors.push(FieldError::new(path, message));
         };
         if !one.ip.is_empty() && one.ip.parse::<IpAddr>().is_err() {
             refuse("ip", format!("`{}` is not an IP address", excerpt(&one.ip)));

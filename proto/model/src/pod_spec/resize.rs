@@ -54,7 +54,7 @@ pub fn apply_resize(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<F
             } else if container.resources != wanted.resources {
                 let message =
                     "cannot change: init containers can be resized only if they are sidecars".to_owned();
-                errors.push(FieldError { path, message });
+                errors.push(FieldError::new(path, message));
             }
         }
     }
@@ -81,6 +81,7 @@ fn copy_resources(container: &mut Container, wanted: &Container, path: &str, err
         for name in RESOURCES {
             if is_some(old.get(name)) && !is_some(new.get(name)) {
                 errors.push(FieldError {
+                    cause: crate::validate::Cause::Forbidden,
                     path: format!("{path}.{field}[{name}]"),
                     message: "cannot be removed by a resize, only changed".to_owned(),
                 });

@@ -65,6 +65,7 @@ impl<'a> IngressHosts<'a> {
                 host => format!("host {host} is"),
             };
             Some(FieldError {
+                cause: model::validate::Cause::Forbidden,
                 path: "spec.rules".to_owned(),
                 message: format!(
                     "{what} served by namespace {owner}; to share, annotate that namespace or its Ingress with {SHARE_HOSTS}={namespace}"

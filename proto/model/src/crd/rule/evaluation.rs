@@ -183,6 +183,7 @@ impl RuleEvaluator<'_> {
             }
         };
         let error = FieldError {
+            cause: crate::validate::Cause::parse(reason).unwrap_or_default(),
             path: path.trim_start_matches('.').to_owned(),
             message: escape_unprintable(&message),
         };
