@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         });
     let builder = builder
         .extern_path(".bulkhead.v1.PodTemplateSpec", "crate::v1::PodTemplateSpec")
+        .extern_path(".bulkhead.v1.ManagedFieldsEntry", "crate::v1::ManagedFieldsEntry")
         // With `Eq`, comparing an `Arc` to itself compares pointers instead of thousands of endpoints.
         .message_attribute(".bulkhead.node.v1.ServiceView", "#[derive(Eq)]");
     schema::compile("schema", &FILES, &modules, "messages", builder)

@@ -4,6 +4,7 @@
 //! generated for them. Field names are those of Kubernetes (camelCase in the schema). Defaulting and validation are in `model`, and the
 //! gRPC services are in `rpc`.
 
+mod managed_fields;
 mod secret;
 mod template;
 mod wire;
@@ -25,6 +26,7 @@ pub use prost_types::Timestamp;
 /// The API objects, such as Pod, Deployment and Service.
 #[allow(missing_docs, unused_qualifications, clippy::all, clippy::unwrap_used)]
 pub mod v1 {
+    pub use crate::managed_fields::{ManagedFieldsContent, ManagedFieldsEntry};
     pub use crate::template::{PodTemplateSpec, TemplateContent};
 
     include!(concat!(env!("OUT_DIR"), "/bulkhead.v1.rs"));

@@ -193,6 +193,7 @@ async fn server_side_apply(
         .as_str()
         .to_owned(),
         empty,
+        ..ApplyItem::default()
     };
     let mut answer = apply(call, target, item, manager, "apply").await?;
     answer.warnings.extend(warnings);

@@ -41,6 +41,20 @@ const EMPTY_FIELDS_MAX: usize = 4096;
 const SET_BY_CLUSTER: &str =
     "is set by the cluster and differs from the stored value; remove it from the manifest";
 
+/// An item after the first stage of admission: merged and defaulted, but not validated. Mutating admission may replace `object`.
+#[derive(Clone, Debug)]
+pub(crate) struct PreparedItem {
+    /// The index of the item in the request.
+    pub(crate) item: usize,
+    pub(crate) mode: ApplyMode,
+    /// The requested object, with its new field ownership.
+    pub(crate) object: Object,
+    /// The currently stored object, if any.
+    pub(crate) live: Option<Object>,
+    /// See [`AdmittedItem::last_applied`].
+    last_applied: Option<Object>,
+}
+
 /// An item that passed admission.
 #[derive(Clone, Debug)]
 pub(super) struct AdmittedItem {
@@ -54,6 +68,13 @@ pub(super) struct AdmittedItem {
     pub(super) last_applied: Option<Object>,
     /// The write changes only the status.
     pub(super) is_status: bool,
+}
+
+impl AdmittedItem {
+    /// Whether the write is known to change the state, so that no dry run is needed to find out.
+    pub(super) fn is_certain_change(&self) -> bool {
+        self.last_applied.is_some()
+    }
 }
 
 /// The state of admission across all items of one request.
@@ -101,18 +122,34 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Admits one item. Returns none if it added refusals.
-    pub(super) fn admit_item(&mut self, item: usize, given: &ApplyItem) -> Option<AdmittedItem> {
+    /// The first stage: merges the item into the stored object, sets defaults and updates the field ownership. Returns none if it added
+    /// refusals.
+    pub(super) fn prepare_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
         let before = self.refusals.len();
-        let admitted = self.build_item(item, given);
+        let prepared = self.merge_item(item, given);
+        prepared.filter(|_| self.refusals.len() == before)
+    }
+
+    /// The second stage: defaults, prunes and validates the possibly mutated object. Returns none if it added refusals.
+    ///
+    /// It uses no result of the first stage except `prepared`, so another `Admission` of the same request may run it.
+    pub(super) fn finish_item(&mut self, prepared: PreparedItem) -> Option<AdmittedItem> {
+        let before = self.refusals.len();
+        let admitted = self.validate_item(prepared);
         admitted.filter(|_| self.refusals.len() == before)
+    }
+
+    /// Runs both stages without mutating admission.
+    pub(super) fn admit_item(&mut self, item: usize, given: &ApplyItem) -> Option<AdmittedItem> {
+        let prepared = self.prepare_item(item, given)?;
+        self.finish_item(prepared)
     }
 
     pub(super) fn refuse(&mut self, item: usize, path: &str, reason: Reason, message: impl Into<String>) {
         self.refusals.push(refusal(item, path, reason, message));
     }
 
-    fn build_item(&mut self, item: usize, given: &ApplyItem) -> Option<AdmittedItem> {
+    fn merge_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
         let Some((kind, mut object)) = given
             .object
             .clone()
@@ -146,14 +183,17 @@ impl<'a> Admission<'a> {
         } else {
             self.state.get(&key)
         };
-        if matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus) {
-            return match (kind, &live) {
-                (Kind::Ingress, Some(live)) => self.admit_ingress_status(item, &object, live),
-                _ => self.admit_custom_status(item, given, object, live),
-            };
-        }
-        if mode == ApplyMode::Finalize {
-            return self.admit_finalize(item, &object, live);
+        if matches!(
+            mode,
+            ApplyMode::Status | ApplyMode::PatchStatus | ApplyMode::Finalize
+        ) {
+            return Some(PreparedItem {
+                item,
+                mode,
+                object,
+                live,
+                last_applied: None,
+            });
         }
         self.check_empty_fields(item, given, &object);
         finalize::keep_finalizers(&mut object, None);
@@ -173,6 +213,40 @@ impl<'a> Admission<'a> {
             role.rules.clear();
         }
         finalize::keep_finalizers(&mut object, live.as_ref());
+        default::apply_defaults(&mut object);
+        Some(PreparedItem {
+            item,
+            mode,
+            object,
+            live,
+            last_applied: applied.flatten(),
+        })
+    }
+
+    fn validate_item(&mut self, prepared: PreparedItem) -> Option<AdmittedItem> {
+        let PreparedItem {
+            item,
+            mode,
+            mut object,
+            live,
+            last_applied,
+        } = prepared;
+        let kind = object::kind(&object);
+        if matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus) {
+            return match (kind, &live) {
+                (Kind::Ingress, Some(live)) => self.admit_ingress_status(item, &object, live),
+                _ => {
+                    let given = ApplyItem {
+                        object: Some(object.clone()),
+                        ..ApplyItem::default()
+                    };
+                    self.admit_custom_status(item, &given, object, live)
+                }
+            };
+        }
+        if mode == ApplyMode::Finalize {
+            return self.admit_finalize(item, &object, live);
+        }
         default::apply_defaults(&mut object);
         if kind.is_custom() {
             self.admit_custom_resource(item, &mut object, live.as_ref());
@@ -204,7 +278,7 @@ impl<'a> Admission<'a> {
             item,
             object,
             live,
-            last_applied: applied.flatten(),
+            last_applied,
             is_status: false,
         })
     }

@@ -80,6 +80,7 @@ impl Entry {
             object: form.map(|form| Object::decode(form.as_ref()).expect("the history encoded this version")),
             said: self.last_applied.as_ref().map(|applied| LastApplies {
                 said: last_applied::decode_configs(applied),
+                managed_fields: Vec::new(),
             }),
         }
     }

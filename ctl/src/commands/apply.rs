@@ -162,8 +162,8 @@ fn print_results(
 pub(crate) fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
     let item = |manifest: &Manifest| ApplyItem {
         object: Some(manifest.object.clone()),
-        mode: String::new(),
         empty: manifest.empty.clone(),
+        ..ApplyItem::default()
     };
     manifests.iter().map(item).collect()
 }
@@ -222,7 +222,7 @@ pub(crate) async fn apply_objects(
         .map(|object| ApplyItem {
             object: Some(object),
             mode: mode.as_str().to_owned(),
-            empty: Vec::new(),
+            ..ApplyItem::default()
         })
         .collect();
     let request = ApplyRequest {

@@ -28,6 +28,7 @@ pub(crate) async fn run(args: ScaleArgs, cluster: &Cluster, out: &mut Output) ->
         key: Some(key),
         replicas: args.replicas,
         current_replicas: args.current_replicas,
+        ..ScaleRequest::default()
     };
     cluster
         .call_once(request, async |mut api, request| api.scale(request).await)

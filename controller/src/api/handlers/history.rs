@@ -189,7 +189,7 @@ fn restore_item(state: &State, wanted: Past, applied: &[LastApply]) -> ApplyItem
             Some(_) => ApplyMode::Replace.as_str().to_owned(),
             None => ApplyMode::Create.as_str().to_owned(),
         },
-        empty: Vec::new(),
+        ..ApplyItem::default()
     }
 }
 

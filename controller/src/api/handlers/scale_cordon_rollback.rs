@@ -508,6 +508,7 @@ mod tests {
             key: Some(key()),
             replicas,
             current_replicas: current,
+            ..ScaleRequest::default()
         };
         let scaled = |state: &State, replicas, current| {
             plan_scale(state, Kind::Deployment, &key(), &request(replicas, current))

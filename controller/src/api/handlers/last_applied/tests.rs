@@ -82,8 +82,8 @@ impl Cluster {
             .into_iter()
             .map(|manifest| ApplyItem {
                 object: Some(manifest.object),
-                mode: String::new(),
                 empty: manifest.empty,
+                ..ApplyItem::default()
             })
             .collect();
         self.requests += 1;
