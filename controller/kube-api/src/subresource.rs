@@ -403,6 +403,7 @@ async fn write_scale(
         key: Some(target.key()),
         replicas,
         current_replicas: number(&before).filter(|_| named && !is_patch),
+        ..ScaleRequest::default()
     };
     let response = call.api().scale(call.grpc_request(request)).await;
     let object = response.map_err(|status| match status.code() {

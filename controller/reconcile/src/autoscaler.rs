@@ -571,6 +571,6 @@ fn transaction(preconditions: Vec<Precondition>, operations: Vec<Op>) -> Transac
     Transaction {
         preconditions,
         operations: operations.into_iter().map(operation).collect(),
-        dry_run: false,
+        ..Transaction::default()
     }
 }

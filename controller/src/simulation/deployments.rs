@@ -142,7 +142,7 @@ impl Client {
         let request = ScaleRequest {
             key: Some(key("Deployment", "default", name)),
             replicas,
-            current_replicas: None,
+            ..ScaleRequest::default()
         };
         let member = self.any_member();
         let mut api = self.api(member);

@@ -88,6 +88,8 @@ pub(crate) const RESIZE: u32 = 12;
 const CEL_RULES: u32 = 12;
 /// The level of CRDs with Unicode classes in patterns or newer CEL functions: older members would skip those patterns and rules.
 const EXTENDED_VALIDATION: u32 = 16;
+/// From this level on, objects have `managedFields`, which replace the last applied configurations.
+pub const MANAGED_FIELDS: u32 = 17;
 /// The level of images in a node's status.
 pub const NODE_IMAGES: u32 = 14;
 /// From this level on, `metadata.generation` rises when the deletion of an object begins.

@@ -91,7 +91,7 @@ impl<'a> BatchBuilder<'a> {
                 kind: Some(Body::Transaction(Transaction {
                     preconditions: step.preconditions,
                     operations: step.operations.into_iter().map(operation).collect(),
-                    dry_run: false,
+                    ..Transaction::default()
                 })),
                 ..Command::default()
             },
