@@ -18,6 +18,7 @@ use model::apply::{conflicts, equality};
 use model::crd::{CostMeter, Definitions};
 use model::validate::{EPHEMERAL_CONTAINERS_MESSAGE, FieldError};
 use model::{Kind, default, name, object, validate};
+use proto::Timestamp;
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
 use proto::v1::{Namespace, Object, OwnerReference};
@@ -85,6 +86,8 @@ pub(super) struct Admission<'a> {
     manager: &'a str,
     /// The request is an undo, which restores complete earlier revisions.
     is_undo: bool,
+    /// The time that changed `managedFields` entries record.
+    now: Timestamp,
     /// The names of the namespaces in this request.
     namespaces: BTreeSet<String>,
     /// The allocated cluster IPs and node ports, including those of the items admitted so far.
@@ -112,6 +115,7 @@ impl<'a> Admission<'a> {
             request_id: request.id,
             manager: request.manager,
             is_undo: request.undo.is_some(),
+            now: Timestamp::default(),
             namespaces: namespaces.collect(),
             services: service_addresses::reserved_addresses(state, request.items),
             definitions: definitions(state, request.items),
@@ -120,6 +124,11 @@ impl<'a> Admission<'a> {
             refusals: Vec::new(),
             released: Vec::new(),
         }
+    }
+
+    /// Sets the time of the request.
+    pub(super) fn at(self, now: Timestamp) -> Self {
+        Self { now, ..self }
     }
 
     /// The first stage: merges the item into the stored object, sets defaults and updates the field ownership. Returns none if it added
