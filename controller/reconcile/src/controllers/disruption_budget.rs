@@ -41,6 +41,9 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         desired_healthy: counts.desired,
         expected_pods: counts.expected,
         conditions: conditions::merge(conditions, &[allowed], &timestamp(view.now)),
+        disrupted_pods: stored
+            .map(|status| status.disrupted_pods.clone())
+            .unwrap_or_default(),
     };
     if stored != Some(&status) {
         let object = PodDisruptionBudget {

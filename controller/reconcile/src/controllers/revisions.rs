@@ -142,6 +142,7 @@ fn create_revision(owner: &RevisionOwner, result: &mut ReconcileResult, number: 
         }),
         data: Some(ControllerRevisionData {
             template: Some(template.clone()),
+            raw: None,
         }),
         revision: number,
         ..Default::default()

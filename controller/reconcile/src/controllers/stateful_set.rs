@@ -309,6 +309,12 @@ impl StatefulSetSync<'_> {
             current_replicas: of(revisions.current),
             current_revision: revisions.current.to_owned(),
             update_revision: revisions.update.to_owned(),
+            conditions: self
+                .set
+                .status
+                .iter()
+                .flat_map(|it| it.conditions.clone())
+                .collect(),
         };
         let wanted = i32::try_from(rules.wanted.len()).unwrap_or(i32::MAX);
         if [status.replicas, status.updated_replicas, status.ready_replicas] == [wanted; 3] {

@@ -501,7 +501,7 @@ impl ApplyContext {
 }
 
 /// Rejects new finalizers on a terminating object; they could delay its deletion forever.
-fn check_no_new_finalizers(
+pub(super) fn check_no_new_finalizers(
     key: &ObjectKey,
     is_terminating: bool,
     before: &[String],

@@ -1,5 +1,7 @@
 //! Applies status updates from agents and controllers.
 
+mod client_write;
+
 use std::sync::Arc;
 
 use proto::state::v1::{NodeStatusUpdate, PodStatusUpdate, SetStatus, StatusBatch};

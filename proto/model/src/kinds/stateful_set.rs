@@ -207,11 +207,11 @@ impl Status for StatefulSetStatus {
     }
 
     fn conditions(&self) -> Option<&Vec<Condition>> {
-        None
+        Some(&self.conditions)
     }
 
     fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        None
+        Some(&mut self.conditions)
     }
 }
 
