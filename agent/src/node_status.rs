@@ -175,6 +175,7 @@ impl NodeStatusBuilder {
             addresses: self.addresses.clone(),
             node_info: Some(self.info.clone()),
             volumes: Vec::new(), // the session adds them
+            patched_resources: Vec::new(),
             images,
         }
     }

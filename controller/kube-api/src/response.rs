@@ -486,6 +486,7 @@ mod tests {
         let revision = object(object::from(ControllerRevision {
             data: Some(ControllerRevisionData {
                 template: Some(template),
+                raw: None,
             }),
             ..ControllerRevision::default()
         }));

@@ -9,6 +9,7 @@
 //! | Top | `list` on pods or nodes |
 //! | Delete | `delete` on each object |
 //! | Evict | `create` on `pods/eviction`, or `delete` on the pod |
+//! | BindPod | `create` on `pods/binding` |
 //! | RecordEvent | `create` or `patch` on `events` in either API group; the caller must be a ServiceAccount |
 //! | Scale | `get` on the object, and `update` or `patch` on its `scale` subresource |
 //! | SetSchedulable, Rollback | `patch` |
@@ -332,6 +333,13 @@ pub(crate) fn for_pruned_objects<'a>(objects: impl Iterator<Item = &'a Object>) 
         ))
     });
     needs.collect()
+}
+
+/// The requirements of binding a pod to a node.
+pub(crate) fn for_bind(pod: Option<&Key>) -> Result<Vec<Requirement>, Status> {
+    let (kind, key) = keys::parse_key(pod)?;
+    let access = Access::for_object("create", kind, &key.namespace, &key.name);
+    Ok(require_one(access.subresource("binding")))
 }
 
 /// The requirements of an eviction. The permission to delete a pod also allows evicting it, which is the weaker operation.

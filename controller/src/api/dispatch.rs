@@ -70,6 +70,13 @@ impl Api for Service {
         self.handle_delete(request).await.map(Response::new)
     }
 
+    async fn bind_pod(
+        &self,
+        request: Request<rpc::v1::BindPodRequest>,
+    ) -> Result<Response<rpc::v1::BindPodResponse>, Status> {
+        self.handle_bind_pod(request).await.map(Response::new)
+    }
+
     async fn evict(&self, request: Request<EvictRequest>) -> Result<Response<EvictResponse>, Status> {
         self.handle_evict(request).await.map(Response::new)
     }

@@ -2,6 +2,7 @@
 
 mod apply;
 pub(crate) mod backup;
+mod bind;
 mod ca_rotation;
 mod cluster;
 mod credentials;

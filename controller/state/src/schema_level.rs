@@ -94,6 +94,10 @@ pub const MANAGED_FIELDS: u32 = 17;
 pub const NODE_IMAGES: u32 = 14;
 /// From this level on, `metadata.generation` rises when the deletion of an object begins.
 pub(crate) const GENERATION_ON_DELETION: u32 = 16;
+/// From this level on, clients write the status of every kind, and the cluster's own status updates preserve their conditions.
+pub const WRITABLE_STATUS: u32 = 17;
+/// From this level on, users write ReplicaSets and ControllerRevisions, and external provisioners provide volumes.
+pub const OTHER_CONTROLLERS: u32 = 17;
 /// The level of pods that are bound at creation.
 pub const BIND_AT_CREATION: u32 = 15;
 /// From this level on a node's status has its certificate's expiry time, and a node's revocation outlasts the renewal window.
@@ -130,8 +134,10 @@ pub fn for_object(object: &Object) -> u32 {
 
 /// Returns the lowest schema level of an agent that can run a pod.
 pub(crate) fn for_pod(spec: &PodSpec) -> u32 {
-    // Only the scheduler reads these fields.
-    const SCHEDULER_FIELDS: [&str; 6] = [
+    // Only the controller reads these fields.
+    const SCHEDULER_FIELDS: [&str; 8] = [
+        "schedulerName",
+        "readinessGates",
         "priority",
         "priorityClassName",
         "preemptionPolicy",

@@ -143,7 +143,8 @@ fn affects_scheduling(operation: &Op) -> bool {
     };
     match operation {
         Op::CreatePods(_) | Op::Scale(_) | Op::BindClaim(_) => false,
-        Op::Put(put) | Op::WriteStatus(put) => is_ground(&put.object),
+        Op::Put(put) => is_ground(&put.object),
+        Op::WriteStatus(put) => is_ground(&put.object),
         Op::SetStatus(set) => is_ground(&set.object),
         Op::Apply(_) | Op::Undo(_) | Op::Delete(_) | Op::Remove(_) | Op::Discard(_) => true,
         Op::Bind(_) | Op::Evict(_) | Op::Preempt(_) | Op::GiveUp(_) => true,

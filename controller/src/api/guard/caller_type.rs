@@ -47,6 +47,7 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "Watch", CallerType::Users),
     ("Api", "Delete", CallerType::Users),
     ("Api", "Evict", CallerType::Users),
+    ("Api", "BindPod", CallerType::Users),
     ("Api", "RecordEvent", CallerType::Users),
     ("Api", "Scale", CallerType::Users),
     ("Api", "Top", CallerType::Users),

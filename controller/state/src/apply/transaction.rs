@@ -160,6 +160,7 @@ impl ApplyContext {
             }
             Some(Op::Bind(bind)) => self.bind(bind),
             Some(Op::SetStatus(set)) => self.set_status(set),
+            Some(Op::WriteStatus(write)) => self.write_status(write),
             Some(Op::Scale(scale)) => self.scale(scale),
             Some(Op::Remove(remove)) => {
                 let key = parse_key(remove.key.as_ref())?;
@@ -343,7 +344,7 @@ fn history_key(operation: &Op) -> Option<ObjectKey> {
         Op::Scale(scale) => ObjectKey::from_proto(scale.key.as_ref()?),
         Op::Bind(_) | Op::SetStatus(_) | Op::Remove(_) => None,
         Op::CreatePods(_) | Op::Discard(_) | Op::BindClaim(_) | Op::Evict(_) => None,
-        Op::Preempt(_) | Op::GiveUp(_) => None,
+        Op::Preempt(_) | Op::GiveUp(_) | Op::WriteStatus(_) => None,
     }
 }
 

@@ -9,12 +9,11 @@ use crate::schema;
 use crate::text::excerpt;
 
 /// Unsupported fields that are lists in Kubernetes, where an empty list has no effect. For any other field a list is an error.
-const LIST_FIELDS: [&str; 10] = [
+const LIST_FIELDS: [&str; 9] = [
     "claims",
     "finalizers",
     "managedFields",
     "podCIDRs",
-    "readinessGates",
     "resourceClaims",
     "resourceClaimStatuses",
     "restartPolicyRules",
@@ -27,10 +26,9 @@ const MAP_FIELDS: [&str; 2] = ["overhead", "resources"];
 
 /// Unsupported fields and their values that match Bulkhead's behaviour. They are accepted because Kubernetes and its tools write defaults
 /// explicitly. An empty string counts as unset where Kubernetes' field is not a pointer.
-const DEFAULTS: [(&str, &[&str]); 4] = [
+const DEFAULTS: [(&str, &[&str]); 3] = [
     ("collisionCount", &["0"]),
     ("finalizers", &["kubernetes"]),
-    ("schedulerName", &["", "default-scheduler"]),
     ("terminatingReplicas", &["0"]),
 ];
 
