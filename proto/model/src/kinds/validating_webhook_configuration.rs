@@ -1,0 +1,58 @@
+//! ValidatingWebhookConfiguration (Kubernetes, pkg/apis/admissionregistration).
+
+use proto::v1::ValidatingWebhookConfiguration;
+
+use crate::admission::validation::validate_webhooks;
+use crate::admission::webhook::{self, Webhook};
+use crate::name;
+use crate::rules::{
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
+};
+use crate::validate::Errors;
+
+impl KindRules for ValidatingWebhookConfiguration {
+    const INFO: KindInfo = KindInfo {
+        api_version: "admissionregistration.k8s.io/v1",
+        plural: "validatingwebhookconfigurations",
+        short_names: &[],
+        categories: &["api-extensions"],
+        scope: Scope::Cluster,
+        validate_name: name::validate_dns1123_subdomain,
+        created_by: CreatedBy::Users,
+        pruned: true,
+        read_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::ClusterAdmin,
+        stored: true,
+        rank: CreationOrder::Dependent,
+        inactive_reason: None,
+    };
+
+    fn apply_defaults(&mut self) {
+        for entry in &mut self.webhooks {
+            webhook::apply_defaults!(entry);
+        }
+    }
+
+    fn validate(&self, errors: &mut Errors) {
+        validate_webhooks(errors, self.webhooks.iter().map(Webhook::from));
+    }
+
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
+
+    fn progress(&self, _: i64) -> Progress {
+        Progress::Reached
+    }
+
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
+        None
+    }
+
+    fn table_row(&self, now: i64) -> Vec<Cell> {
+        vec![
+            rules::name_cell(self),
+            cell("WEBHOOKS", self.webhooks.len()),
+            rules::age_cell(self, now),
+        ]
+    }
+}
