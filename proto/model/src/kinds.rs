@@ -21,6 +21,7 @@ pub mod ingress_class;
 pub mod job;
 mod lease;
 pub mod limit_range;
+mod mutating_webhook_configuration;
 pub mod namespace;
 pub mod network_policy;
 pub mod node;
@@ -40,6 +41,7 @@ pub mod service;
 mod service_account;
 pub mod stateful_set;
 pub mod storage_class;
+mod validating_webhook_configuration;
 pub(crate) mod workload;
 
 use proto::v1::object::Object as Any;
@@ -236,6 +238,10 @@ kinds! { ($)
     EndpointSlice,
     /// The predecessor of EndpointSlice.
     Endpoints,
+    /// Admission webhooks that can change or reject requests.
+    MutatingWebhookConfiguration,
+    /// Admission webhooks that can reject requests.
+    ValidatingWebhookConfiguration,
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short
@@ -269,11 +275,6 @@ pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
         "mutatingadmissionpolicybindings",
         &[],
     ),
-    (
-        "MutatingWebhookConfiguration",
-        "mutatingwebhookconfigurations",
-        &[],
-    ),
     ("PodCertificateRequest", "podcertificaterequests", &[]),
     ("PodSecurityPolicy", "podsecuritypolicies", &["psp"]),
     ("PodTemplate", "podtemplates", &[]),
@@ -296,11 +297,6 @@ pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     (
         "ValidatingAdmissionPolicyBinding",
         "validatingadmissionpolicybindings",
-        &[],
-    ),
-    (
-        "ValidatingWebhookConfiguration",
-        "validatingwebhookconfigurations",
         &[],
     ),
     ("VolumeAttachment", "volumeattachments", &[]),

@@ -7,6 +7,7 @@
 //! Invariants: no input causes a panic. Recursion is bounded by [`read::DEPTH_MAX`] and by the limits on CEL rules. No content of
 //! a manifest is dropped without an error that gives its position.
 
+pub mod admission;
 pub mod annotations;
 pub mod apply;
 pub mod crd;

@@ -462,6 +462,7 @@ impl<'a> DaemonSetSync<'a> {
                 uid: self.meta.uid.clone(),
                 pods: pods.to_vec(),
                 revision: self.revision.to_owned(),
+                admitted: None,
             };
             let unchanged = expect_version(self.key, &self.meta.resource_version);
             result.add_step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);

@@ -246,6 +246,7 @@ impl StatefulSetSync<'_> {
                 uid: self.meta.uid.clone(),
                 pods: pods.to_vec(),
                 revision: revision.to_owned(),
+                admitted: None,
             };
             let unchanged = expect_version(self.key, &self.meta.resource_version);
             result.add_step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
