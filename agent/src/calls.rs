@@ -1,4 +1,4 @@
-//! Client calls that this node executes: logs, exec, port-forward, inspect, describe and images.
+//! Client calls that this node executes: logs, exec, port-forward, tunnel connections, inspect, describe and images.
 //!
 //! The controller requests a call with `Open`. The agent opens a `Carry` stream and sends the call's id first. Frames flow both ways
 //! over bounded channels. A failure is sent as a final `CallError` frame. When the client disconnects, the call stops silently.
@@ -30,6 +30,9 @@ use crate::pod_manager::PodManager;
 const CALLS_MAX: usize = 128;
 /// Concurrent port-forward connections. They have their own limit, so that a browser's dozens of connections cannot block a shell.
 const CONNECTIONS_MAX: usize = 256;
+/// Concurrent connections of the controllers' tunnel. Three controllers at their limit for the `proxy` subresources leave a quarter for
+/// webhooks and aggregated APIs.
+const DIALS_MAX: usize = 1024;
 /// Length of the queue of frames to the controller. The producer waits while it is full.
 const FRAMES_MAX: usize = 8;
 /// The time limit for opening a call's `Carry` stream. The controller waits ten seconds for it.
@@ -45,6 +48,7 @@ pub(crate) struct CallHandler {
     health: Arc<Health>,
     call_permits: Arc<Semaphore>,
     connection_permits: Arc<Semaphore>,
+    dial_permits: Arc<Semaphore>,
     /// The runtime for calls. It is not the session's runtime, because calls must not delay heartbeats.
     runtime: Runtime,
 }
@@ -125,6 +129,7 @@ impl CallHandler {
             health,
             call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
             connection_permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            dial_permits: Arc::new(Semaphore::new(DIALS_MAX)),
             runtime: Runtime::current(),
         }
     }
@@ -170,6 +175,7 @@ impl CallHandler {
         };
         let (permits, most) = match &open.call {
             Some(open::Call::PortForward(_)) => (&self.connection_permits, CONNECTIONS_MAX),
+            Some(open::Call::Dial(_)) => (&self.dial_permits, DIALS_MAX),
             _ => (&self.call_permits, CALLS_MAX),
         };
         let done = match (open.call, permits.try_acquire()) {
@@ -222,6 +228,10 @@ impl CallHandler {
             open::Call::PortForward(start) => {
                 let pod = self.pods.pod(uid).ok_or_else(|| self.pod_not_found())?;
                 port_forward::run(&self.node, &pod, start.port, up, down).await
+            }
+            open::Call::Dial(dial) => {
+                let pod = self.pods.pod(uid).ok_or_else(|| self.pod_not_found())?;
+                port_forward::dial(&self.node, &pod, dial.port, up, down).await
             }
             open::Call::Inspect(target) => {
                 let pod = self.pod(uid)?;

@@ -5,6 +5,7 @@
 
 mod usage;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, FuturesUnordered};
@@ -18,6 +19,7 @@ use tonic::{Code, Status, Streaming};
 use crate::raft::{Channel, MemberId, Node};
 use crate::security::new_uuid;
 use crate::session::Sessions;
+use crate::tunnel::{self, Tunnel};
 
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "controller::calls";
@@ -34,6 +36,7 @@ const FRAMES_MAX: usize = 16;
 pub(crate) struct NodeCalls {
     node: Node,
     sessions: Sessions,
+    tunnel: Arc<tunnel::Shared>,
 }
 
 /// A call in progress. To cancel it, drop `up` first or drop the whole value.
@@ -48,7 +51,16 @@ pub(crate) struct Call {
 impl NodeCalls {
     /// Uses this member's sessions and, through `node`, those of the other members.
     pub(crate) fn new(node: Node, sessions: Sessions) -> Self {
-        Self { node, sessions }
+        Self {
+            node,
+            sessions,
+            tunnel: Arc::default(),
+        }
+    }
+
+    /// Returns the tunnel to pods. All tunnels of a member share their connections and limits.
+    pub(crate) fn tunnel(&self) -> Tunnel {
+        Tunnel::new(self.node.clone(), self.clone(), self.tunnel.clone())
     }
 
     /// Opens a call to a node. Fails with UNAVAILABLE if the node has no session or does not respond in time.

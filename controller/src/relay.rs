@@ -8,7 +8,7 @@ use rpc::v1::relay_server::{Relay, RelayServer};
 use rpc::v1::{
     CallDown, CallerIdentity, CarryDown, CarryUp, EventReports, FetchCaRequest, FetchCaResponse,
     NodesReached, Open, RecordEventsResponse, RenewLeasesRequest, RenewLeasesResponse, Settled, UsageRequest,
-    UsageResponse, call_down,
+    UsageResponse, call_down, open,
 };
 use state::rbac::RbacUser;
 use tokio::sync::{mpsc, oneshot};
@@ -80,6 +80,10 @@ impl Service {
         caller: Option<CallerIdentity>,
         request_open: &Open,
     ) -> Result<(), Status> {
+        // A tunnel connection belongs to the member and serves many requests, each of which that member authorizes.
+        if matches!(request_open.call, Some(open::Call::Dial(_))) {
+            return Ok(());
+        }
         let Some(caller) = caller else {
             return Err(Status::permission_denied(
                 "the relaying controller did not identify the caller: upgrade it",

@@ -1,9 +1,11 @@
-//! Port forwarding: copies bytes between a client and a TCP port of a pod. Each direction closes independently.
+//! Port forwarding and tunnel connections: copies bytes between a client and a TCP port of a pod. Each direction closes independently.
+
+use std::time::Duration;
 
 use proto::v1::Pod;
 use rpc::v1::port_forward_input::Input;
 use rpc::v1::port_forward_output::Output;
-use rpc::v1::{PortForwardClosed, PortForwardInput, PortForwardOutput, carry_down, carry_up};
+use rpc::v1::{Dialed, PortForwardClosed, PortForwardInput, PortForwardOutput, carry_down, carry_up};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Status;
@@ -14,6 +16,8 @@ use crate::pod::NodeContext;
 
 /// Most bytes from the pod per frame.
 const OUTPUT_BYTES: usize = 32 << 10;
+/// The time limit for connecting to a pod's address. The pod is on this node, so a timeout means a full accept queue or a packet filter.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects and copies bytes until both directions are closed or the client disconnects.
 pub(super) async fn run(
@@ -23,9 +27,45 @@ pub(super) async fn run(
     up: &ToClient,
     down: &mut FromClient,
 ) -> Result<(), CallAbort> {
+    let stream = connect(node, pod, parse_port(port)?).await?;
+    forward(stream, up, down).await
+}
+
+/// Like [`run`], but connects from the node to the pod's address, as a probe does. A program that listens only on a loopback address of the
+/// pod or the node is therefore unreachable.
+pub(super) async fn dial(
+    node: &NodeContext,
+    pod: &Pod,
+    port: u32,
+    up: &ToClient,
+    down: &mut FromClient,
+) -> Result<(), CallAbort> {
+    let port = parse_port(port)?;
+    let uid = pod.metadata.as_ref().map_or("", |meta| &meta.uid);
+    let address = match pod.spec.as_ref().is_some_and(|spec| spec.host_network) {
+        true => Some(node.address()),
+        false => match node.network().await {
+            Some(network) => network.attached_address(uid).await,
+            None => None,
+        },
+    };
+    let address = address.ok_or_else(|| Status::unavailable("the pod has no network: it is not running"))?;
+    let connecting = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect((address, port)));
+    let connected = connecting
+        .await
+        .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+    let stream =
+        connected.map_err(|error| Status::unavailable(format!("dial tcp {address}:{port}: {error}")))?;
+    up.send(carry_up::Frame::Dialed(Dialed {})).await?;
+    forward(stream, up, down).await
+}
+
+fn parse_port(port: u32) -> Result<u16, Status> {
     let port = u16::try_from(port).ok().filter(|port| *port > 0);
-    let port = port.ok_or_else(|| Status::invalid_argument("a port is a number from 1 to 65535"))?;
-    let mut stream = connect(node, pod, port).await?;
+    port.ok_or_else(|| Status::invalid_argument("a port is a number from 1 to 65535"))
+}
+
+async fn forward(mut stream: TcpStream, up: &ToClient, down: &mut FromClient) -> Result<(), CallAbort> {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "failed to set TCP_NODELAY on a forwarded connection");
     }

@@ -13,6 +13,11 @@ use super::{Network, NetworkError};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Network {
+    /// Returns the address that this node gave to a pod, or `None` if the pod is not attached.
+    pub async fn attached_address(&self, uid: &str) -> Option<Ipv4Addr> {
+        self.state.lock().await.pods.get(uid).map(|pod| pod.address)
+    }
+
     /// Connects to a TCP port of a pod. Returns `None` if the pod is not attached.
     pub async fn connect(&self, uid: &str, port: u16) -> Result<Option<TcpStream>, NetworkError> {
         let pod = self.state.lock().await.pods.get(uid).cloned();

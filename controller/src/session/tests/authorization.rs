@@ -12,9 +12,9 @@ use rpc::v1::{
     AgentMessage, ApplyItem, ApplyRequest, BackupPart, CarryUp, CreateServiceAccountTokenRequest,
     CreateTokenRequest, DeleteRequest, EvictRequest, ExecInput, ExecStart, GetRequest, HistoryRequest,
     ImportInput, ImportStart, IssueCertificateRequest, JoinNodeRequest, ListRequest, LogsRequest, PodRef,
-    PortForwardInput, PortForwardStart, RemoveMemberRequest, ReviewAccessRequest, RevokeCertificatesRequest,
-    RevokeTokenRequest, RollbackRequest, ScaleRequest, SetSchedulableRequest, UndoRequest, WatchRequest,
-    carry_up, exec_input, import_input, port_forward_input,
+    PortForwardInput, PortForwardStart, ProxyInput, ProxyStart, RemoveMemberRequest, ReviewAccessRequest,
+    RevokeCertificatesRequest, RevokeTokenRequest, RollbackRequest, ScaleRequest, SetSchedulableRequest,
+    UndoRequest, WatchRequest, carry_up, exec_input, import_input, port_forward_input, proxy_input,
 };
 use tonic::client::Grpc;
 use tonic::metadata::AsciiMetadataValue;
@@ -222,6 +222,14 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
         pod: Some(missing_pod_ref()),
         port: 80,
     });
+    let proxy = proxy_input::Input::Start(ProxyStart {
+        kind: "Pod".to_owned(),
+        namespace: missing_pod_ref().namespace,
+        name: missing_pod_ref().name,
+        method: "POST".to_owned(),
+        path: "/".to_owned(),
+        ..Default::default()
+    });
     let import = import_input::Input::Start(ImportStart::default());
     let too_many_labels = (0..100).map(|number| (number.to_string(), String::new()));
     vec![
@@ -372,6 +380,13 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
             bytes(PortForwardInput { input: Some(forward) }),
             AllowedCallers::NamespaceAdmins,
         ),
+        (
+            "Api",
+            "Proxy",
+            bytes(ProxyInput { input: Some(proxy) }),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        ("Api", "ListAggregatedApis", Vec::new(), AllowedCallers::Users),
         (
             "Api",
             "Inspect",
