@@ -26,6 +26,7 @@ use crate::admission::refusal::{Reason, reject};
 use crate::admission::request::{
     ATTEMPTS_MAX, Author, attempt_id, request_id_or_new, scoped_request_id, stored_reply,
 };
+use crate::aggregator::Aggregator;
 use crate::audit::Audit;
 use crate::clock;
 use crate::events::Events;
@@ -33,6 +34,7 @@ use crate::node_calls::NodeCalls;
 use crate::process_metrics::ProcessMetrics;
 use crate::raft::Node;
 use crate::security::authorities::Authorities;
+use crate::tunnel::Tunnel;
 use crate::watch::{self as changes, ChangeRing};
 use guard::Guard;
 use guard::bearer::TokenVerifier;
@@ -48,6 +50,8 @@ pub(crate) struct Service {
     node: Node,
     events: Events,
     calls: NodeCalls,
+    tunnel: Tunnel,
+    aggregator: Aggregator,
     /// Recent changes of the state, for watches.
     ring: ChangeRing,
     /// The snapshots of paginated lists.
@@ -93,6 +97,8 @@ impl Service {
         let following = node.changes();
         tokio::spawn(changes::feed(ring.clone(), node.applied(), following));
         Self {
+            tunnel: calls.tunnel(),
+            aggregator: Aggregator::new(node.clone(), calls.tunnel(), authorities.clone()),
             node,
             events,
             calls,

@@ -4,6 +4,7 @@
 //! creates and joins clusters.
 
 mod admission;
+mod aggregator;
 mod api;
 mod audit;
 mod autoscale;
@@ -30,6 +31,7 @@ mod simulated_host;
 mod status_queue;
 pub mod storage_keys;
 pub mod store;
+mod tunnel;
 mod watch;
 mod why;
 

@@ -15,6 +15,7 @@
 //! | SetSchedulable, Rollback | `patch` |
 //! | Logs, Describe | `get` on `pods/log` |
 //! | Exec | `create` on `pods/exec` or `pods/attach` |
+//! | Proxy | the verb of the HTTP method on `pods/proxy` or `services/proxy`; for an aggregated API, the permission that its path implies |
 //! | Inspect | `get` on the pod |
 //! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
 //! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
@@ -406,6 +407,7 @@ fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
         open::Call::Exec(start) if start.attach => to("create").subresource("attach"),
         open::Call::Exec(_) => to("create").subresource("exec"),
         open::Call::PortForward(_) => to("create").subresource("portforward"),
+        open::Call::Dial(_) => to("get").subresource("proxy"),
         open::Call::Inspect(_) => to("get"),
         open::Call::Logs(_) | open::Call::Describe(_) => to("get").subresource("log"),
         open::Call::ImportImage(_) => bulkhead_access("create", "images", ""),

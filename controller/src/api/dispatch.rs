@@ -18,6 +18,7 @@ use rpc::v1::{
     SetSchedulableRequest, TopRequest, TopResponse, UndoRequest, UndoResponse, VersionRequest,
     VersionResponse, WatchEvent, WatchRequest, WhoAmIRequest, WhoAmIResponse, WhyResponse, open,
 };
+use rpc::v1::{ListAggregatedApisRequest, ListAggregatedApisResponse, ProxyInput, ProxyOutput};
 use state::SCHEMA_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -194,6 +195,26 @@ impl Api for Service {
         self.do_port_forward(requester, request.into_inner())
             .await
             .map(Response::new)
+    }
+
+    type ProxyStream = BoxStream<'static, Result<ProxyOutput, Status>>;
+
+    async fn proxy(
+        &self,
+        request: Request<Streaming<ProxyInput>>,
+    ) -> Result<Response<Self::ProxyStream>, Status> {
+        let requester = Requester::from_extensions(request.extensions())?;
+        self.do_proxy(requester, request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    /// Like all discovery, it needs no permission.
+    async fn list_aggregated_apis(
+        &self,
+        _: Request<ListAggregatedApisRequest>,
+    ) -> Result<Response<ListAggregatedApisResponse>, Status> {
+        Ok(Response::new(self.do_list_aggregated_apis().await))
     }
 
     async fn inspect(&self, request: Request<PodRef>) -> Result<Response<InspectResponse>, Status> {

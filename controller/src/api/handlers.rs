@@ -14,6 +14,7 @@ mod history;
 mod images;
 mod last_applied;
 mod pod_calls;
+mod proxy;
 pub(crate) mod read;
 pub(crate) mod review;
 mod scale_cordon_rollback;

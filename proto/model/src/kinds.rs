@@ -3,6 +3,7 @@
 //! To add a kind, add its message and a case of `Object` in `schema/`, a submodule, and two lines below: the `mod` declaration
 //! (rustfmt needs it to find the file) and the entry in the list.
 
+pub mod api_service;
 mod cluster_role;
 mod cluster_role_binding;
 mod config_map;
@@ -53,7 +54,7 @@ use crate::rules::{KindInfo, KindRules};
 /// Generates [`Kind`] from the list, along with the code that differs between schema types only by name. `$d` is a dollar sign,
 /// which the nested macro definition needs.
 macro_rules! kinds {
-    (($d:tt) $($(#[$doc:meta])* $kind:ident $(: $status:ident)?,)*) => {
+    (($d:tt) $($(#[$doc:meta])* $kind:ident $(as $name:literal)? $(: $status:ident)?,)*) => {
         /// A kind of object.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Kind { $($(#[$doc])* $kind,)* }
@@ -64,7 +65,7 @@ macro_rules! kinds {
 
             /// The value of `kind`.
             pub const fn as_str(self) -> &'static str {
-                match self { $(Kind::$kind => stringify!($kind),)* }
+                match self { $(Kind::$kind => kinds!(@name $kind $($name)?),)* }
             }
 
             /// Returns the static properties of the kind.
@@ -129,6 +130,8 @@ macro_rules! kinds {
         }
         pub(crate) use each;
     };
+    (@name $kind:ident) => { stringify!($kind) };
+    (@name $kind:ident $name:literal) => { $name };
     (@has) => { false };
     (@has $status:ident) => { true };
     (@type) => { () };
@@ -242,12 +245,13 @@ kinds! { ($)
     MutatingWebhookConfiguration,
     /// Admission webhooks that can reject requests.
     ValidatingWebhookConfiguration,
+    /// Registers the server of an API group and version.
+    ApiService as "APIService": ApiServiceStatus,
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short
 /// names.
 pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
-    ("APIService", "apiservices", &[]),
     ("Binding", "bindings", &[]),
     (
         "CertificateSigningRequest",

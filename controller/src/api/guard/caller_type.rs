@@ -59,6 +59,8 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "Logs", CallerType::Users),
     ("Api", "Exec", CallerType::Users),
     ("Api", "PortForward", CallerType::Users),
+    ("Api", "Proxy", CallerType::Users),
+    ("Api", "ListAggregatedApis", CallerType::Users),
     ("Api", "Inspect", CallerType::Users),
     ("Api", "Describe", CallerType::Users),
     ("Api", "ImportImage", CallerType::Users),

@@ -432,7 +432,7 @@ pub const TABLE: &[WellKnownKey] = &[
     ),
     row(
         Label,
-        UnsupportedKind("APIService"),
+        AppliesTo::Kind(Kind::ApiService),
         "kube-aggregator.kubernetes.io/automanaged",
         Informational,
     ),
