@@ -2,7 +2,7 @@
 
 use proto::v1::{Condition, Namespace, NamespaceStatus};
 
-use crate::annotations::wellknown;
+use crate::annotations::{compatibility, wellknown};
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
@@ -74,6 +74,10 @@ impl KindRules for Namespace {
                 format!("metadata.annotations[{}]", pod_security::DEFAULT_LEVEL),
                 message,
             );
+        }
+        if let Some(meta) = &self.metadata {
+            let path = format!("metadata.annotations[{}]", compatibility::ANNOTATION);
+            errors.check(path, compatibility::validate(meta));
         }
         if foreign_finalizers(self).count() > FINALIZERS_MAX {
             return errors.add(

@@ -52,5 +52,5 @@ spec:
         glusterfs: {path: /tls} # refused
 ---
 apiVersion: v1
-kind: PodTemplate # refused
+kind: ComponentStatus # refused
 metadata: {name: api}
