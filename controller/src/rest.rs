@@ -101,6 +101,10 @@ impl kube_api::Process for Process {
         self.node.local_state().definitions().clone()
     }
 
+    fn is_compatibility_mode(&self) -> bool {
+        self.node.local_state().is_compatibility_mode()
+    }
+
     fn start_charge(&self, user: &str) -> ByteCharge {
         let mut held = self.intake.start_charge(user.to_owned());
         Box::new(move |bytes| held.add(bytes))

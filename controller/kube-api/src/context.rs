@@ -70,6 +70,11 @@ impl RequestContext {
         &self.endpoint.line_cache
     }
 
+    /// Whether the cluster uses Kubernetes' defaults where Bulkhead's are stricter.
+    pub(crate) fn is_compatibility_mode(&self) -> bool {
+        self.endpoint.process.is_compatibility_mode()
+    }
+
     /// Seconds since 1970.
     pub(crate) fn now(&self) -> i64 {
         self.endpoint.process.now()

@@ -83,6 +83,8 @@ pub trait Process: Send + Sync {
     fn now(&self) -> i64;
     /// Returns the CRDs. Every authenticated user may discover them.
     fn definitions(&self) -> Definitions;
+    /// Whether the cluster uses Kubernetes' defaults where Bulkhead's are stricter.
+    fn is_compatibility_mode(&self) -> bool;
     /// Starts accounting for one request body of this user.
     fn start_charge(&self, user: &str) -> ByteCharge;
 }

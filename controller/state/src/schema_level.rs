@@ -102,6 +102,12 @@ pub const OTHER_CONTROLLERS: u32 = 17;
 pub const BIND_AT_CREATION: u32 = 15;
 /// From this level on a node's status has its certificate's expiry time, and a node's revocation outlasts the renewal window.
 pub const EXPIRED_CERTIFICATES: u32 = 16;
+/// The level of the compatibility mode, and of the token volume that new pods get in that mode or through a binding.
+pub const COMPATIBILITY_MODE: u32 = 17;
+/// From this level on, the `kubernetes` Service and each namespace's `kube-root-ca.crt` ConfigMap are stored objects.
+pub const API_ACCESS_OBJECTS: u32 = 17;
+/// The level of ServiceAccount tokens with a public-key signature, and of token Secrets: older members reject such tokens.
+pub const SIGNED_TOKENS: u32 = 17;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

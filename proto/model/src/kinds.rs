@@ -4,6 +4,7 @@
 //! (rustfmt needs it to find the file) and the entry in the list.
 
 pub mod api_service;
+pub mod certificate_signing_request;
 mod cluster_role;
 mod cluster_role_binding;
 mod config_map;
@@ -30,6 +31,7 @@ pub mod persistent_volume;
 pub mod persistent_volume_claim;
 pub mod pod;
 pub mod pod_disruption_budget;
+mod pod_template;
 pub mod priority_class;
 mod rbac;
 mod replica_set;
@@ -37,7 +39,8 @@ pub mod replication_controller;
 pub mod resource_quota;
 mod role;
 mod role_binding;
-pub(crate) mod secret;
+pub mod runtime_class;
+pub mod secret;
 pub mod service;
 mod service_account;
 pub mod stateful_set;
@@ -247,17 +250,18 @@ kinds! { ($)
     ValidatingWebhookConfiguration,
     /// Registers the server of an API group and version.
     ApiService as "APIService": ApiServiceStatus,
+    /// A stored pod template.
+    PodTemplate,
+    /// Selects the container runtime of a pod.
+    RuntimeClass,
+    /// A request for an X.509 certificate.
+    CertificateSigningRequest: CertificateSigningRequestStatus,
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short
 /// names.
 pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ("Binding", "bindings", &[]),
-    (
-        "CertificateSigningRequest",
-        "certificatesigningrequests",
-        &["csr"],
-    ),
     ("ClusterTrustBundle", "clustertrustbundles", &[]),
     ("ComponentStatus", "componentstatuses", &["cs"]),
     ("CSIDriver", "csidrivers", &[]),
@@ -281,12 +285,10 @@ pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ),
     ("PodCertificateRequest", "podcertificaterequests", &[]),
     ("PodSecurityPolicy", "podsecuritypolicies", &["psp"]),
-    ("PodTemplate", "podtemplates", &[]),
     ("PriorityLevelConfiguration", "prioritylevelconfigurations", &[]),
     ("ResourceClaim", "resourceclaims", &[]),
     ("ResourceClaimTemplate", "resourceclaimtemplates", &[]),
     ("ResourceSlice", "resourceslices", &[]),
-    ("RuntimeClass", "runtimeclasses", &[]),
     ("Scale", "scales", &[]),
     ("SelfSubjectAccessReview", "selfsubjectaccessreviews", &[]),
     ("SelfSubjectReview", "selfsubjectreviews", &[]),

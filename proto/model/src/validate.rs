@@ -3,7 +3,7 @@
 //! Objects must be defaulted first ([`crate::default::apply_defaults`]). Validation reports all errors, not only the first.
 
 mod cause;
-mod container;
+pub(crate) mod container;
 mod dns;
 mod downward;
 mod lifecycle;

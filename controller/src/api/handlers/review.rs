@@ -126,6 +126,7 @@ impl Service {
         audiences.retain(|name| claims.is_for(&state, name));
         Ok(ReviewTokenResponse {
             audiences,
+            extra: claims.user_extra(),
             refused: String::new(),
             name: who.name,
             uid: claims.account_uid().to_owned(),

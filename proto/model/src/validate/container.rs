@@ -300,6 +300,14 @@ fn validate_resources(errors: &mut Errors, path: &str, resources: &ResourceRequi
     }
 }
 
+/// Validates the overhead of a pod or a RuntimeClass.
+pub(crate) fn validate_overhead(errors: &mut Errors, path: &str, overhead: &BTreeMap<String, Quantity>) {
+    let most = extended_resources::KINDS_MAX;
+    if !limits::report_excess(errors, path, overhead.len(), most, "resources") {
+        validate_quantities(errors, path, overhead, &[]);
+    }
+}
+
 fn validate_quantities(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>, more: &[&str]) {
     for (name, written) in amounts {
         let path = format!("{path}[{name}]");

@@ -55,6 +55,15 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
             name::validate_dns1123_subdomain(&spec.priority_class_name),
         );
     }
+    if !spec.runtime_class_name.is_empty() {
+        errors.check(
+            format!("{path}.runtimeClassName"),
+            name::validate_dns1123_subdomain(&spec.runtime_class_name),
+        );
+    }
+    if !spec.overhead.is_empty() {
+        container::validate_overhead(errors, &format!("{path}.overhead"), &spec.overhead);
+    }
     validate_pull_secrets(errors, path, &spec.image_pull_secrets);
     validate_labels(errors, &format!("{path}.nodeSelector"), &spec.node_selector);
     taint::validate_tolerations(errors, &format!("{path}.tolerations"), &spec.tolerations);

@@ -33,7 +33,7 @@ pub(crate) fn validate_taints(errors: &mut Errors, path: &str, taints: &[Taint])
     }
 }
 
-pub(super) fn validate_tolerations(errors: &mut Errors, path: &str, tolerations: &[Toleration]) {
+pub(crate) fn validate_tolerations(errors: &mut Errors, path: &str, tolerations: &[Toleration]) {
     if limits::report_excess(errors, path, tolerations.len(), COUNT_MAX, "tolerations") {
         return;
     }
