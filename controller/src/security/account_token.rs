@@ -3,6 +3,8 @@
 //! A token is a JWT (RFC 7519) with Kubernetes' claims. Tokens are not stored. The signing key is derived from the CA's key, which every
 //! member has. Each call looks up the token's ServiceAccount and pod, so a token becomes invalid with them.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use model::pod_spec::audience;
@@ -284,6 +286,19 @@ impl Claims {
     /// The uid of the service account.
     pub(crate) fn account_uid(&self) -> &str {
         &self.about.serviceaccount.uid
+    }
+
+    /// Returns the `user.extra` of a TokenReview (k8s.io/apiserver, pkg/authentication/serviceaccount, `UserInfo`).
+    pub(crate) fn user_extra(&self) -> BTreeMap<String, String> {
+        let key = |name: &str| format!("authentication.kubernetes.io/{name}");
+        let mut extra = BTreeMap::from([(key("credential-id"), format!("JTI={}", self.jti))]);
+        for (kind, bound) in [("pod", &self.about.pod), ("node", &self.about.node)] {
+            if let Some(bound) = bound {
+                extra.insert(key(&format!("{kind}-name")), bound.name.clone());
+                extra.insert(key(&format!("{kind}-uid")), bound.uid.clone());
+            }
+        }
+        extra
     }
 
     /// Validates the claims for this cluster's own audience.
