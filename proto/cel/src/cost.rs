@@ -27,6 +27,16 @@ pub struct CostMeter {
 }
 
 impl CostMeter {
+    /// Replaces the remaining budget of the request. A budget above the request's cost limit is reduced to it.
+    pub fn set_remaining_steps(&mut self, steps: usize) {
+        self.request_steps = REQUEST_STEPS_MAX.saturating_sub(steps);
+    }
+
+    /// Returns the remaining budget of the request.
+    pub fn remaining_steps(&self) -> usize {
+        REQUEST_STEPS_MAX - self.request_steps
+    }
+
     /// Starts the accounting for the next expression.
     pub(crate) fn start_rule(&mut self) {
         self.rule_steps = 0;

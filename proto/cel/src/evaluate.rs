@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::ast::{Comprehension, Expression, Macro, Operator};
-use super::library::{Function, arithmetic, negate, sort_by_keys};
+use super::library::{Authorizer, Function, arithmetic, check_access, negate, sort_by_keys};
 use super::{CostMeter, Error, EvalResult, Key, Value, no_overload, runtime_error};
 use crate::text::excerpt;
 
@@ -14,6 +14,7 @@ pub const DEPTH_MAX: usize = 128;
 struct Evaluator<'a> {
     /// A variable of `cel.bind` may hold an error, which takes effect only where the variable is used.
     variables: Vec<EvalResult>,
+    authorizer: Option<&'a dyn Authorizer>,
     meter: &'a mut CostMeter,
 }
 
@@ -21,7 +22,28 @@ struct Evaluator<'a> {
 pub fn evaluate(expression: &Expression, variables: &[Value], meter: &mut CostMeter) -> EvalResult {
     meter.start_rule();
     let variables = variables.iter().cloned().map(Ok).collect();
-    Evaluator { variables, meter }.eval(expression)
+    let mut evaluator = Evaluator {
+        variables,
+        authorizer: None,
+        meter,
+    };
+    evaluator.eval(expression)
+}
+
+/// Evaluates an expression of an admission dialect. A variable may hold an error, which takes effect only where the variable is used.
+pub fn evaluate_with_authorizer(
+    expression: &Expression,
+    variables: Vec<Result<Value, Error>>,
+    authorizer: &dyn Authorizer,
+    meter: &mut CostMeter,
+) -> EvalResult {
+    meter.start_rule();
+    let mut evaluator = Evaluator {
+        variables,
+        authorizer: Some(authorizer),
+        meter,
+    };
+    evaluator.eval(expression)
 }
 
 /// Evaluates a logical AND or OR. One operand equal to `decides` determines the result, even if other operands fail (langdef.md, "Logical
@@ -163,7 +185,10 @@ impl Evaluator<'_> {
                 _ => values.push(self.eval(argument)?),
             }
         }
-        function.call(&values, self.meter)
+        match self.authorizer.filter(|_| function.name == "check") {
+            Some(authorizer) => check_access(authorizer, &values, self.meter),
+            None => function.call(&values, self.meter),
+        }
     }
 
     fn eval_bind(&mut self, value: &Expression, body: &Expression) -> EvalResult {

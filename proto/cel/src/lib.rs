@@ -1,5 +1,5 @@
-//! The Common Expression Language (CEL), as used by the validation rules of CustomResourceDefinitions (cel-spec, doc/langdef.md;
-//! Kubernetes, "Common Expression Language in Kubernetes").
+//! The Common Expression Language (CEL), as used by the validation rules of CustomResourceDefinitions and by admission policies
+//! (cel-spec, doc/langdef.md; Kubernetes, "Common Expression Language in Kubernetes").
 //!
 //! [`parse()`] turns source text into an [`Expression`], and [`evaluate()`] computes its [`Value`]. Unknown variables and functions are
 //! rejected during parsing, never during evaluation. Every step is charged to a [`CostMeter`] before it runs, which bounds the time and memory
@@ -30,9 +30,9 @@ mod tests;
 
 pub use ast::{Comprehension, Expression, Macro, Operator};
 pub use cost::CostMeter;
-pub use evaluate::{DEPTH_MAX, evaluate};
-pub use library::{Function, Version, parse_duration};
-pub use parse::parse;
+pub use evaluate::{DEPTH_MAX, evaluate, evaluate_with_authorizer};
+pub use library::{AccessCheck, AuthorizationStep, Authorizer, Function, Version, parse_duration};
+pub use parse::{Dialect, parse, parse_dialect};
 pub use value::{Key, List, Map, Type, Value};
 
 /// An evaluation error.

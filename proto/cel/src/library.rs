@@ -3,9 +3,11 @@
 //! Each submodule declares its signatures and implements them in one `call` function. This module charges for one pass over the string
 //! arguments. A function that does more work, or builds a larger value, charges for that itself.
 
+mod authorizer;
 mod conversions;
 mod formats;
 mod interpolation;
+mod json_patch;
 mod lists;
 mod network;
 mod numbers;
@@ -14,13 +16,15 @@ mod quantity_semver;
 mod strings;
 mod times;
 
+pub(crate) use authorizer::check_access;
+pub use authorizer::{AccessCheck, AuthorizationStep, Authorizer};
 pub(crate) use lists::sort_by_keys;
 pub(crate) use network::is_url;
 pub(crate) use numbers::{arithmetic, negate};
 pub use quantity_semver::Version;
 pub use times::parse_duration;
 
-use super::{CostMeter, EvalResult, Type, Value};
+use super::{CostMeter, Dialect, EvalResult, Type, Value};
 use crate::text::excerpt;
 
 /// Function signatures, grouped by result type (`None` if it varies). `.split/12` is a method with one or two arguments.
@@ -38,6 +42,12 @@ const LIBRARIES: [(Signatures, Implementation); 8] = [
     (times::SIGNATURES, times::call),
 ];
 
+/// The libraries that CRD validation rules do not have, each with the first dialect that has it.
+const ADMISSION_LIBRARIES: [(Dialect, (Signatures, Implementation)); 2] = [
+    (Dialect::Admission, (authorizer::SIGNATURES, authorizer::call)),
+    (Dialect::Mutation, (json_patch::SIGNATURES, json_patch::call)),
+];
+
 /// A library function or method.
 #[derive(Clone, Copy, Debug)]
 pub struct Function {
@@ -52,8 +62,10 @@ pub struct Function {
 }
 
 impl Function {
-    pub(crate) fn all() -> impl Iterator<Item = Self> {
-        LIBRARIES.into_iter().flat_map(|(listed, run)| {
+    pub(crate) fn all(dialect: Dialect) -> impl Iterator<Item = Self> {
+        let added = ADMISSION_LIBRARIES.into_iter();
+        let added = added.filter_map(move |(first, library)| (first <= dialect).then_some(library));
+        LIBRARIES.into_iter().chain(added).flat_map(|(listed, run)| {
             listed.iter().flat_map(move |&(gives, all)| {
                 let all = all.split(' ').filter_map(|one| one.split_once('/'));
                 all.map(move |(name, counts)| Self {
@@ -68,8 +80,8 @@ impl Function {
     }
 
     /// Looks up a function or method by name.
-    pub(crate) fn look_up(name: &str, is_method: bool) -> Result<Self, String> {
-        let found = Self::all().find(|known| known.name == name && known.is_method == is_method);
+    pub(crate) fn look_up(name: &str, is_method: bool, dialect: Dialect) -> Result<Self, String> {
+        let found = Self::all(dialect).find(|known| known.name == name && known.is_method == is_method);
         let what = if is_method { "method" } else { "function" };
         found.ok_or_else(|| format!("the {what} `{}` is not supported", excerpt(name)))
     }

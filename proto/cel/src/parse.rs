@@ -13,6 +13,20 @@ const NESTING_MAX: usize = 32;
 /// Maximum height of the syntax tree; `a + b + c` and `a.b.c` have three levels. Traversal uses a few stack frames per level.
 const HEIGHT_MAX: usize = 100;
 
+/// The fields of a `JSONPatch{...}` literal.
+const JSON_PATCH_FIELDS: [&str; 4] = ["op", "path", "from", "value"];
+
+/// The syntax and the libraries that an expression can use. Each dialect includes the previous ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Dialect {
+    /// The validation rules of CRDs.
+    Rules,
+    /// Admission policies and match conditions: adds the methods of `authorizer`.
+    Admission,
+    /// Mutations: adds `jsonpatch.escapeKey` and the literals `Object{...}` and `JSONPatch{...}`, which evaluate to maps.
+    Mutation,
+}
+
 /// An expression and the height of its tree.
 struct Subtree(Expression, usize);
 
@@ -23,10 +37,16 @@ struct Parser<'a> {
     tokens: Vec<(Token<'a>, &'a str)>,
     variables: Vec<&'a str>,
     nesting: usize,
+    dialect: Dialect,
 }
 
 /// Parses an expression with the given variables in scope.
 pub fn parse(text: &str, variables: &[&str]) -> Result<Expression, String> {
+    parse_dialect(text, variables, Dialect::Rules)
+}
+
+/// Like [`parse`], in any dialect. The name of a variable may have two parts, such as `variables.replicas`.
+pub fn parse_dialect(text: &str, variables: &[&str], dialect: Dialect) -> Result<Expression, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!("it has more than {TEXT_BYTES_MAX} bytes"));
     }
@@ -34,6 +54,7 @@ pub fn parse(text: &str, variables: &[&str]) -> Result<Expression, String> {
         tokens: tokenize(text)?.into_iter().rev().collect(),
         variables: variables.to_vec(),
         nesting: 0,
+        dialect,
     };
     let subtree = parser.expression()?;
     match parser.tokens.is_empty() {
@@ -251,7 +272,7 @@ impl<'a> Parser<'a> {
     /// Parses a function or method call after its opening parenthesis.
     fn call(&mut self, name: &str, of: Option<Subtree>) -> ParseResult {
         // Resolve the function first. Otherwise the arguments of an unsupported macro would be reported as unknown variables.
-        let function = Function::look_up(name, of.is_some())?;
+        let function = Function::look_up(name, of.is_some(), self.dialect)?;
         let arguments = self.comma_separated(")", Self::expression)?;
         function.check_arity(arguments.len())?;
         let (arguments, height) = split_heights(of.into_iter().chain(arguments).collect());
@@ -326,8 +347,11 @@ impl<'a> Parser<'a> {
                 name => self.call(name, None),
             };
         }
-        if let Some(place) = self.variables.iter().rposition(|known| *known == name) {
+        if let Some(place) = self.variable(name) {
             return parent_node(0, Expression::Variable(place));
+        }
+        if self.dialect == Dialect::Mutation && matches!(name, "Object" | "JSONPatch") {
+            return self.object_literal(name);
         }
         if let Some(of) = self.type_name(name) {
             return parent_node(0, Expression::Literal(Value::Type(of)));
@@ -340,11 +364,57 @@ impl<'a> Parser<'a> {
                 name => self.call(name, None),
             };
         }
+        let name = match self.peek(1) {
+            Some(Token::Identifier(field)) if name == "variables" => format!("{name}.{field}"),
+            _ => name.to_owned(),
+        };
         Err(format!(
             "`{}` is not a declared variable; available: {}",
-            excerpt(name),
+            excerpt(&name),
             self.variables.join(", ")
         ))
+    }
+
+    /// Resolves the innermost variable that begins with `first`, and reads the second part of its name if it has one.
+    fn variable(&mut self, first: &str) -> Option<usize> {
+        let second = match self.peek(1) {
+            Some(&Token::Identifier(second)) if self.is_symbol_at(0, ".") => second,
+            _ => "",
+        };
+        let mut names = self.variables.iter();
+        let place =
+            names.rposition(|known| *known == first || known.split_once('.') == Some((first, second)))?;
+        if self.variables[place] != first {
+            self.tokens.truncate(self.tokens.len() - 2);
+        }
+        Some(place)
+    }
+
+    /// Parses `Object.spec{replicas: 2}` or `JSONPatch{op: "remove", path: "/a"}` after the first word.
+    fn object_literal(&mut self, first: &str) -> ParseResult {
+        let is_patch = first == "JSONPatch";
+        while !is_patch && self.eat(".") {
+            self.identifier()?;
+        }
+        self.expect_symbol("{")?;
+        let fields = self.comma_separated("}", |parser| {
+            let (is_optional, name) = (parser.eat("?"), parser.identifier()?);
+            if is_patch && !JSON_PATCH_FIELDS.contains(&name) {
+                let known = JSON_PATCH_FIELDS.join(", ");
+                return Err(format!(
+                    "JSONPatch has no field `{}`; available: {known}",
+                    excerpt(name)
+                ));
+            }
+            parser.expect_symbol(":")?;
+            Ok((name, parser.expression()?, is_optional))
+        })?;
+        let height = fields.iter().map(|(_, value, _)| value.1).max();
+        let entries = fields.into_iter().map(|(name, value, is_optional)| {
+            let key = Expression::Literal(Value::string(&unescape_field_name(name)));
+            (key, value.0, is_optional)
+        });
+        parent_node(height.unwrap_or(1), Expression::Map(entries.collect()))
     }
 
     /// Reads the rest of a type's name, which has up to three parts: `int`, `net.IP`, `google.protobuf.Duration`.
@@ -381,17 +451,17 @@ impl<'a> Parser<'a> {
     }
 
     fn has(&mut self) -> ParseResult {
-        let Subtree(
-            Expression::Field {
-                operand: of, name, ..
-            },
-            height,
-        ) = self.expression()?
-        else {
-            return Err("has() takes a field, as in has(self.name)".to_owned());
+        let Subtree(argument, height) = self.expression()?;
+        let test = match argument {
+            Expression::Field { operand, name, .. } => Expression::Has { operand, name },
+            // `has(variables.name)`: a declared variable is always present.
+            Expression::Variable(place) if self.variables[place].contains('.') => {
+                Expression::Literal(Value::Bool(true))
+            }
+            _ => return Err("has() takes a field, as in has(self.name)".to_owned()),
         };
         self.expect_symbol(")")?;
-        Ok(Subtree(Expression::Has { operand: of, name }, height))
+        Ok(Subtree(test, height))
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::library::Version;
+use super::library::{AuthorizationStep, Version};
 use super::{CostMeter, EvalResult, no_overload, runtime_error};
 use crate::quantity::Amount;
 
@@ -50,6 +50,8 @@ pub enum Value {
     Version(Arc<Version>),
     /// A named string format, such as `dns1123Label`.
     Format(&'static str),
+    /// The `authorizer` variable, or the result of its methods.
+    Authorization(Arc<AuthorizationStep>),
 }
 
 /// The type of a [`Value`].
@@ -93,6 +95,8 @@ pub enum Type {
     Version,
     /// `format`
     Format,
+    /// `authorizer`
+    Authorization,
 }
 
 impl Type {
@@ -118,6 +122,7 @@ impl Type {
             Self::Cidr => "net.CIDR",
             Self::Version => "semver",
             Self::Format => "format",
+            Self::Authorization => "authorizer",
         }
     }
 
@@ -321,6 +326,7 @@ impl Value {
             Self::Cidr(..) => Type::Cidr,
             Self::Version(_) => Type::Version,
             Self::Format(_) => Type::Format,
+            Self::Authorization(_) => Type::Authorization,
         }
     }
 
