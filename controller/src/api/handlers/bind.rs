@@ -49,7 +49,9 @@ impl Service {
             ..Transaction::default()
         };
         let mut annotated = live.clone();
-        object::meta_mut(&mut annotated).annotations.extend(request.annotations);
+        object::meta_mut(&mut annotated)
+            .annotations
+            .extend(request.annotations);
         if annotated != live {
             check_annotations(&live, &annotated)?;
             let version = object::meta(&live).resource_version.clone();
@@ -66,7 +68,10 @@ impl Service {
         transaction.operations.push(Operation {
             operation: Some(Op::Bind(Bind { pod, ..binding })),
         });
-        match self.propose(by, new_uuid(), Body::Transaction(transaction)).await? {
+        match self
+            .propose(by, new_uuid(), Body::Transaction(transaction))
+            .await?
+        {
             Ok(_) => Ok(BindPodResponse::default()),
             Err(refusal) => Err(rejection_status(vec![from_state_machine(0, &refusal)])),
         }
@@ -78,6 +83,9 @@ fn check_annotations(live: &Object, annotated: &Object) -> Result<(), Status> {
     errors.extend(validate::update(live, annotated));
     match errors.first() {
         None => Ok(()),
-        Some(error) => Err(reject(Reason::Invalid, format!("{}: {}", error.path, error.message))),
+        Some(error) => Err(reject(
+            Reason::Invalid,
+            format!("{}: {}", error.path, error.message),
+        )),
     }
 }

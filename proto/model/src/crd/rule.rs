@@ -1,7 +1,7 @@
 //! CEL validation rules from `x-kubernetes-validations` (apiextensions-apiserver, pkg/apiserver/schema/cel).
 
 mod evaluation;
-mod type_check;
+pub(crate) mod type_check;
 
 use serde_json::Value;
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use proto::v1::{
-    Condition, CustomResourceDefinition, CustomResourceDefinitionNames, CustomResourceDefinitionSpec,
-    CustomResourceDefinitionStatus, CustomResourceDefinitionVersion,
+    Condition, CustomResourceConversion, CustomResourceDefinition, CustomResourceDefinitionNames,
+    CustomResourceDefinitionSpec, CustomResourceDefinitionStatus, CustomResourceDefinitionVersion,
 };
 use serde_json::Value;
 
+use crate::admission::validation::{default_client_config, validate_client_config, validate_review_versions};
 use crate::crd::{self, ESTABLISHED, Schema};
 use crate::display::age;
 use crate::display::jsonpath::Template;
@@ -15,7 +16,7 @@ use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell, has_condition,
 };
-use crate::validate::Errors;
+use crate::validate::{Cause, Errors};
 use crate::{Kind, default, name};
 
 /// Suffixes of Kubernetes' own API groups. A CRD in such a group needs the approval annotation.
@@ -47,6 +48,13 @@ impl KindRules for CustomResourceDefinition {
         let Some(spec) = &mut self.spec else { return };
         let conversion = spec.conversion.get_or_insert_default();
         default::set_if_empty(&mut conversion.strategy, "None");
+        if let Some(config) = conversion
+            .webhook
+            .as_mut()
+            .and_then(|it| it.client_config.as_mut())
+        {
+            default_client_config(config);
+        }
         if let Some(names) = &mut spec.names {
             (names.singular, names.list_kind) = (crd::singular(names), crd::list_kind(names));
         }
@@ -63,16 +71,8 @@ impl KindRules for CustomResourceDefinition {
             }
             validate_names(errors, names);
         }
-        if let Some(conversion) = &spec.conversion
-            && conversion.strategy != "None"
-        {
-            let message = match conversion.strategy.as_str() {
-                "Webhook" => {
-                    "Webhook is not supported yet: write None, and all versions have the same fields"
-                }
-                _ => "must be None",
-            };
-            errors.add("spec.conversion.strategy", message);
+        if let Some(conversion) = &spec.conversion {
+            validate_conversion(errors, conversion);
         }
         validate_versions(errors, &spec.versions);
     }
@@ -139,6 +139,29 @@ impl Status for CustomResourceDefinitionStatus {
 
     fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
         Some(&mut self.conditions)
+    }
+}
+
+fn validate_conversion(errors: &mut Errors, conversion: &CustomResourceConversion) {
+    let path = "spec.conversion.webhook";
+    match (conversion.strategy.as_str(), &conversion.webhook) {
+        ("Webhook", Some(webhook)) => {
+            if let Some(config) = &webhook.client_config {
+                validate_client_config(errors, &format!("{path}.clientConfig"), config);
+            }
+            let path = format!("{path}.conversionReviewVersions");
+            validate_review_versions(errors, &path, &webhook.conversion_review_versions);
+        }
+        ("Webhook", None) => errors.add_as(Cause::Required, path, "required when strategy is set to Webhook"),
+        ("None", Some(_)) => {
+            let message = "should not be set when strategy is not set to Webhook";
+            errors.add_as(Cause::Forbidden, path, message);
+        }
+        (strategy, _) => errors.one_of(
+            "spec.conversion.strategy".to_owned(),
+            strategy,
+            &["None", "Webhook"],
+        ),
     }
 }
 

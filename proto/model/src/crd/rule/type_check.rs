@@ -13,7 +13,7 @@ use cel::{Comprehension, Expression, Macro, Operator, Type, Value};
 
 /// The statically known type of a value.
 #[derive(Clone)]
-pub(super) enum StaticType<'a> {
+pub(crate) enum StaticType<'a> {
     Unknown,
     /// Only the CEL type is known.
     Plain(Type),
@@ -39,6 +39,14 @@ pub(super) fn type_check(
         own.clone()
     };
     TypeChecker(vec![own, old]).infer(expression)?.require_type(gives)
+}
+
+/// Returns the type of an expression, given the types of its variables.
+pub(crate) fn infer_type<'a>(
+    expression: &Expression,
+    variables: Vec<StaticType<'a>>,
+) -> Result<StaticType<'a>, String> {
+    TypeChecker(variables).infer(expression)
 }
 
 /// Returns the CEL type for a schema, or `None` if it allows several types.
@@ -81,7 +89,7 @@ impl<'a> StaticType<'a> {
         }
     }
 
-    fn cel_type(&self) -> Option<Type> {
+    pub(crate) fn cel_type(&self) -> Option<Type> {
         match self {
             Self::Unknown => None,
             Self::Plain(of) => Some(*of),

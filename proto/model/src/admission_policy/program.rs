@@ -1,0 +1,83 @@
+//! Compiles the expressions of policies and match conditions (Kubernetes, apiserver/pkg/admission/plugin/cel/compile.go).
+
+use cel::{Dialect, Expression, Type};
+use proto::v1::Variable;
+
+use crate::crd::rule::type_check::{self, StaticType};
+
+/// The predefined variables, in index order. The variables of a policy follow them.
+pub(super) const PREDEFINED: [&str; 7] = [
+    "object",
+    "oldObject",
+    "request",
+    "namespaceObject",
+    "params",
+    "authorizer",
+    "authorizer.requestResource",
+];
+const PARAMS_INDEX: usize = 4;
+const AUTHORIZER_INDEXES: [usize; 2] = [5, 6];
+
+/// The field that contains an expression, which determines its syntax and its result type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// A validation or a match condition.
+    Condition,
+    /// A `messageExpression`.
+    Message,
+    /// The `valueExpression` of an audit annotation.
+    AuditValue,
+    Variable,
+    ApplyConfiguration,
+    JsonPatch,
+}
+
+/// The declarations that an expression can use besides the predefined variables.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Scope<'a> {
+    /// The policy has a `paramKind`.
+    pub(super) has_params: bool,
+    pub(super) variables: &'a [Variable],
+}
+
+impl Scope<'_> {
+    /// Returns the scope of the variable with this index, which can use only the preceding variables.
+    pub(super) fn before_variable(self, index: usize) -> Self {
+        Self {
+            variables: &self.variables[..index],
+            ..self
+        }
+    }
+
+    /// Parses an expression, and checks the types that do not depend on the request.
+    pub(super) fn compile(self, source: &str, purpose: Purpose) -> Result<Expression, String> {
+        let own = self.variables.iter().map(|it| format!("variables.{}", it.name));
+        let own: Vec<String> = own.collect();
+        let mut names: Vec<&str> = PREDEFINED.to_vec();
+        names.extend(own.iter().map(String::as_str));
+        let (dialect, result_type) = match purpose {
+            Purpose::Condition => (Dialect::Admission, Some(Type::Bool)),
+            Purpose::Message | Purpose::AuditValue => (Dialect::Admission, Some(Type::Text)),
+            Purpose::Variable => (Dialect::Admission, None),
+            Purpose::ApplyConfiguration => (Dialect::Mutation, Some(Type::Map)),
+            Purpose::JsonPatch => (Dialect::Mutation, Some(Type::List)),
+        };
+        let expression = cel::parse_dialect(source, &names, dialect)?;
+        if !self.has_params && expression.uses_variable(PARAMS_INDEX) {
+            return Err("`params` is available only in a policy with a paramKind".to_owned());
+        }
+        let uses_authorizer = AUTHORIZER_INDEXES.iter().any(|it| expression.uses_variable(*it));
+        if purpose == Purpose::Message && uses_authorizer {
+            return Err("`authorizer` is not available in a messageExpression".to_owned());
+        }
+        let found = type_check::infer_type(&expression, vec![StaticType::Unknown; names.len()])?;
+        match (result_type, found.cel_type()) {
+            (Some(wanted), Some(found)) if wanted != found => Err(format!(
+                "must evaluate to {} but got {}",
+                wanted.name(),
+                found.name()
+            )),
+            _ => Ok(expression),
+        }
+    }
+}
