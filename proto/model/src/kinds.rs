@@ -3,6 +3,7 @@
 //! To add a kind, add its message and a case of `Object` in `schema/`, a submodule, and two lines below: the `mod` declaration
 //! (rustfmt needs it to find the file) and the entry in the list.
 
+mod admission_policy;
 pub mod api_service;
 pub mod certificate_signing_request;
 mod cluster_role;
@@ -248,6 +249,14 @@ kinds! { ($)
     MutatingWebhookConfiguration,
     /// Admission webhooks that can reject requests.
     ValidatingWebhookConfiguration,
+    /// CEL expressions that validate requests.
+    ValidatingAdmissionPolicy: ValidatingAdmissionPolicyStatus,
+    /// Puts a ValidatingAdmissionPolicy into effect.
+    ValidatingAdmissionPolicyBinding,
+    /// CEL expressions that change objects before they are stored.
+    MutatingAdmissionPolicy,
+    /// Puts a MutatingAdmissionPolicy into effect.
+    MutatingAdmissionPolicyBinding,
     /// Registers the server of an API group and version.
     ApiService as "APIService": ApiServiceStatus,
     /// A stored pod template.
@@ -277,12 +286,6 @@ pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ("Kustomization", "kustomizations", &[]),
     ("LeaseCandidate", "leasecandidates", &[]),
     ("LocalSubjectAccessReview", "localsubjectaccessreviews", &[]),
-    ("MutatingAdmissionPolicy", "mutatingadmissionpolicies", &[]),
-    (
-        "MutatingAdmissionPolicyBinding",
-        "mutatingadmissionpolicybindings",
-        &[],
-    ),
     ("PodCertificateRequest", "podcertificaterequests", &[]),
     ("PodSecurityPolicy", "podsecuritypolicies", &["psp"]),
     ("PriorityLevelConfiguration", "prioritylevelconfigurations", &[]),
@@ -299,12 +302,6 @@ pub(crate) const UNSUPPORTED: &[(&str, &str, &[&str])] = &[
     ("SubjectAccessReview", "subjectaccessreviews", &[]),
     ("TokenRequest", "tokenrequests", &[]),
     ("TokenReview", "tokenreviews", &[]),
-    ("ValidatingAdmissionPolicy", "validatingadmissionpolicies", &[]),
-    (
-        "ValidatingAdmissionPolicyBinding",
-        "validatingadmissionpolicybindings",
-        &[],
-    ),
     ("VolumeAttachment", "volumeattachments", &[]),
     ("VolumeAttributesClass", "volumeattributesclasses", &["vac"]),
     ("Workload", "workloads", &[]),

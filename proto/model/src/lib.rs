@@ -8,6 +8,7 @@
 //! a manifest is dropped without an error that gives its position.
 
 pub mod admission;
+pub mod admission_policy;
 pub mod annotations;
 pub mod apply;
 pub mod crd;
