@@ -67,8 +67,9 @@ fn generate_message(message: &MessageDescriptor, all: &[MessageDescriptor]) -> C
     let has_rules = any_nested_field(message, &mut Vec::new(), |options| {
         is_true(options, "required") || option(options, "values").is_some()
     });
+    let index = all.iter().take_while(|known| *known != message).count();
     Ok(format!(
-        "MessageInfo {{ full_name: {full_name:?}, reserved: &{reserved:?}, no_ops: &[{nothing}], is_atomic: {is_whole}, \
+        "MessageInfo {{ full_name: {full_name:?}, index: {index}, reserved: &{reserved:?}, no_ops: &[{nothing}], is_atomic: {is_whole}, \
          is_union: {is_union}, has_levels: {has_levels}, has_rules: {has_rules}, fields: &[\n{fields}] }}"
     ))
 }
@@ -123,8 +124,8 @@ fn generate_field_options(field: &FieldDescriptor) -> CodeResult {
     }
     let keys: Vec<_> = option_values(&options, "key").collect();
     let unsaid = option(&options, "unsaid").and_then(Value::as_str);
-    let flags =
-        ["set", "always", "required", "atomic"].map(|name| format!("{name}: {}", is_true(&options, name)));
+    let flags = ["set", "always", "required", "atomic", "internal"];
+    let flags = flags.map(|name| format!("{name}: {}", is_true(&options, name)));
     Ok(format!(
         "Some(&FieldOptions {{ since: {since}, keys: &{keys:?}, values: &[{values}], implicit_value: {unsaid:?}, {} }})",
         flags.join(", ")

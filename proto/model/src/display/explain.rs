@@ -33,12 +33,12 @@ pub fn find(kind: Kind, path: &str) -> Result<FieldDoc, String> {
                 found.type_name()
             ));
         };
-        let Some(field) = message.get_field_by_name(step) else {
+        let Some(field) = message.get_field_by_name(step).filter(is_public) else {
             let path = format!("{above}.{}", excerpt(step));
             if message.reserved_names().any(|name| name == step) {
                 return Err(format!("{path}: not supported yet"));
             }
-            let fields: Vec<FieldDescriptor> = message.fields().collect();
+            let fields: Vec<FieldDescriptor> = message.fields().filter(is_public).collect();
             let near = closest_name(step, fields.iter().map(FieldDescriptor::name));
             return Err(format!("{path}: unknown field{}", did_you_mean(near.as_deref())));
         };
@@ -46,6 +46,10 @@ pub fn find(kind: Kind, path: &str) -> Result<FieldDoc, String> {
         found = FieldDoc::from_field(field);
     }
     Ok(found)
+}
+
+fn is_public(field: &FieldDescriptor) -> bool {
+    !field_options(field).internal
 }
 
 /// Splits a path into field names, dropping the list indexes and map keys that appear in validation errors.
@@ -143,6 +147,7 @@ impl FieldDoc {
         let message = self.message.iter().filter(|_| self.has_fields());
         message
             .flat_map(MessageDescriptor::fields)
+            .filter(is_public)
             .map(FieldDoc::from_field)
             .collect()
     }
@@ -150,7 +155,8 @@ impl FieldDoc {
     /// Returns the child field with this name.
     pub fn field(&self, name: &str) -> Option<FieldDoc> {
         let message = self.message.as_ref().filter(|_| self.has_fields());
-        message?.get_field_by_name(name).map(FieldDoc::from_field)
+        let field = message?.get_field_by_name(name);
+        field.filter(is_public).map(FieldDoc::from_field)
     }
 
     /// Returns the names of child fields that exist in Kubernetes but are not supported yet.

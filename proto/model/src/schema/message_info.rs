@@ -10,6 +10,8 @@ static ALL: &[MessageInfo] = include!(concat!(env!("OUT_DIR"), "/message_info.rs
 /// The description of a message.
 pub(crate) struct MessageInfo {
     pub(crate) full_name: &'static str,
+    /// The position in [`MessageInfo::all`].
+    pub(crate) index: usize,
     /// Sorted by field number.
     pub(crate) fields: &'static [Field],
     /// Fields that exist in Kubernetes but are not supported.
@@ -79,6 +81,8 @@ pub(crate) struct FieldOptions {
     pub(crate) required: bool,
     /// The value that is equivalent to leaving the field unset.
     pub(crate) implicit_value: Option<&'static str>,
+    /// The field does not exist in manifests.
+    pub(crate) internal: bool,
     atomic: bool,
 }
 
@@ -98,6 +102,10 @@ pub(crate) struct NoOpValues {
 }
 
 impl MessageInfo {
+    pub(crate) fn all() -> &'static [Self] {
+        ALL
+    }
+
     pub(crate) fn find(full_name: &str) -> Option<&'static Self> {
         let place = ALL.binary_search_by_key(&full_name, |message| message.full_name);
         place.ok().map(|place| &ALL[place])
@@ -112,8 +120,10 @@ impl MessageInfo {
         self.full_name.rsplit('.').next().unwrap_or_default()
     }
 
+    /// Looks up a field by its name in manifests.
     pub(crate) fn field(&self, name: &str) -> Option<&'static Field> {
-        self.fields.iter().find(|field| field.name == name)
+        let found = self.fields.iter().find(|field| field.name == name);
+        found.filter(|field| !field.options().internal)
     }
 
     pub(crate) fn field_by_number(&self, number: u32) -> Option<&'static Field> {
@@ -133,6 +143,7 @@ impl Field {
             values: &[],
             required: false,
             implicit_value: None,
+            internal: false,
             atomic: false,
         })
     }
@@ -176,11 +187,12 @@ mod tests {
         for message in messages.filter(|message| message.package_name().starts_with("bulkhead.")) {
             let outline = MessageInfo::get(message.full_name());
             assert_eq!(outline.name(), message.name());
+            assert_eq!(MessageInfo::all()[outline.index].full_name, outline.full_name);
             for number in 0..200 {
                 let (found, wanted) = (outline.field_by_number(number), message.get_field(number));
                 assert_eq!(found.map(|it| it.name), wanted.as_ref().map(|it| it.name()));
                 let Some(wanted) = wanted else { continue };
-                let held = outline.field(wanted.name()).unwrap().value_type.message();
+                let held = found.unwrap().value_type.message();
                 assert_eq!(
                     held.map(|it| it.full_name),
                     wanted.kind().as_message().map(|it| it.full_name())
