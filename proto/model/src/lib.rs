@@ -11,6 +11,7 @@ pub mod admission;
 pub mod admission_policy;
 pub mod annotations;
 pub mod apply;
+pub mod client_view;
 pub mod crd;
 pub mod cron;
 pub mod default;
