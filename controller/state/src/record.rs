@@ -309,7 +309,7 @@ impl PodRecord {
     }
 
     /// Returns all labels, including the per-pod ones.
-    pub(crate) fn labels(&self, key: &ObjectKey) -> Cow<'_, BTreeMap<String, String>> {
+    pub fn labels(&self, key: &ObjectKey) -> Cow<'_, BTreeMap<String, String>> {
         let shared = self.template.labels();
         if !self.has_own_identity() {
             return Cow::Borrowed(shared);
