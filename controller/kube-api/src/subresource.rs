@@ -1,5 +1,8 @@
 //! The subresources of built-in kinds, such as `scale`, `log` and `eviction`: their table and their handlers.
 
+mod binding;
+mod status;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +28,7 @@ use crate::path::Target;
 use crate::response::ResponseFormat;
 use crate::review::audiences;
 use crate::streaming::{exec, port_forward};
-use crate::{ByteCharge, crd, ingress, list, response, write};
+use crate::{ByteCharge, crd, list, response, write};
 
 /// The response for a followed log begins after this time, even if the container has written nothing.
 const FIRST_LOG_CHUNK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,6 +60,7 @@ enum Handler {
     Attach,
     PortForward,
     Eviction,
+    Binding,
     Token,
 }
 
@@ -69,14 +73,7 @@ impl PartialEq for Subresource {
 pub(crate) const SUBRESOURCES: &[Subresource] = &[
     Subresource {
         name: "status",
-        applies_to: |kind| kind.has_status() && kind != Kind::Ingress,
-        content_type: None,
-        verbs: &["get"],
-        handler: Handler::Status,
-    },
-    Subresource {
-        name: "status",
-        applies_to: |kind| kind == Kind::Ingress,
+        applies_to: Kind::has_status,
         content_type: None,
         verbs: &["get", "patch", "update"],
         handler: Handler::Status,
@@ -137,6 +134,13 @@ pub(crate) const SUBRESOURCES: &[Subresource] = &[
         verbs: &["create", "get"],
         handler: Handler::PortForward,
     },
+    Subresource {
+        name: "binding",
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: Some(("", "v1", "Binding")),
+        verbs: &["create"],
+        handler: Handler::Binding,
+    },
     // Without this group and version in discovery, `kubectl drain` deletes pods instead of evicting them.
     Subresource {
         name: "eviction",
@@ -193,7 +197,7 @@ pub(crate) async fn read(
         Handler::Exec | Handler::Attach | Handler::PortForward => {
             start_stream(call, target, subresource, request).await
         }
-        Handler::Eviction | Handler::Finalize | Handler::Token => {
+        Handler::Binding | Handler::Eviction | Handler::Finalize | Handler::Token => {
             Err(failure::method_not_allowed(request.method()))
         }
     }
@@ -216,13 +220,10 @@ pub(crate) async fn write(
         };
     }
     match (subresource.handler, &method) {
-        (Handler::Status, &Method::PUT | &Method::PATCH) if target.kind == Kind::Ingress => {
-            ingress::write_status(call, target, request, hold).await
+        (Handler::Status, &Method::PUT | &Method::PATCH) => {
+            status::write(call, target, status::STATUS, request, hold).await
         }
-        (Handler::Status, &Method::PUT | &Method::PATCH) => Err(failure::forbidden(format!(
-            "only the cluster may write the status of a {}",
-            target.kind
-        ))),
+        (Handler::Binding, &Method::POST) => binding::create(call, target, &body::read(request, hold).await?).await,
         (Handler::Change(mode), &Method::PATCH) => {
             write::patch(call, target, Patch::read(request, hold).await?, mode).await
         }

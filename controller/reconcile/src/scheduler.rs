@@ -7,6 +7,7 @@
 //! The filters for single nodes are in [`state::fit`]; [`explain`] reports why no node fits a pod.
 
 mod claims;
+mod host_port;
 mod image_locality;
 mod inter_pod;
 mod node_index;
@@ -14,7 +15,8 @@ mod node_selection;
 pub(crate) mod preempt;
 mod reason;
 
-pub(crate) use claims::{VolumeReservations, has_exclusive_claim};
+pub(crate) use claims::{VolumeReservations, has_exclusive_claim, select_node_for_claims};
+pub(crate) use host_port::{host_port_rejection, reject_pod};
 pub(crate) use inter_pod::{InterPodConstraints, affects_constraints};
 pub(crate) use node_index::NodeIndex;
 pub(crate) use node_selection::PlacementRequest;

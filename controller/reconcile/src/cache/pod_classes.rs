@@ -6,6 +6,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use model::Kind;
+use model::pod_spec::scheduler::external_scheduler;
 use smol_str::SmolStr;
 use state::State;
 use state::key::ObjectKey;
@@ -228,9 +229,14 @@ impl PodClass {
     }
 }
 
-/// Whether a pod needs to be scheduled.
+/// Whether the built-in scheduler must find a node for a pod.
 pub(crate) fn needs_scheduling(pod: &PodRecord) -> bool {
-    pod.is_active() && !pod.is_bound()
+    pod.is_active() && !pod.is_bound() && uses_built_in_scheduler(&pod.template, pod.pinned_node.is_some())
+}
+
+/// Whether the built-in scheduler binds the pods of a template now. No other scheduler could know the node to which a pod is pinned.
+pub(crate) fn uses_built_in_scheduler(template: &Template, is_pinned: bool) -> bool {
+    template.spec().is_none_or(|spec| spec.scheduling_gates.is_empty() && (is_pinned || external_scheduler(spec).is_none()))
 }
 
 /// The classes of one controller.

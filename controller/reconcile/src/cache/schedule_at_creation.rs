@@ -19,7 +19,7 @@ use state::record::Template;
 use state::schema_level::BIND_AT_CREATION;
 
 use super::Reconciler;
-use super::pod_classes::{ClassKey, PodOwner, PodShape};
+use super::pod_classes::{ClassKey, PodOwner, PodShape, uses_built_in_scheduler};
 use super::scheduling_queue::EVENTS_MAX;
 use crate::controllers::Step;
 
@@ -50,6 +50,9 @@ impl Reconciler {
             let priority = creation.template.priority();
             if priority < least {
                 break;
+            }
+            if !uses_built_in_scheduler(&creation.template, creation.owner.kind == Kind::DaemonSet) {
+                continue;
             }
             // After a rejection the pods are created without nodes, because a node may have been the cause.
             if !self.rejected.contains(&creation.owner) && !creation.template.spec().is_some_and(has_claims) {

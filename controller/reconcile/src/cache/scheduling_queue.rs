@@ -20,7 +20,8 @@ use super::retries::Retries;
 use crate::controllers::{BATCH_MAX, Step};
 use crate::scheduler::{
     InterPodConstraints, NodeIndex, PlacementRequest, REASON_UPDATE_MS, ReasonUpdate, VolumeReservations,
-    affects_constraints, explain_with_claims, has_exclusive_claim, summary, update_reason,
+    affects_constraints, explain_with_claims, has_exclusive_claim, host_port_rejection, reject_pod,
+    select_node_for_claims, summary, update_reason,
 };
 
 /// Pods scheduled in one turn. The rest waits for the next turn, so that the reconcilers are not starved.
@@ -315,12 +316,24 @@ impl Reconciler {
             let count = cycle.bind_limit(first, template, group.len());
             let (chosen, refusal) = self.choose_nodes(cycle.state, &key, &reach, count);
             for (node, (pod_key, pod)) in chosen.iter().zip(group) {
-                cycle.bind(first, pod_key, pod, node);
+                if cycle.start_provisioning(first, pod_key, pod, node) {
+                    self.pending.due.insert(key.clone()); // the next turn parks the pod until its volumes exist
+                } else {
+                    cycle.bind(first, pod_key, pod, node);
+                }
             }
             self.classes.adjust_tentative(&key, &chosen, 1);
             placed += chosen.len();
+            let unplaced = &group[chosen.len().min(group.len())..];
             cycle.placed.push((key.clone(), chosen));
             let Some(refusal) = refusal else { continue };
+            if let Some(message) = host_port_rejection(cycle.state, &self.nodes, &key.shape) {
+                for (pod_key, pod) in unplaced {
+                    cycle.add_operation(first, reject_pod(pod_key, pod, &message), None);
+                }
+                placed += unplaced.len();
+                continue;
+            }
             let parked = match (is_each_alone, self.classes.get(&key)) {
                 (false, Some(class)) => {
                     let all = cycle.pending_pods(class, waiting);
@@ -460,6 +473,25 @@ impl<'a> SchedulingCycle<'a> {
             true => 1,
             false => pods,
         }
+    }
+
+    /// Passes the chosen node to the external provisioners of a pod's claims. Returns false if no claim needs that.
+    fn start_provisioning(
+        &mut self,
+        first: &ObjectKey,
+        key: &ObjectKey,
+        pod: &PodRecord,
+        node: &str,
+    ) -> bool {
+        let Some(spec) = spec_with_claims(&pod.template) else {
+            return false;
+        };
+        let Some(step) = select_node_for_claims(self.state, key, spec, node) else {
+            return false;
+        };
+        self.reservations.reserve(self.state, key, spec, node);
+        self.add(first, step);
+        true
     }
 
     fn bind(&mut self, first: &ObjectKey, key: &ObjectKey, pod: &PodRecord, node: &SmolStr) {

@@ -386,6 +386,13 @@ impl Reconciler {
                 let sets = pod_ordinal::candidate_sets_of_claim(key.name());
                 let sets = sets.map(|set| ObjectKey::new(Kind::StatefulSet, key.namespace(), set));
                 triggers.keys.extend(sets);
+                // External provisioners name a volume after the uid of its claim.
+                if let [Some(deleted), None] = metas {
+                    let name = format!("pvc-{}", deleted.uid);
+                    triggers
+                        .keys
+                        .insert(ObjectKey::new(Kind::PersistentVolume, "", &name));
+                }
             }
             Kind::PersistentVolume => {
                 self.pending.claims_changed();

@@ -3,16 +3,18 @@
 mod rollout;
 mod status;
 
+use std::cell::LazyCell;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
 use model::apply::equality;
 use model::name::SUBDOMAIN_MAX;
 use model::pod_spec::template_hash;
+use model::selector::Labels;
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put, Scale};
-use proto::v1::{Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec};
+use proto::v1::{Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec, Spelling};
 use state::REVISION_ANNOTATION;
 use state::event::{EventSubject, PendingEvent};
 use state::identity;
@@ -96,6 +98,9 @@ fn reconcile_deployment(
         }
     }
     let mut old = revisions(view, &meta.uid);
+    if release_unselected(result, &old, meta, spec) {
+        return;
+    }
     for revision in &old {
         result.requeue(revision.counts.next_available);
         result.requeue_at_revision = result
@@ -134,6 +139,45 @@ fn reconcile_deployment(
         result.changed.extend(sync.changed);
         result.add_step(sync.preconditions, sync.operations, sync.events);
     }
+}
+
+/// Releases the ReplicaSets whose labels no longer match the selector. They keep running. Returns whether there were any.
+fn release_unselected(
+    result: &mut ReconcileResult,
+    revisions: &[Revision],
+    meta: &ObjectMeta,
+    spec: &DeploymentSpec,
+) -> bool {
+    let template = spec
+        .template
+        .as_ref()
+        .and_then(|template| template.metadata.as_ref());
+    let (Some(template), Some(selector)) = (template, &spec.selector) else {
+        return false;
+    };
+    let selector = LazyCell::new(|| Labels::from_selector(selector).ok());
+    let is_selected =
+        |labels: &BTreeMap<String, String>| selector.as_ref().is_none_or(|it| it.matches(labels));
+    let mut found = false;
+    for revision in revisions {
+        let Some(own) = revision.meta() else { continue };
+        // The common case, which needs no parsed selector: the ReplicaSet has all labels of the template.
+        let has_all = template
+            .labels
+            .iter()
+            .all(|(key, value)| own.labels.get(key) == Some(value));
+        // Released at-most-once pods would run beside their replacements.
+        if has_all || revision.counts.fenced > 0 || is_selected(&own.labels) {
+            continue;
+        }
+        let mut released = revision.set.clone();
+        let owners = &mut released.metadata.get_or_insert_default().owner_references;
+        owners.retain(|owner| owner.uid != meta.uid);
+        result.changed.push(revision.key.clone());
+        result.put(revision.key, &own.resource_version, object::from(released));
+        found = true;
+    }
+    found
 }
 
 /// Returns a Deployment's ReplicaSets, oldest first.
@@ -201,12 +245,20 @@ impl DeploymentSync<'_> {
                 }
             }
             let waits = revision.set.spec.as_ref().map(|spec| spec.min_ready_seconds);
-            if annotations != meta.annotations || waits != Some(self.spec.min_ready_seconds) {
+            // As in Kubernetes, old revisions keep their value. A higher one would turn their available pods into unavailable ones.
+            let is_current = current.is_some_and(|(current, _)| current.key == revision.key);
+            let wanted = spellings(self.spec.template.as_ref());
+            let stored = spellings(revision.set.spec.as_ref().and_then(|spec| spec.template.as_ref()));
+            let is_outdated = waits != Some(self.spec.min_ready_seconds) || stored != wanted;
+            if annotations != meta.annotations || (is_current && is_outdated) {
                 let mut set = revision.set.clone();
                 set.metadata.get_or_insert_default().annotations = annotations;
                 let spec = set.spec.get_or_insert_default();
                 spec.min_ready_seconds = self.spec.min_ready_seconds;
                 spec.replicas = Some(revision.target_replicas);
+                if let Some(pods) = spec.template.as_mut().and_then(|template| template.spec.as_mut()) {
+                    pods.spellings = wanted.to_vec();
+                }
                 self.operations.push(Op::Put(Box::new(Put {
                     object: Some(object::from(set)),
                 })));
@@ -335,6 +387,12 @@ impl DeploymentSync<'_> {
             self.changed.push(revision.key.clone());
         }
     }
+}
+
+/// Returns the record of how a client wrote a template. Clients find the current ReplicaSet by comparing the templates as they read them.
+fn spellings(template: Option<&PodTemplateSpec>) -> &[Spelling] {
+    let spec = template.and_then(|template| template.spec.as_ref());
+    spec.map_or(&[], |spec| &spec.spellings)
 }
 
 /// The number in the revision annotation; 0 without one.

@@ -4,7 +4,8 @@ use model::object;
 use proto::v1::{Condition, ObjectMeta, PodDisruptionBudget, PodDisruptionBudgetStatus};
 use state::fields::conditions;
 use state::key::ObjectKey;
-use state::record::timestamp;
+use state::kinds::disruption_budgets::DISRUPTION_TIMEOUT_MS;
+use state::record::{millis, timestamp};
 
 use super::{ReconcileContext, ReconcileResult, set_status};
 
@@ -34,6 +35,9 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     };
     let stored = budget.status.as_ref();
     let conditions = stored.map_or(&[][..], |status| &status.conditions);
+    let disrupted_pods = view.state.pending_disruptions(budget, view.now);
+    let oldest = disrupted_pods.values().map(|time| millis(Some(time))).min();
+    result.requeue(oldest.map(|time| time.saturating_add(DISRUPTION_TIMEOUT_MS)));
     let status = PodDisruptionBudgetStatus {
         observed_generation: meta.generation,
         disruptions_allowed: counts.disruptions_allowed(),
@@ -41,9 +45,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         desired_healthy: counts.desired,
         expected_pods: counts.expected,
         conditions: conditions::merge(conditions, &[allowed], &timestamp(view.now)),
-        disrupted_pods: stored
-            .map(|status| status.disrupted_pods.clone())
-            .unwrap_or_default(),
+        disrupted_pods,
     };
     if stored != Some(&status) {
         let object = PodDisruptionBudget {

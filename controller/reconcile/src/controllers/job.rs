@@ -223,10 +223,11 @@ impl JobSync<'_> {
         status: &JobStatus,
         counts: &PodCounts,
     ) -> JobOutcome {
-        if let Some(target) = conditions::get(&status.conditions, "FailureTarget") {
+        let decided = |name| conditions::get(&status.conditions, name).filter(|it| it.status == "True");
+        if let Some(target) = decided("FailureTarget") {
             return failure(&target.reason, &target.message);
         }
-        if let Some(met) = conditions::get(&status.conditions, "SuccessCriteriaMet") {
+        if let Some(met) = decided("SuccessCriteriaMet") {
             return success(&met.reason, &met.message);
         }
         if status.failed > job::backoff_limit(self.spec) || self.is_restarted_too_often() {

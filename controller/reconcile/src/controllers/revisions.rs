@@ -1,7 +1,9 @@
 //! Stores the current and past templates of a StatefulSet or DaemonSet as ControllerRevisions.
 
 use model::apply::equality;
-use model::name::SUBDOMAIN_MAX;
+use model::kinds::daemon_set::revision_hash;
+use model::kinds::stateful_set::REVISION;
+use model::name::{SUBDOMAIN_MAX, validate_label_value};
 use model::pod_spec::template_hash;
 use model::{Kind, object};
 use proto::state::v1::Put;
@@ -10,6 +12,7 @@ use proto::v1::{ControllerRevision, ControllerRevisionData, ObjectMeta, PodTempl
 use state::identity;
 use state::key::ObjectKey;
 use state::record::controller_ref;
+use state::schema_level::OTHER_CONTROLLERS;
 
 use super::replica_set::controller_reference;
 use super::{ReconcileContext, ReconcileResult, delete, expect_absent};
@@ -73,13 +76,27 @@ impl<'a> Revisions<'a> {
             create_revision(owner, result, newest.saturating_add(1));
             return None;
         };
-        if update.revision < newest {
+        for (own_key, stored) in &all {
             // After a rollback the revision gets the newest number.
-            let mut again = update.clone();
-            again.revision = newest.saturating_add(1);
-            let seen = update.metadata.as_ref().map_or("", |meta| &meta.resource_version);
-            result.changed.push(key.clone());
-            result.put(key, seen, object::from(again));
+            let is_renumbered = *own_key == key && update.revision < newest;
+            let label = hash_label(owner, own_key.name());
+            let meta = stored.metadata.as_ref();
+            let label = label.filter(|(name, _)| meta.is_some_and(|meta| !meta.labels.contains_key(*name)));
+            if !is_renumbered && label.is_none() {
+                continue;
+            }
+            let mut changed = (*stored).clone();
+            if is_renumbered {
+                changed.revision = newest.saturating_add(1);
+            }
+            let labels = &mut changed.metadata.get_or_insert_default().labels;
+            labels.extend(label.map(|(name, hash)| (name.to_owned(), hash.to_owned())));
+            result.changed.push((*own_key).clone());
+            result.put(
+                own_key,
+                meta.map_or("", |meta| &meta.resource_version),
+                object::from(changed),
+            );
         }
         let update = key.name();
         let current =
@@ -110,6 +127,18 @@ impl<'a> Revisions<'a> {
     }
 }
 
+/// Returns the label that holds a revision's hash. For a DaemonSet, its pods have the same label (Kubernetes, pkg/controller/daemon/update.go
+/// and pkg/controller/history).
+fn hash_label<'a>(owner: &RevisionOwner, revision: &'a str) -> Option<(&'static str, &'a str)> {
+    let name = match owner.key.kind {
+        Kind::DaemonSet => REVISION,
+        _ => "controller.kubernetes.io/hash",
+    };
+    let hash = revision_hash(revision);
+    (owner.view.state.level() >= OTHER_CONTROLLERS && validate_label_value(hash).is_ok())
+        .then_some((name, hash))
+}
+
 /// Stores the template as a revision. It is named after the template's hash, unless that name is taken.
 fn create_revision(owner: &RevisionOwner, result: &mut ReconcileResult, number: i32) {
     let (state, set, template) = (owner.view.state, owner.key.name(), owner.template);
@@ -125,6 +154,8 @@ fn create_revision(owner: &RevisionOwner, result: &mut ReconcileResult, number: 
     }
     let key = ObjectKey::new(Kind::ControllerRevision, owner.key.namespace(), &name);
     let labels = template.metadata.as_ref().map(|meta| meta.labels.clone());
+    let mut labels = labels.unwrap_or_default();
+    labels.extend(hash_label(owner, &name).map(|(name, hash)| (name.to_owned(), hash.to_owned())));
     let causes = owner
         .meta
         .annotations
@@ -135,7 +166,7 @@ fn create_revision(owner: &RevisionOwner, result: &mut ReconcileResult, number: 
             namespace: owner.meta.namespace.clone(),
             uid: identity::uid(&[&owner.meta.uid, &name, &state.revision().to_string()]),
             name,
-            labels: labels.unwrap_or_default(),
+            labels,
             annotations: causes.map(|(name, text)| (name.clone(), text.clone())).collect(),
             owner_references: vec![controller_reference(owner.key.kind, owner.meta)],
             ..Default::default()

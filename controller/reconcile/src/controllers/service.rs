@@ -1,7 +1,7 @@
 //! Writes the addresses of a LoadBalancer Service to its status: all ready nodes, or with `externalTrafficPolicy: Local` only
 //! the nodes that have an endpoint, because the other nodes drop its external traffic.
 
-use model::kinds::service::LOAD_BALANCER;
+use model::kinds::service::uses_built_in_balancer;
 use model::object;
 use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
 use state::State;
@@ -23,6 +23,13 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     let Some(service) = view.state.records().get(key).and_then(as_service) else {
         return result;
     };
+    if service
+        .spec
+        .as_ref()
+        .is_some_and(|spec| !spec.load_balancer_class.is_empty())
+    {
+        return result; // another load balancer writes the status
+    }
     let none = ServiceStatus::default();
     let there = service.status.as_ref().unwrap_or(&none);
     let wanted = load_balancer_addresses(view.state, key, service);
@@ -52,7 +59,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
 }
 
 fn load_balancer_addresses(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
-    let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type == LOAD_BALANCER) else {
+    let Some(spec) = service.spec.as_ref().filter(|spec| uses_built_in_balancer(spec)) else {
         return Vec::new();
     };
     let serving = is_local_balancer(service).then(|| serving_nodes(state, key, spec));

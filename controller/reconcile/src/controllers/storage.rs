@@ -1,21 +1,32 @@
 //! Binds PersistentVolumeClaims that do not wait for a pod. It also removes terminating claims once no pod uses them, and terminating
-//! volumes that need no cleanup by a node.
+//! volumes that need no cleanup by a node. For external provisioners, it requests volumes and releases those whose claims were deleted
+//! before they were bound.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::Kind;
 use model::kinds::persistent_volume::node_name;
+use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{BindClaim, Remove};
-use proto::v1::{PersistentVolume, PersistentVolumeClaim};
+use proto::v1::{PersistentVolume, PersistentVolumeClaim, StorageClass};
+use state::State;
 use state::fit::NodeInfo;
 use state::key::ObjectKey;
 use state::kinds::storage;
+use state::kinds::storage::external::Provisioning;
+use state::schema_level::OTHER_CONTROLLERS;
 
-use super::{ReconcileContext, ReconcileResult};
+use super::{ReconcileContext, ReconcileResult, expect_version, set_status};
 
 /// The retry interval for a claim that found no node for its volume.
 const RETRY_MS: i64 = 10_000;
+/// The annotations that request a volume from an external provisioner. Older provisioners read only the second.
+const PROVISIONER_ANNOTATIONS: [&str; 2] = [
+    "volume.kubernetes.io/storage-provisioner",
+    "volume.beta.kubernetes.io/storage-provisioner",
+];
+/// The annotation with which an external provisioner marks its volumes.
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
     let mut result = ReconcileResult::default();
@@ -25,7 +36,13 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     };
     if !record.is_terminating() {
         if let Some(claim) = record.typed::<PersistentVolumeClaim>() {
-            bind(&mut result, view, key, claim);
+            match state.external_provisioning(claim) {
+                Some(Provisioning::NeedsVolume(class)) => request_volume(&mut result, key, claim, class),
+                Some(Provisioning::NeedsNode(_)) => {}
+                None => bind(&mut result, view, key, claim),
+            }
+        } else if let Some(volume) = record.typed::<PersistentVolume>() {
+            release_if_abandoned(&mut result, state, key, volume);
         }
         return result;
     }
@@ -50,7 +67,55 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     result
 }
 
-/// Binds a claim with immediate binding mode, or one that names an existing volume.
+/// Annotates a claim for its external provisioner, which finds the class only through `storageClassName`.
+fn request_volume(
+    result: &mut ReconcileResult,
+    key: &ObjectKey,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+) {
+    let mut requested = claim.clone();
+    requested.spec.get_or_insert_default().storage_class_name =
+        class.metadata.as_ref().map(|meta| meta.name.clone());
+    let meta = requested.metadata.get_or_insert_default();
+    meta.annotations
+        .extend(PROVISIONER_ANNOTATIONS.map(|name| (name.to_owned(), class.provisioner.clone())));
+    let seen = meta.resource_version.clone();
+    if requested != *claim {
+        result.put(key, &seen, object::from(requested));
+    }
+}
+
+/// Releases a volume whose claim was deleted while an external provisioner created it, so that the provisioner reclaims it.
+fn release_if_abandoned(
+    result: &mut ReconcileResult,
+    state: &State,
+    key: &ObjectKey,
+    volume: &PersistentVolume,
+) {
+    let (Some(meta), Some(spec), Some(status)) = (&volume.metadata, &volume.spec, &volume.status) else {
+        return;
+    };
+    let owner = spec.claim_ref.as_ref().filter(|owner| !owner.uid.is_empty());
+    if status.phase != "Available"
+        || !meta.annotations.contains_key(PROVISIONED_BY)
+        || owner.is_none_or(|owner| state.has_uid(&owner.uid))
+        || state.level() < OTHER_CONTROLLERS
+    {
+        return;
+    }
+    let mut released = volume.clone();
+    "Released".clone_into(&mut released.status.get_or_insert_default().phase);
+    released.spec = None;
+    let update = set_status(object::from(released), Vec::new());
+    result.add_step(
+        vec![expect_version(key, &meta.resource_version)],
+        vec![update],
+        Vec::new(),
+    );
+}
+
+/// Binds a claim with immediate binding mode, one that names an existing volume, or one for which another scheduler has selected a node.
 fn bind(
     result: &mut ReconcileResult,
     view: &ReconcileContext,
@@ -60,13 +125,22 @@ fn bind(
     let Ok(offer) = view.state.binding_options(claim) else {
         return; // `ctl why` reports the cause, and resolving it triggers a reconcile
     };
-    if offer.is_bound || !offer.is_immediate {
+    if offer.is_bound {
         return;
     }
-    let node = match offer.orphan {
-        Some(orphan) => orphan.node.to_owned(),
-        None if !offer.candidates.is_empty() => String::new(), // any existing volume may be used
-        None => match node_with_most_storage(view) {
+    let allowed = offer.class.and_then(|class| view.state.allowed_nodes(class));
+    let selected = view.state.selected_node(claim).filter(|node| {
+        let is_allowed = allowed.as_ref().is_none_or(|allowed| allowed.contains(*node));
+        offer.class.is_some() && is_allowed && view.state.level() >= OTHER_CONTROLLERS
+    });
+    if !offer.is_immediate && selected.is_none() {
+        return;
+    }
+    let node = match (offer.orphan, selected) {
+        (Some(orphan), _) => orphan.node.to_owned(),
+        (None, Some(node)) => node.to_owned(),
+        (None, None) if !offer.candidates.is_empty() => String::new(), // any existing volume may be used
+        (None, None) => match node_with_most_storage(view, allowed.as_ref()) {
             Some(node) => node,
             None => return result.requeue(Some(view.now.saturating_add(RETRY_MS))),
         },
@@ -80,7 +154,7 @@ fn bind(
 }
 
 /// Returns the schedulable node with the most storage left after the capacities of its volumes.
-fn node_with_most_storage(view: &ReconcileContext) -> Option<String> {
+fn node_with_most_storage(view: &ReconcileContext, allowed: Option<&BTreeSet<String>>) -> Option<String> {
     let state = view.state;
     let volumes = state.entries(Kind::PersistentVolume, None, None);
     let mut promised: BTreeMap<&str, i64> = BTreeMap::new();
@@ -90,6 +164,7 @@ fn node_with_most_storage(view: &ReconcileContext) -> Option<String> {
         }
     }
     let nodes = state.entries(Kind::Node, None, None).map(|(key, _)| key.name());
+    let nodes = nodes.filter(|name| allowed.is_none_or(|allowed| allowed.contains(*name)));
     let open = nodes.filter_map(|name| {
         Some((
             name,

@@ -6,12 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use model::Kind;
-use model::kinds::persistent_volume_claim::READ_WRITE_ONCE_POD;
+use model::kinds::persistent_volume_claim::{READ_WRITE_ONCE_POD, SELECTED_NODE_ANNOTATION};
+use model::{Kind, object};
+use proto::state::v1::Put;
+use proto::state::v1::operation::Operation as Op;
 use proto::v1::{PersistentVolumeClaim, PodSpec};
 use state::State;
 use state::key::ObjectKey;
+use state::kinds::storage::external::Provisioning;
 use state::kinds::storage::{self, ClaimPlacement, NodeRestriction};
+
+use crate::controllers::{Step, expect_version};
 
 /// The claims and volumes that the bindings of one turn take.
 #[derive(Debug, Default)]
@@ -109,6 +114,34 @@ impl VolumeReservations {
         }
         Some(taken)
     }
+}
+
+/// Returns the step that annotates a pod's claims with its node, if external provisioners need that node to create their volumes. The pod
+/// is then bound in a later turn, after the volumes exist.
+pub(crate) fn select_node_for_claims(
+    state: &State,
+    pod: &ObjectKey,
+    spec: &PodSpec,
+    node: &str,
+) -> Option<Step> {
+    let mut step = Step::default();
+    for (key, claim) in claims(state, pod, spec) {
+        if !matches!(
+            state.external_provisioning(claim),
+            Some(Provisioning::NeedsNode(_))
+        ) {
+            continue;
+        }
+        let mut claim = claim.clone();
+        let meta = claim.metadata.get_or_insert_default();
+        meta.annotations
+            .insert(SELECTED_NODE_ANNOTATION.to_owned(), node.to_owned());
+        step.preconditions
+            .push(expect_version(&key, &meta.resource_version));
+        let object = Some(object::from(claim));
+        step.operations.push(Op::Put(Box::new(Put { object })));
+    }
+    (!step.operations.is_empty()).then_some(step)
 }
 
 /// Whether binding this pod changes where other pods with the same claims may run.

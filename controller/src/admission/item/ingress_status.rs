@@ -1,4 +1,4 @@
-//! Status writes for an Ingress of a third-party class, whose controller publishes the load balancer addresses there.
+//! Status writes for an Ingress of a third-party class, as they work until all controllers support [`super::status`].
 
 use model::kinds::ingress::check_addresses;
 use model::object;
@@ -23,7 +23,7 @@ impl Admission<'_> {
             self.refuse(item, "status", Reason::Forbidden, message);
             return None;
         }
-        let errors = check_addresses(new).into_iter();
+        let errors = check_addresses(new.status.as_ref().and_then(|status| status.load_balancer.as_ref())).into_iter();
         self.refusals.extend(errors.map(|error| invalid(item, error)));
         let status = IngressStatus {
             load_balancer: Some(

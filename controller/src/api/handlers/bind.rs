@@ -80,7 +80,8 @@ impl Service {
 
 fn check_annotations(live: &Object, annotated: &Object) -> Result<(), Status> {
     let mut errors = validate::new_errors(live, annotated);
-    errors.extend(validate::update(live, annotated));
+    let [old, new] = [live, annotated].map(|pod| &object::meta(pod).annotations);
+    errors.extend(model::status::annotation_errors(Kind::Pod, old, new));
     match errors.first() {
         None => Ok(()),
         Some(error) => Err(reject(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proto::state::v1::{Apply, CreatePods, NewPod, Undo};
 use proto::v1::object::Object as Any;
-use proto::v1::{NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent};
+use proto::v1::{Condition, NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent};
 use smol_str::SmolStr;
 
 use super::check::{check_applied_config, check_object, is_valid_name};
@@ -20,7 +20,7 @@ use crate::kinds::storage::has_claims;
 use crate::last_applied;
 use crate::rbac::aggregate::with_aggregated_rules;
 use crate::record::{CompactStatus, PodRecord, Record, Template};
-use crate::schema_level::{INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, required_agent_level};
+use crate::schema_level::{INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, OTHER_CONTROLLERS, required_agent_level};
 use crate::{MANAGERS_MAX, OPERATIONS_MAX, REVISION_ANNOTATION};
 use model::annotations::at_most_once;
 use model::{Kind, default, object};
@@ -475,6 +475,12 @@ impl ApplyContext {
         meta.deletion_grace_period_seconds = before.deletion_grace_period_seconds;
         keep_system_metadata(meta, before, key.kind, self.state.level());
         object::copy_status(&mut new, old);
+        // The data is immutable, but clients send a template back as raw JSON.
+        if let (Some(Any::ControllerRevision(new)), Some(Any::ControllerRevision(old))) = (&mut new.object, &old.object)
+            && self.state.level() >= OTHER_CONTROLLERS
+        {
+            new.data.clone_from(&old.data);
+        }
         crds::accept_names(&self.state, &mut new, &self.time);
         self.keep_binding(&mut new, old)?;
         set_taint_times(&mut new, old, self.time);
@@ -518,8 +524,17 @@ pub(super) fn check_no_new_finalizers(
 
 /// Returns the status of a new pod.
 pub(super) fn initial_status(spec: &PodSpec) -> CompactStatus {
+    // The reason and message are Kubernetes' (pkg/registry/core/pod/strategy.go, `applySchedulingGatedCondition`).
+    let gated = (!spec.scheduling_gates.is_empty()).then(|| Condition {
+        r#type: "PodScheduled".to_owned(),
+        status: "False".to_owned(),
+        reason: "SchedulingGated".to_owned(),
+        message: "Scheduling is blocked due to non-empty scheduling gates".to_owned(),
+        ..Condition::default()
+    });
     CompactStatus::new(&PodStatus {
         phase: "Pending".to_owned(),
+        conditions: gated.into_iter().collect(),
         qos_class: qos::compute_qos_class(spec).to_owned(),
         ..Default::default()
     })

@@ -1,22 +1,25 @@
-//! Applies status updates from agents and controllers.
+//! Applies status updates from agents and controllers. They preserve the parts of a status that clients have written.
 
 mod client_write;
+mod readiness_gates;
 
 use std::sync::Arc;
 
 use proto::state::v1::{NodeStatusUpdate, PodStatusUpdate, SetStatus, StatusBatch};
 use proto::v1::object::Object as Any;
-use proto::v1::{Condition, PodStatus};
+use proto::v1::{Condition, NodeStatus, Object, PodStatus};
 use proto::{Message, Timestamp};
 
 use super::{ApplyContext, Rejection, RejectionReason, job, node, reject};
 use crate::fields::conditions;
 use crate::fields::conditions::DISRUPTION_TARGET;
 use crate::key::ObjectKey;
-use crate::record::{CompactStatus, PodRecord, Record, is_finished};
+use crate::record::{CompactStatus, PodRecord, Record, is_finished, millis};
+use crate::schema_level::WRITABLE_STATUS;
 use crate::store::State;
 use crate::{LEADER_NODE_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX};
 use model::kinds::job::GIVEN_UP;
+use model::status::conditions::{foreign, is_built_in};
 use model::{Kind, object};
 
 /// The valid pod phases.
@@ -78,7 +81,43 @@ impl State {
         });
         let others = conditions::replace_all(&old.conditions, &new.conditions, time);
         new.conditions = kept.into_iter().chain(others).collect();
+        self.keep_foreign_conditions(Kind::Pod, &mut new.conditions, &old.conditions);
+        readiness_gates::apply(pod, &mut new, &old.conditions, time);
         Some((key, pod, Report::Status(Box::new(new))))
+    }
+
+    /// Appends the stored conditions of other controllers that an agent's report lacks.
+    fn keep_foreign_conditions(&self, kind: Kind, new: &mut Vec<Condition>, old: &[Condition]) {
+        if self.level() < WRITABLE_STATUS {
+            return;
+        }
+        for condition in foreign(kind, old) {
+            if conditions::get(new, &condition.r#type).is_none() {
+                new.push(condition.clone());
+            }
+        }
+    }
+
+    /// Restores the parts of a status that a reconciler does not own. A client may have changed them after the reconciler read them.
+    fn keep_client_writes(&self, new: &mut Object, old: &Object, time: &Timestamp) {
+        let kind = object::kind(old);
+        if let Some(conditions) = object::conditions_mut(new) {
+            conditions.retain(|condition| is_built_in(kind, &condition.r#type) != Some(false));
+            conditions.extend(foreign(kind, object::conditions(old)).cloned());
+        }
+        match (&mut new.object, &old.object) {
+            (Some(Any::PodDisruptionBudget(new)), Some(Any::PodDisruptionBudget(old))) => {
+                let pending = self.pending_disruptions(old, millis(Some(time)));
+                new.status.get_or_insert_default().disrupted_pods = pending;
+            }
+            (Some(Any::Service(new)), Some(Any::Service(old))) => {
+                if let (Some(new), Some(old)) = (&mut new.status, &old.status) {
+                    new.endpoint_slice_deletions = old.endpoint_slice_deletions;
+                    new.endpoints_deletions = old.endpoints_deletions;
+                }
+            }
+            _ => {}
+        }
     }
 }
 
@@ -152,6 +191,9 @@ impl ApplyContext {
             &self.time,
         ));
         new.conditions = merged;
+        self.state
+            .keep_foreign_conditions(Kind::Node, &mut new.conditions, &old.conditions);
+        keep_patched_resources(&mut new, &old);
         if let Some(info) = &new.node_info {
             let labels = &mut node.metadata.get_or_insert_default().labels;
             node::set_well_known_labels(labels, &update.name, info, self.state.level());
@@ -201,6 +243,10 @@ impl ApplyContext {
                     status.reason = given.reason;
                     status.message = given.message;
                 }
+                // A pod without a node never ran, so it can fail without an agent's report.
+                if given.phase == "Failed" && !pod.is_bound() && self.state.level() >= WRITABLE_STATUS {
+                    status.phase = given.phase;
+                }
                 self.set_pod_status(key, &pod, &status);
                 return Ok(());
             }
@@ -223,9 +269,25 @@ impl ApplyContext {
                 false => conditions::replace_all(before, conditions, &time),
             };
         }
+        if !one_by_one && self.state.level() >= WRITABLE_STATUS {
+            self.state.keep_client_writes(&mut new, &old, &time);
+        }
         if !object::status_equal(&new, &old) {
             self.store(key, new);
         }
         Ok(())
+    }
+}
+
+/// Adds the extended resources that clients have patched into a node's status to an agent's report. If the agent reports a resource of
+/// the same name, its value wins.
+fn keep_patched_resources(new: &mut NodeStatus, old: &NodeStatus) {
+    new.patched_resources.clear();
+    for name in &old.patched_resources {
+        if let (Some(amount), false) = (old.capacity.get(name), new.capacity.contains_key(name)) {
+            new.capacity.insert(name.clone(), amount.clone());
+            new.allocatable.insert(name.clone(), amount.clone());
+            new.patched_resources.push(name.clone());
+        }
     }
 }

@@ -140,7 +140,20 @@ impl ApplyContext {
             (Some(volume), _) => (*volume).clone(),
             (None, Some(class)) if !node.is_empty() && offer.orphan.is_none_or(|data| data.node == node) => {
                 let existing = offer.orphan.map(|data| data.uid);
+                if existing.is_none()
+                    && self
+                        .state
+                        .allowed_nodes(class)
+                        .is_some_and(|nodes| !nodes.contains(node))
+                {
+                    return Err(format!(
+                        "the allowedTopologies of its StorageClass exclude {node}"
+                    ));
+                }
                 new_volume(&claim, class, node, existing, self.state.revision, self.time)
+            }
+            (None, _) if offer.external_class.is_some() => {
+                return Err("its external provisioner must create its volume first".to_owned());
             }
             (None, _) => {
                 let nodes = offer.nodes(&self.state).unwrap_or_default();

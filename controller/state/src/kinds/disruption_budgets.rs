@@ -10,17 +10,20 @@ use imbl::OrdMap;
 use model::kinds::pod_disruption_budget::format_int_or_percent;
 use model::selector::Labels;
 use model::{Kind, object};
+use proto::Timestamp;
 use proto::state::v1::Key;
 use proto::v1::int_or_string::Value;
 use proto::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec};
 
 use crate::fields::int_or_percent::resolve_count;
 use crate::key::ObjectKey;
-use crate::record::{PodRecord, Record, controller_ref};
+use crate::record::{PodRecord, Record, controller_ref, millis};
 use crate::store::State;
 
 /// The policy that always allows evicting unready pods.
 const ALWAYS_ALLOW: &str = "AlwaysAllow";
+/// How long a pod in `status.disruptedPods` counts as unhealthy (Kubernetes, pkg/controller/disruption, `DeletionTimeout`).
+pub const DISRUPTION_TIMEOUT_MS: i64 = 120_000;
 
 /// The pod counts of all budgets. A clone shares all data with the original.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -223,12 +226,38 @@ impl State {
             },
             (None, None) => (there, there), // validation rejects this
         };
+        let announced = budget
+            .status
+            .iter()
+            .flat_map(|status| status.disrupted_pods.keys());
+        let announced = announced
+            .filter_map(|name| self.disrupted_pod(budget, name))
+            .filter(|(key, pod)| pod.status.ready && sums.selector.matches(&pod.labels(key)));
         BudgetStatus {
-            healthy: sums.healthy,
+            healthy: sums
+                .healthy
+                .saturating_sub(i32::try_from(announced.count()).unwrap_or(i32::MAX)),
             desired: desired.max(0),
             expected,
             replicas,
         }
+    }
+
+    /// Returns the entries of `status.disruptedPods` whose pods are still expected to be deleted. `now`: milliseconds since 1970.
+    pub fn pending_disruptions(&self, budget: &PodDisruptionBudget, now: i64) -> BTreeMap<String, Timestamp> {
+        let all = budget.status.iter().flat_map(|status| &status.disrupted_pods);
+        let pending = all.filter(|(name, time)| {
+            let is_recent = millis(Some(*time)).abs_diff(now) < DISRUPTION_TIMEOUT_MS.unsigned_abs();
+            is_recent && self.disrupted_pod(budget, name).is_some()
+        });
+        pending.map(|(name, time)| (name.clone(), *time)).collect()
+    }
+
+    /// Returns the active pod of this name in a budget's namespace.
+    fn disrupted_pod(&self, budget: &PodDisruptionBudget, name: &str) -> Option<(ObjectKey, &PodRecord)> {
+        let key = ObjectKey::new(Kind::Pod, &budget.metadata.as_ref()?.namespace, name);
+        let pod = self.records.get(&key)?.pod()?.as_ref();
+        pod.is_active().then_some((key, pod))
     }
 
     /// Returns the desired replicas of these controllers. A controller without replicas counts with its current pods.

@@ -4,7 +4,7 @@ mod hosts;
 
 use model::kinds::ingress::{CLASS_ANNOTATION, PORTS, class_name, support};
 use model::kinds::ingress_class::{CONTROLLER, EMULATED_CLASSES, is_default, is_served};
-use model::kinds::service::LOAD_BALANCER;
+use model::kinds::service::uses_built_in_balancer;
 use model::validate::FieldError;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
@@ -125,7 +125,7 @@ impl State {
 fn uses_ingress_ports(service: &Service) -> bool {
     let Some(spec) = &service.spec else { return false };
     let is_one = |port: i32| PORTS.iter().any(|own| i32::from(*own) == port);
-    spec.r#type == LOAD_BALANCER
+    uses_built_in_balancer(spec)
         && spec
             .ports
             .iter()

@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 use model::kinds::service::{
-    EXTERNAL_NAME, HEADLESS, LOAD_BALANCER, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports,
+    EXTERNAL_NAME, HEADLESS, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports, uses_built_in_balancer,
 };
 use model::{Kind, object};
 use proto::state::v1::ClusterSettings;
@@ -342,7 +342,7 @@ fn port_allocations(spec: &ServiceSpec, index: usize, port: &ServicePort) -> Vec
         let claim = Allocation::NodePort(number(port.node_port), port.protocol.clone());
         all.push((path("nodePort"), claim));
     }
-    if spec.r#type == LOAD_BALANCER {
+    if uses_built_in_balancer(spec) {
         all.push((
             path("port"),
             Allocation::NodePort(number(port.port), port.protocol.clone()),
@@ -461,7 +461,7 @@ impl State {
 /// Whether a Service is a LoadBalancer with `externalTrafficPolicy: Local`.
 pub fn is_local_balancer(service: &Service) -> bool {
     let spec = service.spec.as_ref();
-    spec.is_some_and(|spec| spec.r#type == LOAD_BALANCER && spec.external_traffic_policy == LOCAL)
+    spec.is_some_and(|spec| uses_built_in_balancer(spec) && spec.external_traffic_policy == LOCAL)
 }
 
 #[cfg(test)]

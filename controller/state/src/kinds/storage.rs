@@ -5,6 +5,7 @@
 //! The object itself is the request, so there is no separate list that could be incomplete.
 
 pub mod binding_options;
+pub mod external;
 pub mod reattach;
 
 use std::collections::BTreeSet;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
 use model::kinds::endpoint_slice;
-use model::kinds::service::{CLIENT_IP, HEADLESS, LOAD_BALANCER, LOCAL, SAME_NODE, pod_port};
+use model::kinds::service::{CLIENT_IP, HEADLESS, LOCAL, SAME_NODE, pod_port, uses_built_in_balancer};
 use model::{Kind, object};
 use proto::node::v1::{Endpoint, ServiceView, ServiceViewPort};
 use proto::v1::{Pod, PodSpec, Service, ServicePort, ServiceSpec};
@@ -316,7 +316,7 @@ fn service_view<'a>(
         external_i_ps: spec.external_i_ps.clone(),
         external_local,
         internal_local,
-        at_nodes: spec.r#type == LOAD_BALANCER,
+        at_nodes: uses_built_in_balancer(spec),
         source_ranges: spec.load_balancer_source_ranges.clone(),
         prefers_node: spec.traffic_distribution == SAME_NODE,
         prefers_zone: !spec.traffic_distribution.is_empty(),

@@ -101,6 +101,23 @@ impl SliceGenerator<'_> {
         )
     }
 
+    /// Returns the Service of a generated object with the status that deletes and recreates the Service's objects of that kind.
+    pub fn service_after_deletion(&self, generated: &Object) -> Option<Object> {
+        let key = ObjectKey::new(
+            Kind::Service,
+            &object::meta(generated).namespace,
+            service_name(generated),
+        );
+        let mut service = self.state.records.get(&key).and_then(as_service)?.clone();
+        let status = service.status.get_or_insert_default();
+        let deletions = match object::try_kind(generated)? {
+            Kind::Endpoints => &mut status.endpoints_deletions,
+            _ => &mut status.endpoint_slice_deletions,
+        };
+        *deletions = deletions.wrapping_add(1);
+        Some(object::from(service))
+    }
+
     fn generate_for_key(&self, kind: Kind, key: &ObjectKey) -> Vec<Object> {
         let stored = self.state.records.get(key).and_then(as_service);
         let spec = stored.and_then(|service| service.spec.as_ref());
@@ -117,6 +134,7 @@ impl SliceGenerator<'_> {
         let Some(Service {
             metadata: Some(meta),
             spec: Some(spec),
+            status,
             ..
         }) = stored.or(own.as_ref())
         else {
@@ -140,12 +158,24 @@ impl SliceGenerator<'_> {
             resource_version: self.state.revision().to_string(),
             ..ObjectMeta::default()
         };
-        if kind == Kind::Endpoints {
-            return vec![build_endpoints(key, meta, groups)];
+        let (mut objects, deletions) = if kind == Kind::Endpoints {
+            let deletions = status.as_ref().map_or(0, |status| status.endpoints_deletions);
+            (vec![build_endpoints(key, meta, groups)], deletions)
+        } else {
+            let parts = groups.into_iter().flat_map(split_group).enumerate();
+            let slices = parts.map(|(index, group)| build_slice(key, meta.clone(), spec, by, index, group));
+            let deletions = status
+                .as_ref()
+                .map_or(0, |status| status.endpoint_slice_deletions);
+            (slices.collect(), deletions)
+        };
+        // A deleted object is recreated at once. Clients recognize the deletion by the new uid.
+        if deletions > 0 {
+            for meta in objects.iter_mut().map(object::meta_mut) {
+                meta.uid = identity::uid(&[&meta.uid, &deletions.to_string()]);
+            }
         }
-        let parts = groups.into_iter().flat_map(split_group).enumerate();
-        let slices = parts.map(|(index, group)| build_slice(key, meta.clone(), spec, by, index, group));
-        slices.collect()
+        objects
     }
 
     fn api_group(&self, spec: &ServiceSpec) -> EndpointGroup {
@@ -174,7 +204,7 @@ impl SliceGenerator<'_> {
         written.into_iter().flat_map(endpoint_groups).collect()
     }
 
-    /// Groups the pods of a Service by their port numbers. Without pods, there is one empty group.
+    /// Groups the pods of a Service by their port numbers. Without pods, there is one group without ports, as in Kubernetes.
     fn pod_groups(
         &self,
         key: &ObjectKey,
@@ -198,7 +228,7 @@ impl SliceGenerator<'_> {
             }
         }
         if groups.is_empty() {
-            groups.insert(numbers(&none), Vec::new());
+            groups.insert(Vec::new(), Vec::new());
         }
         let groups = groups.into_iter().map(|(numbers, endpoints)| EndpointGroup {
             ports: ports(spec, &numbers),

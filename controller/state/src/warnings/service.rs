@@ -1,6 +1,6 @@
 //! Warnings for Services whose `loadBalancerIP` is not the address of a node.
 
-use model::kinds::service::LOAD_BALANCER;
+use model::kinds::service::uses_built_in_balancer;
 use model::object;
 use proto::v1::{Object, Service};
 
@@ -11,7 +11,7 @@ use crate::store::State;
 pub(super) fn warning(state: &State, applied: &Object) -> Option<FieldWarning> {
     let spec = object::of::<Service>(applied)?.spec.as_ref()?;
     let requested = spec.load_balancer_ip.as_str();
-    let is_one = spec.r#type == LOAD_BALANCER && !requested.is_empty();
+    let is_one = uses_built_in_balancer(spec) && !requested.is_empty();
     if !is_one
         || state
             .nodes()

@@ -135,14 +135,16 @@ pub(super) fn validate_ports(errors: &mut Errors, path: &str, ports: &[EndpointP
 }
 
 fn validate_endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint) {
-    let [text] = endpoint.addresses.as_slice() else {
-        let message = format!(
-            "are {}, and an endpoint has one: write each as an endpoint of its own",
-            endpoint.addresses.len()
-        );
+    // The limit is Kubernetes' (pkg/apis/discovery/validation, `maxAddresses`).
+    const ADDRESSES_MAX: usize = 100;
+    let count = endpoint.addresses.len();
+    if !(1..=ADDRESSES_MAX).contains(&count) {
+        let message = format!("must have from 1 to {ADDRESSES_MAX} addresses, has {count}");
         return errors.add(format!("{path}.addresses"), message);
-    };
-    validate_address(errors, format!("{path}.addresses[0]"), text);
+    }
+    for (index, text) in endpoint.addresses.iter().enumerate() {
+        validate_address(errors, format!("{path}.addresses[{index}]"), text);
+    }
     validate_hostname(errors, path, &endpoint.hostname);
 }
 

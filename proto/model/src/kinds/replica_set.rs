@@ -1,4 +1,4 @@
-//! ReplicaSet: one revision of a Deployment. The cluster creates it.
+//! ReplicaSet: a number of identical pods. A Deployment creates one for each revision.
 
 use proto::v1::{Condition, ReplicaSet, ReplicaSetStatus};
 
@@ -18,10 +18,8 @@ impl KindRules for ReplicaSet {
         categories: &["all"],
         scope: Scope::Namespaced,
         validate_name: name::validate_dns1123_subdomain,
-        created_by: CreatedBy::Cluster {
-            instead: Some("Deployment"),
-        },
-        pruned: false,
+        created_by: CreatedBy::Users,
+        pruned: true,
         read_by: BuiltinRole::View,
         written_by: BuiltinRole::Edit,
         stored: true,
@@ -58,9 +56,19 @@ impl KindRules for ReplicaSet {
         }
     }
 
-    /// The owning Deployment reports the rollout's progress.
     fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
+        let status = self.status.clone().unwrap_or_default();
+        let wanted = self.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
+        let meta = self.metadata.as_ref();
+        let (name, generation) = meta.map_or(("", 0), |meta| (meta.name.as_str(), meta.generation));
+        let is_observed = status.observed_generation >= generation;
+        match is_observed && status.replicas == wanted && status.available_replicas >= wanted {
+            true => Progress::Reached,
+            false => Progress::Waiting(format!(
+                "replicaset/{name}: {} of {wanted} replicas are available",
+                status.available_replicas
+            )),
+        }
     }
 
     fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {

@@ -67,6 +67,11 @@ pub fn has_node_ports(spec: &ServiceSpec) -> bool {
     }
 }
 
+/// Whether the nodes serve the Service's own ports at their addresses.
+pub fn uses_built_in_balancer(spec: &ServiceSpec) -> bool {
+    spec.r#type == LOAD_BALANCER && spec.load_balancer_class.is_empty()
+}
+
 /// Whether the Service occupies ports on the nodes.
 pub fn uses_node_ports_or_addresses(spec: &ServiceSpec) -> bool {
     matches!(spec.r#type.as_str(), NODE_PORT | LOAD_BALANCER)
@@ -161,9 +166,16 @@ impl KindRules for Service {
             );
             errors.add("spec.clusterIP", message);
         }
+        let stays_balancer = spec.r#type == LOAD_BALANCER && before.r#type == LOAD_BALANCER;
+        if stays_balancer && spec.load_balancer_class != before.load_balancer_class {
+            errors.add(
+                "spec.loadBalancerClass",
+                "may not change once set: create another Service",
+            );
+        }
     }
 
-    /// Nodes serve every Service, including a LoadBalancer, as soon as they receive it, so there is nothing to wait for.
+    /// Nodes serve a Service as soon as they receive it. `ctl why` reports a Service that waits for another load balancer.
     fn progress(&self, _: i64) -> Progress {
         Progress::Reached
     }
@@ -226,6 +238,9 @@ pub fn carry_over_allocations(service: &mut Service, before: &Service) {
     if spec.r#type != LOAD_BALANCER && spec.load_balancer_source_ranges == before.load_balancer_source_ranges
     {
         spec.load_balancer_source_ranges.clear();
+    }
+    if spec.r#type != LOAD_BALANCER && spec.load_balancer_class == before.load_balancer_class {
+        spec.load_balancer_class.clear();
     }
     if has_node_ports(spec) {
         keep_node_ports(&mut spec.ports, &before.ports);
@@ -449,6 +464,13 @@ fn validate_traffic_settings(errors: &mut Errors, spec: &ServiceSpec) {
             "spec.allocateLoadBalancerNodePorts",
             "is for type: LoadBalancer only",
         );
+    }
+    let (path, class) = ("spec.loadBalancerClass", &spec.load_balancer_class);
+    if !class.is_empty() {
+        match spec.r#type == LOAD_BALANCER {
+            true => errors.check(path, name::validate_label_key(class)),
+            false => errors.add(path, "is for type: LoadBalancer only"),
+        }
     }
     validate_source_ranges(errors, spec);
 }

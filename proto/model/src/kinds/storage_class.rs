@@ -1,12 +1,14 @@
 //! StorageClass: parameters for provisioning volumes (Kubernetes, pkg/apis/storage/validation).
 
+use std::collections::BTreeMap;
+
 use proto::v1::{ObjectMeta, StorageClass};
 
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell,
 };
-use crate::validate::Errors;
+use crate::validate::{Errors, limits};
 use crate::{default, name};
 
 /// The annotation that marks the default class, which applies to claims that name no class.
@@ -31,6 +33,11 @@ const WAIT_FOR_FIRST_CONSUMER: &str = "WaitForFirstConsumer";
 /// distributions provide them.
 const BUILTIN_NAMES: [&str; 3] = ["local", "local-path", "standard"];
 
+/// Maximum number of parameters, as in Kubernetes (`maxProvisionerParameterLen`).
+const PARAMETERS_MAX: usize = 512;
+/// Maximum number of label values in `allowedTopologies`. Scheduling compares each node with all of them.
+const TOPOLOGY_VALUES_MAX: usize = 1024;
+
 impl KindRules for StorageClass {
     const INFO: KindInfo = KindInfo {
         api_version: "storage.k8s.io/v1",
@@ -54,12 +61,26 @@ impl KindRules for StorageClass {
     }
 
     fn validate(&self, errors: &mut Errors) {
-        if !self.provisioner.is_empty() && self.provisioner != NO_PROVISIONER && !provisions_volumes(self) {
-            let message = format!(
-                "unknown provisioner {}: use {} for directories on node disks",
-                self.provisioner, LOCAL_PROVISIONERS[0]
+        validate_topologies(errors, self);
+        if is_external(self) {
+            errors.check(
+                "provisioner",
+                name::validate_label_key(&self.provisioner.to_ascii_lowercase()),
             );
-            errors.add("provisioner", message);
+            limits::report_excess(
+                errors,
+                "parameters",
+                self.parameters.len(),
+                PARAMETERS_MAX,
+                "parameters",
+            );
+            return;
+        }
+        if !self.mount_options.is_empty() && provisions_volumes(self) {
+            errors.add(
+                "mountOptions",
+                "has no effect on directories of a node: remove it",
+            );
         }
         let ignores_parameters = WITHOUT_PARAMETERS.contains(&self.provisioner.as_str());
         for (name, value) in self
@@ -99,7 +120,11 @@ impl KindRules for StorageClass {
                 errors.add(field, message);
             }
         }
-        if is_image_backed(self) != is_image_backed(before) {
+        let has_changed = match is_external(self) {
+            true => self.parameters != before.parameters,
+            false => is_image_backed(self) != is_image_backed(before),
+        };
+        if has_changed {
             errors.add("parameters", message);
         }
     }
@@ -128,13 +153,61 @@ impl KindRules for StorageClass {
     }
 }
 
+fn validate_topologies(errors: &mut Errors, class: &StorageClass) {
+    let requirements = class
+        .allowed_topologies
+        .iter()
+        .flat_map(|term| &term.match_label_expressions);
+    let count = requirements
+        .map(|requirement| requirement.values.len().max(1))
+        .sum::<usize>();
+    let count = count.max(class.allowed_topologies.len());
+    if limits::report_excess(errors, "allowedTopologies", count, TOPOLOGY_VALUES_MAX, "values") {
+        return;
+    }
+    for (term, requirements) in class.allowed_topologies.iter().enumerate() {
+        for (index, requirement) in requirements.match_label_expressions.iter().enumerate() {
+            let path = format!("allowedTopologies[{term}].matchLabelExpressions[{index}].key");
+            errors.check(path, name::validate_label_key(&requirement.key));
+        }
+    }
+}
+
+/// Whether `allowedTopologies` allows a node with these labels. A term without requirements matches no node.
+pub fn allows_node(class: &StorageClass, labels: &BTreeMap<String, String>) -> bool {
+    let mut terms = class
+        .allowed_topologies
+        .iter()
+        .map(|term| &term.match_label_expressions);
+    class.allowed_topologies.is_empty()
+        || terms.any(|requirements| {
+            let mut all = requirements.iter();
+            !requirements.is_empty()
+                && all.all(|it| labels.get(&it.key).is_some_and(|value| it.values.contains(value)))
+        })
+}
+
+/// Whether a program outside Bulkhead provisions the class's volumes.
+pub fn is_external(class: &StorageClass) -> bool {
+    !class.provisioner.is_empty() && class.provisioner != NO_PROVISIONER && !provisions_volumes(class)
+}
+
+/// Whether the provisioner's name or parameters identify a CSI driver, such as `ebs.csi.aws.com`.
+pub fn is_csi(class: &StorageClass) -> bool {
+    class.provisioner.split(['.', '-', '/']).any(|word| word == "csi")
+        || class
+            .parameters
+            .keys()
+            .any(|name| name.starts_with("csi.storage.k8s.io/"))
+}
+
 /// Whether this is a default class.
 pub fn is_default(class: &StorageClass) -> bool {
     let meta = class.metadata.as_ref();
     meta.is_some_and(|meta| meta.annotations.get(DEFAULT).is_some_and(|value| value == "true"))
 }
 
-/// Whether the class provisions volumes dynamically.
+/// Whether the built-in provisioner creates the class's volumes.
 pub fn provisions_volumes(class: &StorageClass) -> bool {
     LOCAL_PROVISIONERS.contains(&class.provisioner.as_str())
 }

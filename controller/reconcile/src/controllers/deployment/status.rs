@@ -1,6 +1,7 @@
 //! A Deployment's status: counts, and the conditions Available and Progressing with Kubernetes' reasons.
 
-use model::object;
+use model::status::conditions::foreign;
+use model::{Kind, object};
 use proto::v1::{Condition, Deployment, DeploymentStatus, ObjectMeta};
 use state::REVISION_ANNOTATION;
 use state::fields::conditions;
@@ -76,6 +77,9 @@ impl DeploymentSync<'_> {
             let timed = conditions::replace_all(&before.conditions, failed, &timestamp(self.view.now));
             status.conditions.extend(timed);
         }
+        status
+            .conditions
+            .extend(foreign(Kind::Deployment, &before.conditions).cloned());
         if status == before {
             return;
         }

@@ -1,16 +1,18 @@
 //! Applies a client's write to the `status` subresource. Admission has already restricted it to the fields that clients may change, and a
 //! resourceVersion precondition guarantees that admission saw the stored object.
 
-use model::object;
+use model::{Kind, object};
 use proto::state::v1::Put;
 use proto::v1::{Object, ObjectMeta, Pod};
 
-use crate::STATUS_BYTES_MAX;
+use super::readiness_gates;
+use crate::apply::check::check_object;
 use crate::apply::put::{check_no_new_finalizers, shared_template};
 use crate::apply::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::key::ObjectKey;
 use crate::kinds::{job, pod_ordinal};
 use crate::record::{CompactStatus, PodRecord, Record};
+use crate::{OBJECT_BYTES_MAX, STATUS_BYTES_MAX};
 
 impl ApplyContext {
     /// Replaces the status and the writable metadata of an object in one revision. The spec is unchanged.
@@ -23,8 +25,22 @@ impl ApplyContext {
             return reject(RejectionReason::Invalid, format!("{key} has no status"));
         }
         let bytes = object::status_bytes(given);
-        if bytes > STATUS_BYTES_MAX {
-            let message = format!("the status of {key} has {bytes} bytes; the limit is {STATUS_BYTES_MAX}");
+        let limit = match key.kind.is_custom() {
+            true => OBJECT_BYTES_MAX,
+            false => STATUS_BYTES_MAX,
+        };
+        if bytes > limit {
+            let message = format!("the status of {key} has {bytes} bytes; the limit is {limit}");
+            return reject(RejectionReason::Invalid, message);
+        }
+        let mut without_status = given.clone();
+        object::clear_status(&mut without_status);
+        check_object(&key, &without_status)?;
+        // The quota check at the end of a transaction compares the usage with `status.used`. So no earlier operation may be pending, and
+        // the true usage is restored before any later one.
+        let is_quota = key.kind == Kind::ResourceQuota;
+        if is_quota && !self.changes.is_empty() {
+            let message = format!("the status of {key} must be written in a request of its own");
             return reject(RejectionReason::Invalid, message);
         }
         let meta = object::meta(given);
@@ -42,6 +58,9 @@ impl ApplyContext {
         }
         self.erase_if_finalized(&key, record.finalizers());
         self.add_to_reply(&key);
+        if is_quota {
+            self.update_quota_status();
+        }
         Ok(())
     }
 
@@ -75,7 +94,8 @@ impl ApplyContext {
             job::strip_index_metadata(&mut meta);
         }
         let content = shared_template(meta, old.template.spec().cloned());
-        let status = given.status.clone().unwrap_or_default();
+        let mut status = given.status.clone().unwrap_or_default();
+        readiness_gates::apply(old, &mut status, &old.status.decoded().conditions, &self.time);
         let mut new = old.clone();
         new.status = CompactStatus::new(&status);
         if old.is_active() && new.status.finished {

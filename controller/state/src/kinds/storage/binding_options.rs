@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use model::kinds::persistent_volume_claim::{STORAGE, requested_bytes};
-use model::kinds::storage_class::{is_default, is_immediate, provisions_volumes};
+use model::kinds::storage_class::{is_default, is_external, is_immediate, provisions_volumes};
 use model::selector::Labels;
 use model::{Kind, quantity};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
 
+use super::external::{self, Provisioning};
 use super::is_bound;
 use super::reattach::OrphanedVolume;
 use crate::key::ObjectKey;
@@ -25,6 +26,8 @@ pub struct BindingOptions<'a> {
     pub is_bound: bool,
     /// The class that provisions a volume if no existing one can be used.
     pub class: Option<&'a StorageClass>,
+    /// The class whose external provisioner creates a volume after the scheduler has selected a node. There are no candidates then.
+    pub external_class: Option<&'a StorageClass>,
     /// Existing data of the claim. The class creates the PersistentVolume for this data instead of provisioning an empty one.
     pub orphan: Option<OrphanedVolume<'a>>,
     /// The claim is bound without waiting for a pod.
@@ -37,10 +40,10 @@ impl BindingOptions<'_> {
         if let Some(orphan) = self.orphan {
             return Some([orphan.node.to_owned()].into());
         }
-        if self.class.is_some() {
-            return None;
-        }
-        let mut all = BTreeSet::new();
+        let mut all = match self.class.or(self.external_class) {
+            Some(class) => state.allowed_nodes(class)?,
+            None => BTreeSet::new(),
+        };
         for volume in &self.candidates {
             all.extend(state.volume_nodes(volume)?);
         }
@@ -55,6 +58,7 @@ impl State {
             candidates: vec![volume],
             is_bound,
             class: None,
+            external_class: None,
             orphan: None,
             is_immediate: true,
         };
@@ -66,18 +70,34 @@ impl State {
         if !spec.volume_name.is_empty() {
             return Ok(of(self.requested_volume(claim, &spec.volume_name)?, false));
         }
-        let class_name = match spec.storage_class_name.as_deref() {
-            Some(name) => name,
-            None => self
-                .default_storage_class()
-                .ok_or_else(|| "it names no storageClassName, and no class is the default".to_owned())?,
-        };
+        let class_name = self
+            .class_name(spec)
+            .ok_or_else(|| "it names no storageClassName, and no class is the default".to_owned())?;
         let class = self.storage_class(class_name);
         let mut there = self.matching_volumes(claim, spec, class_name);
         // A provisioned volume has no labels, so it cannot match a selector.
         let makes = class.filter(|class| provisions_volumes(class) && spec.selector.is_none());
-        if there.is_empty() && makes.is_none() {
-            return Err(self.no_volume_reason(class_name, class));
+        let external = class.filter(|class| is_external(class));
+        let external_class = match external
+            .filter(|_| there.is_empty())
+            .map(|class| self.provisioning_step(claim, class))
+        {
+            Some(Provisioning::NeedsVolume(class)) => return Err(external::waiting_reason(class)),
+            Some(Provisioning::NeedsNode(class)) => Some(class),
+            None => None,
+        };
+        if there.is_empty() {
+            let Some(provisioning) = makes.or(external_class) else {
+                return Err(self.no_volume_reason(class_name, class));
+            };
+            if self
+                .allowed_nodes(provisioning)
+                .is_some_and(|nodes| nodes.is_empty())
+            {
+                return Err(format!(
+                    "no node matches the allowedTopologies of the StorageClass {class_name}"
+                ));
+            }
         }
         // A PersistentVolume whose claimRef names the claim is an administrator's choice, and takes precedence.
         let is_reserved = there.first().is_some_and(|volume| {
@@ -95,9 +115,25 @@ impl State {
             candidates: there,
             is_bound: false,
             class: makes,
+            external_class,
             orphan,
-            is_immediate: class.is_none_or(is_immediate),
+            // An external provisioner has created the reserved volume for the node of a waiting pod.
+            is_immediate: class.is_none_or(is_immediate) || (is_reserved && external.is_some()),
         })
+    }
+
+    /// Returns the next step if a claim needs a volume from an external provisioner.
+    pub fn external_provisioning(&self, claim: &PersistentVolumeClaim) -> Option<Provisioning<'_>> {
+        let spec = claim.spec.as_ref().filter(|spec| spec.volume_name.is_empty())?;
+        let name = self.class_name(spec)?;
+        let class = self.storage_class(name).filter(|class| is_external(class))?;
+        let has_volume = !self.matching_volumes(claim, spec, name).is_empty();
+        (!has_volume).then(|| self.provisioning_step(claim, class))
+    }
+
+    fn class_name<'a>(&'a self, spec: &'a PersistentVolumeClaimSpec) -> Option<&'a str> {
+        let named = spec.storage_class_name.as_deref();
+        named.or_else(|| self.default_storage_class())
     }
 
     /// Whether claims of a class may be expanded. A deleted class allows it.

@@ -1,0 +1,79 @@
+//! The protected fields of a pod's status.
+//!
+//! A finished phase releases the pod's resources and lets an at-most-once pod be replaced. Services, DNS and the tunnel route to the
+//! pod's address if it is ready, and the containers' resources complete a resize. Only the pod's node can know these facts.
+
+use proto::v1::{ContainerStatus, Pod, PodStatus};
+
+use super::{keep, refuse_change};
+use crate::pod_spec::scheduler::external_scheduler;
+use crate::rules::has_condition;
+use crate::validate::Errors;
+
+const REPORTED_BY_NODE: &str = "the pod's node reports it";
+
+pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
+    let old = &live.status.clone().unwrap_or_default();
+    let spec = live.spec.as_ref();
+    let is_bound = spec.is_some_and(|spec| !spec.node_name.is_empty());
+    // A queueing system may fail a pod that never reached a node.
+    if is_bound || new.phase != "Failed" {
+        let hint = "the pod's node reports it; delete or evict the pod to stop it";
+        keep(errors, "status.phase", &mut new.phase, &old.phase, hint);
+    }
+    keep(errors, "status.podIP", &mut new.pod_ip, &old.pod_ip, REPORTED_BY_NODE);
+    keep(errors, "status.podIPs", &mut new.pod_i_ps, &old.pod_i_ps, REPORTED_BY_NODE);
+    keep(errors, "status.hostIP", &mut new.host_ip, &old.host_ip, REPORTED_BY_NODE);
+    keep(errors, "status.hostIPs", &mut new.host_i_ps, &old.host_i_ps, REPORTED_BY_NODE);
+    keep(errors, "status.qosClass", &mut new.qos_class, &old.qos_class, "it follows from the spec");
+    let generation = &mut new.observed_generation;
+    keep(errors, "status.observedGeneration", generation, &old.observed_generation, REPORTED_BY_NODE);
+    // The built-in scheduler reserves capacity on the nominated node.
+    if is_bound || spec.and_then(external_scheduler).is_none() {
+        let node = &mut new.nominated_node_name;
+        keep(errors, "status.nominatedNodeName", node, &old.nominated_node_name, "the scheduler sets it");
+    }
+    for (path, new, old) in [
+        ("status.initContainerStatuses", &mut new.init_container_statuses, &old.init_container_statuses),
+        ("status.containerStatuses", &mut new.container_statuses, &old.container_statuses),
+        (
+            "status.ephemeralContainerStatuses",
+            &mut new.ephemeral_container_statuses,
+            &old.ephemeral_container_statuses,
+        ),
+    ] {
+        if !new.is_empty() && !new.iter().map(summary).eq(old.iter().map(summary)) {
+            refuse_change(errors, path, REPORTED_BY_NODE);
+        }
+        new.clone_from(old);
+    }
+    if new.start_time.map(|time| time.seconds) == old.start_time.map(|time| time.seconds) {
+        new.start_time = old.start_time;
+    }
+    let changes = |name| {
+        let [was, is] = [&old.conditions, &new.conditions].map(|list| has_condition(list, name, "True"));
+        (was != is).then_some(is)
+    };
+    for name in ["Ready", "ContainersReady"] {
+        if changes(name) == Some(true) {
+            let hint = format!("only the pod's node and its readinessGates set {name} to True");
+            refuse_change(errors, "status.conditions", &hint);
+        }
+    }
+    if changes("PodScheduled").is_some() {
+        refuse_change(errors, "status.conditions", "PodScheduled is True exactly if the pod is bound to a node");
+    }
+}
+
+/// The fields of a container's status that every client sends back unchanged.
+fn summary(status: &ContainerStatus) -> (&str, bool, i32, [bool; 3], Option<i32>) {
+    let state = status.state.as_ref();
+    let terminated = state.and_then(|state| state.terminated.as_ref());
+    let states = [
+        state.is_some_and(|state| state.waiting.is_some()),
+        state.is_some_and(|state| state.running.is_some()),
+        terminated.is_some(),
+    ];
+    let exit_code = terminated.map(|terminated| terminated.exit_code);
+    (&status.name, status.ready, status.restart_count, states, exit_code)
+}
