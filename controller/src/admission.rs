@@ -12,6 +12,7 @@ pub(crate) mod authorization;
 mod certificate_warnings;
 mod crd;
 pub(crate) mod delete;
+mod generated;
 mod item;
 pub(crate) mod keys;
 mod policy;
@@ -30,9 +31,7 @@ use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
-use proto::state::v1::{
-    Apply, Command, Key, LastApply, Operation, Precondition, Put, SetStatus, Transaction, Undo,
-};
+use proto::state::v1::{Apply, Command, Key, LastApply, Operation, Precondition, Put, Transaction, Undo};
 use rpc::v1::{ApplyItem, ApplyResult, Prune, Refusal};
 use state::{OPERATIONS_MAX, State, schema_level};
 
@@ -231,16 +230,11 @@ impl AdmittedItem {
     }
 
     fn into_operation(self, request: &AdmissionRequest<'_>) -> Operation {
-        let object = Some(self.object);
         if self.is_status {
-            let remove_conditions = Vec::new();
-            return Operation {
-                operation: Some(Op::SetStatus(Box::new(SetStatus {
-                    object,
-                    remove_conditions,
-                }))),
-            };
+            let operation = Some(item::status::status_operation(self.object));
+            return Operation { operation };
         }
+        let object = Some(self.object);
         let operation = match (self.last_applied, request.undo) {
             (Some(last_applied), _) => Op::Apply(Box::new(Apply {
                 object,

@@ -12,6 +12,7 @@ mod namespace;
 mod network_policy;
 mod node;
 mod node_certificate;
+mod other_controllers;
 mod pod;
 mod quota;
 mod service;

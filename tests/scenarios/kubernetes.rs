@@ -1,1 +1,3 @@
 //! Behaviour of the Kubernetes API that operators, charts and Kubernetes' conformance suite depend on.
+
+mod controllers;

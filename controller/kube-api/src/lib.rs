@@ -16,7 +16,6 @@ mod delete;
 mod discovery;
 mod event;
 mod failure;
-mod ingress;
 mod list;
 mod metrics;
 mod openapi;

@@ -51,6 +51,11 @@ pub(crate) fn admit_delete(
             ));
             continue;
         }
+        if let Some((unchanged, count)) = super::generated::delete_generated(state, kind, &key, &target.uid) {
+            preconditions.push(unchanged);
+            operations.push(count);
+            continue;
+        }
         let Some(stored) = state.stored(&key) else {
             refusals.push(refusal(item, "", Reason::NotFound, not_found_message(kind, &key)));
             continue;

@@ -9,6 +9,7 @@ mod manifest_status;
 mod pod_subresource;
 mod resize;
 mod service_addresses;
+pub(super) mod status;
 mod terminating;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -242,16 +243,7 @@ impl<'a> Admission<'a> {
         } = prepared;
         let kind = object::kind(&object);
         if matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus) {
-            return match (kind, &live) {
-                (Kind::Ingress, Some(live)) => self.admit_ingress_status(item, &object, live),
-                _ => {
-                    let given = ApplyItem {
-                        object: Some(object.clone()),
-                        ..ApplyItem::default()
-                    };
-                    self.admit_custom_status(item, &given, object, live)
-                }
-            };
+            return self.admit_status(item, object, live);
         }
         if mode == ApplyMode::Finalize {
             return self.admit_finalize(item, &object, live);

@@ -150,6 +150,9 @@ impl Diagnoser<'_> {
     fn diagnose_unscheduled_pod(&self, subject: &str, pod: &Pod, status: &PodStatus) -> Vec<Cause> {
         let meta = pod.metadata.clone().unwrap_or_default();
         let key = object::make_key(Kind::Pod, &meta.namespace, &meta.name);
+        if let Some(waiting) = self.waits_for_other_scheduler(subject, pod) {
+            return vec![waiting];
+        }
         let reasons = scheduler::explain(self.state, &key);
         if reasons.is_empty() {
             let message = "it fits on a node and is about to be scheduled";

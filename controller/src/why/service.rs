@@ -15,6 +15,7 @@ impl Diagnoser<'_> {
     pub(super) fn diagnose_service(&self, service: &Service) -> Vec<Cause> {
         let mut causes = self.diagnose_endpoints(service);
         causes.extend(self.blocked_ports(service));
+        causes.extend(super::other_controllers::pending_load_balancer(service));
         causes
     }
 

@@ -315,9 +315,9 @@ impl State {
     }
 }
 
-/// Whether controllers adopt orphans of this kind: pods, and kinds that only the cluster creates.
+/// Whether controllers adopt orphans of this kind.
 pub fn is_adoptable(kind: Kind) -> bool {
-    kind == Kind::Pod || !kind.user_writable()
+    matches!(kind, Kind::Pod | Kind::ReplicaSet | Kind::ControllerRevision)
 }
 
 fn owners(record: Option<&Record>) -> &[OwnerReference] {

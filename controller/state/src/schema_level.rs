@@ -133,6 +133,10 @@ pub fn for_object(object: &Object) -> u32 {
             EXTENDED_VALIDATION
         }
         Some(Any::CustomResourceDefinition(definition)) if crd::has_rules(definition) => CEL_RULES,
+        Some(Any::StorageClass(class)) if model::kinds::storage_class::is_external(class) => {
+            OTHER_CONTROLLERS
+        }
+        Some(Any::ReplicaSet(_) | Any::ControllerRevision(_)) => OTHER_CONTROLLERS,
         _ => SCHEMA_LEVEL_MIN,
     };
     level::required(object, "bulkhead.v1.Object").max(own)
@@ -141,7 +145,9 @@ pub fn for_object(object: &Object) -> u32 {
 /// Returns the lowest schema level of an agent that can run a pod.
 pub(crate) fn for_pod(spec: &PodSpec) -> u32 {
     // Only the controller reads these fields.
-    const SCHEDULER_FIELDS: [&str; 8] = [
+    const SCHEDULER_FIELDS: [&str; 10] = [
+        "spellings",
+        "schedulingGates",
         "schedulerName",
         "readinessGates",
         "priority",

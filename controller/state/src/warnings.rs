@@ -2,6 +2,7 @@
 //! fails later, so the warning is the user's only notice.
 
 mod ingress;
+mod other_controllers;
 mod pod_spec;
 mod policy;
 mod replicas;
@@ -209,6 +210,7 @@ impl WarningContext<'_> {
         warnings.extend(policy::warning(self.state, object));
         warnings.extend(ingress::warnings(self.state, object));
         warnings.extend(service::warning(self.state, object));
+        warnings.extend(other_controllers::warnings(self.state, object));
         warnings.extend(self.rbac_and_priority_warnings(object));
         warnings
     }

@@ -342,12 +342,6 @@ mod tests {
         let server = apply(map, "--dry-run=server");
         assert!(matches!(server, Err(CtlError::NoCluster { .. })), "{server:?}");
         let set = "apiVersion: apps/v1\nkind: ReplicaSet\nmetadata: {name: a}\nspec: {selector: {matchLabels: {a: b}}, template: {metadata: {labels: {a: b}}, spec: {containers: [{name: c, image: i}]}}}\n";
-        let refused = apply(set, "--dry-run=client").unwrap_err().to_string();
-        assert!(
-            refused.ends_with(
-                "a.yaml:2:7: kind: a ReplicaSet is made by the cluster itself and can't be applied: write kind: Deployment"
-            ),
-            "{refused}"
-        );
+        apply(set, "--dry-run=client").unwrap();
     }
 }

@@ -9,7 +9,7 @@ pub mod certificate_signing_request;
 mod cluster_role;
 mod cluster_role_binding;
 mod config_map;
-mod controller_revision;
+pub mod controller_revision;
 pub mod cron_job;
 mod custom_object;
 mod custom_resource_definition;

@@ -28,6 +28,7 @@ pub mod read;
 pub mod rules;
 mod schema;
 pub mod selector;
+pub mod status;
 pub mod text;
 pub mod validate;
 pub mod write;

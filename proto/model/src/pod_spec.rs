@@ -7,6 +7,7 @@ pub mod huge_pages;
 pub mod image;
 pub mod references;
 pub mod resize;
+pub mod scheduler;
 pub mod sidecar;
 pub mod taint;
 pub mod template_hash;

@@ -50,8 +50,10 @@ fn intern(mut object: Object) -> Arc<Object> {
         })
 }
 
-fn name(object: &Object) -> &str {
-    &object::meta(object).name
+/// Returns the name and the uid. A client's deletion recreates an object with a new uid.
+fn identity(object: &Object) -> (&str, &str) {
+    let meta = object::meta(object);
+    (&meta.name, &meta.uid)
 }
 
 /// Builds the event for a generated object. Its `resourceVersion` is the revision that the watch has reached, so that the client can resume
@@ -183,11 +185,11 @@ impl GeneratedWatch {
         let before = self.sent.remove(&service).unwrap_or_default();
         let gone = before
             .iter()
-            .filter(|old| now.iter().all(|new| name(new) != name(old)));
+            .filter(|old| now.iter().all(|new| identity(new) != identity(old)));
         let mut events =
             Vec::from_iter(gone.map(|object| event(ChangeType::Deleted, revision, object.clone())));
         for object in &now {
-            let happened = match before.iter().find(|old| name(old) == name(object)) {
+            let happened = match before.iter().find(|old| identity(old) == identity(object)) {
                 Some(old) if old == object && !is_again => continue,
                 Some(_) => ChangeType::Modified,
                 None => ChangeType::Added,

@@ -212,6 +212,10 @@ impl ApplyContext {
         let Some(node) = NodeInfo::from_state(&self.state, name) else {
             return reject(RejectionReason::NotFound, format!("Node {name} does not exist"));
         };
+        let gates = pod.template.spec().map(|spec| &spec.scheduling_gates);
+        if gates.is_some_and(|gates| !gates.is_empty()) {
+            return reject(RejectionReason::Conflict, format!("{key} has schedulingGates"));
+        }
         if let Some(pinned) = &pod.pinned_node
             && **pinned != *name
         {

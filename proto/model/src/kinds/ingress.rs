@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 use proto::v1::{
     Condition, HttpIngressPath, Ingress, IngressBackend, IngressServiceBackend, IngressSpec, IngressStatus,
-    LoadBalancerIngress,
+    LoadBalancerIngress, LoadBalancerStatus,
 };
 
 use crate::rules::{
@@ -217,9 +217,9 @@ fn load_balancer_addresses(ingress: &Ingress) -> impl Iterator<Item = &LoadBalan
 }
 
 /// Validates the addresses that a third-party controller reports (Kubernetes, ValidateIngressLoadBalancerStatus).
-pub fn check_addresses(ingress: &Ingress) -> Vec<FieldError> {
+pub fn check_addresses(balancer: Option<&LoadBalancerStatus>) -> Vec<FieldError> {
     let mut errors = Vec::new();
-    for (index, one) in load_balancer_addresses(ingress).enumerate() {
+    for (index, one) in balancer.iter().flat_map(|it| &it.ingress).enumerate() {
         let mut refuse = |field: &str, message: String| {
             let path = format!("status.loadBalancer.ingress[{index}].{field}");
             errors.push(FieldError::new(path, message));

@@ -34,6 +34,7 @@ pub(crate) fn validate_template(errors: &mut Errors, path: &str, template: &PodT
 /// Validates the spec of a pod or pod template.
 pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     dns::validate_hostname_and_dns(errors, path, spec);
+    crate::pod_spec::scheduler::validate(errors, path, spec);
     if !spec.held_requests.is_empty() {
         errors.add(format!("{path}.heldRequests"), "is set by the cluster: remove it");
     }
