@@ -223,7 +223,9 @@ pub(crate) async fn write(
         (Handler::Status, &Method::PUT | &Method::PATCH) => {
             status::write(call, target, status::STATUS, request, hold).await
         }
-        (Handler::Binding, &Method::POST) => binding::create(call, target, &body::read(request, hold).await?).await,
+        (Handler::Binding, &Method::POST) => {
+            binding::create(call, target, &body::read(request, hold).await?).await
+        }
         (Handler::Change(mode), &Method::PATCH) => {
             write::patch(call, target, Patch::read(request, hold).await?, mode).await
         }

@@ -11,11 +11,19 @@ use state::schema_level::WRITABLE_STATUS;
 
 /// Returns the precondition and the operation that delete a generated object. `None` if there is no such object with this uid; an empty
 /// uid matches any object.
-pub(super) fn delete_generated(state: &State, kind: Kind, key: &Key, uid: &str) -> Option<(Precondition, Operation)> {
+pub(super) fn delete_generated(
+    state: &State,
+    kind: Kind,
+    key: &Key,
+    uid: &str,
+) -> Option<(Precondition, Operation)> {
     if !is_generated_kind(kind) || state.level() < WRITABLE_STATUS || state.contains(key) {
         return None;
     }
-    let generator = SliceGenerator { state, controllers: &[] };
+    let generator = SliceGenerator {
+        state,
+        controllers: &[],
+    };
     let generated = generator.get(kind, key)?;
     if !uid.is_empty() && uid != object::meta(&generated).uid {
         return None;
@@ -23,8 +31,12 @@ pub(super) fn delete_generated(state: &State, kind: Kind, key: &Key, uid: &str) 
     let service = generator.service_after_deletion(&generated)?;
     let precondition = Precondition {
         key: Some(object::key(&service)),
-        expect: Some(Expect::ResourceVersion(object::meta(&service).resource_version.clone())),
+        expect: Some(Expect::ResourceVersion(
+            object::meta(&service).resource_version.clone(),
+        )),
     };
-    let operation = Some(Op::WriteStatus(Put { object: Some(service) }));
+    let operation = Some(Op::WriteStatus(Put {
+        object: Some(service),
+    }));
     Some((precondition, Operation { operation }))
 }

@@ -10,23 +10,37 @@ impl Diagnoser<'_> {
     pub(super) fn waits_for_other_scheduler(&self, subject: &str, pod: &Pod) -> Option<Cause> {
         let (meta, spec) = (pod.metadata.as_ref()?, pod.spec.as_ref()?);
         if !spec.scheduling_gates.is_empty() {
-            let gates: Vec<&str> = spec.scheduling_gates.iter().map(|gate| gate.name.as_str()).collect();
-            let message = format!("it is not scheduled until these schedulingGates are removed: {}", gates.join(", "));
+            let gates: Vec<&str> = spec
+                .scheduling_gates
+                .iter()
+                .map(|gate| gate.name.as_str())
+                .collect();
+            let message = format!(
+                "it is not scheduled until these schedulingGates are removed: {}",
+                gates.join(", ")
+            );
             let hint = "check the controllers that own the gates";
             return Some(cause(Severity::Waiting, subject, "SchedulingGated", message).hint(hint));
         }
         let scheduler = external_scheduler(spec)?;
-        let record = self.state.records().get(self.state.object_key_by_uid(&meta.uid)?)?;
+        let record = self
+            .state
+            .records()
+            .get(self.state.object_key_by_uid(&meta.uid)?)?;
         if record.pod()?.pinned_node.is_some() {
             return None;
         }
         let conditions = pod.status.as_ref().map_or(&[][..], |status| &status.conditions);
-        let reported = conditions.iter().find(|condition| condition.r#type == "PodScheduled");
+        let reported = conditions
+            .iter()
+            .find(|condition| condition.r#type == "PodScheduled");
         let message = match reported.filter(|condition| !condition.message.is_empty()) {
             Some(condition) => format!("its scheduler {scheduler} reports: {}", condition.message),
             None => format!("its scheduler {scheduler} has not bound it to a node"),
         };
-        let hint = format!("check that {scheduler} is running, or remove schedulerName to use the built-in scheduler");
+        let hint = format!(
+            "check that {scheduler} is running, or remove schedulerName to use the built-in scheduler"
+        );
         Some(cause(Severity::Waiting, subject, "ExternalScheduler", message).hint(hint))
     }
 }
@@ -34,7 +48,10 @@ impl Diagnoser<'_> {
 /// Reports a Service to which the controller of its `loadBalancerClass` has not assigned an address.
 pub(super) fn pending_load_balancer(service: &Service) -> Option<Cause> {
     let class = &service.spec.as_ref()?.load_balancer_class;
-    let addresses = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    let addresses = service
+        .status
+        .as_ref()
+        .and_then(|status| status.load_balancer.as_ref());
     if class.is_empty() || addresses.is_some_and(|addresses| !addresses.ingress.is_empty()) {
         return None;
     }

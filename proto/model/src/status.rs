@@ -129,10 +129,28 @@ fn protect_fields(errors: &mut Errors, new: &mut Object, live: &Object) {
 /// `ValidateJobUpdateStatus`).
 fn protect_job(errors: &mut Errors, new: &mut JobStatus, old: &JobStatus) {
     let hint = "it counts the Job's pods";
-    keep(errors, "status.succeeded", &mut new.succeeded, &old.succeeded, hint);
+    keep(
+        errors,
+        "status.succeeded",
+        &mut new.succeeded,
+        &old.succeeded,
+        hint,
+    );
     keep(errors, "status.failed", &mut new.failed, &old.failed, hint);
-    keep(errors, "status.completedIndexes", &mut new.completed_indexes, &old.completed_indexes, hint);
-    keep(errors, "status.failedIndexes", &mut new.failed_indexes, &old.failed_indexes, hint);
+    keep(
+        errors,
+        "status.completedIndexes",
+        &mut new.completed_indexes,
+        &old.completed_indexes,
+        hint,
+    );
+    keep(
+        errors,
+        "status.failedIndexes",
+        &mut new.failed_indexes,
+        &old.failed_indexes,
+        hint,
+    );
     new.failed_in_a_row = old.failed_in_a_row;
     new.last_failure_time = old.last_failure_time;
     new.index_failures.clone_from(&old.index_failures);
@@ -151,33 +169,61 @@ fn protect_job(errors: &mut Errors, new: &mut JobStatus, old: &JobStatus) {
 }
 
 /// The capacity is the size of the volume on its node, and a ResourceQuota limits it.
-fn protect_claim(errors: &mut Errors, new: &mut PersistentVolumeClaimStatus, old: &PersistentVolumeClaimStatus) {
+fn protect_claim(
+    errors: &mut Errors,
+    new: &mut PersistentVolumeClaimStatus,
+    old: &PersistentVolumeClaimStatus,
+) {
     let hint = "it describes the bound volume";
     keep(errors, "status.phase", &mut new.phase, &old.phase, hint);
-    keep(errors, "status.accessModes", &mut new.access_modes, &old.access_modes, hint);
+    keep(
+        errors,
+        "status.accessModes",
+        &mut new.access_modes,
+        &old.access_modes,
+        hint,
+    );
     keep_quantities(errors, "status.capacity", &mut new.capacity, &old.capacity, hint);
 }
 
 /// Storage migrators remove entries of `storedVersions` (apiextensions-apiserver, `ValidateCustomResourceDefinitionStoredVersions`).
-fn protect_definition(errors: &mut Errors, new: &mut CustomResourceDefinition, old: &CustomResourceDefinition) {
+fn protect_definition(
+    errors: &mut Errors,
+    new: &mut CustomResourceDefinition,
+    old: &CustomResourceDefinition,
+) {
     let versions = old.spec.as_ref().map_or(&[][..], |spec| &spec.versions);
     let (new, old) = statuses!(new, old);
-    new.accepted_names.take_if(|names| *names == CustomResourceDefinitionNames::default());
-    keep(errors, "status.acceptedNames", &mut new.accepted_names, &old.accepted_names, "change spec.names");
+    new.accepted_names
+        .take_if(|names| *names == CustomResourceDefinitionNames::default());
+    keep(
+        errors,
+        "status.acceptedNames",
+        &mut new.accepted_names,
+        &old.accepted_names,
+        "change spec.names",
+    );
     if new.stored_versions.is_empty() {
         new.stored_versions = old.stored_versions;
         return;
     }
     // The first entry is the version of the oldest objects, so the client's order is not used.
     let position = |name: &String| old.stored_versions.iter().position(|stored| stored == name);
-    new.stored_versions.sort_by_key(|name| position(name).unwrap_or(usize::MAX));
+    new.stored_versions
+        .sort_by_key(|name| position(name).unwrap_or(usize::MAX));
     let storage = versions.iter().find(|version| version.storage);
     if let Some(storage) = storage.filter(|version| !new.stored_versions.contains(&version.name)) {
-        errors.add("status.storedVersions", format!("must have the storage version {}", storage.name));
+        errors.add(
+            "status.storedVersions",
+            format!("must have the storage version {}", storage.name),
+        );
     }
     for (index, name) in new.stored_versions.iter().enumerate() {
         if versions.iter().all(|version| version.name != *name) {
-            errors.add(format!("status.storedVersions[{index}]"), "must appear in spec.versions");
+            errors.add(
+                format!("status.storedVersions[{index}]"),
+                "must appear in spec.versions",
+            );
         }
     }
 }
@@ -198,7 +244,10 @@ fn validate_counts(errors: &mut Errors, new: &Object) {
     let count = |name: &str| status.get(name).and_then(serde_json::Value::as_i64).unwrap_or(0);
     for (part, whole) in BOUNDED_COUNTS {
         if count(part) > count(whole).max(0) {
-            errors.add(format!("status.{part}"), format!("cannot be greater than status.{whole}"));
+            errors.add(
+                format!("status.{part}"),
+                format!("cannot be greater than status.{whole}"),
+            );
         }
     }
 }

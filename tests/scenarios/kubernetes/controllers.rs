@@ -23,7 +23,11 @@ fn status_is_writable_and_cannot_lie() {
 
 #[test]
 fn replica_sets_revisions_and_slices_are_ordinary_objects() {
-    run_checks("replica_sets_revisions_and_slices_are_ordinary_objects", 1, workloads::CHECKS);
+    run_checks(
+        "replica_sets_revisions_and_slices_are_ordinary_objects",
+        1,
+        workloads::CHECKS,
+    );
 }
 
 #[test]
@@ -76,7 +80,9 @@ fn workload(name: &str, app: &str, spec: Value) -> Value {
 fn condition<'a>(object: &'a Value, name: &str) -> &'a str {
     let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
     let found = conditions.find(|condition| condition["type"] == name);
-    found.and_then(|condition| condition["status"].as_str()).unwrap_or_default()
+    found
+        .and_then(|condition| condition["status"].as_str())
+        .unwrap_or_default()
 }
 
 fn items(list: &Value) -> &[Value] {
@@ -84,13 +90,18 @@ fn items(list: &Value) -> &[Value] {
 }
 
 fn wait_ready(api: &KubeClient, pod: &str) -> Value {
-    api.wait_until(&format!("{CORE}/pods/{pod}"), |pod| condition(pod, "Ready") == "True")
+    api.wait_until(&format!("{CORE}/pods/{pod}"), |pod| {
+        condition(pod, "Ready") == "True"
+    })
 }
 
 /// Returns the path of the first node.
 fn node_path(api: &KubeClient) -> String {
     let nodes = api.get("/api/v1/nodes").ok();
-    format!("/api/v1/nodes/{}", items(&nodes)[0]["metadata"]["name"].as_str().unwrap())
+    format!(
+        "/api/v1/nodes/{}",
+        items(&nodes)[0]["metadata"]["name"].as_str().unwrap()
+    )
 }
 
 /// Returns the output of `ctl why`, whose exit code depends on the severity.

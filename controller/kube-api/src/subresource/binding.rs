@@ -13,19 +13,33 @@ use crate::delete;
 use crate::failure::{self, Failure};
 use crate::path::Target;
 
-pub(super) async fn create(call: &RequestContext, target: &Target, binding: &Value) -> Result<Response<Body>, Failure> {
-    let text = |pointer| binding.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+pub(super) async fn create(
+    call: &RequestContext,
+    target: &Target,
+    binding: &Value,
+) -> Result<Response<Body>, Failure> {
+    let text = |pointer| {
+        binding
+            .pointer(pointer)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+    };
     if !["", target.name.as_str()].contains(&text("/metadata/name")) {
-        return Err(failure::bad_request("name in URL does not match name in Binding object"));
+        return Err(failure::bad_request(
+            "name in URL does not match name in Binding object",
+        ));
     }
     if !matches!(text("/target/kind"), "" | "Node") {
-        return Err(failure::invalid("target.kind: Unsupported value: a pod can be bound only to a Node"));
+        return Err(failure::invalid(
+            "target.kind: Unsupported value: a pod can be bound only to a Node",
+        ));
     }
     if text("/target/name").is_empty() {
         return Err(failure::invalid("target.name: Required value"));
     }
-    let annotations: Option<BTreeMap<String, String>> = serde_json::from_value(binding["metadata"]["annotations"].clone())
-        .map_err(|cause| failure::bad_request(format!("metadata.annotations: {cause}")))?;
+    let annotations: Option<BTreeMap<String, String>> =
+        serde_json::from_value(binding["metadata"]["annotations"].clone())
+            .map_err(|cause| failure::bad_request(format!("metadata.annotations: {cause}")))?;
     let request = BindPodRequest {
         binding: Some(Bind {
             pod: Some(target.key()),

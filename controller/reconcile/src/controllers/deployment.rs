@@ -14,7 +14,9 @@ use model::selector::Labels;
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put, Scale};
-use proto::v1::{Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec, Spelling};
+use proto::v1::{
+    Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec, Spelling,
+};
 use state::REVISION_ANNOTATION;
 use state::event::{EventSubject, PendingEvent};
 use state::identity;

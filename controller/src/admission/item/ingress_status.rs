@@ -23,7 +23,12 @@ impl Admission<'_> {
             self.refuse(item, "status", Reason::Forbidden, message);
             return None;
         }
-        let errors = check_addresses(new.status.as_ref().and_then(|status| status.load_balancer.as_ref())).into_iter();
+        let errors = check_addresses(
+            new.status
+                .as_ref()
+                .and_then(|status| status.load_balancer.as_ref()),
+        )
+        .into_iter();
         self.refusals.extend(errors.map(|error| invalid(item, error)));
         let status = IngressStatus {
             load_balancer: Some(

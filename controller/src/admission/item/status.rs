@@ -11,7 +11,12 @@ use super::{Admission, AdmittedItem};
 use crate::admission::refusal::{Reason, invalid};
 
 impl Admission<'_> {
-    pub(super) fn admit_status(&mut self, item: usize, object: Object, live: Option<Object>) -> Option<AdmittedItem> {
+    pub(super) fn admit_status(
+        &mut self,
+        item: usize,
+        object: Object,
+        live: Option<Object>,
+    ) -> Option<AdmittedItem> {
         let kind = object::kind(&object);
         let is_supported = self.state.level() >= WRITABLE_STATUS;
         let Some(live) = live else {
@@ -41,7 +46,12 @@ impl Admission<'_> {
             return self.admit_ingress_status(item, &object, &live);
         }
         if !kind.has_status() {
-            self.refuse(item, "status", Reason::Forbidden, format!("a {kind} has no status"));
+            self.refuse(
+                item,
+                "status",
+                Reason::Forbidden,
+                format!("a {kind} has no status"),
+            );
             return None;
         }
         if !is_supported {
@@ -64,7 +74,8 @@ impl Admission<'_> {
                 is_status: true,
             }),
             Err(errors) => {
-                self.refusals.extend(errors.into_iter().map(|error| invalid(item, error)));
+                self.refusals
+                    .extend(errors.into_iter().map(|error| invalid(item, error)));
                 None
             }
         }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use proto::state::v1::{Apply, CreatePods, NewPod, Undo};
 use proto::v1::object::Object as Any;
-use proto::v1::{Condition, NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent};
+use proto::v1::{
+    Condition, NodeSpec, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent,
+};
 use smol_str::SmolStr;
 
 use super::check::{check_applied_config, check_object, is_valid_name};
@@ -20,7 +22,9 @@ use crate::kinds::storage::has_claims;
 use crate::last_applied;
 use crate::rbac::aggregate::with_aggregated_rules;
 use crate::record::{CompactStatus, PodRecord, Record, Template};
-use crate::schema_level::{INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, OTHER_CONTROLLERS, required_agent_level};
+use crate::schema_level::{
+    INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, OTHER_CONTROLLERS, required_agent_level,
+};
 use crate::{MANAGERS_MAX, OPERATIONS_MAX, REVISION_ANNOTATION};
 use model::annotations::at_most_once;
 use model::{Kind, default, object};
@@ -476,7 +480,8 @@ impl ApplyContext {
         keep_system_metadata(meta, before, key.kind, self.state.level());
         object::copy_status(&mut new, old);
         // The data is immutable, but clients send a template back as raw JSON.
-        if let (Some(Any::ControllerRevision(new)), Some(Any::ControllerRevision(old))) = (&mut new.object, &old.object)
+        if let (Some(Any::ControllerRevision(new)), Some(Any::ControllerRevision(old))) =
+            (&mut new.object, &old.object)
             && self.state.level() >= OTHER_CONTROLLERS
         {
             new.data.clone_from(&old.data);

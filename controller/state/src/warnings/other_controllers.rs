@@ -10,7 +10,9 @@ use super::{FieldWarning, template_spec};
 use crate::store::State;
 
 pub(super) fn warnings(state: &State, applied: &Object) -> impl Iterator<Item = FieldWarning> {
-    pending_warning(applied).into_iter().chain(missing_owners(state, applied))
+    pending_warning(applied)
+        .into_iter()
+        .chain(missing_owners(state, applied))
 }
 
 fn pending_warning(applied: &Object) -> Option<FieldWarning> {
@@ -19,15 +21,23 @@ fn pending_warning(applied: &Object) -> Option<FieldWarning> {
         Any::StorageClass(class) if storage_class::is_external(class) => {
             let provisioner = &class.provisioner;
             let message = match storage_class::is_csi(class) {
-                true => format!("{provisioner} is a CSI driver, and CSI is not supported: claims of this class stay pending"),
-                false => format!("{provisioner} is not built in: claims of this class are pending until it creates their volumes"),
+                true => format!(
+                    "{provisioner} is a CSI driver, and CSI is not supported: claims of this class stay pending"
+                ),
+                false => format!(
+                    "{provisioner} is not built in: claims of this class are pending until it creates their volumes"
+                ),
             };
             Some(("provisioner".to_owned(), message))
         }
         Any::Service(service) => {
             let class = &service.spec.as_ref()?.load_balancer_class;
-            let addresses = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-            let is_pending = !class.is_empty() && addresses.is_none_or(|addresses| addresses.ingress.is_empty());
+            let addresses = service
+                .status
+                .as_ref()
+                .and_then(|status| status.load_balancer.as_ref());
+            let is_pending =
+                !class.is_empty() && addresses.is_none_or(|addresses| addresses.ingress.is_empty());
             is_pending.then(|| {
                 let message = format!(
                     "the built-in load balancer ignores this Service: it has no external address until the controller for {class} assigns one"
@@ -38,11 +48,16 @@ fn pending_warning(applied: &Object) -> Option<FieldWarning> {
         Any::Pod(pod) => Some(scheduler_warning("spec", external_scheduler(pod.spec.as_ref()?)?)),
         _ if kind.creates_pods() => {
             let spec = template_spec(applied)?;
-            let (path, scheduler) = (format!("{}.spec", kind.template_path()), external_scheduler(&spec)?);
+            let (path, scheduler) = (
+                format!("{}.spec", kind.template_path()),
+                external_scheduler(&spec)?,
+            );
             Some(match kind {
                 Kind::DaemonSet => (
                     format!("{path}.schedulerName"),
-                    format!("{scheduler} is not used: the built-in scheduler binds each pod of a DaemonSet to its node"),
+                    format!(
+                        "{scheduler} is not used: the built-in scheduler binds each pod of a DaemonSet to its node"
+                    ),
                 ),
                 _ => scheduler_warning(&path, scheduler),
             })
@@ -52,7 +67,8 @@ fn pending_warning(applied: &Object) -> Option<FieldWarning> {
 }
 
 fn scheduler_warning(path: &str, scheduler: &str) -> FieldWarning {
-    let message = format!("{scheduler} is not the built-in scheduler: pods are pending until it binds them to nodes");
+    let message =
+        format!("{scheduler} is not the built-in scheduler: pods are pending until it binds them to nodes");
     (format!("{path}.schedulerName"), message)
 }
 

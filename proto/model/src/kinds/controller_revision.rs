@@ -51,7 +51,8 @@ impl KindRules for ControllerRevision {
 
     /// A client sends a template back as raw JSON, so the two are compared as clients see them. The state machine keeps the stored form.
     fn validate_update(&self, before: &Self, errors: &mut Errors) {
-        let client_data = |revision: &Self| client_view::to_json(&object::from(revision.clone()))["data"].take();
+        let client_data =
+            |revision: &Self| client_view::to_json(&object::from(revision.clone()))["data"].take();
         if before.data != self.data && client_data(before) != client_data(self) {
             errors.add("data", "cannot change");
         }
@@ -87,7 +88,9 @@ impl KindRules for ControllerRevision {
 /// that they compute from the workload (Kubernetes, pkg/controller/daemon/update.go, `getPatch`), so it has sorted keys and the empty
 /// values that Go's encoder writes.
 pub fn data_to_client(revision: &mut Value) {
-    let Some(data) = revision.get_mut("data") else { return };
+    let Some(data) = revision.get_mut("data") else {
+        return;
+    };
     if let Some(raw) = data.get_mut("raw") {
         *data = raw.take();
         return;
@@ -111,7 +114,9 @@ pub fn data_to_client(revision: &mut Value) {
 /// template; all other data must read back unchanged.
 pub fn data_from_client(revision: &mut Value) {
     let meta = &revision["metadata"];
-    let is_new = ["uid", "resourceVersion"].iter().all(|field| meta[field].as_str().is_none_or(str::is_empty));
+    let is_new = ["uid", "resourceVersion"]
+        .iter()
+        .all(|field| meta[field].as_str().is_none_or(str::is_empty));
     let mut owners = meta["ownerReferences"].as_array().into_iter().flatten();
     let has_built_in_owner = owners.any(|owner| {
         owner["apiVersion"] == "apps/v1" && (owner["kind"] == "StatefulSet" || owner["kind"] == "DaemonSet")

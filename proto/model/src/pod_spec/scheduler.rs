@@ -26,7 +26,13 @@ pub(crate) fn validate(errors: &mut Errors, path: &str, spec: &PodSpec) {
         return;
     }
     let list = format!("{path}.readinessGates");
-    if limits::report_excess(errors, &list, spec.readiness_gates.len(), READINESS_GATES_MAX, "gates") {
+    if limits::report_excess(
+        errors,
+        &list,
+        spec.readiness_gates.len(),
+        READINESS_GATES_MAX,
+        "gates",
+    ) {
         return;
     }
     for (index, gate) in spec.readiness_gates.iter().enumerate() {

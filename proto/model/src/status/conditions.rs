@@ -20,7 +20,13 @@ use crate::{Kind, name, object};
 const CONDITIONS_MAX: usize = 128;
 
 /// The pod conditions that report what only the pod's node or Job can know.
-const PROTECTED_POD: [&str; 5] = ["Initialized", "Isolated", resize::PENDING, resize::IN_PROGRESS, GIVEN_UP];
+const PROTECTED_POD: [&str; 5] = [
+    "Initialized",
+    "Isolated",
+    resize::PENDING,
+    resize::IN_PROGRESS,
+    GIVEN_UP,
+];
 /// The built-in pod conditions that clients may change within the limits of [`super::pod`].
 const SHARED_POD: [&str; 4] = ["Ready", "ContainersReady", "PodScheduled", "DisruptionTarget"];
 /// The node conditions. `Ready` follows the node's lease, on which fencing depends; the scheduler reads the others.
@@ -109,7 +115,10 @@ pub(super) fn merge(errors: &mut Errors, new: &mut Object, live: &Object) {
             }
             // Kubernetes validates the type only for pods (pkg/apis/core/validation, `validatePodConditions`).
             _ if kind == Kind::Pod => {
-                errors.check(format!("{path}.type"), name::validate_label_key(&condition.r#type));
+                errors.check(
+                    format!("{path}.type"),
+                    name::validate_label_key(&condition.r#type),
+                );
             }
             _ => {}
         }

@@ -26,13 +26,25 @@ pub(super) fn merge(errors: &mut Errors, new: &mut Object, given: &ObjectMeta) {
         Kind::Deployment => {}
         // These labels select the endpoints of Services, NetworkPolicies, Pod Security levels and the nodes of pods.
         Kind::Pod | Kind::Namespace | Kind::Node => {
-            keep(errors, "metadata.labels", &mut given.labels.clone(), &meta.labels, UPDATE_INSTEAD);
+            keep(
+                errors,
+                "metadata.labels",
+                &mut given.labels.clone(),
+                &meta.labels,
+                UPDATE_INSTEAD,
+            );
         }
         _ => meta.labels.clone_from(&given.labels),
     }
     if kind != Kind::Pod {
         let owners = &mut given.owner_references.clone();
-        keep(errors, "metadata.ownerReferences", owners, &meta.owner_references, UPDATE_INSTEAD);
+        keep(
+            errors,
+            "metadata.ownerReferences",
+            owners,
+            &meta.owner_references,
+            UPDATE_INSTEAD,
+        );
     }
     errors
         .list

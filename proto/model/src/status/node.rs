@@ -13,8 +13,20 @@ use crate::validate::{Cause, Errors};
 const REPORTED_BY_AGENT: &str = "the node's agent reports it";
 
 pub(super) fn protect(errors: &mut Errors, new: &mut NodeStatus, old: &NodeStatus) {
-    keep(errors, "status.addresses", &mut new.addresses, &old.addresses, REPORTED_BY_AGENT);
-    keep(errors, "status.images", &mut new.images, &old.images, REPORTED_BY_AGENT);
+    keep(
+        errors,
+        "status.addresses",
+        &mut new.addresses,
+        &old.addresses,
+        REPORTED_BY_AGENT,
+    );
+    keep(
+        errors,
+        "status.images",
+        &mut new.images,
+        &old.images,
+        REPORTED_BY_AGENT,
+    );
     new.volumes.clone_from(&old.volumes);
     let given = new.node_info.take().unwrap_or_default();
     if given != NodeSystemInfo::default() && old.node_info.as_ref().map(summary) != Some(summary(&given)) {

@@ -21,21 +21,71 @@ pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
         let hint = "the pod's node reports it; delete or evict the pod to stop it";
         keep(errors, "status.phase", &mut new.phase, &old.phase, hint);
     }
-    keep(errors, "status.podIP", &mut new.pod_ip, &old.pod_ip, REPORTED_BY_NODE);
-    keep(errors, "status.podIPs", &mut new.pod_i_ps, &old.pod_i_ps, REPORTED_BY_NODE);
-    keep(errors, "status.hostIP", &mut new.host_ip, &old.host_ip, REPORTED_BY_NODE);
-    keep(errors, "status.hostIPs", &mut new.host_i_ps, &old.host_i_ps, REPORTED_BY_NODE);
-    keep(errors, "status.qosClass", &mut new.qos_class, &old.qos_class, "it follows from the spec");
+    keep(
+        errors,
+        "status.podIP",
+        &mut new.pod_ip,
+        &old.pod_ip,
+        REPORTED_BY_NODE,
+    );
+    keep(
+        errors,
+        "status.podIPs",
+        &mut new.pod_i_ps,
+        &old.pod_i_ps,
+        REPORTED_BY_NODE,
+    );
+    keep(
+        errors,
+        "status.hostIP",
+        &mut new.host_ip,
+        &old.host_ip,
+        REPORTED_BY_NODE,
+    );
+    keep(
+        errors,
+        "status.hostIPs",
+        &mut new.host_i_ps,
+        &old.host_i_ps,
+        REPORTED_BY_NODE,
+    );
+    keep(
+        errors,
+        "status.qosClass",
+        &mut new.qos_class,
+        &old.qos_class,
+        "it follows from the spec",
+    );
     let generation = &mut new.observed_generation;
-    keep(errors, "status.observedGeneration", generation, &old.observed_generation, REPORTED_BY_NODE);
+    keep(
+        errors,
+        "status.observedGeneration",
+        generation,
+        &old.observed_generation,
+        REPORTED_BY_NODE,
+    );
     // The built-in scheduler reserves capacity on the nominated node.
     if is_bound || spec.and_then(external_scheduler).is_none() {
         let node = &mut new.nominated_node_name;
-        keep(errors, "status.nominatedNodeName", node, &old.nominated_node_name, "the scheduler sets it");
+        keep(
+            errors,
+            "status.nominatedNodeName",
+            node,
+            &old.nominated_node_name,
+            "the scheduler sets it",
+        );
     }
     for (path, new, old) in [
-        ("status.initContainerStatuses", &mut new.init_container_statuses, &old.init_container_statuses),
-        ("status.containerStatuses", &mut new.container_statuses, &old.container_statuses),
+        (
+            "status.initContainerStatuses",
+            &mut new.init_container_statuses,
+            &old.init_container_statuses,
+        ),
+        (
+            "status.containerStatuses",
+            &mut new.container_statuses,
+            &old.container_statuses,
+        ),
         (
             "status.ephemeralContainerStatuses",
             &mut new.ephemeral_container_statuses,
@@ -61,7 +111,11 @@ pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
         }
     }
     if changes("PodScheduled").is_some() {
-        refuse_change(errors, "status.conditions", "PodScheduled is True exactly if the pod is bound to a node");
+        refuse_change(
+            errors,
+            "status.conditions",
+            "PodScheduled is True exactly if the pod is bound to a node",
+        );
     }
 }
 
@@ -75,5 +129,11 @@ fn summary(status: &ContainerStatus) -> (&str, bool, i32, [bool; 3], Option<i32>
         terminated.is_some(),
     ];
     let exit_code = terminated.map(|terminated| terminated.exit_code);
-    (&status.name, status.ready, status.restart_count, states, exit_code)
+    (
+        &status.name,
+        status.ready,
+        status.restart_count,
+        states,
+        exit_code,
+    )
 }

@@ -54,7 +54,9 @@ fn duplicate_condition_cannot_hide_a_protected_one() {
 
 #[test]
 fn number_of_conditions_is_limited() {
-    let conditions: Vec<Value> = (0..129).map(|number| json!({ "type": format!("c{number}") })).collect();
+    let conditions: Vec<Value> = (0..129)
+        .map(|number| json!({ "type": format!("c{number}") }))
+        .collect();
     let written = write_status(Kind::Service, json!({}), json!({ "conditions": conditions }));
     assert_eq!(written, refused("status.conditions"));
 }
@@ -63,7 +65,10 @@ fn number_of_conditions_is_limited() {
 fn extended_resource_of_the_agent_cannot_be_changed() {
     let stored = json!({ "status": { "capacity": { "memory": "1024Ki", "example.com/gpu": "1" } } });
     let write = |capacity: Value| write_status(Kind::Node, stored.clone(), json!({ "capacity": capacity }));
-    assert_eq!(write(json!({ "example.com/gpu": "2" })), refused("status.capacity[example.com/gpu]"));
+    assert_eq!(
+        write(json!({ "example.com/gpu": "2" })),
+        refused("status.capacity[example.com/gpu]")
+    );
     assert_eq!(write(json!({ "memory": "1Mi" })), Ok(stored["status"].clone()));
     let many = (0..32).map(|number| (format!("example.com/r{number}"), json!("1")));
     assert_eq!(write(Value::Object(many.collect())), refused("status.capacity"));
@@ -72,7 +77,10 @@ fn extended_resource_of_the_agent_cannot_be_changed() {
 #[test]
 fn encryption_progress_cannot_be_forged() {
     let forged = json!({ "conditions": [{ "type": "PodTrafficEncrypted", "status": "True" }] });
-    assert_eq!(write_status(Kind::Namespace, json!({}), forged), refused("status.conditions[0]"));
+    assert_eq!(
+        write_status(Kind::Namespace, json!({}), forged),
+        refused("status.conditions[0]")
+    );
 }
 
 #[test]
@@ -80,17 +88,30 @@ fn job_keeps_its_counts_and_its_outcome() {
     let failed = json!([{ "type": "FailureTarget", "status": "True" }]);
     let stored = json!({ "status": { "failed": 2, "failedInARow": 2, "active": 1, "conditions": failed } });
     let write = |status| write_status(Kind::Job, stored.clone(), status);
-    assert_eq!(write(json!({ "active": 1, "conditions": failed })), Ok(stored["status"].clone()));
-    assert_eq!(write(json!({ "failed": 1, "conditions": failed })), refused("status.failed"));
+    assert_eq!(
+        write(json!({ "active": 1, "conditions": failed })),
+        Ok(stored["status"].clone())
+    );
+    assert_eq!(
+        write(json!({ "failed": 1, "conditions": failed })),
+        refused("status.failed")
+    );
     assert_eq!(write(json!({})), refused("status.conditions"));
     let finished = json!([failed[0], { "type": "Failed", "status": "True" }]);
-    assert_eq!(write(json!({ "conditions": finished })), refused("status.conditions"));
+    assert_eq!(
+        write(json!({ "conditions": finished })),
+        refused("status.conditions")
+    );
 }
 
 #[test]
 fn claim_capacity_cannot_grow() {
     let stored = json!({ "status": { "phase": "Bound", "capacity": { "storage": "1Gi" } } });
-    let written = write_status(Kind::PersistentVolumeClaim, stored, json!({ "capacity": { "storage": "2Gi" } }));
+    let written = write_status(
+        Kind::PersistentVolumeClaim,
+        stored,
+        json!({ "capacity": { "storage": "2Gi" } }),
+    );
     assert_eq!(written, refused("status.capacity[storage]"));
 }
 
@@ -106,13 +127,21 @@ fn definition_stays_established_and_may_drop_stored_versions() {
     let written = write(json!({ "conditions": [{ "message": "patched" }], "storedVersions": ["v2"] }));
     let expected = json!({ "conditions": [established, { "message": "patched" }], "storedVersions": ["v2"] });
     assert_eq!(written, Ok(expected));
-    assert_eq!(write(json!({ "storedVersions": ["v1"] })), refused("status.storedVersions"));
+    assert_eq!(
+        write(json!({ "storedVersions": ["v1"] })),
+        refused("status.storedVersions")
+    );
 }
 
 #[test]
 fn only_annotations_without_an_effect_can_change() {
-    let errors = |kind, key: &str| annotation_errors(kind, &BTreeMap::new(), &[(key.to_owned(), "x".to_owned())].into());
+    let errors = |kind, key: &str| {
+        annotation_errors(kind, &BTreeMap::new(), &[(key.to_owned(), "x".to_owned())].into())
+    };
     assert_eq!(errors(Kind::Ingress, "example.com/note"), []);
     assert_eq!(errors(Kind::Ingress, "kubernetes.io/ingress.class").len(), 1);
-    assert_eq!(errors(Kind::Namespace, "pod-security.bulkhead.io/default-level").len(), 1);
+    assert_eq!(
+        errors(Kind::Namespace, "pod-security.bulkhead.io/default-level").len(),
+        1
+    );
 }

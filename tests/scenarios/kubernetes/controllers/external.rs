@@ -34,7 +34,10 @@ fn external_scheduler_binds_pods_that_fit(cluster: &Cluster, api: &KubeClient) {
     let mut set = workload("mine", "mine", json!({}));
     set["spec"]["template"]["spec"]["schedulerName"] = "mine".into();
     let created = api.post(&format!("{APPS}/replicasets"), &set);
-    assert!(created.warnings().concat().contains("not the built-in scheduler"), "{created}");
+    assert!(
+        created.warnings().concat().contains("not the built-in scheduler"),
+        "{created}"
+    );
     let pending = format!("{CORE}/pods?fieldSelector=spec.schedulerName%3Dmine");
     let pods = api.wait_until(&pending, |pods| items(pods).len() == 1);
     let name = items(&pods)[0]["metadata"]["name"].as_str().unwrap();
@@ -58,37 +61,60 @@ fn external_scheduler_binds_pods_that_fit(cluster: &Cluster, api: &KubeClient) {
     api.post(&format!("{CORE}/pods"), &huge).ok();
     assert_eq!(bind(api, "huge").code, 409);
     let unchanged = api.get(&format!("{CORE}/pods/huge")).ok();
-    assert_eq!((&unchanged["spec"]["nodeName"], &unchanged["metadata"]["annotations"]), (&Value::Null, &Value::Null));
+    assert_eq!(
+        (
+            &unchanged["spec"]["nodeName"],
+            &unchanged["metadata"]["annotations"]
+        ),
+        (&Value::Null, &Value::Null)
+    );
 }
 
 fn gated_pod_is_not_scheduled(cluster: &Cluster, api: &KubeClient) {
-    let gated = pod("gated", json!({ "schedulingGates": [{ "name": "example.com/quota" }] }));
-    assert_eq!(condition(&api.post(&format!("{CORE}/pods"), &gated).ok(), "PodScheduled"), "False");
+    let gated = pod(
+        "gated",
+        json!({ "schedulingGates": [{ "name": "example.com/quota" }] }),
+    );
+    assert_eq!(
+        condition(&api.post(&format!("{CORE}/pods"), &gated).ok(), "PodScheduled"),
+        "False"
+    );
     assert_eq!(bind(api, "gated").code, 409);
     assert!(why(cluster, "pod/gated").contains("example.com/quota"));
     let open = json!({ "spec": { "schedulingGates": null } });
-    api.patch(&format!("{CORE}/pods/gated"), PatchType::Merge, &open).ok();
+    api.patch(&format!("{CORE}/pods/gated"), PatchType::Merge, &open)
+        .ok();
     wait_ready(api, "gated");
 }
 
 fn external_load_balancer_owns_the_status(cluster: &Cluster, api: &KubeClient) {
     let create = |name: &str, class: &str| {
         let spec = json!({ "type": "LoadBalancer", "loadBalancerClass": class, "ports": [{ "port": 8443 }] });
-        api.post(&format!("{CORE}/services"), &json!({ "metadata": { "name": name }, "spec": spec }))
+        api.post(
+            &format!("{CORE}/services"),
+            &json!({ "metadata": { "name": name }, "spec": spec }),
+        )
     };
     let created = create("vip", "example.com/vip");
-    assert!(created.warnings().concat().contains("example.com/vip"), "{created}");
+    assert!(
+        created.warnings().concat().contains("example.com/vip"),
+        "{created}"
+    );
     assert!(why(cluster, "service/vip").contains("has not assigned an external address"));
     let path = format!("{CORE}/services/vip");
     let addresses = json!({ "ingress": [{ "ip": "192.0.2.1", "ipMode": "Proxy" }] });
     let patch = json!({ "status": { "loadBalancer": addresses } });
-    api.patch(&format!("{path}/status"), PatchType::Merge, &patch).ok();
+    api.patch(&format!("{path}/status"), PatchType::Merge, &patch)
+        .ok();
     // The port is still free on the nodes. Once this Service has its addresses, the reconciler has also seen the other one.
     create("built-in", "").ok();
-    api.wait_until(&format!("{CORE}/services/built-in"), |it| it["status"]["loadBalancer"]["ingress"].is_array());
+    api.wait_until(&format!("{CORE}/services/built-in"), |it| {
+        it["status"]["loadBalancer"]["ingress"].is_array()
+    });
     assert_eq!(api.get(&path).ok()["status"]["loadBalancer"], addresses);
     let change = json!({ "spec": { "loadBalancerClass": "example.com/other" } });
-    api.patch(&path, PatchType::Merge, &change).fails(422, "loadBalancerClass");
+    api.patch(&path, PatchType::Merge, &change)
+        .fails(422, "loadBalancerClass");
 }
 
 fn create_claim(api: &KubeClient, name: &str, class: &str) {
@@ -123,7 +149,8 @@ fn provision(cluster: &Cluster, api: &KubeClient, claim: &Value) -> String {
     });
     if let Some(node) = meta["annotations"].get("volume.kubernetes.io/selected-node") {
         let is_there = json!({ "key": "kubernetes.io/hostname", "operator": "In", "values": [node] });
-        volume["spec"]["nodeAffinity"] = json!({ "required": { "nodeSelectorTerms": [{ "matchExpressions": [is_there] }] } });
+        volume["spec"]["nodeAffinity"] =
+            json!({ "required": { "nodeSelectorTerms": [{ "matchExpressions": [is_there] }] } });
     }
     api.post(VOLUMES, &volume).ok();
     format!("{VOLUMES}/{name}")
@@ -137,14 +164,23 @@ fn external_provisioner_creates_and_reclaims_a_volume(cluster: &Cluster, api: &K
         "allowedTopologies": [{ "matchLabelExpressions": [{ "key": "kubernetes.io/hostname", "values": [node] }] }],
     });
     let created = api.post(CLASSES, &class);
-    assert!(created.warnings().concat().contains("is not built in"), "{created}");
+    assert!(
+        created.warnings().concat().contains("is not built in"),
+        "{created}"
+    );
     create_claim(api, "data", "late");
-    let mut user = pod("user", json!({ "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }] }));
+    let mut user = pod(
+        "user",
+        json!({ "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }] }),
+    );
     user["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
     user["spec"]["containers"][0]["command"] = json!(["sh", "-c", "test -e /data/marker && exec sleep 3600"]);
     api.post(&format!("{CORE}/pods"), &user).ok();
     let claim = wait_for_request(api, "data");
-    assert_eq!(claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"], node);
+    assert_eq!(
+        claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"],
+        node
+    );
     for object in ["pvc/data", "pod/user"] {
         assert!(why(cluster, object).contains(PROVISIONER), "{object}");
     }
@@ -153,17 +189,25 @@ fn external_provisioner_creates_and_reclaims_a_volume(cluster: &Cluster, api: &K
     assert_eq!(wait_ready(api, "user")["spec"]["nodeName"], node);
     cluster.ctl_ok(&["exec", "user", "--", "test", "-e", "/data/marker"]);
     let lie = json!({ "status": { "phase": "Released" } });
-    api.patch(&format!("{volume}/status"), PatchType::Merge, &lie).fails(422, "status.phase");
+    api.patch(&format!("{volume}/status"), PatchType::Merge, &lie)
+        .fails(422, "status.phase");
     api.delete(&format!("{CORE}/pods/user")).ok();
     api.delete(&format!("{CORE}/persistentvolumeclaims/data")).ok();
     let released = api.wait_until(&volume, |volume| volume["status"]["phase"] == "Released");
-    assert!(released["metadata"]["deletionTimestamp"].is_null(), "the provisioner deletes the volume");
+    assert!(
+        released["metadata"]["deletionTimestamp"].is_null(),
+        "the provisioner deletes the volume"
+    );
     api.delete(&volume).ok();
     api.wait_deleted(&volume);
 }
 
 fn volume_of_a_deleted_claim_is_released(cluster: &Cluster, api: &KubeClient) {
-    api.post(CLASSES, &json!({ "metadata": { "name": "now" }, "provisioner": PROVISIONER })).ok();
+    api.post(
+        CLASSES,
+        &json!({ "metadata": { "name": "now" }, "provisioner": PROVISIONER }),
+    )
+    .ok();
     create_claim(api, "brief", "now");
     let claim = wait_for_request(api, "brief");
     let path = format!("{CORE}/persistentvolumeclaims/brief");
