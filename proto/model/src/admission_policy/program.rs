@@ -1,7 +1,9 @@
 //! Compiles the expressions of policies and match conditions (Kubernetes, apiserver/pkg/admission/plugin/cel/compile.go).
 
+use std::collections::BTreeSet;
+
 use cel::{Dialect, Expression, Type};
-use proto::v1::Variable;
+use proto::v1::{MatchCondition, Variable};
 
 use crate::crd::rule::type_check::{self, StaticType};
 
@@ -79,5 +81,50 @@ impl Scope<'_> {
             )),
             _ => Ok(expression),
         }
+    }
+}
+
+/// A compiled expression.
+#[derive(Clone, Debug)]
+pub(super) struct Program {
+    pub(super) source: String,
+    /// Validation rejects an expression that does not compile, but a newer controller may have admitted this one.
+    pub(super) expression: Result<Expression, String>,
+    /// The number of policy variables in scope.
+    pub(super) scope_len: usize,
+    /// The indexes of the policy variables that the expression uses directly.
+    pub(super) used_variables: BTreeSet<usize>,
+}
+
+impl Scope<'_> {
+    pub(super) fn program(self, source: &str, purpose: Purpose) -> Program {
+        let expression = self.compile(source, purpose);
+        let mut used_variables = BTreeSet::new();
+        let mut pending: Vec<&Expression> = expression.iter().collect();
+        while let Some(next) = pending.pop() {
+            if let Expression::Variable(index) = next {
+                let own = index.checked_sub(PREDEFINED.len());
+                used_variables.extend(own.filter(|own| *own < self.variables.len()));
+            }
+            pending.extend(next.children());
+        }
+        Program {
+            source: source.to_owned(),
+            expression,
+            scope_len: self.variables.len(),
+            used_variables,
+        }
+    }
+
+    pub(super) fn condition_programs(self, conditions: &[MatchCondition]) -> Vec<Program> {
+        let compile = |it: &MatchCondition| self.before_variable(0).program(&it.expression, Purpose::Condition);
+        conditions.iter().map(compile).collect()
+    }
+
+    pub(super) fn variable_programs(self) -> Vec<Program> {
+        let variables = self.variables.iter().enumerate();
+        variables
+            .map(|(index, it)| self.before_variable(index).program(&it.expression, Purpose::Variable))
+            .collect()
     }
 }
