@@ -30,6 +30,10 @@ pub(crate) struct CrdVersion {
     version: String,
 }
 
+/// A request extension that passes the version in the path of a custom resource to the gRPC API, which calls the conversion webhook.
+#[derive(Clone, Debug)]
+pub struct RequestedVersion(pub String);
+
 /// Resolves the path of a custom resource.
 pub(crate) fn resolve_path(definitions: &Definitions, path: &str) -> Option<Route> {
     let segments: Vec<String> = path.trim_matches('/').split('/').map(percent_decode).collect();
@@ -77,6 +81,10 @@ impl CrdVersion {
     pub(crate) fn version(&self) -> Version<'_> {
         let version = self.definition.version(&self.version);
         version.expect("the version was found in this definition when the path was resolved")
+    }
+
+    pub(crate) fn requested_version(&self) -> RequestedVersion {
+        RequestedVersion(self.version.clone())
     }
 
     pub(crate) fn kind(&self) -> &str {

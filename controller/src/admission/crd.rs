@@ -7,6 +7,7 @@ use model::object;
 use model::validate::FieldError;
 use proto::v1::{Object, OwnerReference};
 use rpc::v1::{ApplyItem, Refusal};
+use state::schema_level;
 
 use super::item::{Admission, AdmittedItem};
 use super::refusal::{Reason, invalid};
@@ -15,7 +16,26 @@ use super::refusal::{Reason, invalid};
 fn find_version<'a>(definition: &'a Definition, object: &Object) -> Option<Version<'a>> {
     match crd::version_of(object) {
         "" => definition.storage_version(),
+        // A client may send back a stored object, whose version need not be served.
+        name if definition.stored_versions().iter().any(|stored| stored == name) => {
+            definition.declared_version(name)
+        }
         name => definition.version(name),
+    }
+}
+
+/// Returns the version that an admitted object records. With a conversion webhook it is the version of the request, until the object is
+/// converted. Otherwise the content is valid in every version, and the object records the storage version unless that is implied.
+fn recorded_version<'a>(definition: &'a Definition, version: &Version<'a>, level: u32) -> &'a str {
+    let storage = definition.storage_version_name();
+    let is_implied = definition
+        .stored_versions()
+        .first()
+        .is_none_or(|first| first == storage);
+    match definition.conversion_webhook() {
+        Some(_) => version.name(),
+        None if is_implied || level < schema_level::CONVERSION_WEBHOOKS => "",
+        None => storage,
     }
 }
 
@@ -97,6 +117,16 @@ impl Admission<'_> {
             );
             return self.refuse(item, "version", Reason::Invalid, message);
         };
+        let live_version = live.map(|live| definition.content_version(live));
+        if let Some(live_version) =
+            live_version.filter(|it| *it != version.name() && definition.conversion_webhook().is_some())
+        {
+            let message = format!(
+                "is {}, but the object is stored in {live_version} and this call does not convert it: apply a manifest instead",
+                version.name()
+            );
+            return self.refuse(item, "version", Reason::Invalid, message);
+        }
         let mut body = crd::body(object).unwrap_or_default();
         // A status that was stored before the CRD had the subresource stays until the operator writes it through the subresource.
         let stored_status = live.filter(|_| version.has_status()).and_then(crd::body);
@@ -125,7 +155,10 @@ impl Admission<'_> {
             errors.retain(|error| !existing_errors.contains(error));
         }
         crd::set_body(object, body);
-        crd::set_version(object, "");
+        crd::set_version(
+            object,
+            recorded_version(&definition, &version, self.state.level()),
+        );
         let mut whole = object.clone();
         if let Some(live) = live {
             object::copy_status(&mut whole, live);

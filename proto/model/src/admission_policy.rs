@@ -41,7 +41,12 @@ pub trait Cluster: Authorizer {
     /// Returns a Namespace as clients see it, or null if it does not exist.
     fn namespace(&self, name: &str) -> Value;
     /// Returns the parameter objects of a binding for a request in `namespace`, which is empty for a cluster-scoped resource.
-    fn find_params(&self, kind: &ParamKind, reference: &ParamRef, namespace: &str) -> Result<Vec<Value>, String>;
+    fn find_params(
+        &self,
+        kind: &ParamKind,
+        reference: &ParamRef,
+        namespace: &str,
+    ) -> Result<Vec<Value>, String>;
     /// Converts an object of the request to another version of its resource.
     fn convert(&self, object: Value, version: &str) -> Result<Value, String>;
 }

@@ -4,6 +4,7 @@
 //! content as JSON. The stored name starts with the CRD's name, as in `widgets.example.com:one`. The resources of one CRD therefore sort
 //! together and cannot collide with those of another.
 
+mod conversion;
 mod defaulting;
 mod level;
 pub(crate) mod merge;
@@ -28,6 +29,7 @@ use crate::validate::FieldError;
 use crate::{Kind, default, object, write};
 
 pub use cel::CostMeter;
+pub use conversion::{ConversionReview, converts_status};
 pub use level::{has_extended_validation, has_rules};
 pub use merge::{apply_conflicts, merge_applied};
 pub use rule::RuleViolation;
@@ -143,6 +145,12 @@ impl Definition {
         &object::meta(&self.object).resource_version
     }
 
+    /// Whether both are the same generation of one CRD.
+    pub fn has_same_spec(&self, other: &Self) -> bool {
+        let (own, other) = (object::meta(&self.object), object::meta(&other.object));
+        own.uid == other.uid && own.generation == other.generation
+    }
+
     /// Returns the served versions, preferred version first.
     pub fn versions(&self) -> Vec<Version<'_>> {
         let served = (0..self.spec().versions.len()).filter_map(|index| self.version_at(index));
@@ -153,12 +161,7 @@ impl Definition {
 
     /// Returns the version with this name, if it is served.
     pub fn version(&self, name: &str) -> Option<Version<'_>> {
-        let index = self
-            .spec()
-            .versions
-            .iter()
-            .position(|version| version.name == name)?;
-        self.version_at(index).filter(|version| version.spec.served)
+        self.declared_version(name).filter(|version| version.spec.served)
     }
 
     /// Returns the storage version.
@@ -402,15 +405,19 @@ impl Definitions {
     /// Adds a CRD that is about to be written, and treats it as established. Ignores objects of other kinds.
     pub fn insert_pending(&mut self, mut object: Object) {
         default::apply_defaults(&mut object);
+        let name = object::meta(&object).name.clone();
         let Some(Any::CustomResourceDefinition(definition)) = &mut object.object else {
             return;
         };
-        definition.status.get_or_insert_default().conditions = vec![Condition {
+        let status = definition.status.get_or_insert_default();
+        status.stored_versions = self
+            .get(&name)
+            .map_or_else(Vec::new, |it| it.stored_versions().to_vec());
+        status.conditions = vec![Condition {
             r#type: ESTABLISHED.to_owned(),
             status: "True".to_owned(),
             ..Condition::default()
         }];
-        let name = object::meta(&object).name.clone();
         self.put(&name, Definition::new(Arc::new(object)));
     }
 
@@ -550,7 +557,27 @@ pub fn set_status(object: &mut Object, status: Option<Value>) {
     }
 }
 
-/// Returns the CRD version in which the resource is expressed. An empty string means the storage version.
+/// Replaces the version, body, labels and annotations of an object that is about to be written with those of its conversion. It gets the
+/// converted status only with `has_status`, and then even an empty one, which [`converts_status`] recognizes.
+pub fn replace_content(object: &mut Object, converted: &Object, has_status: bool) {
+    let (spec, status) = body_and_status(converted);
+    let (spec, status) = (
+        spec.cloned(),
+        has_status.then(|| status.cloned().unwrap_or_default()),
+    );
+    match &mut object.object {
+        Some(Any::CustomObject(it)) => (it.spec, it.status) = (spec, status),
+        Some(Any::ClusterCustomObject(it)) => (it.spec, it.status) = (spec, status),
+        _ => {}
+    }
+    set_version(object, version_of(converted));
+    let (meta, converted) = (object::meta_mut(object), object::meta(converted));
+    meta.labels.clone_from(&converted.labels);
+    meta.annotations.clone_from(&converted.annotations);
+}
+
+/// Returns the CRD version in which the resource is expressed. An empty string means the storage version in a request; for a stored object,
+/// see [`Definition::content_version`].
 pub fn version_of(object: &Object) -> &str {
     match &object.object {
         Some(Any::CustomObject(it)) => &it.version,

@@ -125,7 +125,12 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Returns an object of the request as a rule for `version` of the resource sees it.
-    pub(super) fn in_version(&self, request: &Attributes, object: &Json, version: &str) -> Result<Json, String> {
+    pub(super) fn in_version(
+        &self,
+        request: &Attributes,
+        object: &Json,
+        version: &str,
+    ) -> Result<Json, String> {
         if object.is_null() || request.kind_in_version(version) == request.kind {
             return Ok(object.clone());
         }
@@ -183,7 +188,11 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    pub(super) fn evaluate_bool(&mut self, program: &Program, activation: &mut Activation<'_>) -> Result<bool, Failure> {
+    pub(super) fn evaluate_bool(
+        &mut self,
+        program: &Program,
+        activation: &mut Activation<'_>,
+    ) -> Result<bool, Failure> {
         match self.evaluate(program, activation)? {
             Value::Bool(truth) => Ok(truth),
             other => Err(expression_failure(
@@ -195,7 +204,11 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates an expression after the variables that it refers to. Evaluating those in a loop, rather than on first use, bounds the depth
     /// of the stack. The error of a variable still takes effect only where the variable is used.
-    pub(super) fn evaluate(&mut self, program: &Program, activation: &mut Activation<'_>) -> Result<Value, Failure> {
+    pub(super) fn evaluate(
+        &mut self,
+        program: &Program,
+        activation: &mut Activation<'_>,
+    ) -> Result<Value, Failure> {
         for index in activation.missing_variables(program) {
             let result = match self.run(&activation.programs[index], activation) {
                 Err(Error::RequestCostExceeded) => return Err(Failure::Budget),
@@ -224,5 +237,8 @@ impl<'a> Evaluator<'a> {
 }
 
 fn expression_failure(program: &Program, cause: &str) -> Failure {
-    Failure::Expression(format!("expression '{}' resulted in error: {cause}", program.source))
+    Failure::Expression(format!(
+        "expression '{}' resulted in error: {cause}",
+        program.source
+    ))
 }

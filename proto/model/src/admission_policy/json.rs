@@ -22,7 +22,9 @@ pub(super) fn to_cel(json: &Json) -> Value {
         Json::String(text) => Value::string(text),
         Json::Array(items) => Value::list(items.iter().map(to_cel).collect()),
         Json::Object(fields) => {
-            let entries = fields.iter().map(|(name, json)| (Key::Text(name.as_str().into()), to_cel(json)));
+            let entries = fields
+                .iter()
+                .map(|(name, json)| (Key::Text(name.as_str().into()), to_cel(json)));
             Value::map(entries.collect())
         }
     }
@@ -46,7 +48,9 @@ impl JsonWriter {
         self.string_bytes += string_bytes;
         if self.nodes > NODES_MAX || self.string_bytes > STRING_BYTES_MAX {
             let mebibytes = STRING_BYTES_MAX >> 20;
-            return Err(format!("the result has more than {NODES_MAX} keys and values or {mebibytes} MiB"));
+            return Err(format!(
+                "the result has more than {NODES_MAX} keys and values or {mebibytes} MiB"
+            ));
         }
         Ok(())
     }
@@ -68,7 +72,11 @@ impl JsonWriter {
             Value::Double(number) if number.is_finite() => Json::from(*number),
             Value::Text(text) => Json::from(&**text),
             Value::Bytes(bytes) => Json::from(cel::format::BASE64.encode(bytes)),
-            Value::List(list) => list.items.iter().map(|item| self.convert(item)).collect::<Result<_, _>>()?,
+            Value::List(list) => list
+                .items
+                .iter()
+                .map(|item| self.convert(item))
+                .collect::<Result<_, _>>()?,
             Value::Map(map) => {
                 let mut fields = serde_json::Map::new();
                 for (key, value) in &map.entries {
@@ -82,7 +90,9 @@ impl JsonWriter {
             }
             other => {
                 let name = other.type_of().name();
-                return Err(format!("the result has a value of type {name}, which JSON cannot represent"));
+                return Err(format!(
+                    "the result has a value of type {name}, which JSON cannot represent"
+                ));
             }
         })
     }

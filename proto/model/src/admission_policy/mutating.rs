@@ -36,7 +36,8 @@ impl Policies {
         let mut has_changed = false;
         for selection in select(&self.mutating, cluster, request) {
             let all_params = selection.params(cluster, request);
-            let all_params = all_params.or_else(|cause| fail(&selection, "Forbidden", &cause).map(|()| Vec::new()))?;
+            let all_params =
+                all_params.or_else(|cause| fail(&selection, "Forbidden", &cause).map(|()| Vec::new()))?;
             for params in &all_params {
                 let uid = params["metadata"]["uid"].as_str().unwrap_or_default();
                 let key = (selection.binding.name.clone(), uid.to_owned());
@@ -96,10 +97,12 @@ fn apply_policy(
         evaluator.start_budget(POLICY_STEPS_MAX);
         let mut activation = Activation::new(&inputs, &params, &programs.variables);
         let patch = evaluator.evaluate(program, &mut activation).map_err(String::from);
-        let mutated = patch.and_then(|patch| json::from_cel(&patch)).and_then(|patch| match purpose {
-            Purpose::JsonPatch => apply_json_patch(&object, &patch),
-            _ => apply_configuration::merge(evaluator.cluster.definitions(), &object, &patch),
-        });
+        let mutated = patch
+            .and_then(|patch| json::from_cel(&patch))
+            .and_then(|patch| match purpose {
+                Purpose::JsonPatch => apply_json_patch(&object, &patch),
+                _ => apply_configuration::merge(evaluator.cluster.definitions(), &object, &patch),
+            });
         match mutated {
             Ok(mutated) => {
                 inputs.object = evaluator.load(&mutated)?;

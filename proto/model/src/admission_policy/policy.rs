@@ -115,7 +115,12 @@ pub(super) fn compile_validating(spec: &ValidatingAdmissionPolicySpec) -> Progra
         reason: it.reason.clone(),
     });
     let annotations = spec.audit_annotations.iter();
-    let annotations = annotations.map(|it| (it.key.clone(), scope.program(&it.value_expression, Purpose::AuditValue)));
+    let annotations = annotations.map(|it| {
+        (
+            it.key.clone(),
+            scope.program(&it.value_expression, Purpose::AuditValue),
+        )
+    });
     Programs {
         conditions: scope.condition_programs(&spec.match_conditions),
         variables: scope.variable_programs(),
@@ -133,7 +138,10 @@ fn compile_mutating(spec: &MutatingAdmissionPolicySpec) -> Programs {
     let mutations = spec.mutations.iter().filter_map(|mutation| {
         let (purpose, source) = match &mutation.json_patch {
             Some(patch) => (Purpose::JsonPatch, &patch.expression),
-            None => (Purpose::ApplyConfiguration, &mutation.apply_configuration.as_ref()?.expression),
+            None => (
+                Purpose::ApplyConfiguration,
+                &mutation.apply_configuration.as_ref()?.expression,
+            ),
         };
         Some((purpose, scope.program(source, purpose)))
     });

@@ -17,7 +17,7 @@ pub(super) const PREDEFINED: [&str; 7] = [
     "authorizer",
     "authorizer.requestResource",
 ];
-const PARAMS_INDEX: usize = 4;
+pub(super) const PARAMS_INDEX: usize = 4;
 const AUTHORIZER_INDEXES: [usize; 2] = [5, 6];
 
 /// The field that contains an expression, which determines its syntax and its result type.
@@ -117,14 +117,20 @@ impl Scope<'_> {
     }
 
     pub(super) fn condition_programs(self, conditions: &[MatchCondition]) -> Vec<Program> {
-        let compile = |it: &MatchCondition| self.before_variable(0).program(&it.expression, Purpose::Condition);
+        let compile = |it: &MatchCondition| {
+            self.before_variable(0)
+                .program(&it.expression, Purpose::Condition)
+        };
         conditions.iter().map(compile).collect()
     }
 
     pub(super) fn variable_programs(self) -> Vec<Program> {
         let variables = self.variables.iter().enumerate();
         variables
-            .map(|(index, it)| self.before_variable(index).program(&it.expression, Purpose::Variable))
+            .map(|(index, it)| {
+                self.before_variable(index)
+                    .program(&it.expression, Purpose::Variable)
+            })
             .collect()
     }
 }

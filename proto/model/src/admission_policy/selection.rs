@@ -17,14 +17,22 @@ pub(super) struct Selection<'a> {
 }
 
 /// Returns the bindings whose policy and `matchResources` match the request.
-pub(super) fn select<'a>(set: &'a PolicySet, cluster: &dyn Cluster, request: &Attributes) -> Vec<Selection<'a>> {
+pub(super) fn select<'a>(
+    set: &'a PolicySet,
+    cluster: &dyn Cluster,
+    request: &Attributes,
+) -> Vec<Selection<'a>> {
     let namespace_labels = std::cell::LazyCell::new(|| {
         admission::labels(&cluster.namespace(&request.namespace)).unwrap_or_default()
     });
     let selected_version = |resources: &MatchResources| {
         matched_version(resources, request).filter(|_| {
             matching::matches_object(resources.object_selector.as_ref(), request)
-                && matching::matches_namespace(resources.namespace_selector.as_ref(), request, &namespace_labels)
+                && matching::matches_namespace(
+                    resources.namespace_selector.as_ref(),
+                    request,
+                    &namespace_labels,
+                )
         })
     };
     let mut selections = Vec::new();
@@ -71,7 +79,9 @@ impl Selection<'_> {
         let found = cluster.find_params(kind, reference, &request.namespace);
         let found = found.and_then(|found| {
             match found.is_empty() && reference.parameter_not_found_action == "Deny" {
-                true => Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned()),
+                true => {
+                    Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned())
+                }
                 false => Ok(found),
             }
         });

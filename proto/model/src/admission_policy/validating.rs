@@ -55,7 +55,9 @@ impl Policies {
                     let inputs = inputs_by_version.entry(selection.version.clone());
                     let inputs = inputs.or_insert_with(|| evaluator.inputs(request, &selection.version));
                     let inputs = inputs.as_ref().map_err(String::clone)?;
-                    if let Err(message) = evaluate_policy(&mut evaluator, &selection, inputs, params, &mut report) {
+                    if let Err(message) =
+                        evaluate_policy(&mut evaluator, &selection, inputs, params, &mut report)
+                    {
                         report.add_error(&selection, 0, &message);
                     }
                 }
@@ -103,7 +105,8 @@ fn evaluate_policy(
             Ok(Value::Null) => {}
             Ok(other) => {
                 let (source, found) = (&program.source, other.type_of().name());
-                let message = format!("valueExpression '{source}' must return a string or null, but returned {found}");
+                let message =
+                    format!("valueExpression '{source}' must return a string or null, but returned {found}");
                 report.deny_unless_ignored(selection, &message);
             }
             Err(Failure::Expression(message)) => report.deny_unless_ignored(selection, &message),
@@ -175,7 +178,10 @@ impl Report<'_> {
     }
 
     fn deny(&mut self, selection: &Selection<'_>, message: &str, reason: &str) {
-        let (reason, code) = REASONS.into_iter().find(|(name, _)| *name == reason).unwrap_or(REASONS[0]);
+        let (reason, code) = REASONS
+            .into_iter()
+            .find(|(name, _)| *name == reason)
+            .unwrap_or(REASONS[0]);
         self.verdict.denial.get_or_insert_with(|| Denial {
             message: format!(
                 "{} is forbidden: ValidatingAdmissionPolicy '{}' with binding '{}' denied request: {message}",
@@ -193,7 +199,9 @@ impl Report<'_> {
             return;
         }
         let value = &value[..value.floor_char_boundary(ANNOTATION_BYTES_MAX)];
-        let values = self.annotations.entry(format!("{}/{key}", selection.policy.name()));
+        let values = self
+            .annotations
+            .entry(format!("{}/{key}", selection.policy.name()));
         let values = values.or_default();
         if values.len() < REPORTS_MAX && values.iter().all(|known| known != value) {
             values.push(value.to_owned());
@@ -202,9 +210,16 @@ impl Report<'_> {
 
     fn finish(mut self) -> Verdict {
         let annotations = &mut self.verdict.audit_annotations;
-        annotations.extend(self.annotations.into_iter().map(|(key, values)| (key, values.join(", "))));
+        annotations.extend(
+            self.annotations
+                .into_iter()
+                .map(|(key, values)| (key, values.join(", "))),
+        );
         if !self.audited.is_empty() {
-            annotations.insert(FAILURE_ANNOTATION.to_owned(), Json::Array(self.audited).to_string());
+            annotations.insert(
+                FAILURE_ANNOTATION.to_owned(),
+                Json::Array(self.audited).to_string(),
+            );
         }
         self.verdict
     }
@@ -213,7 +228,9 @@ impl Report<'_> {
 /// Names the target of a request, such as `deployments.apps "web"` (Kubernetes, `admission.NewForbidden`).
 fn describe_target(request: &Attributes) -> String {
     let name = match request.name.as_str() {
-        "" => request.object["metadata"]["generateName"].as_str().unwrap_or("Unknown"),
+        "" => request.object["metadata"]["generateName"]
+            .as_str()
+            .unwrap_or("Unknown"),
         name => name,
     };
     match request.resource.group.as_str() {

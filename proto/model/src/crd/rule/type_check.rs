@@ -6,7 +6,9 @@
 use std::rc::Rc;
 
 use super::RuleLocation;
+use crate::Kind;
 use crate::crd::schema::{self, Schema};
+use crate::schema::{Cardinality, Field, MessageInfo, Type as FieldType, is_scalar};
 use crate::text::excerpt;
 use cel::pattern::Pattern;
 use cel::{Comprehension, Expression, Macro, Operator, Type, Value};
@@ -22,6 +24,10 @@ pub(crate) enum StaticType<'a> {
         schema: &'a Schema,
         is_resource: bool,
     },
+    /// A part of a built-in kind.
+    Message(&'static MessageInfo),
+    /// A list or a map in a built-in kind, with the type of its items.
+    Collection(Type, Rc<StaticType<'a>>),
     Optional(Rc<StaticType<'a>>),
 }
 
@@ -75,6 +81,29 @@ impl<'a> StaticType<'a> {
         }
     }
 
+    pub(crate) fn from_kind(kind: Kind) -> Self {
+        MessageInfo::find(&kind.message_name()).map_or(Self::Unknown, Self::Message)
+    }
+
+    fn from_field(field: &Field) -> Self {
+        let item = match field.element_type() {
+            FieldType::String => Self::Plain(Type::Text),
+            FieldType::Bool => Self::Plain(Type::Bool),
+            FieldType::Int32 | FieldType::Int64 | FieldType::Uint32 | FieldType::Uint64 => {
+                Self::Plain(Type::Int)
+            }
+            FieldType::Message(message) if !is_scalar(message.info().full_name) => {
+                Self::Message(message.info())
+            }
+            FieldType::Message(_) | FieldType::Bytes | FieldType::Other => Self::Unknown,
+        };
+        match field.cardinality {
+            Cardinality::One => item,
+            Cardinality::List => Self::Collection(Type::List, Rc::new(item)),
+            Cardinality::Map => Self::Collection(Type::Map, Rc::new(item)),
+        }
+    }
+
     fn from_schema(schema: Option<&'a Schema>) -> Self {
         schema.map_or(Self::Unknown, |schema| Self::WithSchema {
             schema,
@@ -92,7 +121,8 @@ impl<'a> StaticType<'a> {
     pub(crate) fn cel_type(&self) -> Option<Type> {
         match self {
             Self::Unknown => None,
-            Self::Plain(of) => Some(*of),
+            Self::Plain(of) | Self::Collection(of, _) => Some(*of),
+            Self::Message(_) => Some(Type::Map),
             Self::WithSchema { schema, .. } => type_of(schema),
             Self::Optional(_) => Some(Type::Optional),
         }
@@ -123,8 +153,11 @@ impl<'a> StaticType<'a> {
             {
                 Ok(Self::from_schema(schema.field(name)))
             }
+            Self::Message(message) if let Some(field) = message.field(name) => Ok(Self::from_field(field)),
+            Self::Message(message) if message.reserved.contains(&name) => Ok(Self::Unknown),
+            Self::Collection(Type::Map, item) => Ok(Self::clone(item)),
             Self::Unknown | Self::Plain(Type::Map | Type::Optional) => Ok(Self::Unknown),
-            Self::WithSchema { .. } | Self::Plain(_) => {
+            Self::WithSchema { .. } | Self::Plain(_) | Self::Message(_) | Self::Collection(..) => {
                 Err(format!("the schema has no field `{}` there", excerpt(name)))
             }
         }
@@ -140,7 +173,8 @@ impl<'a> StaticType<'a> {
                     .as_deref()
                     .or(schema.additional_properties.as_deref()),
             ),
-            Self::Unknown | Self::Plain(_) => Self::Unknown,
+            Self::Collection(_, item) => Self::clone(item),
+            Self::Unknown | Self::Plain(_) | Self::Message(_) => Self::Unknown,
         }
     }
 
