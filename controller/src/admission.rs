@@ -9,7 +9,9 @@
 
 pub(crate) mod access;
 pub(crate) mod authorization;
+pub(crate) mod cel_policy;
 mod certificate_warnings;
+pub(crate) mod conversion;
 mod crd;
 pub(crate) mod delete;
 mod generated;

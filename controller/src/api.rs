@@ -52,6 +52,7 @@ pub(crate) struct Service {
     calls: NodeCalls,
     tunnel: Tunnel,
     aggregator: Aggregator,
+    converter: crate::admission::conversion::Converter,
     /// Recent changes of the state, for watches.
     ring: ChangeRing,
     /// The snapshots of paginated lists.
@@ -98,6 +99,7 @@ impl Service {
         tokio::spawn(changes::feed(ring.clone(), node.applied(), following));
         Self {
             tunnel: calls.tunnel(),
+            converter: crate::admission::conversion::Converter::new(calls.tunnel()),
             aggregator: Aggregator::new(node.clone(), calls.tunnel(), authorities.clone()),
             node,
             events,

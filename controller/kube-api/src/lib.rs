@@ -50,6 +50,8 @@ use context::RequestContext;
 use failure::Failure;
 use path::{Route, Target};
 
+pub use crd::RequestedVersion;
+
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "kube";
 
@@ -137,6 +139,9 @@ impl KubeEndpoint {
         };
         if let Some(response) = self.serve_unauthenticated(&place, request.method()) {
             return response;
+        }
+        if let Route::Objects(Target { crd: Some(crd), .. }) = &place {
+            request.extensions_mut().insert(crd.requested_version());
         }
         let older = matches!(&place, Route::Objects(target) if target.is_older_version);
         let (call, request) = RequestContext::new(self, request, older)?;

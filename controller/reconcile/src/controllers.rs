@@ -11,6 +11,7 @@
 //! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps
 //!    (`incremental/random_events.rs`).
 
+mod admission_policy;
 mod crd;
 mod cron_job;
 mod daemon_set;
@@ -142,6 +143,10 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     Controller {
         kinds: &[Kind::Ingress],
         reconcile: ingress::reconcile,
+    },
+    Controller {
+        kinds: &[Kind::ValidatingAdmissionPolicy],
+        reconcile: admission_policy::reconcile,
     },
 ];
 

@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use super::access::{self, Requirement, RequirementKind};
 use super::refusal::{Reason, refusal, rejection_status};
-use super::{Decision, tenant};
+use super::{Decision, cel_policy, tenant};
 
 /// Authorizes an admitted apply against the state that admission read. The pruned objects, and the permissions that merged roles and
 /// bindings grant, are known only after admission.
@@ -38,6 +38,10 @@ pub(crate) fn check_apply(
         &request.items,
         &decision.transaction.operations,
         state,
+    ));
+    needs.extend(cel_policy::param_requirements(
+        state,
+        &decision.transaction.operations,
     ));
     check(state, who, &needs)?;
     tenant::check(

@@ -81,7 +81,7 @@ impl AdmittedItem {
 
 /// The state of admission across all items of one request.
 pub(super) struct Admission<'a> {
-    state: &'a State,
+    pub(super) state: &'a State,
     request_id: &'a str,
     /// The field manager.
     manager: &'a str,
@@ -620,7 +620,7 @@ impl<'a> Admission<'a> {
 }
 
 /// Returns the stored CRDs together with those among `items`.
-fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
+pub(super) fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
     let mut definitions = state.definitions().clone();
     let objects = items.iter().filter_map(|item| item.object.as_ref());
     for object in objects.filter(|object| object::try_kind(object) == Some(Kind::CustomResourceDefinition)) {

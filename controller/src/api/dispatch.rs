@@ -24,6 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Service;
 use super::audited_call::{CallInfo, Requester};
+use super::handlers::conversion::ResponseVersion;
 use crate::admission::access;
 use crate::admission::request::Author;
 
@@ -35,6 +36,7 @@ impl Api for Service {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<Object>, Status> {
+        let version = ResponseVersion::from_request(&request);
         let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
         let needs = access::for_object("get", request.key.as_ref())?;
@@ -42,12 +44,13 @@ impl Api for Service {
             .authorize(CallInfo::reads("Get"), requester, |_| Ok(needs))
             .await?;
         authorized
-            .finish(self.do_get(&request).await)
+            .finish(self.get_converted(&request, version).await)
             .await
             .map(Response::new)
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        let version = ResponseVersion::from_request(&request);
         let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
         let (kind, namespace, fields) = (&request.kind, &request.namespace, &request.field_selector);
@@ -56,7 +59,7 @@ impl Api for Service {
             .authorize(CallInfo::reads("List"), requester, |_| Ok(needs))
             .await?;
         authorized
-            .finish(self.do_list(request).await)
+            .finish(self.list_converted(request, version).await)
             .await
             .map(Response::new)
     }

@@ -5,6 +5,7 @@ pub(crate) mod backup;
 mod bind;
 mod ca_rotation;
 mod cluster;
+pub(crate) mod conversion;
 mod credentials;
 mod delete;
 mod endpoints_watch;

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use model::Kind;
+use model::admission_policy::Policies;
 use model::crd::Definitions;
 use proto::v1::OwnerReference;
 
@@ -19,6 +20,7 @@ use crate::admission::quota::Quotas;
 use crate::fit::NodeInfos;
 use crate::fit::node_load::NodeLoad;
 use crate::key::ObjectKey;
+use crate::kinds::admission_policies;
 use crate::kinds::crds;
 use crate::kinds::disruption_budgets::Budgets;
 use crate::kinds::pod_cidr::first_address;
@@ -52,6 +54,8 @@ pub(crate) struct Indices {
     pub(crate) quotas: Quotas,
     /// CustomResourceDefinitions.
     pub(crate) definitions: Definitions,
+    /// Admission policies and their bindings.
+    pub(crate) admission_policies: Policies,
     /// The capacity of each node.
     pub(crate) node_infos: NodeInfos,
 }
@@ -71,6 +75,7 @@ impl Indices {
             budgets,
             quotas,
             definitions,
+            admission_policies: policies,
             node_infos: slots,
         } = self;
         services.update(key, old, new);
@@ -78,6 +83,7 @@ impl Indices {
         budgets.update(records, key, old, new);
         quotas.update(records, key, old, new);
         crds::update_index(definitions, key, new);
+        admission_policies::update_index(policies, key, new);
         slots.update(key, new);
     }
 }

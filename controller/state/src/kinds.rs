@@ -1,5 +1,6 @@
 //! Rules and indices for specific kinds. Both apply and the reconcilers use them.
 
+pub(crate) mod admission_policies;
 pub(crate) mod crds;
 pub mod disruption_budgets;
 pub mod encryption;

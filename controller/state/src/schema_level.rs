@@ -108,6 +108,8 @@ pub const COMPATIBILITY_MODE: u32 = 17;
 pub const API_ACCESS_OBJECTS: u32 = 17;
 /// The level of ServiceAccount tokens with a public-key signature, and of token Secrets: older members reject such tokens.
 pub const SIGNED_TOKENS: u32 = 17;
+/// From this level on, a stored custom resource may record its version, and a write that changes that version replaces its status.
+pub const CONVERSION_WEBHOOKS: u32 = 17;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Status};
 
+use super::conversion::ResponseVersion;
 use super::endpoints_watch::GeneratedWatch;
 use super::read::SNAPSHOT_LIFETIME;
 use crate::admission::access;
@@ -90,6 +91,7 @@ impl Service {
         &self,
         request: Request<WatchRequest>,
     ) -> Result<BoxStream<'static, Result<WatchEvent, Status>>, Status> {
+        let version = ResponseVersion::from_request(&request);
         let outlet = request.extensions().get::<EventStreamSlot>().cloned();
         let requester = Requester::from_extensions(request.extensions())?;
         let request = request.into_inner();
@@ -100,7 +102,8 @@ impl Service {
             .authorize(CallInfo::reads("Watch"), requester, |_| Ok(needs))
             .await?;
         let who = authorized.who.clone();
-        let events = authorized.finish(self.do_watch(request).await).await?;
+        let events = self.watch_converted(request, version).await;
+        let events = authorized.finish(events).await?;
         let node = self.node.clone();
         let allowed = move || {
             // A removed member receives no more changes, so the client would wait forever.
@@ -119,7 +122,7 @@ impl Service {
         Ok(stream::empty().boxed())
     }
 
-    async fn do_watch(&self, request: WatchRequest) -> Result<Events, Status> {
+    pub(super) async fn do_watch(&self, request: WatchRequest) -> Result<Events, Status> {
         let filter = Filter::parse(
             &request.kind,
             &request.namespace,

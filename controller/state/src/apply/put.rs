@@ -478,7 +478,11 @@ impl ApplyContext {
         meta.deletion_timestamp.clone_from(&before.deletion_timestamp);
         meta.deletion_grace_period_seconds = before.deletion_grace_period_seconds;
         keep_system_metadata(meta, before, key.kind, self.state.level());
-        object::copy_status(&mut new, old);
+        if self.state.level() < crate::schema_level::CONVERSION_WEBHOOKS
+            || !model::crd::converts_status(&new, old)
+        {
+            object::copy_status(&mut new, old);
+        }
         // The data is immutable, but clients send a template back as raw JSON.
         if let (Some(Any::ControllerRevision(new)), Some(Any::ControllerRevision(old))) =
             (&mut new.object, &old.object)
