@@ -7,12 +7,14 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use model::admission::{Attributes, GroupVersionKind};
-use model::admission_policy::{AccessCheck, Authorizer, Cluster, Denial, MatchConditions, Reinvocation, Verdict};
+use model::admission_policy::{
+    AccessCheck, Authorizer, Cluster, Denial, MatchConditions, Reinvocation, Verdict,
+};
 use model::crd::{self, Definition, Definitions};
 use model::selector::Labels;
 use model::{Kind, client_view, object};
-use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::Operation;
+use proto::state::v1::operation::Operation as Op;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ParamKind, ParamRef};
 use serde_json::Value;
@@ -67,7 +69,11 @@ pub(crate) async fn validate(converter: &Converter, state: &State, request: &Att
 }
 
 /// Evaluates the match conditions of a webhook.
-pub(crate) fn match_conditions(state: &State, conditions: &MatchConditions, request: &Attributes) -> Result<bool, String> {
+pub(crate) fn match_conditions(
+    state: &State,
+    conditions: &MatchConditions,
+    request: &Attributes,
+) -> Result<bool, String> {
     conditions.matches(&ClusterView::new(state, request), request)
 }
 
@@ -93,12 +99,20 @@ async fn with_conversions<T: Send + 'static>(
             return Ok(result);
         }
         for conversion in missing {
-            let Conversion { definition, objects, version } = &conversion;
+            let Conversion {
+                definition,
+                objects,
+                version,
+            } = &conversion;
             let converted = converter.convert_json(definition, objects.clone(), version).await;
-            job.0.converted.push((conversion, converted.map_err(|cause| cause.to_string())));
+            job.0
+                .converted
+                .push((conversion, converted.map_err(|cause| cause.to_string())));
         }
     }
-    Err(internal_error(format!("they need more than {ROUNDS_MAX} rounds of conversion")))
+    Err(internal_error(format!(
+        "they need more than {ROUNDS_MAX} rounds of conversion"
+    )))
 }
 
 /// Custom resources that a webhook must convert.
@@ -129,9 +143,16 @@ impl ClusterView {
         }
     }
 
-    fn convert_all(&self, definition: &Arc<Definition>, mut objects: Vec<Value>, version: &str) -> Result<Vec<Value>, String> {
+    fn convert_all(
+        &self,
+        definition: &Arc<Definition>,
+        mut objects: Vec<Value>,
+        version: &str,
+    ) -> Result<Vec<Value>, String> {
         let api_version = definition.api_version(version);
-        if definition.conversion_webhook().is_none() || objects.iter().all(|it| it["apiVersion"] == api_version) {
+        if definition.conversion_webhook().is_none()
+            || objects.iter().all(|it| it["apiVersion"] == api_version)
+        {
             for object in &mut objects {
                 object["apiVersion"] = api_version.as_str().into();
             }
@@ -153,12 +174,25 @@ impl ClusterView {
     }
 
     /// Returns the objects that a `paramRef` selects. The names of the objects begin with `prefix`.
-    fn select_params(&self, kind: Kind, prefix: &str, reference: &ParamRef, namespace: &str) -> Result<Vec<Object>, String> {
+    fn select_params(
+        &self,
+        kind: Kind,
+        prefix: &str,
+        reference: &ParamRef,
+        namespace: &str,
+    ) -> Result<Vec<Object>, String> {
         let namespace = match (kind.namespaced(), reference.namespace.as_str(), namespace) {
             (false, "", _) => None,
-            (false, _, _) => return Err("paramRef.namespace must not be provided for a cluster-scoped `paramKind`".to_owned()),
+            (false, _, _) => {
+                return Err(
+                    "paramRef.namespace must not be provided for a cluster-scoped `paramKind`".to_owned(),
+                );
+            }
             (true, "", "") => {
-                return Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".to_owned());
+                return Err(
+                    "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources"
+                        .to_owned(),
+                );
             }
             (true, "", namespace) | (true, namespace, _) => Some(namespace),
         };
@@ -174,11 +208,16 @@ impl ClusterView {
         };
         let (mut objects, mut bytes) = (Vec::new(), 0);
         for stored in self.state.select(scope, None) {
-            if labels.as_ref().is_none_or(|labels| labels.matches(&stored.labels())) {
+            if labels
+                .as_ref()
+                .is_none_or(|labels| labels.matches(&stored.labels()))
+            {
                 bytes += stored.encoded_bytes();
                 if objects.len() == PARAMS_MAX || bytes > PARAMS_BYTES_MAX {
                     let mebibytes = PARAMS_BYTES_MAX >> 20;
-                    return Err(format!("paramRef selects more than {PARAMS_MAX} objects or {mebibytes} MiB"));
+                    return Err(format!(
+                        "paramRef selects more than {PARAMS_MAX} objects or {mebibytes} MiB"
+                    ));
                 }
                 objects.push(stored.object().into_owned());
             }
@@ -190,7 +229,10 @@ impl ClusterView {
 impl Authorizer for ClusterView {
     fn authorize(&self, check: &AccessCheck, verb: &str) -> Option<Arc<str>> {
         let account = check.service_account.as_ref().map(|(namespace, name)| {
-            RbacUser::authenticated(rbac::account_user(namespace, name), &rbac::account_groups(namespace))
+            RbacUser::authenticated(
+                rbac::account_user(namespace, name),
+                &rbac::account_groups(namespace),
+            )
         });
         let user = account.as_ref().unwrap_or(&self.user);
         if let Some(path) = &check.path {
@@ -199,7 +241,8 @@ impl Authorizer for ClusterView {
                 None => **path == **pattern,
             };
             let is_allowed = rbac::effective_rules(&self.state, user, "").iter().any(|rule| {
-                rule.verbs.iter().any(|it| it == "*" || it == verb) && rule.non_resource_ur_ls.iter().any(matches_path)
+                rule.verbs.iter().any(|it| it == "*" || it == verb)
+                    && rule.non_resource_ur_ls.iter().any(matches_path)
             });
             return (is_allowed || user.is_admin()).then(|| "a role allows it".into());
         }
@@ -227,20 +270,47 @@ impl Cluster for ClusterView {
         namespace.as_ref().map_or(Value::Null, client_view::to_json)
     }
 
-    fn find_params(&self, kind: &ParamKind, reference: &ParamRef, namespace: &str) -> Result<Vec<Value>, String> {
+    fn find_params(
+        &self,
+        kind: &ParamKind,
+        reference: &ParamRef,
+        namespace: &str,
+    ) -> Result<Vec<Value>, String> {
         let parsed = GroupVersionKind::new(&kind.api_version, &kind.kind);
-        let unknown = || format!("failed to find resource referenced by paramKind: '{}, Kind={}'", kind.api_version, kind.kind);
+        let unknown = || {
+            format!(
+                "failed to find resource referenced by paramKind: '{}, Kind={}'",
+                kind.api_version, kind.kind
+            )
+        };
         let Some(definition) = self.definitions().find_by_kind(&parsed.group, &parsed.kind) else {
             let kind = Kind::from_manifest(&kind.api_version, &kind.kind).ok();
-            let kind = kind.filter(|kind| kind.about().stored && !kind.is_custom()).ok_or_else(unknown)?;
-            return Ok(self.select_params(kind, "", reference, namespace)?.iter().map(client_view::to_json).collect());
+            let kind = kind
+                .filter(|kind| kind.about().stored && !kind.is_custom())
+                .ok_or_else(unknown)?;
+            return Ok(self
+                .select_params(kind, "", reference, namespace)?
+                .iter()
+                .map(client_view::to_json)
+                .collect());
         };
         let version = definition.version(&parsed.version).ok_or_else(unknown)?;
-        let objects = self.select_params(definition.kind(), &crd::name(definition.name(), ""), reference, namespace)?;
+        let objects = self.select_params(
+            definition.kind(),
+            &crd::name(definition.name(), ""),
+            reference,
+            namespace,
+        )?;
         if definition.conversion_webhook().is_none() {
-            return Ok(objects.iter().map(|object| version.to_client_json(object)).collect());
+            return Ok(objects
+                .iter()
+                .map(|object| version.to_client_json(object))
+                .collect());
         }
-        let stored: Result<Vec<Value>, String> = objects.iter().map(|object| definition.conversion_input(object)).collect();
+        let stored: Result<Vec<Value>, String> = objects
+            .iter()
+            .map(|object| definition.conversion_input(object))
+            .collect();
         self.convert_all(definition, stored?, version.name())
     }
 
@@ -248,22 +318,32 @@ impl Cluster for ClusterView {
         let text = |name: &str| object[name].as_str().unwrap_or_default();
         let parsed = GroupVersionKind::new(text("apiVersion"), text("kind"));
         let Some(definition) = self.definitions().find_by_kind(&parsed.group, &parsed.kind) else {
-            return Err(format!("policies see a {} only in {}: add that version to the rules", parsed.kind, parsed.version));
+            return Err(format!(
+                "policies see a {} only in {}: add that version to the rules",
+                parsed.kind, parsed.version
+            ));
         };
-        Ok(self.convert_all(definition, vec![object], version)?.pop().unwrap_or_default())
+        Ok(self
+            .convert_all(definition, vec![object], version)?
+            .pop()
+            .unwrap_or_default())
     }
 }
 
 /// Returns the permissions to read the parameters of the policies and bindings that a transaction writes. Without them, a policy's messages
 /// could reveal any object (Kubernetes, pkg/registry/admissionregistration/validatingadmissionpolicy{,binding}/authz.go).
 pub(crate) fn param_requirements(state: &State, operations: &[Operation]) -> Vec<Requirement> {
-    let written = operations.iter().filter_map(|operation| match operation.operation.as_ref()? {
-        Op::Put(put) => put.object.as_ref(),
-        Op::Apply(apply) => apply.object.as_ref(),
-        Op::Undo(undo) => undo.object.as_ref(),
-        _ => None,
-    });
-    let written: Vec<&Object> = written.filter(|it| param_kind(it).is_some() || param_ref(it).is_some()).collect();
+    let written = operations
+        .iter()
+        .filter_map(|operation| match operation.operation.as_ref()? {
+            Op::Put(put) => put.object.as_ref(),
+            Op::Apply(apply) => apply.object.as_ref(),
+            Op::Undo(undo) => undo.object.as_ref(),
+            _ => None,
+        });
+    let written: Vec<&Object> = written
+        .filter(|it| param_kind(it).is_some() || param_ref(it).is_some())
+        .collect();
     let needs = written.iter().filter_map(|object| {
         let live = state.get(&object::key(object));
         let Some((policy_kind, policy_name, reference)) = param_ref(object) else {
@@ -275,7 +355,11 @@ pub(crate) fn param_requirements(state: &State, operations: &[Operation]) -> Vec
         }
         let key = object::make_key(policy_kind, "", policy_name);
         let stored = state.get(&key);
-        let policy = written.iter().copied().find(|it| object::key(it) == key).or(stored.as_ref());
+        let policy = written
+            .iter()
+            .copied()
+            .find(|it| object::key(it) == key)
+            .or(stored.as_ref());
         let verb = if reference.name.is_empty() { "list" } else { "get" };
         Some(Access {
             namespace: reference.namespace.clone(),
@@ -296,7 +380,9 @@ fn param_access(state: &State, kind: Option<&ParamKind>, verb: &str) -> Access {
     let resource = parsed.as_ref().and_then(|parsed| {
         let custom = state.definitions().find_by_kind(&parsed.group, &parsed.kind);
         let built_in = Kind::from_manifest(&parsed.api_version(), &parsed.kind).ok();
-        custom.map(|it| it.names().plural.as_str()).or(built_in.map(Kind::plural))
+        custom
+            .map(|it| it.names().plural.as_str())
+            .or(built_in.map(Kind::plural))
     });
     Access {
         verb: verb.to_owned(),
@@ -319,11 +405,19 @@ fn param_ref(binding: &Object) -> Option<(Kind, &str, &ParamRef)> {
     match binding.object.as_ref()? {
         Any::ValidatingAdmissionPolicyBinding(binding) => {
             let spec = binding.spec.as_ref()?;
-            Some((Kind::ValidatingAdmissionPolicy, &spec.policy_name, spec.param_ref.as_ref()?))
+            Some((
+                Kind::ValidatingAdmissionPolicy,
+                &spec.policy_name,
+                spec.param_ref.as_ref()?,
+            ))
         }
         Any::MutatingAdmissionPolicyBinding(binding) => {
             let spec = binding.spec.as_ref()?;
-            Some((Kind::MutatingAdmissionPolicy, &spec.policy_name, spec.param_ref.as_ref()?))
+            Some((
+                Kind::MutatingAdmissionPolicy,
+                &spec.policy_name,
+                spec.param_ref.as_ref()?,
+            ))
         }
         _ => None,
     }

@@ -73,10 +73,17 @@ pub(crate) struct Converter {
 }
 
 /// Returns the CRD of a custom resource, if it has a conversion webhook.
-pub(crate) fn webhook_definition<'a>(definitions: &'a Definitions, object: &Object) -> Option<&'a Arc<Definition>> {
+pub(crate) fn webhook_definition<'a>(
+    definitions: &'a Definitions,
+    object: &Object,
+) -> Option<&'a Arc<Definition>> {
     object::try_kind(object).filter(|kind| kind.is_custom())?;
     let meta = object::meta(object);
-    let name = if meta.name.is_empty() { &meta.generate_name } else { &meta.name };
+    let name = if meta.name.is_empty() {
+        &meta.generate_name
+    } else {
+        &meta.name
+    };
     let definition = definitions.get(crd::split_name(name).0)?;
     definition.conversion_webhook().map(|_| definition)
 }
@@ -110,7 +117,9 @@ impl Converter {
         version: &str,
     ) -> Result<Vec<Value>, ConversionError> {
         let api_version = definition.api_version(version);
-        let pending = objects.iter_mut().filter(|it| it.is_object() && it["apiVersion"] != api_version);
+        let pending = objects
+            .iter_mut()
+            .filter(|it| it.is_object() && it["apiVersion"] != api_version);
         for object in pending {
             if definition.conversion_webhook().is_none() {
                 object["apiVersion"] = api_version.as_str().into();
@@ -163,7 +172,8 @@ impl Converter {
         let error = |problem: String| ConversionError::new(definition, version, problem);
         let target = definition.declared_version(version);
         let target = target.ok_or_else(|| error("failed: the CRD has no such version".to_owned()))?;
-        let inputs: Result<Vec<Value>, String> = objects.iter().map(|it| definition.conversion_input(it)).collect();
+        let inputs: Result<Vec<Value>, String> =
+            objects.iter().map(|it| definition.conversion_input(it)).collect();
         let inputs = inputs.map_err(|cause| error(format!("failed: {cause}")))?;
         let outputs = self.call(definition, inputs, version).await?;
         for (object, converted) in objects.into_iter().zip(outputs) {
@@ -172,7 +182,12 @@ impl Converter {
         Ok(())
     }
 
-    async fn call(&self, definition: &Definition, objects: Vec<Value>, version: &str) -> Result<Vec<Value>, ConversionError> {
+    async fn call(
+        &self,
+        definition: &Definition,
+        objects: Vec<Value>,
+        version: &str,
+    ) -> Result<Vec<Value>, ConversionError> {
         let error = |problem: String| ConversionError::new(definition, version, problem);
         let webhook = definition.conversion_webhook();
         let Some((webhook, config)) = webhook.and_then(|it| Some((it, it.client_config.as_ref()?))) else {
@@ -182,11 +197,17 @@ impl Converter {
         let response = post(&self.tunnel, config, review.request_body()).await;
         let response = response.map_err(|cause| error(format!("failed: {cause}")))?;
         let read = crate::blocking(move || review.read_response(&response)).await;
-        read.map_err(|cause| format!("failed: {cause}")).flatten().map_err(error)
+        read.map_err(|cause| format!("failed: {cause}"))
+            .flatten()
+            .map_err(error)
     }
 
     /// Returns a copy of the state in which each custom resource that the items write is in the version of its item.
-    pub(crate) async fn with_requested_versions(&self, state: &State, items: &[ApplyItem]) -> Result<State, Status> {
+    pub(crate) async fn with_requested_versions(
+        &self,
+        state: &State,
+        items: &[ApplyItem],
+    ) -> Result<State, Status> {
         let mut groups = Groups::default();
         let definitions = super::item::definitions(state, items);
         for given in items.iter().filter_map(|item| item.object.as_ref()) {
@@ -210,9 +231,13 @@ impl Converter {
     ) -> Result<(), Status> {
         let definitions = super::item::definitions(state, items);
         add_migrations(state, &definitions, items, decision);
-        let results = decision.results.iter().filter_map(|result| result.object.as_ref());
+        let results = decision
+            .results
+            .iter()
+            .filter_map(|result| result.object.as_ref());
         let results = results.filter(|object| webhook_definition(&definitions, object).is_some());
-        let admitted: BTreeMap<&str, &Object> = results.map(|it| (object::meta(it).uid.as_str(), it)).collect();
+        let admitted: BTreeMap<&str, &Object> =
+            results.map(|it| (object::meta(it).uid.as_str(), it)).collect();
         let mut groups = Groups::default();
         let mut written = BTreeMap::new();
         for operation in &mut decision.transaction.operations {
@@ -224,7 +249,9 @@ impl Converter {
                 let stored = state.get(&object::key(object));
                 let stored_version = stored.as_ref().map(|stored| definition.content_version(stored));
                 // A status write keeps the spec, so its status must be in the version of that spec.
-                let version = stored_version.filter(|_| is_status).unwrap_or(definition.storage_version_name());
+                let version = stored_version
+                    .filter(|_| is_status)
+                    .unwrap_or(definition.storage_version_name());
                 let has_status = is_status || stored_version.is_some_and(|stored| stored != version);
                 groups.add(definition, version, Object::clone(whole));
                 written.insert(object::meta(object).uid.clone(), (object, has_status));
@@ -246,7 +273,10 @@ pub(crate) struct Groups(BTreeMap<(String, String), (Arc<Definition>, Vec<Object
 impl Groups {
     pub(crate) fn add(&mut self, definition: &Arc<Definition>, version: &str, object: Object) {
         let group = self.0.entry((definition.name().to_owned(), version.to_owned()));
-        group.or_insert_with(|| (definition.clone(), Vec::new())).1.push(object);
+        group
+            .or_insert_with(|| (definition.clone(), Vec::new()))
+            .1
+            .push(object);
     }
 
     /// Returns all objects converted, in no particular order.
@@ -264,8 +294,15 @@ impl Groups {
 fn add_migrations(state: &State, definitions: &Definitions, items: &[ApplyItem], decision: &mut Decision) {
     let transaction = &mut decision.transaction;
     for (item, result) in items.iter().zip(&decision.results) {
-        let is_status = matches!(ApplyMode::parse(&item.mode), Some(ApplyMode::Status | ApplyMode::PatchStatus));
-        let Some(unchanged) = result.object.as_ref().filter(|_| result.outcome == "unchanged" && !is_status) else {
+        let is_status = matches!(
+            ApplyMode::parse(&item.mode),
+            Some(ApplyMode::Status | ApplyMode::PatchStatus)
+        );
+        let Some(unchanged) = result
+            .object
+            .as_ref()
+            .filter(|_| result.outcome == "unchanged" && !is_status)
+        else {
             continue;
         };
         let Some(definition) = webhook_definition(definitions, unchanged) else {
@@ -273,11 +310,14 @@ fn add_migrations(state: &State, definitions: &Definitions, items: &[ApplyItem],
         };
         let key = Some(object::key(unchanged));
         let stored = state.get(&object::key(unchanged));
-        let is_current = stored.is_none_or(|it| definition.content_version(&it) == definition.storage_version_name());
+        let is_current =
+            stored.is_none_or(|it| definition.content_version(&it) == definition.storage_version_name());
         if is_current || transaction.preconditions.iter().any(|it| it.key == key) {
             continue;
         }
-        let expect = Some(Expect::ResourceVersion(object::meta(unchanged).resource_version.clone()));
+        let expect = Some(Expect::ResourceVersion(
+            object::meta(unchanged).resource_version.clone(),
+        ));
         transaction.preconditions.push(Precondition { key, expect });
         let object = Some(unchanged.clone());
         transaction.operations.push(Operation {
@@ -306,20 +346,38 @@ fn defaulted_key(given: &Object) -> proto::state::v1::Key {
     key
 }
 
-async fn post(tunnel: &Tunnel, config: &proto::v1::WebhookClientConfig, body: Vec<u8>) -> Result<bytes::Bytes, String> {
+async fn post(
+    tunnel: &Tunnel,
+    config: &proto::v1::WebhookClientConfig,
+    body: Vec<u8>,
+) -> Result<bytes::Bytes, String> {
     use crate::tunnel::Destination;
     let (destination, path) = match (&config.url, &config.service) {
         (_, Some(service)) => {
             let (namespace, name) = (service.namespace.clone(), service.name.clone());
-            let port = service.port.and_then(|port| u16::try_from(port).ok()).unwrap_or(443);
-            (Destination::Service { namespace, name, port }, service.path.as_deref().unwrap_or("/"))
+            let port = service
+                .port
+                .and_then(|port| u16::try_from(port).ok())
+                .unwrap_or(443);
+            (
+                Destination::Service {
+                    namespace,
+                    name,
+                    port,
+                },
+                service.path.as_deref().unwrap_or("/"),
+            )
         }
         (url, None) => (Destination::Url(url.clone().unwrap_or_default()), "/"),
     };
-    let request = http::Request::post(path).header("content-type", "application/json").body(body.into());
+    let request = http::Request::post(path)
+        .header("content-type", "application/json")
+        .body(body.into());
     let request = request.map_err(|cause| cause.to_string())?;
     let response = tunnel.https(&destination, &config.ca_bundle, request, RESPONSE_BYTES_MAX);
-    let response = tokio::time::timeout(CALL_TIMEOUT, response).await.map_err(|cause| cause.to_string())?;
+    let response = tokio::time::timeout(CALL_TIMEOUT, response)
+        .await
+        .map_err(|cause| cause.to_string())?;
     let response = response.map_err(|cause| cause.to_string())?;
     match response.status().is_success() {
         true => Ok(response.into_body()),

@@ -37,6 +37,10 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         ..ValidatingAdmissionPolicy::default()
     };
     let operation = set_status(object::from(checked), Vec::new());
-    result.add_step(vec![expect_version(key, &meta.resource_version)], vec![operation], Vec::new());
+    result.add_step(
+        vec![expect_version(key, &meta.resource_version)],
+        vec![operation],
+        Vec::new(),
+    );
     result
 }

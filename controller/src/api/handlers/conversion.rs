@@ -40,12 +40,20 @@ impl ResponseVersion {
 }
 
 impl Service {
-    pub(crate) async fn get_converted(&self, request: &GetRequest, version: ResponseVersion) -> Result<Object, Status> {
+    pub(crate) async fn get_converted(
+        &self,
+        request: &GetRequest,
+        version: ResponseVersion,
+    ) -> Result<Object, Status> {
         let mut object = self.do_get(request).await?;
         if object::kind(&object).is_custom() {
             let definitions = self.node.local_state().definitions().clone();
             if let Some(definition) = webhook_definition(&definitions, &object) {
-                Box::pin(self.converter.convert(definition, [&mut object], version.resolve(definition))).await?;
+                Box::pin(
+                    self.converter
+                        .convert(definition, [&mut object], version.resolve(definition)),
+                )
+                .await?;
             }
         }
         Ok(object)
@@ -64,7 +72,11 @@ impl Service {
         let _permit = self.converter.list_permit().await?;
         // The inner scope releases the scan permit, so that a slow webhook does not delay the lists of other kinds.
         let mut list = Box::pin(with_scan_permit(self.do_list(request))).await?;
-        Box::pin(self.converter.convert(&definition, &mut list.items, version.resolve(&definition))).await?;
+        Box::pin(
+            self.converter
+                .convert(&definition, &mut list.items, version.resolve(&definition)),
+        )
+        .await?;
         if !content.is_empty() {
             list.items.retain(|object| content.matches(object));
             list.remaining = None;
@@ -176,7 +188,12 @@ impl ConvertedWatch {
             EventContent::Changed(change_type, change) => {
                 let is_needed = *change_type == ChangeType::Modified && !self.content.is_empty();
                 let before = change.before().filter(|_| is_needed).cloned();
-                (*change_type, event_object(change, *change_type).clone(), before, change.revision)
+                (
+                    *change_type,
+                    event_object(change, *change_type).clone(),
+                    before,
+                    change.revision,
+                )
             }
             EventContent::Listed(stored) => {
                 let object = stored.object().into_owned();
@@ -186,8 +203,13 @@ impl ConvertedWatch {
             _ => return Ok(Some(event)),
         };
         let objects: Vec<&mut Object> = before.iter_mut().chain([&mut object]).collect();
-        self.converter.convert(&self.definition, objects, &self.version).await?;
-        let (change_type, object) = match (before.map(|it| (self.content.matches(&it), it)), self.content.matches(&object)) {
+        self.converter
+            .convert(&self.definition, objects, &self.version)
+            .await?;
+        let (change_type, object) = match (
+            before.map(|it| (self.content.matches(&it), it)),
+            self.content.matches(&object),
+        ) {
             (None | Some((true, _)), true) => (change_type, object),
             (Some((false, _)), true) => (ChangeType::Added, object),
             (Some((true, before)), false) => (ChangeType::Deleted, before),
