@@ -34,6 +34,39 @@ pub fn apply_conflicts(schema: &Schema, live: &Value, new: &Value, other: &Value
     paths
 }
 
+/// The merge types of a schema, for [`crate::managed_fields`].
+impl Schema {
+    pub(crate) fn is_atomic_map(&self) -> bool {
+        self.atomic
+    }
+
+    pub(crate) fn is_embedded_resource(&self) -> bool {
+        self.embedded
+    }
+
+    /// Returns the keys of a list of type `map`, no keys for the type `set`, and `None` for an atomic list.
+    pub(crate) fn list_keys(&self) -> Option<&[String]> {
+        match &self.list_type {
+            ListType::Atomic => None,
+            ListType::Set => Some(&[]),
+            ListType::Map(keys) => Some(keys),
+        }
+    }
+
+    /// Returns the schema of a field, and whether `properties` declares it.
+    pub(crate) fn field_schema(&self, name: &str) -> Option<(&Schema, bool)> {
+        Some((self.field(name)?, self.properties.contains_key(name)))
+    }
+
+    pub(crate) fn item_schema(&self) -> Option<&Schema> {
+        self.items.as_deref()
+    }
+
+    pub(crate) fn default_value(&self) -> Option<&Value> {
+        self.default.as_deref()
+    }
+}
+
 /// The values that the managers last applied at one path.
 struct LastApplied<'a> {
     /// The previous value of the manager that is applying now.
