@@ -105,6 +105,12 @@ impl RequestContext {
         Ok(dry)
     }
 
+    /// Returns the `User-Agent` header, or an empty string.
+    pub(crate) fn user_agent(&self) -> &str {
+        let header = self.headers.get(http::header::USER_AGENT);
+        header.and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+
     /// Returns the verb for the object's history: kubectl's command if the request names one.
     pub(crate) fn history_verb(&self, otherwise: &str) -> String {
         let command = self

@@ -15,7 +15,7 @@ use model::{Kind, object, patch};
 use proto::Timestamp;
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
-use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ReviewAccessRequest, ScaleRequest};
+use rpc::v1::{CreateServiceAccountTokenRequest, LogsRequest, PodRef, ScaleRequest};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::body::Body;
@@ -216,7 +216,7 @@ pub(crate) async fn write(
     {
         return match subresource.handler {
             Handler::Scale => crd::write_scale(call, target, custom, request, hold).await,
-            _ => crd::write_status(call, target, custom, request, hold).await,
+            _ => crd::write_status(call, target, request, hold).await,
         };
     }
     match (subresource.handler, &method) {
@@ -353,10 +353,12 @@ async fn write_scale(
             value: body::read(request, hold).await?,
         },
     };
-    let PatchType::Patch(how) = change.patch_type else {
-        return Err(failure::unsupported_media_type(
-            "a patch of a Scale must be merge-patch+json or json-patch+json",
-        ));
+    let (how, mode) = match change.patch_type {
+        PatchType::Patch(how) => (how, ""),
+        PatchType::Apply if write::apply_options(call)?.force => {
+            (patch::PatchType::Merge, ApplyMode::Apply.as_str())
+        }
+        PatchType::Apply => (patch::PatchType::Merge, ApplyMode::ApplyWithoutForce.as_str()),
     };
     let live = list::get(call, target, false).await?;
     let before = scale_object(&live);
@@ -380,37 +382,17 @@ async fn write_scale(
     };
     let replicas =
         number(&wanted).ok_or_else(|| failure::invalid("spec.replicas: must be a number of pods"))?;
-    if call.dry_run(std::iter::empty())? {
-        // The `Scale` call has no dry run, so only the permission is checked.
-        let review = ReviewAccessRequest {
-            verb: "update".to_owned(),
-            group: target.kind.group().to_owned(),
-            resource: format!("{}/scale", target.kind.plural()),
-            namespace: target.namespace.clone(),
-            name: target.name.clone(),
-            ..ReviewAccessRequest::default()
-        };
-        let review = call
-            .api()
-            .review_access(call.grpc_request(review))
-            .await?
-            .into_inner();
-        return match review.allowed {
-            true => Ok(response::json(StatusCode::OK, &wanted)),
-            false => Err(target
-                .subject()
-                .translate_error(tonic::Status::permission_denied(review.reason))),
-        };
-    }
     let request = ScaleRequest {
         key: Some(target.key()),
         replicas,
         current_replicas: number(&before).filter(|_| named && !is_patch),
-        ..ScaleRequest::default()
+        manager: write::field_manager(call)?,
+        mode: mode.to_owned(),
+        dry_run: call.dry_run(std::iter::empty())?,
     };
     let response = call.api().scale(call.grpc_request(request)).await;
     let object = response.map_err(|status| match status.code() {
-        Code::Aborted => target.subject().modified_conflict(),
+        Code::Aborted if mode.is_empty() => target.subject().modified_conflict(),
         _ => target.subject().translate_error(status),
     })?;
     Ok(response::json(StatusCode::OK, &scale_object(object.get_ref())))

@@ -1,13 +1,16 @@
 //! POST, PUT and PATCH. Each becomes an apply of one object.
 
+mod options;
+mod server_side_apply;
+
 use http::header::WARNING;
 use http::{HeaderValue, Method, Response, StatusCode};
-use model::read::Manifest;
-use model::{Kind, object, patch, read, write};
+use model::read::{Manifest, ManifestErrors};
+use model::{Kind, object, patch};
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, Warning};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -16,17 +19,17 @@ use crate::context::RequestContext;
 use crate::crd::{self, strip_crd_prefix};
 use crate::failure::{self, Failure, Subject};
 use crate::path::Target;
-use crate::{compat_fields, list, response};
+use crate::{list, response};
+pub(crate) use options::{apply_options, field_manager};
 
 /// Maximum number of attempts for a patch without a resourceVersion, when concurrent writes change the object.
 pub(crate) const ATTEMPTS_MAX: u32 = 16;
 /// Metadata that the server sets. It is dropped from requests: clients send back the values that they read, and typed clients omit some.
-const SET_BY_CLUSTER: [&str; 6] = [
+const SET_BY_CLUSTER: [&str; 5] = [
     "creationTimestamp",
     "deletionGracePeriodSeconds",
     "deletionTimestamp",
     "generation",
-    "managedFields",
     "selfLink",
 ];
 /// Maximum number of warnings in a response, and of unknown fields in a message. Further ones are omitted.
@@ -42,7 +45,7 @@ pub(crate) async fn create(
     if target.kind.namespaced() && target.namespace.is_empty() {
         return Err(failure::method_not_allowed(&Method::POST)); // the path for all namespaces is read-only
     }
-    let (object, warnings) = parse_body(call, target, body, None)?;
+    let (object, warnings) = parse_body(call, target, body, ApplyMode::Create)?;
     let name = &object::meta(&object).name;
     let target = Target {
         name: match &target.crd {
@@ -60,17 +63,18 @@ pub(crate) async fn create(
 pub(crate) async fn replace(
     call: &RequestContext,
     target: &Target,
-    mut body: Value,
+    body: Value,
     mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
-    let (object, warnings) = if target.kind == Kind::Service {
-        compat_fields::restore_cluster_ip(&mut body);
-        // Only the gRPC API can validate a Service update, because a change of the type first releases the node ports of the old type.
-        (parse_unvalidated(target, body)?.object, Vec::new())
-    } else {
-        parse_body(call, target, body, None)?
-    };
-    let mut result = apply(call, target, apply_item(object, mode), "", "replace").await?;
+    let (object, warnings) = parse_body(call, target, body, mode)?;
+    let mut result = apply(
+        call,
+        target,
+        apply_item(object, mode),
+        "",
+        history_verb(mode, "replace"),
+    )
+    .await?;
     result.warnings.extend(warnings);
     write_response(call, target, result, StatusCode::OK)
 }
@@ -84,15 +88,26 @@ pub(crate) async fn patch(
 ) -> Result<Response<Body>, Failure> {
     let how = match patch.patch_type {
         PatchType::Patch(how) => how,
-        PatchType::Apply => return server_side_apply(call, target, patch.value).await,
+        PatchType::Apply => return server_side_apply::serve(call, target, patch.value, mode).await,
     };
-    patch_with_retry(call, target, mode, "patch", |live| {
-        let (patched, adjusted) = patch_document(target, &live, &patch.value, how)?;
-        let (object, mut warnings) = parse_body(call, target, patched, Some(&live))?;
-        warnings.extend(adjusted);
-        Ok((object, warnings))
+    options::reject_force(call)?;
+    patch_with_retry(call, target, mode, history_verb(mode, "patch"), |live| {
+        parse_body(
+            call,
+            target,
+            patch_document(target, live, &patch.value, how)?,
+            mode,
+        )
     })
     .await
+}
+
+fn history_verb(mode: ApplyMode, otherwise: &str) -> &str {
+    if writes_status(mode) { "status" } else { otherwise }
+}
+
+fn writes_status(mode: ApplyMode) -> bool {
+    matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus)
 }
 
 /// Reads the object, passes it to `patch`, and writes the result. Starts again if a concurrent write causes a conflict.
@@ -124,106 +139,90 @@ pub(crate) async fn patch_with_retry(
     Err(target.subject().modified_conflict())
 }
 
-/// Patches the object as clients see it: with defaults, without server-set fields. Also returns a warning for each default that the patch
-/// changed indirectly.
+/// Patches the object as clients see it.
 fn patch_document(
     target: &Target,
-    live: &Object,
+    mut live: Object,
     patch: &Value,
     how: patch::PatchType,
-) -> Result<(Value, Vec<Warning>), Failure> {
-    let (mut document, kind) = match &target.crd {
+) -> Result<Value, Failure> {
+    // A write without entries starts from the stored ones, so most patches need not convert them.
+    if !mentions_managed_fields(patch) {
+        object::meta_mut(&mut live).managed_fields.clear();
+    }
+    let (document, kind) = match &target.crd {
         Some(_) if how == patch::PatchType::Strategic => return Err(crd::strategic_merge_unsupported()),
-        Some(custom) => (custom.version().to_client_json(live), None),
-        None => (response::object(live.clone()), Some(target.kind)),
+        Some(custom) => (custom.version().to_client_json(&live), None),
+        None => (response::object(live), Some(target.kind)),
     };
-    strip_server_set_fields(target, &mut document);
-    let before = kind.filter(|kind| *kind == Kind::Service || kind.creates_pods());
-    let before = before.map(|_| document.clone());
+    let cluster_ips = (target.kind == Kind::Service).then(|| document["spec"]["clusterIPs"].clone());
     let patched = patch::apply_to_json(document, kind, patch, how);
     let mut patched = patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
-    let Some(before) = before else {
-        return Ok((patched, Vec::new()));
-    };
     // `clusterIPs` is only a copy of `clusterIP`, which the patch may have removed.
-    if let Some(Value::Object(spec)) = patched.get_mut("spec")
-        && spec.get("clusterIPs") == before.pointer("/spec/clusterIPs")
-    {
-        spec.remove("clusterIPs");
+    if let (Some(before), Some(Value::Object(spec))) = (cluster_ips, patched.get_mut("spec")) {
+        spec.retain(|name, value| name != "clusterIPs" || *value != before);
     }
-    let adjustments = patch::renew_defaults(&before, patch, &mut patched);
-    let warnings = adjustments.into_iter().map(|adjustment| Warning {
-        path: adjustment.path,
-        message: adjustment.message,
-        ..Warning::default()
-    });
-    Ok((patched, warnings.collect()))
+    Ok(patched)
 }
 
-/// Server-side apply: the gRPC API merges one manager's complete or partial manifest into the stored object.
-async fn server_side_apply(
-    call: &RequestContext,
-    target: &Target,
-    manifest: Value,
-) -> Result<Response<Body>, Failure> {
-    let manager = call.query.text("fieldManager");
-    if manager.is_empty() {
-        return Err(failure::bad_request(
-            "fieldManager is required: it identifies the owner of the applied fields",
-        ));
+fn mentions_managed_fields(patch: &Value) -> bool {
+    let is_inside = |path: &Value| {
+        path.as_str()
+            .is_some_and(|path| path.starts_with("/metadata/managedFields"))
+    };
+    match patch {
+        Value::Array(operations) => operations
+            .iter()
+            .any(|step| is_inside(&step["path"]) || is_inside(&step["from"])),
+        patch => patch["metadata"].get("managedFields").is_some(),
     }
-    let (object, empty, warnings) = match &target.crd {
-        Some(custom) => {
-            let (object, warnings) = custom.parse_object(call, target, manifest)?;
-            (object, Vec::new(), warnings)
-        }
-        None => {
-            let part = parse_unvalidated(target, manifest)?;
-            (part.object, part.empty, Vec::new())
-        }
-    };
-    let item = ApplyItem {
-        object: Some(object),
-        // Fields of other managers cause a conflict unless `force` is set.
-        mode: if call.query.flag("force")? {
-            ApplyMode::Apply
-        } else {
-            ApplyMode::ApplyWithoutForce
-        }
-        .as_str()
-        .to_owned(),
-        empty,
-        ..ApplyItem::default()
-    };
-    let mut answer = apply(call, target, item, manager, "apply").await?;
-    answer.warnings.extend(warnings);
-    let created = answer
-        .results
-        .first()
-        .is_some_and(|result| result.outcome == "created");
-    let code = if created {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    write_response(call, target, answer, code)
 }
 
-/// Parses a body into an object and the warnings for the client.
+/// Parses a body into an object and the warnings for the client. The gRPC API validates the object, after mutating admission.
 fn parse_body(
     call: &RequestContext,
     target: &Target,
-    body: Value,
-    before: Option<&Object>,
+    mut body: Value,
+    mode: ApplyMode,
 ) -> Result<(Object, Vec<Warning>), Failure> {
-    match &target.crd {
-        Some(custom) => custom.parse_object(call, target, body),
-        None => Ok((parse_and_validate(target, body, before)?, Vec::new())),
+    let status = take_status(&mut body, mode);
+    if let Some(custom) = &target.crd {
+        let (mut object, warnings) = custom.parse_object(call, target, body)?;
+        if writes_status(mode) {
+            model::crd::set_status(&mut object, status);
+        }
+        return Ok((object, warnings));
     }
+    let mut body = normalize_body(target, body)?;
+    if let Some(status) = status {
+        body["status"] = status;
+    }
+    Ok((parse_normalized(target, &body)?.object, Vec::new()))
 }
 
-/// Parses and validates a body. Errors that the stored object `before` already has are tolerated.
-fn parse_and_validate(target: &Target, body: Value, before: Option<&Object>) -> Result<Object, Failure> {
+/// Removes and returns the status if the mode writes it.
+fn take_status(body: &mut Value, mode: ApplyMode) -> Option<Value> {
+    let fields = body.as_object_mut().filter(|_| writes_status(mode))?;
+    fields.remove("status").filter(|status| !status.is_null())
+}
+
+/// Parses the body of a built-in kind strictly, without its status.
+pub(crate) fn parse_unvalidated(target: &Target, body: Value) -> Result<Manifest, Failure> {
+    parse_normalized(target, &normalize_body(target, body)?)
+}
+
+/// Like [`parse_unvalidated`], for a body that already passed [`normalize_body`].
+pub(crate) fn parse_normalized(target: &Target, body: &Value) -> Result<Manifest, Failure> {
+    parse_built_in(target, body).map_err(|errors| parse_failure(target, body, &errors))
+}
+
+fn parse_built_in(target: &Target, body: &Value) -> Result<Manifest, ManifestErrors> {
+    let mut manifests =
+        model::read::partial_manifests(target.kind.as_str(), model::write::value_json(body).as_bytes())?;
+    manifests.pop().ok_or_else(ManifestErrors::default)
+}
+
+fn parse_failure(target: &Target, body: &Value, errors: &ManifestErrors) -> Failure {
     // The path of a POST has no name.
     let name = match target.name.as_str() {
         "" => model::text::excerpt(body["metadata"]["name"].as_str().unwrap_or_default()),
@@ -233,33 +232,7 @@ fn parse_and_validate(target: &Target, body: Value, before: Option<&Object>) -> 
         name: &name,
         ..target.subject()
     };
-    let text = write::value_json(&normalize_body(target, body)?);
-    let manifests = match before {
-        Some(before) => read::edited_manifests("body", text.as_bytes(), before),
-        None => read::manifests("body", text.as_bytes()),
-    };
-    single_manifest(manifests.map_err(|refusals| subject.translate_parse_errors(&refusals))?)
-        .map(|manifest| manifest.object)
-}
-
-/// Parses a body without validating it.
-pub(crate) fn parse_unvalidated(target: &Target, body: Value) -> Result<Manifest, Failure> {
-    parse_normalized(target, &normalize_body(target, body)?)
-}
-
-/// Like [`parse_unvalidated`], for a body that already passed [`normalize_body`].
-pub(crate) fn parse_normalized(target: &Target, body: &Value) -> Result<Manifest, Failure> {
-    let parts = read::partial_manifests("body", write::value_json(body).as_bytes());
-    single_manifest(parts.map_err(|refusals| target.subject().translate_parse_errors(&refusals))?)
-}
-
-fn single_manifest(mut manifests: Vec<Manifest>) -> Result<Manifest, Failure> {
-    match manifests.len() {
-        1 => Ok(manifests.remove(0)),
-        count => Err(failure::bad_request(format!(
-            "the body has {count} objects, not one"
-        ))),
-    }
+    subject.translate_parse_errors(errors)
 }
 
 /// Fills in the kind, namespace and name from the path, and rejects a body that contradicts the path.
@@ -324,6 +297,12 @@ fn strip_server_set_fields(target: &Target, object: &mut Value) {
     }
     if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
         metadata.retain(|name, _| !SET_BY_CLUSTER.contains(&name.as_str()));
+        // Both spellings reset the entries, but protobuf cannot distinguish an empty list from an omitted one.
+        if let Some(Value::Array(entries)) = metadata.get_mut("managedFields")
+            && entries.is_empty()
+        {
+            entries.push(json!({}));
+        }
     }
 }
 
@@ -331,10 +310,12 @@ pub(crate) fn apply_item(object: Object, mode: ApplyMode) -> ApplyItem {
     ApplyItem {
         object: Some(object),
         mode: mode.as_str().to_owned(),
+        kubernetes_rules: true,
         ..ApplyItem::default()
     }
 }
 
+/// Sends one item to the gRPC API. An empty `manager` means the request's own field manager.
 pub(crate) async fn apply(
     call: &RequestContext,
     target: &Target,
@@ -343,7 +324,6 @@ pub(crate) async fn apply(
     verb: &str,
 ) -> Result<ApplyResponse, Failure> {
     match call.query.text("fieldValidation") {
-        // Unknown fields of built-in kinds are rejected in every mode.
         "" | "Strict" | "Warn" | "Ignore" => {}
         other => {
             return Err(failure::bad_request(format!(
@@ -353,7 +333,10 @@ pub(crate) async fn apply(
     }
     let request = ApplyRequest {
         items: vec![item],
-        manager: manager.to_owned(),
+        manager: match manager {
+            "" => field_manager(call)?,
+            manager => manager.to_owned(),
+        },
         dry_run: call.dry_run(std::iter::empty())?,
         verb: call.history_verb(verb),
         ..ApplyRequest::default()
@@ -395,117 +378,4 @@ pub(crate) fn write_response(
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn target(kind: Kind, name: &str) -> Target {
-        Target {
-            kind,
-            crd: None,
-            namespace: "shop".to_owned(),
-            name: name.to_owned(),
-            subresource: None,
-            is_older_version: false,
-        }
-    }
-
-    fn web() -> Value {
-        json!({
-            "apiVersion": "apps/v1", "kind": "Deployment",
-            "metadata": { "name": "web", "uid": "u1", "creationTimestamp": null, "annotations": { "a": "b" } },
-            "spec": {
-                "replicas": 2, "selector": { "matchLabels": { "app": "web" } }, "strategy": {},
-                "template": {
-                    "metadata": { "creationTimestamp": null, "labels": { "app": "web" } },
-                    "spec": { "containers": [{ "name": "main", "image": "web:1", "resources": {} }] },
-                },
-            },
-            "status": { "replicas": 7, "somethingNew": true },
-        })
-    }
-
-    #[test]
-    fn server_set_fields_are_dropped_from_the_body() {
-        let object = parse_and_validate(&target(Kind::Deployment, ""), web(), None).unwrap();
-        let meta = object::meta(&object);
-        assert_eq!((meta.namespace.as_str(), meta.uid.as_str()), ("shop", "u1"));
-        assert_eq!(object::status_bytes(&object), 0);
-    }
-
-    #[test]
-    fn body_must_match_the_path() {
-        let code = |target: &Target, change: fn(&mut Value)| {
-            let mut body = web();
-            change(&mut body);
-            parse_and_validate(target, body, None).map_or_else(|failure| failure.code().as_u16(), |_| 200)
-        };
-        let web = target(Kind::Deployment, "web");
-        assert_eq!(code(&web, |_| {}), 200);
-        assert_eq!(
-            code(&web, |body| drop(body.as_object_mut().unwrap().remove("kind"))),
-            200
-        );
-        assert_eq!(code(&web, |body| body["metadata"]["name"] = "other".into()), 400);
-        assert_eq!(
-            code(&web, |body| body["metadata"]["namespace"] = "other".into()),
-            400
-        );
-        assert_eq!(code(&web, |body| body["kind"] = "Pod".into()), 400);
-        assert_eq!(
-            code(&web, |body| body["spec"]["replica"] = 1.into()),
-            400,
-            "an unknown field"
-        );
-        assert_eq!(code(&web, |body| body["spec"]["replicas"] = (-1).into()), 422);
-    }
-
-    /// `kubectl apply` and `kubectl rollout undo` patch fields that exist only in the client's view of the object.
-    #[test]
-    fn patch_applies_to_the_defaulted_client_view() {
-        let web = target(Kind::Deployment, "web");
-        let live = parse_and_validate(&web, self::web(), None).unwrap();
-        let spec = |patch: Value, how| {
-            let (patched, _) = patch_document(&web, &live, &patch, how).unwrap();
-            let object = parse_and_validate(&web, patched, Some(&live)).unwrap();
-            response::object(object)
-        };
-        let strategic = json!({ "spec": { "template": { "spec": {
-            "$setElementOrder/containers": [{ "name": "main" }], "containers": [{ "name": "main", "image": "web:2" }],
-        } } } });
-        let changed = spec(strategic, patch::PatchType::Strategic);
-        assert_eq!(
-            changed["spec"]["template"]["spec"]["containers"][0]["image"],
-            "web:2"
-        );
-        let steps = json!([
-            { "op": "replace", "path": "/spec/strategy/rollingUpdate/maxSurge", "value": 1 },
-            { "op": "replace", "path": "/metadata/annotations", "value": { "c": "d" } },
-        ]);
-        let changed = spec(steps, patch::PatchType::Json);
-        assert_eq!(changed["spec"]["strategy"]["rollingUpdate"]["maxSurge"], 1);
-        assert_eq!(changed["metadata"]["annotations"], json!({ "c": "d" }));
-
-        let limits = "/spec/template/spec/containers/0/resources/limits";
-        let steps = json!([{ "op": "add", "path": limits, "value": { "cpu": "1" } }]);
-        assert_eq!(
-            spec(steps, patch::PatchType::Json).pointer(limits),
-            Some(&json!({ "cpu": "1" }))
-        );
-    }
-
-    /// If an empty patch changed the stored object, each `kubectl label` would start a rollout.
-    #[test]
-    fn empty_patch_leaves_the_stored_object_unchanged() {
-        let web = target(Kind::Deployment, "web");
-        let mut live = parse_and_validate(&web, self::web(), None).unwrap();
-        let (patched, _) = patch_document(&web, &live, &json!({}), patch::PatchType::Strategic).unwrap();
-        let mut back = parse_and_validate(&web, patched, Some(&live)).unwrap();
-        for object in [&mut live, &mut back] {
-            model::default::apply_defaults(object);
-        }
-        model::apply::equality::keep_live_spelling(&mut back, &live);
-        assert_eq!(back, live);
-    }
-}
+mod tests;

@@ -178,6 +178,7 @@ pub(crate) fn for_writes(items: &[ApplyItem], request: &str, state: &State) -> V
             match mode {
                 ApplyMode::Debug => to(verb).subresource("ephemeralcontainers"),
                 ApplyMode::Resize => to(verb).subresource("resize"),
+                ApplyMode::Replace | ApplyMode::Patch if given.scale => to(verb).subresource("scale"),
                 _ => to(verb),
             },
         ));

@@ -5,7 +5,10 @@ mod deadline;
 mod ephemeral_containers;
 mod finalize;
 mod ingress_status;
+mod last_applied;
 mod manifest_status;
+mod owners;
+mod ownership;
 mod pod_subresource;
 mod resize;
 mod service_addresses;
@@ -14,15 +17,14 @@ mod terminating;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::apply::merge::{self, LastApplied};
-use model::apply::{conflicts, equality};
+use model::apply::merge;
 use model::crd::{CostMeter, Definitions};
 use model::validate::{EPHEMERAL_CONTAINERS_MESSAGE, FieldError};
 use model::{Kind, default, name, object, validate};
 use proto::Timestamp;
-use proto::state::v1::Key;
+use proto::state::v1::LastApply;
 use proto::v1::object::Object as Any;
-use proto::v1::{Namespace, Object, OwnerReference};
+use proto::v1::{ManagedFieldsEntry, Namespace, Object};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, Refusal};
 use state::kinds::services::ServiceIndex;
@@ -55,6 +57,10 @@ pub(crate) struct PreparedItem {
     pub(crate) live: Option<Object>,
     /// See [`AdmittedItem::last_applied`].
     last_applied: Option<Object>,
+    /// See `ApplyItem.kubernetesRules`.
+    has_kubernetes_rules: bool,
+    /// The `managedFields` that the first stage computed.
+    entries: Vec<ManagedFieldsEntry>,
 }
 
 /// An item that passed admission.
@@ -66,7 +72,8 @@ pub(super) struct AdmittedItem {
     pub(super) object: Object,
     /// The currently stored object, if any.
     pub(super) live: Option<Object>,
-    /// The manager's new last-applied configuration. None if it is unchanged, or if the write is not an apply.
+    /// The manager's new last-applied configuration. None if it is unchanged, if the write is not an apply, or if the cluster records
+    /// `managedFields` instead.
     pub(super) last_applied: Option<Object>,
     /// The write changes only the status.
     pub(super) is_status: bool,
@@ -75,7 +82,15 @@ pub(super) struct AdmittedItem {
 impl AdmittedItem {
     /// Whether the write is known to change the state, so that no dry run is needed to find out.
     pub(super) fn is_certain_change(&self) -> bool {
+        let Some(live) = &self.live else { return true };
         self.last_applied.is_some()
+            || match (&self.object.object, &live.object) {
+                _ if self.is_status => false,
+                (Some(Any::ConfigMap(new)), Some(Any::ConfigMap(old))) => new.data != old.data,
+                (Some(Any::Secret(new)), Some(Any::Secret(old))) => new.data != old.data,
+                (Some(Any::Lease(new)), Some(Any::Lease(old))) => new.spec != old.spec,
+                _ => object::kind(live).is_custom() && !object::spec_equal(&self.object, live),
+            }
     }
 }
 
@@ -85,8 +100,8 @@ pub(super) struct Admission<'a> {
     request_id: &'a str,
     /// The field manager.
     manager: &'a str,
-    /// The request is an undo, which restores complete earlier revisions.
-    is_undo: bool,
+    /// Set for an undo, which restores complete earlier revisions: the last-applied configurations of that time.
+    undo: Option<&'a [LastApply]>,
     /// The time that changed `managedFields` entries record.
     now: Timestamp,
     /// The names of the namespaces in this request.
@@ -115,7 +130,7 @@ impl<'a> Admission<'a> {
             state,
             request_id: request.id,
             manager: request.manager,
-            is_undo: request.undo.is_some(),
+            undo: request.undo,
             now: Timestamp::default(),
             namespaces: namespaces.collect(),
             services: service_addresses::reserved_addresses(state, request.items),
@@ -136,8 +151,11 @@ impl<'a> Admission<'a> {
     /// refusals.
     pub(super) fn prepare_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
         let before = self.refusals.len();
-        let prepared = self.merge_item(item, given);
-        prepared.filter(|_| self.refusals.len() == before)
+        let mut prepared = self.merge_item(item, given)?;
+        prepared
+            .entries
+            .clone_from(&object::meta(&prepared.object).managed_fields);
+        (self.refusals.len() == before).then_some(prepared)
     }
 
     /// The second stage: defaults, prunes and validates the possibly mutated object. Returns none if it added refusals.
@@ -145,7 +163,10 @@ impl<'a> Admission<'a> {
     /// It uses no result of the first stage except `prepared`, so another `Admission` of the same request may run it.
     pub(super) fn finish_item(&mut self, prepared: PreparedItem) -> Option<AdmittedItem> {
         let before = self.refusals.len();
-        let admitted = self.validate_item(prepared);
+        let mut admitted = self.validate_item(prepared);
+        if let Some(admitted) = &mut admitted {
+            ownership::keep_times_if_unchanged(admitted);
+        }
         admitted.filter(|_| self.refusals.len() == before)
     }
 
@@ -160,7 +181,7 @@ impl<'a> Admission<'a> {
     }
 
     fn merge_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
-        let Some((kind, mut object)) = given
+        let Some((kind, object)) = given
             .object
             .clone()
             .and_then(|object| Some((object::try_kind(&object)?, object)))
@@ -193,44 +214,46 @@ impl<'a> Admission<'a> {
         } else {
             self.state.get(&key)
         };
-        if matches!(
-            mode,
-            ApplyMode::Status | ApplyMode::PatchStatus | ApplyMode::Finalize
-        ) {
-            return Some(PreparedItem {
-                item,
-                mode,
-                object,
-                live,
-                last_applied: None,
-            });
-        }
         self.check_empty_fields(item, given, &object);
-        finalize::keep_finalizers(&mut object, None);
-        if let (ApplyMode::ApplyWithoutForce, Some(live)) = (mode, &live) {
-            self.check_field_conflicts(item, &key, &object, live);
+        let mut prepared = PreparedItem {
+            item,
+            mode,
+            object,
+            live,
+            last_applied: None,
+            has_kubernetes_rules: given.kubernetes_rules,
+            entries: Vec::new(),
+        };
+        if mode == ApplyMode::Finalize {
+            return Some(prepared);
         }
-        let is_aggregated = rbac::aggregation_rule(&object).is_some();
-        let applied = matches!(mode, ApplyMode::Apply | ApplyMode::ApplyWithoutForce)
-            .then(|| self.merge(&key, given, &mut object, live.as_ref()));
-        if let (Some(live), None) = (&live, &applied) {
-            copy_omitted_fields(&mut object, live, self.is_undo);
+        if is_status(mode) {
+            return self.record_ownership(prepared, given);
         }
-        if let Some(Any::ClusterRole(role)) = &mut object.object
+        finalize::keep_finalizers(&mut prepared.object, None);
+        let is_aggregated = rbac::aggregation_rule(&prepared.object).is_some();
+        let is_apply = is_apply(mode) || !given.manifest.is_empty();
+        if is_apply {
+            prepared = self.record_ownership(prepared, given)?;
+        } else if let Some(live) = &prepared.live {
+            let is_complete = self.undo.is_some() || given.kubernetes_rules;
+            copy_omitted_fields(&mut prepared.object, live, is_complete);
+        }
+        if let Some(Any::ClusterRole(role)) = &mut prepared.object.object
             && is_aggregated
         {
             // The request contains aggregated rules as the client read them. The state recomputes them on each write, as Kubernetes does.
             role.rules.clear();
         }
-        finalize::keep_finalizers(&mut object, live.as_ref());
-        default::apply_defaults(&mut object);
-        Some(PreparedItem {
-            item,
-            mode,
-            object,
-            live,
-            last_applied: applied.flatten(),
-        })
+        finalize::keep_finalizers(&mut prepared.object, prepared.live.as_ref());
+        default::apply_defaults(&mut prepared.object);
+        if kind.is_custom() {
+            self.default_custom_resource(&mut prepared.object);
+        }
+        match is_apply {
+            true => Some(prepared),
+            false => self.record_ownership(prepared, given),
+        }
     }
 
     fn validate_item(&mut self, prepared: PreparedItem) -> Option<AdmittedItem> {
@@ -240,9 +263,14 @@ impl<'a> Admission<'a> {
             mut object,
             live,
             last_applied,
+            has_kubernetes_rules,
+            entries,
         } = prepared;
         let kind = object::kind(&object);
-        if matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus) {
+        // The entries have a size limit of their own, so the object is validated without them.
+        let entries = self.take_entries(&mut object, entries);
+        if is_status(mode) {
+            object::meta_mut(&mut object).managed_fields = entries;
             return self.admit_status(item, object, live);
         }
         if mode == ApplyMode::Finalize {
@@ -259,7 +287,7 @@ impl<'a> Admission<'a> {
             self.refuse(item, &taken.path, Reason::Conflict, taken.message);
         }
         if let Some(live) = &live {
-            equality::keep_live_spelling(&mut object, live);
+            model::apply::equality::keep_live_spelling(&mut object, live);
         }
         let errors = match &live {
             Some(live) => validate::new_errors(live, &object),
@@ -268,12 +296,14 @@ impl<'a> Admission<'a> {
         self.refusals
             .extend(errors.into_iter().map(|error| invalid(item, error)));
         let is_current = self.check_server_set_fields(item, &object, live.as_ref());
-        self.check_owners(item, &object, live.as_ref());
+        self.check_owners(item, &object, live.as_ref(), has_kubernetes_rules);
         clear_server_set_fields(&mut object);
         match &live {
             None => self.admit_create(item, kind, mode, &mut object),
+            Some(live) if !has_kubernetes_rules && self.refuse_if_terminating(item, mode, &object, live) => {}
             Some(live) => self.admit_update(item, mode, &mut object, live, is_current),
         }
+        object::meta_mut(&mut object).managed_fields = entries;
         self.check_duplicate(item, kind, &object);
         Some(AdmittedItem {
             item,
@@ -297,57 +327,6 @@ impl<'a> Admission<'a> {
         for path in merge::invalid_empty_paths(object, &given.empty) {
             let message = "is listed as empty, but it has a value or is not a field";
             self.refuse(item, path, Reason::Invalid, message);
-        }
-    }
-
-    /// Merges the manifest into the stored object. Returns the new last-applied configuration if it changed.
-    fn merge(
-        &self,
-        key: &Key,
-        given: &ApplyItem,
-        object: &mut Object,
-        live: Option<&Object>,
-    ) -> Option<Object> {
-        default::merge_string_data(object);
-        let now = merge::to_last_applied(object);
-        let Some(live) = live else { return Some(now) };
-        let (mine, others): (Vec<_>, Vec<_>) = self
-            .state
-            .last_applied(key)
-            .into_iter()
-            .partition(|(manager, _)| manager == self.manager);
-        let before = mine.into_iter().next().map(|(_, applied)| applied);
-        let others: Vec<Object> = others.into_iter().map(|(_, applied)| applied).collect();
-        let known = LastApplied {
-            own: before.as_ref(),
-            others: &others,
-        };
-        let empty: BTreeSet<String> = given.empty.iter().cloned().collect();
-        let merged = merge::apply(live, object, &empty, known);
-        let given = std::mem::replace(object, merged);
-        if object::kind(&given).is_custom() {
-            self.merge_custom_resource(object, &given, live, before.as_ref(), &others);
-        }
-        (before.as_ref() != Some(&now)).then_some(now)
-    }
-
-    /// Rejects changes to fields that another field manager owns. A forced apply skips this check.
-    fn check_field_conflicts(&mut self, item: usize, key: &Key, object: &Object, live: &Object) {
-        let mut wanted = object.clone();
-        default::merge_string_data(&mut wanted);
-        for (manager, applied) in self.state.last_applied(key) {
-            if manager == self.manager {
-                continue;
-            }
-            let mut paths = conflicts::conflicting_paths(live, &wanted, &applied);
-            if object::kind(live).is_custom() {
-                paths.retain(|path| path.starts_with("metadata"));
-                paths.extend(self.custom_resource_conflicts(live, &wanted, &applied));
-            }
-            for path in paths {
-                let message = format!("conflict with {manager:?}, which applied a different value");
-                self.refuse(item, &path, Reason::Conflict, message);
-            }
         }
     }
 
@@ -445,45 +424,6 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// Checks that the owners exist, because the garbage collector deletes an object whose owners are missing.
-    fn check_owners(&mut self, item: usize, object: &Object, live: Option<&Object>) {
-        let given = &object::meta(object).owner_references;
-        if live.is_some_and(|live| object::meta(live).owner_references == *given) {
-            return;
-        }
-        let managers = given.iter().filter(|owner| owner.controller == Some(true));
-        if managers.count() > 1 {
-            let message = "only one owner can be the controller";
-            self.refuse(item, "metadata.ownerReferences", Reason::Invalid, message);
-        }
-        let namespace = object::meta(object).namespace.clone();
-        for (index, owner) in given.iter().enumerate() {
-            if let Some(message) = self.owner_error(owner, &namespace) {
-                let path = format!("metadata.ownerReferences[{index}].uid");
-                self.refuse(item, &path, Reason::Invalid, message);
-            }
-        }
-    }
-
-    fn owner_error(&self, owner: &OwnerReference, namespace: &str) -> Option<String> {
-        if owner.uid.is_empty() {
-            return None; // validation reports the missing uid
-        }
-        let subject = format!("{} {}", owner.kind, owner.name);
-        match self.state.key_by_uid(&owner.uid) {
-            None => Some(format!("there is no object with the uid of {subject}")),
-            Some(Key { kind, name, .. })
-                if (kind != owner.kind || name != owner.name) && !self.matches_custom_owner(&name, owner) =>
-            {
-                Some(format!("this is the uid of {kind} {name}, not of {subject}"))
-            }
-            Some(key) if !key.namespace.is_empty() && key.namespace != namespace => {
-                Some(format!("{subject} is in another namespace, {}", key.namespace))
-            }
-            Some(_) => None,
-        }
-    }
-
     fn admit_create(&mut self, item: usize, kind: Kind, mode: ApplyMode, object: &mut Object) {
         let subject = object::display(object);
         if let Some(Any::Pod(pod)) = &object.object
@@ -540,7 +480,7 @@ impl<'a> Admission<'a> {
             }
             None if !self.namespaces.contains(namespace) => {
                 // A newly created namespace would lack the history of the deleted one, so during an undo the message suggests `ctl undo`.
-                let verb = if self.is_undo { "undo" } else { "create" };
+                let verb = if self.undo.is_some() { "undo" } else { "create" };
                 let message =
                     format!("namespace {namespace} does not exist; `ctl {verb} namespace {namespace}`");
                 self.refuse(item, path, Reason::NotFound, message);
@@ -557,6 +497,25 @@ impl<'a> Admission<'a> {
             let place = (kind, key.namespace.clone(), key.name.clone());
             self.state.get(&key).is_none() && !self.seen_keys.contains_key(&place)
         })
+    }
+
+    /// Returns whether it rejected a write from `ctl` to a terminating object.
+    fn refuse_if_terminating(
+        &mut self,
+        item: usize,
+        mode: ApplyMode,
+        object: &Object,
+        live: &Object,
+    ) -> bool {
+        if mode == ApplyMode::Create || object::meta(live).deletion_timestamp.is_none() {
+            return false;
+        }
+        let is_change = matches!(mode, ApplyMode::Replace | ApplyMode::Patch) && self.undo.is_none();
+        let Some(message) = terminating::check_write(object, live, is_change) else {
+            return false;
+        };
+        self.refuse(item, "metadata.name", Reason::Conflict, message);
+        true
     }
 
     fn admit_update(
@@ -576,14 +535,6 @@ impl<'a> Admission<'a> {
                 format!("{subject} exists already")
             };
             self.refuse(item, "metadata.name", Reason::AlreadyExists, message);
-            return;
-        }
-        let is_change = matches!(mode, ApplyMode::Replace | ApplyMode::Patch) && !self.is_undo;
-        if let Some(message) = is_terminating
-            .then(|| terminating::check_write(object, live, is_change))
-            .flatten()
-        {
-            self.refuse(item, "metadata.name", Reason::Conflict, message);
             return;
         }
         object::meta_mut(object).uid.clone_from(&object::meta(live).uid);
@@ -617,6 +568,14 @@ impl<'a> Admission<'a> {
             self.refuse(item, "metadata.name", Reason::Invalid, message);
         }
     }
+}
+
+fn is_apply(mode: ApplyMode) -> bool {
+    matches!(mode, ApplyMode::Apply | ApplyMode::ApplyWithoutForce)
+}
+
+fn is_status(mode: ApplyMode) -> bool {
+    matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus)
 }
 
 /// Returns the stored CRDs together with those among `items`.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use model::selector::Labels;
-use model::{Kind, object};
+use model::{Kind, managed_fields, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{DeleteOp, Operation, Precondition};
@@ -71,7 +71,10 @@ pub(super) fn select_objects(
                 meta.deletion_timestamp.is_none()
                     && labels.matches(&meta.labels)
                     && !wanted.contains(&object_id(&key))
-                    && state.last_applied(&key).iter().any(|(name, _)| name == manager)
+                    && match meta.managed_fields.is_empty() {
+                        true => state.last_applied(&key).iter().any(|(name, _)| name == manager),
+                        false => managed_fields::is_applied_by(meta, manager),
+                    }
             });
             unwanted.extend(objects);
         }

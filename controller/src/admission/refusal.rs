@@ -1,5 +1,6 @@
 //! The reasons for rejecting a request, and the gRPC status that carries all of them in its details.
 
+use model::managed_fields::ApplyError;
 use model::validate::FieldError;
 use proto::Message;
 use proto::state::v1::Refused;
@@ -50,6 +51,20 @@ pub(crate) fn invalid(item: usize, error: FieldError) -> Refusal {
     Refusal {
         cause: error.cause.as_str().to_owned(),
         ..refusal(item, &error.path, Reason::Invalid, error.message)
+    }
+}
+
+/// Converts the failure of an apply. Conflicts have the wording and the cause that Kubernetes uses.
+pub(crate) fn from_apply_error(item: usize, error: ApplyError) -> Vec<Refusal> {
+    match error {
+        ApplyError::Invalid(errors) => errors.into_iter().map(|error| invalid(item, error)).collect(),
+        ApplyError::Conflicts(conflicts) => Vec::from_iter(conflicts.into_iter().map(|conflict| {
+            let message = format!("conflict with {}", conflict.manager);
+            Refusal {
+                cause: "FieldManagerConflict".to_owned(),
+                ..refusal(item, &conflict.path, Reason::Conflict, message)
+            }
+        })),
     }
 }
 

@@ -206,7 +206,9 @@ fn other_peers<'a>(peers: &'a Peers, node: &'a str) -> impl Iterator<Item = &'a 
 
 pub(super) fn look_up(state: &State, (kind, key): &ObjectRef) -> Option<Object> {
     let (namespace, name) = key.split_once('/')?;
-    state.get(&object::make_key(*kind, namespace, name))
+    let mut found = state.get(&object::make_key(*kind, namespace, name))?;
+    object::meta_mut(&mut found).managed_fields.clear(); // agents do not use them
+    Some(found)
 }
 
 fn is_certificate(object: &Object) -> bool {

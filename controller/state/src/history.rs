@@ -5,11 +5,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use model::object;
+use model::{managed_fields, object};
 use proto::Message;
 use proto::Timestamp;
 use proto::state::v1::{LastApplies, Past};
-use proto::v1::{Object, ObjectMeta};
+use proto::v1::{ManagedFieldsEntry, Object, ObjectMeta};
 use smol_str::SmolStr;
 
 use crate::REVISION_ANNOTATION;
@@ -54,18 +54,32 @@ struct Entry {
     created: bool,
     /// The encoded version; `None` for a deletion.
     encoded: Option<Box<[u8]>>,
-    /// The last applied configurations at the time this version was replaced or deleted.
-    last_applied: Option<AppliedConfigs>,
+    /// The owners of its fields at the time this version was replaced or deleted.
+    ownership: Option<Ownership>,
+}
+
+/// An object has last applied configurations below schema level 17, and entries from that level on.
+#[derive(Clone)]
+struct Ownership {
+    last_applied: AppliedConfigs,
+    managed_fields: Box<[ManagedFieldsEntry]>,
+}
+
+impl Ownership {
+    fn bytes(&self) -> usize {
+        let configs = self.last_applied.iter();
+        let configs: usize = configs
+            .map(|(manager, config)| manager.len() + config.len())
+            .sum();
+        configs + managed_fields::encoded_len(&self.managed_fields)
+    }
 }
 
 impl Entry {
     fn bytes(&self) -> usize {
         let form = self.encoded.as_ref().map_or(0, |form| form.len());
-        let applied = self.last_applied.iter().flat_map(|applied| applied.iter());
-        let applied: usize = applied
-            .map(|(manager, applied)| manager.len() + applied.len())
-            .sum();
-        ENTRY_BYTES + self.actor.len() + self.verb.len() + form + applied
+        let ownership = self.ownership.as_ref().map_or(0, Ownership::bytes);
+        ENTRY_BYTES + self.actor.len() + self.verb.len() + form + ownership
     }
 
     fn to_proto(&self, revision: u64) -> Past {
@@ -78,9 +92,9 @@ impl Entry {
             verb: self.verb.to_string(),
             created: self.created,
             object: form.map(|form| Object::decode(form.as_ref()).expect("the history encoded this version")),
-            said: self.last_applied.as_ref().map(|applied| LastApplies {
-                said: last_applied::decode_configs(applied),
-                managed_fields: Vec::new(),
+            said: self.ownership.as_ref().map(|ownership| LastApplies {
+                said: last_applied::decode_configs(&ownership.last_applied),
+                managed_fields: ownership.managed_fields.to_vec(),
             }),
         }
     }
@@ -160,14 +174,19 @@ impl History {
                 self.push(key, old, None, &unknown);
             }
         }
-        if let Some(applied) = applied.filter(|_| before.is_some()) {
-            self.attach_last_applied(key, applied);
+        if let Some((applied, before)) = applied.zip(before) {
+            self.attach_ownership(key, applied, &before);
         }
         self.push(key, new, None, change);
     }
 
-    /// Stores the last applied configurations with an object's last version, which is being replaced or deleted.
-    pub(crate) fn attach_last_applied(&mut self, key: &ObjectKey, applied: AppliedConfigs) {
+    /// Stores the field ownership with an object's last version, `record`, which is being replaced or deleted.
+    pub(crate) fn attach_ownership(
+        &mut self,
+        key: &ObjectKey,
+        last_applied: AppliedConfigs,
+        record: &Record,
+    ) {
         // Most objects have no history, and `get_mut` would copy part of the map.
         if !self.by_key.contains_key(key) {
             return;
@@ -179,13 +198,20 @@ impl History {
         let Some(entry) = last.and_then(|revision| self.entries.get_mut(revision)) else {
             return;
         };
-        // Skip an entry that another object has overwritten (see `recount`), a deletion, and an entry that has its configurations already.
+        // Skip an entry that another object has overwritten (see `recount`), a deletion, and an entry that has its ownership already.
         // In the last case the current object is a later one.
-        if entry.key != *key || entry.encoded.is_none() || entry.last_applied.is_some() {
+        if entry.key != *key || entry.encoded.is_none() || entry.ownership.is_some() {
             return;
         }
         let before = entry.bytes();
-        Arc::make_mut(entry).last_applied = Some(applied);
+        let managed_fields = match record {
+            Record::Whole(object) => object::meta(object).managed_fields.as_slice().into(),
+            Record::Pod(_) => Box::default(),
+        };
+        Arc::make_mut(entry).ownership = Some(Ownership {
+            last_applied,
+            managed_fields,
+        });
         let more = entry.bytes() - before;
         versions.bytes += more;
         self.bytes += more;
@@ -222,11 +248,11 @@ impl History {
             created: past.created,
         };
         let form = past.object.as_ref().map(Message::encode_to_vec);
-        let applied = past
-            .said
-            .as_ref()
-            .map(|all| last_applied::encode_configs(&all.said));
-        self.push(&key, form.map(Box::from), applied, &change);
+        let ownership = past.said.as_ref().map(|all| Ownership {
+            last_applied: last_applied::encode_configs(&all.said),
+            managed_fields: all.managed_fields.as_slice().into(),
+        });
+        self.push(&key, form.map(Box::from), ownership, &change);
         true
     }
 
@@ -234,7 +260,7 @@ impl History {
         &mut self,
         key: &ObjectKey,
         form: Option<Box<[u8]>>,
-        applied: Option<AppliedConfigs>,
+        ownership: Option<Ownership>,
         change: &ChangeInfo<'_>,
     ) {
         let entry = Entry {
@@ -244,7 +270,7 @@ impl History {
             verb: change.verb.into(),
             created: change.created,
             encoded: form,
-            last_applied: applied,
+            ownership,
         };
         let bytes = entry.bytes();
         self.bytes += bytes;
@@ -369,6 +395,7 @@ fn without_system_fields(mut form: Object) -> Object {
         labels: std::mem::take(&mut meta.labels),
         annotations: std::mem::take(&mut meta.annotations),
         owner_references: std::mem::take(&mut meta.owner_references),
+        spellings: std::mem::take(&mut meta.spellings),
         ..ObjectMeta::default()
     };
     form

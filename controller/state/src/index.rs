@@ -103,7 +103,7 @@ impl State {
         // The history does not record removals by the cluster itself. Attach the configurations anyway, because an undo can restore the
         // object.
         if self.level() >= schema_level::LAST_APPLIED_IN_HISTORY {
-            self.history.attach_last_applied(key, last_applied);
+            self.history.attach_ownership(key, last_applied, &old);
         }
         Some(old)
     }

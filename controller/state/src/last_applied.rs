@@ -1,5 +1,6 @@
 //! Each field manager's last applied configuration of an object, which its next apply is compared with. It is stored beside the object, so
-//! watches do not show it. Objects that workloads create have none.
+//! watches do not show it. Objects that workloads create have none. From schema level 17 on, the next write of an object converts its
+//! configurations to `managedFields`.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -19,6 +19,7 @@ pub mod display;
 pub mod encoding;
 mod kind;
 pub mod kinds;
+pub mod managed_fields;
 pub mod name;
 pub mod object;
 pub mod patch;

@@ -63,7 +63,10 @@ pub fn applied_finalizers(entries: &[ManagedFieldsEntry]) -> Vec<String> {
 
 fn applies(entries: &[ManagedFieldsEntry]) -> impl Iterator<Item = &ManagedFieldsEntry> {
     let is_apply = |entry: &&ManagedFieldsEntry| entry.operation == Operation::Apply.as_str();
-    entries.iter().filter(is_apply).filter(|entry| entry.subresource.is_empty())
+    entries
+        .iter()
+        .filter(is_apply)
+        .filter(|entry| entry.subresource.is_empty())
 }
 
 /// Makes the manager the only owner of `spec.replicas`, like an update of the `scale` subresource. As in Kubernetes, that entry has no time
@@ -88,14 +91,28 @@ pub fn is_valid(entries: &[ManagedFieldsEntry]) -> bool {
 /// Keeps the stored entries if a write would change only their times, so that repeating an apply changes no resourceVersion (apiserver,
 /// pkg/endpoints/handlers/fieldmanager/equality.go). The caller compares the status.
 pub fn keep_times_if_unchanged(object: &mut Object, live: &Object) {
-    let (new, old) = (&object::meta(object).managed_fields, &object::meta(live).managed_fields);
+    let (new, old) = (
+        &object::meta(object).managed_fields,
+        &object::meta(live).managed_fields,
+    );
     if new == old || new.len() != old.len() || !has_same_content(object, live) {
         return;
     }
     let is_stored = |entry: &ManagedFieldsEntry| {
         old.iter().any(|other| {
-            (&entry.manager, &entry.operation, &entry.subresource, &entry.api_version, &entry.fields_v1)
-                == (&other.manager, &other.operation, &other.subresource, &other.api_version, &other.fields_v1)
+            (
+                &entry.manager,
+                &entry.operation,
+                &entry.subresource,
+                &entry.api_version,
+                &entry.fields_v1,
+            ) == (
+                &other.manager,
+                &other.operation,
+                &other.subresource,
+                &other.api_version,
+                &other.fields_v1,
+            )
         })
     };
     if new.iter().all(is_stored) {

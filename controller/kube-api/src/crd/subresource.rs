@@ -1,9 +1,9 @@
 //! The `status` and `scale` subresources of custom resources.
 
 use http::{Method, Request, Response, StatusCode};
-use model::{crd, patch};
-use proto::v1::{Object, ObjectMeta};
+use model::patch;
 use rpc::apply_mode::ApplyMode;
+use rpc::v1::ApplyItem;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
@@ -12,7 +12,7 @@ use crate::body::{self, Patch, PatchType};
 use crate::context::RequestContext;
 use crate::failure::{self, Failure};
 use crate::path::Target;
-use crate::write::{ATTEMPTS_MAX, apply, apply_item, normalize_body, patch_with_retry, write_response};
+use crate::write::{self, ATTEMPTS_MAX, apply, apply_item};
 use crate::{ByteCharge, list, response};
 
 /// The body of a PUT or PATCH.
@@ -38,24 +38,19 @@ impl WriteBody {
     }
 }
 
-/// Applies a change to the JSON of an object.
-fn apply_change(custom: &CrdVersion, live: &Value, change: &WriteBody) -> Result<Value, Failure> {
+/// Applies a change to a `Scale` object.
+fn apply_change(live: &Value, change: &WriteBody) -> Result<Value, Failure> {
     let change = match change {
         WriteBody::Put(value) => return Ok(value.clone()),
         WriteBody::Patch(patch) => patch,
     };
-    match change.patch_type {
-        // Field ownership is not tracked for a status, so omitted fields keep their values.
-        PatchType::Apply => {
-            let schema = custom.version().schema();
-            Ok(crd::merge_applied(schema, live, &change.value, None, &[]))
-        }
-        PatchType::Patch(patch::PatchType::Strategic) => Err(strategic_merge_unsupported()),
-        PatchType::Patch(how) => {
-            let patched = patch::apply_to_json(live.clone(), None, &change.value, how);
-            patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))
-        }
-    }
+    let how = match change.patch_type {
+        PatchType::Apply => patch::PatchType::Merge,
+        PatchType::Patch(patch::PatchType::Strategic) => return Err(strategic_merge_unsupported()),
+        PatchType::Patch(how) => how,
+    };
+    let patched = patch::apply_to_json(live.clone(), None, &change.value, how);
+    patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))
 }
 
 /// The error for a strategic merge patch of a custom resource, with Kubernetes' message.
@@ -69,38 +64,13 @@ pub(crate) fn strategic_merge_unsupported() -> Failure {
 pub(crate) async fn write_status(
     call: &RequestContext,
     target: &Target,
-    custom: &CrdVersion,
     request: Request<Body>,
     hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
-    let change = WriteBody::read(request, hold).await?;
-    if let WriteBody::Put(value) = change {
-        let object = status_only(target, custom, value)?;
-        let response = apply(call, target, apply_item(object, ApplyMode::Status), "", "status").await?;
-        return write_response(call, target, response, StatusCode::OK);
+    match WriteBody::read(request, hold).await? {
+        WriteBody::Put(body) => write::replace(call, target, body, ApplyMode::Status).await,
+        WriteBody::Patch(patch) => write::patch(call, target, patch, ApplyMode::PatchStatus).await,
     }
-    patch_with_retry(call, target, ApplyMode::PatchStatus, "status", |live| {
-        let patched = apply_change(custom, &custom.version().to_client_json(&live), &change)?;
-        Ok((status_only(target, custom, patched)?, Vec::new()))
-    })
-    .await
-}
-
-/// Builds the object for a status write: the status, the identity and the resourceVersion of `whole`.
-fn status_only(target: &Target, custom: &CrdVersion, mut whole: Value) -> Result<Object, Failure> {
-    let status = whole.get_mut("status").map(Value::take);
-    let whole = normalize_body(target, whole)?;
-    let text = |name: &str| whole["metadata"][name].as_str().unwrap_or_default().to_owned();
-    let metadata = ObjectMeta {
-        name: target.name.clone(),
-        namespace: target.namespace.clone(),
-        uid: text("uid"),
-        resource_version: text("resourceVersion"),
-        ..ObjectMeta::default()
-    };
-    let mut object = custom.version().to_stored(metadata, Value::Null);
-    crd::set_status(&mut object, status.filter(|status| !status.is_null()));
-    Ok(object)
 }
 
 /// Returns the value at a path such as `.spec.replicas`.
@@ -150,9 +120,13 @@ pub(crate) async fn write_scale(
     hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
     let change = WriteBody::read(request, hold).await?;
-    if matches!(&change, WriteBody::Patch(patch) if patch.patch_type == PatchType::Apply) {
-        return Err(strategic_merge_unsupported());
-    }
+    let (mode, applied) = match &change {
+        WriteBody::Put(_) => (ApplyMode::Replace, None),
+        WriteBody::Patch(patch) if patch.patch_type == PatchType::Apply => {
+            (ApplyMode::Patch, Some(write::apply_options(call)?))
+        }
+        WriteBody::Patch(_) => (ApplyMode::Patch, None),
+    };
     let path = custom
         .version()
         .scale()
@@ -163,7 +137,7 @@ pub(crate) async fn write_scale(
             .version()
             .to_client_json(&list::get(call, target, false).await?);
         let before = scale_object(custom, &live);
-        let wanted = apply_change(custom, &before, &change)?;
+        let wanted = apply_change(&before, &change)?;
         let named = wanted["metadata"]["resourceVersion"].as_str().unwrap_or_default();
         let is_named = !named.is_empty() && change.value()["metadata"]["resourceVersion"].is_string();
         if is_named && *named != before["metadata"]["resourceVersion"] {
@@ -184,9 +158,26 @@ pub(crate) async fn write_scale(
             place = &mut place[step];
         }
         *place = replicas.into();
-        let (object, _) = custom.parse_object(call, target, live)?;
-        match apply(call, target, apply_item(object, ApplyMode::Patch), "", "scale").await {
-            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_named => {}
+        let (mut object, _) = custom.parse_object(call, target, live)?;
+        let mut manifest = String::new();
+        if applied.is_some() {
+            let steps = path.trim_start_matches('.').split('.');
+            manifest = steps
+                .rfold(json!(replicas), |value, step| json!({ step: value }))
+                .to_string();
+            // The gRPC API merges an apply into the latest version, so every conflict is final.
+            if !is_named {
+                model::object::meta_mut(&mut object).resource_version.clear();
+            }
+        }
+        let item = ApplyItem {
+            manifest,
+            force: applied.as_ref().is_some_and(|options| options.force),
+            scale: true,
+            ..apply_item(object, mode)
+        };
+        match apply(call, target, item, "", "scale").await {
+            Err(failure) if failure.code() == StatusCode::CONFLICT && !is_named && applied.is_none() => {}
             response => {
                 let object = response?
                     .results

@@ -5,11 +5,11 @@ use proto::v1::Object;
 use proto::v1::object::Object as Any;
 
 /// Copies the fields that a replacement omits from the stored object. The state itself keeps the cluster's own labels and
-/// annotations. An undo, or a write with a resourceVersion, is complete: omitting the owners there releases the object.
-pub(super) fn copy_omitted_fields(object: &mut Object, live: &Object, is_undo: bool) {
+/// annotations. An undo, a Kubernetes PUT and a write with a resourceVersion are complete: omitting the owners there releases the object.
+pub(super) fn copy_omitted_fields(object: &mut Object, live: &Object, is_complete: bool) {
     let owners = &object::meta(live).owner_references;
     let meta = object::meta_mut(object);
-    if meta.owner_references.is_empty() && meta.resource_version.is_empty() && !is_undo {
+    if meta.owner_references.is_empty() && meta.resource_version.is_empty() && !is_complete {
         meta.owner_references.clone_from(owners);
     }
     if let (Some(Any::Node(new)), Some(Any::Node(old))) = (&mut object.object, &live.object) {

@@ -1,4 +1,5 @@
-//! The writes that are allowed to a terminating object. An ordinary apply is rejected, because its user would assume that the object stays.
+//! The writes that `ctl` may make to a terminating object. An ordinary apply is rejected, because its user would assume that the object
+//! stays. Kubernetes clients may make any write.
 
 use model::{default, object};
 use proto::v1::Object;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use model::apply::diff;
-use model::object;
+use model::{managed_fields, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Key, LastApply, Past};
-use proto::v1::Object;
 use proto::v1::object::Object as Any;
+use proto::v1::{ManagedFieldsEntry, Object, ObjectMeta};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, HistoryEntry, HistoryRequest, HistoryResponse, UndoRequest, UndoResponse};
 use state::rbac::RbacUser;
@@ -170,18 +170,25 @@ fn undo_requirements(state: &State, request: &UndoRequest) -> Result<Vec<Require
 fn restore_item(state: &State, wanted: Past, applied: &[LastApply]) -> ApplyItem {
     let key = wanted.key.unwrap_or_default();
     let live = state.get(&key);
+    let entries = wanted
+        .said
+        .map(|ownership| ownership.managed_fields)
+        .unwrap_or_default();
     let mut object = wanted.object;
     if let Some(object) = &mut object {
         let meta = object::meta_mut(object);
         // Drop references to deleted owners, or the garbage collector would delete the object again.
         meta.owner_references
             .retain(|owner| state.key_by_uid(&owner.uid).is_some());
-        let there = live.as_ref().map(|live| object::meta(live).finalizers.as_slice());
-        meta.finalizers = restored_finalizers(
-            there.unwrap_or_default(),
+        let none = ObjectMeta::default();
+        let stored = live.as_ref().map_or(&none, object::meta);
+        let now = applied_finalizers(
             &last_applied::current_last_applied(state, &key),
-            applied,
+            &stored.managed_fields,
         );
+        meta.finalizers =
+            restored_finalizers(&stored.finalizers, &now, &applied_finalizers(applied, &entries));
+        meta.managed_fields = entries;
     }
     ApplyItem {
         object,
@@ -193,15 +200,17 @@ fn restore_item(state: &State, wanted: Past, applied: &[LastApply]) -> ApplyItem
     }
 }
 
+/// Returns the finalizers that come from manifests.
+fn applied_finalizers(last_applied: &[LastApply], entries: &[ManagedFieldsEntry]) -> BTreeSet<String> {
+    let configs = last_applied.iter().filter_map(|one| one.said.as_ref());
+    let finalizers = configs.flat_map(|config| object::meta(config).finalizers.clone());
+    finalizers
+        .chain(managed_fields::applied_finalizers(entries))
+        .collect()
+}
+
 /// Finalizers from manifests revert with those manifests. Finalizers that other clients added are kept.
-fn restored_finalizers(there: &[String], now: &[LastApply], then: &[LastApply]) -> Vec<String> {
-    let applied = |all: &[LastApply]| -> BTreeSet<String> {
-        let applied = all.iter().filter_map(|one| one.said.as_ref());
-        applied
-            .flat_map(|applied| object::meta(applied).finalizers.clone())
-            .collect()
-    };
-    let (now, then) = (applied(now), applied(then));
+fn restored_finalizers(there: &[String], now: &BTreeSet<String>, then: &BTreeSet<String>) -> Vec<String> {
     let stay = there
         .iter()
         .filter(|finalizer| !now.contains(*finalizer) || then.contains(*finalizer));

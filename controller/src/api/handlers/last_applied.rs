@@ -1,14 +1,16 @@
-//! Recovers each field manager's last-applied configuration at an earlier revision of an object. An undo restores these configurations too.
+//! Recovers the field ownership of an earlier revision of an object: its `managedFields` or last-applied configurations. An undo restores it.
 //! Otherwise a manager's next apply would treat the restored fields as another manager's and never remove them.
 
 use model::apply::{inference, merge};
+use model::managed_fields::{EarlierOwnership, ObjectType, Subresource, Write};
 use model::object;
 use proto::state::v1::{Key, LastApply, Past};
 use proto::v1::object::Object as Any;
-use proto::v1::{Object, PodTemplateSpec};
+use proto::v1::{ManagedFieldsEntry, Object, PodTemplateSpec};
 use state::State;
 
 use super::apply::DEFAULT_MANAGER;
+use crate::clock;
 
 /// The verb of an apply in the history.
 const APPLY: &str = "apply";
@@ -74,14 +76,8 @@ pub(crate) fn last_applied_for_rollback(
 ) -> Vec<LastApply> {
     let key = object::key(live);
     let past = state.history(&key);
-    // Skip the history of a deleted object with the same name.
-    let first = past
-        .iter()
-        .rposition(|past| past.created || past.object.is_none());
-    let own = past.get(first.unwrap_or(0)..).unwrap_or_default();
-    let has_it = |past: &&Past| past.object.as_ref().and_then(template_of) == Some(template);
     let last_applied = current_last_applied(state, &key);
-    let then = match own.iter().rev().find(has_it) {
+    let then = match find_template(&past, template) {
         Some(found) => last_applied_at(state, &key, &past, found),
         None => {
             let mut before = live.clone();
@@ -104,6 +100,48 @@ pub(crate) fn last_applied_for_rollback(
         }
     }
     all
+}
+
+/// Returns the `managedFields` of a workload that is rolled back from `live` to `object`.
+pub(crate) fn entries_for_rollback(state: &State, live: &Object, object: &Object) -> Vec<ManagedFieldsEntry> {
+    let past = state.history(&object::key(live));
+    let found = template_of(object).and_then(|template| find_template(&past, template));
+    let found = found.and_then(|past| past.object.as_ref().zip(past.said.as_ref()));
+    let last_applied = found
+        .map(|(_, ownership)| EarlierOwnership::by_manager(&ownership.said))
+        .unwrap_or_default();
+    let earlier = found.map(|(object, ownership)| EarlierOwnership {
+        object,
+        entries: &ownership.managed_fields,
+        last_applied: &last_applied,
+    });
+    built_in_write(DEFAULT_MANAGER, live, &[]).roll_back_template(object, earlier)
+}
+
+/// Describes a write to a built-in object that does not pass through admission.
+pub(crate) fn built_in_write<'a>(
+    manager: &'a str,
+    live: &'a Object,
+    last_applied: &'a [(String, Object)],
+) -> Write<'a> {
+    Write {
+        manager,
+        object_type: ObjectType::BuiltIn(object::kind(live)),
+        subresource: Subresource::None,
+        time: clock::timestamp(clock::now_ms()),
+        live: Some(live),
+        last_applied,
+    }
+}
+
+/// Returns the newest revision with this template.
+fn find_template<'a>(past: &'a [Past], template: &PodTemplateSpec) -> Option<&'a Past> {
+    // Skip the history of a deleted object with the same name.
+    let first = past
+        .iter()
+        .rposition(|past| past.created || past.object.is_none());
+    let mut own = past.iter().skip(first.unwrap_or(0));
+    own.rfind(|past| past.object.as_ref().and_then(template_of) == Some(template))
 }
 
 fn empty_last_applied(one: &LastApply, live: &Object) -> LastApply {

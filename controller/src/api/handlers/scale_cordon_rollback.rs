@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use model::managed_fields::{Manifest, OnConflict, Subresource, Write};
 use model::pod_spec::template_hash;
 use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
@@ -10,14 +11,17 @@ use proto::state::v1::precondition::Expect;
 use proto::state::v1::{Key, Operation, Precondition, Put, Scale, Transaction, Undo};
 use proto::v1::object::Object as Any;
 use proto::v1::{Deployment, Node, Object, ObjectMeta, PodTemplateSpec};
+use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyResponse, ApplyResult, RollbackRequest, ScaleRequest, SetSchedulableRequest};
+use serde_json::json;
 use state::rbac::RbacUser;
-use state::{REVISION_ANNOTATION, State, schema_level};
+use state::{MANAGER_BYTES_MAX, REVISION_ANNOTATION, State, schema_level};
 use tonic::Status;
 
+use super::apply::DEFAULT_MANAGER;
 use super::delete::not_found_status;
 use super::last_applied;
-use crate::admission::refusal::{Reason, refusal, reject, rejection_status};
+use crate::admission::refusal::{Reason, from_apply_error, invalid, refusal, reject, rejection_status};
 use crate::api::{ATTEMPTS_MAX, Author, Service, attempt_id, too_many_conflicts};
 use crate::security::new_uuid;
 
@@ -76,6 +80,12 @@ impl Service {
         if request.replicas < 0 {
             let message = format!("replicas must be at least 0, is {}", request.replicas);
             return Err(reject(Reason::Invalid, message));
+        }
+        if request.dry_run {
+            let change = plan_scale(&self.state().await?, kind, &key, request)?;
+            let mut object = change.unchanged_objects.into_iter().next().unwrap_or_default();
+            set_replicas(&mut object, request.replicas);
+            return Ok(object);
         }
         self.propose_single_change(&key, by, |state| plan_scale(state, kind, &key, request))
             .await
@@ -176,7 +186,29 @@ fn plan_scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> R
         return Err(reject(Reason::Conflict, message));
     }
     let mut transaction = Transaction::default();
-    if replicas != request.replicas {
+    let manager = match request.manager.as_str() {
+        "" => DEFAULT_MANAGER,
+        manager => manager,
+    };
+    if manager.len() > MANAGER_BYTES_MAX {
+        let message = format!("the field manager's name must have at most {MANAGER_BYTES_MAX} bytes");
+        return Err(reject(Reason::Invalid, message));
+    }
+    let has_owners = state.level() >= schema_level::MANAGED_FIELDS;
+    if has_owners && !request.mode.is_empty() {
+        let applied = apply_replicas(state, &object, manager, request)?;
+        if replicas != request.replicas
+            || object::meta(&applied).managed_fields != object::meta(&object).managed_fields
+        {
+            transaction
+                .preconditions
+                .push(version_precondition(key.clone(), object::meta(&object)));
+            transaction.operations.push(put(applied));
+        }
+    } else if replicas != request.replicas {
+        if has_owners {
+            manager.clone_into(&mut transaction.manager);
+        }
         let meta = object::meta(&object);
         // Without an expected replica count, concurrent changes do not matter.
         if request.current_replicas.is_some() {
@@ -198,13 +230,48 @@ fn plan_scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> R
     })
 }
 
+/// Returns the workload after a server-side apply to its `scale` subresource.
+fn apply_replicas(
+    state: &State,
+    live: &Object,
+    manager: &str,
+    request: &ScaleRequest,
+) -> Result<Object, Status> {
+    let on_conflict = match ApplyMode::parse(&request.mode) {
+        Some(ApplyMode::Apply) => OnConflict::Force,
+        Some(ApplyMode::ApplyWithoutForce) => OnConflict::Fail,
+        _ => return Err(reject(Reason::Invalid, "the mode must be APPLY, AGREE or empty")),
+    };
+    let last_applied = state.last_applied(&object::key(live));
+    let write = Write {
+        subresource: Subresource::Scale,
+        ..last_applied::built_in_write(manager, live, &last_applied)
+    };
+    let manifest = json!({ "spec": { "replicas": request.replicas } });
+    let applied = write.apply(live.clone(), Manifest::Json(&manifest), on_conflict);
+    let mut applied = applied.map_err(|error| rejection_status(from_apply_error(0, error)))?;
+    // Everything else stays exactly as it is stored.
+    let mut object = live.clone();
+    object::meta_mut(&mut object).managed_fields =
+        std::mem::take(&mut object::meta_mut(&mut applied).managed_fields);
+    set_replicas(&mut object, request.replicas);
+    Ok(object)
+}
+
+fn set_replicas(object: &mut Object, count: i32) {
+    if let Some(replicas) = object::workload_mut(object).and_then(|pods| pods.replicas) {
+        *replicas = Some(count);
+    }
+}
+
 fn plan_set_schedulable(state: &State, nodes: &[String], unschedulable: bool) -> Result<Change, Status> {
     let mut transaction = Transaction::default();
     let mut refusals = Vec::new();
     let mut seen = std::collections::BTreeSet::new();
     for (item, name) in nodes.iter().enumerate() {
         let key = object::make_key(Kind::Node, "", name);
-        let Some(mut node) = state.get(&key).and_then(object::into::<Node>) else {
+        let live = state.get(&key);
+        let Some((live, mut node)) = live.as_ref().zip(live.clone().and_then(object::into::<Node>)) else {
             refusals.push(refusal(
                 item,
                 "",
@@ -218,9 +285,23 @@ fn plan_set_schedulable(state: &State, nodes: &[String], unschedulable: bool) ->
             continue;
         }
         spec.unschedulable = unschedulable;
-        let meta = node.metadata.clone().unwrap_or_default();
-        transaction.preconditions.push(version_precondition(key, &meta));
-        transaction.operations.push(put(object::from(node)));
+        let mut node = object::from(node);
+        if state.level() >= schema_level::MANAGED_FIELDS {
+            let last_applied = state.last_applied(&key);
+            let recorded =
+                last_applied::built_in_write(DEFAULT_MANAGER, live, &last_applied).update(&mut node);
+            refusals.extend(
+                recorded
+                    .err()
+                    .into_iter()
+                    .flatten()
+                    .map(|error| invalid(item, error)),
+            );
+        }
+        transaction
+            .preconditions
+            .push(version_precondition(key, object::meta(live)));
+        transaction.operations.push(put(node));
     }
     if !refusals.is_empty() {
         return Err(rejection_status(refusals));
@@ -280,11 +361,16 @@ pub(crate) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
     if let Some(pods) = object::workload_mut(&mut object)
         && pods.template.as_ref() != Some(&template)
     {
-        let last_applied = knows.then(|| last_applied::last_applied_for_rollback(state, &live, &template));
+        let last_applied = (knows && meta.managed_fields.is_empty())
+            .then(|| last_applied::last_applied_for_rollback(state, &live, &template));
         *pods.template = Some(template);
         transaction
             .preconditions
             .push(version_precondition(key.clone(), &meta));
+        if !meta.managed_fields.is_empty() {
+            object::meta_mut(&mut object).managed_fields =
+                last_applied::entries_for_rollback(state, &live, &object);
+        }
         let object = Some(object.clone());
         let operation = match last_applied {
             Some(last_applied) => Op::Undo(Box::new(Undo {

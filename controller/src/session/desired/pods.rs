@@ -69,10 +69,11 @@ impl SentPods {
         for (uid, version) in changes {
             let held = self.remove(uid);
             let pod = version.and_then(|_| object::into::<Pod>(state.by_uid(uid)?));
-            let (Some(version), Some(pod)) = (version, pod) else {
+            let (Some(version), Some(mut pod)) = (version, pod) else {
                 head.removed.push(uid.to_owned());
                 continue;
             };
+            pod.metadata.get_or_insert_default().managed_fields.clear(); // agents do not use them
             self.insert(uid, version.max(held.unwrap_or(0)), &pod);
             if held.is_none_or(|held| held < version) {
                 let leaving = state.unrouted_revision(uid).map(|revision| Leaving {

@@ -1,6 +1,6 @@
 //! Checks that apply to every written object.
 
-use model::crd;
+use model::{crd, managed_fields, object};
 use proto::Message;
 use proto::v1::Object;
 
@@ -55,7 +55,13 @@ pub(super) fn check_object(key: &ObjectKey, object: &Object) -> Result<(), Rejec
             format!("{} needs a name and a namespace", key.kind.as_str()),
         );
     }
-    let size = object.encoded_len();
+    let entries = managed_fields::encoded_len(&object::meta(object).managed_fields);
+    if entries > managed_fields::BYTES_MAX {
+        let limit = managed_fields::BYTES_MAX;
+        let message = format!("the managedFields of {key} have {entries} bytes; the limit is {limit}");
+        return reject(RejectionReason::Invalid, message);
+    }
+    let size = object.encoded_len().saturating_sub(entries);
     if size > OBJECT_BYTES_MAX {
         return reject(
             RejectionReason::Invalid,

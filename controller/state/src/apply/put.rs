@@ -63,7 +63,7 @@ impl ApplyContext {
             }
         }
         self.write(&key, object)?;
-        if self.state.records.contains_key(&key) {
+        if self.state.records.contains_key(&key) && object::meta(object).managed_fields.is_empty() {
             self.state
                 .last_applied
                 .replace(&key, last_applied::encode_configs(&undo.said));
@@ -129,10 +129,15 @@ impl ApplyContext {
         let second = self.state.duplicate_default_error(key, object);
         second.map_or(Ok(()), |message| reject(RejectionReason::Forbidden, message))?;
         match self.state.records.get(key).cloned() {
-            None => self.create(key, object),
-            Some(Record::Pod(pod)) => self.replace_pod(key, &pod, object),
-            Some(Record::Whole(old)) => self.replace(key, &old, object),
+            None => return self.create(key, object),
+            Some(Record::Pod(pod)) => self.replace_pod(key, &pod, object)?,
+            Some(Record::Whole(old)) => self.replace(key, &old, object)?,
         }
+        // Admission has converted the last applied configurations to these entries, which exist only from `MANAGED_FIELDS` on.
+        if !object::meta(object).managed_fields.is_empty() {
+            self.state.last_applied.forget(key);
+        }
+        Ok(())
     }
 
     /// Rejects addresses and ports that are in use, because admission may have seen an older state.
@@ -578,6 +583,7 @@ pub(crate) fn shared_template(meta: ObjectMeta, mut spec: Option<PodSpec>) -> Po
         annotations: meta.annotations,
         owner_references: meta.owner_references,
         finalizers: meta.finalizers,
+        managed_fields: meta.managed_fields,
         ..Default::default()
     };
     PodTemplateSpec::from(TemplateContent {

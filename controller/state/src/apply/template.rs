@@ -36,6 +36,7 @@ impl State {
     ) -> Result<Arc<Template>, Rejection> {
         let TemplateContent { metadata, spec } = content.into();
         let (mut meta, mut spec) = (metadata.unwrap_or_default(), spec.unwrap_or_default());
+        meta.managed_fields.clear();
         meta.owner_references = vec![OwnerReference {
             api_version: owner.kind.api_version().to_owned(),
             kind: owner.kind.as_str().to_owned(),

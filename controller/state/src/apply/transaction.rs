@@ -17,7 +17,7 @@ use crate::kinds::storage;
 use crate::record::{CompactStatus, PodRecord, Record};
 use crate::store::State;
 use crate::{OPERATIONS_MAX, fit, rbac, schema_level};
-use model::{Kind, object};
+use model::{Kind, managed_fields, object};
 
 impl ApplyContext {
     pub(super) fn apply_transaction(
@@ -62,7 +62,7 @@ impl ApplyContext {
         // Pods have no history: they are numerous and nearly immutable. Leases are renewed every few seconds and would evict useful
         // entries.
         let Some(key) = about.filter(|key| !matches!(key.kind, Kind::Pod | Kind::Lease)) else {
-            return self.apply_operation(operation);
+            return self.apply_operation(operation, command);
         };
         let record = |state: &State| {
             let record = state.records.get(&key).filter(|record| !record.is_terminating());
@@ -71,7 +71,7 @@ impl ApplyContext {
         let (revision, before) = (self.state.revision, record(&self.state));
         let last_applied = (self.state.level() >= schema_level::LAST_APPLIED_IN_HISTORY)
             .then(|| self.state.last_applied.get_encoded(&key));
-        self.apply_operation(operation)?;
+        self.apply_operation(operation, command)?;
         if self.state.revision == revision {
             return Ok(());
         }
@@ -146,7 +146,7 @@ impl ApplyContext {
         }
     }
 
-    fn apply_operation(&mut self, operation: Option<&Op>) -> Result<(), Rejection> {
+    fn apply_operation(&mut self, operation: Option<&Op>, command: &Command) -> Result<(), Rejection> {
         match operation {
             Some(Op::Put(put)) => match &put.object {
                 Some(object) => self.put(object),
@@ -161,7 +161,7 @@ impl ApplyContext {
             Some(Op::Bind(bind)) => self.bind(bind),
             Some(Op::SetStatus(set)) => self.set_status(set),
             Some(Op::WriteStatus(write)) => self.write_status(write),
-            Some(Op::Scale(scale)) => self.scale(scale),
+            Some(Op::Scale(scale)) => self.scale(scale, field_manager(command)),
             Some(Op::Remove(remove)) => {
                 let key = parse_key(remove.key.as_ref())?;
                 self.remove(&key, &remove.uid)
@@ -269,7 +269,7 @@ impl ApplyContext {
         after
     }
 
-    fn scale(&mut self, scale: &Scale) -> Result<(), Rejection> {
+    fn scale(&mut self, scale: &Scale, manager: &str) -> Result<(), Rejection> {
         let key = parse_key(scale.key.as_ref())?;
         if scale.replicas < 0 {
             return reject(
@@ -284,6 +284,9 @@ impl ApplyContext {
         if *replicas != Some(scale.replicas) {
             *replicas = Some(scale.replicas);
             let meta = object::meta_mut(&mut object);
+            if self.state.level() >= schema_level::MANAGED_FIELDS {
+                managed_fields::record_scale(meta, key.kind, manager);
+            }
             meta.generation = meta.generation.saturating_add(1);
             self.store(key.clone(), object);
         }
@@ -335,6 +338,14 @@ impl State {
         let pod = key.and_then(|key| self.records.get(&key)?.pod());
         let spec = pod.and_then(|pod| pod.template.spec());
         spec.is_some_and(storage::has_claims)
+    }
+}
+
+/// Returns the field manager of a command's scale operations.
+fn field_manager(command: &Command) -> &str {
+    match &command.kind {
+        Some(proto::state::v1::command::Kind::Transaction(it)) if !it.manager.is_empty() => &it.manager,
+        _ => managed_fields::CONTROLLERS,
     }
 }
 

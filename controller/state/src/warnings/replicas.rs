@@ -1,7 +1,7 @@
 //! Warnings for manifests that set `replicas` of an autoscaled workload: each apply undoes the autoscaler's work.
 
 use model::kinds::horizontal_pod_autoscaler::target_kind;
-use model::{Kind, object};
+use model::{Kind, managed_fields, object};
 use proto::state::v1::Key;
 use proto::v1::{HorizontalPodAutoscaler, Object};
 
@@ -42,8 +42,13 @@ fn scale_target(autoscaler: &HorizontalPodAutoscaler) -> Option<Key> {
     ))
 }
 
-/// Whether any field manager's last applied configuration sets `replicas`.
+/// Whether a field manager has applied `replicas`.
 fn manifest_sets_replicas(state: &State, key: &Key) -> bool {
+    let is_applied =
+        |object: Object| managed_fields::is_field_applied(object::meta(&object), "spec.replicas");
+    if state.get(key).is_some_and(is_applied) {
+        return true;
+    }
     let last_applied = state.last_applied(key).into_iter();
     last_applied
         .map(|(_, last_applied)| last_applied)

@@ -93,7 +93,8 @@ pub(super) fn atomic_containers(shape: Shape<'_>, value: &Value) -> FieldSet {
     let mut fields = FieldSet::default();
     for (element, child) in Node::new(shape, value).children() {
         let mut below = atomic_containers(child.shape, &child.value);
-        below.is_member = child.structure() == Structure::Leaf && (child.value.is_object() || child.value.is_array());
+        below.is_member =
+            child.structure() == Structure::Leaf && (child.value.is_object() || child.value.is_array());
         fields.insert(element, below);
     }
     fields

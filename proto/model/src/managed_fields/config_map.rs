@@ -13,10 +13,21 @@ use crate::{Kind, object};
 
 impl Write<'_> {
     /// Returns the entries after a write that replaces the stored ConfigMap with `new`, or `None` if the shortcut does not apply.
-    pub(super) fn config_map_entries(&self, new: &Object, operation: Operation) -> Option<Vec<ManagedFieldsEntry>> {
+    pub(super) fn config_map_entries(
+        &self,
+        new: &Object,
+        operation: Operation,
+    ) -> Option<Vec<ManagedFieldsEntry>> {
         let new = object::of::<ConfigMap>(new)?;
         let fields = serialize_fields(new, operation)?;
-        let manager = || Manager::new(self.manager, operation, Kind::ConfigMap.api_version(), Subresource::None);
+        let manager = || {
+            Manager::new(
+                self.manager,
+                operation,
+                Kind::ConfigMap.api_version(),
+                Subresource::None,
+            )
+        };
         let Some(live) = self.live else {
             return Some(vec![manager().into_entry(Some(self.seconds()), fields)]);
         };

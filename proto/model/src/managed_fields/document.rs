@@ -11,7 +11,13 @@ use crate::validate::FieldError;
 use crate::{Kind, client_view, object, read, write};
 
 /// The metadata that managers can own (apimachinery, pkg/util/managedfields/internal/stripmeta.go).
-pub(super) const OWNED_METADATA: [&str; 5] = ["annotations", "finalizers", "generateName", "labels", "ownerReferences"];
+pub(super) const OWNED_METADATA: [&str; 5] = [
+    "annotations",
+    "finalizers",
+    "generateName",
+    "labels",
+    "ownerReferences",
+];
 
 /// The type of an object: a built-in kind, or a version of a CRD.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +68,9 @@ impl<'a> ObjectType<'a> {
 
     pub(super) fn shape(self) -> Shape<'a> {
         match self {
-            Self::BuiltIn(kind) => Shape::Message(MessageInfo::get(&format!("bulkhead.v1.{}", kind.as_str()))),
+            Self::BuiltIn(kind) => {
+                Shape::Message(MessageInfo::get(&format!("bulkhead.v1.{}", kind.as_str())))
+            }
             Self::Custom(version, _) => Shape::Resource(version.schema()),
         }
     }
@@ -94,7 +102,10 @@ impl<'a> ObjectType<'a> {
 
     /// Returns the JSON of a manifest that arrived as a typed object, without defaults. The fields in `empty` become null.
     pub(super) fn manifest_json(self, manifest: &Object, empty: &[String]) -> Value {
-        let mut json = write::json(manifest);
+        let mut json = match self {
+            Self::BuiltIn(_) => write::json(manifest),
+            Self::Custom(..) => self.stored_json(manifest),
+        };
         for path in empty {
             let (parent, name) = path.rsplit_once('.').unwrap_or(("", path));
             let pointer = match parent {
@@ -105,9 +116,15 @@ impl<'a> ObjectType<'a> {
                 fields.entry(name).or_insert(Value::Null);
             }
         }
+        json
+    }
+
+    /// Returns the JSON of exactly the values that the object holds.
+    pub(super) fn stored_json(self, object: &Object) -> Value {
+        let mut json = write::json(object);
         if let Self::Custom(..) = self {
             let metadata = json["metadata"].take();
-            json = crd::content(manifest);
+            json = crd::content(object);
             if let Value::Object(fields) = &mut json {
                 fields.insert("metadata".to_owned(), metadata);
             }
@@ -170,13 +187,12 @@ impl<'a> ObjectType<'a> {
                 let text = write::value_json(&metadata.into());
                 let metadata = read::metadata("metadata", text.as_bytes()).map_err(|errors| {
                     let errors = errors.errors.into_iter();
-                    errors.map(|error| FieldError::new(error.path, error.message)).collect::<Vec<_>>()
+                    errors
+                        .map(|error| FieldError::new(error.path, error.message))
+                        .collect::<Vec<_>>()
                 })?;
                 let status = version.has_status().then(|| fields.remove("status")).flatten();
-                let mut json = Value::Object(fields);
-                // kube-apiserver drops the unknown fields of a manifest unless validation is strict, which the endpoint has checked.
-                version.prune(&mut json);
-                let mut object = version.to_stored(metadata, json);
+                let mut object = version.to_stored(metadata, Value::Object(fields));
                 crd::set_status(&mut object, status.filter(|status| !status.is_null()));
                 object
             }

@@ -57,7 +57,12 @@ impl Manager {
             Operation::Apply => String::new(),
             Operation::Update => self.api_version.clone(),
         };
-        (self.name.clone(), self.operation, version, self.subresource.clone())
+        (
+            self.name.clone(),
+            self.operation,
+            version,
+            self.subresource.clone(),
+        )
     }
 
     /// Whether this is the entry of a manager for the object itself.
@@ -140,7 +145,11 @@ impl Entries {
 
     /// Encodes the entries that own a field, in Kubernetes' order (managedfields.go, `sortEncodedManagedFields`).
     pub(super) fn encode(self) -> Vec<ManagedFieldsEntry> {
-        let mut entries: Vec<Entry> = self.0.into_values().filter(|entry| !entry.fields.is_empty()).collect();
+        let mut entries: Vec<Entry> = self
+            .0
+            .into_values()
+            .filter(|entry| !entry.fields.is_empty())
+            .collect();
         // The sort is stable, so equal entries stay in the order of their names.
         entries.sort_by_key(|entry| (entry.manager.operation, entry.seconds()));
         let encode = |entry: Entry| entry.manager.into_entry(entry.time, entry.fields.serialize());
@@ -194,7 +203,13 @@ impl Entries {
     }
 
     /// Records an update: the manager becomes the only owner of the changed fields (managedfieldsupdater.go).
-    pub(super) fn record_update(&mut self, manager: Manager, changed: FieldSet, removed: &FieldSet, time: Option<Timestamp>) {
+    pub(super) fn record_update(
+        &mut self,
+        manager: Manager,
+        changed: FieldSet,
+        removed: &FieldSet,
+        time: Option<Timestamp>,
+    ) {
         self.release(removed);
         if !changed.is_empty() {
             self.release(&changed);
@@ -207,8 +222,12 @@ impl Entries {
 
     /// Combines the oldest Update entries of each API version until the limit is met.
     fn combine_oldest_updates(&mut self) {
-        let updates = self.iter().filter(|entry| entry.manager.operation == Operation::Update);
-        let mut updates: Vec<(i64, Manager)> = updates.map(|entry| (entry.seconds(), entry.manager.clone())).collect();
+        let updates = self
+            .iter()
+            .filter(|entry| entry.manager.operation == Operation::Update);
+        let mut updates: Vec<(i64, Manager)> = updates
+            .map(|entry| (entry.seconds(), entry.manager.clone()))
+            .collect();
         let mut excess = updates.len().saturating_sub(UPDATE_MANAGERS_MAX);
         updates.sort_by_key(|(seconds, _)| *seconds);
         let mut oldest: BTreeMap<String, Manager> = BTreeMap::new();
@@ -220,7 +239,12 @@ impl Entries {
                 oldest.insert(manager.api_version.clone(), manager);
                 continue;
             };
-            let combined = Manager::new(ANCIENT_CHANGES, Operation::Update, &manager.api_version, Subresource::None);
+            let combined = Manager::new(
+                ANCIENT_CHANGES,
+                Operation::Update,
+                &manager.api_version,
+                Subresource::None,
+            );
             let parts = [self.take(first), self.take(&manager)];
             let entry = self.entry(combined);
             for part in parts.into_iter().flatten() {

@@ -80,7 +80,9 @@ impl FieldSet {
     /// Returns the strings that the children select in a list of type `set`.
     pub(super) fn strings(&self) -> Vec<String> {
         let values = self.children.keys().filter_map(|key| key.strip_prefix(VALUE));
-        values.filter_map(|text| serde_json::from_str(text).ok()).collect()
+        values
+            .filter_map(|text| serde_json::from_str(text).ok())
+            .collect()
     }
 
     /// Adds the members of `other`.
@@ -171,7 +173,10 @@ impl FieldSet {
                 Some((FIELD | INDEX, _)) => element,
                 // A client may spell the JSON differently.
                 Some((prefix @ (KEYS | VALUE), json)) => {
-                    format!("{prefix}{}", canonical_json(serde_json::from_str(json).ok()?).text)
+                    format!(
+                        "{prefix}{}",
+                        canonical_json(serde_json::from_str(json).ok()?).text
+                    )
                 }
                 _ => return None,
             };
@@ -206,7 +211,10 @@ impl FieldSet {
 
 /// Appends the key of a JSON object, including its colon.
 pub(super) fn append_key(prefix: &str, key: &str, text: &mut String) {
-    if key.bytes().any(|byte| byte < b' ' || matches!(byte, b'"' | b'\\')) {
+    if key
+        .bytes()
+        .any(|byte| byte < b' ' || matches!(byte, b'"' | b'\\'))
+    {
         text.push_str(&Value::from(format!("{prefix}{key}")).to_string());
     } else {
         text.extend(["\"", prefix, key, "\""]);
@@ -221,7 +229,10 @@ fn display(element: &str) -> String {
         (VALUE, json) => format!("[={json}]"),
         (KEYS, json) => {
             let keys: BTreeMap<String, Value> = serde_json::from_str(json).unwrap_or_default();
-            let pairs: Vec<String> = keys.iter().map(|(name, value)| format!("{name}={value}")).collect();
+            let pairs: Vec<String> = keys
+                .iter()
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect();
             format!("[{}]", pairs.join(","))
         }
         (_, index) => format!("[{index}]"),

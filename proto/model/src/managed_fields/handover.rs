@@ -37,11 +37,15 @@ impl Write<'_> {
         let is_ctl = self.manager == CTL && apply.dialect == Dialect::Ctl;
         let is_first = apply.previous.is_empty();
         let has_whole_manifest = |manager: &Manager| {
-            manager.is(CLIENT_SIDE_APPLY, Operation::Update) || (is_first && manager.is(KUBECTL, Operation::Apply))
+            manager.is(CLIENT_SIDE_APPLY, Operation::Update)
+                || (is_first && manager.is(KUBECTL, Operation::Apply))
         };
         // The same tools also write parts of objects, so they hand over only a pod spec, and only between complete manifests.
         let may_have_pod_spec = |manager: &Manager| match is_ctl {
-            true => manager.is(KUBECTL, Operation::Apply) || (manager.name == HELM && manager.subresource.is_empty()),
+            true => {
+                manager.is(KUBECTL, Operation::Apply)
+                    || (manager.name == HELM && manager.subresource.is_empty())
+            }
             false => [KUBECTL, HELM].contains(&self.manager) && manager.is(CTL, Operation::Apply),
         };
         for entry in apply.others.iter_mut() {
@@ -79,7 +83,9 @@ impl Write<'_> {
         };
         let previous = entries.union(is_ctl).within(&path);
         let annotation = object::meta(object).annotations.get(LAST_APPLIED);
-        let manifest = annotation.filter(|_| !previous.is_empty()).and_then(|text| self.parse_annotation(text));
+        let manifest = annotation
+            .filter(|_| !previous.is_empty())
+            .and_then(|text| self.parse_annotation(text));
         let Some(manifest) = manifest else { return false };
         let shape = self.object_type.shape();
         let fields = manifest_fields(shape, &manifest);
@@ -134,7 +140,10 @@ pub(super) fn update_last_applied(manager: &str, object: &mut Object, manifest: 
         own.remove(LAST_APPLIED);
     }
     annotations.insert(LAST_APPLIED.to_owned(), canonical_json(manifest).text + "\n");
-    let bytes: usize = annotations.iter().map(|(key, value)| key.len() + value.len()).sum();
+    let bytes: usize = annotations
+        .iter()
+        .map(|(key, value)| key.len() + value.len())
+        .sum();
     if bytes > ANNOTATIONS_BYTES_MAX {
         annotations.remove(LAST_APPLIED);
     }

@@ -70,7 +70,8 @@ fn merge_list(shape: Shape<'_>, live: Vec<Value>, manifest: &[Value], dialect: D
     let mut merged = Vec::new();
     for (key, item) in wanted.iter().zip(manifest) {
         let next_shared = shared_order.peek().copied();
-        while let Some(slot) = slots.next_if(|slot| !slot.as_ref().is_ok_and(|key| Some(*key) == next_shared)) {
+        while let Some(slot) = slots.next_if(|slot| !slot.as_ref().is_ok_and(|key| Some(*key) == next_shared))
+        {
             merged.extend(slot.err());
         }
         if shared_order.next_if_eq(&key).is_some() {
@@ -108,7 +109,11 @@ pub(super) fn prune(shape: Shape<'_>, value: &mut Value, previous: &FieldSet, ke
             unions: kept.unions.child(element).unwrap_or(&EMPTY),
         };
         let contains = |set: &FieldSet| set.is_member || (is_declared && !set.is_empty());
-        let owners = if shape.is_union() { below.unions } else { below.fields };
+        let owners = if shape.is_union() {
+            below.unions
+        } else {
+            below.fields
+        };
         if contains(previous) && !contains(owners) {
             return false;
         }
@@ -133,6 +138,8 @@ pub(super) fn remove_fields(shape: Shape<'_>, value: &mut Value, fields: &FieldS
 pub(super) fn retain_fields(shape: Shape<'_>, value: &mut Value, fields: &FieldSet) {
     shape.retain_children(value, |element, shape, _, value| {
         let below = fields.child(element);
-        below.inspect(|below| retain_fields(shape, value, below)).is_some()
+        below
+            .inspect(|below| retain_fields(shape, value, below))
+            .is_some()
     });
 }

@@ -45,7 +45,9 @@ impl Write<'_> {
             // may come from an autoscaler or an operator.
             if self.manager == HELM && object::meta(live).annotations.contains_key(HELM_RELEASE) {
                 let pod_spec = self.object_type.pod_spec_path();
-                entry.fields = pod_spec.map(|path| entry.fields.within(&path)).unwrap_or_default();
+                entry.fields = pod_spec
+                    .map(|path| entry.fields.within(&path))
+                    .unwrap_or_default();
                 entry.manager = self.main_manager(HELM, Operation::Apply);
             }
             let mut entries = Entries::default();
@@ -66,10 +68,13 @@ impl Write<'_> {
             });
         }
         if object::meta(live).annotations.contains_key(LAST_APPLIED) {
-            let mut fields = self.client_side_applied_fields(&self.object_type.document(live, Subresource::None));
+            let mut fields =
+                self.client_side_applied_fields(&self.object_type.document(live, Subresource::None));
             // Earlier versions did not update the annotation in a server-side apply.
             fields.remove_with_ancestors(&entries.union(|_| true));
-            fields.add(&FieldSet::from_names(["metadata", "annotations", LAST_APPLIED].into_iter()));
+            fields.add(&FieldSet::from_names(
+                ["metadata", "annotations", LAST_APPLIED].into_iter(),
+            ));
             entries.insert(Entry {
                 manager: self.main_manager(CLIENT_SIDE_APPLY, Operation::Update),
                 time: Some(self.seconds()),
@@ -89,31 +94,43 @@ impl Write<'_> {
     }
 
     pub(super) fn main_manager(&self, name: &str, operation: Operation) -> Manager {
-        Manager::new(name, operation, &self.object_type.api_version(), Subresource::None)
+        Manager::new(
+            name,
+            operation,
+            &self.object_type.api_version(),
+            Subresource::None,
+        )
     }
 }
 
 /// Returns the manager that would have created the object in Kubernetes, if the cluster created it.
 fn built_in_creator(live: &Object) -> Option<&'static str> {
     let meta = object::meta(live);
-    let mut controllers = meta.owner_references.iter().filter(|owner| owner.controller == Some(true));
+    let mut controllers = meta
+        .owner_references
+        .iter()
+        .filter(|owner| owner.controller == Some(true));
     let is_workload = |kind: &str| Kind::parse(kind).is_ok_and(Kind::creates_pods);
     match object::kind(live) {
         Kind::Node => Some("kubelet"),
         Kind::Namespace | Kind::ServiceAccount if meta.name == "default" => Some(CONTROLLERS),
-        _ => controllers.any(|owner| is_workload(&owner.kind)).then_some(CONTROLLERS),
+        _ => controllers
+            .any(|owner| is_workload(&owner.kind))
+            .then_some(CONTROLLERS),
     }
 }
 
 /// Returns the fields of a last applied configuration that the object still has with the same value.
 fn unchanged_fields(object_type: ObjectType<'_>, config: &Object, live: &Object) -> FieldSet {
-    let document = |object: &Object| object_type.restrict(object_type.manifest_json(object, &[]), Subresource::None);
+    let document = |object: &Object| object_type.restrict(object_type.stored_json(object), Subresource::None);
     if object::try_kind(config) != object::try_kind(live) {
         return FieldSet::default();
     }
     let mut defaulted = config.clone();
     // Some defaults depend on the namespace, and some lie inside atomic values.
-    object::meta_mut(&mut defaulted).namespace.clone_from(&object::meta(live).namespace);
+    object::meta_mut(&mut defaulted)
+        .namespace
+        .clone_from(&object::meta(live).namespace);
     default::apply_defaults(&mut defaulted);
     let mut then = document(&defaulted);
     if let ObjectType::Custom(version, _) = object_type {

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::field_set::{FIELD, KEYS, VALUE};
 use crate::crd::{Schema, canonical_json};
-use crate::quantity::Quantity;
+use crate::quantity;
 use crate::schema::{self, Cardinality, Field, METADATA, MessageInfo, QUANTITY, Type};
 
 /// Messages that are atomic in Kubernetes (`structType=atomic`), but that a strategic merge patch merges field by field.
@@ -167,9 +167,21 @@ impl<'a> Shape<'a> {
                 field.options().keys.iter().filter_map(key).collect()
             }
             Self::Custom(schema) => {
-                let default = |name: &str| schema.item_schema()?.field_schema(name)?.0.default_value().cloned();
+                let default = |name: &str| {
+                    schema
+                        .item_schema()?
+                        .field_schema(name)?
+                        .0
+                        .default_value()
+                        .cloned()
+                };
                 let key = |name: &String| Some((name.clone(), given(name).or_else(|| default(name))?));
-                schema.list_keys().unwrap_or_default().iter().filter_map(key).collect()
+                schema
+                    .list_keys()
+                    .unwrap_or_default()
+                    .iter()
+                    .filter_map(key)
+                    .collect()
             }
             _ => Map::new(),
         };
@@ -184,7 +196,8 @@ impl<'a> Shape<'a> {
         let name = element.strip_prefix(FIELD).unwrap_or_default();
         match self {
             Self::Message(message) => {
-                ALWAYS_PRESENT.contains(&name) && (message.name(), name) != ("ReplicationControllerSpec", "template")
+                ALWAYS_PRESENT.contains(&name)
+                    && (message.name(), name) != ("ReplicationControllerSpec", "template")
             }
             Self::Resource(_) => name == "metadata",
             _ => false,
@@ -198,7 +211,11 @@ impl<'a> Shape<'a> {
 
     /// Calls `keep` with the path element, the type, the `is_declared` flag and the value of each child. Removes the child if `keep`
     /// returns false.
-    pub(super) fn retain_children(self, value: &mut Value, mut keep: impl FnMut(&str, Self, bool, &mut Value) -> bool) {
+    pub(super) fn retain_children(
+        self,
+        value: &mut Value,
+        mut keep: impl FnMut(&str, Self, bool, &mut Value) -> bool,
+    ) {
         match (self.structure(value), value) {
             (Structure::Map, Value::Object(fields)) => fields.retain(|name, value| {
                 let (shape, is_declared) = self.field(name);
@@ -242,7 +259,10 @@ impl<'a> Node<'a> {
             (Structure::List, Value::Array(items)) => {
                 let mut groups: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
                 for item in items {
-                    groups.entry(self.shape.item_element(item)).or_default().push(item);
+                    groups
+                        .entry(self.shape.item_element(item))
+                        .or_default()
+                        .push(item);
                 }
                 children.extend(groups.into_iter().map(|(element, group)| match group.as_slice() {
                     [item] => (element, Node::new(self.shape.item(), item)),
@@ -264,8 +284,8 @@ impl<'a> Node<'a> {
     /// Whether two leaves have the same meaning.
     pub(super) fn equals(&self, other: &Node<'_>) -> bool {
         let amount = |value: &Value| match value {
-            Value::String(text) => Quantity::parse(text).ok(),
-            other => Quantity::parse(&other.to_string()).ok(),
+            Value::String(text) => quantity::parse(text).ok(),
+            other => quantity::parse(&other.to_string()).ok(),
         };
         match (self.shape, self.value.as_ref(), other.value.as_ref()) {
             (_, one, other) if one == other => true,

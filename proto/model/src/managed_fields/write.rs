@@ -87,27 +87,25 @@ impl Write<'_> {
     /// replace the stored ones, and a single empty entry removes them all (fieldmanager.go, `decodeLiveOrNew`).
     pub fn update(&self, object: &mut Object) -> Result<(), Vec<FieldError>> {
         let mut requested = std::mem::take(&mut object::meta_mut(object).managed_fields);
-        let stored = self.live.map_or(&[][..], |live| &object::meta(live).managed_fields);
+        let stored = self
+            .live
+            .map_or(&[][..], |live| &object::meta(live).managed_fields);
         if self.subresource != Subresource::None || requested == stored {
             requested.clear();
         }
-        let shortcut = requested.is_empty().then(|| self.config_map_entries(object, Operation::Update));
+        let shortcut = requested
+            .is_empty()
+            .then(|| self.config_map_entries(object, Operation::Update));
         if let Some(entries) = shortcut.flatten() {
             object::meta_mut(object).managed_fields = entries;
             return Ok(());
         }
-        let mut entries = match Entries::parse(&requested) {
-            _ if requested == [ManagedFieldsEntry::default()] => Entries::default(),
-            Some(entries) if !entries.is_empty() => entries,
-            _ => match self.stored_entries() {
-                Some(entries) => entries,
-                // An object without entries is not tracked until its first apply (skipnonapplied.go).
-                None => return Ok(()),
-            },
-        };
-        if self.live.is_some() && requested == [ManagedFieldsEntry::default()] {
+        let is_reset = self.live.is_some() && requested == [ManagedFieldsEntry::default()];
+        let entries = Entries::parse(&requested).filter(|entries| !entries.is_empty());
+        let Some(mut entries) = entries.or_else(|| self.stored_entries()).filter(|_| !is_reset) else {
+            // An object without entries is not tracked until its first apply (skipnonapplied.go).
             return Ok(());
-        }
+        };
         let old = self.live_document();
         let mut new = self.object_type.document(object, self.subresource);
         if self.hand_over_to_client_side_apply(&mut entries, object, &old, &mut new) {
@@ -116,8 +114,17 @@ impl Write<'_> {
             new = self.object_type.document(object, self.subresource);
         }
         let difference = compare(self.object_type.shape(), &old, &new);
+        if difference.is_empty() && requested.is_empty() {
+            object::meta_mut(object).managed_fields = stored.to_vec();
+            return Ok(());
+        }
         let manager = self.manager_for(Operation::Update);
-        entries.record_update(manager, difference.changed, &difference.removed, self.entry_time());
+        entries.record_update(
+            manager,
+            difference.changed,
+            &difference.removed,
+            self.entry_time(),
+        );
         let entries = entries.encode();
         // kube-apiserver also drops the entries if it cannot store them (pkg/endpoints/handlers/update.go).
         if encoded_len(&entries) <= BYTES_MAX {
@@ -127,11 +134,18 @@ impl Write<'_> {
     }
 
     /// Merges a manifest into the stored object, and returns the result with its entries. `given` is the parsed manifest.
-    pub fn apply(&self, mut given: Object, manifest: Manifest<'_>, on_conflict: OnConflict) -> Result<Object, ApplyError> {
+    pub fn apply(
+        &self,
+        mut given: Object,
+        manifest: Manifest<'_>,
+        on_conflict: OnConflict,
+    ) -> Result<Object, ApplyError> {
         let (json, dialect) = match manifest {
             Manifest::Json(json) => (json.clone(), Dialect::Kubernetes),
             Manifest::Typed(empty) => {
-                let shortcut = empty.is_empty().then(|| self.config_map_entries(&given, Operation::Apply));
+                let shortcut = empty
+                    .is_empty()
+                    .then(|| self.config_map_entries(&given, Operation::Apply));
                 if let Some(entries) = shortcut.flatten() {
                     object::meta_mut(&mut given).managed_fields = entries;
                     return Ok(given);
@@ -157,23 +171,54 @@ impl Write<'_> {
                     others,
                 };
                 let (object, is_changed) = self.merge_into(live, &mut apply, &document, on_conflict)?;
-                (object, apply.others, if is_changed { self.entry_time() } else { time })
+                (
+                    object,
+                    apply.others,
+                    if is_changed { self.entry_time() } else { time },
+                )
             }
         };
         if let (Manifest::Json(json), Subresource::None) = (manifest, self.subresource) {
             handover::update_last_applied(self.manager, &mut object, json);
         }
-        entries.insert(Entry { manager, time, fields });
+        entries.insert(Entry {
+            manager,
+            time,
+            fields,
+        });
         let entries = entries.encode();
         if encoded_len(&entries) > BYTES_MAX {
             let message = format!(
                 "would have {} bytes, the limit is {BYTES_MAX}: apply the object with fewer field managers, or split it",
                 encoded_len(&entries)
             );
-            return Err(ApplyError::Invalid(vec![FieldError::new("metadata.managedFields", message)]));
+            return Err(ApplyError::Invalid(vec![FieldError::new(
+                "metadata.managedFields",
+                message,
+            )]));
         }
         object::meta_mut(&mut object).managed_fields = entries;
         Ok(object)
+    }
+
+    /// Returns the stored custom resource with the replica count of `given`, for a write to the `scale` subresource. `path` is the CRD's
+    /// `specReplicasPath`.
+    pub fn with_replicas(
+        &self,
+        live: &Object,
+        given: &Object,
+        path: &str,
+    ) -> Result<Object, Vec<FieldError>> {
+        let mut replicas = self.object_type.document(given, self.subresource);
+        let shape = self.object_type.shape();
+        retain_fields(
+            shape,
+            &mut replicas,
+            &FieldSet::from_path(path.trim_start_matches('.')),
+        );
+        let mut document = self.object_type.document(live, self.subresource);
+        merge(shape, &mut document, &replicas, Dialect::Kubernetes);
+        self.object_type.parse(document, object::meta(given))
     }
 
     /// Returns the merged object and whether it differs from the stored one. Removes the changed fields from the other managers.
@@ -188,7 +233,9 @@ impl Write<'_> {
         let old = self.object_type.document(live, self.subresource);
         let rivals = (on_conflict == OnConflict::Fail).then(|| apply.others.clone());
         self.hand_over_to_apply(apply);
-        let mut applied = apply.others.union(|manager| manager.operation == Operation::Apply);
+        let mut applied = apply
+            .others
+            .union(|manager| manager.operation == Operation::Apply);
         let mut new = old.clone();
         if apply.dialect == Dialect::Ctl {
             let mut defaults = self.derived_defaults(live, &old, &apply.previous)?;
@@ -203,7 +250,11 @@ impl Write<'_> {
         applied.add(&FieldSet::from_path("spec"));
         let kept = Kept {
             fields: &owned,
-            unions: if apply.dialect == Dialect::Ctl { &applied } else { &owned },
+            unions: if apply.dialect == Dialect::Ctl {
+                &applied
+            } else {
+                &owned
+            },
         };
         prune(shape, &mut new, &apply.previous, kept);
 
@@ -226,7 +277,10 @@ impl Write<'_> {
         apply.others.release(&difference.into_paths());
         if apply.dialect == Dialect::Ctl {
             // If the creator of the object still shared these fields, removing one from the manifest would have no effect.
-            let updates = apply.others.iter_mut().filter(|entry| entry.manager.operation == Operation::Update);
+            let updates = apply
+                .others
+                .iter_mut()
+                .filter(|entry| entry.manager.operation == Operation::Update);
             updates.for_each(|entry| entry.fields.remove_with_ancestors(&apply.fields));
         }
         Ok((object, is_changed))
@@ -246,22 +300,35 @@ impl Write<'_> {
 
     /// Returns the fields that still have the default that the manager's previous manifest caused, such as an `imagePullPolicy`. `ctl apply`
     /// computes them again from the new manifest.
-    fn derived_defaults(&self, live: &Object, old: &Value, previous: &FieldSet) -> Result<FieldSet, ApplyError> {
+    fn derived_defaults(
+        &self,
+        live: &Object,
+        old: &Value,
+        previous: &FieldSet,
+    ) -> Result<FieldSet, ApplyError> {
         let has_defaults = |kind: Kind| !matches!(kind, Kind::ConfigMap | Kind::Secret);
-        if previous.is_empty() || !matches!(self.object_type, ObjectType::BuiltIn(kind) if has_defaults(kind)) {
+        if previous.is_empty() || !matches!(self.object_type, ObjectType::BuiltIn(kind) if has_defaults(kind))
+        {
             return Ok(FieldSet::default());
         }
         let shape = self.object_type.shape();
         let mut manifest = old.clone();
         retain_fields(shape, &mut manifest, previous);
         let object = self.object_type.parse(manifest.clone(), object::meta(live));
-        let defaulted = self.object_type.document(&object.map_err(ApplyError::Invalid)?, self.subresource);
+        let defaulted = self
+            .object_type
+            .document(&object.map_err(ApplyError::Invalid)?, self.subresource);
         let mut defaults = compare(shape, &manifest, &defaulted).changed;
         defaults.remove_with_ancestors(&compare(shape, &defaulted, old).into_paths());
         Ok(defaults)
     }
 
-    fn check_conflicts(&self, rivals: Option<&Entries>, difference: &Difference, old: &Value) -> Result<(), ApplyError> {
+    fn check_conflicts(
+        &self,
+        rivals: Option<&Entries>,
+        difference: &Difference,
+        old: &Value,
+    ) -> Result<(), ApplyError> {
         let Some(rivals) = rivals else { return Ok(()) };
         let mut contested = rivals.union(|_| true).intersection(&difference.changed);
         if !contested.is_empty() && self.manager == handover::KUBECTL {
@@ -282,7 +349,13 @@ impl Write<'_> {
     }
 
     /// Converts the merged document to an object.
-    fn build_object(&self, live: &Object, given: &Object, mut new: Value, manifest: &Value) -> Result<Object, ApplyError> {
+    fn build_object(
+        &self,
+        live: &Object,
+        given: &Object,
+        mut new: Value,
+        manifest: &Value,
+    ) -> Result<Object, ApplyError> {
         if self.subresource == Subresource::Status {
             let mut whole = self.object_type.client_json(live);
             let stored = self.object_type.restrict(whole.clone(), self.subresource);
@@ -294,11 +367,15 @@ impl Write<'_> {
             }
             new = whole;
         }
-        if let (ObjectType::BuiltIn(Kind::Service), Some(Value::Object(spec))) = (self.object_type, new.get_mut("spec")) {
+        if let (ObjectType::BuiltIn(Kind::Service), Some(Value::Object(spec))) =
+            (self.object_type, new.get_mut("spec"))
+        {
             // The stored list is only a copy of `clusterIP`, which the apply may have changed.
             spec.retain(|name, _| name != "clusterIPs" || !manifest["spec"][name].is_null());
         }
-        self.object_type.parse(new, object::meta(given)).map_err(ApplyError::Invalid)
+        self.object_type
+            .parse(new, object::meta(given))
+            .map_err(ApplyError::Invalid)
     }
 
     fn live_document(&self) -> Value {
@@ -309,12 +386,20 @@ impl Write<'_> {
     }
 
     pub(super) fn manager_for(&self, operation: Operation) -> Manager {
-        Manager::new(self.manager, operation, &self.object_type.api_version(), self.subresource)
+        Manager::new(
+            self.manager,
+            operation,
+            &self.object_type.api_version(),
+            self.subresource,
+        )
     }
 
     /// Returns the time of the request in whole seconds, as clients read it and send it back.
     pub(super) fn seconds(&self) -> Timestamp {
-        Timestamp { nanos: 0, ..self.time }
+        Timestamp {
+            nanos: 0,
+            ..self.time
+        }
     }
 
     /// Kubernetes records no time for the `scale` subresource (scalehandler.go, `ToParent`).
