@@ -13,6 +13,7 @@ mod barrier;
 mod clock;
 pub mod directories;
 mod events;
+mod grpc_service;
 mod leader_loop;
 mod leases;
 pub mod metrics;

@@ -105,7 +105,7 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
+crate::grpc_service::grpc_service! {
 impl Relay for Service {
     type BarrierStream = ReceiverStream<Result<Settled, Status>>;
     type CallStream = Pin<Box<dyn Stream<Item = Result<CarryUp, Status>> + Send>>;
@@ -210,6 +210,7 @@ impl Relay for Service {
             key: held.key().to_owned(),
         }))
     }
+}
 }
 
 /// Forwards a client's frames and signals `give_up` if the client cancels.

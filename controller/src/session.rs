@@ -147,7 +147,7 @@ async fn read_state(node: &Node) -> Result<state::State, Status> {
     read.map_err(|cause| behind(cause.to_string()))
 }
 
-#[tonic::async_trait]
+crate::grpc_service::grpc_service! {
 impl NodeApi for Service {
     type SessionStream = ReceiverStream<Result<ControllerMessage, Status>>;
     type CarryStream = Pin<Box<dyn Stream<Item = Result<CarryDown, Status>> + Send>>;
@@ -212,6 +212,7 @@ impl NodeApi for Service {
         }
         Ok(Response::new(response))
     }
+}
 }
 
 /// The API addresses of all members.

@@ -28,7 +28,7 @@ use super::handlers::conversion::ResponseVersion;
 use crate::admission::access;
 use crate::admission::request::Author;
 
-#[tonic::async_trait]
+crate::grpc_service::grpc_service! {
 impl Api for Service {
     async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ApplyResponse>, Status> {
         self.reserve_for_stored(&request.get_ref().items).await?;
@@ -480,4 +480,5 @@ impl Api for Service {
         let Requester { who, .. } = Requester::from_extensions(request.extensions())?;
         Ok(Response::new(Self::do_who_am_i(who, request.extensions())))
     }
+}
 }

@@ -100,7 +100,7 @@ fn limit_reply_bytes(mut replies: Vec<CommandReply>) -> CommandReplies {
     CommandReplies { replies }
 }
 
-#[tonic::async_trait]
+crate::grpc_service::grpc_service! {
 impl<D: Dir> RaftService for PeerService<D> {
     type AppendStream = Pin<Box<dyn Stream<Item = Result<Envelope, Status>> + Send>>;
 
@@ -294,6 +294,7 @@ impl<D: Dir> RaftService for PeerService<D> {
         caller_member_id(&request)?;
         Ok(Response::new(self.node.progress()))
     }
+}
 }
 
 fn member_of(address: MemberAddress) -> Member {

@@ -256,7 +256,7 @@ fn address_of<T>(request: &Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<Caller>().map(|caller| caller.address)
 }
 
-#[tonic::async_trait]
+crate::grpc_service::grpc_service! {
 impl<D: Dir> Join for JoinService<D> {
     async fn join_node(
         &self,
@@ -277,6 +277,7 @@ impl<D: Dir> Join for JoinService<D> {
         self.audit_attempt("JoinMember", "members", &name, from, &result);
         result.map(Response::new)
     }
+}
 }
 
 impl<D: Dir> JoinService<D> {
