@@ -136,9 +136,10 @@ pub(crate) fn build_hosts(
     text
 }
 
+/// The first line is the kubelet's (pkg/kubelet/kubelet_pods.go, `managedHostsHeader`), by which programs recognize a generated file.
 fn default_hosts(own: &str) -> String {
     format!(
-        "# Made for this pod.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
+        "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
          fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n{own}"
     )
 }

@@ -485,7 +485,12 @@ impl Actor {
             let message = back_off_message(record.backoff.delay_ms, record.backoff.retry_at_ms);
             return waits("CrashLoopBackOff", message, Some(record.backoff.retry_at_ms));
         }
-        waits("ContainerCreating", self.last_error_message(), None)
+        // The kubelet reports this reason for waiting init containers too (pkg/kubelet/kubelet_pods.go, convertToAPIContainerStatuses).
+        let reason = match seen.is_init() {
+            true => "PodInitializing",
+            false => "ContainerCreating",
+        };
+        waits(reason, self.last_error_message(), None)
     }
 
     fn last_error_message(&self) -> String {
