@@ -204,7 +204,7 @@ impl NodeApi for Service {
             ..PodTokenResponse::default()
         };
         for (audience, claims) in claims {
-            let token = authority.account_key().sign(&claims);
+            let token = authority.sign_token(&claims);
             match audience.is_empty() {
                 true => response.token = token,
                 false => response.others.push(AudienceToken { audience, token }),

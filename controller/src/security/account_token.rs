@@ -1,7 +1,16 @@
 //! ServiceAccount tokens: signing, parsing, and validation against the state. Pure.
 //!
-//! A token is a JWT (RFC 7519) with Kubernetes' claims. Tokens are not stored. The signing key is derived from the CA's key, which every
-//! member has. Each call looks up the token's ServiceAccount and pod, so a token becomes invalid with them.
+//! A token is a JWT (RFC 7519) with Kubernetes' claims. Each call looks up the token's ServiceAccount, and its pod or Secret, so a token
+//! becomes invalid with them.
+//!
+//! From the schema level `SIGNED_TOKENS` on, tokens have a public-key signature (`signing`). Below it they have a MAC whose key is derived
+//! from the CA's key, because older members verify only that. Both forms are accepted at every level.
+
+mod secret;
+mod signing;
+
+pub(crate) use secret::{NO_EXPIRY, SecretClaims};
+pub(crate) use signing::{ALGORITHM, SigningKey};
 
 use std::collections::BTreeMap;
 
@@ -13,8 +22,10 @@ use proto::v1::{ObjectMeta, Pod};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
+use state::schema_level::SIGNED_TOKENS;
 use state::{State, rbac};
 
+use self::secret::SecretBinding;
 use super::identity::{Authenticated, Identity};
 use super::{new_uuid, revocations};
 
@@ -29,13 +40,14 @@ pub(crate) const TOKEN_BYTES_MAX: usize = 4 << 10;
 /// The allowed clock skew between members, as in Kubernetes.
 const LEEWAY_SECONDS: u64 = 60;
 
-/// The only valid header. It is compared and never parsed, so a client cannot choose the algorithm.
+/// The only valid header of a token with a MAC. It is compared and never parsed, so a client cannot choose the algorithm.
 const HEADER: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
-const ISSUER: &str = "bulkhead";
+/// The issuer of tokens with a MAC.
+const MAC_ISSUER: &str = "bulkhead";
 /// The HKDF context, which separates this key from keys for other purposes.
 const PURPOSE: &[u8] = b"bulkhead service account tokens 1";
 
-/// Signs and verifies tokens. Only members do either, so a MAC is sufficient, and rejecting a forged token takes a microsecond.
+/// Signs and verifies tokens with a MAC.
 #[derive(Clone)]
 pub(crate) struct AccountKey(hmac::Key);
 
@@ -45,7 +57,7 @@ pub(crate) struct AccountKey(hmac::Key);
 pub(crate) struct Claims {
     iss: String,
     sub: String,
-    /// The audiences. The cluster's own audience is its id.
+    /// The audiences. The cluster's own audience is the issuer's URL, or the cluster's id in a token with a MAC.
     aud: Vec<String>,
     exp: u64,
     iat: u64,
@@ -53,6 +65,17 @@ pub(crate) struct Claims {
     jti: String,
     #[serde(rename = "kubernetes.io")]
     about: KubernetesClaims,
+    /// Set for the token in a Secret, whose encoded claims are [`SecretClaims`].
+    #[serde(skip)]
+    secret: Option<SecretBinding>,
+}
+
+/// A token with the expected header.
+struct TokenParts<'a> {
+    /// The encoded header and claims, which the signature covers.
+    signed: &'a [u8],
+    claims: &'a [u8],
+    signature: Vec<u8>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,6 +139,16 @@ pub(crate) enum AccountTokenError {
         /// Name of the pod.
         pod: String,
     },
+    /// The token's Secret was deleted, or has another token.
+    #[error(
+        "the bearer token of {name} belongs to the Secret {secret}, which was deleted or has another token"
+    )]
+    Secret {
+        /// The token's subject.
+        name: String,
+        /// Name of the Secret.
+        secret: String,
+    },
     /// The token was revoked.
     #[error("the tokens of {name} that were issued so far were revoked; ask for a new one")]
     Revoked {
@@ -178,6 +211,15 @@ impl AccountKey {
 
     /// Verifies a token's signature and returns its claims, without validating them.
     pub(crate) fn verify(&self, token: &[u8]) -> Result<Claims, AccountTokenError> {
+        let parts = TokenParts::split(token, &BASE64URL.encode(HEADER))?;
+        hmac::verify(&self.0, parts.signed, &parts.signature).map_err(|_| AccountTokenError::Foreign)?;
+        serde_json::from_slice(&parts.decode_claims()?).map_err(|_| AccountTokenError::Foreign)
+    }
+}
+
+impl<'a> TokenParts<'a> {
+    /// Splits a token whose encoded header is `expected`.
+    fn split(token: &'a [u8], expected: &str) -> Result<Self, AccountTokenError> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(AccountTokenError::TooLarge { bytes: token.len() });
         }
@@ -187,16 +229,38 @@ impl AccountKey {
         else {
             return Err(AccountTokenError::Foreign);
         };
-        if header != BASE64URL.encode(HEADER).as_bytes() {
+        if header != expected.as_bytes() {
             return Err(AccountTokenError::Foreign);
         }
-        let foreign = |_| AccountTokenError::Foreign;
-        let signed = &token[..header.len() + 1 + claims.len()];
-        let signature = BASE64URL.decode(signature).map_err(foreign)?;
-        hmac::verify(&self.0, signed, &signature).map_err(|_| AccountTokenError::Foreign)?;
-        let claims = BASE64URL.decode(claims).map_err(foreign)?;
-        serde_json::from_slice(&claims).map_err(|_| AccountTokenError::Foreign)
+        Ok(Self {
+            signed: &token[..header.len() + 1 + claims.len()],
+            claims,
+            signature: BASE64URL
+                .decode(signature)
+                .map_err(|_| AccountTokenError::Foreign)?,
+        })
     }
+
+    fn decode_claims(&self) -> Result<Vec<u8>, AccountTokenError> {
+        BASE64URL
+            .decode(self.claims)
+            .map_err(|_| AccountTokenError::Foreign)
+    }
+}
+
+/// Returns the fully qualified name of the `kubernetes` Service; `None` until the cluster has settings.
+pub(crate) fn issuer_host(state: &State) -> Option<String> {
+    let domain = match state.settings()?.cluster_domain.trim_end_matches('.') {
+        "" => "cluster.local",
+        domain => domain,
+    };
+    Some(format!("kubernetes.default.svc.{domain}"))
+}
+
+/// Returns the issuer of tokens with a public-key signature; `None` while the cluster issues none.
+pub(crate) fn issuer_url(state: &State) -> Option<String> {
+    let host = issuer_host(state).filter(|_| state.level() >= SIGNED_TOKENS)?;
+    Some(format!("https://{host}"))
 }
 
 impl Claims {
@@ -209,7 +273,11 @@ impl Claims {
         life_seconds: u32,
         now: u64,
     ) -> Result<Self, IssueError> {
-        let audience = state.settings().ok_or(IssueError::Unready)?.cluster_id.clone();
+        let settings = state.settings().ok_or(IssueError::Unready)?;
+        let (issuer, audience) = match issuer_url(state) {
+            Some(url) => (url.clone(), url),
+            None => (MAC_ISSUER.to_owned(), settings.cluster_id.clone()),
+        };
         let account = account(state, namespace, name).ok_or_else(|| IssueError::NoAccount {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
@@ -239,7 +307,7 @@ impl Claims {
         }
         let sub = rbac::account_user(namespace, name);
         Ok(Self {
-            iss: ISSUER.to_owned(),
+            iss: issuer,
             aud: vec![audience],
             exp: now + u64::from(life_seconds),
             // The issue time must be after any revocation. `nbf` still makes the token valid immediately.
@@ -248,15 +316,21 @@ impl Claims {
             jti: new_uuid(),
             sub,
             about,
+            secret: None,
         })
+    }
+
+    /// Whether the token needs a MAC instead of a public-key signature.
+    pub(super) fn needs_mac(&self) -> bool {
+        self.iss == MAC_ISSUER
     }
 
     /// Replaces the default audience with `audiences`, unless that list is empty.
     pub(crate) fn with_audiences(mut self, audiences: &[impl AsRef<str>]) -> Self {
         if !audiences.is_empty() {
-            let cluster = self.aud.pop().unwrap_or_default();
+            let (cluster, needs_mac) = (self.aud.pop().unwrap_or_default(), self.needs_mac());
             let named = |name: &str| {
-                if audience::is_cluster_audience(name) {
+                if name.is_empty() || (needs_mac && audience::is_cluster_audience(name)) {
                     cluster.clone()
                 } else {
                     name.to_owned()
@@ -269,16 +343,25 @@ impl Claims {
 
     /// Whether the token is for the audience `name`.
     pub(crate) fn is_for(&self, state: &State, name: &str) -> bool {
-        let cluster = state.settings().map(|settings| settings.cluster_id.as_str());
-        let name = if audience::is_cluster_audience(name) {
-            cluster
-        } else {
-            Some(name)
+        let is_cluster = |name: &str| {
+            audience::is_cluster_audience(name)
+                || state
+                    .settings()
+                    .is_some_and(|settings| settings.cluster_id == name)
+                || issuer_url(state).is_some_and(|url| url == name)
         };
-        self.aud.iter().any(|audience| Some(audience.as_str()) == name)
+        match is_cluster(name) {
+            // The token in a Secret has no audience claim, and is only for this cluster.
+            true => self.secret.is_some() || self.aud.iter().any(|audience| is_cluster(audience)),
+            false => self.aud.iter().any(|audience| audience == name),
+        }
     }
 
-    /// The expiry time in seconds since 1970.
+    fn has_known_issuer(&self, state: &State) -> bool {
+        self.needs_mac() || self.secret.is_some() || issuer_url(state).is_some_and(|url| url == self.iss)
+    }
+
+    /// The expiry time in seconds since 1970, or [`NO_EXPIRY`].
     pub(crate) fn expires(&self) -> u64 {
         self.exp
     }
@@ -291,7 +374,10 @@ impl Claims {
     /// Returns the `user.extra` of a TokenReview (k8s.io/apiserver, pkg/authentication/serviceaccount, `UserInfo`).
     pub(crate) fn user_extra(&self) -> BTreeMap<String, String> {
         let key = |name: &str| format!("authentication.kubernetes.io/{name}");
-        let mut extra = BTreeMap::from([(key("credential-id"), format!("JTI={}", self.jti))]);
+        let mut extra = BTreeMap::new();
+        if !self.jti.is_empty() {
+            extra.insert(key("credential-id"), format!("JTI={}", self.jti));
+        }
         for (kind, bound) in [("pod", &self.about.pod), ("node", &self.about.node)] {
             if let Some(bound) = bound {
                 extra.insert(key(&format!("{kind}-name")), bound.name.clone());
@@ -315,7 +401,7 @@ impl Claims {
             pod: bound,
             ..
         } = &self.about;
-        if self.iss != ISSUER || !self.is_for(state, audience) {
+        if !self.has_known_issuer(state) || !self.is_for(state, audience) {
             return Err(AccountTokenError::Audience);
         }
         if self.sub != rbac::account_user(namespace, &its.name) {
@@ -333,6 +419,10 @@ impl Claims {
         }
         if account(state, namespace, &its.name).is_none_or(|account| account.uid != its.uid) {
             return Err(AccountTokenError::Account { name });
+        }
+        if let Some(secret) = self.secret.as_ref().filter(|it| !it.is_valid(state, namespace)) {
+            let secret = secret.name.clone();
+            return Err(AccountTokenError::Secret { name, secret });
         }
         let Some(bound) = bound else { return Ok(()) };
         let pod = state.get(&object::make_key(Kind::Pod, namespace, &bound.name));

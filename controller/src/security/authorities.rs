@@ -218,12 +218,18 @@ impl Authorities {
         cas.all().find(|one| id(one) == ca).cloned()
     }
 
+    /// Returns the public keys that verify ServiceAccount tokens, as JSON Web Keys.
+    pub(crate) fn token_keys(&self) -> Vec<serde_json::Value> {
+        let cas = self.0.held.load();
+        cas.all().map(|one| one.signing_key().to_jwk()).collect()
+    }
+
     /// Verifies a ServiceAccount token. Returns its claims and the id of the CA that signed it.
     pub(crate) fn verify_token(&self, token: &[u8]) -> Result<(Claims, String), AccountTokenError> {
         let cas = self.0.held.load();
         let mut opened = Err(AccountTokenError::Foreign);
         for one in cas.all() {
-            opened = one.account_key().verify(token).map(|claims| (claims, id(one)));
+            opened = one.verify_token(token).map(|claims| (claims, id(one)));
             if !matches!(opened, Err(AccountTokenError::Foreign)) {
                 break;
             }

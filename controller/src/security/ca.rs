@@ -6,11 +6,12 @@ use std::time::Duration;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
+    SubjectPublicKeyInfo,
 };
 use rustls_pki_types::CertificateSigningRequestDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::account_token::AccountKey;
+use super::account_token::{AccountKey, AccountTokenError, Claims, SigningKey};
 use super::identity::{ADMINS, GROUP_SEPARATOR, MEMBERS, NODES, member_server_name};
 use super::new_uuid;
 use crate::raft::types::MemberId;
@@ -26,6 +27,8 @@ pub const ADMIN_CERT_LIFETIME: Duration = Duration::from_secs(365 * DAY.as_secs(
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * DAY.as_secs());
 /// The size limit of a certificate signing request.
 pub const CSR_BYTES_MAX: usize = 8 << 10;
+/// Maximum number of groups in a certificate, which is sent on every connection.
+pub(crate) const GROUPS_MAX: usize = 64;
 /// Longest name in a certificate: that of a DNS subdomain.
 const NAME_BYTES_MAX: usize = 253;
 
@@ -52,6 +55,9 @@ pub enum CaError {
         /// The number of CAs.
         count: usize,
     },
+    /// The CA's key cannot sign tokens.
+    #[error("the CA's key is not an ECDSA P-256 key")]
+    KeyType,
     /// Key and certificate are not of one CA.
     #[error("the CA's key does not belong to its certificate")]
     Mismatch,
@@ -139,6 +145,7 @@ pub struct Authority {
     key: String,
     sha256: [u8; 32],
     account_key: AccountKey,
+    signing_key: SigningKey,
 }
 
 impl Authority {
@@ -188,7 +195,8 @@ impl Authority {
             return Err(CaError::Mismatch);
         }
         let name = common_name(&der).ok_or(CaError::Nameless)?;
-        let account_key = AccountKey::derive(&pair.serialize_der());
+        let account_key = AccountKey::derive(pair.serialized_der());
+        let signing_key = SigningKey::new(pair.serialized_der(), &sha256).map_err(|_| CaError::KeyType)?;
         let issuer = Issuer::from_ca_cert_pem(certificate, pair).map_err(|source| CaError::Load {
             what: "certificate",
             source,
@@ -201,12 +209,33 @@ impl Authority {
             key: key.to_owned(),
             sha256,
             account_key,
+            signing_key,
         })
     }
 
-    /// Signs and verifies the tokens of service accounts.
+    /// The key of ServiceAccount tokens with a MAC.
+    #[cfg(test)]
     pub(crate) fn account_key(&self) -> &AccountKey {
         &self.account_key
+    }
+
+    /// The key of ServiceAccount tokens with a public-key signature.
+    pub(crate) fn signing_key(&self) -> &SigningKey {
+        &self.signing_key
+    }
+
+    /// Returns a ServiceAccount token with these claims.
+    pub(crate) fn sign_token(&self, claims: &Claims) -> String {
+        match claims.needs_mac() {
+            true => self.account_key.sign(claims),
+            false => self.signing_key.sign(claims),
+        }
+    }
+
+    /// Verifies the signature or the MAC of a ServiceAccount token and returns its claims, without validating them.
+    pub(crate) fn verify_token(&self, token: &[u8]) -> Result<Claims, AccountTokenError> {
+        let signed = self.signing_key.verify(token);
+        signed.or_else(|_| self.account_key.verify(token))
     }
 
     /// Returns the CA's common name, which is the issuer of its certificates.
@@ -244,6 +273,14 @@ impl Authority {
     /// Signs the public key of a signing request and ignores its other fields. Returns the certificate and its chain, PEM.
     pub fn sign(&self, request: &[u8], subject: &Subject, now: u64) -> Result<String, CaError> {
         self.sign_with(request, params_for(subject, now)?)
+    }
+
+    /// Issues a certificate for a SubjectPublicKeyInfo in DER. Returns only the certificate, PEM. The caller must have verified that the
+    /// requester has the private key.
+    pub(crate) fn sign_public_key(&self, key: &[u8], subject: &Subject, now: u64) -> Result<String, CaError> {
+        let key = SubjectPublicKeyInfo::from_der(key).map_err(CaError::Request)?;
+        let certificate = params_for(subject, now)?.signed_by(&key, &self.issuer);
+        Ok(certificate.map_err(CaError::Sign)?.pem())
     }
 
     /// As [`Self::sign`], for a node. The organizational unit has the Node's uid, which distinguishes it from later Nodes of its name.

@@ -101,7 +101,9 @@ impl AnonymousConnection {
             *place = ConnectionSlot::Authenticated { _counted: counted };
         }
         drop(place);
-        let until = Instant::now() + Duration::from_secs(bearer.not_after.saturating_sub(now));
+        // The token in a Secret does not expire. Each of its requests extends the deadline.
+        let left = Duration::from_secs(bearer.not_after.saturating_sub(now));
+        let until = Instant::now() + left.min(super::ca::ADMIN_CERT_LIFETIME);
         self.until.send_if_modified(|known| {
             let later = until > *known;
             *known = until.max(*known);

@@ -46,7 +46,7 @@ pub(crate) struct VerifiedToken {
     ca: String,
 }
 
-/// The interval between checks of a certificate's expiry. A single timer is not enough, because the clock can be set.
+/// The interval between checks of a credential's expiry. A single timer is not enough, because the clock can be set.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Completes with the reason when a call must be terminated.
@@ -139,7 +139,7 @@ fn take_token(headers: &mut HeaderMap<HeaderValue>) -> Result<Option<Vec<u8>>, S
 }
 
 impl VerifiedToken {
-    /// Completes when the token expires or is revoked, or when its ServiceAccount or pod is deleted.
+    /// Completes when the token expires or is revoked, or when its ServiceAccount, pod or Secret is deleted.
     pub(crate) fn invalidation(&self) -> Invalidation {
         let Self { node, claims, ca } = self.clone();
         Box::pin(async move {
@@ -151,7 +151,8 @@ impl VerifiedToken {
                     return unauthenticated(cause);
                 }
                 let checked_at = Instant::now();
-                let expires = checked_at + Duration::from_secs(claims.expires().saturating_sub(now));
+                let left = Duration::from_secs(claims.expires().saturating_sub(now));
+                let expires = checked_at + left.min(CLOCK_INTERVAL);
                 tokio::select! {
                     biased;
                     changed = applied.changed() => if changed.is_err() {

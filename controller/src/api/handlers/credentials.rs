@@ -22,7 +22,7 @@ use crate::admission::refusal::{Reason, from_state_machine, reject, rejection_st
 use crate::api::audited_call::{CallInfo, Requester};
 use crate::api::{Author, Service};
 use crate::security::account_token::{self, Claims, IssueError};
-use crate::security::ca::{self, ADMIN_CERT_LIFETIME, Subject};
+use crate::security::ca::{self, ADMIN_CERT_LIFETIME, GROUPS_MAX, Subject};
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
 use crate::security::{new_uuid, revocations, unix_now};
@@ -34,8 +34,6 @@ const LIFETIME_SECONDS_MAX: u32 = 365 * DAY;
 /// The minimum lifetime, as in Kubernetes. It allows for clock skew and leaves time to use the certificate.
 const LIFETIME_SECONDS_MIN: u32 = 10 * 60;
 const DAY: u32 = 24 * 60 * 60;
-/// Maximum number of groups in a certificate, which is sent on every connection.
-const GROUPS_MAX: usize = 64;
 
 impl Service {
     /// RBAC is already checked. This function rejects requests that only an administrator may make.
@@ -225,11 +223,7 @@ impl Service {
                 reject(reason, cause.to_string())
             })?;
         Ok(CreateServiceAccountTokenResponse {
-            token: self
-                .authorities
-                .issuing(state.ca_rotation())
-                .account_key()
-                .sign(&claims),
+            token: self.authorities.issuing(state.ca_rotation()).sign_token(&claims),
             expires: Some(unix_timestamp(claims.expires())),
         })
     }
@@ -288,7 +282,9 @@ impl Service {
         WhoAmIResponse {
             name: who.name,
             groups: who.groups,
-            expires: end.map(unix_timestamp),
+            expires: end
+                .filter(|end| *end != account_token::NO_EXPIRY)
+                .map(unix_timestamp),
         }
     }
 }

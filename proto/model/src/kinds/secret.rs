@@ -31,8 +31,20 @@ const TYPES: &[(&str, RequiredKeys)] = &[
         RequiredKeys::Json(".dockerconfigjson"),
     ),
 ];
-/// This type is not supported: the cluster would have to generate its token.
-const SERVICE_ACCOUNT: &str = "kubernetes.io/service-account-token";
+/// The type of a Secret into which the cluster writes a ServiceAccount token that does not expire.
+pub const TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
+/// The key of the token in such a Secret.
+pub const TOKEN_KEY: &str = "token";
+/// The annotation that names the ServiceAccount of a token Secret.
+pub const ACCOUNT_NAME_ANNOTATION: &str = "kubernetes.io/service-account.name";
+/// The annotation in which the cluster records the uid of that ServiceAccount.
+pub const ACCOUNT_UID_ANNOTATION: &str = "kubernetes.io/service-account.uid";
+
+/// Returns the name of a token Secret's ServiceAccount; `None` for other Secrets.
+pub fn token_account(secret: &Secret) -> Option<&str> {
+    let meta = secret.metadata.as_ref().filter(|_| secret.r#type == TOKEN_TYPE)?;
+    meta.annotations.get(ACCOUNT_NAME_ANNOTATION).map(String::as_str)
+}
 
 impl KindRules for Secret {
     const INFO: KindInfo = KindInfo {
@@ -66,10 +78,8 @@ impl KindRules for Secret {
             let message = format!("has {bytes} bytes, at most {CONFIG_BYTES_MAX} are allowed");
             errors.add("data", message);
         }
-        if self.r#type == SERVICE_ACCOUNT {
-            let message =
-                format!("{SERVICE_ACCOUNT} is not supported yet; `ctl create token ACCOUNT` makes a token");
-            errors.add("type", message);
+        if self.r#type == TOKEN_TYPE && token_account(self).is_none_or(str::is_empty) {
+            errors.missing(format!("metadata.annotations[{ACCOUNT_NAME_ANNOTATION}]"));
         }
         let Some((kind, keys)) = TYPES.iter().find(|(name, _)| *name == self.r#type) else {
             return;

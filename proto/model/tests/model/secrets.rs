@@ -46,8 +46,8 @@ fn secret_types_require_their_keys() {
         ),
         (
             "type: kubernetes.io/service-account-token",
-            "type",
-            "kubernetes.io/service-account-token is not supported yet; `ctl create token ACCOUNT`",
+            "metadata.annotations[kubernetes.io/service-account.name]",
+            "is required",
         ),
     ] {
         assert_single_error(&secret(rest), path, message);

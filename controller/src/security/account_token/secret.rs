@@ -1,0 +1,113 @@
+//! The tokens in Secrets of the type `kubernetes.io/service-account-token` (Kubernetes, pkg/serviceaccount/legacy.go). Such a token has no
+//! expiry time. It is valid while its Secret contains it.
+
+use model::Kind;
+use model::kinds::secret::{TOKEN_KEY, TOKEN_TYPE};
+use proto::v1::Secret;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use state::key::ObjectKey;
+use state::{State, rbac};
+
+use super::{Claims, KubernetesClaims, NameAndUid, account};
+use crate::security::revocations;
+
+/// The issuer of these tokens in Kubernetes, by which clients recognize them.
+const ISSUER: &str = "kubernetes/serviceaccount";
+/// The expiry time of a token that does not expire.
+pub(crate) const NO_EXPIRY: u64 = u64::MAX;
+
+/// The claims of a token in a Secret.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SecretClaims {
+    iss: String,
+    sub: String,
+    /// Kubernetes omits this claim. Revocation needs it.
+    iat: u64,
+    #[serde(rename = "kubernetes.io/serviceaccount/namespace")]
+    namespace: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/secret.name")]
+    secret: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.name")]
+    account: String,
+    #[serde(rename = "kubernetes.io/serviceaccount/service-account.uid")]
+    account_uid: String,
+}
+
+/// The Secret that must contain a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SecretBinding {
+    pub(super) name: String,
+    token_sha256: [u8; 32],
+}
+
+impl SecretClaims {
+    /// Creates the claims for a Secret; `None` if the ServiceAccount does not exist or is terminating.
+    pub(crate) fn new(state: &State, namespace: &str, name: &str, secret: &str, now: u64) -> Option<Self> {
+        let account_uid = account(state, namespace, name)?.uid;
+        let sub = rbac::account_user(namespace, name);
+        Some(Self {
+            iss: ISSUER.to_owned(),
+            iat: revocations::issuing_time(state, &sub, now),
+            sub,
+            namespace: namespace.to_owned(),
+            secret: secret.to_owned(),
+            account: name.to_owned(),
+            account_uid,
+        })
+    }
+
+    /// The uid of the service account.
+    pub(crate) fn account_uid(&self) -> &str {
+        &self.account_uid
+    }
+
+    /// Whether an existing token is for the same Secret and the same ServiceAccount, and is not revoked.
+    pub(crate) fn is_equivalent_to(&self, existing: &Claims, state: &State) -> bool {
+        existing.secret.as_ref().is_some_and(|it| it.name == self.secret)
+            && existing.sub == self.sub
+            && existing.account_uid() == self.account_uid
+            && !revocations::is_revoked(state.revocations(), &existing.sub, existing.iat)
+    }
+
+    /// Converts the claims of a verified token with this digest.
+    pub(super) fn into_claims(self, token_sha256: [u8; 32]) -> Claims {
+        Claims {
+            iss: self.iss,
+            sub: self.sub,
+            aud: Vec::new(),
+            exp: NO_EXPIRY,
+            iat: self.iat,
+            nbf: 0,
+            jti: String::new(),
+            about: KubernetesClaims {
+                namespace: self.namespace,
+                serviceaccount: NameAndUid {
+                    name: self.account,
+                    uid: self.account_uid,
+                },
+                pod: None,
+                node: None,
+            },
+            secret: Some(SecretBinding {
+                name: self.secret,
+                token_sha256,
+            }),
+        }
+    }
+}
+
+impl SecretBinding {
+    /// Whether the Secret exists, is not terminating, and contains the token.
+    pub(super) fn is_valid(&self, state: &State, namespace: &str) -> bool {
+        let record = state
+            .records()
+            .get(&ObjectKey::new(Kind::Secret, namespace, &self.name));
+        let record = record.filter(|record| !record.is_terminating());
+        let secret = record.and_then(|record| record.typed::<Secret>());
+        let secret = secret.filter(|secret| secret.r#type == TOKEN_TYPE);
+        let token = secret.and_then(|secret| secret.data.get(TOKEN_KEY));
+        token.is_some_and(|token| <[u8; 32]>::from(Sha256::digest(token)) == self.token_sha256)
+    }
+}
