@@ -75,7 +75,9 @@ pub(crate) fn requested(spec: &PodSpec, name: &str) -> Amount {
         let amounts = containers.into_iter().filter_map(one);
         amounts.fold(Amount::default(), |sum, amount| sum + amount)
     });
-    sums.max().unwrap_or_default()
+    let overhead = spec.overhead.get(name);
+    let overhead = overhead.and_then(|written| quantity::from_proto(written).ok());
+    sums.max().unwrap_or_default() + overhead.unwrap_or_default()
 }
 
 /// The CPU and memory that a pod requests from its node.

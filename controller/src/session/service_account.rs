@@ -1,7 +1,7 @@
 //! Derives token claims and image pull Secrets from the service accounts of a node's pods. Performs no I/O.
 
-use model::pod_spec::audience;
 use model::pod_spec::references::ObjectRef;
+use model::pod_spec::{audience, token_volume};
 use model::{Kind, object};
 use proto::v1::{Pod, ServiceAccount};
 use rpc::v1::Puller;
@@ -57,13 +57,13 @@ pub(super) fn claims(
 }
 
 /// Sets `automountServiceAccountToken` on a pod that gets a token, including through its service account, so that the node only has to read
-/// the pod.
+/// the pod. A pod that has the token's volume in its spec needs no second one.
 pub(super) fn resolve_automount(state: &State, mut pod: Pod) -> Pod {
     let requested = wants_token(state, &pod);
     if let Some(spec) = &mut pod.spec
         && requested
     {
-        spec.automount_service_account_token = Some(true);
+        spec.automount_service_account_token = Some(!token_volume::is_mounted(spec));
     }
     pod
 }

@@ -5,4 +5,5 @@ pub mod pod_security;
 mod priority;
 pub(crate) mod qos;
 pub(crate) mod quota;
-mod service_account_token;
+mod runtime_class;
+pub(crate) mod service_account_token;

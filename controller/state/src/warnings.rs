@@ -6,6 +6,7 @@ mod other_controllers;
 mod pod_spec;
 mod policy;
 mod replicas;
+mod runtime_class;
 mod service;
 mod storage;
 
@@ -13,11 +14,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::default::SERVICE_ACCOUNT;
+use model::pod_spec::token_volume;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodSpec, PolicyRule, RoleRef, Subject, TemplateContent};
 
 use crate::SCHEMA_LEVEL;
+use crate::admission::service_account_token::{account_name, named_account as account};
 use crate::key::ObjectKey;
 use crate::rbac::defaults::{self, BULKHEAD_GROUP};
 use crate::rbac::{self, Access, RbacUser};
@@ -130,7 +133,9 @@ impl<'a> AccountBindings<'a> {
             return rights;
         }
         for (key, role, subjects) in bindings(state) {
-            if rbac::resolve_role_rules(state, key.namespace(), role).is_none() {
+            // Every service account may read the OIDC discovery paths, which is no reason to mount a token.
+            let rules = rbac::resolve_role_rules(state, key.namespace(), role).unwrap_or_default();
+            if rules.iter().all(|rule| rule.resources.is_empty()) {
                 continue;
             }
             for subject in subjects {
@@ -163,15 +168,6 @@ fn bindings(state: &State) -> impl Iterator<Item = (&ObjectKey, &RoleRef, &[Subj
         let (role, subjects) = rbac::binding_parts(object)?;
         Some((key, role, subjects))
     })
-}
-
-/// Returns the service account that a subject names.
-fn account(subject: &Subject) -> Option<Account<'_>> {
-    match subject.kind.as_str() {
-        "ServiceAccount" => Some((&subject.namespace, &subject.name)),
-        "User" => rbac::parse_account_user(&subject.name),
-        _ => None,
-    }
 }
 
 /// Returns the namespace whose service accounts a group subject names; empty for all namespaces.
@@ -211,6 +207,7 @@ impl WarningContext<'_> {
         warnings.extend(ingress::warnings(self.state, object));
         warnings.extend(service::warning(self.state, object));
         warnings.extend(other_controllers::warnings(self.state, object));
+        warnings.extend(runtime_class::class_warning(object));
         warnings.extend(self.rbac_and_priority_warnings(object));
         warnings
     }
@@ -241,6 +238,7 @@ impl WarningContext<'_> {
         let warnings = [
             self.missing_token(namespace, path, spec),
             self.missing_priority_class(path, spec),
+            runtime_class::pod_warning(self.state, path, spec),
         ];
         warnings.into_iter().flatten().collect()
     }
@@ -271,13 +269,12 @@ impl WarningContext<'_> {
 
     /// Returns the pod's service account and one of its bindings, if the pod has no token to use them.
     fn unusable_binding<'s>(&self, namespace: &str, spec: &'s PodSpec) -> Option<(&'s str, &ObjectKey)> {
-        let name = match spec.service_account_name.as_str() {
-            "" => SERVICE_ACCOUNT,
-            name => name,
-        };
-        let is_said = spec.automount_service_account_token.is_some()
-            || self.state.account_automount(namespace, name).is_some();
-        if is_said || self.state.mounts_token(namespace, spec) {
+        let name = account_name(spec);
+        if self.state.automount(namespace, spec).is_some()
+            || self.state.mounts_token(namespace, spec)
+            || self.state.gets_token_volume(namespace, spec)
+            || token_volume::is_mounted(spec)
+        {
             return None;
         }
         Some((name, self.bindings.binding_for((namespace, name))?))
@@ -345,9 +342,40 @@ impl WarningContext<'_> {
             return vec![("roleRef.name".to_owned(), message)];
         }
         let accounts: Vec<_> = subjects.iter().filter_map(account).collect();
-        self.workloads_without_token(&accounts, "subjects")
+        let warnings = [
+            self.workloads_without_token(&accounts, "subjects"),
+            self.pods_created_before_binding(&accounts),
+        ];
+        warnings.into_iter().flatten().collect()
+    }
+
+    /// Warns about the pods of a `default` account that have no token because they were created before a binding named that account.
+    fn pods_created_before_binding(&self, accounts: &[Account<'_>]) -> Option<FieldWarning> {
+        let defaults = accounts.iter().filter(|(_, name)| *name == SERVICE_ACCOUNT);
+        let namespaces: BTreeSet<&str> = defaults.map(|(namespace, _)| *namespace).collect();
+        let lacks_token = |key: &ObjectKey, record: &Record| {
+            let pod = record.pod().filter(|pod| pod.is_active());
+            pod.and_then(|pod| pod.template.spec()).is_some_and(|spec| {
+                !token_volume::is_mounted(spec)
+                    && !self.state.mounts_token(key.namespace(), spec)
+                    && self.state.gets_token_volume(key.namespace(), spec)
+            })
+        };
+        let pods = namespaces
             .into_iter()
-            .collect()
+            .flat_map(|namespace| self.state.entries(Kind::Pod, Some(namespace), None));
+        let pods = pods
+            .filter(|(key, record)| lacks_token(key, record))
+            .take(NAMES_MAX);
+        let names: Vec<String> = pods
+            .filter(|(key, _)| self.can_read(key))
+            .map(|(key, _)| format!("{}/{}", key.namespace(), key.name()))
+            .collect();
+        let message = format!(
+            "only new pods of the default service account get a token: recreate the existing pods that need one, such as {}",
+            format_names(&names)?
+        );
+        Some(("subjects".to_owned(), message))
     }
 
     fn role_warnings(&self, object: &Object) -> Vec<FieldWarning> {
@@ -383,7 +411,8 @@ impl WarningContext<'_> {
 fn unknown_resources(rule: &PolicyRule) -> Vec<String> {
     let is_here = |group: &str, resource: &str| {
         let kind = |kind: &Kind| kind.plural() == resource && (kind.group() == group || group == "*");
-        resource == "*" || group == BULKHEAD_GROUP || Kind::ALL.iter().any(kind)
+        let is_signer = (group, resource) == (Kind::CertificateSigningRequest.group(), "signers");
+        resource == "*" || is_signer || group == BULKHEAD_GROUP || Kind::ALL.iter().any(kind)
     };
     let mut names = Vec::new();
     for resource in &rule.resources {
@@ -396,13 +425,10 @@ fn unknown_resources(rule: &PolicyRule) -> Vec<String> {
             group => names.push(format!("{resource}.{group}")),
         }
     }
-    // Non-resource URLs belong to Kubernetes' API. `*` is normal in an administrator's role.
-    names.extend(
-        rule.non_resource_ur_ls
-            .iter()
-            .filter(|path| *path != "*")
-            .cloned(),
-    );
+    // `*` is normal in an administrator's role.
+    let paths = rule.non_resource_ur_ls.iter();
+    let is_oidc = |path: &str| path.starts_with("/openid/") || path.starts_with("/.well-known/");
+    names.extend(paths.filter(|path| *path != "*" && !is_oidc(path)).cloned());
     names
 }
 

@@ -1,6 +1,7 @@
 //! Decides which desired pods this agent refuses to run. The agent reports the reason, stops their containers, and continues with the
 //! other pods. Pure.
 
+use model::kinds::runtime_class::SUPPORTED_HANDLERS;
 use proto::v1::Pod;
 use runtime::monitor::CONTAINERS_MAX;
 
@@ -24,6 +25,17 @@ pub(crate) fn check(pod: &Pod) -> Option<Refusal> {
                     .to_owned(),
         });
     };
+    // The controller removes the name of a class that selects this node's runtime.
+    if !spec.runtime_class_name.is_empty() {
+        return Some(Refusal {
+            reason: "UnsupportedRuntimeHandler",
+            message: format!(
+                "RuntimeClass {} was deleted, or its handler is none of {}; recreate the pod with another class or without one",
+                spec.runtime_class_name,
+                SUPPORTED_HANDLERS.join(", ")
+            ),
+        });
+    }
     let main = spec.containers.len() + spec.ephemeral_containers.len();
     let init = spec.init_containers.len();
     let too_many = main > CONTAINERS_MAX || main + init > ALL_CONTAINERS_MAX;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use model::Kind;
+use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use proto::v1::downward_api_volume_file::Source as From;
 use proto::v1::volume_projection::Source as Projection;
 use proto::v1::{DownwardApiVolumeFile, ObjectMeta, ServiceAccountTokenProjection, Volume, volume};
@@ -14,10 +15,6 @@ use crate::configs::Content;
 use crate::node_status::ResourceAmounts;
 use crate::pod::oci::downward;
 use crate::pod::token;
-
-/// In Kubernetes, each namespace has a ConfigMap of this name with the cluster's CA. Here the CA arrives with the pod's token, unless a
-/// user has created this ConfigMap.
-const CA_MAP: &str = "kube-root-ca.crt";
 
 /// One of the sources of a volume.
 enum ProjectedSource<'a> {
@@ -136,7 +133,11 @@ impl PodVolumes<'_> {
             match part {
                 ProjectedSource::Keys(source) => {
                     let source = source.required_until_synced(self.configs);
-                    let given = account.as_ref().ok().filter(|_| source.name == CA_MAP);
+                    // If the namespace lacks the ConfigMap with the cluster's CA, the CA that arrived with the token replaces it.
+                    let given = account
+                        .as_ref()
+                        .ok()
+                        .filter(|_| source.name == ROOT_CA_CONFIG_MAP);
                     let given = given.and_then(|tokens| tokens.files.get_key_value(token::CA));
                     let given: BTreeMap<_, _> = given
                         .map(|(key, ca)| (key.clone(), ca.clone()))

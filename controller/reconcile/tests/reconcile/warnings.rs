@@ -116,7 +116,12 @@ spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]
 
 #[test]
 fn manifests_get_warnings_without_a_cluster() {
-    let text = [WEB, ACCOUNT, BINDING, ROLE].join("---");
+    // A binding that names the account itself would give its pods a token.
+    let group = BINDING.replace(
+        "{kind: ServiceAccount, name: default, namespace: default}",
+        "{kind: Group, name: \"system:serviceaccounts:default\"}",
+    );
+    let text = [WEB, ACCOUNT, &group, ROLE].join("---");
     let objects = read::manifests("a.yaml", text.as_bytes()).unwrap().into_iter();
     let mut objects: Vec<Object> = objects.map(|manifest| manifest.object).collect();
     objects.iter_mut().for_each(default::apply_defaults);
@@ -164,6 +169,25 @@ fn named_service_account_gets_a_token_and_no_warning() {
 }
 
 #[test]
+fn binding_for_the_default_account_affects_only_new_pods() {
+    let pod = |name: &str| {
+        format!(
+            "\nkind: Pod\napiVersion: v1\nmetadata: {{name: {name}}}\nspec: {{containers: [{{name: c, image: i}}]}}\n"
+        )
+    };
+    let mut state = cluster();
+    raise_level(&mut state, SCHEMA_LEVEL);
+    assert_eq!(apply_and_warn(&mut state, &admin(), &[ROLE, &pod("early")]), []);
+    let warnings = apply_and_warn(&mut state, &admin(), &[BINDING, WEB, &pod("late")]);
+    assert_one_warning(
+        &warnings,
+        0,
+        &["subjects: only new pods", "such as default/early"],
+    );
+    assert!(!warnings[0].1.contains("late"), "{warnings:?}");
+}
+
+#[test]
 fn group_binding_triggers_the_missing_token_warning() {
     let group = BINDING.replace(
         "{kind: ServiceAccount, name: default, namespace: default}",
@@ -204,13 +228,13 @@ fn missing_roles_and_unknown_resources_get_warnings() {
         0,
         &["roleRef.name: there is no ClusterRole system:auth-delegator"],
     );
-    let rules = "[{apiGroups: [\"\"], resources: [pods, pods/log, podtemplates], verbs: [get]}, \
+    let rules = "[{apiGroups: [\"\"], resources: [pods, pods/log, componentstatuses], verbs: [get]}, \
         {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get]}, \
         {apiGroups: [apps], resources: [deployments/scale], verbs: [get]}, \
         {apiGroups: [\"*\"], resources: [\"*\"], verbs: [\"*\"]}]";
     let role = ROLE.replace("[{apiGroups: [\"\"], resources: [pods], verbs: [get]}]", rules);
     let warnings = apply_and_warn(&mut cluster(), &admin(), &[&role]);
-    assert_one_warning(&warnings, 0, &["rules: grants nothing for podtemplates: "]);
+    assert_one_warning(&warnings, 0, &["rules: grants nothing for componentstatuses: "]);
 }
 
 #[test]
