@@ -108,6 +108,8 @@ pub(crate) fn admit(
     admitted.sort_by_key(|admitted| match object::kind(&admitted.object) {
         Kind::Namespace => 0,
         Kind::PriorityClass | Kind::CustomResourceDefinition => 1,
+        // These objects determine the overhead and the token volume of a new pod.
+        Kind::RuntimeClass | Kind::ServiceAccount | Kind::RoleBinding | Kind::ClusterRoleBinding => 1,
         _ => 2,
     });
     let pruned = match request.prune {

@@ -6,6 +6,7 @@
 mod admission;
 mod aggregator;
 mod api;
+mod api_access;
 mod audit;
 mod autoscale;
 mod backup_records;

@@ -31,6 +31,7 @@ use crate::api::guard::buffer_quota::BufferQuota;
 use crate::clock;
 use crate::raft::Node;
 use crate::run::{RunError, bind, wait_for_stop};
+use crate::security::account_token;
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, CaError, IssuedCertificate, Subject};
 use crate::security::listen::{self, Connection};
@@ -82,6 +83,7 @@ pub(crate) struct RestServer {
 
 struct Process {
     node: Node,
+    authorities: Authorities,
     intake: BufferQuota,
 }
 
@@ -101,6 +103,14 @@ impl kube_api::Process for Process {
         self.node.local_state().definitions().clone()
     }
 
+    fn token_issuer(&self) -> Option<kube_api::TokenIssuer> {
+        Some(kube_api::TokenIssuer {
+            url: account_token::issuer_url(&self.node.local_state())?,
+            algorithm: account_token::ALGORITHM,
+            keys: self.authorities.token_keys(),
+        })
+    }
+
     fn is_compatibility_mode(&self) -> bool {
         self.node.local_state().is_compatibility_mode()
     }
@@ -112,9 +122,14 @@ impl kube_api::Process for Process {
 }
 
 /// Creates the Kubernetes endpoint on top of the gRPC API.
-pub(crate) fn new_endpoint(node: Node, api: Channel) -> KubeEndpoint {
+pub(crate) fn new_endpoint(node: Node, authorities: Authorities, api: Channel) -> KubeEndpoint {
     let intake = BufferQuota::default();
-    KubeEndpoint::new(api, Process { node, intake })
+    let process = Process {
+        node,
+        authorities,
+        intake,
+    };
+    KubeEndpoint::new(api, process)
 }
 
 impl RestServer {
@@ -152,7 +167,7 @@ impl RestServer {
             .server_tls(self.authorities.trust(), ClientAuth::Optional)?;
         let revoked = RevocationList::new(self.node.revocations());
         let mut incoming = listen::accept(listener, tls.with_http1(), CONNECTIONS_MAX, revoked);
-        let endpoint = new_endpoint(self.node.clone(), self.api.clone());
+        let endpoint = new_endpoint(self.node.clone(), self.authorities.clone(), self.api.clone());
         let mut connections = JoinSet::new();
         let mut renewal_check = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
         loop {
@@ -289,6 +304,7 @@ fn issue(rest: &RestServer) -> Result<(CertificateInputs, IssuedCertificate), Ce
     let mut subject = rest.subject.clone();
     if let Subject::Member { hosts, .. } = &mut subject {
         hosts.extend(address.map(|address| address.to_string()));
+        hosts.extend(account_token::issuer_host(&rest.node.local_state()));
         hosts.extend(["", ".default", ".default.svc"].map(|end| format!("{}{end}", services::KUBERNETES)));
     }
     let issued = authority.issue(&subject, made)?;

@@ -200,6 +200,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let dropping = tokio::spawn(storage_keys::drop_unused(paths.clone(), keys));
     let mut loops = JoinSet::new();
     loops.spawn(follower.run());
+    loops.spawn(crate::api_access::run(node.clone(), authorities.clone()));
     let routes = components.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {
         node: node.clone(),

@@ -18,6 +18,7 @@ mod event;
 mod failure;
 mod list;
 mod metrics;
+mod oidc;
 mod openapi;
 mod path;
 mod protobuf;
@@ -48,6 +49,7 @@ use tower::util::BoxCloneSyncService;
 
 use context::RequestContext;
 use failure::Failure;
+pub use oidc::TokenIssuer;
 use path::{Route, Target};
 
 pub use crd::RequestedVersion;
@@ -84,6 +86,8 @@ pub trait Process: Send + Sync {
     fn now(&self) -> i64;
     /// Returns the CRDs. Every authenticated user may discover them.
     fn definitions(&self) -> Definitions;
+    /// Returns the issuer of ServiceAccount tokens; `None` while the cluster signs no tokens with a public key.
+    fn token_issuer(&self) -> Option<TokenIssuer>;
     /// Whether the cluster uses Kubernetes' defaults where Bulkhead's are stricter.
     fn is_compatibility_mode(&self) -> bool;
     /// Starts accounting for one request body of this user.
@@ -167,6 +171,10 @@ impl KubeEndpoint {
                             self.process.start_charge(&who.name),
                         )
                         .await
+                    }
+                    Route::Oidc(document) => {
+                        require_method(&Method::GET, request.method())?;
+                        oidc::serve(&call, *document, self.process.token_issuer(), &who.name).await
                     }
                     Route::Review { review, namespace } => {
                         require_method(&Method::POST, request.method())?;

@@ -30,6 +30,8 @@ pub(crate) enum Route {
     Group(String),
     /// The resources of a group version such as `apps/v1`.
     Resources(String),
+    /// A document of OpenID Connect discovery.
+    Oidc(crate::oidc::Document),
     /// OpenAPI 2.
     OpenApiV2,
     /// The index of OpenAPI 3 documents.
@@ -106,6 +108,8 @@ impl Route {
             ["readyz", ..] => Self::Readiness,
             ["api"] => Self::Core,
             ["apis"] => Self::Groups,
+            [".well-known", "openid-configuration"] => Self::Oidc(crate::oidc::Document::Configuration),
+            ["openid", "v1", "jwks"] => Self::Oidc(crate::oidc::Document::Keys),
             ["openapi", "v2"] => Self::OpenApiV2,
             ["openapi", "v3"] => Self::OpenApiV3Index,
             ["openapi", "v3", "api", version] => Self::OpenApiV3(version.to_string()),

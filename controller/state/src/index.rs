@@ -17,6 +17,7 @@ use proto::v1::OwnerReference;
 
 use self::finished::Phase;
 use crate::admission::quota::Quotas;
+use crate::admission::service_account_token::DefaultAccountBindings;
 use crate::fit::NodeInfos;
 use crate::fit::node_load::NodeLoad;
 use crate::key::ObjectKey;
@@ -48,6 +49,8 @@ pub(crate) struct Indices {
     pub(crate) services: ServiceIndex,
     /// Unbound pods by the node in their spec.
     pub(crate) requested_nodes: RequestedNodes,
+    /// The bindings that name a `default` ServiceAccount.
+    pub(crate) default_account_bindings: DefaultAccountBindings,
     /// The counts of PodDisruptionBudgets.
     pub(crate) budgets: Budgets,
     /// The usage of ResourceQuotas, and the LimitRanges.
@@ -72,6 +75,7 @@ impl Indices {
         let Indices {
             services,
             requested_nodes,
+            default_account_bindings,
             budgets,
             quotas,
             definitions,
@@ -80,6 +84,7 @@ impl Indices {
         } = self;
         services.update(key, old, new);
         requested_nodes.update(key, old, new);
+        default_account_bindings.update(key, old, new);
         budgets.update(records, key, old, new);
         quotas.update(records, key, old, new);
         crds::update_index(definitions, key, new);

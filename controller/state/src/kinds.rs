@@ -1,6 +1,7 @@
 //! Rules and indices for specific kinds. Both apply and the reconcilers use them.
 
 pub(crate) mod admission_policies;
+pub mod api_access;
 pub(crate) mod crds;
 pub mod disruption_budgets;
 pub mod encryption;

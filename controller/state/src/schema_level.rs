@@ -7,6 +7,7 @@
 //! The effect of a command may differ between versions only if the cluster's level selects the behaviour. The constants here name those
 //! levels.
 
+use model::annotations::compatibility;
 use model::encoding::level;
 use model::kinds::ingress::pattern::has_patterns;
 use model::{Kind, crd};
@@ -18,6 +19,7 @@ use proto::v1::persistent_volume_spec::Source;
 use proto::v1::{Node, Object, PersistentVolume, PodSpec};
 
 use crate::SCHEMA_LEVEL_MIN;
+use crate::kinds::api_access;
 use crate::kinds::encryption::Phase;
 use crate::record::{PodRecord, Record};
 use crate::store::State;
@@ -130,6 +132,20 @@ pub fn for_encoded_command(command: &Command, bytes: &[u8]) -> u32 {
 /// Returns the lowest schema level that supports all fields of an object.
 pub fn for_object(object: &Object) -> u32 {
     let own = match &object.object {
+        Some(Any::Secret(secret)) if secret.r#type == model::kinds::secret::TOKEN_TYPE => SIGNED_TOKENS,
+        Some(Any::Namespace(namespace))
+            if namespace.metadata.as_ref().is_some_and(compatibility::is_enabled) =>
+        {
+            COMPATIBILITY_MODE
+        }
+        Some(Any::Service(service))
+            if service
+                .metadata
+                .as_ref()
+                .is_some_and(api_access::names_api_service) =>
+        {
+            API_ACCESS_OBJECTS
+        }
         Some(Any::Ingress(ingress)) if has_patterns(ingress) => INGRESS_PATH_PATTERNS,
         Some(Any::CustomResourceDefinition(definition)) if crd::has_extended_validation(definition) => {
             EXTENDED_VALIDATION

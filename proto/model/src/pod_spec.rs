@@ -11,3 +11,4 @@ pub mod scheduler;
 pub mod sidecar;
 pub mod taint;
 pub mod template_hash;
+pub mod token_volume;

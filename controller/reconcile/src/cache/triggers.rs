@@ -417,7 +417,7 @@ impl Reconciler {
             }
             Kind::IngressClass => triggers.has_ingress_address_changed = true,
             Kind::ClusterRole | Kind::ClusterRoleBinding => triggers.is_role_changed = true,
-            Kind::PriorityClass => triggers.has_pod_admission_changed = true,
+            Kind::PriorityClass | Kind::RuntimeClass => triggers.has_pod_admission_changed = true,
             kind if is_adoptable(kind) => {
                 let is_free = metas[1].is_some_and(|meta| controller_ref(&meta.owner_references).is_none());
                 if is_free && (has_lifecycle_changed || labels[0] != labels[1]) {

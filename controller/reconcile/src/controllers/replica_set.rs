@@ -410,6 +410,9 @@ pub(super) fn creation_blocker(
     if !state.has_service_account(namespace, name) {
         return Some(rbac::missing_account_error(namespace, name));
     }
+    if let Err(message) = state.resolve_runtime_class(spec) {
+        return Some(message);
+    }
     let priority = state.resolve_priority_class(spec).err();
     priority.or_else(|| state.services().host_port_conflict(&HostPort::from_spec(spec)))
 }

@@ -303,7 +303,8 @@ pub(crate) async fn endpoint_with_roles(one: &TestMember) -> KubeEndpoint {
         ..Default::default()
     };
     one.service.apply(admin_request(request)).await.unwrap();
-    rest::new_endpoint(one.service.node.clone(), Channel::new(one.routes()))
+    let (node, authorities) = (one.service.node.clone(), one.service.authorities.clone());
+    rest::new_endpoint(node, authorities, Channel::new(one.routes()))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -80,6 +80,7 @@ impl SentPods {
                     uid: uid.to_owned(),
                     revision,
                 });
+                let pod = state.resolve_runtime_handler(pod);
                 outdated.push((
                     service_account::resolve_automount(state, state.resolve_volumes(pod)),
                     leaving,

@@ -158,7 +158,7 @@ async fn node_gets_tokens_only_for_its_own_pods_with_automount() {
     for name in ["asking", "by-account"] {
         let answer = ask(uid(name)).await.unwrap().into_inner();
         assert_eq!(answer.life_seconds, 3600);
-        let claims = ca.account_key().verify(answer.token.as_bytes()).unwrap();
+        let claims = ca.verify_token(answer.token.as_bytes()).unwrap();
         claims.check(&controller.node.local_state(), unix_now()).unwrap();
     }
     for (uid, code) in [

@@ -350,7 +350,8 @@ impl State {
         Ok(())
     }
 
-    /// Applies the priority and the LimitRange defaults to a new pod. Returns the reason if the pod is not allowed.
+    /// Applies the priority, the RuntimeClass, the token volume and the LimitRange defaults to a new pod. Returns the reason if the pod is
+    /// not allowed.
     pub(crate) fn admit_pod(
         &self,
         namespace: &str,
@@ -358,6 +359,8 @@ impl State {
         spec: &mut PodSpec,
     ) -> Result<(), String> {
         self.set_priority(spec)?;
+        self.apply_runtime_class(spec)?;
+        self.add_token_volume(namespace, spec);
         self.apply_limit_ranges(namespace, meta, spec)?;
         match self.indices.quotas.has_any(namespace) {
             true => self.check_required_resources(namespace, spec),

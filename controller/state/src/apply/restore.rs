@@ -144,6 +144,9 @@ fn exists_in_new_cluster(level: u32, key: &ObjectKey) -> bool {
             .filter_map(ObjectKey::from_object)
             .collect()
     });
+    if crate::kinds::api_access::exists_in_new_cluster(level, key) {
+        return true;
+    }
     let namespaces = namespaces::system_namespaces(level);
     match key.kind {
         Kind::Node => true,

@@ -93,8 +93,8 @@ impl fmt::Display for HostPort {
 
 impl Requests {
     /// Computes a pod's effective requests, as Kubernetes does: the sum over containers and sidecars, or over an init container and the
-    /// sidecars before it if that is larger. A missing request defaults to the limit. During a resize, the larger of the old and new
-    /// requests counts.
+    /// sidecars before it if that is larger, plus the overhead. A missing request defaults to the limit. During a resize, the larger of the
+    /// old and new requests counts.
     pub(crate) fn from_spec(spec: &PodSpec) -> Requests {
         let one = |container: &proto::v1::Container, name: &str, read: fn(&str) -> i64| {
             let resources = container.resources.as_ref();
@@ -107,7 +107,8 @@ impl Requests {
                 let amounts = containers.iter().map(|container| one(container, name, read));
                 amounts.fold(0, i64::saturating_add)
             });
-            sums.max().unwrap_or(0)
+            let overhead = parse_entry(&spec.overhead, name, read).unwrap_or(0);
+            sums.max().unwrap_or(0).saturating_add(overhead)
         };
         let held =
             |name: &str, read: fn(&str) -> i64| parse_entry(&spec.held_requests, name, read).unwrap_or(0);
@@ -115,6 +116,7 @@ impl Requests {
         let resources = containers.filter_map(|container| container.resources.as_ref());
         let names = resources.flat_map(|resources| resources.limits.keys().chain(resources.requests.keys()));
         let names: BTreeSet<&String> = names
+            .chain(spec.overhead.keys())
             .filter(|name| extended_resources::forbids_overcommit(name))
             .collect();
         let amounts = names

@@ -209,10 +209,12 @@ impl ServiceIndex {
         };
         let mut all = Vec::new();
         if key == kubernetes_key() {
-            all.push(conflict(
-                "metadata.name",
-                "is reserved for the built-in Service of the API",
-            ));
+            if !super::api_access::is_api_service_spec(settings, spec) {
+                all.push(conflict(
+                    "metadata.name",
+                    "is reserved for the built-in Service of the API",
+                ));
+            }
         } else if has_cluster_ip(spec) {
             all.extend(cluster_ip_error(settings, &spec.cluster_ip));
         }
@@ -414,7 +416,7 @@ fn first_free(
     order.find(|number| free(*number))
 }
 
-/// Returns the key that the `kubernetes` Service would have if it were stored.
+/// Returns the key of the `kubernetes` Service.
 pub(crate) fn kubernetes_key() -> ObjectKey {
     ObjectKey::new(Kind::Service, model::default::NAMESPACE, KUBERNETES)
 }
@@ -426,7 +428,7 @@ pub fn kubernetes_address(settings: &ClusterSettings) -> Option<Ipv4Addr> {
 
 /// Builds the `kubernetes` Service from the settings; `None` if the Service CIDR is too small. Its endpoints are the members, which are not
 /// part of the state.
-pub(crate) fn kubernetes_service(settings: &ClusterSettings) -> Option<Service> {
+pub fn kubernetes_service(settings: &ClusterSettings) -> Option<Service> {
     let address = kubernetes_address(settings)?;
     let port = ServicePort {
         name: "https".to_owned(),

@@ -22,6 +22,7 @@ use proto::v1::{Pod, PodSpec, Service, ServicePort, ServiceSpec};
 use super::selectors::SelectorIndex;
 use crate::change::{Change, ChangeType};
 use crate::key::ObjectKey;
+use crate::kinds::api_access::is_api_service;
 use crate::kinds::job;
 use crate::kinds::services::manual_endpoints::{EndpointGroup, service_of};
 use crate::kinds::services::{kubernetes_key, kubernetes_service};
@@ -143,7 +144,8 @@ impl EndpointTracker {
 
     /// Builds a Service's item; `None` if it does not exist. `state` must contain all observed changes.
     pub(crate) fn service_view(&mut self, state: &State, key: &ObjectKey) -> Option<ServiceView> {
-        let Some(service) = state.records.get(key).and_then(as_service) else {
+        let stored = state.records.get(key).filter(|_| !is_api_service(key));
+        let Some(service) = stored.and_then(as_service) else {
             return self.kubernetes_view(state, key);
         };
         let spec = service.spec.as_ref()?;

@@ -50,6 +50,10 @@ pub fn service_name(generated: &Object) -> &str {
 
 /// Returns the name of a Service's EndpointSlice with this index. It is the same on every member.
 pub fn slice_name(namespace: &str, service: &str, index: usize) -> String {
+    // Clients get the API's own slice by this name.
+    if (namespace, service, index) == (model::default::NAMESPACE, crate::kinds::services::KUBERNETES, 0) {
+        return service.to_owned();
+    }
     identity::name(&format!("{service}-"), &[namespace, service, &index.to_string()])
 }
 
@@ -143,12 +147,15 @@ impl SliceGenerator<'_> {
         if spec.r#type == EXTERNAL_NAME {
             return Vec::new();
         }
-        let (by, groups) = match (&own, spec.selector.is_empty()) {
-            (Some(_), _) => (BY_SELECTOR, vec![self.api_group(spec)]),
-            (None, false) => (BY_SELECTOR, self.pod_groups(key, spec, pods)),
+        let (by, groups) = match (
+            crate::kinds::api_access::is_api_service(key),
+            spec.selector.is_empty(),
+        ) {
+            (true, _) => (BY_SELECTOR, vec![self.api_group(spec)]),
+            (false, false) => (BY_SELECTOR, self.pod_groups(key, spec, pods)),
             // Users write the Endpoints of a Service without a selector, and those are mirrored to EndpointSlices.
-            (None, true) if kind == Kind::Endpoints => return Vec::new(),
-            (None, true) => (BY_ENDPOINTS, self.mirrored_groups(key)),
+            (false, true) if kind == Kind::Endpoints => return Vec::new(),
+            (false, true) => (BY_ENDPOINTS, self.mirrored_groups(key)),
         };
         let meta = ObjectMeta {
             namespace: key.namespace().to_owned(),

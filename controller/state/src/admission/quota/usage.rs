@@ -64,11 +64,19 @@ pub(super) fn for_new_pod(measure: &QuotaResource, spec: &PodSpec) -> i128 {
         QuotaResource::Pods | QuotaResource::Objects(Kind::Pod) => ONE,
         QuotaResource::Requests(name) => {
             let held = spec.held_requests.get(name).map_or(0, to_thousandths);
-            sum(spec, |container| amount(container, name, false)).max(held)
+            (sum(spec, |container| amount(container, name, false)) + overhead(spec, name)).max(held)
         }
-        QuotaResource::Limits(name) => sum(spec, |container| amount(container, name, true)),
+        // As in Kubernetes' `PodLimits`, the overhead does not limit an otherwise unlimited pod.
+        QuotaResource::Limits(name) => match sum(spec, |container| amount(container, name, true)) {
+            0 => 0,
+            limit => limit + overhead(spec, name),
+        },
         _ => 0,
     }
+}
+
+fn overhead(spec: &PodSpec, name: &str) -> i128 {
+    spec.overhead.get(name).map_or(0, to_thousandths)
 }
 
 fn one_if(holds: bool) -> i128 {

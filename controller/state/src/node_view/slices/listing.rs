@@ -99,7 +99,7 @@ impl<'a> SliceGenerator<'a> {
         };
         let start =
             after.map(|after| object::make_key(Kind::Service, &after.namespace, shared_prefix(&after.name)));
-        // Collect the Services that a scan after `start` would miss: the `kubernetes` Service, which is not stored, and Services whose name
+        // Collect the Services that a scan after `start` would miss: the `kubernetes` Service, even if not stored, and Services whose name
         // is a prefix of `start`. No other Service up to `start` generates later names.
         let mut first = BTreeSet::from([kubernetes_key()]);
         if let Some(Key { namespace, name, .. }) = &start {
@@ -152,7 +152,7 @@ fn service_names(scope: Scope<'_>) -> NameFilter<'_> {
             NameFilter::Prefix(shared_prefix(name))
         }
         (_, NameFilter::Exact(name)) => {
-            NameFilter::Exact(name.rsplit_once('-').map_or("", |(service, _)| service))
+            NameFilter::Exact(name.rsplit_once('-').map_or(name, |(service, _)| service))
         }
         (_, NameFilter::All | NameFilter::Prefix(_)) => NameFilter::All,
     }
