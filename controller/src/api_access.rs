@@ -180,7 +180,8 @@ impl WorkQueue {
         let namespaces = state.entries(Kind::Namespace, None, None);
         let requests = state.entries(Kind::CertificateSigningRequest, None, None);
         self.due.insert(service::key());
-        self.due.extend(namespaces.map(|(key, _)| root_ca::key(key.name())));
+        self.due
+            .extend(namespaces.map(|(key, _)| root_ca::key(key.name())));
         self.due.extend(token_secret::keys(state, None));
         self.due.extend(requests.map(|(key, _)| key.clone()));
     }
@@ -226,8 +227,8 @@ impl WorkQueue {
                     self.timers.insert((time, key));
                 }
                 Plan::Idle => {
- self.retries.remove(&key);
- },
+                    self.retries.remove(&key);
+                }
             }
         }
         writes

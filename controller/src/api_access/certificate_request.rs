@@ -98,17 +98,23 @@ fn sign(
         return Err(format!("invalid usage for client certificate: {usage}"));
     }
     if !spec.usages.iter().any(|usage| usage == CLIENT_AUTH) {
-        return Err(format!("missing required usage for client certificate: {CLIENT_AUTH}"));
+        return Err(format!(
+            "missing required usage for client certificate: {CLIENT_AUTH}"
+        ));
     }
     let request = SigningRequest::parse(&spec.request).map_err(|cause| cause.to_string())?;
     let Some(key) = &request.verified_key else {
         return Err("the request must be signed with RSA, Ed25519, or ECDSA on P-256 or P-384".to_owned());
     };
     let [name] = request.common_names.as_slice() else {
-        return Err("the subject must have exactly one common name (CN), which is the user's name".to_owned());
+        return Err(
+            "the subject must have exactly one common name (CN), which is the user's name".to_owned(),
+        );
     };
     if request.organizations.len() > GROUPS_MAX {
-        return Err(format!("the subject has more than {GROUPS_MAX} organizations (O)"));
+        return Err(format!(
+            "the subject has more than {GROUPS_MAX} organizations (O)"
+        ));
     }
     // The CA itself refuses the names and groups of nodes and members.
     if request.organizations.iter().any(|group| group == ADMINS) {
@@ -116,7 +122,9 @@ fn sign(
             "this signer issues no certificates for the group {ADMINS}; an administrator can use `ctl auth issue`"
         ));
     }
-    let requested = spec.expiration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
+    let requested = spec
+        .expiration_seconds
+        .and_then(|seconds| u64::try_from(seconds).ok());
     // A revocation is kept only for as long as a certificate with the longest lifetime is valid.
     let life = requested.map_or(ADMIN_CERT_LIFETIME, Duration::from_secs);
     let subject = Subject::User {

@@ -26,7 +26,11 @@ pub(super) fn plan(state: &State, key: &ObjectKey, root_ca: &str) -> Plan {
         return Plan::Idle;
     }
     let data = BTreeMap::from([(ROOT_CA_KEY.to_owned(), root_ca.to_owned())]);
-    match state.records().get(key).and_then(|record| record.typed::<ConfigMap>()) {
+    match state
+        .records()
+        .get(key)
+        .and_then(|record| record.typed::<ConfigMap>())
+    {
         Some(stored) if stored.data == data && stored.binary_data.is_empty() => Plan::Idle,
         Some(stored) => Plan::update(object::from(ConfigMap {
             data,

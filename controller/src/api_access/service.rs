@@ -28,7 +28,11 @@ pub(super) fn plan(state: &State, api_port: Option<u16>) -> Plan {
             value: Some(Value::Number(number.into())),
         });
     }
-    match state.records().get(&key()).and_then(|record| record.typed::<Service>()) {
+    match state
+        .records()
+        .get(&key())
+        .and_then(|record| record.typed::<Service>())
+    {
         Some(stored) if stored.spec == wanted.spec => Plan::Idle,
         Some(stored) => Plan::update(object::from(Service {
             spec: wanted.spec,

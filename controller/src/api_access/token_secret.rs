@@ -37,7 +37,8 @@ pub(super) fn plan(state: &State, key: &ObjectKey, authorities: &Authorities, no
     let recorded_uid = meta.annotations.get(ACCOUNT_UID_ANNOTATION);
     let recorded_uid = recorded_uid.filter(|uid| !uid.is_empty());
     let claims = SecretClaims::new(state, key.namespace(), account, key.name(), now);
-    let Some(claims) = claims.filter(|claims| recorded_uid.is_none_or(|uid| uid == claims.account_uid())) else {
+    let Some(claims) = claims.filter(|claims| recorded_uid.is_none_or(|uid| uid == claims.account_uid()))
+    else {
         return Plan::delete(&object::from(stored.clone()));
     };
     let issuing = authorities.issuing(state.ca_rotation());

@@ -248,13 +248,17 @@ impl<'a> TokenParts<'a> {
     }
 }
 
-/// Returns the fully qualified name of the `kubernetes` Service; `None` until the cluster has settings.
+/// Returns the fully qualified name of the `kubernetes` Service; `None` until the cluster has settings with a valid domain.
 pub(crate) fn issuer_host(state: &State) -> Option<String> {
     let domain = match state.settings()?.cluster_domain.trim_end_matches('.') {
         "" => "cluster.local",
         domain => domain,
     };
-    Some(format!("kubernetes.default.svc.{domain}"))
+    let host = format!("kubernetes.default.svc.{}", domain.to_ascii_lowercase());
+    // The name is in the API's certificate, which an invalid cluster domain must not break.
+    model::name::validate_dns1123_subdomain(&host)
+        .is_ok()
+        .then_some(host)
 }
 
 /// Returns the issuer of tokens with a public-key signature; `None` while the cluster issues none.

@@ -6,7 +6,7 @@
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use model::{Kind, default};
 use proto::state::v1::ClusterSettings;
-use proto::v1::ServiceSpec;
+use proto::v1::{ObjectMeta, ServiceSpec};
 
 use crate::key::ObjectKey;
 use crate::kinds::namespaces::system_namespaces;
@@ -18,9 +18,15 @@ pub fn is_api_service(key: &ObjectKey) -> bool {
     key.kind == Kind::Service && key.name() == KUBERNETES && key.namespace() == default::NAMESPACE
 }
 
+/// Whether this is the metadata of the `kubernetes` Service.
+pub(crate) fn names_api_service(meta: &ObjectMeta) -> bool {
+    meta.name == KUBERNETES && meta.namespace == default::NAMESPACE
+}
+
 /// Whether a spec describes the `kubernetes` Service as the nodes route it.
 pub(crate) fn is_api_service_spec(settings: &ClusterSettings, spec: &ServiceSpec) -> bool {
-    let has_address = kubernetes_address(settings).is_some_and(|address| spec.cluster_ip == address.to_string());
+    let has_address =
+        kubernetes_address(settings).is_some_and(|address| spec.cluster_ip == address.to_string());
     let has_port = matches!(spec.ports.as_slice(), [port] if port.port == 443 && port.protocol == "TCP");
     has_address
         && has_port
