@@ -3,8 +3,8 @@
 use proto::v1::object::Object as Any;
 use proto::v1::{
     Container, DownwardApiVolumeFile, EmptyDirVolumeSource, HttpGetAction, Object, PodSpec, Probe,
-    SeccompProfile, VolumeProjection, downward_api_volume_file, env_var_source, lifecycle_handler, probe,
-    volume, volume_projection,
+    SeccompProfile, SecurityContext, VolumeProjection, downward_api_volume_file, env_var_source,
+    lifecycle_handler, probe, volume, volume_projection,
 };
 
 use crate::kinds::{each, persistent_volume_claim, secret};
@@ -34,6 +34,12 @@ pub const FILE_MODE: i32 = 0o644;
 pub(crate) const USER_NAMESPACE_IDS: u32 = 65_536;
 /// The default lifetime of a projected token, in seconds.
 pub const TOKEN_SECONDS: i32 = 3600;
+/// The implied seccomp profile of a pod.
+pub(crate) const POD_SECCOMP: &str = "RuntimeDefault";
+/// The implied seccomp profile of a privileged container.
+pub(crate) const PRIVILEGED_SECCOMP: &str = "Unconfined";
+/// The implied `procMount` of a container.
+pub(crate) const PROC_MOUNT: &str = "Default";
 /// The standard resources that have requests and limits. An unset request defaults to the limit.
 pub const STANDARD_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
@@ -85,12 +91,12 @@ pub fn default_pod_spec(spec: &mut PodSpec) {
     if *grace < 0 {
         *grace = 1; // Kubernetes, pkg/api/pod/warnings.go: a negative value is treated as 1
     }
-    let host_users = shares_host(spec) || user_namespace_obstacle(spec).is_some();
+    let host_users = implies_host_users(spec);
     spec.host_users.get_or_insert(host_users);
     let security = spec.security_context.get_or_insert_default();
     security
         .seccomp_profile
-        .get_or_insert_with(|| seccomp_profile("RuntimeDefault"));
+        .get_or_insert_with(|| seccomp_profile(POD_SECCOMP));
     for volume in &mut spec.volumes {
         let empty_dir = || volume::Source::EmptyDir(EmptyDirVolumeSource::default());
         let mode = match volume.source.get_or_insert_with(empty_dir) {
@@ -124,6 +130,18 @@ pub fn default_pod_spec(spec: &mut PodSpec) {
     for each in all.chain(&mut spec.ephemeral_containers) {
         default_container(each, spec.host_network);
     }
+}
+
+/// Returns the value of an unset `hostUsers`.
+pub(crate) fn implies_host_users(spec: &PodSpec) -> bool {
+    shares_host(spec) || user_namespace_obstacle(spec).is_some()
+}
+
+/// Returns the value of an unset `allowPrivilegeEscalation`.
+pub(crate) fn implies_privilege_escalation(security: &SecurityContext) -> bool {
+    let admin = |name: &String| matches!(name.trim_start_matches("CAP_"), "SYS_ADMIN" | "ALL");
+    let added = security.capabilities.as_ref();
+    security.privileged == Some(true) || added.is_some_and(|sets| sets.add.iter().any(admin))
 }
 
 /// Whether a pod requests access to the host, which a user namespace cannot own.
@@ -235,18 +253,13 @@ fn default_container(container: &mut Container, host_network: bool) {
         let names = sets.add.iter_mut().chain(&mut sets.drop);
         names.for_each(|name| name.make_ascii_uppercase());
     }
-    let admin = |name: &String| matches!(name.trim_start_matches("CAP_"), "SYS_ADMIN" | "ALL");
-    let escalates = privileged
-        || security
-            .capabilities
-            .as_ref()
-            .is_some_and(|sets| sets.add.iter().any(admin));
+    let escalates = implies_privilege_escalation(security);
     security.allow_privilege_escalation.get_or_insert(escalates);
-    set_if_empty(&mut security.proc_mount, "Default");
+    set_if_empty(&mut security.proc_mount, PROC_MOUNT);
     if privileged {
         security
             .seccomp_profile
-            .get_or_insert_with(|| seccomp_profile("Unconfined"));
+            .get_or_insert_with(|| seccomp_profile(PRIVILEGED_SECCOMP));
     }
 }
 
@@ -269,7 +282,7 @@ fn default_probe(probe: &mut Probe) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::v1::{Pod, Quantity, ResourceRequirements, SecurityContext};
+    use proto::v1::{Pod, Quantity, ResourceRequirements};
 
     fn pod(container: Container) -> Object {
         let spec = PodSpec {

@@ -7,6 +7,7 @@
 //! is ignored: `null` (as in Kubernetes), values that request the existing behaviour (most Kubernetes defaults, or a toleration
 //! of a taint that no node has), and a `status` exported from another cluster.
 
+mod convert;
 mod custom_resource;
 mod document;
 mod encoding;
@@ -24,7 +25,7 @@ use std::fmt;
 use proto::v1::{Object, ObjectMeta};
 
 use crate::crd::Definitions;
-use crate::{object, text};
+use crate::{Kind, object, text};
 
 /// Size limit of one file. It exceeds the largest transaction but is safe for a small machine.
 pub const TEXT_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -59,6 +60,8 @@ pub struct Manifest {
     /// The paths of fields that are explicitly set to an empty value (`false`, `0`, `""`, `[]`, `null`). The object cannot
     /// distinguish them from unset fields. Empty maps are not listed, because they have no effect.
     pub empty: Vec<String>,
+    /// The paths of the first [`ERRORS_MAX`] unknown fields that [`UnknownFields::Drop`] has dropped.
+    pub dropped: Vec<String>,
     positions: HashMap<String, Position>,
 }
 
@@ -234,13 +237,63 @@ pub fn edited_manifests(file: &str, bytes: &[u8], before: &Object) -> Result<Vec
     Reader::new(file, Validation::Update(before), None).read(bytes)
 }
 
+/// Parses the JSON of a Kubernetes client into a written object; see [`crate::client_view`].
+pub(crate) fn written_object(
+    kind: Kind,
+    json: &serde_json::Value,
+    options: Parse<'_>,
+) -> Result<Manifest, ManifestErrors> {
+    let mut reader = Reader::new("body", options.validation, None);
+    reader.source = Source::Client(options.unknown_fields);
+    match tree::from_json(json, DEPTH_MAX, &mut 0) {
+        Ok(root) => reader.read_object(&root, kind),
+        Err(message) => {
+            let error = manifest_error(reader.file, Position::default(), "", message);
+            reader.errors.push(error);
+        }
+    }
+    match reader.manifests.pop() {
+        Some(manifest) if reader.errors.is_empty() => Ok(manifest),
+        _ => Err(reader.errors),
+    }
+}
+
+/// The options for parsing the body of a request.
+#[derive(Clone, Copy)]
+pub struct Parse<'a> {
+    /// How a defaulted copy of the object is validated.
+    pub validation: Validation<'a>,
+    /// The handling of fields that Kubernetes does not have either. An unsupported field of Kubernetes is always an error.
+    pub unknown_fields: UnknownFields,
+}
+
 /// The validation mode.
 #[derive(Clone, Copy)]
-enum Validation<'a> {
+pub enum Validation<'a> {
+    /// Reports every violation.
     Full,
     /// Tolerates violations that the previous object already had.
     Update(&'a Object),
+    /// Only parses.
     None,
+}
+
+/// The handling of unknown fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnknownFields {
+    /// Each is an error.
+    Refuse,
+    /// They are dropped, and listed in [`Manifest::dropped`].
+    Drop,
+}
+
+/// The origin of the input.
+#[derive(Clone, Copy, PartialEq)]
+enum Source {
+    /// A file. Errors have positions.
+    File,
+    /// A request of a Kubernetes client. The object gets spellings.
+    Client(UnknownFields),
 }
 
 /// Reports objects that are defined more than once. The caller passes the manifests of all files that it applies together.
@@ -282,6 +335,7 @@ fn manifest_error(file: &str, at: Position, path: &str, message: String) -> Mani
 struct Reader<'a> {
     file: &'a str,
     rules: Validation<'a>,
+    source: Source,
     /// The known custom resource definitions, if any.
     definitions: Option<&'a Definitions>,
     errors: ManifestErrors,
@@ -297,6 +351,7 @@ impl<'a> Reader<'a> {
         Self {
             file,
             rules,
+            source: Source::File,
             definitions,
             errors: ManifestErrors::default(),
             skipped: None,

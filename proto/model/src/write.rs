@@ -4,58 +4,128 @@
 //! Kubernetes.
 
 mod encoded;
+mod overlay;
+
+use std::io;
 
 use proto::Message;
-use proto::v1::{Object, ObjectMeta};
+use proto::v1::{Object, ObjectMeta, Spelling};
+use serde::{Serialize, Serializer};
 use serde_json::Value;
+use serde_json::ser::Formatter;
 
-use self::encoded::{Audience, Encoded};
-use crate::schema::{METADATA, MessageInfo, OBJECT};
+pub(crate) use self::encoded::Audience;
+use self::encoded::{EmbeddedJson, Encoded, FieldValues, Style};
+use self::overlay::Overlay;
+use crate::client_view::Aliases;
+use crate::encoding::wire;
+use crate::schema::{Field, METADATA, MessageInfo, OBJECT};
+use crate::{Kind, object};
 
 const WRITABLE: &str = "strings of a typed message are UTF-8, and so are the keys of its maps";
 
 /// Returns the object as JSON, or null for an empty `Object`.
 pub fn json(object: &Object) -> Value {
-    to_value(Audience::Users, object)
+    Document::new(object, Audience::Users).to_value()
 }
 
-/// Returns the JSON that Kubernetes API clients expect: with the zero values that their types require, explicit defaults, and
-/// times in whole seconds.
+/// Returns the effective values of an object in the notation of the Kubernetes API. [`crate::client_view::to_json`] returns what clients
+/// see of a built-in object.
 pub fn client_json(object: &Object) -> Value {
-    to_value(Audience::Clients, object)
+    Document::new(object, Audience::Clients(Aliases::Shown)).to_value()
 }
 
 /// Appends the serialized [`client_json`] to `text`.
 pub fn append_client_json(object: &Object, text: &mut Vec<u8>) {
-    append_encoded(OBJECT, &object.encode_to_vec(), text);
+    Document::new(object, Audience::Clients(Aliases::Shown)).append_json(text);
 }
 
 /// Appends only the client JSON of an object's `metadata` to `text`.
 pub fn append_client_metadata(metadata: &ObjectMeta, text: &mut Vec<u8>) {
-    append_encoded(METADATA, &metadata.encode_to_vec(), text);
+    let audience = Audience::Clients(Aliases::Shown);
+    Document::from_encoded(METADATA, metadata.encode_to_vec(), None, audience).append_json(text);
 }
 
-fn to_value(reader: Audience, object: &Object) -> Value {
-    let (outline, bytes) = (MessageInfo::get(OBJECT), &object.encode_to_vec());
-    serde_json::to_value(Encoded {
-        audience: reader,
-        outline,
-        bytes,
-    })
-    .expect(WRITABLE)
+/// Returns the JSON text of the encoded values of one field.
+pub(crate) fn field_json(field: &'static Field, values: &[(u32, wire::Value<'_>)]) -> String {
+    let style = Style {
+        audience: Audience::Merge,
+        kind: None,
+        embedded_json: EmbeddedJson::Parsed,
+        pod_spec: Overlay::default(),
+    };
+    let values = FieldValues {
+        style: &style,
+        field,
+        values,
+        overlay: Overlay::default(),
+    };
+    serde_json::to_string(&values).expect(WRITABLE)
 }
 
-fn append_encoded(message: &str, bytes: &[u8], text: &mut Vec<u8>) {
-    let (reader, outline) = (Audience::Clients, MessageInfo::get(message));
-    serde_json::to_writer(
-        text,
-        &Encoded {
-            audience: reader,
-            outline,
+/// A message that is ready to be serialized.
+pub(crate) struct Document<'a> {
+    outline: &'static MessageInfo,
+    bytes: Vec<u8>,
+    style: Style<'a>,
+    overlay: Overlay<'a>,
+}
+
+impl<'a> Document<'a> {
+    pub(crate) fn new(object: &Object, audience: Audience) -> Self {
+        Self::from_encoded(OBJECT, object.encode_to_vec(), object::try_kind(object), audience)
+    }
+
+    fn from_encoded(message: &str, bytes: Vec<u8>, kind: Option<Kind>, audience: Audience) -> Self {
+        Self {
+            outline: MessageInfo::get(message),
             bytes,
-        },
-    )
-    .expect(WRITABLE);
+            style: Style {
+                audience,
+                kind,
+                embedded_json: EmbeddedJson::Parsed,
+                pod_spec: Overlay::default(),
+            },
+            overlay: Overlay::default(),
+        }
+    }
+
+    /// Applies the spellings of the object and those of its pod spec.
+    pub(crate) fn with_spellings(mut self, of_object: &'a [Spelling], of_pod_spec: &'a [Spelling]) -> Self {
+        (self.overlay, self.style.pod_spec) = (Overlay::new(of_object), Overlay::new(of_pod_spec));
+        self
+    }
+
+    pub(crate) fn to_value(&self) -> Value {
+        serde_json::to_value(self).expect(WRITABLE)
+    }
+
+    pub(crate) fn append_json(mut self, text: &mut Vec<u8>) {
+        self.style.embedded_json = EmbeddedJson::Bytes;
+        let mut serializer = serde_json::Serializer::with_formatter(text, VerbatimBytes);
+        self.serialize(&mut serializer).expect(WRITABLE);
+    }
+}
+
+impl Serialize for Document<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let encoded = Encoded {
+            style: &self.style,
+            outline: self.outline,
+            bytes: &self.bytes,
+            overlay: self.overlay,
+        };
+        encoded.serialize(serializer)
+    }
+}
+
+/// Writes compact JSON, and copies [`EmbeddedJson::Bytes`] into it.
+struct VerbatimBytes;
+
+impl Formatter for VerbatimBytes {
+    fn write_byte_array<W: ?Sized + io::Write>(&mut self, writer: &mut W, json: &[u8]) -> io::Result<()> {
+        writer.write_all(json)
+    }
 }
 
 /// Formats the object as one YAML document, without `---`.

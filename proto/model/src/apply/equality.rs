@@ -10,13 +10,14 @@ use proto::v1::{Object, PodTemplateSpec};
 use crate::apply::merge::{field_if_set, with_keys};
 use crate::pod_spec::template_hash;
 use crate::schema::{QUANTITY, is_atomic};
-use crate::{default, object, quantity, schema};
+use crate::{Kind, default, object, quantity, schema};
 
 /// Messages that are equivalent to an unset field when they are empty.
-const EMPTY_MEANS_UNSET: [&str; 4] = [
+const EMPTY_MEANS_UNSET: [&str; 5] = [
     "bulkhead.v1.Capabilities",
     "bulkhead.v1.ObjectMeta",
     "bulkhead.v1.ResourceRequirements",
+    "bulkhead.v1.RollingUpdateStatefulSetStrategy",
     "bulkhead.v1.SELinuxOptions",
 ];
 
@@ -51,15 +52,16 @@ pub fn keep_live_spelling(new: &mut Object, live: &Object) {
         (Some(Any::Secret(new)), Some(Any::Secret(live))) => immutable(&mut new.immutable, live.immutable),
         _ => {}
     }
-    if object::try_kind(new) == object::try_kind(live) && !object::spec_equal(new, live) {
-        keep_spec_spelling(new, live);
+    match object::try_kind(new).filter(|kind| Some(*kind) == object::try_kind(live)) {
+        Some(kind @ Kind::PodTemplate) => keep_field_spelling(new, live, kind, "template"),
+        Some(kind) if !object::spec_equal(new, live) => keep_field_spelling(new, live, kind, "spec"),
+        _ => {}
     }
 }
 
-fn keep_spec_spelling(new: &mut Object, live: &Object) {
-    let Some(kind) = object::try_kind(new) else { return };
-    let message = schema::message_descriptor(&format!("bulkhead.v1.{}", kind.as_str()));
-    let Some(field) = message.and_then(|message| message.get_field_by_name("spec")) else {
+fn keep_field_spelling(new: &mut Object, live: &Object, kind: Kind, name: &str) {
+    let message = schema::message_descriptor(&kind.message_name());
+    let Some(field) = message.and_then(|message| message.get_field_by_name(name)) else {
         return;
     };
     let (Some(mut wanted), Some(there)) = (schema::object_to_dynamic(new), schema::object_to_dynamic(live))
@@ -74,7 +76,7 @@ fn keep_spec_spelling(new: &mut Object, live: &Object) {
     }
 }
 
-/// Whether two templates produce the same pods, ignoring the `pod-template-hash` label.
+/// Whether two templates produce the same pods, ignoring the `pod-template-hash` label and the spellings.
 pub fn templates_equal(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     let images = |template: &PodTemplateSpec| -> Vec<String> {
         let spec = template.spec.iter();
@@ -147,6 +149,7 @@ fn capabilities(names: &[Value]) -> BTreeSet<&str> {
 
 fn optional_values_equal(field: &FieldDescriptor, one: Option<&Value>, other: Option<&Value>) -> bool {
     match (one, other) {
+        _ if field.name() == "spellings" => true,
         (Some(one), Some(other)) => values_equal(field, one, other),
         (Some(value), None) | (None, Some(value)) => is_same_as_unset(field, value),
         (None, None) => true,
@@ -159,6 +162,10 @@ fn is_same_as_unset(field: &FieldDescriptor, value: &Value) -> bool {
         // This default is applied only to pods, so a template may or may not contain it.
         Value::String(name) => {
             field.full_name() == "bulkhead.v1.PodSpec.serviceAccountName" && name == default::SERVICE_ACCOUNT
+        }
+        // Kubernetes serializes an unset divisor as `"0"`.
+        Value::Message(divisor) if field.full_name() == "bulkhead.v1.ResourceFieldSelector.divisor" => {
+            amount(divisor).is_some_and(quantity::Amount::is_zero)
         }
         Value::Message(message) => {
             let mut fields = message.fields();

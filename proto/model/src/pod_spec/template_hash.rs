@@ -6,12 +6,16 @@ use proto::v1::PodTemplateSpec;
 /// The label's key.
 pub const LABEL: &str = "pod-template-hash";
 
-/// Hashes a template. The hash label itself is excluded, so a template that is read back from a revision has the same hash.
+/// Hashes a template. The hash label itself is excluded, so a template that is read back from a revision has the same hash. The spellings
+/// are excluded, because they do not affect the pods.
 pub fn compute(template: &PodTemplateSpec) -> String {
     let mut template = template.clone();
     let metadata = template.metadata.as_ref();
     if metadata.is_some_and(|metadata| metadata.labels.contains_key(LABEL)) {
         template.metadata.get_or_insert_default().labels.remove(LABEL);
+    }
+    if template.spec.as_ref().is_some_and(|it| !it.spellings.is_empty()) {
+        template.spec.get_or_insert_default().spellings.clear();
     }
     // The encoding is deterministic: maps are BTreeMaps, and fields are written in field number order.
     let mut hash = fnv1a(&template.encode_to_vec());
@@ -40,7 +44,7 @@ mod tests {
     use proto::v1::{Container, ObjectMeta, PodSpec, TemplateContent};
 
     #[test]
-    fn the_hash_ignores_its_own_label_and_nothing_else() {
+    fn the_hash_ignores_only_its_own_label_and_the_spellings() {
         let mut template = PodTemplateSpec::from(TemplateContent {
             metadata: Some(ObjectMeta::default()),
             spec: Some(PodSpec {
@@ -58,6 +62,7 @@ mod tests {
             .get_or_insert_default()
             .labels
             .insert(LABEL.to_owned(), hash.clone());
+        template.spec.get_or_insert_default().spellings = vec![Default::default()];
         assert_eq!(compute(&template), hash);
         template.spec.get_or_insert_default().hostname = "x".to_owned();
         assert_ne!(compute(&template), hash);

@@ -116,6 +116,7 @@ impl Reader<'_> {
             file: self.file.to_owned(),
             line: root.position.line,
             empty: Vec::new(),
+            dropped: Vec::new(),
             positions,
         });
     }

@@ -2,16 +2,18 @@
 
 use std::rc::Rc;
 
+use proto::v1::Object;
 use proto::v1::object::Object as Any;
 
 use super::tree::{Entry, Node, Value};
 use super::walk::{self, Walker};
 use super::{
-    DEPTH_MAX, ERRORS_MAX, Manifest, NODES_MAX, Position, Reader, Validation, manifest_error,
+    DEPTH_MAX, ERRORS_MAX, Manifest, NODES_MAX, Position, Reader, Source, Validation, manifest_error,
     nearest_position, parent,
 };
 use crate::kinds::{horizontal_pod_autoscaler, job, service};
-use crate::{Kind, KindError, default, object, schema, text, validate};
+use crate::validate::FieldError;
+use crate::{Kind, KindError, client_view, default, object, schema, text, validate};
 
 /// The fields that a list document may have.
 const LIST_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "items"];
@@ -165,10 +167,12 @@ impl Reader<'_> {
         }
     }
 
-    fn read_object(&mut self, root: &Rc<Node>, kind: Kind) {
+    pub(super) fn read_object(&mut self, root: &Rc<Node>, kind: Kind) {
         let inner = schema::MessageInfo::get(&kind.message_name());
         let mut walk = Walker::new(inner, &mut self.nodes);
+        walk.source = self.source;
         let message = walk.read_message(root, inner);
+        let (spellings, dropped) = (walk.spellings, walk.dropped);
         let (positions, parse_errors, empty) = (walk.positions, walk.errors, walk.empty);
         for (at, path, message) in &parse_errors {
             self.errors
@@ -181,26 +185,26 @@ impl Reader<'_> {
         let mut object = schema::decode_object(&message, kind);
         horizontal_pod_autoscaler::convert_to_v2(&mut object);
         job::remove_generated_selector(&mut object);
+        client_view::remove_generated_job_labels(&mut object);
+        match (self.source, self.rules) {
+            (Source::Client(_), _) => remove_default_rolling_update(&mut object),
+            // The text of `ctl edit` lacks this bookkeeping, and an exported manifest has that of another object.
+            (Source::File, Validation::Update(before)) => {
+                client_view::copy_spellings(&mut object, before);
+                let managers = &object::meta(before).managed_fields;
+                object::meta_mut(&mut object).managed_fields.clone_from(managers);
+            }
+            (Source::File, _) if !object::meta(&object).managed_fields.is_empty() => {
+                object::meta_mut(&mut object).managed_fields.clear();
+            }
+            (Source::File, _) => {}
+        }
         if !kind.namespaced() {
             // Clear the namespace of a cluster-scoped object, as Kubernetes does. Tools set it on every object, including the Namespace
             // itself.
             object::meta_mut(&mut object).namespace.clear();
         }
-        let mut defaulted = object.clone();
-        default::apply_defaults(&mut defaulted);
-        let errors = match self.rules {
-            Validation::Update(before) => {
-                // Carry over or clear a Service's allocated values, as the server will. Otherwise the node ports of the old type would make
-                // the new type invalid.
-                if let (Some(Any::Service(new)), Some(old)) = (&mut defaulted.object, object::of(before)) {
-                    service::carry_over_allocations(new, old);
-                }
-                validate::new_errors(before, &defaulted)
-            }
-            Validation::Full => validate::object(&defaulted),
-            Validation::None => Vec::new(),
-        };
-        for error in errors {
+        for error in self.validate(&object) {
             // Suppress follow-up errors. A field that was rejected above now appears to be missing, and so does the sibling that
             // a misspelled name was meant to be.
             let around = parent(&error.path);
@@ -214,13 +218,50 @@ impl Reader<'_> {
                 self.add_error(at, &error.path, error.message);
             }
         }
+        if self.source != Source::File {
+            client_view::mark_written(&mut object, spellings);
+        }
         self.manifests.push(Manifest {
             object,
             file: self.file.to_owned(),
             line: root.position.line,
             empty,
+            dropped,
             positions,
         });
+    }
+
+    /// Validates a defaulted copy of the object, as the server will.
+    fn validate(&self, object: &Object) -> Vec<FieldError> {
+        let before = match self.rules {
+            Validation::None => return Vec::new(),
+            Validation::Full => None,
+            Validation::Update(before) => Some(before),
+        };
+        // An edited file has the implied values of the previous object, which the server will compute again.
+        let edited = before.filter(|_| self.source == Source::File);
+        let redone = edited.and_then(|before| client_view::redo_edit(object, before));
+        let mut defaulted = redone.unwrap_or_else(|| object.clone());
+        default::apply_defaults(&mut defaulted);
+        let Some(before) = before else {
+            return validate::object(&defaulted);
+        };
+        // Carry over or clear a Service's allocated values, as the server will. Otherwise the node ports of the old type would make the new
+        // type invalid.
+        if let (Some(Any::Service(new)), Some(old)) = (&mut defaulted.object, object::of(before)) {
+            service::carry_over_allocations(new, old);
+        }
+        validate::new_errors(before, &defaulted)
+    }
+}
+
+/// Removes the `rollingUpdate` that the view of a StatefulSet has by default, if the client has only changed the type to OnDelete.
+fn remove_default_rolling_update(object: &mut Object) {
+    if let Some(Any::StatefulSet(set)) = &mut object.object
+        && let Some(strategy) = set.spec.as_mut().and_then(|spec| spec.update_strategy.as_mut())
+        && strategy.r#type == "OnDelete"
+    {
+        strategy.rolling_update.take_if(|it| *it == Default::default());
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Marker, Options, Parser, ScalarStyle, ScanError};
+use serde_json::Value as Json;
 
 use super::scalar::{self, ScalarType};
 use super::{DEPTH_MAX, ERRORS_MAX, NODES_MAX, Position};
@@ -50,6 +51,46 @@ impl Node {
             Value::Map(_) => "a mapping",
         }
     }
+}
+
+/// Converts parsed JSON to a tree without positions. `levels` is the remaining nesting depth, and `nodes` counts the values.
+pub(super) fn from_json(json: &Json, levels: usize, nodes: &mut usize) -> Result<Rc<Node>, String> {
+    *nodes += 1;
+    if *nodes > NODES_MAX {
+        return Err(format!("more than {NODES_MAX} values"));
+    }
+    let mut child = |json| match levels.checked_sub(1) {
+        Some(levels) => from_json(json, levels, nodes),
+        None => Err(format!("nested deeper than {DEPTH_MAX} levels")),
+    };
+    let position = Position { line: 1, column: 1 };
+    let value = match json {
+        Json::String(text) => Value::Scalar {
+            text: text.clone(),
+            plain: false,
+        },
+        Json::Null | Json::Bool(_) | Json::Number(_) => Value::Scalar {
+            text: json.to_string(),
+            plain: true,
+        },
+        Json::Array(items) => Value::List(items.iter().map(child).collect::<Result<_, _>>()?),
+        Json::Object(fields) => {
+            let entries = fields.iter().map(|(key, value)| {
+                child(value).map(|value| Entry {
+                    key: key.clone(),
+                    position,
+                    value,
+                })
+            });
+            Value::Map(entries.collect::<Result<_, _>>()?)
+        }
+    };
+    // Only aliases need the height.
+    Ok(Rc::new(Node {
+        position,
+        value,
+        height: 1,
+    }))
 }
 
 /// A collection that is still being parsed.

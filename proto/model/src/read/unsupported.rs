@@ -9,20 +9,17 @@ use crate::schema;
 use crate::text::excerpt;
 
 /// Unsupported fields that are lists in Kubernetes, where an empty list has no effect. For any other field a list is an error.
-const LIST_FIELDS: [&str; 9] = [
+const LIST_FIELDS: [&str; 6] = [
     "claims",
     "finalizers",
-    "managedFields",
-    "podCIDRs",
     "resourceClaims",
     "resourceClaimStatuses",
     "restartPolicyRules",
-    "schedulingGates",
     "volumeDevices",
 ];
 
-/// Unsupported fields that are mappings. Helm templates render an unset value as `overhead: {}`.
-const MAP_FIELDS: [&str; 2] = ["overhead", "resources"];
+/// Unsupported fields that are mappings. Helm templates render an unset value as `resources: {}`.
+const MAP_FIELDS: [&str; 1] = ["resources"];
 
 /// Unsupported fields and their values that match Bulkhead's behaviour. They are accepted because Kubernetes and its tools write defaults
 /// explicitly. An empty string counts as unset where Kubernetes' field is not a pointer.
@@ -182,7 +179,7 @@ fn find_misspellings_in(node: &Node, path: &str, fields: &[Field]) -> Vec<FieldP
     wrong.take(fields.len()).collect()
 }
 
-/// Whether the entry has no effect. Helm templates render `readinessGates: []` and `overhead: null`, Kubernetes writes its defaults, and
+/// Whether the entry has no effect. Helm templates render `resourceClaims: []` and `resources: null`, Kubernetes writes its defaults, and
 /// some fields are irrelevant to Bulkhead.
 fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
     let key = entry.key.as_str();
@@ -198,12 +195,12 @@ fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
     match &entry.value.value {
         _ if entry.value.is_null() => true,
         // Kubernetes' bookkeeping in an exported object.
-        _ if matches!(key, "managedFields" | "selfLink") => true,
+        _ if key == "selfLink" => true,
         // A status that was exported from another cluster has no effect.
         _ if place.is_status() => true,
-        // Kubernetes repeats `clusterIP` in this list.
-        Value::List(items) if key == "clusterIPs" => {
-            let address = scalar_field(place.entries, "clusterIP");
+        // Kubernetes repeats `clusterIP` and `podCIDR` in these lists.
+        Value::List(items) if matches!(key, "clusterIPs" | "podCIDRs") => {
+            let address = scalar_field(place.entries, key.trim_end_matches('s'));
             items.len() <= ITEMS_MAX
                 && items
                     .iter()
@@ -221,10 +218,6 @@ fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
             fields.len() == 1 && fields[0].key == "storage"
         }
         Value::Map(_) if is_misspelled(&entry.value, key) => true,
-        // Every node runs Linux.
-        Value::Map(fields) if key == "os" => {
-            fields.len() == 1 && scalar_field(fields, "name") == Some("linux")
-        }
         // `effective_field_name` has chosen the other entry of this pair.
         Value::Scalar { .. } if matches!(key, "serviceAccount" | "serviceAccountName") => true,
         Value::Scalar { text: policy, .. } if key == "restartPolicy" => policy == place.restart_policy,

@@ -7,6 +7,9 @@ use super::tree::{self, Node};
 use super::walk::Walker;
 use crate::text::excerpt;
 
+/// The size of the largest no-op value, `windowsOptions`.
+const FLAT_FIELDS_MAX: usize = 4;
+
 impl Walker<'_> {
     /// Converts a node to JSON. Returns `None` after reporting an error.
     pub(super) fn untyped_value(&mut self, node: &Node) -> Option<Value> {
@@ -43,6 +46,23 @@ impl Walker<'_> {
                 Some(Value::Object(fields))
             }
         }
+    }
+}
+
+/// Converts a scalar, or a mapping of at most [`FLAT_FIELDS_MAX`] scalars, to JSON. Fields that are null are omitted.
+pub(super) fn flat_value(node: &Node) -> Option<Value> {
+    let scalar = |node: &Node| match &node.value {
+        tree::Value::Scalar { text, plain: false } => Some(Value::from(text.as_str())),
+        tree::Value::Scalar { text, plain: true } => plain_scalar_to_json(text).ok(),
+        tree::Value::List(_) | tree::Value::Map(_) => None,
+    };
+    match &node.value {
+        tree::Value::Map(entries) if entries.len() <= FLAT_FIELDS_MAX => {
+            let set = entries.iter().filter(|entry| !entry.value.is_null());
+            let fields = set.map(|entry| Some((entry.key.clone(), scalar(&entry.value)?)));
+            fields.collect::<Option<_>>().map(Value::Object)
+        }
+        _ => scalar(node),
     }
 }
 

@@ -4,23 +4,21 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
 use std::rc::Rc;
 
-use base64::alphabet::STANDARD;
-use base64::engine::general_purpose::{GeneralPurpose, PAD};
-use base64::{DecodeError, Engine};
+use proto::v1::Spelling;
 
-use super::scalar::{self, Boolean, ScalarType};
+use super::convert::{check_string, decode_base64, parse_boolean, parse_integer, quote_excerpt};
+use super::scalar::{self, ScalarType};
 use super::tree::{Entry, Node, Value};
 use super::unsupported::{self, FieldContext};
-use super::{ERRORS_MAX, NODES_MAX, Position};
+use super::untyped;
+use super::{ERRORS_MAX, NODES_MAX, Position, Source, UnknownFields};
+use crate::client_view::shape;
 use crate::encoding::wire;
 use crate::schema::{
     Cardinality, Field, INT_OR_STRING, JSON, MICRO_TIME, MessageInfo, QUANTITY, TIMESTAMP, Type,
 };
 use crate::{crd, quantity, schema, text};
 use cel::time;
-
-/// Base64 as Kubernetes decodes it: excess bits in the last character are ignored.
-static BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// A field value in its wire representation.
 enum WireValue {
@@ -44,6 +42,13 @@ impl WireValue {
         match self {
             Self::Number(number) => wire::put_number(field, *number, message),
             Self::Bytes(bytes) => wire::put_bytes(field, bytes, message),
+        }
+    }
+
+    fn is_zero(&self) -> bool {
+        match self {
+            Self::Number(number) => *number == 0,
+            Self::Bytes(bytes) => bytes.is_empty(),
         }
     }
 
@@ -84,6 +89,11 @@ pub(super) struct Walker<'a> {
     pub(super) errors: Vec<(Position, String, String)>,
     /// The fields that are explicitly set to an empty value, which the encoded message cannot represent.
     pub(super) empty: Vec<String>,
+    pub(super) source: Source,
+    /// For a client: the values that have no effect, which the encoded message cannot represent either.
+    pub(super) spellings: Vec<Spelling>,
+    /// The paths of the unknown fields that were dropped.
+    pub(super) dropped: Vec<String>,
     /// The object's top-level message, for hints about misplaced fields.
     root: &'a MessageInfo,
     /// The restart policy of the current pod.
@@ -99,6 +109,9 @@ impl<'a> Walker<'a> {
             positions: HashMap::new(),
             errors: Vec::new(),
             empty: Vec::new(),
+            source: Source::File,
+            spellings: Vec::new(),
+            dropped: Vec::new(),
             root,
             restart_policy: String::new(),
             nodes,
@@ -122,8 +135,24 @@ impl<'a> Walker<'a> {
             self.path.push('.');
         }
         self.path.push_str(step);
-        self.positions.insert(self.path.clone(), at);
+        self.add_position(at);
         length
+    }
+
+    fn add_position(&mut self, at: Position) {
+        if self.source == Source::File {
+            self.positions.insert(self.path.clone(), at);
+        }
+    }
+
+    fn add_spelling(&mut self, json: impl FnOnce() -> String) {
+        if self.source != Source::File {
+            self.spellings.push(Spelling {
+                path: self.path.clone(),
+                json: json(),
+                replaces: false,
+            });
+        }
     }
 
     /// Restores the path from before [`Walker::enter`].
@@ -203,7 +232,13 @@ impl<'a> Walker<'a> {
             let length = self.enter(name, at);
             let known = self.empty.len();
             if let Some(mut values) = self.read_field(&entry.value, field) {
+                // An `unsaid` value is stored like a zero.
+                let is_zero = values.first().is_none_or(WireValue::is_zero);
                 values.retain(|value| !value.is_same_as_unset(field));
+                if values.is_empty() {
+                    let unsaid = || shape::unsaid_json(field).filter(|_| !is_zero);
+                    self.add_spelling(|| unsaid().unwrap_or_else(|| shape::zero_json(field).to_owned()));
+                }
                 if values.is_empty() && field.cardinality != Cardinality::Map {
                     self.empty.truncate(known); // an omitted field has no empty subfields
                     self.empty.push(self.path.clone());
@@ -231,6 +266,9 @@ impl<'a> Walker<'a> {
         let step = text::excerpt(&entry.key);
         let is_known = outline.field(&entry.key).is_some();
         if is_known || outline.reserved.contains(&entry.key.as_str()) {
+            if self.keep_no_op(entry, outline) {
+                return;
+            }
             let place = FieldContext {
                 entries,
                 message: outline.name(),
@@ -242,6 +280,13 @@ impl<'a> Walker<'a> {
             }
             return;
         }
+        if self.source == Source::Client(UnknownFields::Drop) {
+            let length = self.enter(&step, entry.position);
+            if self.dropped.len() < ERRORS_MAX {
+                self.dropped.push(self.path.clone());
+            }
+            return self.leave(length);
+        }
         if self.errors.len() >= ERRORS_MAX {
             // Beyond the limit, errors are only counted. Skip the hint, because computing hints would slow down a file with many wrong
             // keys.
@@ -250,6 +295,7 @@ impl<'a> Walker<'a> {
         let names = outline
             .fields
             .iter()
+            .filter(|field| !field.options().internal)
             .map(|field| field.name)
             .chain(outline.reserved.iter().copied());
         let suggestion = schema::closest_name(&entry.key, names);
@@ -261,6 +307,18 @@ impl<'a> Walker<'a> {
         };
         let message = format!("unknown field{hint}");
         self.add_child_error(entry.position, &step, message);
+    }
+
+    /// Accepts and records the value of a field that the schema lacks, if that value has no effect and clients get it back.
+    fn keep_no_op(&mut self, entry: &Entry, outline: &MessageInfo) -> bool {
+        let value = untyped::flat_value(&entry.value);
+        let Some(value) = value.filter(|it| shape::is_kept_no_op(outline.name(), &entry.key, it)) else {
+            return false;
+        };
+        let length = self.enter(&entry.key, entry.position);
+        self.add_spelling(|| value.to_string());
+        self.leave(length);
+        true
     }
 
     /// Converts a field's single value, list items or map entries.
@@ -285,7 +343,7 @@ impl<'a> Walker<'a> {
                 let length = self.path.len();
                 // Writing to a String cannot fail.
                 write!(self.path, "[{index}]").unwrap_or_default();
-                self.positions.insert(self.path.clone(), item.position);
+                self.add_position(item.position);
                 if !self.count_node(item.position) {
                     return None;
                 }
@@ -474,7 +532,7 @@ fn find_field_path(root: &MessageInfo, name: &str) -> Option<String> {
     for _ in 0..8 {
         let mut next = Vec::new();
         for (path, message) in level {
-            for field in message.fields {
+            for field in message.fields.iter().filter(|field| !field.options().internal) {
                 let step = if field.cardinality == Cardinality::List {
                     "[]"
                 } else {
@@ -499,81 +557,6 @@ fn find_field_path(root: &MessageInfo, name: &str) -> Option<String> {
         level = next;
     }
     None
-}
-
-/// Quotes and truncates a string for an error message.
-fn quote_excerpt(text: &str) -> String {
-    format!("`{}`", text::excerpt(text))
-}
-
-fn check_string(text: &str, plain: bool) -> Result<(), String> {
-    let taken_for = match scalar::resolve_type(text) {
-        _ if !plain => return Ok(()),
-        ScalarType::Text => return Ok(()),
-        ScalarType::Null => "nothing",
-        ScalarType::Boolean | ScalarType::OldBoolean => "a boolean",
-        ScalarType::Number => "a number",
-    };
-    Err(format!(
-        "must be a string, is {taken_for}: write \"{text}\" with quotes"
-    ))
-}
-
-fn parse_boolean(text: &str, plain: bool) -> Result<bool, String> {
-    match scalar::parse_boolean(text) {
-        Some(Boolean::Yaml12(value)) if plain => Ok(value),
-        Some(Boolean::Yaml12(value)) => Err(format!(
-            "must be true or false, is a string: write {value} without quotes"
-        )),
-        Some(Boolean::Yaml11(value)) => {
-            Err(format!("must be true or false: write {value} instead of {text}"))
-        }
-        None => Err(format!("must be true or false, is {}", quote_excerpt(text))),
-    }
-}
-
-fn parse_integer<T: TryFrom<i128> + Bounds>(text: &str, plain: bool) -> Result<T, String> {
-    match scalar::parse_integer(text) {
-        Some(number) if plain => T::try_from(number)
-            .map_err(|_| format!("{number} is out of range: from {} to {}", T::MIN, T::MAX)),
-        Some(number) => Err(format!(
-            "must be a number, is a string: write {number} without quotes"
-        )),
-        None => Err(format!("must be a whole number, is {}", quote_excerpt(text))),
-    }
-}
-
-/// The range of an integer type.
-trait Bounds {
-    const MIN: i128;
-    const MAX: i128;
-}
-
-macro_rules! bounds {
-    ($($integer:ident),*) => {$(
-        impl Bounds for $integer {
-            const MIN: i128 = $integer::MIN as i128;
-            const MAX: i128 = $integer::MAX as i128;
-        }
-    )*};
-}
-bounds!(i32, u32, i64, u64);
-
-/// Decodes base64, or describes the error.
-fn decode_base64(text: &str) -> Result<Vec<u8>, String> {
-    // Line breaks inside are allowed, as in Kubernetes.
-    let joined: String = text.chars().filter(|c| !matches!(c, '\n' | '\r')).collect();
-    let code = joined.trim_end();
-    BASE64.decode(code).map_err(|error| {
-        let wrong = match error {
-            DecodeError::InvalidByte(offset, _) => code.get(offset..).and_then(|rest| rest.chars().next()),
-            _ => None,
-        };
-        match wrong {
-            Some(wrong) => format!("has `{}`", text::escape_unprintable(&wrong.to_string())),
-            None => "is incomplete".to_owned(),
-        }
-    })
 }
 
 /// Looks up a key in a mapping. The caller reads `apiVersion` and `kind` with it before the walk.
