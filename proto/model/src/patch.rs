@@ -6,11 +6,9 @@
 //! | merge | RFC 7396: a partial object. Lists are replaced, and null removes a field |
 //! | json | RFC 6902: a list of operations |
 
-mod derived_defaults;
 mod json;
 mod strategic;
 
-pub use derived_defaults::{Adjustment, renew_defaults};
 pub use json::OPERATIONS_MAX;
 
 use proto::v1::Object;

@@ -18,7 +18,6 @@ mod limits;
 mod manifests;
 mod merge;
 mod network_policies;
-mod patched_defaults;
 mod pod_security;
 mod priorities;
 mod projected;
