@@ -222,14 +222,22 @@ impl KubeClient {
     /// Starts a watch, which must succeed. The path includes `watch=1`.
     #[track_caller]
     pub fn watch(&self, path: &str) -> Watch {
+        match self.try_watch(path) {
+            Ok(watch) => watch,
+            Err((code, status)) => panic!("GET {path}: {code} {status}"),
+        }
+    }
+
+    /// As [`KubeClient::watch`], but returns the status code and the body of a refusal.
+    #[track_caller]
+    pub fn try_watch(&self, path: &str) -> Result<Watch, (u16, Value)> {
         let opened = run_with_timeout(&self.runtime, TIMEOUT, self.open("GET", path, &[], Vec::new()));
         let response = opened.expect(path);
         if response.code != 200 {
-            let (code, body) = (response.code, self.runtime.block_on(response.json()));
-            panic!("GET {path}: {code} {body:?}");
+            return Err((response.code, self.runtime.block_on(response.json()).expect(path)));
         }
         let runtime = self.runtime.clone();
-        Watch { response, runtime }
+        Ok(Watch { response, runtime })
     }
 
     /// Waits until an object or a list exists and meets the condition, and returns it.

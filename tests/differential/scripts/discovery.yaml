@@ -1,0 +1,32 @@
+- name: discovery
+  steps:
+  - {send: GET /version}
+  - {send: GET /api}
+  - {send: GET /apis}
+  - {send: GET /api, headers: &aggregated {accept: 'application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList'}}
+  - {send: GET /apis, headers: *aggregated}
+  - {send: GET /apis/autoscaling}
+  - {send: GET /apis/none}
+  - {send: GET /apis/apps/v7}
+  - {send: GET /api/v1/none}
+  - {send: GET /api/v1}
+  - {send: GET /apis/admissionregistration.k8s.io/v1}
+  - {send: GET /apis/admissionregistration.k8s.io/v1beta1}
+  - {send: GET /apis/apiextensions.k8s.io/v1}
+  - {send: GET /apis/apiregistration.k8s.io/v1}
+  - {send: GET /apis/apps/v1}
+  - {send: GET /apis/authentication.k8s.io/v1}
+  - {send: GET /apis/authorization.k8s.io/v1}
+  - {send: GET /apis/autoscaling/v1}
+  - {send: GET /apis/autoscaling/v2}
+  - {send: GET /apis/batch/v1}
+  - {send: GET /apis/certificates.k8s.io/v1}
+  - {send: GET /apis/coordination.k8s.io/v1}
+  - {send: GET /apis/discovery.k8s.io/v1}
+  - {send: GET /apis/events.k8s.io/v1}
+  - {send: GET /apis/networking.k8s.io/v1}
+  - {send: GET /apis/node.k8s.io/v1}
+  - {send: GET /apis/policy/v1}
+  - {send: GET /apis/rbac.authorization.k8s.io/v1}
+  - {send: GET /apis/scheduling.k8s.io/v1}
+  - {send: GET /apis/storage.k8s.io/v1}

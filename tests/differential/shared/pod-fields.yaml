@@ -1,0 +1,63 @@
+# The defaults and the validation of a pod's spec.
+creates:
+# Defaults and presence
+- {containers: [{name: main, image: 'hello:latest'}]}
+- {containers: [{name: main, resources: {limits: {cpu: 0.5, memory: 1024Mi}, requests: {memory: '1e6'}}}]}
+- {containers: [{name: main, stdin: false, tty: false, workingDir: '', command: []}]}
+- {containers: [{name: main, env: [{name: EMPTY, value: ''}, {name: S, valueFrom: {secretKeyRef: {name: s, key: k, optional: false}}}]}]}
+- {containers: [{name: main, env: [{name: R, valueFrom: {resourceFieldRef: {resource: limits.cpu}}}], envFrom: [{configMapRef: {name: c}}]}]}
+- {containers: [{name: main, livenessProbe: {exec: {command: ['true']}}, startupProbe: {grpc: {port: 80}, failureThreshold: 30}}]}
+- {containers: [{name: main, readinessProbe: {tcpSocket: {port: http}, initialDelaySeconds: 0}, ports: [{name: http, containerPort: 80}]}]}
+- {containers: [{name: main, lifecycle: {preStop: {sleep: {seconds: 1}}, postStart: {httpGet: {port: 80}}}}]}
+- {containers: [{name: main, securityContext: {}}]}
+- {containers: [{name: main, securityContext: {capabilities: {add: [NET_ADMIN], drop: [ALL]}, readOnlyRootFilesystem: false}}]}
+- {containers: [{name: main, securityContext: {allowPrivilegeEscalation: false, seccompProfile: {type: RuntimeDefault}, procMount: Default}}]}
+- {containers: [{name: main, resizePolicy: [{resourceName: cpu, restartPolicy: NotRequired}]}]}
+- {initContainers: [{name: side, image: 'hello:1', restartPolicy: Always}]}
+- {hostNetwork: true, containers: [{name: main, ports: [{containerPort: 80}]}]}
+- {hostNetwork: false, hostPID: false, shareProcessNamespace: false, setHostnameAsFQDN: false}
+- {hostUsers: true}
+- {hostUsers: false}
+- {serviceAccountName: default}
+- {serviceAccount: default}
+- {dnsPolicy: None, dnsConfig: {nameservers: [192.0.2.1], options: [{name: ndots, value: '2'}]}, hostAliases: [{ip: 192.0.2.2, hostnames: [a]}]}
+- {os: {name: linux}, hostname: one, subdomain: all, readinessGates: [{conditionType: example.com/ready}]}
+- {securityContext: {runAsUser: 0, runAsGroup: 0, supplementalGroups: [1], sysctls: [{name: kernel.shm_rmid_forced, value: '1'}]}}
+- {affinity: {}}
+- {affinity: {podAntiAffinity: {preferredDuringSchedulingIgnoredDuringExecution: [{weight: 1, podAffinityTerm: {topologyKey: zone, labelSelector: {}}}]}}}
+- {affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: a, operator: Exists}]}]}}}}
+- {topologySpreadConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {a: b}}}]}
+- {tolerations: [{key: a, value: b, effect: NoExecute, tolerationSeconds: 0}]}
+- {schedulerName: other, schedulingGates: [{name: example.com/wait}]}
+- {volumes: [{name: a}]}
+- {volumes: [{name: a, secret: {secretName: s, items: [{key: k, path: p, mode: 0}]}}, {name: b, hostPath: {path: /srv}}]}
+- {volumes: [{name: a, downwardAPI: {items: [{path: p, fieldRef: {fieldPath: metadata.labels}}]}}, {name: b, emptyDir: {medium: Memory, sizeLimit: 1Mi}}]}
+- {volumes: [{name: a, projected: {sources: [{serviceAccountToken: {path: t}}, {configMap: {name: c}}]}}]}
+- {volumes: [{name: a, persistentVolumeClaim: {claimName: c, readOnly: false}}]}
+- {volumes: [{name: a, ephemeral: {volumeClaimTemplate: {spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}}}]}
+- {volumes: [{name: a, csi: {driver: csi.example.com}}]}
+# Validation
+- {containers: []}
+- {containers: [{name: main, image: ''}]}
+- {containers: [{name: Main_2, image: a}]}
+- {initContainers: [{name: main, image: a}]}
+- {containers: [{name: main, imagePullPolicy: Sometimes}]}
+- {containers: [{name: main, ports: [{containerPort: 70000}]}]}
+- {containers: [{name: main, ports: [{name: a, containerPort: 1}, {name: a, containerPort: 2}]}]}
+- {containers: [{name: main, ports: [{containerPort: 1, protocol: ICMP}]}]}
+- {containers: [{name: main, ports: [{containerPort: eighty}]}]}
+- {containers: [{name: main, env: [{value: a}]}]}
+- {containers: [{name: main, resources: {limits: {cpu: '1'}, requests: {cpu: '2'}}}]}
+- {containers: [{name: main, resources: {limits: {cpu: lots}}}]}
+- {containers: [{name: main, volumeMounts: [{name: missing, mountPath: /a}]}]}
+- {containers: [{name: main, livenessProbe: {}}]}
+- {containers: [{name: main, livenessProbe: {tcpSocket: {port: 1}, successThreshold: 2}}]}
+- {containers: [{name: main, securityContext: {privileged: true, allowPrivilegeEscalation: false}}]}
+- {containers: [{name: main, securityContext: {runAsUser: -1}}]}
+- {restartPolicy: Sometimes}
+- {dnsPolicy: None}
+- {nodeSelector: {'a b': c}}
+- {tolerations: [{key: a, operator: Exists, value: b}]}
+- {securityContext: {sysctls: [{name: foo-, value: '1'}]}}
+- {volumes: [{name: a, emptyDir: {}}, {name: a, emptyDir: {}}]}
+- {volumes: [{name: a, secret: {}}]}

@@ -1,0 +1,23 @@
+# Valid changes to the spec of a pod template.
+changes:
+- {containers: [{name: main, image: 'hello:2'}]}
+- {containers: [{name: side, image: side}]}
+- {containers: [{name: main, env: [{name: A, value: '1'}, {name: B, value: '2'}]}]}
+- {containers: [{name: main, env: [{name: B, value: '3'}, {name: C, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]}]}
+- {containers: [{name: main, args: [one, two]}]}
+- {containers: [{name: main, ports: [{containerPort: 80, name: http}, {containerPort: 53, protocol: UDP}]}]}
+- {containers: [{name: main, resources: {limits: {cpu: '2', memory: 1Gi}}}]}
+- {containers: [{name: main, resources: {limits: {cpu: 500m}}}]}
+- {containers: [{name: main, resources: {requests: {cpu: 100m}}}]}
+- {containers: [{name: main, securityContext: {privileged: true}}]}
+- {containers: [{name: main, securityContext: {privileged: false, runAsUser: 0}}]}
+- {containers: [{name: main, readinessProbe: {httpGet: {port: 80}}}]}
+- {containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}], volumes: [{name: data, emptyDir: {}}]}
+- {volumes: [{name: settings, configMap: {name: settings}}]}
+- {initContainers: [{name: setup, image: 'hello:1'}]}
+- {nodeSelector: {disk: ssd}}
+- {tolerations: [{key: dedicated, operator: Exists}]}
+- {terminationGracePeriodSeconds: 0}
+- {enableServiceLinks: true, automountServiceAccountToken: false}
+- {securityContext: {runAsNonRoot: true, fsGroup: 2000}}
+- {imagePullSecrets: [{name: registry}]}

@@ -1,0 +1,242 @@
+//! Executes a sequence on both servers.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tests::rest::{KubeClient, PatchType, Reply};
+use tests::wait_for;
+
+use super::compare::{self, Difference};
+use super::requests::{Sequence, Step, overlay};
+use super::rules::{Rules, Verdict};
+
+/// The time limit for the condition of `until`, and for a watch event.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The product name in this header is the default field manager.
+const USER_AGENT: &str = "differential/1";
+/// A controller's status update can make an edit conflict, but not this often in a row.
+const EDIT_ATTEMPTS_MAX: usize = 10;
+
+pub(super) struct Servers {
+    pub(super) bulkhead: KubeClient,
+    kubernetes: KubeClient,
+    namespaces: Cell<u32>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum AfterDifference {
+    Continue,
+    /// Stops once the servers may store different objects, because each later step would differ too.
+    Stop,
+}
+
+/// The result of a sequence.
+#[derive(Default)]
+pub(super) struct Outcome {
+    /// The undocumented differences, each with the index of its step.
+    pub(super) findings: Vec<(usize, Difference)>,
+    /// The number of executed steps.
+    pub(super) steps: usize,
+    /// The number of steps that kube-apiserver accepted.
+    pub(super) accepted: usize,
+}
+
+impl Servers {
+    pub(super) fn new(bulkhead: KubeClient, kubernetes: KubeClient) -> Self {
+        Self {
+            bulkhead: bulkhead.with_header("user-agent", USER_AGENT),
+            kubernetes: kubernetes.with_header("user-agent", USER_AGENT),
+            namespaces: Cell::new(0),
+        }
+    }
+
+    pub(super) fn run(&self, sequence: &Sequence, rules: &Rules, after: AfterDifference) -> Outcome {
+        let namespace = self.create_namespace();
+        let mut clients = [&self.bulkhead, &self.kubernetes].map(|api| Client {
+            api,
+            rules,
+            variables: [("$ns", namespace.clone())].into(),
+        });
+        let mut outcome = Outcome::default();
+        for (index, step) in sequence.steps.iter().enumerate() {
+            let [ours, theirs] = clients.each_mut().map(|client| client.execute(step));
+            if std::env::var_os("BULKHEAD_TRACE").is_some() {
+                println!("{}\n  bulkhead:   {ours}\n  kubernetes: {theirs}", json!(step));
+            }
+            outcome.steps += 1;
+            outcome.accepted += usize::from(theirs["code"].as_u64() < Some(300));
+            let mut has_diverged = false;
+            let request = json!(step).to_string();
+            for mut difference in compare::responses(&ours, &theirs) {
+                difference.replace(&namespace, "$ns");
+                match rules.judge(&request, &difference) {
+                    Verdict::Accepted => {}
+                    Verdict::Diverges => has_diverged = true,
+                    Verdict::Undocumented => outcome.findings.push((index, difference)),
+                }
+            }
+            if after == AfterDifference::Stop && (has_diverged || !outcome.findings.is_empty()) {
+                break;
+            }
+        }
+        outcome
+    }
+
+    /// Returns the name of a new namespace, which also names the sequence's cluster-scoped objects.
+    fn create_namespace(&self) -> String {
+        let name = format!("seq{:05}", self.namespaces.replace(self.namespaces.get() + 1));
+        for api in [&self.bulkhead, &self.kubernetes] {
+            api.post("/api/v1/namespaces", &json!({ "metadata": { "name": name } }))
+                .ok();
+        }
+        // kube-controller-manager does not run, and kube-apiserver admits no pod without this account.
+        let accounts = format!("/api/v1/namespaces/{name}/serviceaccounts");
+        let account = json!({ "metadata": { "name": "default" } });
+        self.kubernetes.post(&accounts, &account).ok();
+        self.bulkhead.wait_until(&format!("{accounts}/default"), |_| true);
+        name
+    }
+}
+
+/// The state of a sequence on one server.
+struct Client<'a> {
+    api: &'a KubeClient,
+    rules: &'a Rules,
+    /// `$ns`, and values from this server's latest responses: `$uid` and `$version` of an object, `$firstVersion` of the first object,
+    /// `$listVersion` and `$continue` of a list.
+    variables: BTreeMap<&'static str, String>,
+}
+
+impl Client<'_> {
+    /// Returns the response as `{code, body}`, or as `{code, events}` for a watch.
+    ///
+    /// Besides the HTTP methods, there are the patch types JSONPATCH, MERGE, STRATEGIC and APPLY. EDIT reads the object, overlays the body
+    /// and puts the result. WATCH reads events up to a deletion, an error or the end of the initial events.
+    fn execute(&mut self, step: &Step) -> Value {
+        let send = self.substitute(&step.send);
+        let (method, path) = send.split_once(' ').expect("a method and a path");
+        if method == "WATCH" {
+            return self.watch(path);
+        }
+        let mut body = step.body.clone();
+        if !step.with.is_null() {
+            overlay(&mut body, &step.with);
+        }
+        let body = match body {
+            Value::Null => String::new(),
+            Value::String(text) => self.substitute(&text),
+            body => self.substitute(&body.to_string()),
+        };
+        let started = Instant::now();
+        let reply = wait_for(&send, Duration::MAX, || {
+            let reply = match method {
+                "EDIT" => self.edit(path, step, &body),
+                _ => self.send(method, path, step, &body),
+            };
+            let is_final = step.until.is_none_or(|code| code == reply.code);
+            (is_final || started.elapsed() > TIMEOUT).then_some(reply)
+        });
+        let body = serde_json::from_slice(&reply.bytes).unwrap_or_else(|_| Value::from(reply.text()));
+        let mut response = json!({ "code": reply.code, "body": body });
+        if let Some(phrase) = &step.phrase {
+            let message = response["body"]["message"].as_str().unwrap_or_default();
+            let warnings = reply.warnings().concat().replace("\\\"", "\"");
+            response["hasPhrase"] = json!({ "message": message.contains(phrase), "warning": warnings.contains(phrase) });
+        }
+        if reply.code < 300 && !path.contains("dryRun") {
+            self.record_variables(&mut response);
+        }
+        response
+    }
+
+    fn substitute(&self, text: &str) -> String {
+        let variables = self.variables.iter();
+        variables.fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
+    }
+
+    fn send(&self, method: &str, path: &str, step: &Step, body: &str) -> Reply {
+        let (method, media_type) = match method {
+            "JSONPATCH" => ("PATCH", PatchType::Json.media_type()),
+            "MERGE" => ("PATCH", PatchType::Merge.media_type()),
+            "STRATEGIC" => ("PATCH", PatchType::Strategic.media_type()),
+            "APPLY" => ("PATCH", PatchType::Apply.media_type()),
+            method => (method, "application/json"),
+        };
+        let mut headers = BTreeMap::from([("content-type", media_type.to_owned())]);
+        let own = step.headers.iter();
+        headers.extend(own.map(|(name, value)| (name.as_str(), self.substitute(value))));
+        let headers = Vec::from_iter(headers.iter().map(|(name, value)| (*name, value.as_str())));
+        self.api.send(method, path, &headers, body)
+    }
+
+    fn edit(&self, path: &str, step: &Step, change: &str) -> Reply {
+        let change: Value = serde_json::from_str(change).expect("JSON");
+        let mut attempts = 0;
+        loop {
+            let read = self.api.get(path);
+            if read.code != 200 {
+                return read;
+            }
+            let mut object = read.json();
+            overlay(&mut object, &change);
+            let reply = self.send("PUT", path, step, &object.to_string());
+            attempts += 1;
+            if reply.code != 409 || attempts == EDIT_ATTEMPTS_MAX {
+                return reply;
+            }
+        }
+    }
+
+    /// Also notes in the response whether the resourceVersion changed, unless a controller may have changed it.
+    fn record_variables(&mut self, response: &mut Value) {
+        let body = &response["body"];
+        let text = |name: &str| body["metadata"][name].as_str().map(str::to_owned);
+        let (Some(version), uid) = (text("resourceVersion"), text("uid")) else {
+            return;
+        };
+        let Some(uid) = uid else {
+            let token = text("continue").unwrap_or_default();
+            let token = token.bytes().map(|byte| format!("%{byte:02X}"));
+            self.variables.insert("$continue", token.collect());
+            self.variables.insert("$listVersion", version);
+            return;
+        };
+        self.variables.entry("$firstVersion").or_insert(version.clone());
+        let is_same_object = self.variables.insert("$uid", uid.clone()) == Some(uid);
+        let is_new = self.variables.insert("$version", version.clone()) != Some(version);
+        if is_same_object && body["status"].is_null() && body["kind"] != "Scale" {
+            response["hasNewVersion"] = is_new.into();
+        }
+    }
+
+    /// Omits events for changes that only a controller made.
+    fn watch(&self, path: &str) -> Value {
+        let mut watch = self.api.watch(path);
+        let mut events: Vec<Value> = Vec::new();
+        loop {
+            let event = match watch.try_next_event(TIMEOUT) {
+                Ok(Some(event)) => event,
+                Ok(None) => break,
+                Err(cause) => json!({ "type": "ERROR", "object": cause.to_string() }),
+            };
+            let metadata = &event["object"]["metadata"];
+            let is_last = event["type"] == "DELETED"
+                || event["type"] == "ERROR"
+                || !metadata["deletionTimestamp"].is_null()
+                || metadata["annotations"]["k8s.io/initial-events-end"] == "true";
+            let is_repeat = events.last().is_some_and(|previous| {
+                let changes = compare::objects(&previous["object"], &event["object"]);
+                changes.iter().all(|change| self.rules.is_controller_change(change))
+            });
+            if is_last || !(event["type"] == "BOOKMARK" || event["type"] == "MODIFIED" && is_repeat) {
+                events.push(event);
+            }
+            if is_last {
+                break;
+            }
+        }
+        json!({ "code": 200, "events": events })
+    }
+}
