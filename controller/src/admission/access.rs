@@ -5,12 +5,12 @@
 //! | Apply | `create` or `patch` on each object (`update` in mode REPLACE); `patch` on `pods/ephemeralcontainers` in mode DEBUG and on `pods/resize` in mode RESIZE; `update` on `namespaces/finalize` in mode FINALIZE; `delete` on pruned objects; for roles and bindings, every permission that they grant |
 //! | Undo | `get`, and the permissions for applying the earlier revision |
 //! | Get, Why, History | `get` |
-//! | List, Watch | `list`, `watch`; for Secrets also `get`, because the response contains their values |
+//! | List, Watch | `list`, `watch` |
 //! | Top | `list` on pods or nodes |
 //! | Delete | `delete` on each object |
 //! | Evict | `create` on `pods/eviction`, or `delete` on the pod |
 //! | BindPod | `create` on `pods/binding` |
-//! | RecordEvent | `create` or `patch` on `events` in either API group; the caller must be a ServiceAccount |
+//! | RecordEvent | `create`, `update` or `patch` on `events` in either API group |
 //! | Scale | `get` on the object, and `update` or `patch` on its `scale` subresource |
 //! | SetSchedulable, Rollback | `patch` |
 //! | Logs, Describe | `get` on `pods/log` |
@@ -29,6 +29,10 @@
 //! | ReviewAccess, ReviewRules | none for the caller itself; otherwise `create` on `subjectaccessreviews`, or `impersonate` on the user and each group |
 //! | ReviewToken | `create` on `tokenreviews` |
 //! | Version, WhoAmI | none |
+//!
+//! A call that serves a request to the Kubernetes API needs the permission of that request instead: see [`for_kubernetes_request`].
+
+mod kubernetes;
 
 use model::selector::Fields;
 use model::{Kind, default, object};
@@ -47,6 +51,7 @@ use tonic::Status;
 
 use super::request::stored_reply;
 use super::{derive_uid, keys};
+pub(crate) use kubernetes::for_kubernetes_request;
 
 /// One authorization requirement of a call.
 #[derive(Clone, Debug, PartialEq)]
@@ -112,11 +117,7 @@ pub(crate) fn for_collection(
     // its reason.
     let fields = Fields::parse(fields).unwrap_or_default();
     let name = fields.name().unwrap_or_default();
-    let mut needs = require_one(Access::for_object(verb, kind, namespace, name));
-    if kind == Kind::Secret {
-        needs.push(require(0, Access::for_object("get", kind, namespace, name)));
-    }
-    Ok(needs)
+    Ok(require_one(Access::for_object(verb, kind, namespace, name)))
 }
 
 /// The requirements of an apply before its roles and bindings are merged. `request` is the request ID.

@@ -1,6 +1,7 @@
 //! Evaluates the requirements of a call against RBAC, including privilege escalation through roles and bindings.
 
 use rpc::v1::{ApplyRequest, Refusal};
+use serde_json::json;
 use state::State;
 use state::rbac::{self, RbacUser};
 use tonic::{Code, Status};
@@ -82,7 +83,7 @@ pub(crate) fn unmet_requirements(state: &State, who: &RbacUser, needs: &[Require
         let message = match &need.kind {
             RequirementKind::Permission(access) => match rbac::authorize(state, who, access) {
                 Some(_) => return None,
-                None => denial_message(who, access),
+                None => return Some(denial(need.item, who, access)),
             },
             RequirementKind::Grant { namespace, rules, or } => {
                 if rbac::authorize(state, who, or).is_some() {
@@ -104,6 +105,18 @@ pub(crate) fn unmet_requirements(state: &State, who: &RbacUser, needs: &[Require
         Some(refusal(need.item, "", Reason::Forbidden, message))
     });
     reasons.collect()
+}
+
+/// Builds the refusal for a missing permission. Its value has the attributes from which the Kubernetes endpoint words its own message.
+fn denial(item: usize, who: &RbacUser, access: &rbac::Access) -> Refusal {
+    let attributes = json!({
+        "user": who.name, "verb": access.verb, "group": access.group, "resource": access.resource, "namespace": access.namespace,
+    });
+    Refusal {
+        cause: kube_api::PERMISSION_DENIED.to_owned(),
+        value: attributes.to_string(),
+        ..refusal(item, "", Reason::Forbidden, denial_message(who, access))
+    }
 }
 
 /// Formats the message for a missing permission.

@@ -91,7 +91,7 @@ pub struct Access {
     pub verb: String,
     /// The API group; empty for the core group.
     pub group: String,
-    /// The resource, such as `pods` or `pods/log`.
+    /// The resource, such as `pods` or `pods/log`, or a URL path that is not a resource, such as `/metrics`.
     pub resource: String,
     /// Empty for all namespaces, or for a cluster-scoped resource.
     pub namespace: String,
@@ -330,7 +330,21 @@ fn has_resource(list: &[String], resource: &str) -> bool {
     })
 }
 
+/// Whether a rule's `nonResourceURLs` include this path. A trailing `*` matches any suffix.
+fn has_path(list: &[String], path: &str) -> bool {
+    list.iter().any(|one| match one.strip_suffix(WILDCARD) {
+        Some(prefix) => path.starts_with(prefix),
+        None => one == path,
+    })
+}
+
 fn rule_matches(rule: &PolicyRule, access: &Access) -> bool {
+    if access.resource.starts_with('/') {
+        // A path belongs to no namespace. With one, a RoleBinding could grant it.
+        return access.namespace.is_empty()
+            && contains_or_wildcard(&rule.verbs, &access.verb)
+            && has_path(&rule.non_resource_ur_ls, &access.resource);
+    }
     contains_or_wildcard(&rule.verbs, &access.verb)
         && contains_or_wildcard(&rule.api_groups, &access.group)
         && has_resource(&rule.resources, &access.resource)

@@ -1,5 +1,7 @@
-//! The objects that every cluster has: Kubernetes' roles cluster-admin, admin, edit, view and system:auth-delegator, limited to Bulkhead's
-//! resources, and the built-in PriorityClasses, StorageClasses and IngressClass.
+//! The objects that every cluster has: Kubernetes' roles cluster-admin, admin, edit, view and `system:*`, limited to Bulkhead's resources,
+//! and the built-in PriorityClasses, StorageClasses and IngressClass.
+
+mod system_roles;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -15,6 +17,7 @@ use proto::v1::{
 };
 
 use super::ADMINS;
+use crate::schema_level::KUBERNETES_VERBS;
 
 /// The label of built-in roles and bindings, as in Kubernetes.
 pub const LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
@@ -43,6 +46,12 @@ const AGGREGATE_PREFIX: &str = "system:aggregate-to-";
 pub fn objects() -> &'static [Object] {
     static OBJECTS: LazyLock<Vec<Object>> = LazyLock::new(build_objects);
     &OBJECTS
+}
+
+/// Whether a cluster at this schema level has the default object with this name. An older member would count a newer default object as
+/// a user's, and refuse to restore a backup.
+pub fn exists_at_level(name: &str, level: u32) -> bool {
+    level >= KUBERNETES_VERBS || !system_roles::contains(name)
 }
 
 /// Returns the default objects for a schema level without aggregated roles.
@@ -161,12 +170,26 @@ fn rules_for_kinds(kinds: impl Fn(Kind) -> bool, writes: bool, verbs: &[&str]) -
 fn build_objects() -> Vec<Object> {
     let reads = |least: BuiltinRole| move |kind: Kind| kind.about().read_by == least;
     let writes = |least: BuiltinRole| move |kind: Kind| kind.about().written_by == least;
-    let view = rules_for_kinds(reads(BuiltinRole::View), false, READ);
+    let mut view = rules_for_kinds(reads(BuiltinRole::View), false, READ);
+    view.push(rule(&["events.k8s.io"], &["events"], READ));
+    view.push(rule(&["metrics.k8s.io"], &["pods"], READ));
     let mut edit = rules_for_kinds(reads(BuiltinRole::Edit), false, READ);
     edit.extend(rules_for_kinds(writes(BuiltinRole::Edit), true, WRITE));
     edit.push(rule(&[""], &["serviceaccounts"], &["impersonate"]));
     edit.push(rule(&[""], &["serviceaccounts/token"], &["create"]));
-    let admin = rules_for_kinds(writes(BuiltinRole::Admin), true, RBAC_VERBS);
+    edit.push(rule(&[""], &["pods/proxy", "services/proxy"], RBAC_VERBS));
+    edit.push(rule(
+        &[""],
+        &["pods/attach", "pods/exec", "pods/portforward"],
+        READ,
+    ));
+    edit.push(rule(&["", "events.k8s.io"], &["events"], WRITE));
+    let mut admin = rules_for_kinds(writes(BuiltinRole::Admin), true, RBAC_VERBS);
+    admin.push(rule(
+        &["authorization.k8s.io"],
+        &["localsubjectaccessreviews"],
+        &["create"],
+    ));
     let view = aggregated_role("view", None, view, Some("edit"));
     let edit = aggregated_role("edit", Some(&view[1]), edit, Some("admin"));
     let admin = aggregated_role("admin", Some(&edit[1]), admin, None);
@@ -189,21 +212,7 @@ fn build_objects() -> Vec<Object> {
         .chain(view)
         .chain(edit)
         .chain(admin);
-    let binding = ClusterRoleBinding {
-        metadata: Some(meta("cluster-admin")),
-        role_ref: Some(RoleRef {
-            api_group: RBAC_GROUP.to_owned(),
-            kind: Kind::ClusterRole.as_str().to_owned(),
-            name: "cluster-admin".to_owned(),
-        }),
-        subjects: vec![Subject {
-            kind: "Group".to_owned(),
-            api_group: RBAC_GROUP.to_owned(),
-            name: ADMINS.to_owned(),
-            namespace: String::new(),
-        }],
-        ..Default::default()
-    };
+    let binding = group_binding("cluster-admin", ADMINS);
     let classes = priority_class::builtin_classes().map(object::from);
     let objects = roles.map(object::from).chain([object::from(binding)]);
     let storage = storage_class::builtin_classes().map(object::from);
@@ -212,7 +221,27 @@ fn build_objects() -> Vec<Object> {
         .chain(classes)
         .chain(storage)
         .chain([default_ingress_class])
+        .chain(system_roles::objects())
         .collect()
+}
+
+/// Binds a ClusterRole to a group, under the role's name.
+fn group_binding(role: &str, group: &str) -> ClusterRoleBinding {
+    ClusterRoleBinding {
+        metadata: Some(meta(role)),
+        role_ref: Some(RoleRef {
+            api_group: RBAC_GROUP.to_owned(),
+            kind: Kind::ClusterRole.as_str().to_owned(),
+            name: role.to_owned(),
+        }),
+        subjects: vec![Subject {
+            kind: "Group".to_owned(),
+            api_group: RBAC_GROUP.to_owned(),
+            name: group.to_owned(),
+            namespace: String::new(),
+        }],
+        ..Default::default()
+    }
 }
 
 fn meta(name: &str) -> ObjectMeta {
@@ -257,6 +286,20 @@ mod tests {
         };
         let there: Vec<&str> = there.split(' ').collect();
         found == verbs && resources.split(' ').all(|resource| there.contains(&resource))
+    }
+
+    #[test]
+    fn default_objects_are_valid() {
+        for default in objects() {
+            let mut default = default.clone();
+            model::default::apply_defaults(&mut default);
+            assert_eq!(
+                model::validate::object(&default),
+                [],
+                "{}",
+                object::display(&default)
+            );
+        }
     }
 
     #[test]

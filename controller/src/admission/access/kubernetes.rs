@@ -1,0 +1,55 @@
+//! The permissions of the calls that serve a request to the Kubernetes API.
+
+use kube_api::RequestPermission;
+use state::State;
+use state::rbac::{self, Access, RbacUser};
+use state::schema_level::KUBERNETES_VERBS;
+
+use super::{Requirement, RequirementKind};
+
+/// The verbs that a request's own verb replaces. Requirements such as `impersonate` and `bind` apply in addition to it.
+const OBJECT_VERBS: [&str; 7] = ["create", "delete", "get", "list", "patch", "update", "watch"];
+
+/// Replaces each requirement on the request's resource by the permission that Kubernetes demands for the request. For example, the read
+/// that precedes a patch needs `patch`. Returns the requirements unchanged for a direct gRPC call.
+pub(crate) fn for_kubernetes_request(
+    request: Option<&RequestPermission>,
+    state: &State,
+    who: &RbacUser,
+    mut needs: Vec<Requirement>,
+) -> Vec<Requirement> {
+    let Some(request) = request else { return needs };
+    for need in &mut needs {
+        let RequirementKind::Permission(access) = &mut need.kind else {
+            continue;
+        };
+        // Until every member serves the same permissions, a user keeps those that the previous version accepted.
+        let keeps = || state.level() < KUBERNETES_VERBS && rbac::authorize(state, who, access).is_some();
+        if is_about(request, access) && !keeps() {
+            replace(request, access);
+        }
+    }
+    needs
+}
+
+fn is_about(request: &RequestPermission, access: &Access) -> bool {
+    let (resource, subresource) = access.resource.split_once('/').unwrap_or((&access.resource, ""));
+    OBJECT_VERBS.contains(&access.verb.as_str())
+        && (access.group == request.stored_group || access.group == request.group)
+        && resource == request.resource
+        && (subresource.is_empty() || subresource == request.subresource)
+        && access.namespace == request.namespace
+}
+
+fn replace(request: &RequestPermission, access: &mut Access) {
+    request.verb.clone_into(&mut access.verb);
+    access.group = request.group.to_string();
+    access.resource = match request.subresource {
+        "" => request.resource.to_string(),
+        subresource => format!("{}/{subresource}", request.resource),
+    };
+    // The path of these requests has no name, so a rule with `resourceNames` does not grant them.
+    if matches!(request.verb, "create" | "deletecollection") && request.subresource.is_empty() {
+        access.name.clear();
+    }
+}
