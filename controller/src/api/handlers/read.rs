@@ -11,11 +11,11 @@ use proto::Message;
 use proto::state::v1::Key;
 use proto::v1::Object;
 use rpc::load::{self, Quota, Share};
-use rpc::v1::{GetRequest, ListRequest, ListResponse, WhyResponse};
-use state::State;
+use rpc::v1::{GetRequest, ListRequest, ListResponse, Refusal, Refusals, WhyResponse};
 use state::node_view::slices::{self, PodCache, SliceGenerator};
+use state::{NameFilter, State};
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::delete::not_found_status;
 use crate::api::filter::Filter;
@@ -71,6 +71,18 @@ impl ListSnapshot {
         matches!(self, Self::Events(..))
     }
 
+    /// Counts the objects after a key, for a filter without selectors. None: the kind's objects are generated, so counting is expensive.
+    fn count(&self, filter: &Filter, after: &Key) -> Option<usize> {
+        match self {
+            Self::State(..) if slices::is_generated_kind(filter.kind) => None,
+            Self::State(state, _) => Some(state.select(filter.scope(), Some(after)).count()),
+            Self::Events(events, _) => {
+                let later = events_after(events, Some(after)).iter();
+                Some(later.filter(|event| filter.matches(event)).count())
+            }
+        }
+    }
+
     /// Returns one page, and the key of its last object if more follow.
     fn page(
         &self,
@@ -96,16 +108,21 @@ impl ListSnapshot {
                 page(wanted.map(|stored| stored.object().into_owned()), limit)
             }
             Self::Events(events, _) => {
-                let start = events.partition_point(|event| {
-                    let meta = object::meta(event);
-                    after
-                        .is_some_and(|after| (&meta.namespace, &meta.name) <= (&after.namespace, &after.name))
-                });
-                let wanted = events[start..].iter().filter(|event| filter.matches(event));
+                let wanted = events_after(events, after)
+                    .iter()
+                    .filter(|event| filter.matches(event));
                 page(wanted.map(|event| event.as_ref().clone()), limit)
             }
         }
     }
+}
+
+fn events_after<'a>(events: &'a [Arc<Object>], after: Option<&Key>) -> &'a [Arc<Object>] {
+    let start = events.partition_point(|event| {
+        let meta = object::meta(event);
+        after.is_some_and(|after| (&meta.namespace, &meta.name) <= (&after.namespace, &after.name))
+    });
+    &events[start..]
 }
 
 /// Takes as many objects as fit a page, and returns the key of the last one if more follow.
@@ -127,8 +144,15 @@ fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>
 /// The snapshots of paginated lists, and the limit on concurrent scans.
 #[derive(Clone)]
 pub(crate) struct Paginator {
-    snapshots: Arc<Mutex<VecDeque<(Instant, ListSnapshot)>>>,
+    snapshots: Arc<Mutex<VecDeque<CachedSnapshot>>>,
     scan_permits: Quota,
+}
+
+struct CachedSnapshot {
+    snapshot: ListSnapshot,
+    renewed: Instant,
+    /// The `continue` token of the latest request, or empty after a first page.
+    token: String,
 }
 
 impl Default for Paginator {
@@ -155,13 +179,19 @@ impl Paginator {
         Ok(result)
     }
 
-    fn cache_snapshot(&self, source: ListSnapshot) {
+    /// Caches a snapshot and renews its lifetime. A request that repeats the latest `token` renews nothing, so that a token expires.
+    fn cache_snapshot(&self, snapshot: ListSnapshot, token: String) {
         let mut kept = self.snapshots.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|(since, other)| {
-            let same = other.revision() == source.revision() && other.is_events() == source.is_events();
-            !same && since.elapsed() < SNAPSHOT_LIFETIME
+        let is_same = |cached: &CachedSnapshot| cached.is(snapshot.is_events(), snapshot.revision());
+        if !token.is_empty() && kept.iter().any(|cached| is_same(cached) && cached.token == token) {
+            return;
+        }
+        kept.retain(|cached| !is_same(cached) && cached.renewed.elapsed() < SNAPSHOT_LIFETIME);
+        kept.push_back(CachedSnapshot {
+            snapshot,
+            renewed: Instant::now(),
+            token,
         });
-        kept.push_back((Instant::now(), source));
         while kept.len() > SNAPSHOTS_MAX {
             kept.pop_front();
         }
@@ -169,23 +199,89 @@ impl Paginator {
 
     fn find_snapshot(&self, events: bool, revision: u64) -> Option<ListSnapshot> {
         let mut kept = self.snapshots.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|(since, _)| since.elapsed() < SNAPSHOT_LIFETIME);
-        let found = kept
-            .iter()
-            .find(|(_, source)| source.revision() == revision && source.is_events() == events);
-        found.map(|(_, source)| source.clone())
+        kept.retain(|cached| cached.renewed.elapsed() < SNAPSHOT_LIFETIME);
+        let found = kept.iter().find(|cached| cached.is(events, revision));
+        found.map(|cached| cached.snapshot.clone())
     }
 }
 
-/// Formats the `continue` token `1:REVISION:NAMESPACE/NAME` from the last returned object.
-fn format_continue_token(revision: u64, key: &Key) -> String {
-    format!("1:{revision}:{}/{}", key.namespace, key.name)
+impl CachedSnapshot {
+    fn is(&self, events: bool, revision: u64) -> bool {
+        self.snapshot.revision() == revision && self.snapshot.is_events() == events
+    }
 }
 
-fn parse_continue_token(text: &str, kind: Kind) -> Option<(u64, Key)> {
-    let (revision, place) = text.strip_prefix("1:")?.split_once(':')?;
-    let (namespace, name) = place.split_once('/')?;
-    Some((revision.parse().ok()?, object::make_key(kind, namespace, name)))
+/// The position of a paginated list, formatted as `1:REVISION:NAMESPACE/NAME!REMAINING`.
+///
+/// An older member reads `!REMAINING` as part of the name. That is the same position, because `!` sorts before the characters of a name.
+#[derive(Clone, Debug, PartialEq)]
+struct ContinueToken {
+    /// 0: the list continues at the current revision.
+    revision: u64,
+    /// The last returned object.
+    after: Key,
+    /// The number of later objects, so that only the first page has to count them.
+    remaining: Option<usize>,
+}
+
+impl ContinueToken {
+    fn parse(text: &str, kind: Kind) -> Option<Self> {
+        let (revision, place) = text.strip_prefix("1:")?.split_once(':')?;
+        let (place, remaining) = place.rsplit_once('!').unwrap_or((place, ""));
+        let (namespace, name) = place.split_once('/')?;
+        Some(Self {
+            revision: revision.parse().ok()?,
+            after: object::make_key(kind, namespace, name),
+            remaining: remaining.parse().ok(),
+        })
+    }
+
+    /// The error for a token whose snapshot is no longer cached. As in Kubernetes (apiserver/pkg/storage/etcd3/errors.go), it carries a
+    /// token for the rest of the list at the current revision.
+    fn expired(&self) -> Status {
+        let inconsistent = Self {
+            revision: 0,
+            after: self.after.clone(),
+            remaining: None,
+        };
+        let message = format!(
+            "the list at revision {} has expired on this controller: list again",
+            self.revision
+        );
+        let refusals = vec![Refusal {
+            message: message.clone(),
+            reason: "Expired".to_owned(),
+            cause: kube_api::CONTINUE_EXPIRED.to_owned(),
+            value: inconsistent.to_string(),
+            ..Refusal::default()
+        }];
+        Status::with_details(
+            Code::OutOfRange,
+            message,
+            Refusals { refusals }.encode_to_vec().into(),
+        )
+    }
+}
+
+impl std::fmt::Display for ContinueToken {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "1:{}:{}/{}!",
+            self.revision, self.after.namespace, self.after.name
+        )?;
+        self.remaining
+            .map_or(Ok(()), |remaining| write!(f, "{remaining}"))
+    }
+}
+
+/// Whether the response has `remaining`. As in Kubernetes, a list with a selector has none, because every object would be evaluated.
+fn counts_remaining(request: &ListRequest, filter: &Filter) -> bool {
+    let fields = &request.field_selector;
+    let selects_only_crd = matches!(filter.scope().names, NameFilter::Prefix(_)) && !fields.contains(',');
+    (1..PAGE_OBJECTS_MAX).contains(&(request.limit as usize))
+        && request.label_selector.is_empty()
+        && (fields.is_empty() || selects_only_crd)
 }
 
 impl Service {
@@ -207,38 +303,51 @@ impl Service {
             &request.label_selector,
             &request.field_selector,
         )?;
-        let (source, after) = if request.r#continue.is_empty() {
-            (self.new_snapshot(filter.kind, request.stale).await?, None)
-        } else {
-            let (revision, after) = parse_continue_token(&request.r#continue, filter.kind)
-                .ok_or_else(|| Status::invalid_argument("the `continue` token is invalid"))?;
-            (self.continued_snapshot(filter.kind, revision)?, Some(after))
+        let invalid = || Status::invalid_argument("the `continue` token is invalid");
+        let token = match request.r#continue.as_str() {
+            "" => None,
+            text => Some(ContinueToken::parse(text, filter.kind).ok_or_else(invalid)?),
+        };
+        let source = match &token {
+            Some(token) if token.revision > 0 => self.continued_snapshot(filter.kind, token)?,
+            _ => self.new_snapshot(filter.kind, request.stale).await?,
         };
         let limit = match request.limit {
             0 => PAGE_OBJECTS_MAX,
             limit => (limit as usize).min(PAGE_OBJECTS_MAX),
         };
-        let read = source.clone();
+        let (read, counts) = (source.clone(), counts_remaining(&request, &filter));
         let controllers = controllers(&self.node);
         let make = move || {
-            let (items, last) = read.page(&filter, after.as_ref(), limit, &controllers);
+            let after = token.as_ref().map(|token| &token.after);
+            let (items, last) = read.page(&filter, after, limit, &controllers);
             let bytes: usize = items.iter().map(Message::encoded_len).sum();
-            (items, last, bytes)
+            let known = token.and_then(|token| token.remaining?.checked_sub(items.len()));
+            let next = last.map(|after| ContinueToken {
+                revision: read.revision(),
+                remaining: counts
+                    .then(|| known.or_else(|| read.count(&filter, &after)))
+                    .flatten(),
+                after,
+            });
+            (items, next, bytes)
         };
-        let (items, last, bytes) = self.pages.scan(make).await?;
+        let (items, next, bytes) = self.pages.scan(make).await?;
         if bytes > INLINE_BYTES_MAX {
             load::leave_serving_thread().await;
         }
         let revision = source.revision();
-        let next = last.map_or_else(String::new, |key| format_continue_token(revision, &key));
-        if !next.is_empty() {
-            self.pages.cache_snapshot(source);
+        if next.is_some() {
+            self.pages.cache_snapshot(source, request.r#continue);
         }
         Ok(ListResponse {
             items,
             revision,
-            r#continue: next,
-            remaining: None,
+            remaining: next
+                .as_ref()
+                .and_then(|next| next.remaining)
+                .map(|count| count as u64),
+            r#continue: next.map_or_else(String::new, |next| next.to_string()),
         })
     }
 
@@ -295,8 +404,8 @@ impl Service {
     }
 
     /// Returns the snapshot of a list's first page. A list that began at another member can continue here if nothing has changed.
-    fn continued_snapshot(&self, kind: Kind, revision: u64) -> Result<ListSnapshot, Status> {
-        let events = kind == Kind::Event;
+    fn continued_snapshot(&self, kind: Kind, token: &ContinueToken) -> Result<ListSnapshot, Status> {
+        let (events, revision) = (kind == Kind::Event, token.revision);
         if let Some(source) = self.pages.find_snapshot(events, revision) {
             return Ok(source);
         }
@@ -304,9 +413,7 @@ impl Service {
         if !events && state.revision() == revision {
             return Ok(ListSnapshot::State(Box::new(state), Arc::default()));
         }
-        Err(Status::out_of_range(format!(
-            "the list at revision {revision} has expired on this controller: list again"
-        )))
+        Err(token.expired())
     }
 }
 
@@ -360,21 +467,40 @@ mod tests {
 
     #[test]
     fn continue_token_round_trips() {
-        let key = object::make_key(Kind::Pod, "web", "a.b-1");
-        assert_eq!(
-            parse_continue_token(&format_continue_token(12, &key), Kind::Pod),
-            Some((12, key))
-        );
-        for damaged in ["", "1:", "1:x:a/b", "1:5:ab", "2:5:a/b"] {
-            assert_eq!(parse_continue_token(damaged, Kind::Pod), None, "{damaged}");
+        for remaining in [None, Some(7)] {
+            let token = ContinueToken {
+                revision: 12,
+                after: object::make_key(Kind::ClusterRole, "", "a!1"),
+                remaining,
+            };
+            assert_eq!(
+                ContinueToken::parse(&token.to_string(), Kind::ClusterRole),
+                Some(token)
+            );
         }
+        let older = ContinueToken::parse("1:12:web/a.b-1", Kind::Pod).unwrap();
+        assert_eq!((older.after.name.as_str(), older.remaining), ("a.b-1", None));
+        for damaged in ["", "1:", "1:x:a/b", "1:5:ab", "2:5:a/b"] {
+            assert_eq!(ContinueToken::parse(damaged, Kind::Pod), None, "{damaged}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_progress_renews_a_snapshot() {
+        let pages = Paginator::default();
+        for token in ["", "second", "third", "third"] {
+            pages.cache_snapshot(ListSnapshot::Events(Arc::default(), 1), token.to_owned());
+            assert!(pages.find_snapshot(true, 1).is_some());
+            tokio::time::advance(SNAPSHOT_LIFETIME * 2 / 3).await;
+        }
+        assert!(pages.find_snapshot(true, 1).is_none());
     }
 
     #[test]
     fn cached_snapshots_are_limited() {
         let pages = Paginator::default();
         for revision in 0..SNAPSHOTS_MAX as u64 + 5 {
-            pages.cache_snapshot(ListSnapshot::Events(Arc::default(), revision));
+            pages.cache_snapshot(ListSnapshot::Events(Arc::default(), revision), String::new());
         }
         assert!(pages.find_snapshot(true, 4).is_none());
         assert!(pages.find_snapshot(true, 5).is_some());
