@@ -1,7 +1,10 @@
 //! Errors as Kubernetes `Status` objects. Clients branch on the reason and the code, and display the message.
 
+mod cause;
+
 use http::header::RETRY_AFTER;
 use http::{HeaderValue, Method, Response, StatusCode};
+use model::validate::FieldError;
 use model::{Kind, read};
 use proto::Message;
 use rpc::v1::{Refusal, Refusals};
@@ -11,6 +14,7 @@ use tonic::{Code, Status};
 
 use crate::crd::CrdVersion;
 use crate::response;
+pub use cause::{CONTINUE_EXPIRED, OBJECT_TERMINATING, PERMISSION_DENIED};
 
 /// The text that clients search for in the message of a conflict (Kubernetes, apiserver/pkg/registry/generic/registry/store.go,
 /// `OptimisticLockErrorMsg`).
@@ -27,6 +31,8 @@ struct StatusFields {
     reason: &'static str,
     message: String,
     details: Map<String, Value>,
+    /// The token with which an expired list continues, or empty.
+    continue_token: String,
 }
 
 /// The object that a request is about.
@@ -46,6 +52,7 @@ impl Failure {
             reason,
             message: message.into(),
             details: Map::new(),
+            continue_token: String::new(),
         }))
     }
 
@@ -60,6 +67,7 @@ impl Failure {
             reason,
             message,
             details,
+            continue_token,
         } = &*self.0;
         let mut status = json!({
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
@@ -67,6 +75,9 @@ impl Failure {
         });
         if !details.is_empty() {
             status["details"] = Value::Object(details.clone());
+        }
+        if !continue_token.is_empty() {
+            status["metadata"]["continue"] = continue_token.as_str().into();
         }
         status
     }
@@ -87,7 +98,10 @@ impl Failure {
     }
 
     fn with_detail(mut self, name: &str, value: impl Into<Value>) -> Self {
-        self.0.details.insert(name.to_owned(), value.into());
+        let value: Value = value.into();
+        if value != "" {
+            self.0.details.insert(name.to_owned(), value);
+        }
         self
     }
 }
@@ -136,6 +150,10 @@ pub(crate) fn method_not_allowed(method: &Method) -> Failure {
     Failure::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message)
 }
 
+pub(crate) fn not_acceptable(message: impl Into<String>) -> Failure {
+    Failure::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message)
+}
+
 pub(crate) fn unsupported_media_type(message: impl Into<String>) -> Failure {
     Failure::new(
         StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -173,39 +191,30 @@ impl From<Status> for Failure {
                 (StatusCode::INTERNAL_SERVER_ERROR, "InternalError")
             }
         };
-        let failure = Self::new(code, reason, status.message());
-        match refusals
-            .iter()
-            .any(|refusal| !refusal.path.is_empty() || refusal.reason.starts_with("FieldValue"))
-        {
-            true => failure.with_detail("causes", refusals.iter().map(status_cause).collect::<Vec<_>>()),
-            false => failure,
+        let mut failure = Self::new(code, reason, status.message());
+        if let Some(expired) = refusals.iter().find(|refusal| refusal.cause == CONTINUE_EXPIRED) {
+            failure.0.continue_token.clone_from(&expired.value);
+        }
+        if let Some(denied) = refusals.iter().find_map(cause::denial_message) {
+            failure.0.message = denied;
+        }
+        match reason {
+            "Invalid" => failure.with_field_causes(&refusals),
+            _ => failure,
         }
     }
 }
 
-/// Returns whether the API rejected a write because another write came first.
-fn is_outdated(refusals: &[Refusal]) -> bool {
-    refusals.iter().any(|refusal| {
-        let phrases = [" has changed", " kept changing"];
-        refusal.path == "metadata.resourceVersion"
-            || phrases.iter().any(|phrase| refusal.message.contains(phrase))
-    })
-}
-
-fn status_cause(refusal: &Refusal) -> Value {
-    let contains = |words: &str| refusal.message.contains(words);
-    let reason = match refusal.reason.as_str() {
-        own if own.starts_with("FieldValue") => own,
-        "Forbidden" => "FieldValueForbidden",
-        "Conflict" if contains("conflict with") => "FieldManagerConflict",
-        "NotFound" => "FieldValueNotFound",
-        "AlreadyExists" => "FieldValueDuplicate",
-        _ if contains("required") || contains("is missing") => "FieldValueRequired",
-        _ if contains("not supported") => "FieldValueNotSupported",
-        _ => "FieldValueInvalid",
-    };
-    json!({ "reason": reason, "message": refusal.message, "field": refusal.path })
+impl Failure {
+    /// Replaces the message with that of Kubernetes' `field.ErrorList`, and adds the causes that name a field.
+    fn with_field_causes(mut self, refusals: &[Refusal]) -> Self {
+        self.0.message = cause::aggregate_message(refusals);
+        let causes = Vec::from_iter(refusals.iter().filter_map(cause::field_cause));
+        match causes.is_empty() {
+            true => self,
+            false => self.with_detail("causes", causes),
+        }
+    }
 }
 
 impl Subject<'_> {
@@ -236,52 +245,75 @@ impl Subject<'_> {
     /// Translates a gRPC error about this object into Kubernetes' wording, which users know and clients match.
     pub(crate) fn translate_error(&self, status: Status) -> Failure {
         let refusals = Refusals::decode(status.details()).unwrap_or_default().refusals;
-        let code = status.code();
-        let detail = status.message().to_owned();
-        let mut failure = Failure::from(status);
-        let of_namespace = |refusal: &Refusal| refusal.path == "metadata.namespace";
-        if code == Code::NotFound && refusals.iter().any(of_namespace) {
-            failure.0.message = format!("namespaces {:?} not found", self.namespace);
-            return failure
-                .with_detail("name", self.namespace)
-                .with_detail("kind", "namespaces");
-        }
-        let what = self.describe();
-        let reason = failure.0.reason;
-        failure.0.message = match reason {
-            "NotFound" if !self.name.is_empty() => format!("{what} not found"),
-            "AlreadyExists" => format!("{what} already exists"),
-            "Conflict" if detail.contains("conflict with") => {
-                let count = refusals.len();
-                format!(
-                    "Apply failed with {count} conflict{}: {detail}",
-                    if count == 1 { "" } else { "s" }
-                )
+        let failure = Failure::from(status);
+        let is_at = |path: &str| refusals.iter().any(|refusal| refusal.path == path);
+        let has_cause = |cause: &str| refusals.iter().any(|refusal| refusal.cause == cause);
+        let (what, namespace) = (self.describe(), self.namespace);
+        let (code, reason, detail) = (failure.0.code, failure.0.reason, &failure.0.message);
+        let message = match reason {
+            "NotFound" if is_at("metadata.namespace") => {
+                return Failure::new(code, reason, format!("namespaces {namespace:?} not found"))
+                    .with_detail("name", namespace)
+                    .with_detail("kind", "namespaces");
             }
-            "Conflict" if is_outdated(&refusals) => return self.modified_conflict(),
+            "NotFound" if !self.name.is_empty() => format!("{what} not found"),
+            "AlreadyExists" if has_cause(OBJECT_TERMINATING) => {
+                format!("object is being deleted: {what} already exists")
+            }
+            "AlreadyExists" => format!("{what} already exists"),
+            "Conflict" if has_cause(cause::FIELD_MANAGER_CONFLICT) => {
+                let (message, causes) = cause::apply_conflicts(&refusals);
+                return conflict(message).with_detail("causes", causes);
+            }
+            "Conflict" if is_at("metadata.resourceVersion") => return self.modified_conflict(),
             "Conflict" => format!("Operation cannot be fulfilled on {what}: {detail}"),
+            "Forbidden" if is_at("metadata.namespace") => return self.namespace_terminating(),
             "Forbidden" => format!("{what} is forbidden: {detail}"),
-            "Invalid" => return self.invalid(failure, &detail),
-            _ => detail,
+            "Invalid" => return self.invalid(failure),
+            _ => return failure,
         };
+        self.with_details(Failure::new(code, reason, message))
+    }
+
+    fn with_details(&self, failure: Failure) -> Failure {
         failure
             .with_detail("name", self.name)
             .with_detail("group", self.group())
             .with_detail("kind", self.plural())
     }
 
-    /// The conflict of a write that is based on an outdated `resourceVersion`.
-    pub(crate) fn modified_conflict(&self) -> Failure {
-        conflict(format!(
-            "Operation cannot be fulfilled on {}: {MODIFIED}",
-            self.describe()
-        ))
-        .with_detail("name", self.name)
-        .with_detail("group", self.group())
-        .with_detail("kind", self.plural())
+    /// Controllers stop retrying a creation when they see this cause (apiserver/pkg/admission/plugin/namespace/lifecycle).
+    fn namespace_terminating(&self) -> Failure {
+        let (what, namespace) = (self.describe(), self.namespace);
+        let message = format!(
+            "{what} is forbidden: unable to create new content in namespace {namespace} because it is being terminated"
+        );
+        let cause = json!({
+            "reason": "NamespaceTerminating", "message": format!("namespace {namespace} is being terminated"), "field": "metadata.namespace",
+        });
+        self.with_details(forbidden(message))
+            .with_detail("causes", vec![cause])
     }
 
-    fn invalid(&self, mut failure: Failure, detail: &str) -> Failure {
+    /// The conflict of a write that is based on an outdated `resourceVersion`.
+    pub(crate) fn modified_conflict(&self) -> Failure {
+        let message = format!("Operation cannot be fulfilled on {}: {MODIFIED}", self.describe());
+        self.with_details(conflict(message))
+    }
+
+    /// The error for an object with these validation errors.
+    pub(crate) fn invalid_fields(&self, errors: &[FieldError]) -> Failure {
+        let refusals = errors.iter().map(|error| Refusal {
+            path: error.path.clone(),
+            message: error.message.clone(),
+            cause: error.cause.as_str().to_owned(),
+            ..Refusal::default()
+        });
+        self.invalid(invalid("").with_field_causes(&Vec::from_iter(refusals)))
+    }
+
+    fn invalid(&self, mut failure: Failure) -> Failure {
+        let detail = &failure.0.message;
         let group = self.group();
         let dot = if group.is_empty() { "" } else { "." };
         failure.0.message = format!("{}{dot}{group} {:?} is invalid: {detail}", self.kind(), self.name);
@@ -305,15 +337,8 @@ impl Subject<'_> {
         if unknown || all().any(|refusal| refusal.path.is_empty()) {
             return bad_request(format!("strict decoding error: {lines}"));
         }
-        let causes = all().map(|refusal| {
-            status_cause(&Refusal {
-                path: refusal.path.clone(),
-                message: refusal.message.clone(),
-                ..Refusal::default()
-            })
-        });
-        let causes: Vec<Value> = causes.collect();
-        self.invalid(invalid("").with_detail("causes", causes), &lines)
+        let errors = all().map(|refusal| FieldError::new(&refusal.path, &refusal.message));
+        self.invalid_fields(&Vec::from_iter(errors))
     }
 }
 

@@ -8,7 +8,7 @@ use tonic::body::Body;
 
 use crate::context::RequestContext;
 use crate::failure::{self, Failure};
-use crate::response;
+use crate::response::{self, ResponseFormat};
 
 /// One review resource.
 #[derive(Debug, PartialEq)]
@@ -148,6 +148,12 @@ pub(crate) async fn serve(
 ) -> Result<Response<Body>, Failure> {
     if review.namespaced == namespace.is_empty() {
         return Err(failure::path_not_found());
+    }
+    if matches!(call.format, ResponseFormat::Table(_)) {
+        return Err(failure::not_acceptable(format!(
+            "the resource {} does not support being converted to a Table",
+            review.resource
+        )));
     }
     let spec = &body["spec"];
     let status = match review.review_type {
@@ -322,7 +328,7 @@ fn resource_rule(rule: &PolicyRule) -> Value {
 async fn review_token(call: &RequestContext, spec: &Value) -> Result<Value, Failure> {
     let token = spec["token"].as_str().unwrap_or_default();
     if token.is_empty() {
-        return Err(failure::invalid("spec.token is required"));
+        return Err(failure::bad_request("spec.token is required"));
     }
     let request = ReviewTokenRequest {
         token: token.to_owned(),
@@ -333,13 +339,14 @@ async fn review_token(call: &RequestContext, spec: &Value) -> Result<Value, Fail
         .review_token(call.grpc_request(request))
         .await?
         .into_inner();
-    Ok(match response.refused.as_str() {
-        "" => json!({
-            "authenticated": true, "audiences": response.audiences,
-            "user": { "username": response.name, "uid": response.uid, "groups": response.groups },
-        }),
-        refused => json!({ "authenticated": false, "error": refused }),
-    })
+    if !response.refused.is_empty() {
+        return Ok(json!({ "authenticated": false, "user": {}, "error": response.refused }));
+    }
+    let mut user = json!({ "username": response.name, "uid": response.uid, "groups": response.groups });
+    for (key, value) in response.extra {
+        user["extra"][key] = json!([value]);
+    }
+    Ok(json!({ "authenticated": true, "audiences": response.audiences, "user": user }))
 }
 
 #[cfg(test)]

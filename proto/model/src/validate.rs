@@ -10,6 +10,7 @@ mod lifecycle;
 pub mod limits;
 pub(crate) mod pod;
 mod probe;
+mod rejected_value;
 pub(crate) mod scheduling;
 mod schema_constraints;
 mod security;
@@ -31,6 +32,7 @@ use crate::text::excerpt;
 use crate::{Kind, default, name, object, schema};
 pub use cause::Cause;
 use limits::OBJECT_BYTES_MAX;
+pub use rejected_value::rejected_value;
 
 /// Kubernetes' size limit for the values of a ConfigMap or Secret. An object's annotations are limited to a quarter of it.
 pub const CONFIG_BYTES_MAX: usize = 1024 * 1024;
@@ -98,7 +100,7 @@ impl Errors {
 
     /// Reports a required field that is not set.
     pub(crate) fn missing(&mut self, path: impl Into<String>) {
-        self.add_as(Cause::Required, path, "is required");
+        self.add_as(Cause::Required, path, Cause::REQUIRED_MESSAGE);
     }
 
     /// Records the error in `result`, if any.

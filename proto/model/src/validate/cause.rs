@@ -38,6 +38,9 @@ const CAUSES: [(Cause, &str, &str); 9] = [
 ];
 
 impl Cause {
+    /// The message of a `Required` error that has no further hint.
+    pub const REQUIRED_MESSAGE: &str = "is required";
+
     /// Returns the type of Kubernetes' `StatusCause`, such as `FieldValueRequired`.
     pub fn as_str(self) -> &'static str {
         CAUSES[self as usize].1
