@@ -1,13 +1,15 @@
 //! API discovery: groups, versions and resources, in the legacy and the aggregated format. Clients reject a kind that discovery does not
 //! list.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use model::Kind;
-use model::crd::Definitions;
-use model::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
+use model::crd::{Definitions, sort_versions_by_priority};
 use model::rules::CreatedBy;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use tonic::body::Body;
 
 use crate::failure::{self, Failure};
@@ -15,7 +17,32 @@ use crate::path::Route;
 use crate::query::Query;
 use crate::review::REVIEWS;
 use crate::subresource::SUBRESOURCES;
+use crate::versions::{self, split as split_api_version};
 use crate::{crd, metrics, openapi, response};
+
+/// The groups by descending priority (Kubernetes, pkg/controlplane/apiserver/aggregator.go). If several groups have a resource name,
+/// kubectl uses the first. Other groups follow in alphabetical order.
+const GROUP_ORDER: [&str; 19] = [
+    "",
+    "apiregistration.k8s.io",
+    "apps",
+    "events.k8s.io",
+    "authentication.k8s.io",
+    "authorization.k8s.io",
+    "autoscaling",
+    "batch",
+    "certificates.k8s.io",
+    "networking.k8s.io",
+    "policy",
+    "rbac.authorization.k8s.io",
+    "storage.k8s.io",
+    "admissionregistration.k8s.io",
+    "apiextensions.k8s.io",
+    "scheduling.k8s.io",
+    "coordination.k8s.io",
+    "node.k8s.io",
+    "discovery.k8s.io",
+];
 
 /// The verbs of kinds that users write.
 pub(crate) const VERBS: &[&str] = &[
@@ -60,34 +87,24 @@ pub(crate) fn serve(
     }
     let known = |version: &String| versions().any(|own| own == version);
     let document = match place {
-        Route::Core | Route::Groups => {
-            let is_core = *place == Route::Core;
-            if let Some((version, media_type)) = negotiate_aggregated_format(headers) {
-                let mut all = aggregated_document(is_core, version);
-                if !is_core {
-                    crd::add_crd_groups(&mut all, definitions);
-                }
+        Route::Core => match negotiate_aggregated_format(headers) {
+            Some((version, media_type)) => {
+                let document = aggregated_document(true, version);
                 return Ok(response::with_content(
                     StatusCode::OK,
                     media_type,
-                    all.to_string(),
+                    document.to_string(),
                 ));
             }
-            match is_core {
-                true => {
-                    json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [] })
-                }
-                false => {
-                    let groups: Vec<Value> = groups()
-                        .into_iter()
-                        .filter(|name| !name.is_empty())
-                        .map(group)
-                        .collect();
-                    let mut all = json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups });
-                    crd::add_crd_groups(&mut all, definitions);
-                    all
-                }
-            }
+            None => json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": [] }),
+        },
+        Route::Groups => {
+            let (document, media_type) = groups_document(headers, definitions);
+            return Ok(response::with_content(
+                StatusCode::OK,
+                media_type,
+                document.to_string(),
+            ));
         }
         Route::Root => json!({ "paths": paths() }),
         Route::Group(name) if groups().contains(&name.as_str()) => {
@@ -118,6 +135,38 @@ pub(crate) fn serve(
     Ok(response::json(StatusCode::OK, &document))
 }
 
+/// Returns the document at `/apis` in the format that the client prefers, and its media type.
+pub(crate) fn groups_document(
+    headers: &HeaderMap<HeaderValue>,
+    definitions: &Definitions,
+) -> (Value, &'static str) {
+    let (mut document, media_type) = match negotiate_aggregated_format(headers) {
+        Some((version, media_type)) => (aggregated_document(false, version), media_type),
+        None => {
+            let groups = Vec::from_iter(groups().into_iter().filter(|name| !name.is_empty()).map(group));
+            (
+                json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups }),
+                "application/json",
+            )
+        }
+    };
+    crd::add_crd_groups(&mut document, definitions);
+    (document, media_type)
+}
+
+/// Identifies the version in which a resource is stored, for storage migrators (apiserver/pkg/endpoints/discovery/storageversionhash.go).
+pub(crate) fn storage_version_hash(group: &str, version: &str, kind: &str) -> String {
+    STANDARD.encode(&Sha256::digest(format!("{group}/{version}/{kind}"))[..8])
+}
+
+/// Removes the optional lists of a resource that are empty, as Kubernetes does.
+pub(crate) fn without_empty_lists(mut resource: Value) -> Value {
+    if let Value::Object(fields) = &mut resource {
+        fields.retain(|_, value| value.as_array().is_none_or(|items| !items.is_empty()));
+    }
+    resource
+}
+
 /// Returns the aggregated format that the client prefers, if any.
 fn negotiate_aggregated_format(headers: &HeaderMap<HeaderValue>) -> Option<(&'static str, &'static str)> {
     response::parse_accept(headers).iter().find_map(|parameters| {
@@ -134,10 +183,10 @@ fn negotiate_aggregated_format(headers: &HeaderMap<HeaderValue>) -> Option<(&'st
 /// Returns each `apiVersion` once.
 fn versions() -> impl Iterator<Item = &'static str> {
     let kinds = Kind::ALL.into_iter().filter(|kind| !kind.is_custom());
-    let kinds = kinds.map(Kind::api_version);
+    let kinds = kinds.flat_map(|kind| [kind.api_version()].into_iter().chain(versions::other(kind)));
     let mut versions: Vec<&str> = kinds
         .chain(REVIEWS.iter().map(|review| review.api_version))
-        .chain([metrics::VERSION, LEGACY_API_VERSION])
+        .chain([metrics::VERSION])
         .collect();
     versions.sort_unstable();
     versions.dedup();
@@ -164,26 +213,43 @@ fn paths() -> Vec<String> {
     paths
 }
 
-/// Splits an `apiVersion` into group and version.
-fn split_api_version(version: &str) -> (&str, &str) {
-    version.split_once('/').unwrap_or(("", version))
-}
-
 fn groups() -> Vec<&'static str> {
     let mut groups: Vec<&str> = versions().map(|version| split_api_version(version).0).collect();
     groups.dedup();
+    groups.sort_by_key(|name| {
+        GROUP_ORDER
+            .iter()
+            .position(|known| known == name)
+            .unwrap_or(usize::MAX)
+    });
     groups
 }
 
+/// Returns the versions of a group, the preferred one first, each with its `apiVersion`.
+fn group_versions(name: &str) -> Vec<(&'static str, String)> {
+    let own = versions()
+        .map(split_api_version)
+        .filter(|(group, _)| *group == name);
+    let mut own = Vec::from_iter(own.map(|(_, version)| version));
+    sort_versions_by_priority(&mut own);
+    let api_version = |version| format!("{name}/{version}").trim_start_matches('/').to_owned();
+    own.into_iter()
+        .map(|version| (version, api_version(version)))
+        .collect()
+}
+
 fn group(name: &str) -> Value {
-    let own = versions().filter(|version| split_api_version(version).0 == name);
-    let own = own.map(|version| json!({ "groupVersion": version, "version": split_api_version(version).1 }));
-    let own: Vec<Value> = own.collect();
-    json!({ "name": name, "versions": own, "preferredVersion": own.last() })
+    let own = group_versions(name).into_iter();
+    let own = Vec::from_iter(
+        own.map(|(version, api_version)| json!({ "groupVersion": api_version, "version": version })),
+    );
+    json!({ "name": name, "versions": own, "preferredVersion": own.first() })
 }
 
 fn verbs(kind: Kind) -> &'static [&'static str] {
     match kind.about().created_by {
+        // Events are written with a call of their own, because they bypass Raft.
+        _ if kind == Kind::Event => VERBS,
         CreatedBy::Users => VERBS,
         CreatedBy::NodeJoin => WITHOUT_CREATE,
         CreatedBy::Cluster { .. } => READ_ONLY_VERBS,
@@ -193,11 +259,12 @@ fn verbs(kind: Kind) -> &'static [&'static str] {
 fn legacy_resource_list(version: &str) -> Value {
     let mut resources = Vec::new();
     for kind in response::kinds_in_version(version) {
-        resources.push(json!({
+        let (group, stored_version) = split_api_version(kind.api_version());
+        resources.push(without_empty_lists(json!({
             "name": kind.plural(), "singularName": kind.singular(), "namespaced": kind.namespaced(),
             "kind": kind.as_str(), "verbs": verbs(kind), "shortNames": kind.short_names(),
-            "categories": kind.about().categories,
-        }));
+            "categories": kind.about().categories, "storageVersionHash": storage_version_hash(group, stored_version, kind.as_str()),
+        })));
         for part in SUBRESOURCES.iter().filter(|part| (part.applies_to)(kind)) {
             let mut resource = json!({
                 "name": format!("{}/{}", kind.plural(), part.name), "singularName": "",
@@ -224,6 +291,7 @@ fn legacy_resource_list(version: &str) -> Value {
             "verbs": metrics::VERBS,
         }));
     }
+    resources.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
     json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": resources })
 }
 
@@ -237,13 +305,11 @@ fn metrics_kinds(version: &str) -> impl Iterator<Item = (Kind, &'static str)> {
 fn aggregated_document(is_core: bool, form: &str) -> Value {
     let groups = groups().into_iter().filter(|name| name.is_empty() == is_core);
     let items = groups.map(|name| {
-        let own = versions().filter(|version| split_api_version(version).0 == name);
-        let own = own.map(|version| {
-            json!({ "version": split_api_version(version).1, "freshness": "Current", "resources": aggregated_resources(version) })
+        let own = group_versions(name).into_iter().map(|(version, api_version)| {
+            json!({ "version": version, "freshness": "Current", "resources": aggregated_resources(&api_version) })
         });
-        let mut own = Vec::from_iter(own);
-        own.reverse(); // clients prefer the first
-        json!({ "metadata": { "name": name, "creationTimestamp": null }, "versions": own })
+        let metadata = if is_core { json!({}) } else { json!({ "name": name }) };
+        json!({ "metadata": metadata, "versions": Vec::from_iter(own) })
     });
     json!({
         "kind": "APIGroupDiscoveryList", "apiVersion": format!("apidiscovery.k8s.io/{form}"), "metadata": {},
@@ -251,39 +317,32 @@ fn aggregated_document(is_core: bool, form: &str) -> Value {
     })
 }
 
+/// Converts the legacy resource list, in which each subresource follows its resource (apiserver/pkg/endpoints/installer.go,
+/// `ConvertGroupVersionIntoToDiscovery`).
 fn aggregated_resources(version: &str) -> Vec<Value> {
-    let (group, number) = split_api_version(version);
-    let of = |(group, version, kind): (&str, &str, &str)| json!({ "group": group, "version": version, "kind": kind });
-    let scope = |namespaced: bool| if namespaced { "Namespaced" } else { "Cluster" };
-    let mut resources: Vec<Value> = response::kinds_in_version(version)
-        .map(|kind| {
-            let own = (group, number, kind.as_str());
-            let parts = SUBRESOURCES.iter().filter(|part| (part.applies_to)(kind));
-            let parts = parts.map(|part| {
-                json!({ "subresource": part.name, "responseKind": of(part.content_type.unwrap_or(own)), "verbs": part.verbs })
-            });
-            json!({
-                "resource": kind.plural(), "responseKind": of(own), "scope": scope(kind.namespaced()),
-                "singularResource": kind.singular(), "verbs": verbs(kind), "shortNames": kind.short_names(),
-                "categories": kind.about().categories, "subresources": Vec::from_iter(parts),
-            })
-        })
-        .collect();
-    let reviews = REVIEWS.iter().filter(|review| review.api_version == version);
-    resources.extend(reviews.map(|review| {
-        json!({
-            "resource": review.resource, "responseKind": of((group, number, review.kind)),
-            "scope": scope(review.namespaced),
-            "singularResource": review.kind.to_lowercase(), "verbs": ["create"],
-        })
-    }));
-    resources.extend(metrics_kinds(version).map(|(kind, metrics_kind)| {
-        json!({
-            "resource": kind.plural(), "responseKind": of((group, number, metrics_kind)),
-            "scope": scope(kind.namespaced()), "singularResource": "", "verbs": metrics::VERBS,
-        })
-    }));
-    resources
+    let mut resources: Vec<Value> = Vec::new();
+    let list = legacy_resource_list(version);
+    for legacy in list["resources"].as_array().into_iter().flatten() {
+        let text = |name: &str| legacy[name].as_str().unwrap_or_default();
+        // An empty group and version mean those of the document.
+        let kind = json!({ "group": text("group"), "version": text("version"), "kind": text("kind") });
+        let list = |name: &str| legacy.get(name).cloned().unwrap_or(json!([]));
+        let parent = resources
+            .last_mut()
+            .and_then(|parent| parent["subresources"].as_array_mut());
+        match (text("name").split_once('/'), parent) {
+            (Some((_, name)), Some(subresources)) => {
+                subresources.push(json!({ "subresource": name, "responseKind": kind, "verbs": list("verbs") }));
+            }
+            _ => resources.push(json!({
+                "resource": text("name"), "responseKind": kind,
+                "scope": if legacy["namespaced"] == true { "Namespaced" } else { "Cluster" },
+                "singularResource": text("singularName"), "verbs": list("verbs"), "shortNames": list("shortNames"),
+                "categories": list("categories"), "subresources": [],
+            })),
+        }
+    }
+    resources.into_iter().map(without_empty_lists).collect()
 }
 
 #[cfg(test)]
@@ -316,6 +375,7 @@ mod tests {
         let sets = find_by_key(&apps["resources"], "name", "replicasets");
         let deployments = find_by_key(&apps["resources"], "name", "deployments");
         assert_eq!(sets["verbs"], deployments["verbs"]);
+        assert_eq!(deployments["storageVersionHash"], "8aSe+NMegvE=");
     }
 
     #[test]
@@ -324,7 +384,8 @@ mod tests {
             let all = aggregated_document(is_core, "v2");
             let (group, number) = split_api_version(version);
             let items = all["items"].as_array().unwrap().iter();
-            let mut item = items.filter(|item| item["metadata"]["name"] == group);
+            let mut item =
+                items.filter(|item| item["metadata"]["name"].as_str().unwrap_or_default() == group);
             let versions = &item.next().unwrap()["versions"];
             let newer = &find_by_key(versions, "version", number)["resources"];
             let older = legacy_resource_list(version);

@@ -1,8 +1,15 @@
-//! Tables with the same columns as `ctl`. They are in Kubernetes' order, because scripts select columns by position.
+//! Tables with Kubernetes' columns. The cells come from `ctl`'s tables, whose additional columns follow in `-o wide`.
 
-use model::rules::Cell;
+mod columns;
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use model::display::age;
+use model::kinds::event;
 use model::{Kind, object};
-use proto::v1::Object;
+use proto::v1::object::Object as Any;
+use proto::v1::{Event, Object};
 use serde_json::{Value, json};
 
 use crate::compat_fields::RUNTIME;
@@ -11,42 +18,48 @@ use crate::compat_fields::RUNTIME;
 const NONE: &str = "<none>";
 /// The prefix of node role labels.
 const ROLE: &str = "node-role.kubernetes.io/";
-
-/// Kubernetes' default and wide columns, for the kinds where Bulkhead's differ. Bulkhead's additional columns follow in `-o wide`.
-const COLUMNS: &[(Kind, &[&str], &[&str])] = &[
-    (
-        Kind::Pod,
-        &["NAME", "READY", "STATUS", "RESTARTS", "AGE"],
-        &["IP", "NODE", "NOMINATED NODE", "READINESS GATES"],
-    ),
-    (
-        Kind::Node,
-        &["NAME", "STATUS", "ROLES", "AGE", "VERSION"],
-        &[
-            "INTERNAL-IP",
-            "EXTERNAL-IP",
-            "OS-IMAGE",
-            "KERNEL-VERSION",
-            "CONTAINER-RUNTIME",
-        ],
-    ),
+/// Kubernetes leaves these cells empty instead of writing [`NONE`].
+const WITHOUT_PLACEHOLDER: [&str; 18] = [
+    "Access Modes",
+    "Address",
+    "Capacity",
+    "Claim",
+    "Duration",
+    "Groups",
+    "Holder",
+    "Limit",
+    "Message",
+    "Reason",
+    "Request",
+    "ServiceAccounts",
+    "Source",
+    "StorageClass",
+    "Subobject",
+    "Type",
+    "Users",
+    "Volume",
 ];
 
-/// One cell with its column.
-struct TableCell {
-    heading: &'static str,
+static LAYOUTS: LazyLock<HashMap<Kind, Vec<Column>>> =
+    LazyLock::new(|| Kind::ALL.map(|kind| (kind, layout(kind))).into());
+
+struct Column {
+    name: String,
+    /// The OpenAPI type, or `count`.
+    cell_type: &'static str,
     is_wide: bool,
-    text: String,
+    /// The text of an empty cell.
+    placeholder: &'static str,
+    /// The index in `ctl`'s row. None: only Kubernetes has the column.
+    source: Option<usize>,
 }
 
 /// Returns the `columnDefinitions` of a kind.
 pub(crate) fn columns(kind: Kind) -> Value {
-    let table_cells = row(&kind.empty(), 0).into_iter();
-    let columns = table_cells.map(|place| {
-        let name = capitalize_heading(place.heading);
-        let format = if name == "Name" { "name" } else { "" };
+    let columns = LAYOUTS[&kind].iter().map(|column| {
         json!({
-            "name": name, "type": "string", "format": format, "description": "", "priority": u8::from(place.is_wide),
+            "name": column.name, "type": if column.cell_type == "count" { "string" } else { column.cell_type },
+            "format": if column.name == "Name" { "name" } else { "" }, "description": "", "priority": u8::from(column.is_wide),
         })
     });
     columns.collect()
@@ -54,58 +67,123 @@ pub(crate) fn columns(kind: Kind) -> Value {
 
 /// Returns the `cells` of an object.
 pub(crate) fn cells(object: &Object, now: i64) -> Value {
-    let values = row(object, now).into_iter().map(|place| place.text);
-    let shown = |text: String| match text.as_str() {
-        "" | "-" => NONE.to_owned(),
-        _ => text,
+    let Some(kind) = object::try_kind(object) else {
+        return json!([]);
     };
-    values.map(shown).collect()
+    let mut row = object::table_row(object, now);
+    let cells = LAYOUTS[&kind].iter().map(|column| {
+        let text = match column.source.and_then(|index| row.get_mut(index)) {
+            Some(cell) => std::mem::take(&mut cell.text),
+            None => kubernetes_only_cell(object, &column.name, now),
+        };
+        match (column.cell_type, text.parse::<i64>()) {
+            ("integer" | "count", Ok(number)) => number.into(),
+            _ if matches!(text.as_str(), "" | "-" | NONE) => column.placeholder.into(),
+            // Unlike the other boolean columns, `Suspend` has the strings `True` and `False`.
+            _ if matches!(column.name.as_str(), "Global-Default" | "AllowVolumeExpansion") => {
+                Value::from(text == "true")
+            }
+            _ => text.into(),
+        }
+    });
+    cells.collect()
 }
 
-fn row(object: &Object, now: i64) -> Vec<TableCell> {
-    let mut cells = object::table_row(object, now);
-    let kind = object::try_kind(object);
-    let order = COLUMNS.iter().find(|(known, ..)| Some(*known) == kind);
-    let mut table_cells = Vec::with_capacity(cells.len());
-    if let Some((_, usual, wide)) = order {
-        let all = usual.iter().map(|name| (*name, false));
-        for (heading, is_wide) in all.chain(wide.iter().map(|name| (*name, true))) {
-            let own = cells.iter().position(|cell| cell.column == heading);
-            let text = match own {
-                Some(place) => cells.remove(place).text,
-                None => kubernetes_only_cell(object, heading),
-            };
-            table_cells.push(TableCell {
-                heading,
-                is_wide,
-                text,
+fn layout(kind: Kind) -> Vec<Column> {
+    let own = object::table_row(&kind.empty(), 0);
+    let kubernetes = columns::kubernetes_columns(kind);
+    let definitions = kubernetes.into_iter().flat_map(|columns| columns.split(','));
+    let columns = definitions.map(|definition| {
+        let plain = definition.trim_end_matches('*');
+        let (name, cell_type) = plain.split_once(':').unwrap_or((plain, "string"));
+        Column {
+            name: name.to_owned(),
+            cell_type,
+            is_wide: plain != definition,
+            placeholder: placeholder(name),
+            // `ctl` appends the count to an Event's age, which Kubernetes has in a column of its own.
+            source: own
+                .iter()
+                .position(|cell| cell.column.eq_ignore_ascii_case(name) && name != "Last Seen"),
+        }
+    });
+    let mut columns = Vec::from_iter(columns);
+    for (index, cell) in own.iter().enumerate() {
+        if !columns
+            .iter()
+            .any(|column| column.name.eq_ignore_ascii_case(cell.column))
+        {
+            let name = capitalize_heading(cell.column);
+            columns.push(Column {
+                cell_type: "string",
+                is_wide: cell.wide_cell || kubernetes.is_some(),
+                placeholder: if kubernetes.is_some() {
+                    NONE
+                } else {
+                    placeholder(&name)
+                },
+                source: Some(index),
+                name,
             });
         }
     }
-    let rest = cells.into_iter().map(
-        |Cell {
-             column,
-             wide_cell: wide,
-             text,
-         }| TableCell {
-            heading: column,
-            is_wide: wide || order.is_some(),
-            text,
-        },
-    );
-    table_cells.extend(rest);
-    table_cells
+    columns
+}
+
+fn placeholder(column: &str) -> &'static str {
+    if WITHOUT_PLACEHOLDER.contains(&column) {
+        ""
+    } else {
+        NONE
+    }
 }
 
 /// Computes a column that only Kubernetes' tables have.
-fn kubernetes_only_cell(object: &Object, heading: &str) -> String {
-    match heading {
-        "ROLES" => {
-            let labels = object::meta(object).labels.keys();
-            let roles = labels.filter_map(|label| label.strip_prefix(ROLE));
+fn kubernetes_only_cell(object: &Object, column: &str, now: i64) -> String {
+    let meta = object::meta(object);
+    match (&object.object, column) {
+        (_, "Name") => meta.name.clone(),
+        (_, "Created At") => meta
+            .creation_timestamp
+            .as_ref()
+            .map(age::format_timestamp)
+            .unwrap_or_default(),
+        (_, "Roles") => {
+            let roles = meta.labels.keys().filter_map(|label| label.strip_prefix(ROLE));
             roles.collect::<Vec<_>>().join(",")
         }
-        "CONTAINER-RUNTIME" => RUNTIME.to_owned(),
+        (_, "Container-Runtime") => RUNTIME.to_owned(),
+        (_, "VolumeMode") => "Filesystem".to_owned(),
+        (Some(Any::ServiceAccount(account)), "Secrets") => account.secrets.len().to_string(),
+        (Some(Any::Job(job)), "Selector") => {
+            let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+            let labels = selector.iter().flat_map(|selector| &selector.match_labels);
+            labels
+                .map(|(key, value)| format!("{key}={value}"))
+                .collect::<Vec<_>>()
+                .join(",")
+        }
+        (Some(Any::Event(event)), _) => event_cell(event, column, now),
+        _ => String::new(),
+    }
+}
+
+fn event_cell(stored: &Event, column: &str, now: i64) -> String {
+    let mut event = stored.clone();
+    event::fill_legacy_fields(&mut event);
+    let source = event.source.unwrap_or_default();
+    let instance = if source.host.is_empty() {
+        &event.reporting_instance
+    } else {
+        &source.host
+    };
+    match column {
+        "Last Seen" => age::since(event.last_timestamp.as_ref(), now),
+        "First Seen" => age::since(event.first_timestamp.as_ref(), now),
+        "Count" => event.count.to_string(),
+        "Subobject" => event.involved_object.unwrap_or_default().field_path,
+        "Source" if !instance.is_empty() => format!("{}, {instance}", source.component),
+        "Source" => source.component,
         _ => String::new(),
     }
 }
@@ -156,7 +234,7 @@ mod tests {
         assert_eq!(names(Kind::Node, 1)[..2], ["Internal-IP", "External-IP"]);
         assert_eq!(
             names(Kind::Deployment, 0),
-            ["Name", "Ready", "Up-To-Date", "Available", "Age"]
+            ["Name", "Ready", "Up-to-date", "Available", "Age"]
         );
         assert_eq!(names(Kind::Deployment, 1), ["Containers", "Images", "Selector"]);
     }
