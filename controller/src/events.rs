@@ -20,7 +20,7 @@ use crate::clock;
 use crate::raft::Node;
 use crate::watch::ChangeRing;
 use store::Store;
-pub(crate) use store::normalize;
+pub(crate) use store::truncate_strings;
 
 /// The capacity of the forwarding queue. On overflow the oldest events are not forwarded.
 const QUEUE_MAX: usize = 4096;
@@ -67,6 +67,30 @@ impl Events {
         if events.is_empty() {
             return;
         }
+        self.queue_for_members(&events);
+        self.store_locally(events);
+    }
+
+    /// Writes a client's event if the stored one still has this resourceVersion, or if none exists and `version` is `None`. Returns the
+    /// stored event, or `None` if the condition does not hold.
+    pub(crate) fn write_if_unchanged(&self, event: Event, version: Option<&str>) -> Option<Arc<Object>> {
+        let meta = event.metadata.as_ref()?;
+        let mut store = self.store();
+        let live = store.get(&meta.namespace, &meta.name);
+        if live
+            .as_deref()
+            .map(|live| model::object::meta(live).resource_version.as_str())
+            != version
+        {
+            return None;
+        }
+        // Queue while holding the lock, so that the other members receive concurrent writes in this member's order.
+        self.queue_for_members(std::slice::from_ref(&event));
+        self.shared.ring.push(store.add(event.clone(), clock::now_ms()));
+        store.get(&meta.namespace, &meta.name)
+    }
+
+    fn queue_for_members(&self, events: &[Event]) {
         let mut queue = self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner);
         queue.extend(events.iter().cloned());
         let surplus = queue.len().saturating_sub(QUEUE_MAX);
@@ -79,7 +103,6 @@ impl Events {
         }
         drop(queue);
         self.shared.queued.notify_one();
-        self.store_locally(events);
     }
 
     /// Stores events from another member without forwarding them.

@@ -45,7 +45,9 @@ fn scripted_requests_get_the_responses_of_kube_apiserver() {
             report.add(sequence, servers.run(sequence, &rules, AfterDifference::Continue));
         }
         if filter.is_none() {
-            report.notes.extend(untested_resources(&servers.bulkhead, &resources));
+            report
+                .notes
+                .extend(untested_resources(&servers.bulkhead, &resources));
             report.notes.extend(rules.unused());
         }
         report
@@ -57,7 +59,11 @@ fn random_sequences_get_the_responses_of_kube_apiserver() {
     let test = "random_sequences_get_the_responses_of_kube_apiserver";
     let (mut resources, rules, filter) = (requests::resources(), Rules::load(), filter());
     resources.retain(|resource| filter.as_ref().is_none_or(|only| only.is_match(resource.name())));
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect(name));
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().expect(name))
+    };
     let (first, count) = match (number("BULKHEAD_SEED"), number("BULKHEAD_SEQUENCES")) {
         (Some(seed), count) => (seed, count.unwrap_or(1)),
         (None, count) => (0, count.unwrap_or(SEQUENCES)),
@@ -87,7 +93,10 @@ fn every_accepted_difference_quotes_the_manual() {
     let rules = Rules::load();
     let missing = rules.quotes().filter(|quote| !manual.contains(&words(quote)));
     let missing: BTreeSet<&str> = missing.collect();
-    assert!(missing.is_empty(), "not in docs/reference/kubernetes*.md: {missing:#?}");
+    assert!(
+        missing.is_empty(),
+        "not in docs/reference/kubernetes*.md: {missing:#?}"
+    );
 }
 
 /// Returns the pattern in `BULKHEAD_ONLY`, which selects scripts and resources by name.
@@ -138,7 +147,11 @@ fn shrink(servers: &Servers, rules: &Rules, mut sequence: Sequence) -> Sequence 
     for index in (0..sequence.steps.len()).rev() {
         let mut shorter = sequence.clone();
         shorter.steps.remove(index);
-        if !servers.run(&shorter, rules, AfterDifference::Stop).findings.is_empty() {
+        if !servers
+            .run(&shorter, rules, AfterDifference::Stop)
+            .findings
+            .is_empty()
+        {
             sequence = shorter;
         }
     }

@@ -12,7 +12,7 @@ use crate::metrics::{self, MetricsTarget};
 use crate::query::percent_decode;
 use crate::review::{self, Review};
 use crate::subresource::{self, Subresource};
-use crate::{event, response};
+use crate::{response, versions};
 
 /// The target of a path.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,8 +39,6 @@ pub(crate) enum Route {
     /// The OpenAPI 3 document of a group version.
     OpenApiV3(String),
     Objects(Target),
-    /// Events in the group `events.k8s.io`.
-    EventsGroup(Target),
     /// Resource usage of pods or nodes.
     Metrics(MetricsTarget),
     /// An authentication or authorization review.
@@ -61,7 +59,7 @@ pub(crate) struct Target {
     /// Empty for a collection.
     pub(crate) name: String,
     pub(crate) subresource: Option<&'static Subresource>,
-    /// The path names the earlier API version of the kind.
+    /// The path names the kind's second API version ([`versions::other`]).
     pub(crate) is_older_version: bool,
 }
 
@@ -73,6 +71,12 @@ impl Target {
             namespace: &self.namespace,
             name: &self.name,
         }
+    }
+
+    /// Returns the `apiVersion` in the path, unless the target is a custom resource.
+    pub(crate) fn built_in_api_version(&self) -> &'static str {
+        let other = versions::other(self.kind).filter(|_| self.is_older_version);
+        other.unwrap_or(self.kind.api_version())
     }
 
     pub(crate) fn key(&self) -> proto::state::v1::Key {
@@ -116,14 +120,6 @@ impl Route {
             ["openapi", "v3", "apis", group, version] => Self::OpenApiV3(format!("{group}/{version}")),
             ["apis", group] => Self::Group(group.to_string()),
             ["api", version, rest @ ..] => Self::parse_resource_path(version.to_string(), rest)?,
-            ["apis", group, version, rest @ ..]
-                if event::EVENTS_GROUP_VERSION.split_once('/') == Some((group, version)) =>
-            {
-                match Self::parse_resource_path(Kind::Event.api_version().to_owned(), rest)? {
-                    Self::Objects(target) if target.kind == Kind::Event => Self::EventsGroup(target),
-                    _ => return Err(failure::path_not_found()),
-                }
-            }
             ["apis", group, version, rest @ ..] => {
                 Self::parse_resource_path(format!("{group}/{version}"), rest)?
             }
@@ -238,7 +234,6 @@ mod tests {
             "/api/v2/pods",
             "/apis/apps/v1/pods",
             "/api/v1/gadgets",
-            "/apis/events.k8s.io/v1",
             "/apis/events.k8s.io/v1/namespaces/shop/pods",
             "/api/v1/namespaces/shop/nodes",
             "/api/v1/namespaces/shop/pods/web-1/proxy",

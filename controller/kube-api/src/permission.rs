@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use http::Method;
+use http::{Method, Request};
 use model::Kind;
 
 use crate::path::Route;
@@ -33,8 +33,15 @@ pub struct RequestPermission {
 }
 
 impl RequestPermission {
-    /// Returns `None` unless the request is about objects.
-    pub(crate) fn new(route: &Route, method: &Method, query: &Query) -> Option<Self> {
+    /// Adds the permission to the extensions of a request that is about objects.
+    pub(crate) fn attach<T>(route: &Route, request: &mut Request<T>) {
+        let query = Query::parse(request.uri().query().unwrap_or_default());
+        if let Some(permission) = Self::new(route, request.method(), &query) {
+            request.extensions_mut().insert(permission);
+        }
+    }
+
+    fn new(route: &Route, method: &Method, query: &Query) -> Option<Self> {
         let built_in = |kind: Kind, group: &'static str, namespace: &str, verb| Self {
             verb,
             group: group.into(),
@@ -58,14 +65,14 @@ impl RequestPermission {
             false => verb(method, &target.name, query)?,
         };
         let (group, _) = versions::split(target.built_in_api_version());
-        let mut info = built_in(target.kind, group, &target.namespace, verb);
-        info.subresource = subresource;
+        let mut permission = built_in(target.kind, group, &target.namespace, verb);
+        permission.subresource = subresource;
         if let Some(crd) = &target.crd {
-            info.group = crd.group().to_owned().into();
-            info.stored_group = info.group.clone();
-            info.resource = crd.plural().to_owned().into();
+            permission.group = crd.group().to_owned().into();
+            permission.stored_group = permission.group.clone();
+            permission.resource = crd.plural().to_owned().into();
         }
-        Some(info)
+        Some(permission)
     }
 }
 
@@ -89,21 +96,37 @@ mod tests {
 
     #[test]
     fn method_and_path_determine_the_permission() {
-        for (request, permission) in [
+        for (request, wanted) in [
             ("GET /api/v1/secrets", "list /secrets/"),
             ("GET /api/v1/secrets?watch=1", "watch /secrets/"),
-            ("DELETE /api/v1/namespaces/a/secrets", "deletecollection /secrets/"),
-            ("PATCH /apis/apps/v1/namespaces/a/deployments/b/scale", "patch apps/deployments/scale"),
+            (
+                "DELETE /api/v1/namespaces/a/secrets",
+                "deletecollection /secrets/",
+            ),
+            (
+                "PATCH /apis/apps/v1/namespaces/a/deployments/b/scale",
+                "patch apps/deployments/scale",
+            ),
             ("GET /api/v1/namespaces/a/pods/b/exec", "create /pods/exec"),
-            ("PUT /apis/events.k8s.io/v1/namespaces/a/events/b", "update events.k8s.io/events/"),
-            ("GET /apis/metrics.k8s.io/v1beta1/nodes/a", "get metrics.k8s.io/nodes/"),
+            (
+                "PUT /apis/events.k8s.io/v1/namespaces/a/events/b",
+                "update events.k8s.io/events/",
+            ),
+            (
+                "GET /apis/metrics.k8s.io/v1beta1/nodes/a",
+                "get metrics.k8s.io/nodes/",
+            ),
         ] {
             let (method, uri) = request.split_once(' ').unwrap();
             let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
             let route = Route::parse(path).unwrap();
-            let info = RequestPermission::new(&route, &method.parse().unwrap(), &Query::parse(query)).unwrap();
-            let found = format!("{} {}/{}/{}", info.verb, info.group, info.resource, info.subresource);
-            assert_eq!(found, permission);
+            let permission =
+                RequestPermission::new(&route, &method.parse().unwrap(), &Query::parse(query)).unwrap();
+            let found = format!(
+                "{} {}/{}/{}",
+                permission.verb, permission.group, permission.resource, permission.subresource
+            );
+            assert_eq!(found, wanted);
         }
     }
 }

@@ -99,7 +99,8 @@ fn walk(path: &mut String, ours: &Value, theirs: &Value, found: &mut Vec<Differe
                 if orders.0 != orders.1 {
                     found.push(difference(&format!("{path}[order]"), &orders.0, &orders.1));
                 }
-                let index = |keys: &[&str], key: &str| keys.iter().position(|own| *own == key).unwrap_or(usize::MAX);
+                let index =
+                    |keys: &[&str], key: &str| keys.iter().position(|own| *own == key).unwrap_or(usize::MAX);
                 for key in BTreeSet::from_iter(own_keys.iter().chain(&other_keys)) {
                     let items = (&ours[index(&own_keys, key)], &theirs[index(&other_keys, key)]);
                     children.push((format!("[{key}]"), items.0, items.1));
@@ -150,8 +151,14 @@ fn canonical(value: &Value) -> Value {
     for (name, value) in fields {
         let converted = match (name.as_str(), value) {
             // kube-apiserver sorts the entries by their time, in seconds.
-            ("managedFields", Value::Array(entries)) => entries.iter().map(|entry| (manager(entry), entry.clone())).collect(),
-            ("rows", Value::Array(rows)) => rows.iter().map(|row| named_cells(row, &fields["columnDefinitions"])).collect(),
+            ("managedFields", Value::Array(entries)) => entries
+                .iter()
+                .map(|entry| (manager(entry), entry.clone()))
+                .collect(),
+            ("rows", Value::Array(rows)) => rows
+                .iter()
+                .map(|row| named_cells(row, &fields["columnDefinitions"]))
+                .collect(),
             (_, value) => canonical(value),
         };
         result.insert(name.clone(), converted);
@@ -166,20 +173,37 @@ fn canonical(value: &Value) -> Value {
 /// Returns the identity of a `managedFields` entry.
 fn manager(entry: &Value) -> String {
     let part = |name: &str| entry[name].as_str().unwrap_or_default();
-    let version = if part("operation") == "Update" { part("apiVersion") } else { "" };
-    format!("({},{},{},{version})", part("manager"), part("operation"), part("subresource"))
+    let version = if part("operation") == "Update" {
+        part("apiVersion")
+    } else {
+        ""
+    };
+    format!(
+        "({},{},{},{version})",
+        part("manager"),
+        part("operation"),
+        part("subresource")
+    )
 }
 
 fn named_cells(row: &Value, columns: &Value) -> Value {
     let cells = row["cells"].as_array().into_iter().flatten().enumerate();
-    let name = |index: usize| columns[index]["name"].as_str().map_or(index.to_string(), str::to_owned);
+    let name = |index: usize| {
+        columns[index]["name"]
+            .as_str()
+            .map_or(index.to_string(), str::to_owned)
+    };
     let mut row = canonical(row);
-    row["cells"] = cells.map(|(index, cell)| (name(index), cell.clone())).collect::<Value>();
+    row["cells"] = cells
+        .map(|(index, cell)| (name(index), cell.clone()))
+        .collect::<Value>();
     row
 }
 
 fn take_causes(response: &mut Value) -> Vec<Value> {
-    let details = response.pointer_mut("/body/details").and_then(Value::as_object_mut);
+    let details = response
+        .pointer_mut("/body/details")
+        .and_then(Value::as_object_mut);
     match details.and_then(|details| details.remove("causes")) {
         Some(Value::Array(causes)) => causes,
         _ => Vec::new(),
@@ -194,7 +218,11 @@ fn take_causes(response: &mut Value) -> Vec<Value> {
 /// - `.causes`, if there is no pair.
 fn causes(ours: &[Value], theirs: &[Value], found: &mut Vec<Difference>) {
     let field = |cause: &Value| cause["field"].as_str().unwrap_or_default().to_owned();
-    let is_inside = |inner: &str, outer: &str| inner.strip_prefix(outer).is_some_and(|rest| rest.starts_with(['.', '[']));
+    let is_inside = |inner: &str, outer: &str| {
+        inner
+            .strip_prefix(outer)
+            .is_some_and(|rest| rest.starts_with(['.', '[']))
+    };
     let mut unpaired = Vec::from_iter(theirs);
     let (mut further, mut has_pair) = (Vec::new(), false);
     for own in ours {
@@ -211,17 +239,34 @@ fn causes(ours: &[Value], theirs: &[Value], found: &mut Vec<Difference>) {
             found.push(difference(".causes.inner", &own["field"], &other["field"]));
         }
         // The message of a cause begins with a phrase for its reason.
-        let phrase = |cause: &Value| cause["message"].as_str().and_then(|text| text.split(':').next()).map(str::to_owned);
+        let phrase = |cause: &Value| {
+            cause["message"]
+                .as_str()
+                .and_then(|text| text.split(':').next())
+                .map(str::to_owned)
+        };
         let path = format!(".causes[{}]", field(other));
         if own["reason"] != other["reason"] {
             found.push(difference(&format!("{path}.reason"), own, other));
         } else if phrase(own) != phrase(other) {
-            found.push(difference(&format!("{path}.phrase"), &own["message"], &other["message"]));
+            found.push(difference(
+                &format!("{path}.phrase"),
+                &own["message"],
+                &other["message"],
+            ));
         } else if own["message"] != other["message"] {
-            found.push(difference(&format!("{path}.message"), &own["message"], &other["message"]));
+            found.push(difference(
+                &format!("{path}.message"),
+                &own["message"],
+                &other["message"],
+            ));
         }
     }
-    further.extend(unpaired.iter().map(|other| difference(".causes.further", &Value::Null, other)));
+    further.extend(
+        unpaired
+            .iter()
+            .map(|other| difference(".causes.further", &Value::Null, other)),
+    );
     if has_pair {
         found.extend(further);
     } else if !further.is_empty() {
@@ -236,7 +281,10 @@ fn comparison_reports_values_presence_order_and_causes() {
         Vec::from_iter(responses(&ours, &theirs).into_iter().map(|found| found.path))
     };
     assert!(paths(json!({ "a": null }), json!({})).is_empty());
-    assert_eq!(paths(json!({ "a": {}, "b": 0 }), json!({ "c": false })), [".body.a", ".body.b", ".body.c"]);
+    assert_eq!(
+        paths(json!({ "a": {}, "b": 0 }), json!({ "c": false })),
+        [".body.a", ".body.b", ".body.c"]
+    );
     let (a, b) = (json!({ "name": "a" }), json!({ "name": "b" }));
     assert_eq!(paths(json!([a, b]), json!([b, a])), [".body[order]"]);
     assert_eq!(paths(json!([a, b]), json!([b])), [".body[a]"]);

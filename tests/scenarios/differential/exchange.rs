@@ -143,7 +143,8 @@ impl Client<'_> {
         if let Some(phrase) = &step.phrase {
             let message = response["body"]["message"].as_str().unwrap_or_default();
             let warnings = reply.warnings().concat().replace("\\\"", "\"");
-            response["hasPhrase"] = json!({ "message": message.contains(phrase), "warning": warnings.contains(phrase) });
+            response["hasPhrase"] =
+                json!({ "message": message.contains(phrase), "warning": warnings.contains(phrase) });
         }
         if reply.code < 300 && !path.contains("dryRun") {
             self.record_variables(&mut response);
@@ -228,7 +229,9 @@ impl Client<'_> {
                 || metadata["annotations"]["k8s.io/initial-events-end"] == "true";
             let is_repeat = events.last().is_some_and(|previous| {
                 let changes = compare::objects(&previous["object"], &event["object"]);
-                changes.iter().all(|change| self.rules.is_controller_change(change))
+                changes
+                    .iter()
+                    .all(|change| self.rules.is_controller_change(change))
             });
             if is_last || !(event["type"] == "BOOKMARK" || event["type"] == "MODIFIED" && is_repeat) {
                 events.push(event);

@@ -87,13 +87,18 @@ impl Generator<'_> {
 
     fn request(&mut self, method: &str, path: &str, body: Value) -> Step {
         let manager = self.random.pick(&MANAGERS);
-        let force = if method == "APPLY" && self.random.below(2) == 0 { "&force=true" } else { "" };
+        let force = if method == "APPLY" && self.random.below(2) == 0 {
+            "&force=true"
+        } else {
+            ""
+        };
         Step::new(format!("{method} {path}?fieldManager={manager}{force}"), body)
     }
 
     fn changed(&mut self, mut document: Value) -> Value {
         for _ in 0..self.random.below(CHANGES_MAX + 1) {
-            overlay(&mut document, self.random.pick(&self.changes));
+            let change = *self.random.pick(&self.changes);
+            overlay(&mut document, change);
         }
         document
     }
@@ -105,7 +110,9 @@ impl Generator<'_> {
         while segments.len() < 2 || self.random.below(6) > 0 {
             let children: Vec<(String, &Value)> = match value {
                 Value::Object(fields) => fields.iter().map(|(name, child)| (name.clone(), child)).collect(),
-                Value::Array(items) if enters_lists => (0..).map(|index: usize| index.to_string()).zip(items).collect(),
+                Value::Array(items) if enters_lists => {
+                    (0..).map(|index: usize| index.to_string()).zip(items).collect()
+                }
                 _ => Vec::new(),
             };
             if children.is_empty() {
@@ -126,7 +133,9 @@ impl Generator<'_> {
 
     fn json_patch(&mut self) -> Value {
         let (segments, value) = self.random_path(true);
-        let escaped = segments.iter().map(|segment| format!("/{}", segment.replace('~', "~0").replace('/', "~1")));
+        let escaped = segments
+            .iter()
+            .map(|segment| format!("/{}", segment.replace('~', "~0").replace('/', "~1")));
         let path = String::from_iter(escaped);
         match *self.random.pick(&["add", "add", "replace", "remove", "test"]) {
             "remove" => json!([{ "op": "remove", "path": path }]),

@@ -18,7 +18,8 @@ const NAMES_MAX: usize = 4;
 
 /// The part of a path that leads to an object in a response.
 static CONTAINER: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"^(\.body(\.items\[[^\]]*\]|\.rows\[\d+\]\.object)?|\.events\[\d+\]\.object)\.").expect("a pattern")
+    Regex::new(r"^(\.body(\.items\[[^\]]*\]|\.rows\[\d+\]\.object)?|\.events\[\d+\]\.object)\.")
+        .expect("a pattern")
 });
 /// The parts of a value that vary between occurrences of one difference.
 static VARYING: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"[0-9a-f-]{36}|\d{2,}").expect("a pattern"));
@@ -80,8 +81,17 @@ impl Report {
 /// Omits a body that has changes, because that body is the same in many steps.
 fn describe_step(sequence: &Sequence, index: usize) -> String {
     let step = &sequence.steps[index];
-    let content = if step.with.is_null() { &step.body } else { &step.with };
-    format!("{}, step {index}: {} {}", sequence.name, step.send, json!(content))
+    let content = if step.with.is_null() {
+        &step.body
+    } else {
+        &step.with
+    };
+    format!(
+        "{}, step {index}: {} {}",
+        sequence.name,
+        step.send,
+        json!(content)
+    )
 }
 
 fn truncate(text: &str) -> &str {

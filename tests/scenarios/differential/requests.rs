@@ -131,10 +131,15 @@ pub(super) fn overlay(document: &mut Value, change: &Value) {
                 }
             }
         }
-        (Value::Array(items), Value::Array(changes)) if !changes.is_empty() && changes.iter().all(is_named) => {
+        (Value::Array(items), Value::Array(changes))
+            if !changes.is_empty() && changes.iter().all(is_named) =>
+        {
             let existing = items.len();
             for change in changes {
-                match items[..existing].iter().position(|item| item["name"] == change["name"]) {
+                match items[..existing]
+                    .iter()
+                    .position(|item| item["name"] == change["name"])
+                {
                     Some(index) => overlay(&mut items[index], change),
                     None => items.push(change.clone()),
                 }

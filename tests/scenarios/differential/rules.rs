@@ -73,9 +73,11 @@ impl<'de> Deserialize<'de> for Pattern {
 
 impl Case {
     fn matches(&self, request: &str, difference: &Difference) -> bool {
-        let allows = |pattern: &Option<Pattern>, text: &str| pattern.as_ref().is_none_or(|own| own.0.is_match(text));
+        let allows =
+            |pattern: &Option<Pattern>, text: &str| pattern.as_ref().is_none_or(|own| own.0.is_match(text));
         let (ours, theirs) = (difference.bulkhead.as_str(), difference.kubernetes.as_str());
-        let is_equal_without = |part: &Pattern| part.0.replace_all(ours, "") == part.0.replace_all(theirs, "");
+        let is_equal_without =
+            |part: &Pattern| part.0.replace_all(ours, "") == part.0.replace_all(theirs, "");
         self.path.0.is_match(&difference.path)
             && allows(&self.bulkhead, ours)
             && allows(&self.kubernetes, theirs)
@@ -106,7 +108,8 @@ impl Rules {
         };
         rule.is_used.set(true);
         let succeeded = |response: &str| response.starts_with('2');
-        let is_stored_once = difference.path == ".code" && (succeeded(&difference.bulkhead) || succeeded(&difference.kubernetes));
+        let is_stored_once = difference.path == ".code"
+            && (succeeded(&difference.bulkhead) || succeeded(&difference.kubernetes));
         match rule.diverges || is_stored_once {
             true => Verdict::Diverges,
             false => Verdict::Accepted,
@@ -127,6 +130,11 @@ impl Rules {
     /// Returns a note for each documented difference that no request has shown.
     pub(super) fn unused(&self) -> impl Iterator<Item = String> {
         let unused = self.documented.iter().filter(|rule| !rule.is_used.get());
-        unused.map(|rule| format!("no request shows this difference; add one, or remove the entry: {}", rule.manual))
+        unused.map(|rule| {
+            format!(
+                "no request shows this difference; add one, or remove the entry: {}",
+                rule.manual
+            )
+        })
     }
 }

@@ -1,25 +1,104 @@
 //! Event: a report of an occurrence in the cluster.
 
 use proto::Timestamp;
-use proto::v1::{Event, MicroTime};
+use proto::v1::{Event, EventSeries, MicroTime};
 
 use crate::display::age;
 use crate::rules::{
     BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields, cell,
 };
-use crate::validate::Errors;
+use crate::validate::{Errors, FieldError};
 use crate::{default, name};
 
 /// The namespaces for events about cluster-scoped objects.
 const CLUSTER_EVENT_NAMESPACES: [&str; 2] = [default::NAMESPACE, "kube-system"];
+/// The fields that a new event in `events.k8s.io` must not have.
+const DEPRECATED_FIELDS: [&str; 4] = ["source", "firstTimestamp", "lastTimestamp", "count"];
 
-/// Fills in the legacy fields, which tables and most clients read, from the newer fields.
+/// Validates a write through `events.k8s.io`, which is stricter than the core group (Kubernetes, pkg/apis/core/validation/events.go). The
+/// paths are those of the core group, as in Kubernetes.
+pub fn validate_for_events_group(event: &Event, stored: Option<&Event>) -> Vec<FieldError> {
+    let mut errors = Errors::default();
+    let is_new_series = |_: &&EventSeries| stored.is_none_or(|stored| stored.series != event.series);
+    if let Some(series) = event.series.as_ref().filter(is_new_series) {
+        errors.range("series.count".to_owned(), series.count, 2, i32::MAX);
+        if series.last_observed_time.is_none() {
+            errors.missing("series.lastObservedTime");
+        }
+    }
+    let Some(stored) = stored else {
+        if event.event_time.is_none() {
+            errors.missing("eventTime");
+        }
+        if event.r#type.is_empty() {
+            errors.add("type", "must be Normal or Warning");
+        }
+        let deprecated =
+            changed_fields(event, &Event::default()).filter(|path| DEPRECATED_FIELDS.contains(path));
+        deprecated.for_each(|path| {
+            errors.add(
+                path,
+                "is deprecated and must not be set: use eventTime, series and reportingController",
+            )
+        });
+        return errors.list;
+    };
+    changed_fields(event, stored)
+        .for_each(|path| errors.add(path, "cannot change: only the series and the metadata can"));
+    errors.list
+}
+
+/// Compares all fields except the metadata and the series.
+fn changed_fields(event: &Event, other: &Event) -> impl Iterator<Item = &'static str> + use<> {
+    let source = |event: &Event| event.source.clone().unwrap_or_default();
+    let fields = [
+        ("involvedObject", event.involved_object != other.involved_object),
+        ("reason", event.reason != other.reason),
+        ("message", event.message != other.message),
+        ("source", source(event) != source(other)),
+        ("firstTimestamp", event.first_timestamp != other.first_timestamp),
+        ("lastTimestamp", event.last_timestamp != other.last_timestamp),
+        ("count", event.count != other.count),
+        ("type", event.r#type != other.r#type),
+        ("eventTime", event.event_time != other.event_time),
+        ("action", event.action != other.action),
+        ("related", event.related != other.related),
+        (
+            "reportingController",
+            event.reporting_component != other.reporting_component,
+        ),
+        (
+            "reportingInstance",
+            event.reporting_instance != other.reporting_instance,
+        ),
+    ];
+    fields
+        .into_iter()
+        .filter_map(|(path, is_changed)| is_changed.then_some(path))
+}
+
+/// Returns the component that reported the event, from the legacy field or the newer one.
+pub fn reporter(event: &Event) -> &str {
+    let legacy = event.source.as_ref().map(|source| source.component.as_str());
+    legacy
+        .filter(|name| !name.is_empty())
+        .unwrap_or(&event.reporting_component)
+}
+
+/// Fills in the legacy fields from the newer ones, for display. An event is stored as its client wrote it.
 pub fn fill_legacy_fields(event: &mut Event) {
     let plain = |time: &MicroTime| Timestamp {
         seconds: time.seconds,
         nanos: 0,
     };
-    event.first_timestamp = event.first_timestamp.or(event.event_time.as_ref().map(plain));
+    let created = event.metadata.as_ref().and_then(|meta| meta.creation_timestamp);
+    event.last_timestamp = event.last_timestamp.or(event.first_timestamp);
+    event.first_timestamp = event
+        .first_timestamp
+        .or(event.event_time.as_ref().map(plain))
+        .or(created);
+    event.count = event.count.max(1);
+    default::set_if_empty(&mut event.r#type, "Normal");
     event.last_timestamp = event.last_timestamp.or(event.first_timestamp);
     if let Some(series) = &event.series {
         event.count = series.count;
@@ -56,31 +135,25 @@ impl KindRules for Event {
         inactive_reason: None,
     };
 
-    fn apply_defaults(&mut self) {
-        default::set_if_empty(&mut self.r#type, "Normal");
-    }
+    fn apply_defaults(&mut self) {}
 
-    /// Kubernetes, pkg/apis/core/validation/events.go: an event must not refer to an object in another namespace.
+    /// Kubernetes, pkg/apis/core/validation/events.go, `legacyValidateEvent`. Unlike there, an event with an `eventTime` must not refer to
+    /// an object in another namespace either.
     fn validate(&self, errors: &mut Errors) {
-        let Some(about) = self
-            .involved_object
-            .as_ref()
-            .filter(|about| !about.name.is_empty())
-        else {
-            return errors.add("involvedObject.name", "is required");
-        };
         let own = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
-        match about.namespace.as_str() {
+        match self.involved_object.as_ref().map_or("", |about| &about.namespace) {
             "" if CLUSTER_EVENT_NAMESPACES.contains(&own) => {}
-            "" => errors.add(
-                "involvedObject.namespace",
-                "is required, except for events in default and kube-system",
-            ),
             namespace if namespace == own => {}
             _ => errors.add(
                 "involvedObject.namespace",
-                format!("must be that of the event, {own}"),
+                format!("must be that of the event, {own}; it may be empty only in default and kube-system"),
             ),
+        }
+        if self.event_time.is_some() {
+            errors.required("reportingComponent".to_owned(), &self.reporting_component);
+            errors.required("reportingInstance".to_owned(), &self.reporting_instance);
+            errors.required("action".to_owned(), &self.action);
+            errors.required("reason".to_owned(), &self.reason);
         }
     }
 
@@ -95,15 +168,16 @@ impl KindRules for Event {
     }
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
-        let about = self.involved_object.clone().unwrap_or_default();
-        let last = self.last_timestamp.as_ref().or(self.first_timestamp.as_ref());
-        let mut seen = age::since(last, now);
-        if self.count > 1 {
-            seen = format!("{seen} (x{})", self.count);
+        let mut event = self.clone();
+        fill_legacy_fields(&mut event);
+        let about = event.involved_object.unwrap_or_default();
+        let mut seen = age::since(event.last_timestamp.as_ref(), now);
+        if event.count > 1 {
+            seen = format!("{seen} (x{})", event.count);
         }
         vec![
             cell("LAST SEEN", seen),
-            cell("TYPE", &self.r#type),
+            cell("TYPE", &event.r#type),
             cell("REASON", &self.reason),
             cell("OBJECT", format!("{}/{}", about.kind.to_lowercase(), about.name)),
             cell("MESSAGE", &self.message),

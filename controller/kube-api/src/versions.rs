@@ -1,0 +1,39 @@
+//! The kinds that are served in a second API version, besides the stored one.
+
+use model::Kind;
+use model::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
+use serde_json::Value;
+
+use crate::event::{self, EVENTS_GROUP_VERSION};
+use crate::path::Target;
+use crate::response;
+
+/// Returns the `apiVersion` other than the stored one, if the kind has one.
+pub(crate) fn other(kind: Kind) -> Option<&'static str> {
+    match kind {
+        Kind::HorizontalPodAutoscaler => Some(LEGACY_API_VERSION),
+        Kind::Event => Some(EVENTS_GROUP_VERSION),
+        _ => None,
+    }
+}
+
+/// Splits an `apiVersion` into group and version.
+pub(crate) fn split(api_version: &str) -> (&str, &str) {
+    api_version.split_once('/').unwrap_or(("", api_version))
+}
+
+/// Converts an object from its stored version to the other one.
+pub(crate) fn to_other(object: Value) -> Value {
+    match object["kind"] == Kind::Event.as_str() {
+        true => event::to_events_group(object),
+        false => response::to_autoscaling_v1(object),
+    }
+}
+
+/// Converts a field selector from the version in the path to the stored version.
+pub(crate) fn stored_field_selector(target: &Target, selector: &str) -> String {
+    match target.kind == Kind::Event && target.is_older_version {
+        true => event::selector_to_core_group(selector),
+        false => selector.to_owned(),
+    }
+}
