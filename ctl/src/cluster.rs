@@ -298,9 +298,13 @@ fn uid_and_version(object: &Object) -> (String, (i64, i32)) {
     let meta = object::meta(object);
     let version = match &object.object {
         // The revisions of events are local to each member.
-        Some(Any::Event(event)) => event
-            .last_timestamp
-            .map_or((0, 0), |time| (time.seconds, time.nanos)),
+        Some(Any::Event(event)) => {
+            let mut event = event.clone();
+            model::kinds::event::fill_legacy_fields(&mut event);
+            event
+                .last_timestamp
+                .map_or((0, 0), |time| (time.seconds, time.nanos))
+        }
         _ => (meta.resource_version.parse().unwrap_or_default(), 0),
     };
     (meta.uid.clone(), version)

@@ -6,6 +6,7 @@ mod chaos;
 mod clients;
 mod control_plane;
 mod databases;
+mod differential;
 mod jobs;
 mod kubectl;
 mod kubernetes;

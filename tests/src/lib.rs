@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod disk;
 pub mod image;
 pub mod kernel;
+pub mod kubernetes;
 pub mod leaks;
 pub mod machine;
 pub mod memory_cap;

@@ -21,6 +21,7 @@ mod metrics;
 mod oidc;
 mod openapi;
 mod path;
+mod permission;
 mod protobuf;
 mod query;
 mod response;
@@ -29,6 +30,7 @@ mod spdy;
 mod streaming;
 mod subresource;
 mod table;
+mod versions;
 mod watch;
 mod write;
 
@@ -50,7 +52,9 @@ use tower::util::BoxCloneSyncService;
 use context::RequestContext;
 use failure::Failure;
 pub use oidc::TokenIssuer;
+pub use failure::{CONTINUE_EXPIRED, OBJECT_TERMINATING, PERMISSION_DENIED};
 use path::{Route, Target};
+pub use permission::RequestPermission;
 
 pub use crd::RequestedVersion;
 
@@ -147,6 +151,7 @@ impl KubeEndpoint {
         if let Route::Objects(Target { crd: Some(crd), .. }) = &place {
             request.extensions_mut().insert(crd.requested_version());
         }
+        RequestPermission::attach(&place, &mut request);
         let older = matches!(&place, Route::Objects(target) if target.is_older_version);
         let (call, request) = RequestContext::new(self, request, older)?;
         // A read authenticates through its own API call. Every other request authenticates here, so that no unauthenticated body is
@@ -163,15 +168,6 @@ impl KubeEndpoint {
                     .into_inner();
                 match &place {
                     Route::Objects(target) => self.write(&call, target, request, &who.name).await,
-                    Route::EventsGroup(target) => {
-                        event::write_events_group(
-                            &call,
-                            target,
-                            request,
-                            self.process.start_charge(&who.name),
-                        )
-                        .await
-                    }
                     Route::Oidc(document) => {
                         require_method(&Method::GET, request.method())?;
                         oidc::serve(&call, *document, self.process.token_issuer(), &who.name).await
@@ -242,7 +238,7 @@ impl KubeEndpoint {
             return subresource::write(call, target, part, request, hold).await;
         }
         match (&method, target.name.is_empty()) {
-            (&Method::POST | &Method::PATCH, _) if target.kind == Kind::Event => {
+            (&Method::POST | &Method::PUT | &Method::PATCH, _) if target.kind == Kind::Event => {
                 event::write(call, target, request, hold).await
             }
             (&Method::POST, true) => write::create(call, target, body::read(request, hold).await?).await,

@@ -131,7 +131,7 @@ pub(crate) fn list_request(call: &RequestContext, target: &Target) -> Result<Lis
         label_selector: call.query.text("labelSelector").to_owned(),
         field_selector: match &target.crd {
             Some(custom) => custom.translate_field_selector(fields)?,
-            None => fields.to_owned(),
+            None => crate::versions::stored_field_selector(target, fields),
         },
         ..ListRequest::default()
     })

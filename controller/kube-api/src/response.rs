@@ -18,7 +18,7 @@ use crate::compat_fields::amendment_for;
 use crate::context::COMMAND;
 use crate::failure::{self, Failure};
 use crate::query::Query;
-use crate::table;
+use crate::{table, versions};
 
 /// The `apiVersion` of Table and PartialObjectMetadata.
 pub(crate) const META_API_VERSION: &str = "meta.k8s.io/v1";
@@ -31,7 +31,7 @@ const GZIP_BYTES_MIN: usize = 2 << 10;
 pub(crate) enum ResponseFormat {
     /// The complete object.
     Full,
-    /// The earlier API version of the only kind that has two, HorizontalPodAutoscaler.
+    /// The second API version of a kind that has two.
     OlderVersion,
     /// Only the metadata.
     Metadata,
@@ -99,7 +99,7 @@ impl ResponseFormat {
                 default::apply_defaults(&mut object);
                 write::append_client_json(&object, text);
             }
-            Self::OlderVersion => append_json(&to_autoscaling_v1(self::object(object)), text),
+            Self::OlderVersion => append_json(&versions::to_other(self::object(object)), text),
             Self::Metadata => {
                 default::apply_defaults(&mut object);
                 write_metadata_only(object::meta(&object), text);
@@ -121,7 +121,11 @@ impl ResponseFormat {
 
     /// Returns the text before the items of a list. The caller closes it with `]}`.
     pub(crate) fn list_prefix(self, kind: Kind, revision: u64, continue_token: &str) -> String {
-        let of = (format!("{kind}List"), kind.api_version().to_owned());
+        let version = versions::other(kind).filter(|_| self == Self::OlderVersion);
+        let of = (
+            format!("{kind}List"),
+            version.unwrap_or(kind.api_version()).to_owned(),
+        );
         self.list_prefix_for(of, revision, continue_token, || table::columns(kind))
     }
 
@@ -138,8 +142,7 @@ impl ResponseFormat {
             list["metadata"]["continue"] = continue_token.into();
         }
         let (name, version, items) = match self {
-            Self::Full => (of.0, of.1, "items"),
-            Self::OlderVersion => (of.0, LEGACY_API_VERSION.to_owned(), "items"),
+            Self::Full | Self::OlderVersion => (of.0, of.1, "items"),
             Self::Metadata => (
                 "PartialObjectMetadataList".to_owned(),
                 META_API_VERSION.to_owned(),
@@ -159,7 +162,7 @@ impl ResponseFormat {
         let object = self.bookmark_object(kind.as_str(), kind.api_version(), revision, ends_initial_events);
         match self {
             Self::Full => object,
-            Self::OlderVersion => to_autoscaling_v1(object),
+            Self::OlderVersion => versions::to_other(object),
             Self::Metadata => partial_object_metadata(&object),
             Self::Table(_) => json!({
                 "kind": "Table", "apiVersion": META_API_VERSION, "metadata": { "resourceVersion": revision.to_string() },
@@ -248,7 +251,7 @@ pub(crate) fn object(mut object: Object) -> Value {
 }
 
 /// Converts an autoscaler from autoscaling/v2 to v1, which supports only CPU.
-fn to_autoscaling_v1(mut autoscaler: Value) -> Value {
+pub(crate) fn to_autoscaling_v1(mut autoscaler: Value) -> Value {
     autoscaler["apiVersion"] = LEGACY_API_VERSION.into();
     let places = [
         ("spec", "metrics", "target", "targetCPUUtilizationPercentage"),
@@ -286,9 +289,9 @@ fn to_autoscaling_v1(mut autoscaler: Value) -> Value {
     autoscaler
 }
 
-/// Returns the kinds of a group version. autoscaling/v1 serves the same kind as v2.
+/// Returns the kinds of a group version, including those that are stored in another version.
 pub(crate) fn kinds_in_version(version: &str) -> impl Iterator<Item = Kind> {
-    let is_it = move |kind: &Kind| *kind == Kind::HorizontalPodAutoscaler && version == LEGACY_API_VERSION;
+    let is_it = move |kind: &Kind| versions::other(*kind) == Some(version);
     Kind::ALL
         .into_iter()
         .filter(move |kind| kind.api_version() == version || is_it(kind))

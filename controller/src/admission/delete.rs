@@ -47,7 +47,7 @@ pub(crate) fn admit_delete(
                 item,
                 "",
                 Reason::Invalid,
-                "Events cannot be deleted; they expire automatically",
+                "Events cannot be deleted together with other objects, or before all controllers are upgraded; they expire automatically",
             ));
             continue;
         }

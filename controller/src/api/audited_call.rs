@@ -24,6 +24,8 @@ pub(crate) struct Requester {
     pub(super) address: Option<SocketAddr>,
     /// The authenticated user, if the call impersonates `who`.
     impersonator: Option<RbacUser>,
+    /// The permission of the request to the Kubernetes API that the call serves.
+    pub(super) kubernetes: Option<kube_api::RequestPermission>,
 }
 
 impl Requester {
@@ -36,6 +38,7 @@ impl Requester {
                 impersonator: extensions
                     .get::<Impersonator>()
                     .map(|Impersonator(who)| who.clone()),
+                kubernetes: extensions.get().cloned(),
             }),
             _ => Err(Status::unauthenticated("the request has no authenticated user")),
         }
@@ -142,6 +145,8 @@ impl Service {
         requester: Requester,
         needs: Vec<Requirement>,
     ) -> Result<AuthorizedCall, Status> {
+        let needs =
+            access::for_kubernetes_request(requester.kubernetes.as_ref(), &state, &requester.who, needs);
         let mut authorized = self.begin_call(call, requester, &needs);
         if authorized.who.is_admin() {
             return Ok(authorized);
@@ -162,6 +167,7 @@ impl Service {
             who,
             address,
             impersonator: real,
+            kubernetes: _,
         } = requester;
         let by = real.as_ref().unwrap_or(&who);
         let mut entry = Entry::new(call.name, &by.name, &by.groups, address);

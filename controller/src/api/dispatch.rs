@@ -71,6 +71,9 @@ impl Api for Service {
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        if self.deletes_events(request.get_ref()) {
+            return self.handle_delete_events(request).await.map(Response::new);
+        }
         self.handle_delete(request).await.map(Response::new)
     }
 

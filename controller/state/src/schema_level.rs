@@ -112,6 +112,10 @@ pub const API_ACCESS_OBJECTS: u32 = 17;
 pub const SIGNED_TOKENS: u32 = 17;
 /// From this level on, a stored custom resource may record its version, and a write that changes that version replaces its status.
 pub const CONVERSION_WEBHOOKS: u32 = 17;
+/// From this level on, Kubernetes requests need exactly Kubernetes' RBAC verbs, and clusters have its `system:*` roles.
+pub const KUBERNETES_VERBS: u32 = 17;
+/// From this level on, every member removes an Event that another member has deleted.
+pub const EVENT_DELETION: u32 = 17;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

@@ -91,8 +91,11 @@ pub(crate) fn into_event(object: Object) -> Option<Event> {
     }
 }
 
-/// Sorts events by their last occurrence, the oldest first.
+/// Sorts events by their last occurrence, the oldest first. Events in the newer format first get their legacy times and count.
 pub(crate) fn sort_by_last_seen(events: &mut [Event]) {
+    events
+        .iter_mut()
+        .for_each(model::kinds::event::fill_legacy_fields);
     let seen = |event: &Event| {
         event
             .last_timestamp

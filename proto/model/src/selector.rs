@@ -391,6 +391,9 @@ impl Fields {
                     pod.status.as_ref().map_or("", |status| &status.phase) == wanted
                 }
                 (["type"], _) if let Some(secret) = secret => secret.r#type == *wanted,
+                (["source", "component"], _) if let Some(event) = crate::object::of::<Event>(object) => {
+                    crate::kinds::event::reporter(event) == wanted
+                }
                 (["involvedObject", "name"], _) if let Some(involved) = involved => involved.name == *wanted,
                 (["involvedObject", "namespace"], _) if let Some(involved) = involved => {
                     involved.namespace == *wanted

@@ -135,7 +135,10 @@ fn subresources(definition: &Definition, version: &str) -> Vec<(&'static str, Va
 /// Describes a resource and its subresources in the legacy discovery format.
 fn legacy_resources(definition: &Arc<Definition>, version: &str) -> Vec<Value> {
     let (names, namespaced) = (definition.names(), definition.kind().namespaced());
+    let stored = definition.storage_version();
+    let stored = stored.as_ref().map_or(version, |stored| stored.name());
     let mut resources = vec![json!({
+        "storageVersionHash": crate::discovery::storage_version_hash(definition.group(), stored, &names.kind),
         "name": names.plural, "singularName": singular(names), "namespaced": namespaced, "kind": names.kind,
         "verbs": VERBS, "shortNames": names.short_names, "categories": names.categories,
     })];

@@ -36,6 +36,7 @@ fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
     let level = state.level();
     objects
         .iter()
+        .filter(move |object| defaults::exists_at_level(&object::meta(object).name, level))
         .filter(move |object| schema_level::for_object(object) <= level)
 }
 
@@ -63,7 +64,10 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         return result;
     }
     let is_it = |wanted: &&Object| {
-        object::try_kind(wanted) == Some(key.kind) && object::meta(wanted).name == key.name()
+        let meta = object::meta(wanted);
+        object::try_kind(wanted) == Some(key.kind)
+            && meta.name == key.name()
+            && meta.namespace == key.namespace()
     };
     let wanted = objects(state).find(is_it);
     match (there, wanted) {

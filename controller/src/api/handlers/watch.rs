@@ -97,7 +97,9 @@ impl Service {
         let request = request.into_inner();
         let (kind, namespace, fields) = (&request.kind, &request.namespace, &request.field_selector);
         let needs = access::for_collection("watch", kind, namespace, fields)?;
-        let needed = needs.clone();
+        let (state, kubernetes) = (self.node.local_state(), requester.kubernetes.as_ref());
+        let needed = access::for_kubernetes_request(kubernetes, &state, &requester.who, needs.clone());
+        drop(state);
         let authorized = self
             .authorize(CallInfo::reads("Watch"), requester, |_| Ok(needs))
             .await?;

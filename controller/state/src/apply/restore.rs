@@ -154,7 +154,7 @@ fn exists_in_new_cluster(level: u32, key: &ObjectKey) -> bool {
         Kind::ServiceAccount => {
             namespaces.contains(&key.namespace()) && key.name() == default::SERVICE_ACCOUNT
         }
-        _ => ROLES.contains(key),
+        _ => ROLES.contains(key) && defaults::exists_at_level(key.name(), level),
     }
 }
 
