@@ -22,11 +22,11 @@ const WINDOW: &str = "15s";
 /// The objects whose metrics a path selects.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct MetricsTarget {
-    kind: Kind,
+    pub(crate) kind: Kind,
     metrics_kind: &'static str,
-    namespace: String,
+    pub(crate) namespace: String,
     /// Empty for a list.
-    name: String,
+    pub(crate) name: String,
 }
 
 /// Resolves the path after the group version and the optional namespace.
