@@ -22,6 +22,7 @@ use proto::v1::{
 };
 
 pub use metadata::annotation_errors;
+pub use pod::add_container_resources;
 
 use crate::kinds::ingress::check_addresses;
 use crate::validate::{self, Cause, Errors, FieldError};

@@ -12,6 +12,30 @@ use crate::validate::Errors;
 
 const REPORTED_BY_NODE: &str = "the pod's node reports it";
 
+/// Adds `resources` and `allocatedResources` to the container statuses of a pod, as Kubernetes clients expect them.
+///
+/// An agent reports them only for a resized pod, because they would enlarge every stored status. Any other pod has the resources of its
+/// spec once its node has observed that spec.
+pub fn add_container_resources(pod: &mut Pod) {
+    let (Some(meta), Some(spec), Some(status)) = (&pod.metadata, &pod.spec, &mut pod.status) else {
+        return;
+    };
+    if status.observed_generation < meta.generation {
+        return;
+    }
+    let init = status
+        .init_container_statuses
+        .iter_mut()
+        .zip(&spec.init_containers);
+    for (status, container) in init.chain(status.container_statuses.iter_mut().zip(&spec.containers)) {
+        if status.resources.is_none() && status.name == container.name {
+            let resources = container.resources.clone().unwrap_or_default();
+            status.allocated_resources.clone_from(&resources.requests);
+            status.resources = Some(resources);
+        }
+    }
+}
+
 pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
     let old = &live.status.clone().unwrap_or_default();
     let spec = live.spec.as_ref();

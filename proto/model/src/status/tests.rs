@@ -45,6 +45,21 @@ fn only_a_pod_without_a_node_can_be_failed() {
 }
 
 #[test]
+fn container_has_the_resources_of_the_spec_that_its_node_has_observed() {
+    let resources = json!({ "requests": { "cpu": "1" } });
+    let reported = |observed: i32| {
+        let pod = json!({
+            "metadata": { "generation": 2 }, "spec": { "containers": [{ "name": "a", "resources": resources }] },
+            "status": { "observedGeneration": observed, "containerStatuses": [{ "name": "a" }] },
+        });
+        let mut pod = object::into(parse(Kind::Pod, pod)).unwrap();
+        add_container_resources(&mut pod);
+        write::json(&object::from(pod))["status"]["containerStatuses"][0]["resources"].take()
+    };
+    assert_eq!([reported(1), reported(2)], [Value::Null, resources.clone()]);
+}
+
+#[test]
 fn duplicate_condition_cannot_hide_a_protected_one() {
     let [ready, lost] = ["True", "Unknown"].map(|status| json!({ "type": "Ready", "status": status }));
     let stored = json!({ "status": { "conditions": [ready] } });
