@@ -57,6 +57,21 @@ spec:
     spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}]}
 ---
 apiVersion: apps/v1
+kind: ReplicaSet
+metadata: {name: idle}
+spec:
+  selector: {matchLabels: {app: set}}
+  template:
+    metadata: {labels: {app: set}}
+    spec: {nodeSelector: {size: none}, containers: [{name: main, image: 'hello:1'}]}
+---
+apiVersion: apps/v1
+kind: ControllerRevision
+metadata: {name: idle}
+data: {raw: {size: none}}
+revision: 1
+---
+apiVersion: apps/v1
 kind: Deployment
 metadata: {name: idle}
 spec:

@@ -91,7 +91,6 @@ async fn every_write_verb_is_allowed_for_exactly_the_expected_roles() {
         {
             let ways: &[(&str, &str)] = match (verb, part) {
                 ("get" | "list" | "watch", _) => &[], // the test of all paths covers these
-                (_, "/status") if kind == Kind::Ingress => &[], // depends on the class and has its own test
                 ("create", "") => &[("POST", "")],
                 ("create", _) => &[],
                 ("update", _) => &[("PUT", "")],
@@ -120,7 +119,8 @@ async fn every_write_verb_is_allowed_for_exactly_the_expected_roles() {
                     let (code, response) =
                         send_request(&endpoint, who.identity(), method, &path, &body).await;
                     let wanted = match who {
-                        who if who >= kind.about().written_by.into() => None,
+                        TestUser::ClusterAdmin => None,
+                        who if part != "/status" && who >= kind.about().written_by.into() => None,
                         TestUser::Stranger => Some(401),
                         _ => Some(403),
                     };

@@ -145,11 +145,10 @@ const INVALID: &[(&str, &str, &str)] = &[
         "sessionAffinityConfig.clientIP.timeoutSeconds",
         "must be from 1 to 86400, is 0",
     ),
-    // Settings that Bulkhead does not enforce.
     (
-        "loadBalancerClass: x, type: LoadBalancer, ports: [{port: 80}]",
+        "loadBalancerClass: x, ports: [{port: 80}]",
         "loadBalancerClass",
-        "not supported yet",
+        "is for type: LoadBalancer only",
     ),
     (
         "loadBalancerIP: here, type: LoadBalancer, ports: [{port: 80}]",
@@ -296,9 +295,9 @@ fn endpoint_slices_reject_special_addresses() {
     for (rest, path, message) in [
         ("addressType: IPv6", "addressType", "must be IPv4"),
         (
-            "addressType: IPv4, endpoints: [{addresses: [192.0.2.1, 192.0.2.2]}]",
-            "endpoints[0].addresses",
-            "are 2, and an endpoint has one",
+            "addressType: IPv4, endpoints: [{addresses: [192.0.2.1, 127.0.0.1]}]",
+            "endpoints[0].addresses[1]",
+            "loopback",
         ),
         (
             "addressType: IPv4, endpoints: [{addresses: [a]}]",

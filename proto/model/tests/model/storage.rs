@@ -95,9 +95,9 @@ fn invalid_or_unsupported_storage_is_rejected() {
         "must be one option",
     );
     assert_single_error(
-        &class("ebs.csi.aws.com"),
-        "provisioner",
-        "unknown provisioner ebs.csi.aws.com",
+        &class("bulkhead.io/local, mountOptions: [soft]"),
+        "mountOptions",
+        "has no effect",
     );
 }
 
