@@ -51,8 +51,8 @@ use tower::util::BoxCloneSyncService;
 
 use context::RequestContext;
 use failure::Failure;
-pub use oidc::TokenIssuer;
 pub use failure::{CONTINUE_EXPIRED, OBJECT_TERMINATING, PERMISSION_DENIED};
+pub use oidc::TokenIssuer;
 use path::{Route, Target};
 pub use permission::RequestPermission;
 
