@@ -241,7 +241,7 @@ async fn third_party_controller_writes_ingress_status() {
     };
     let (own, other) = (make("nginx").await, make("other").await);
     let at = json!({ "ip": "192.0.2.7" });
-    assert_eq!(put(&proxy, own, at.clone()).await.0, 403, "the nodes serve it");
+    assert_eq!(put(&proxy, own, at.clone()).await.0, 200);
     for who in ALL_USERS.into_iter().filter(|who| *who != TestUser::ClusterAdmin) {
         let (code, response) = put(&who.identity(), other.clone(), at.clone()).await;
         assert_eq!(

@@ -26,6 +26,7 @@ const SCALING_PERIOD_SECONDS: i32 = 15;
 pub(super) fn add(object: &mut Object, aliases: Aliases) {
     let mut extra = Vec::new();
     match &mut object.object {
+        Some(Any::Pod(pod)) => crate::status::add_container_resources(pod),
         Some(Any::Job(job)) => add_to_job(job, &mut extra),
         Some(Any::StatefulSet(set)) => set.spec.iter_mut().for_each(add_to_stateful_set),
         Some(Any::HorizontalPodAutoscaler(autoscaler)) => {

@@ -33,6 +33,8 @@ pub(super) fn validate_update(errors: &mut Errors, before: &PodSpec, after: &Pod
         );
     }
     allowed.tolerations.clone_from(&after.tolerations);
+    crate::pod_spec::scheduler::validate_gates_update(errors, before, after);
+    allowed.scheduling_gates.clone_from(&after.scheduling_gates);
     if let Some(old) = before.active_deadline_seconds
         && after.active_deadline_seconds.is_none_or(|new| new > old)
     {
