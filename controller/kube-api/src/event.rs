@@ -2,7 +2,9 @@
 
 use http::{Method, Request, Response, StatusCode};
 use model::kinds::event::validate_for_events_group;
+use model::managed_fields::{ApplyError, Manifest, ObjectType, OnConflict, Subresource, Write};
 use model::{Kind, object, patch};
+use proto::Timestamp;
 use proto::v1::{Event, Object};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::RecordEventRequest;
@@ -28,52 +30,43 @@ const RENAMED_FIELDS: [(&str, &str); 7] = [
     ("deprecatedCount", "count"),
 ];
 
-/// The body of a write to an existing Event.
-enum Update {
+/// The body of a write.
+enum Change {
     Replace(Value),
-    Patch(Patch),
+    Patch(Value, patch::PatchType),
+    Apply(Value),
 }
 
-/// Serves a POST, PUT or PATCH in either group.
+/// Serves a POST, PUT or PATCH in either group. Events bypass admission, so the field managers are recorded here.
 pub(crate) async fn write(
     call: &RequestContext,
     target: &Target,
     request: Request<Body>,
     hold: ByteCharge,
 ) -> Result<Response<Body>, Failure> {
-    let update = match (request.method(), target.name.as_str()) {
+    let change = match (request.method(), target.name.as_str()) {
         (&Method::POST, "") if !target.namespace.is_empty() => {
-            let event = parse(target, body::read(request, hold).await?)?;
-            return record(call, target, event, None, ApplyMode::Create).await;
+            let change = Change::Replace(body::read(request, hold).await?);
+            return record(call, target, changed_event(call, target, None, &change)?, None).await;
         }
         (method, "") | (method @ &Method::POST, _) => return Err(failure::method_not_allowed(method)),
-        (&Method::PUT, _) => Update::Replace(body::read(request, hold).await?),
-        _ => Update::Patch(Patch::read(request, hold).await?),
+        (&Method::PUT, _) => Change::Replace(body::read(request, hold).await?),
+        _ => {
+            let Patch { patch_type, value } = Patch::read(request, hold).await?;
+            match patch_type {
+                PatchType::Patch(patch_type) => Change::Patch(value, patch_type),
+                PatchType::Apply => Change::Apply(value),
+            }
+        }
     };
     for _ in 0..write::ATTEMPTS_MAX {
-        let live = match (list::get(call, target, false).await, &update) {
-            (Err(failure), Update::Replace(body)) if failure.code() == StatusCode::NOT_FOUND => {
-                return record(
-                    call,
-                    target,
-                    parse(target, body.clone())?,
-                    None,
-                    ApplyMode::Create,
-                )
-                .await;
-            }
-            (live, _) => live?,
+        let may_create = !matches!(change, Change::Patch(..));
+        let live = match list::get(call, target, false).await {
+            Err(failure) if may_create && failure.code() == StatusCode::NOT_FOUND => None,
+            live => Some(live?),
         };
-        let (mut event, mode) = updated(target, &live, &update)?;
-        let (version, read) = (
-            &mut object::meta_mut(&mut event).resource_version,
-            &object::meta(&live).resource_version,
-        );
-        if !version.is_empty() && version != read {
-            return Err(target.subject().modified_conflict());
-        }
-        version.clone_from(read);
-        match record(call, target, event, Some(&live), mode).await {
+        let event = changed_event(call, target, live.as_ref(), &change)?;
+        match record(call, target, event, live.as_ref()).await {
             Err(failure) if failure.code() == StatusCode::CONFLICT => {}
             response => return response,
         }
@@ -81,34 +74,70 @@ pub(crate) async fn write(
     Err(target.subject().modified_conflict())
 }
 
-fn updated(target: &Target, live: &Object, update: &Update) -> Result<(Object, ApplyMode), Failure> {
-    let Patch { patch_type, value } = match update {
-        Update::Replace(body) => return Ok((parse(target, body.clone())?, ApplyMode::Replace)),
-        Update::Patch(patch) => patch,
+/// Returns the Event after a change, with its field managers and with the resourceVersion of `live`.
+fn changed_event(
+    call: &RequestContext,
+    target: &Target,
+    live: Option<&Object>,
+    change: &Change,
+) -> Result<Object, Failure> {
+    let mut document = match change {
+        Change::Replace(body) | Change::Apply(body) => body.clone(),
+        Change::Patch(patch, patch_type) => {
+            let mut document = live.cloned().map(response::object).unwrap_or_default();
+            if target.is_older_version {
+                document = to_events_group(document);
+            }
+            // The only lists of an Event are in its metadata, which has the same names in both groups.
+            let patched = patch::apply_to_json(document, Some(Kind::Event), patch, *patch_type);
+            patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?
+        }
     };
-    let PatchType::Patch(patch_type) = *patch_type else {
-        return Err(failure::unsupported_media_type(
-            "an Event does not support server-side apply",
-        ));
-    };
-    let mut document = response::object(live.clone());
     if target.is_older_version {
-        document = to_events_group(document);
-    }
-    // The only lists of an Event are in its metadata, which has the same names in both groups.
-    let patched = patch::apply_to_json(document, Some(Kind::Event), value, patch_type);
-    let patched = patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
-    Ok((parse(target, patched)?, ApplyMode::Patch))
-}
-
-fn parse(target: &Target, mut body: Value) -> Result<Object, Failure> {
-    if target.is_older_version {
-        rename(&mut body, RENAMED_FIELDS);
-        if body["apiVersion"] == EVENTS_GROUP_VERSION {
-            body["apiVersion"] = Kind::Event.api_version().into();
+        rename(&mut document, RENAMED_FIELDS);
+        if document["apiVersion"] == EVENTS_GROUP_VERSION {
+            document["apiVersion"] = Kind::Event.api_version().into();
         }
     }
-    Ok(write::parse_unvalidated(target, body)?.object)
+    let mut event = write::parse_unvalidated(target, document.clone())?.object;
+    if let Some(live) = live {
+        let (version, read) = (
+            &mut object::meta_mut(&mut event).resource_version,
+            &object::meta(live).resource_version,
+        );
+        if !version.is_empty() && version != read {
+            return Err(target.subject().modified_conflict());
+        }
+        version.clone_from(read);
+    }
+    let write = Write {
+        manager: &write::field_manager(call)?,
+        object_type: ObjectType::BuiltIn(Kind::Event),
+        subresource: Subresource::None,
+        time: Timestamp {
+            seconds: call.now(),
+            nanos: 0,
+        },
+        live,
+        last_applied: &[],
+    };
+    let written = if let Change::Apply(_) = change {
+        let on_conflict = if write::apply_options(call)?.force {
+            OnConflict::Force
+        } else {
+            OnConflict::Fail
+        };
+        write.apply(event, Manifest::Json(&document), on_conflict)
+    } else {
+        write
+            .update(&mut event)
+            .map(|()| event)
+            .map_err(ApplyError::Invalid)
+    };
+    written.map_err(|error| match error {
+        ApplyError::Invalid(errors) => target.subject().invalid_fields(&errors),
+        ApplyError::Conflicts(conflicts) => failure::apply_conflicts(&conflicts),
+    })
 }
 
 async fn record(
@@ -116,7 +145,6 @@ async fn record(
     target: &Target,
     event: Object,
     live: Option<&Object>,
-    mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
     let name = object::meta(&event).name.clone();
     let subject = Subject {
@@ -130,6 +158,10 @@ async fn record(
             return Err(subject.invalid_fields(&errors));
         }
     }
+    let (mode, code) = match live {
+        Some(_) => (ApplyMode::Replace, StatusCode::OK),
+        None => (ApplyMode::Create, StatusCode::CREATED),
+    };
     let request = RecordEventRequest {
         event: Some(event),
         mode: mode.as_str().to_owned(),
@@ -138,11 +170,6 @@ async fn record(
     };
     let recorded = call.api().record_event(call.grpc_request(request)).await;
     let recorded = recorded.map_err(|status| subject.translate_error(status))?;
-    let code = if live.is_some() {
-        StatusCode::OK
-    } else {
-        StatusCode::CREATED
-    };
     Ok(response::with_content(
         code,
         "application/json",

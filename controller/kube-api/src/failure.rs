@@ -4,6 +4,7 @@ mod cause;
 
 use http::header::RETRY_AFTER;
 use http::{HeaderValue, Method, Response, StatusCode};
+use model::managed_fields::Conflict;
 use model::validate::FieldError;
 use model::{Kind, read};
 use proto::Message;
@@ -128,6 +129,18 @@ pub(crate) fn too_large(message: impl Into<String>) -> Failure {
 
 pub(crate) fn expired(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::GONE, "Expired", message)
+}
+
+/// A server-side apply that would change the fields of other managers.
+pub(crate) fn apply_conflicts(conflicts: &[Conflict]) -> Failure {
+    let refusals = conflicts.iter().map(|conflict| Refusal {
+        path: conflict.path.clone(),
+        message: format!("conflict with {}", conflict.manager),
+        cause: cause::FIELD_MANAGER_CONFLICT.to_owned(),
+        ..Refusal::default()
+    });
+    let (message, causes) = cause::apply_conflicts(&Vec::from_iter(refusals));
+    conflict(message).with_detail("causes", causes)
 }
 
 /// An eviction that would violate a PodDisruptionBudget.

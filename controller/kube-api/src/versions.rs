@@ -13,8 +13,17 @@ pub(crate) fn other(kind: Kind) -> Option<&'static str> {
     match kind {
         Kind::HorizontalPodAutoscaler => Some(LEGACY_API_VERSION),
         Kind::Event => Some(EVENTS_GROUP_VERSION),
+        _ if is_beta_in_kubernetes(kind) => Some("admissionregistration.k8s.io/v1beta1"),
         _ => None,
     }
+}
+
+/// Whether Kubernetes 1.34 serves the kind only as `v1beta1`, which has the same fields as the later `v1`.
+pub(crate) fn is_beta_in_kubernetes(kind: Kind) -> bool {
+    matches!(
+        kind,
+        Kind::MutatingAdmissionPolicy | Kind::MutatingAdmissionPolicyBinding
+    )
 }
 
 /// Splits an `apiVersion` into group and version.
@@ -23,10 +32,14 @@ pub(crate) fn split(api_version: &str) -> (&str, &str) {
 }
 
 /// Converts an object from its stored version to the other one.
-pub(crate) fn to_other(object: Value) -> Value {
-    match object["kind"] == Kind::Event.as_str() {
-        true => event::to_events_group(object),
-        false => response::to_autoscaling_v1(object),
+pub(crate) fn to_other(mut object: Value) -> Value {
+    match Kind::ALL.into_iter().find(|kind| object["kind"] == kind.as_str()) {
+        Some(Kind::Event) => event::to_events_group(object),
+        Some(Kind::HorizontalPodAutoscaler) => response::to_autoscaling_v1(object),
+        kind => {
+            object["apiVersion"] = kind.and_then(other).into();
+            object
+        }
     }
 }
 

@@ -32,7 +32,7 @@ impl Service {
         &self,
         request: Request<RecordEventRequest>,
     ) -> Result<Object, Status> {
-        let requester = Requester::from_extensions(request.extensions())?;
+        let mut requester = Requester::from_extensions(request.extensions())?;
         let RecordEventRequest {
             event,
             patch,
@@ -51,6 +51,10 @@ impl Service {
                 ));
             }
         };
+        if let Some(permission) = requester.kubernetes.as_mut().filter(|_| verb == "create") {
+            // A PUT or an apply that creates the Event needs this verb too. The preceding read has checked the request's own verb.
+            permission.verb = verb;
+        }
         let who = requester.who.clone();
         let needs = |state: &_| Ok(access::for_event(state, &who, verb, object::meta(&event)));
         let call = match rbac::parse_account_user(&who.name) {

@@ -52,7 +52,7 @@ fn validate_message(errors: &mut Errors, outline: &MessageInfo, bytes: &[u8], pa
         if Fields(bytes).all(|(number, _)| number != field.number) {
             enter(path, field.name);
             if !has_error_at(errors, path) {
-                errors.add(path.as_str(), "is required");
+                errors.missing(path.as_str());
             }
             path.truncate(length);
         }
@@ -63,7 +63,7 @@ fn validate_enum_value(errors: &mut Errors, values: &[AllowedValue], text: &[u8]
     let is_allowed = values.iter().any(|word| word.text.as_bytes() == text);
     if !is_allowed && !has_error_at(errors, path) {
         let allowed: Vec<&str> = values.iter().map(|word| word.text).collect();
-        errors.check(path, schema::one_of(&String::from_utf8_lossy(text), &allowed));
+        errors.one_of(path.to_owned(), &String::from_utf8_lossy(text), &allowed);
     }
 }
 
