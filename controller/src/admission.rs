@@ -20,6 +20,7 @@ pub(crate) mod keys;
 mod policy;
 mod prune;
 pub(crate) mod refusal;
+mod rejected_values;
 pub(crate) mod request;
 mod results;
 pub(crate) mod tenant;

@@ -252,6 +252,13 @@ pub(crate) fn normalize_body(target: &Target, mut body: Value) -> Result<Value, 
             None | Some("") => drop(fields.insert(name.to_owned(), own.into())),
             Some(given) if given == own => {}
             Some(given)
+                if crate::versions::is_beta_in_kubernetes(target.kind)
+                    && name == "apiVersion"
+                    && given == target.built_in_api_version() =>
+            {
+                fields.insert(name.to_owned(), own.into());
+            }
+            Some(given)
                 if name == "apiVersion"
                     && response::kinds_in_version(given).any(|known| known == target.kind) => {}
             Some(given) => {

@@ -11,6 +11,7 @@ use state::schema_level;
 
 use super::item::{Admission, AdmittedItem};
 use super::refusal::{Reason, invalid};
+use super::rejected_values::invalid_with_values;
 
 /// Returns the CRD version that an object is written in.
 fn find_version<'a>(definition: &'a Definition, object: &Object) -> Option<Version<'a>> {
@@ -176,9 +177,8 @@ impl Admission<'_> {
         live: Option<&Object>,
     ) {
         if !errors.is_empty() {
-            return self
-                .refusals
-                .extend(errors.into_iter().map(|error| invalid(item, error)));
+            let document = || version.to_client_json(whole);
+            return self.refusals.extend(invalid_with_values(item, errors, document));
         }
         let broken = version.rule_violations(whole, live, &mut self.meter).into_iter();
         self.refusals.extend(broken.map(|broken| Refusal {

@@ -31,7 +31,8 @@ use state::kinds::services::ServiceIndex;
 use state::{State, rbac};
 
 use super::AdmissionRequest;
-use super::refusal::{Reason, invalid, refusal};
+use super::refusal::{Reason, refusal};
+use super::rejected_values::invalid_with_values;
 use super::results::{derive_name_suffix, derive_uid};
 use carry_over::{clear_server_set_fields, copy_omitted_fields};
 
@@ -293,8 +294,8 @@ impl<'a> Admission<'a> {
             Some(live) => validate::new_errors(live, &object),
             None => validate::object(&object),
         };
-        self.refusals
-            .extend(errors.into_iter().map(|error| invalid(item, error)));
+        let document = || model::client_view::to_json(&object);
+        self.refusals.extend(invalid_with_values(item, errors, document));
         let is_current = self.check_server_set_fields(item, &object, live.as_ref());
         self.check_owners(item, &object, live.as_ref(), has_kubernetes_rules);
         clear_server_set_fields(&mut object);
@@ -534,7 +535,15 @@ impl<'a> Admission<'a> {
             } else {
                 format!("{subject} exists already")
             };
-            self.refuse(item, "metadata.name", Reason::AlreadyExists, message);
+            let cause = if is_terminating {
+                kube_api::OBJECT_TERMINATING
+            } else {
+                ""
+            };
+            self.refusals.push(Refusal {
+                cause: cause.to_owned(),
+                ..refusal(item, "metadata.name", Reason::AlreadyExists, message)
+            });
             return;
         }
         object::meta_mut(object).uid.clone_from(&object::meta(live).uid);
@@ -552,7 +561,9 @@ impl<'a> Admission<'a> {
             let errors = errors
                 .into_iter()
                 .chain(deadline::check_quota_scope(self.state, live, object));
-            self.refusals.extend(errors.map(|error| invalid(item, error)));
+            let document = || model::client_view::to_json(object);
+            self.refusals
+                .extend(invalid_with_values(item, errors.collect(), document));
         }
     }
 

@@ -50,6 +50,8 @@ impl Service {
             request_id: &given,
             ..CallInfo::writes("Apply")
         };
+        // As in Kubernetes, the response to a write through its API is the whole object, also without the permission to read it.
+        let is_kubernetes_request = requester.kubernetes.is_some();
         let mut authorized = self
             .authorize(call, requester, |state| {
                 Ok(access::for_apply(&request.items, &request.request_id, state))
@@ -59,7 +61,10 @@ impl Service {
         let response = self.do_apply(request, &authorized.who, &mut findings).await;
         let response = response.map(|mut response| {
             response.warnings.extend(findings.warnings);
-            self.redact_unreadable_secrets(&authorized.who, response)
+            match is_kubernetes_request {
+                true => response,
+                false => self.redact_unreadable_secrets(&authorized.who, response),
+            }
         });
         authorized.record_violations(findings.audit_violations);
         authorized.finish(response).await

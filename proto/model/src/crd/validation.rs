@@ -8,7 +8,7 @@ use super::HEADER_FIELDS;
 use super::schema::{Constraints, Schema, Type};
 use crate::read::ERRORS_MAX;
 use crate::text::excerpt;
-use crate::validate::FieldError;
+use crate::validate::{Cause, FieldError};
 use cel::format;
 
 /// Validates a whole custom resource.
@@ -29,12 +29,13 @@ struct Validator {
 
 impl Validator {
     fn add_error(&mut self, message: impl Into<String>) {
+        self.add_error_as(Cause::Invalid, message);
+    }
+
+    fn add_error_as(&mut self, cause: Cause, message: impl Into<String>) {
         if self.errors.len() < ERRORS_MAX {
-            self.errors.push(FieldError {
-                cause: crate::validate::Cause::Invalid,
-                path: self.path.clone(),
-                message: message.into(),
-            });
+            self.errors
+                .push(FieldError::with_cause(cause, &self.path, message));
         }
     }
 
@@ -57,7 +58,10 @@ impl Validator {
             return;
         }
         if let Some(wanted) = self.type_mismatch(schema, value) {
-            return self.add_error(format!("must be {wanted}, is {}", describe_type(value)));
+            return self.add_error_as(
+                Cause::TypeInvalid,
+                format!("must be {wanted}, is {}", describe_type(value)),
+            );
         }
         match value {
             Value::Object(fields) => self.validate_fields(schema, fields),
@@ -130,7 +134,7 @@ impl Validator {
             self.path.push('.');
         }
         self.path.push_str(name);
-        self.add_error("is required");
+        self.add_error_as(Cause::Required, Cause::REQUIRED_MESSAGE);
         self.path.truncate(length);
     }
 
@@ -145,7 +149,7 @@ impl Validator {
             if schema.list_type.key(item).is_some_and(|key| !seen.insert(key)) {
                 let length = self.path.len();
                 write!(self.path, "[{index}]").unwrap_or_default();
-                self.add_error("appears twice");
+                self.add_error_as(Cause::Duplicate, "appears twice");
                 self.path.truncate(length);
             }
         }
@@ -168,11 +172,10 @@ impl Validator {
         }
         if !limits.enum_values.is_empty() && !limits.enum_values.iter().any(|one| json_equal(one, value)) {
             let values: Vec<String> = limits.enum_values.iter().map(json_excerpt).collect();
-            self.add_error(format!(
-                "must be one of {}, is {}",
-                values.join(", "),
-                json_excerpt(value)
-            ));
+            self.add_error_as(
+                Cause::NotSupported,
+                format!("must be one of {}, is {}", values.join(", "), json_excerpt(value)),
+            );
         }
         self.validate_combinators(limits, value);
     }
@@ -224,7 +227,12 @@ impl Validator {
             self.add_error(format!("must have at least {min} {what}, has {count}"));
         }
         if let Some(max) = max.filter(|max| count > *max) {
-            self.add_error(format!("must have at most {max} {what}, has {count}"));
+            let cause = if what == "characters" {
+                Cause::TooLong
+            } else {
+                Cause::TooMany
+            };
+            self.add_error_as(cause, format!("must have at most {max} {what}, has {count}"));
         }
     }
 
