@@ -87,14 +87,14 @@ async fn service_account_records_events_without_read_permission() {
 
     for (patch, code) in [
         (json!({ "involvedObject": { "namespace": "kube-system" } }), 422),
-        (json!({ "metadata": { "name": "other" } }), 422),
+        (json!({ "metadata": { "name": "other" } }), 400),
         (json!({ "metadata": { "finalizers": ["example.com/a"] } }), 422),
         (
             json!({ "metadata": { "annotations": { "a": "b".repeat(10_000) } } }),
             422,
         ),
         (json!({ "metadata": { "resourceVersion": "1" } }), 409),
-        (json!({ "mesage": "x" }), 422),
+        (json!({ "mesage": "x" }), 400),
         (json!({ "message": "x".repeat(60_000) }), 200),
     ] {
         let (got, response) = send("PATCH", "/web.17a", &patch).await;
@@ -156,15 +156,15 @@ async fn events_k8s_io_writes_the_same_events_as_the_core_group() {
     .await;
     assert_eq!(code, 200, "{response}");
     let (_, kept) = send_as_admin(&endpoint, "GET", &format!("{EVENTS}/web.1"), Value::Null).await;
-    let fields = ["/message", "/count", "/lastTimestamp", "/source/component"];
+    let fields = ["/message", "/series/count", "/count", "/reportingComponent"];
     assert_eq!(
         json!(fields.map(|field| kept.pointer(field))),
-        json!(["all is well", 3, "2026-01-31T10:05:00Z", "example.com/operator"])
+        json!(["all is well", 3, null, "example.com/operator"])
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_permitted_service_accounts_write_events() {
+async fn only_permitted_users_write_events() {
     let one = TestMember::new().await;
     let endpoint = endpoint_with_roles(&one).await;
     let reader = service_account_with_role(&endpoint, "reader", "", "events", &["get", "list"]).await;
@@ -172,11 +172,14 @@ async fn only_permitted_service_accounts_write_events() {
     let (code, created) =
         send_request(&endpoint, operator.clone(), "POST", EVENTS, &event().to_string()).await;
     assert_eq!(code, 201, "{created}");
-    for who in ALL_USERS.map(TestUser::identity).into_iter().chain([reader]) {
+    let readers = ALL_USERS.into_iter().filter(|who| *who < TestUser::Edit);
+    for who in readers.map(TestUser::identity).chain([reader]) {
         let refused = if who == Identity::Anonymous { 401 } else { 403 };
         for all in [EVENTS, EVENTS_V1] {
+            // The endpoint checks the rules of `events.k8s.io` before the permission.
+            let body = json!({ "eventTime": "2026-01-31T10:00:00.000000Z", "type": "Normal" }).to_string();
             for (method, path) in [("POST", all.to_owned()), ("PATCH", format!("{all}/web.17a"))] {
-                let (code, response) = send_request(&endpoint, who.clone(), method, &path, "{}").await;
+                let (code, response) = send_request(&endpoint, who.clone(), method, &path, &body).await;
                 assert_eq!(code, refused, "{method} {path} by {who:?}: {response}");
             }
         }

@@ -128,7 +128,7 @@ pub(crate) const FIXED_PATHS: &[(&str, &str, &str, TestUser)] = &[
         "POST",
         "/apis/authorization.k8s.io/v1/namespaces/default/localsubjectaccessreviews",
         r#"{"spec":{"user":"ann","resourceAttributes":{"verb":"get","resource":"pods","namespace":"default"}}}"#,
-        TestUser::ClusterAdmin,
+        TestUser::Admin,
     ),
     (
         "POST",
@@ -293,7 +293,11 @@ pub(crate) async fn endpoint_with_roles(one: &TestMember) -> KubeEndpoint {
                 ..Default::default()
             })
         });
-    let objects = defaults::objects().iter().cloned().chain(bindings);
+    // Only the leader's loop would create the namespaces of the other default objects.
+    let cluster_scoped = defaults::objects()
+        .iter()
+        .filter(|default| object::meta(default).namespace.is_empty());
+    let objects = cluster_scoped.cloned().chain(bindings);
     let items = objects.map(|object| ApplyItem {
         object: Some(object),
         ..Default::default()

@@ -183,7 +183,7 @@ fn build_objects() -> Vec<Object> {
         &["pods/attach", "pods/exec", "pods/portforward"],
         READ,
     ));
-    edit.push(rule(&["", "events.k8s.io"], &["events"], WRITE));
+    edit.push(rule(&["events.k8s.io"], &["events"], WRITE));
     let mut admin = rules_for_kinds(writes(BuiltinRole::Admin), true, RBAC_VERBS);
     admin.push(rule(
         &["authorization.k8s.io"],

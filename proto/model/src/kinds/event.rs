@@ -129,7 +129,7 @@ impl KindRules for Event {
         created_by: CreatedBy::Cluster { instead: None },
         pruned: false,
         read_by: BuiltinRole::View,
-        written_by: BuiltinRole::ClusterAdmin,
+        written_by: BuiltinRole::Edit,
         stored: false, // events are numerous and short-lived, and their number is capped
         rank: CreationOrder::Dependent,
         inactive_reason: None,

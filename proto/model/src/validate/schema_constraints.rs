@@ -7,7 +7,7 @@ use proto::v1::Object;
 
 use super::Errors;
 use crate::encoding::wire::{Fields, Value};
-use crate::schema::{self, AllowedValue, Cardinality, MessageInfo, OBJECT};
+use crate::schema::{AllowedValue, Cardinality, MessageInfo, OBJECT};
 
 /// Validates all user-written fields. Skips a field that already has an error, since that error is more specific.
 pub(super) fn validate_schema_constraints(errors: &mut Errors, object: &Object) {
