@@ -115,6 +115,10 @@ impl kube_api::Process for Process {
         self.node.local_state().is_compatibility_mode()
     }
 
+    fn is_aggregated(&self, group: &str, version: &str) -> bool {
+        crate::aggregator::find_remote(&self.node.local_state(), group, version).is_some()
+    }
+
     fn start_charge(&self, user: &str) -> ByteCharge {
         let mut held = self.intake.start_charge(user.to_owned());
         Box::new(move |bytes| held.add(bytes))

@@ -38,20 +38,27 @@ impl RequestContext {
         request: Request<Body>,
         older: bool,
     ) -> Result<(Arc<Self>, Request<Body>), Failure> {
-        let (parts, body) = request.into_parts();
-        let query = Query::parse(parts.uri.query().unwrap_or_default());
-        let form = match ResponseFormat::parse(&parts.headers, &query)? {
+        let mut call = Self::for_proxy(endpoint, &request);
+        call.format = match ResponseFormat::parse(&call.headers, &call.query)? {
             ResponseFormat::Full if older => ResponseFormat::OlderVersion,
             form => form,
         };
-        let call = Self {
-            format: form,
-            query,
-            headers: parts.headers.clone(),
-            extensions: parts.extensions.clone(),
+        Ok((Arc::new(call), request))
+    }
+
+    /// Creates the context of a request whose query and `Accept` header are meant for another server.
+    pub(crate) fn for_proxy(endpoint: &KubeEndpoint, request: &Request<Body>) -> Self {
+        Self {
+            format: ResponseFormat::Full,
+            query: Query::parse(request.uri().query().unwrap_or_default()),
+            headers: request.headers().clone(),
+            extensions: request.extensions().clone(),
             endpoint: endpoint.clone(),
-        };
-        Ok((Arc::new(call), Request::from_parts(parts, body)))
+        }
+    }
+
+    pub(crate) fn headers(&self) -> &HeaderMap<HeaderValue> {
+        &self.headers
     }
 
     pub(crate) fn api(&self) -> ApiClient<Channel> {

@@ -6,11 +6,15 @@ use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
     WorkloadFields, cell,
 };
-use crate::validate::Errors;
+use crate::validate::{Cause, Errors};
 use crate::{Kind, name};
 
 /// The condition that reports whether the server responds.
 pub const AVAILABLE: &str = "Available";
+/// The namespace of [`AUTHENTICATION_CONFIG_MAP`].
+pub const SYSTEM_NAMESPACE: &str = "kube-system";
+/// The ConfigMap from which aggregated APIs learn how to authenticate clients.
+pub const AUTHENTICATION_CONFIG_MAP: &str = "extension-apiserver-authentication";
 /// The port of a Service reference that names none.
 const DEFAULT_PORT: i32 = 443;
 const GROUP_PRIORITY_MAX: i32 = 20_000;
@@ -121,6 +125,22 @@ pub fn service(api: &ApiService) -> Option<&ApiServiceReference> {
     api.spec.as_ref()?.service.as_ref()
 }
 
+/// Returns the port of a validated Service reference.
+pub fn port(service: &ApiServiceReference) -> u16 {
+    u16::try_from(service.port.unwrap_or(DEFAULT_PORT)).unwrap_or_default()
+}
+
+/// Whether the leader creates this object for the aggregation layer in every cluster.
+pub fn is_built_in_object(kind: Kind, namespace: &str, name: &str) -> bool {
+    match kind {
+        Kind::ApiService => name
+            .split_once('.')
+            .is_some_and(|(version, group)| built_in_versions().contains(&(group, version))),
+        Kind::ConfigMap => namespace == SYSTEM_NAMESPACE && name == AUTHENTICATION_CONFIG_MAP,
+        _ => false,
+    }
+}
+
 /// Returns the Available condition.
 pub fn availability(api: &ApiService) -> Option<&Condition> {
     let conditions = &api.status.as_ref()?.conditions;
@@ -152,6 +172,10 @@ fn validate_local(spec: &ApiServiceSpec, errors: &mut Errors) {
 }
 
 fn validate_remote(spec: &ApiServiceSpec, service: &ApiServiceReference, errors: &mut Errors) {
+    if built_in_versions().contains(&(spec.group.as_str(), spec.version.as_str())) {
+        let message = "a built-in API cannot be replaced; only metrics.k8s.io can";
+        errors.add_as(Cause::Forbidden, "spec.service", message);
+    }
     errors.required("spec.service.namespace".to_owned(), &service.namespace);
     errors.required("spec.service.name".to_owned(), &service.name);
     let port = service.port.unwrap_or(DEFAULT_PORT);
