@@ -35,7 +35,9 @@ const STREAMS: [&str; 5] = ["stdin", "stdout", "stderr", "error", "resize"];
 /// Closes the channel whose number follows. Only version 5 of the protocol has it.
 const CLOSE_CHANNEL: u8 = 255;
 /// The supported protocol versions, the preferred one first. They are equivalent over SPDY, whose streams can be closed.
-const PROTOCOLS: [&str; 2] = ["v5.channel.k8s.io", "v4.channel.k8s.io"];
+const PROTOCOLS: [&str; 3] = ["v5.channel.k8s.io", "v4.channel.k8s.io", FIRST_PROTOCOL];
+/// The first WebSocket protocol. Its error channel carries only the message of a failure, as plain text.
+const FIRST_PROTOCOL: &str = "channel.k8s.io";
 
 /// Maximum number of messages queued for the node. Further input waits in the client.
 const INPUTS_MAX: usize = 16;
@@ -54,7 +56,7 @@ pub(crate) async fn serve_exec(
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Failure> {
     let what = if attach { "attach" } else { "exec" };
-    let negotiated = Negotiated::from_headers(request.headers(), what, &PROTOCOLS, &PROTOCOLS[1..])?;
+    let negotiated = Negotiated::from_headers(request.headers(), what, &PROTOCOLS, &PROTOCOLS[1..2])?;
     let query = &call.query;
     let start = ExecStart {
         pod: Some(PodRef {
@@ -111,7 +113,16 @@ pub(crate) async fn serve_exec(
         };
         match framing {
             Some((input, output_framing)) => {
-                relay(incoming, input, outgoing, output_framing, outputs, sender).await
+                relay(
+                    incoming,
+                    input,
+                    outgoing,
+                    output_framing,
+                    outputs,
+                    sender,
+                    negotiated.protocol,
+                )
+                .await
             }
             None => tracing::debug!(target: LOG_TARGET, "a client did not open the streams of its exec"),
         }
@@ -211,6 +222,7 @@ async fn relay(
     output_framing: OutputFraming,
     outputs: Streaming<ExecOutput>,
     inputs: mpsc::Sender<ExecInput>,
+    protocol: &str,
 ) {
     let mut receiving = pin!(relay_input(incoming, input, &outgoing, inputs));
     let status = tokio::select! {
@@ -218,9 +230,11 @@ async fn relay(
         status = relay_output(outputs, &outgoing, output_framing) => status,
     };
     let Some(status) = status else { return };
-    let is_sent = output_framing
-        .send(&outgoing, ERROR, status.to_string().as_bytes())
-        .await;
+    let report = match protocol {
+        FIRST_PROTOCOL => status["message"].as_str().unwrap_or_default().to_owned(),
+        _ => status.to_string(),
+    };
+    let is_sent = report.is_empty() || output_framing.send(&outgoing, ERROR, report.as_bytes()).await;
     if is_sent
         && output_framing.close(&outgoing).await
         && tokio::time::timeout(CLOSE_TIMEOUT, receiving).await.is_err()

@@ -34,7 +34,8 @@ pub(crate) struct Negotiated {
 }
 
 impl Negotiated {
-    /// Picks the first protocol that the client also offers, from the list for its transport.
+    /// Picks the first protocol that the client also offers, from the list for its transport. The empty name accepts a client that
+    /// offers none.
     pub(crate) fn from_headers(
         headers: &HeaderMap<HeaderValue>,
         what: &str,
@@ -64,7 +65,7 @@ impl Negotiated {
         let protocol = supported
             .iter()
             .copied()
-            .find(|protocol| offers.contains(protocol));
+            .find(|protocol| offers.contains(protocol) || (protocol.is_empty() && offers.is_empty()));
         let protocol = protocol.ok_or_else(|| {
             let supported = supported.join(" or ");
             failure::bad_request(format!(
@@ -88,7 +89,9 @@ impl Negotiated {
         match &self.accept {
             Some(accept) => {
                 headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-                headers.insert(SEC_WEBSOCKET_PROTOCOL, protocol);
+                if !protocol.is_empty() {
+                    headers.insert(SEC_WEBSOCKET_PROTOCOL, protocol);
+                }
                 if let Ok(accept) = HeaderValue::try_from(accept) {
                     headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
                 }
@@ -173,6 +176,11 @@ impl Outgoing {
             true => self.write(&websocket::encode_binary(bytes)).await,
             false => self.write(bytes).await,
         }
+    }
+
+    /// Sends a WebSocket text message. Returns false if the client disconnected.
+    pub(crate) async fn send_text(&self, text: &str) -> bool {
+        self.write(&websocket::encode_text(text)).await
     }
 
     /// Sends a close frame if the transport is a WebSocket.

@@ -34,6 +34,14 @@ pub(crate) fn encode_binary(payload: &[u8]) -> Vec<u8> {
     encode(Frame::message(payload.to_vec(), OpCode::Data(Data::Binary), true))
 }
 
+pub(crate) fn encode_text(text: &str) -> Vec<u8> {
+    encode(Frame::message(
+        text.as_bytes().to_vec(),
+        OpCode::Data(Data::Text),
+        true,
+    ))
+}
+
 pub(crate) fn encode_pong(payload: Vec<u8>) -> Vec<u8> {
     encode(Frame::pong(payload))
 }
