@@ -1,5 +1,7 @@
 //! GET of one object or of a list, whole or in pages.
 
+mod protobuf;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,12 +12,14 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use proto::Message;
 use proto::v1::Object;
-use rpc::load::{self, COST_PER_STORED_BYTE};
+use rpc::load::{self, BlockingPool, COST_PER_STORED_BYTE};
 use rpc::v1::{GetRequest, ListRequest, ListResponse};
+use serde_json::{Value, json};
 use tonic::Status;
 use tonic::body::Body;
 
 use crate::context::RequestContext;
+use crate::encoding::Encoding;
 use crate::failure::{self, Failure};
 use crate::path::Target;
 use crate::query::Query;
@@ -92,13 +96,15 @@ impl RequestedVersion {
 pub(crate) async fn get_one(call: &Arc<RequestContext>, target: &Target) -> Result<Response<Body>, Failure> {
     let stale = RequestedVersion::parse(&call.query)? == RequestedVersion::Any;
     let (_, object, count) = fetch_object(call, target, stale).await?.into_parts();
+    let encoding = Encoding::select(call, target);
     let (bytes, owner, target) = (object.encoded_len(), call.clone(), target.clone());
-    let text = call
-        .converter()
-        .run(bytes, move || target.serialize(&owner, object))
-        .await?;
-    let text = charged_until_sent(text, count);
-    Ok(response::with_content(StatusCode::OK, "application/json", text))
+    let serialize = move || encoding.serialize(&owner, &target, object);
+    let content = charged_until_sent(call.converter().run(bytes, serialize).await??, count);
+    Ok(response::with_content(
+        StatusCode::OK,
+        encoding.media_type(),
+        content,
+    ))
 }
 
 /// Reads an object that the request changes or converts, and reserves the memory for that.
@@ -147,7 +153,7 @@ pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Res
         r#continue: continue_token.to_owned(),
         ..list_request(call, target)?
     };
-    let first = fetch_page(call, target, request.clone()).await?;
+    let mut first = fetch_page(call, target, request.clone()).await?;
     // Later pages always have the revision of the first page.
     if continue_token.is_empty() {
         wanted.check(first.get_ref().revision)?;
@@ -156,24 +162,40 @@ pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Res
         return page_response(call, target, first).await;
     }
     // A client that sets no limit expects all objects in one response.
+    if let Encoding::Protobuf(message) = Encoding::select(call, target) {
+        if let Some(response) = protobuf::whole_response(call, target, message, &request, first).await? {
+            return Ok(response);
+        }
+        first = fetch_page(call, target, request.clone()).await?;
+        if continue_token.is_empty() {
+            wanted.check(first.get_ref().revision)?;
+        }
+    }
     let (_, first, count) = first.into_parts();
-    let rest = first.r#continue;
+    let rest = Some(first.r#continue).filter(|rest| !rest.is_empty());
     let mut text = list_prefix(call, target, first.revision, "");
     text.extend(serialize_items(call, target, first.items, true).await?);
+    if rest.is_none() {
+        text.extend(b"]}");
+    }
     // Further pages are fetched as the client reads the response.
     let (call, target) = (call.clone(), target.clone());
     let begun = stream::once(async move { Ok(Frame::data(charged_until_sent(text, count))) });
-    let more = stream::unfold(Some(rest), move |rest| {
+    let more = stream::unfold(rest, move |rest| {
         let (call, target, request) = (call.clone(), target.clone(), request.clone());
         async move {
             let request = ListRequest {
                 r#continue: rest?,
                 ..request
             };
+            // The body is polled outside the request's `load::run`. Without a run of its own, a page would be copied, encoded and decoded on
+            // the serving thread, and delay all other requests.
+            let fetching = Box::pin(async move { next_page(&call, &target, request).await });
             // The status code is already sent, so an error can only abort the response.
-            Some(match next_page(&call, &target, request).await {
-                Ok((text, rest)) => (Ok(Frame::data(text)), rest),
-                Err(failure) => (Err(Status::aborted(failure.status().to_string())), None),
+            Some(match load::run::<BlockingPool, _>(fetching).await {
+                Ok((Ok((text, rest)), _)) => (Ok(Frame::data(text)), rest),
+                Ok((Err(failure), _)) => (Err(Status::aborted(failure.status().to_string())), None),
+                Err(status) => (Err(status), None),
             })
         }
     });
@@ -189,6 +211,9 @@ pub(crate) async fn page_response(
     target: &Target,
     page: tonic::Response<ListResponse>,
 ) -> Result<Response<Body>, Failure> {
+    if let Encoding::Protobuf(message) = Encoding::select(call, target) {
+        return protobuf::page_response(call, message, page).await;
+    }
     let (_, page, count) = page.into_parts();
     let mut text = list_prefix(call, target, page.revision, &page.r#continue);
     text.extend(serialize_items(call, target, page.items, true).await?);
@@ -198,6 +223,11 @@ pub(crate) async fn page_response(
         "application/json",
         charged_until_sent(text, count),
     ))
+}
+
+/// Returns the `ListMeta` of a page.
+fn list_metadata(page: &ListResponse) -> Value {
+    json!({ "resourceVersion": page.revision.to_string(), "continue": page.r#continue, "remainingItemCount": page.remaining })
 }
 
 fn list_prefix(call: &RequestContext, target: &Target, revision: u64, token: &str) -> Vec<u8> {
@@ -223,21 +253,29 @@ async fn next_page(
     target: &Target,
     request: ListRequest,
 ) -> Result<(Bytes, Option<String>), Failure> {
-    // A client can retry a rejected request, but not the rest of a response.
-    let mut tries = 1;
-    let (_, next, count) = loop {
-        match fetch_page(call, target, request.clone()).await {
-            Err(failure) if TRANSIENT_CODES.contains(&failure.code()) && tries < TRIES_MAX => tries += 1,
-            response => break response?.into_parts(),
-        }
-        tokio::time::sleep(PAUSE).await;
-    };
+    let (_, next, count) = fetch_later_page(call, target, request).await?.into_parts();
     let mut text = serialize_items(call, target, next.items, false).await?;
     let rest = Some(next.r#continue).filter(|rest| !rest.is_empty());
     if rest.is_none() {
         text.extend(b"]}");
     }
     Ok((charged_until_sent(text, count), rest))
+}
+
+/// Fetches a page in the middle of a response. A client can retry a rejected request, but not the rest of a response.
+async fn fetch_later_page(
+    call: &RequestContext,
+    target: &Target,
+    request: ListRequest,
+) -> Result<tonic::Response<ListResponse>, Failure> {
+    let mut tries = 1;
+    loop {
+        match fetch_page(call, target, request.clone()).await {
+            Err(failure) if TRANSIENT_CODES.contains(&failure.code()) && tries < TRIES_MAX => tries += 1,
+            response => return response,
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
 }
 
 pub(crate) async fn fetch_page(
@@ -257,21 +295,19 @@ async fn serialize_items(
 ) -> Result<Vec<u8>, Failure> {
     let custom = target.crd.clone();
     let (form, now) = (call.format, call.now());
-    let bytes = objects.iter().map(Message::encoded_len).sum();
-    let write = move || {
-        let mut text = Vec::new();
-        for (index, object) in objects.into_iter().enumerate() {
-            if index > 0 || !first {
-                text.push(b',');
-            }
-            match &custom {
-                Some(custom) => response::append_json(&custom.format_item(form, &object, now), &mut text),
-                None => form.write_item(object, now, &mut text),
-            }
+    let append = move |object: Object, text: &mut Vec<u8>| {
+        text.push(b',');
+        match &custom {
+            Some(custom) => response::append_json(&custom.format_item(form, &object, now), text),
+            None => form.write_item(object, now, text),
         }
-        text
+        Ok(())
     };
-    Ok(call.converter().run(bytes, write).await?)
+    let mut text = call.converter().convert_all(objects, append).await?;
+    if first && !text.is_empty() {
+        text.remove(0);
+    }
+    Ok(text)
 }
 
 #[cfg(test)]

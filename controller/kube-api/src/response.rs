@@ -11,6 +11,7 @@ use http_body_util::Full;
 use model::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
 use model::{Kind, default, object, write};
 use proto::v1::{Object, ObjectMeta};
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
@@ -94,11 +95,8 @@ impl ResponseFormat {
     /// Serializes an item of a list.
     pub(crate) fn write_item(self, mut object: Object, now: i64, text: &mut Vec<u8>) {
         match self {
-            Self::Full if amendment_for(&object).is_some() => append_json(&self::object(object), text),
-            Self::Full => {
-                default::apply_defaults(&mut object);
-                write::append_client_json(&object, text);
-            }
+            Self::Full => serialize_full(object, &mut serde_json::Serializer::new(text))
+                .expect("serializing an object to a Vec cannot fail"),
             Self::OlderVersion => append_json(&versions::to_other(self::object(object)), text),
             Self::Metadata => {
                 default::apply_defaults(&mut object);
@@ -248,6 +246,14 @@ pub(crate) fn object(mut object: Object) -> Value {
         amend(&mut value);
     }
     value
+}
+
+/// Serializes the content of [`object`], as JSON or as protobuf.
+pub(crate) fn serialize_full<S: Serializer>(object: Object, serializer: S) -> Result<S::Ok, S::Error> {
+    match amendment_for(&object) {
+        Some(_) => self::object(object).serialize(serializer),
+        None => model::client_view::serialize(object, serializer),
+    }
 }
 
 /// Converts an autoscaler from autoscaling/v2 to v1, which supports only CPU.

@@ -1,4 +1,4 @@
-//! Watches: one line of JSON for each event, until the client disconnects.
+//! Watches: one line of JSON or one protobuf frame for each event, until the client disconnects.
 
 mod events;
 pub(crate) mod line_cache;
@@ -22,12 +22,14 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use crate::context::RequestContext;
+use crate::encoding::Encoding;
 use crate::failure::{self, Failure};
-use crate::list;
 use crate::path::Target;
 use crate::query::Query;
 use crate::response::{self, ResponseFormat};
+use crate::{list, protobuf};
 use events::{EncodedEvent, Events};
+use line_cache::LineForm;
 
 /// Rewrites the legacy path `/api/v1/watch/pods`, which the Ruby client still uses, to `/api/v1/pods?watch=true` (Kubernetes,
 /// apiserver/pkg/endpoints/request/requestinfo.go). Returns none for other paths.
@@ -112,10 +114,11 @@ struct OpenWatch {
     end: Option<Instant>,
 }
 
-/// Converts the events of one watch to lines of JSON.
+/// Converts the events of one watch to lines of JSON or to protobuf frames.
 struct EventWriter {
     call: Arc<RequestContext>,
     target: Target,
+    form: LineForm,
     wants_bookmarks: bool,
     /// The client waits for the bookmark that ends the initial events.
     awaits_initial_end: AtomicBool,
@@ -157,10 +160,16 @@ pub(crate) async fn serve_watch(
     };
     let events = Events::open(call, request).await;
     let events = events.map_err(|status| target.subject().translate_error(status))?;
+    let encoding = Encoding::select(call, target);
     let watching = OpenWatch {
         writer: Arc::new(EventWriter {
             call: call.clone(),
             target: target.clone(),
+            form: LineForm {
+                format: call.format,
+                encoding,
+                crd: target.crd.clone(),
+            },
             wants_bookmarks: options.bookmarks,
             awaits_initial_end: options.initial_end.into(),
         }),
@@ -172,7 +181,11 @@ pub(crate) async fn serve_watch(
         Some((Ok::<_, Status>(Frame::data(line)), watching))
     });
     let body = Body::new(StreamBody::new(Box::pin(lines)));
-    Ok(response::with_body(StatusCode::OK, "application/json", body))
+    let media_type = match encoding {
+        Encoding::Json => encoding.media_type(),
+        Encoding::Protobuf(_) => protobuf::WATCH_MEDIA_TYPE,
+    };
+    Ok(response::with_body(StatusCode::OK, media_type, body))
 }
 
 impl OpenWatch {
@@ -205,8 +218,10 @@ impl OpenWatch {
                     return None;
                 }
                 Err(status) => {
-                    let status = Failure::from(status).status();
-                    return Some((format_line("ERROR", status.to_string().as_bytes()), None));
+                    let encoding = self.writer.form.encoding.for_status();
+                    let status = encoding.serialize_value(&Failure::from(status).status());
+                    let status = status.expect("a Status has the types of its protobuf message");
+                    return Some((format_line(encoding, "ERROR", &status), None));
                 }
             }
         }
@@ -216,7 +231,7 @@ impl OpenWatch {
     async fn convert(&mut self, event: EncodedEvent) -> Result<Option<Bytes>, Status> {
         let EncodedEvent { message, last_frame } = event;
         let (bytes, writer) = (message.len(), self.writer.clone());
-        let line = move || events::decode(&message).map(|event| writer.format_event(event));
+        let line = move || writer.format_message(&message);
         let line = self.writer.call.converter().run(bytes, line).await??;
         Ok(line.map(|line| load::hold_until_sent(line, last_frame)))
     }
@@ -224,47 +239,55 @@ impl OpenWatch {
 
 impl EventWriter {
     /// Returns none for a bookmark that the client did not request.
-    fn format_event(&self, event: WatchEvent) -> Option<Bytes> {
-        let form = self.call.format;
-        if event.object.is_none() {
+    fn format_message(&self, message: &[u8]) -> Result<Option<Bytes>, Status> {
+        let format = || self.format_event(events::decode(message)?);
+        // These lines are not cached: bookmarks and initial events differ between watches, and tables contain ages.
+        match events::change_revision(message)
+            .filter(|_| !matches!(self.form.format, ResponseFormat::Table(_)))
+        {
+            Some(revision) => self
+                .call
+                .line_cache()
+                .get_or_insert(&self.form, revision, message, format),
+            None => format(),
+        }
+    }
+
+    fn format_event(&self, event: WatchEvent) -> Result<Option<Bytes>, Status> {
+        let (form, encoding) = (self.form.format, self.form.encoding);
+        let Some(mut object) = event.object else {
             let ends_initial_events = self.awaits_initial_end.swap(false, Ordering::Relaxed);
             if !ends_initial_events && !self.wants_bookmarks {
-                return None;
+                return Ok(None);
             }
             let mark = match &self.target.crd {
                 Some(custom) => custom.bookmark(form, event.revision, ends_initial_events),
                 None => form.bookmark(self.target.kind, event.revision, ends_initial_events),
             };
-            return Some(format_line(&event.r#type, mark.to_string().as_bytes()));
-        }
-        // These lines are not cached: initial events differ between watches, tables contain ages, and custom resources depend on their
-        // CRD.
-        let is_own =
-            event.revision == 0 || matches!(form, ResponseFormat::Table(_)) || self.target.crd.is_some();
-        Some(match is_own {
-            true => self.serialize_event(event),
-            false => self
-                .call
-                .line_cache()
-                .get_or_insert(form, event, |event| self.serialize_event(event)),
-        })
-    }
-
-    fn serialize_event(&self, event: WatchEvent) -> Bytes {
-        let mut object = event.object.unwrap_or_default();
+            return Ok(Some(format_line(
+                encoding,
+                &event.r#type,
+                &encoding.serialize_value(&mark)?,
+            )));
+        };
         // Clients resume from the object's resourceVersion, so a deleted object carries the revision of its deletion.
         if event.r#type == "DELETED" && event.revision > 0 {
             object::meta_mut(&mut object).resource_version = event.revision.to_string();
         }
-        format_line(&event.r#type, &self.target.serialize(&self.call, object))
+        let object = encoding.serialize(&self.call, &self.target, object)?;
+        Ok(Some(format_line(encoding, &event.r#type, &object)))
     }
 }
 
-/// Formats an event as one line of JSON. The buffer has no spare capacity, because the line stays in memory until the client reads it.
-fn format_line(event_type: &str, object: &[u8]) -> Bytes {
-    let before = format!("{{\"type\":{},\"object\":", Value::from(event_type));
-    let line = [before.as_bytes(), object, b"}\n"].concat();
-    Bytes::from(line)
+/// Formats an event. The buffer has no spare capacity, because the line stays in memory until the client reads it.
+fn format_line(encoding: Encoding, event_type: &str, object: &[u8]) -> Bytes {
+    Bytes::from(match encoding {
+        Encoding::Json => {
+            let before = format!("{{\"type\":{},\"object\":", Value::from(event_type));
+            [before.as_bytes(), object, b"}\n"].concat()
+        }
+        Encoding::Protobuf(_) => protobuf::watch_frame(event_type, object),
+    })
 }
 
 #[cfg(test)]

@@ -14,9 +14,13 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use crate::context::RequestContext;
+use crate::protobuf;
 
 /// The flag and the length before each message (gRPC, doc/PROTOCOL-HTTP2.md).
 const PREFIX_BYTES: usize = 5;
+/// Field numbers of `WatchEvent`.
+const REVISION_FIELD: u64 = 2;
+const OBJECT_FIELD: u64 = 3;
 
 /// The response of a `Watch` call. No frame contains parts of two messages.
 pub(super) struct Events {
@@ -83,6 +87,13 @@ impl Events {
 pub(super) fn decode(message: &[u8]) -> Result<WatchEvent, Status> {
     let event = WatchEvent::decode(message.get(PREFIX_BYTES..).unwrap_or_default());
     event.map_err(|cause| Status::internal(format!("cannot decode a watch event: {cause}")))
+}
+
+/// Returns the revision of an event that reports a change, without decoding its object. None: a bookmark or an initial event.
+pub(super) fn change_revision(message: &[u8]) -> Option<u64> {
+    let message = message.get(PREFIX_BYTES..)?;
+    let has_object = protobuf::has_field(message, OBJECT_FIELD);
+    Some(protobuf::peek_number(message, REVISION_FIELD)).filter(|revision| has_object && *revision > 0)
 }
 
 fn check_grpc_status(headers: &HeaderMap) -> Result<(), Status> {

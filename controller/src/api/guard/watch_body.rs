@@ -4,6 +4,8 @@
 //! the server has sent the event's last byte. tonic's encoder is not used, because its buffer keeps the size of the largest event for as
 //! long as the watch is open.
 
+mod frame_cache;
+
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use tonic::body::Body;
 
 use super::buffer_quota::{BYTES_MAX, CALLER_BYTES_MAX};
 use crate::watch::event_object;
+use frame_cache::FrameCache;
 
 /// Maximum number of open watches of one user: 16 on each connection that the user may have.
 const USER_WATCHES_MAX: usize = 16_384;
@@ -64,6 +67,7 @@ pub(crate) enum EventContent {
 pub(crate) struct Limits {
     watches: Quota,
     unread_bytes: Quota,
+    frames: Arc<FrameCache>,
 }
 
 /// Passes the events of a watch from its handler to the guard, bypassing tonic's encoder. The guard puts this slot into the request's
@@ -78,6 +82,7 @@ pub(crate) struct WatchLimiter {
     close_connection: Arc<Notify>,
     window: Arc<Semaphore>,
     unread_bytes: Quota,
+    frames: Arc<FrameCache>,
     _watch: Share,
 }
 
@@ -141,6 +146,7 @@ impl Default for Limits {
         Self {
             watches: Quota::new(USER_WATCHES_MAX, ALL_WATCHES_MAX),
             unread_bytes: Quota::new(CALLER_BYTES_MAX, BYTES_MAX),
+            frames: Arc::default(),
         }
     }
 }
@@ -158,6 +164,7 @@ impl Limits {
             close_connection: dismissed,
             window: Arc::new(Semaphore::new(WINDOW_BYTES as usize)),
             unread_bytes: self.unread_bytes.clone(),
+            frames: self.frames.clone(),
             _watch: watch,
         })
     }
@@ -189,13 +196,33 @@ impl WatchLimiter {
                 Some(Err(status)) => return Some(([Some(trailers(&status)), None], None)),
                 None => return Some(([Some(trailers(&Status::ok(""))), None], None)),
             };
-            let reservation = backlog.reserve(queued.bytes()).await;
-            let watch = (backlog, events, queued.is_last);
-            let frames = encode(&queued.into_event(), reservation).map(|bytes| Some(Ok(Frame::data(bytes?))));
-            Some((frames, Some(watch)))
+            let (bytes, is_last) = (queued.bytes(), queued.is_last);
+            let reservation = backlog.reserve(bytes).await;
+            let frames = backlog
+                .encode(queued, bytes, reservation)
+                .map(|bytes| Some(Ok(Frame::data(bytes?))));
+            Some((frames, Some((backlog, events, is_last))))
         });
         let frames = frames.flat_map(|frames| stream::iter(frames.into_iter().flatten()));
         Body::new(StreamBody::new(Box::pin(frames)))
+    }
+
+    /// A large message gets a separate frame for its last byte: the Kubernetes endpoint keeps the last frame until it has sent the event in
+    /// its own format, and can free the rest.
+    fn encode(&self, queued: QueuedEvent, bytes: usize, reservation: EventReservation) -> [Option<Bytes>; 2] {
+        if bytes > WINDOW_BYTES as usize {
+            let mut frame = encode_message(queued);
+            let last = frame.split_off(frame.len() - 1);
+            return [Some(frame.into()), Some(load::hold_until_sent(last, reservation))];
+        }
+        let frame = match &queued.content {
+            EventContent::Changed(happened, change) => {
+                let key = (queued.revision, change.kind(), *happened);
+                self.frames.get_or_insert(key, || encode_message(queued).into())
+            }
+            _ => encode_message(queued).into(),
+        };
+        [Some(load::hold_until_sent(frame, reservation)), None]
     }
 
     async fn acquire_window(&self, bytes: u32) -> OwnedSemaphorePermit {
@@ -233,17 +260,11 @@ async fn disconnect_if_stalled(share: Share, dismissed: Arc<Notify>) {
     }
 }
 
-/// Encodes a length-prefixed message (gRPC, doc/PROTOCOL-HTTP2.md). A large message gets a separate frame for its last byte: the
-/// Kubernetes endpoint keeps the last frame until it has sent the event as JSON, and can free the rest.
-fn encode(event: &WatchEvent, reservation: EventReservation) -> [Option<Bytes>; 2] {
-    let message = event.encode_to_vec();
+/// Encodes a length-prefixed message (gRPC, doc/PROTOCOL-HTTP2.md).
+fn encode_message(queued: QueuedEvent) -> Vec<u8> {
+    let message = queued.into_event().encode_to_vec();
     let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-    let mut frame = [&[0][..], &length.to_be_bytes(), &message].concat();
-    if length <= WINDOW_BYTES {
-        return [Some(load::hold_until_sent(frame, reservation)), None];
-    }
-    let last = frame.split_off(frame.len() - 1);
-    [Some(frame.into()), Some(load::hold_until_sent(last, reservation))]
+    [&[0][..], &length.to_be_bytes(), &message].concat()
 }
 
 fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
