@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+use crate::aggregator::Aggregator;
 use crate::audit::Audit;
 use crate::barrier::Barrier;
 use crate::events::Events;
@@ -201,6 +202,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let mut loops = JoinSet::new();
     loops.spawn(follower.run());
     loops.spawn(crate::api_access::run(node.clone(), authorities.clone()));
+    loops.spawn(Aggregator::new(node.clone(), components.calls.tunnel(), authorities.clone()).run());
     let routes = components.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {
         node: node.clone(),

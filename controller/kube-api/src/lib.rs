@@ -7,6 +7,7 @@
 //!
 //! Invariant: a request for an unsupported feature fails with a `Status`. No part of a request that changes its meaning is ignored.
 
+mod aggregation;
 mod body;
 mod compat_fields;
 mod context;
@@ -14,6 +15,7 @@ mod convert;
 mod crd;
 mod delete;
 mod discovery;
+mod encoding;
 mod event;
 mod failure;
 mod list;
@@ -23,7 +25,9 @@ mod openapi;
 mod path;
 mod permission;
 mod protobuf;
+pub mod proxy;
 mod query;
+pub mod request_info;
 mod response;
 mod review;
 mod spdy;
@@ -94,6 +98,8 @@ pub trait Process: Send + Sync {
     fn token_issuer(&self) -> Option<TokenIssuer>;
     /// Whether the cluster uses Kubernetes' defaults where Bulkhead's are stricter.
     fn is_compatibility_mode(&self) -> bool;
+    /// Whether an APIService delegates this group version to a Service.
+    fn is_aggregated(&self, group: &str, version: &str) -> bool;
     /// Starts accounting for one request body of this user.
     fn start_charge(&self, user: &str) -> ByteCharge;
 }
@@ -134,6 +140,15 @@ impl KubeEndpoint {
     }
 
     async fn translate(&self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
+        if let Some(target) = proxy::ProxyPath::parse(request.uri().path()) {
+            let call = RequestContext::for_proxy(self, &request);
+            return Box::pin(proxy::serve(&call, target, request)).await;
+        }
+        let group_version = aggregation::group_version(request.uri().path());
+        if group_version.is_some_and(|(group, version)| self.process.is_aggregated(group, version)) {
+            let call = RequestContext::for_proxy(self, &request);
+            return Box::pin(aggregation::serve(&call, request)).await;
+        }
         if let Some(uri) =
             watch::rewrite_legacy_path(request.uri()).filter(|_| request.method() == Method::GET)
         {
@@ -179,7 +194,8 @@ impl KubeEndpoint {
                     }
                     _ => {
                         require_method(&Method::GET, request.method())?;
-                        discovery::serve(&place, &call.query, request.headers(), &definitions)
+                        let local = discovery::serve(&place, &call.query, request.headers(), &definitions);
+                        aggregation::add_to_discovery(&call, &place, local).await
                     }
                 }
             }

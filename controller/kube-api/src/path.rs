@@ -236,7 +236,6 @@ mod tests {
             "/api/v1/gadgets",
             "/apis/events.k8s.io/v1/namespaces/shop/pods",
             "/api/v1/namespaces/shop/nodes",
-            "/api/v1/namespaces/shop/pods/web-1/proxy",
             "/api/v1/nodes/n1/proxy/metrics",
             "/api/v1/namespaces/shop/deployments/web/log",
         ] {

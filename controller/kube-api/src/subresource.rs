@@ -59,6 +59,8 @@ enum Handler {
     Finalize,
     Attach,
     PortForward,
+    /// Listed for discovery. `crate::proxy` serves these paths before they are parsed.
+    Proxy,
     Eviction,
     Binding,
     Token,
@@ -141,6 +143,20 @@ pub(crate) const SUBRESOURCES: &[Subresource] = &[
         verbs: &["create"],
         handler: Handler::Binding,
     },
+    Subresource {
+        name: "proxy",
+        applies_to: |kind| kind == Kind::Pod,
+        content_type: Some(("", "v1", "PodProxyOptions")),
+        verbs: &["create", "delete", "get", "patch", "update"],
+        handler: Handler::Proxy,
+    },
+    Subresource {
+        name: "proxy",
+        applies_to: |kind| kind == Kind::Service,
+        content_type: Some(("", "v1", "ServiceProxyOptions")),
+        verbs: &["create", "delete", "get", "patch", "update"],
+        handler: Handler::Proxy,
+    },
     // Without this group and version in discovery, `kubectl drain` deletes pods instead of evicting them.
     Subresource {
         name: "eviction",
@@ -193,7 +209,8 @@ pub(crate) async fn read(
             };
             Ok(response::json(StatusCode::OK, &shown))
         }
-        Handler::Log => serve_log(call, target).await,
+        Handler::Log => crate::streaming::log::upgrade_if_requested(request, serve_log(call, target).await?),
+        Handler::Proxy => Err(failure::path_not_found()),
         Handler::Exec | Handler::Attach | Handler::PortForward => {
             start_stream(call, target, subresource, request).await
         }

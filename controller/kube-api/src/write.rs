@@ -364,7 +364,7 @@ pub(crate) fn write_response(
     let mut results = answer.results.into_iter();
     let object = results.next().and_then(|result| result.object);
     let object = object.ok_or_else(|| Status::new(Code::Internal, "the API response has no object"))?;
-    let mut response = response::with_content(code, "application/json", target.serialize(call, object));
+    let mut response = crate::encoding::object_response(call, target, object, code)?;
     for warning in answer.warnings.into_iter().take(WARNINGS_MAX) {
         let text = match warning.path.as_str() {
             "" => warning.message,

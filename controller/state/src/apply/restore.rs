@@ -147,6 +147,11 @@ fn exists_in_new_cluster(level: u32, key: &ObjectKey) -> bool {
     if crate::kinds::api_access::exists_in_new_cluster(level, key) {
         return true;
     }
+    if level >= crate::schema_level::AGGREGATED_APIS
+        && model::kinds::api_service::is_built_in_object(key.kind, key.namespace(), key.name())
+    {
+        return true;
+    }
     let namespaces = namespaces::system_namespaces(level);
     match key.kind {
         Kind::Node => true,
