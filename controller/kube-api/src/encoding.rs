@@ -13,6 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::context::RequestContext;
+use crate::failure::{self, Failure};
 use crate::path::Target;
 use crate::protobuf::{self, KindMessage, ValueWriter};
 use crate::response::{self, ResponseFormat};
@@ -55,7 +56,7 @@ impl Encoding {
         };
         let mut encoded = Vec::new();
         message.append_object(&mut encoded, |writer: ValueWriter<'_>| {
-            response::serialize_full(object, writer)
+            model::client_view::serialize(object, writer)
         })?;
         Ok(encoded)
     }
@@ -91,6 +92,21 @@ pub(crate) fn object_response(
     let encoding = Encoding::select(call, target);
     let content = encoding.serialize(call, target, object)?;
     Ok(response::with_content(code, encoding.media_type(), content))
+}
+
+/// Rejects a read whose `Accept` header has none of Kubernetes' media types. A client that accepts YAML gets JSON, which is valid YAML.
+pub(crate) fn require_acceptable(call: &RequestContext) -> Result<(), Failure> {
+    let known = ["", "*/*", "application/*", "application/json", "application/yaml", protobuf::MEDIA_TYPE];
+    let values = call.headers().get_all(ACCEPT).iter();
+    let listed = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    let mut listed = listed.map(|one| one.split(';').next().unwrap_or_default().trim()).peekable();
+    match listed.peek().is_none() || listed.any(|media_type| known.contains(&media_type)) {
+        true => Ok(()),
+        false => Err(failure::not_acceptable(format!(
+            "only the following media types are accepted: application/json, application/yaml, {}",
+            protobuf::MEDIA_TYPE
+        ))),
+    }
 }
 
 /// Whether the first media type in `Accept` is protobuf for whole objects.

@@ -19,7 +19,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::context::RequestContext;
-use crate::encoding::Encoding;
+use crate::encoding::{self, Encoding};
 use crate::failure::{self, Failure};
 use crate::path::Target;
 use crate::query::Query;
@@ -94,6 +94,7 @@ impl RequestedVersion {
 }
 
 pub(crate) async fn get_one(call: &Arc<RequestContext>, target: &Target) -> Result<Response<Body>, Failure> {
+    encoding::require_acceptable(call)?;
     let stale = RequestedVersion::parse(&call.query)? == RequestedVersion::Any;
     let (_, object, count) = fetch_object(call, target, stale).await?.into_parts();
     let encoding = Encoding::select(call, target);
@@ -144,9 +145,13 @@ pub(crate) fn list_request(call: &RequestContext, target: &Target) -> Result<Lis
 }
 
 pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Result<Response<Body>, Failure> {
+    encoding::require_acceptable(call)?;
     let wanted = RequestedVersion::parse(&call.query)?;
     let limit = call.query.number("limit")?.unwrap_or_default();
     let continue_token = call.query.text("continue");
+    if !continue_token.is_empty() && !matches!(wanted, RequestedVersion::Newest | RequestedVersion::Any) {
+        return Err(failure::bad_request("specifying resource version is not allowed when using continue"));
+    }
     let request = ListRequest {
         stale: wanted == RequestedVersion::Any,
         limit: page_size(call.format, limit),
@@ -173,7 +178,7 @@ pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Res
     }
     let (_, first, count) = first.into_parts();
     let rest = Some(first.r#continue).filter(|rest| !rest.is_empty());
-    let mut text = list_prefix(call, target, first.revision, "");
+    let mut text = list_prefix(call, target, json!({ "resourceVersion": first.revision.to_string() }));
     text.extend(serialize_items(call, target, first.items, true).await?);
     if rest.is_none() {
         text.extend(b"]}");
@@ -215,7 +220,7 @@ pub(crate) async fn page_response(
         return protobuf::page_response(call, message, page).await;
     }
     let (_, page, count) = page.into_parts();
-    let mut text = list_prefix(call, target, page.revision, &page.r#continue);
+    let mut text = list_prefix(call, target, list_metadata(&page));
     text.extend(serialize_items(call, target, page.items, true).await?);
     text.extend(b"]}");
     Ok(response::with_content(
@@ -227,13 +232,20 @@ pub(crate) async fn page_response(
 
 /// Returns the `ListMeta` of a page.
 fn list_metadata(page: &ListResponse) -> Value {
-    json!({ "resourceVersion": page.revision.to_string(), "continue": page.r#continue, "remainingItemCount": page.remaining })
+    let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
+    if !page.r#continue.is_empty() {
+        metadata["continue"] = page.r#continue.as_str().into();
+    }
+    if let Some(remaining) = page.remaining {
+        metadata["remainingItemCount"] = remaining.into();
+    }
+    metadata
 }
 
-fn list_prefix(call: &RequestContext, target: &Target, revision: u64, token: &str) -> Vec<u8> {
+fn list_prefix(call: &RequestContext, target: &Target, metadata: Value) -> Vec<u8> {
     let text = match &target.crd {
-        Some(custom) => custom.list_prefix(call.format, revision, token),
-        None => call.format.list_prefix(target.kind, revision, token),
+        Some(custom) => custom.list_prefix(call.format, metadata),
+        None => call.format.list_prefix(target.kind, metadata),
     };
     text.into_bytes()
 }

@@ -9,13 +9,11 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, VARY
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use model::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
-use model::{Kind, default, object, write};
+use model::{Kind, client_view, default, object, write};
 use proto::v1::{Object, ObjectMeta};
-use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use crate::compat_fields::amendment_for;
 use crate::context::COMMAND;
 use crate::failure::{self, Failure};
 use crate::query::Query;
@@ -95,8 +93,7 @@ impl ResponseFormat {
     /// Serializes an item of a list.
     pub(crate) fn write_item(self, mut object: Object, now: i64, text: &mut Vec<u8>) {
         match self {
-            Self::Full => serialize_full(object, &mut serde_json::Serializer::new(text))
-                .expect("serializing an object to a Vec cannot fail"),
+            Self::Full => client_view::append_json(object, text),
             Self::OlderVersion => append_json(&versions::to_other(self::object(object)), text),
             Self::Metadata => {
                 default::apply_defaults(&mut object);
@@ -118,27 +115,23 @@ impl ResponseFormat {
     }
 
     /// Returns the text before the items of a list. The caller closes it with `]}`.
-    pub(crate) fn list_prefix(self, kind: Kind, revision: u64, continue_token: &str) -> String {
+    pub(crate) fn list_prefix(self, kind: Kind, metadata: Value) -> String {
         let version = versions::other(kind).filter(|_| self == Self::OlderVersion);
         let of = (
             format!("{kind}List"),
             version.unwrap_or(kind.api_version()).to_owned(),
         );
-        self.list_prefix_for(of, revision, continue_token, || table::columns(kind))
+        self.list_prefix_for(of, metadata, || table::columns(kind))
     }
 
     /// Like [`ResponseFormat::list_prefix`], for a list with this kind and apiVersion.
     pub(crate) fn list_prefix_for(
         self,
         of: (String, String),
-        revision: u64,
-        continue_token: &str,
+        metadata: Value,
         columns: impl FnOnce() -> Value,
     ) -> String {
-        let mut list = json!({ "metadata": { "resourceVersion": revision.to_string() } });
-        if !continue_token.is_empty() {
-            list["metadata"]["continue"] = continue_token.into();
-        }
+        let mut list = json!({ "metadata": metadata });
         let (name, version, items) = match self {
             Self::Full | Self::OlderVersion => (of.0, of.1, "items"),
             Self::Metadata => (
@@ -239,21 +232,8 @@ fn is_kubectl_get(headers: &HeaderMap<HeaderValue>) -> bool {
 
 /// Converts an object to the JSON that kube-apiserver would return. All defaults are filled in, whichever release stored it, because
 /// clients dereference them.
-pub(crate) fn object(mut object: Object) -> Value {
-    default::apply_defaults(&mut object);
-    let mut value = write::client_json(&object);
-    if let Some(amend) = amendment_for(&object) {
-        amend(&mut value);
-    }
-    value
-}
-
-/// Serializes the content of [`object`], as JSON or as protobuf.
-pub(crate) fn serialize_full<S: Serializer>(object: Object, serializer: S) -> Result<S::Ok, S::Error> {
-    match amendment_for(&object) {
-        Some(_) => self::object(object).serialize(serializer),
-        None => model::client_view::serialize(object, serializer),
-    }
+pub(crate) fn object(object: Object) -> Value {
+    client_view::to_json(&object)
 }
 
 /// Converts an autoscaler from autoscaling/v2 to v1, which supports only CPU.
@@ -468,7 +448,8 @@ mod tests {
             ResponseFormat::Metadata,
             ResponseFormat::Table(IncludeObject::Metadata),
         ] {
-            let text = format!("{}]}}", form.list_prefix(Kind::Pod, 7, "next"));
+            let metadata = json!({ "resourceVersion": "7", "continue": "next" });
+            let text = format!("{}]}}", form.list_prefix(Kind::Pod, metadata));
             let list: Value = serde_json::from_str(&text).unwrap();
             assert_eq!(
                 list["metadata"],

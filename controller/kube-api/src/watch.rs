@@ -22,7 +22,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use crate::context::RequestContext;
-use crate::encoding::Encoding;
+use crate::encoding::{self, Encoding};
 use crate::failure::{self, Failure};
 use crate::path::Target;
 use crate::query::Query;
@@ -128,6 +128,7 @@ pub(crate) async fn serve_watch(
     call: &Arc<RequestContext>,
     target: &Target,
 ) -> Result<Response<Body>, Failure> {
+    encoding::require_acceptable(call)?;
     let options = WatchOptions::parse(&call.query)?;
     let seconds = call
         .query

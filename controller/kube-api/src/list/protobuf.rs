@@ -79,7 +79,7 @@ async fn encode_items(
 ) -> Result<Vec<u8>, Status> {
     let append = move |object, out: &mut Vec<u8>| {
         message.append_item(out, |writer: ValueWriter<'_>| {
-            response::serialize_full(object, writer)
+            model::client_view::serialize(object, writer)
         })
     };
     call.converter().convert_all(objects, append).await
