@@ -211,10 +211,10 @@ impl CrdVersion {
     }
 
     /// Returns the text before the items of a list, like [`ResponseFormat::list_prefix`].
-    pub(crate) fn list_prefix(&self, form: ResponseFormat, revision: u64, continue_token: &str) -> String {
+    pub(crate) fn list_prefix(&self, form: ResponseFormat, metadata: Value) -> String {
         let names = self.definition.names();
         let kind = (crd::list_kind(names), self.api_version());
-        form.list_prefix_for(kind, revision, continue_token, || table::columns(&self.version()))
+        form.list_prefix_for(kind, metadata, || table::columns(&self.version()))
     }
 
     /// Formats a watch bookmark.
