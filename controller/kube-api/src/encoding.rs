@@ -96,10 +96,19 @@ pub(crate) fn object_response(
 
 /// Rejects a read whose `Accept` header has none of Kubernetes' media types. A client that accepts YAML gets JSON, which is valid YAML.
 pub(crate) fn require_acceptable(call: &RequestContext) -> Result<(), Failure> {
-    let known = ["", "*/*", "application/*", "application/json", "application/yaml", protobuf::MEDIA_TYPE];
+    let known = [
+        "",
+        "*/*",
+        "application/*",
+        "application/json",
+        "application/yaml",
+        protobuf::MEDIA_TYPE,
+    ];
     let values = call.headers().get_all(ACCEPT).iter();
     let listed = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
-    let mut listed = listed.map(|one| one.split(';').next().unwrap_or_default().trim()).peekable();
+    let mut listed = listed
+        .map(|one| one.split(';').next().unwrap_or_default().trim())
+        .peekable();
     match listed.peek().is_none() || listed.any(|media_type| known.contains(&media_type)) {
         true => Ok(()),
         false => Err(failure::not_acceptable(format!(

@@ -150,7 +150,9 @@ pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Res
     let limit = call.query.number("limit")?.unwrap_or_default();
     let continue_token = call.query.text("continue");
     if !continue_token.is_empty() && !matches!(wanted, RequestedVersion::Newest | RequestedVersion::Any) {
-        return Err(failure::bad_request("specifying resource version is not allowed when using continue"));
+        return Err(failure::bad_request(
+            "specifying resource version is not allowed when using continue",
+        ));
     }
     let request = ListRequest {
         stale: wanted == RequestedVersion::Any,
@@ -178,7 +180,11 @@ pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Res
     }
     let (_, first, count) = first.into_parts();
     let rest = Some(first.r#continue).filter(|rest| !rest.is_empty());
-    let mut text = list_prefix(call, target, json!({ "resourceVersion": first.revision.to_string() }));
+    let mut text = list_prefix(
+        call,
+        target,
+        json!({ "resourceVersion": first.revision.to_string() }),
+    );
     text.extend(serialize_items(call, target, first.items, true).await?);
     if rest.is_none() {
         text.extend(b"]}");
