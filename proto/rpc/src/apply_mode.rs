@@ -17,6 +17,10 @@ pub enum ApplyMode {
     Status,
     /// Like `Status`, with the verb `patch` instead of `update`.
     PatchStatus,
+    /// Replaces the conditions of a CertificateSigningRequest, including its approval.
+    Approval,
+    /// Like `Approval`, with the verb `patch` instead of `update`.
+    PatchApproval,
     /// Adds ephemeral containers to a pod.
     Debug,
     /// Changes the CPU and memory of a pod's containers.
@@ -36,11 +40,23 @@ impl ApplyMode {
             "PATCH" => Self::Patch,
             "STATUS" => Self::Status,
             "PATCH_STATUS" => Self::PatchStatus,
+            "APPROVAL" => Self::Approval,
+            "PATCH_APPROVAL" => Self::PatchApproval,
             "DEBUG" => Self::Debug,
             "RESIZE" => Self::Resize,
             "FINALIZE" => Self::Finalize,
             _ => return None,
         })
+    }
+
+    /// Whether the mode writes the status and keeps the spec.
+    pub const fn writes_status(self) -> bool {
+        matches!(self, Self::Status | Self::PatchStatus) || self.is_approval()
+    }
+
+    /// Whether the mode writes the `approval` subresource.
+    pub const fn is_approval(self) -> bool {
+        matches!(self, Self::Approval | Self::PatchApproval)
     }
 
     /// Returns the wire value.
@@ -53,6 +69,8 @@ impl ApplyMode {
             Self::Patch => "PATCH",
             Self::Status => "STATUS",
             Self::PatchStatus => "PATCH_STATUS",
+            Self::Approval => "APPROVAL",
+            Self::PatchApproval => "PATCH_APPROVAL",
             Self::Debug => "DEBUG",
             Self::Resize => "RESIZE",
             Self::Finalize => "FINALIZE",
@@ -66,7 +84,8 @@ mod tests {
 
     #[test]
     fn wire_values_round_trip() {
-        for value in "APPLY AGREE CREATE REPLACE PATCH STATUS PATCH_STATUS DEBUG RESIZE FINALIZE".split(' ') {
+        let values = "APPLY AGREE CREATE REPLACE PATCH STATUS PATCH_STATUS APPROVAL PATCH_APPROVAL DEBUG RESIZE FINALIZE";
+        for value in values.split(' ') {
             assert_eq!(ApplyMode::parse(value).map(ApplyMode::as_str), Some(value));
         }
         assert_eq!(ApplyMode::parse(""), Some(ApplyMode::Apply));

@@ -2,6 +2,8 @@
 //!
 //! The controller's admission parses the PEM content of the request and of the certificate.
 
+pub mod status;
+
 use proto::v1::{
     CertificateSigningRequest, CertificateSigningRequestSpec, CertificateSigningRequestStatus, Condition,
 };
@@ -69,6 +71,15 @@ pub fn condition<'a>(request: &'a CertificateSigningRequest, name: &str) -> Opti
 pub fn certificate(request: &CertificateSigningRequest) -> &[u8] {
     let status = request.status.as_ref();
     status.map_or(&[][..], |status| status.certificate.as_slice())
+}
+
+/// Copies the requester's name, uid and groups into a request that has a spec.
+pub fn set_requester(request: &mut CertificateSigningRequest, from: &CertificateSigningRequestSpec) {
+    if let Some(spec) = &mut request.spec {
+        spec.username.clone_from(&from.username);
+        spec.uid.clone_from(&from.uid);
+        spec.groups.clone_from(&from.groups);
+    }
 }
 
 impl KindRules for CertificateSigningRequest {
