@@ -10,6 +10,7 @@
 pub(crate) mod access;
 pub(crate) mod authorization;
 pub(crate) mod cel_policy;
+pub(crate) mod certificate_request;
 mod certificate_warnings;
 pub(crate) mod conversion;
 mod crd;

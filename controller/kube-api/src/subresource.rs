@@ -56,6 +56,7 @@ enum Handler {
     Exec,
     /// Changes the pod with this apply mode.
     Change(ApplyMode),
+    Approval,
     Finalize,
     Attach,
     PortForward,
@@ -86,6 +87,13 @@ pub(crate) const SUBRESOURCES: &[Subresource] = &[
         content_type: Some(("autoscaling", "v1", "Scale")),
         verbs: &["get", "patch", "update"],
         handler: Handler::Scale,
+    },
+    Subresource {
+        name: "approval",
+        applies_to: |kind| kind == Kind::CertificateSigningRequest,
+        content_type: None,
+        verbs: &["get", "patch", "update"],
+        handler: Handler::Approval,
     },
     Subresource {
         name: "finalize",
@@ -196,7 +204,7 @@ pub(crate) async fn read(
         return crd::read_scale(call, target, custom).await;
     }
     match subresource.handler {
-        Handler::Status | Handler::Change(_) => list::get_one(call, target).await,
+        Handler::Status | Handler::Approval | Handler::Change(_) => list::get_one(call, target).await,
         Handler::Scale => {
             let live = list::get(call, target, false).await?;
             let scale = scale_object(&live);
@@ -248,6 +256,14 @@ pub(crate) async fn write(
         }
         (Handler::Change(mode), &Method::PUT) => {
             write::replace(call, target, body::read(request, hold).await?, mode).await
+        }
+        (Handler::Approval, &Method::PATCH) => {
+            let patch = Patch::read(request, hold).await?;
+            write::patch(call, target, patch, ApplyMode::PatchApproval).await
+        }
+        (Handler::Approval, &Method::PUT) => {
+            let body = body::read(request, hold).await?;
+            write::replace(call, target, body, ApplyMode::Approval).await
         }
         (Handler::Finalize, &Method::PUT) => {
             // Parse without defaults, because defaulting would hide whether the client removed the finalizer `kubernetes`.

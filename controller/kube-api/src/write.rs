@@ -107,7 +107,7 @@ fn history_verb(mode: ApplyMode, otherwise: &str) -> &str {
 }
 
 fn writes_status(mode: ApplyMode) -> bool {
-    matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus)
+    mode.writes_status()
 }
 
 /// Reads the object, passes it to `patch`, and writes the result. Starts again if a concurrent write causes a conflict.

@@ -3,6 +3,7 @@
 //! | call | required permissions |
 //! |---|---|
 //! | Apply | `create` or `patch` on each object (`update` in mode REPLACE); `patch` on `pods/ephemeralcontainers` in mode DEBUG and on `pods/resize` in mode RESIZE; `update` on `namespaces/finalize` in mode FINALIZE; `delete` on pruned objects; for roles and bindings, every permission that they grant |
+//! | Apply of a CertificateSigningRequest's status | `update` or `patch` on its `approval` or `status` subresource, and `approve` or `sign` on its signer |
 //! | Undo | `get`, and the permissions for applying the earlier revision |
 //! | Get, Why, History | `get` |
 //! | List, Watch | `list`, `watch` |
@@ -161,6 +162,8 @@ pub(crate) fn for_writes(items: &[ApplyItem], request: &str, state: &State) -> V
         let subresource = match mode {
             ApplyMode::Status => Some(to("update").subresource("status")),
             ApplyMode::PatchStatus => Some(to("patch").subresource("status")),
+            ApplyMode::Approval => Some(to("update").subresource("approval")),
+            ApplyMode::PatchApproval => Some(to("patch").subresource("approval")),
             ApplyMode::Finalize => Some(to("update").subresource("finalize")),
             _ => None,
         };

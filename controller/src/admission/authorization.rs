@@ -44,6 +44,8 @@ pub(crate) fn check_apply(
         state,
         &decision.transaction.operations,
     ));
+    let signers = super::certificate_request::signer_requirements(state, who, &request.items, decision);
+    needs.extend(signers);
     check(state, who, &needs)?;
     tenant::check(
         state,

@@ -1,6 +1,7 @@
 //! Admits one item of an apply: merges, defaults and validates it against the state and the other items of the request.
 
 mod carry_over;
+mod certificate_request;
 mod deadline;
 mod ephemeral_containers;
 mod finalize;
@@ -152,7 +153,7 @@ impl<'a> Admission<'a> {
     /// refusals.
     pub(super) fn prepare_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
         let before = self.refusals.len();
-        let mut prepared = self.merge_item(item, given)?;
+        let mut prepared = certificate_request::with_requester(self.merge_item(item, given)?, given);
         prepared
             .entries
             .clone_from(&object::meta(&prepared.object).managed_fields);
@@ -196,7 +197,7 @@ impl<'a> Admission<'a> {
         }
         let Some(mode) = ApplyMode::parse(&given.mode) else {
             let message = format!(
-                "unknown mode `{}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS, DEBUG, RESIZE or FINALIZE",
+                "unknown mode `{}`: APPLY, AGREE, CREATE, REPLACE, PATCH, STATUS, PATCH_STATUS, APPROVAL, PATCH_APPROVAL, DEBUG, RESIZE or FINALIZE",
                 given.mode
             );
             self.refuse(item, "", Reason::Invalid, message);
@@ -272,6 +273,9 @@ impl<'a> Admission<'a> {
         let entries = self.take_entries(&mut object, entries);
         if is_status(mode) {
             object::meta_mut(&mut object).managed_fields = entries;
+            if kind == Kind::CertificateSigningRequest || mode.is_approval() {
+                return self.admit_request_status(item, mode, object, live);
+            }
             return self.admit_status(item, object, live);
         }
         if mode == ApplyMode::Finalize {
@@ -456,6 +460,7 @@ impl<'a> Admission<'a> {
         if kind.namespaced() {
             self.check_namespace(item, &object::meta(object).namespace.clone());
         }
+        self.check_signing_request(item, object);
         let uid = derive_uid(self.request_id, item);
         let meta = object::meta_mut(object);
         meta.uid = uid;
@@ -586,7 +591,7 @@ fn is_apply(mode: ApplyMode) -> bool {
 }
 
 fn is_status(mode: ApplyMode) -> bool {
-    matches!(mode, ApplyMode::Status | ApplyMode::PatchStatus)
+    mode.writes_status()
 }
 
 /// Returns the stored CRDs together with those among `items`.

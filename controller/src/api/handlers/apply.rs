@@ -44,6 +44,8 @@ impl Service {
     pub(crate) async fn handle_apply(&self, request: Request<ApplyRequest>) -> Result<ApplyResponse, Status> {
         let requester = Requester::from_extensions(request.extensions())?;
         let mut request = request.into_inner();
+        let local_state = || self.node.local_state();
+        admission::certificate_request::record_requester(&mut request.items, &requester.who, local_state);
         let given = request.request_id;
         request.request_id = scoped_request_id(&requester.who, &given)?;
         let call = CallInfo {
