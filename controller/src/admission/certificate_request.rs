@@ -20,8 +20,9 @@ pub(crate) fn record_requester(items: &mut [ApplyItem], who: &RbacUser, state: i
         let Some(Any::CertificateSigningRequest(request)) = &mut object.object else {
             continue;
         };
-        let account = rbac::parse_account_user(&who.name)
-            .and_then(|(namespace, name)| state().get(&object::make_key(Kind::ServiceAccount, namespace, name)));
+        let account = rbac::parse_account_user(&who.name).and_then(|(namespace, name)| {
+            state().get(&object::make_key(Kind::ServiceAccount, namespace, name))
+        });
         let requester = CertificateSigningRequestSpec {
             username: who.name.clone(),
             uid: account.map_or_else(String::new, |account| object::meta(&account).uid.clone()),
@@ -52,10 +53,15 @@ pub(super) fn signer_requirements(
             continue;
         };
         let key = object::key(written);
-        let is_status_changed = state.get(&key).is_none_or(|live| !object::status_equal(&live, written));
+        let is_status_changed = state
+            .get(&key)
+            .is_none_or(|live| !object::status_equal(&live, written));
         let signer = request.spec.as_ref().map_or("", |spec| &spec.signer_name);
         for (item, given) in items.iter().enumerate() {
-            let is_same = |it| object::try_kind(it) == Some(Kind::CertificateSigningRequest) && object::meta(it).name == key.name;
+            let is_same = |it| {
+                object::try_kind(it) == Some(Kind::CertificateSigningRequest)
+                    && object::meta(it).name == key.name
+            };
             let verb = match ApplyMode::parse(&given.mode) {
                 _ if !given.object.as_ref().is_some_and(is_same) => continue,
                 Some(mode) if mode.is_approval() => "approve",

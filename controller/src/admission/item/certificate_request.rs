@@ -1,7 +1,9 @@
 //! Admits CertificateSigningRequests and writes to their subresources (Kubernetes, pkg/registry/certificates/certificates/strategy.go).
 
 use model::kinds::certificate_signing_request::status::{self, StatusWriter};
-use model::kinds::certificate_signing_request::{CLIENT_SIGNER, REQUEST_BYTES_MAX, certificate, set_requester};
+use model::kinds::certificate_signing_request::{
+    CLIENT_SIGNER, REQUEST_BYTES_MAX, certificate, set_requester,
+};
 use model::validate::FieldError;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
@@ -43,7 +45,9 @@ impl Admission<'_> {
                 return self.refusals.push(invalid(item, error));
             }
         };
-        let privileged = groups.iter().find(|group| PRIVILEGED_GROUPS.contains(&group.as_str()));
+        let privileged = groups
+            .iter()
+            .find(|group| PRIVILEGED_GROUPS.contains(&group.as_str()));
         if let Some(group) = privileged.filter(|_| spec.signer_name == CLIENT_SIGNER) {
             let message = format!(
                 "use of {CLIENT_SIGNER} signer with {group} group is not allowed; an administrator can use `ctl auth issue`"
@@ -67,7 +71,10 @@ impl Admission<'_> {
             return None;
         }
         let mut admitted = self.admit_status(item, given, live)?;
-        let live = admitted.live.as_ref().and_then(object::of::<CertificateSigningRequest>);
+        let live = admitted
+            .live
+            .as_ref()
+            .and_then(object::of::<CertificateSigningRequest>);
         if let (Some(Any::CertificateSigningRequest(new)), Some(live)) = (&mut admitted.object.object, live) {
             let writer = match mode.is_approval() {
                 true => StatusWriter::Approver,
@@ -79,7 +86,8 @@ impl Admission<'_> {
                 let cause = validate_certificates(issued).err();
                 errors.extend(cause.map(|cause| FieldError::new("status.certificate", cause.to_string())));
             }
-            self.refusals.extend(errors.into_iter().map(|error| invalid(item, error)));
+            self.refusals
+                .extend(errors.into_iter().map(|error| invalid(item, error)));
         }
         Some(admitted)
     }
