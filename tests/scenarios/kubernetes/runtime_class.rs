@@ -135,6 +135,17 @@ fn pod_from_a_pod_template_reports_waiting_init_containers_as_initializing() {
     let templates = "/api/v1/namespaces/default/podtemplates";
     let empty = json!({ "metadata": { "name": "empty" }, "template": { "spec": { "containers": [] } } });
     api.post(templates, &empty).fails(422, "template.spec.containers");
+    // Like Kubernetes, the error shows a malformed sysctl name and no well-formed one.
+    let sysctls = ["foo-", "kernel.shmmax"].map(|name| json!({ "name": name, "value": "1" }));
+    let mut tuned = json!({ "metadata": { "name": "tuned" }, "template": { "spec": { "containers": [container("main")] } } });
+    tuned["template"]["spec"]["securityContext"] = json!({ "sysctls": sysctls });
+    let status = api.post(templates, &tuned).fails(422, "sysctls[1].name");
+    let message = status["message"].as_str().expect("a message");
+    assert!(
+        message.contains("Invalid value: \"foo-\"") && !message.contains("shmmax"),
+        "{message}"
+    );
+
     let spec = json!({
         "initContainers": [container("first"), container("second")], "containers": [container("main")],
         "terminationGracePeriodSeconds": 1,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::v1::{PodSecurityContext, PodSpec, SecurityContext};
 
-use super::{Errors, limits};
+use super::{Cause, Errors, limits};
 use crate::default::USER_NAMESPACE_IDS;
 use crate::text::excerpt;
 
@@ -173,11 +173,16 @@ fn validate_sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContex
         let dotted = sysctl.name.replace('/', ".");
         match SYSCTLS.iter().find(|(name, _)| *name == dotted) {
             Some((_, numbers)) => errors.check(value, numbers.check(&sysctl.value)),
+            None if !is_sysctl_name(&dotted) => errors.add(
+                &path,
+                "must consist of lower-case letters, digits, `-` and `_`, with `.` or `/` between its parts",
+            ),
             None => {
                 let names = SYSCTLS.iter().map(|(name, _)| *name);
                 let hint =
                     crate::schema::did_you_mean(crate::schema::closest_name(&dotted, names).as_deref());
-                errors.add(
+                errors.add_as(
+                    Cause::Forbidden,
                     &path,
                     format!("not supported yet: not one of the sysctls that affect only the pod{hint}"),
                 );
@@ -196,6 +201,16 @@ fn validate_sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContex
             errors.add(&path, format!("`{}` is written twice", excerpt(&sysctl.name)));
         }
     }
+}
+
+/// Whether a name with dots has the form of a sysctl (Kubernetes, pkg/apis/core/validation, `IsValidSysctlName`).
+fn is_sysctl_name(name: &str) -> bool {
+    let is_edge = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    name.split('.').all(|part| {
+        part.starts_with(is_edge)
+            && part.ends_with(is_edge)
+            && part.chars().all(|c| is_edge(c) || matches!(c, '-' | '_'))
+    })
 }
 
 /// Validates a user or group id, which must be within the pod's user namespace.
