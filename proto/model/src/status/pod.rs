@@ -3,9 +3,11 @@
 //! A finished phase releases the pod's resources and lets an at-most-once pod be replaced. Services, DNS and the tunnel route to the
 //! pod's address if it is ready, and the containers' resources complete a resize. Only the pod's node can know these facts.
 
-use proto::v1::{ContainerStatus, Pod, PodStatus};
+use proto::v1::{Condition, ContainerStatus, Pod, PodStatus};
 
 use super::{keep, refuse_change};
+use crate::default::set_if_empty;
+use crate::kinds::job::GIVEN_UP;
 use crate::pod_spec::scheduler::external_scheduler;
 use crate::rules::has_condition;
 use crate::validate::Errors;
@@ -39,40 +41,18 @@ pub fn add_container_resources(pod: &mut Pod) {
 pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
     let old = &live.status.clone().unwrap_or_default();
     let spec = live.spec.as_ref();
-    let is_bound = spec.is_some_and(|spec| !spec.node_name.is_empty());
-    // A queueing system may fail a pod that never reached a node.
-    if is_bound || new.phase != "Failed" {
-        let hint = "the pod's node reports it; delete or evict the pod to stop it";
+    let is_bound = has_condition(&old.conditions, "PodScheduled", "True");
+    if new.phase != "Failed" || old.phase == "Succeeded" {
+        let hint = "a client can only set it to Failed";
         keep(errors, "status.phase", &mut new.phase, &old.phase, hint);
+    } else if is_bound && old.phase != "Failed" {
+        request_failure(new, old);
     }
-    keep(
-        errors,
-        "status.podIP",
-        &mut new.pod_ip,
-        &old.pod_ip,
-        REPORTED_BY_NODE,
-    );
-    keep(
-        errors,
-        "status.podIPs",
-        &mut new.pod_i_ps,
-        &old.pod_i_ps,
-        REPORTED_BY_NODE,
-    );
-    keep(
-        errors,
-        "status.hostIP",
-        &mut new.host_ip,
-        &old.host_ip,
-        REPORTED_BY_NODE,
-    );
-    keep(
-        errors,
-        "status.hostIPs",
-        &mut new.host_i_ps,
-        &old.host_i_ps,
-        REPORTED_BY_NODE,
-    );
+    let hint = REPORTED_BY_NODE;
+    keep(errors, "status.podIP", &mut new.pod_ip, &old.pod_ip, hint);
+    keep(errors, "status.podIPs", &mut new.pod_i_ps, &old.pod_i_ps, hint);
+    keep(errors, "status.hostIP", &mut new.host_ip, &old.host_ip, hint);
+    keep(errors, "status.hostIPs", &mut new.host_i_ps, &old.host_i_ps, hint);
     keep(
         errors,
         "status.qosClass",
@@ -86,7 +66,7 @@ pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
         "status.observedGeneration",
         generation,
         &old.observed_generation,
-        REPORTED_BY_NODE,
+        hint,
     );
     // The built-in scheduler reserves capacity on the nominated node.
     if is_bound || spec.and_then(external_scheduler).is_none() {
@@ -141,6 +121,25 @@ pub(super) fn protect(errors: &mut Errors, new: &mut PodStatus, live: &Pod) {
             "PodScheduled is True exactly if the pod is bound to a node",
         );
     }
+}
+
+/// Turns the phase `Failed` into a request to the pod's node, which reports that phase after it has stopped the containers. The kubelet
+/// also stops such a pod, but Kubernetes releases its resources before that.
+fn request_failure(new: &mut PodStatus, old: &PodStatus) {
+    new.phase.clone_from(&old.phase);
+    if has_condition(&new.conditions, GIVEN_UP, "True") {
+        return;
+    }
+    let mut condition = Condition {
+        r#type: GIVEN_UP.to_owned(),
+        status: "True".to_owned(),
+        reason: new.reason.clone(),
+        message: new.message.clone(),
+        ..Condition::default()
+    };
+    set_if_empty(&mut condition.reason, "FailedByClient");
+    set_if_empty(&mut condition.message, "a client set status.phase to Failed");
+    new.conditions.push(condition);
 }
 
 /// The fields of a container's status that every client sends back unchanged.

@@ -35,13 +35,21 @@ fn condition_that_is_sent_back_keeps_its_exact_time() {
 }
 
 #[test]
-fn only_a_pod_without_a_node_can_be_failed() {
-    let fail = |node: &str| {
-        let stored = json!({ "spec": { "nodeName": node }, "status": { "phase": "Pending" } });
-        write_status(Kind::Pod, stored, json!({ "phase": "Failed" }))
+fn bound_pod_fails_only_after_its_node_has_stopped_it() {
+    let fail = |is_bound: &str| {
+        let status =
+            json!({ "phase": "Pending", "conditions": [{ "type": "PodScheduled", "status": is_bound }] });
+        write_status(
+            Kind::Pod,
+            json!({ "status": status }),
+            json!({ "phase": "Failed" }),
+        )
+        .unwrap()
     };
-    assert_eq!(fail(""), Ok(json!({ "phase": "Failed" })));
-    assert_eq!(fail("n1"), refused("status.phase"));
+    assert_eq!(fail("False")["phase"], "Failed");
+    let requested = fail("True");
+    assert_eq!(requested["phase"], "Pending");
+    assert_eq!(requested["conditions"][1]["type"], crate::kinds::job::GIVEN_UP);
 }
 
 #[test]

@@ -238,6 +238,15 @@ fn pod_status_cannot_lie(_: &Cluster, api: &KubeClient) {
         ready.for_each(|it| it["status"] = "False".into());
     });
     assert_eq!(condition(&unready.ok(), "Ready"), "False");
+
+    // The pod holds its resources and its fence until its node has stopped it.
+    let failing = patch(json!({ "status": { "phase": "Failed" } })).ok();
+    assert_eq!(failing["status"]["phase"], "Running");
+    let failed = api.wait_until(&path, |pod| pod["status"]["phase"] == "Failed");
+    assert!(
+        failed["status"]["containerStatuses"][0]["state"]["terminated"].is_object(),
+        "{failed}"
+    );
 }
 
 fn readiness_gate_decides_readiness(_: &Cluster, api: &KubeClient) {

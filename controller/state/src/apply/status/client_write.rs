@@ -104,7 +104,8 @@ impl ApplyContext {
         if new.status.ready != old.status.ready {
             new.routing_revision = self.state.revision + 1;
         }
-        if content != old.template.content {
+        // The node receives metadata and the request to terminate the pod, but no other part of the status.
+        if content != old.template.content || new.status.terminate_and_keep != old.status.terminate_and_keep {
             new.template = self.state.intern(content);
             self.store_pod(key.clone(), new);
         } else if new.status != old.status {
