@@ -56,6 +56,10 @@ impl ApplyContext {
             (Record::Whole(old), _) => self.write_object_status(&key, old, given),
             (Record::Pod(_), None) => return reject(RejectionReason::Invalid, "the object is not a pod"),
         }
+        // As in any other write, admission has converted the last applied configurations to these entries.
+        if !meta.managed_fields.is_empty() {
+            self.state.last_applied.forget(&key);
+        }
         self.erase_if_finalized(&key, record.finalizers());
         self.add_to_reply(&key);
         if is_quota {
