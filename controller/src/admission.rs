@@ -5,7 +5,9 @@
 //! object, tries the transaction on a copy of the state, and enforces Pod Security. The checks that need serialization, such as
 //! preconditions and quotas, run again when Raft applies the transaction.
 //!
-//! Admission does no I/O. It derives uids and generated names from the request ID, so a retry at any member gives the same result.
+//! If webhooks or CEL policies apply, `dynamic` runs them between the stages [`prepare`] and [`admit_prepared`], and after them.
+//!
+//! Only `dynamic` does I/O. Admission derives uids and generated names from the request ID, so a retry at any member gives the same result.
 
 pub(crate) mod access;
 pub(crate) mod authorization;
@@ -15,6 +17,7 @@ mod certificate_warnings;
 pub(crate) mod conversion;
 mod crd;
 pub(crate) mod delete;
+pub(crate) mod dynamic;
 mod generated;
 mod item;
 pub(crate) mod keys;
@@ -36,10 +39,10 @@ use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{Apply, Command, Key, LastApply, Operation, Precondition, Put, Transaction, Undo};
-use rpc::v1::{ApplyItem, ApplyResult, Prune, Refusal};
+use rpc::v1::{ApplyItem, ApplyRequest, ApplyResult, Prune, Refusal};
 use state::{OPERATIONS_MAX, State, schema_level};
 
-use item::{Admission, AdmittedItem};
+use item::{Admission, AdmittedItem, PreparedItem};
 pub(crate) use policy::Findings;
 use refusal::{Reason, from_state_machine, refusal};
 pub(crate) use results::{derive_name_suffix, derive_uid, results_from_reply};
@@ -77,33 +80,83 @@ pub(crate) struct AdmissionRequest<'a> {
     pub(crate) may_skip_dry_run: bool,
 }
 
-/// Admits all items of a request together against `state`.
+impl<'a> AdmissionRequest<'a> {
+    /// Returns the parts of an apply whose request ID is `id`.
+    pub(crate) fn for_apply(request: &'a ApplyRequest, id: &'a str) -> Self {
+        Self {
+            items: &request.items,
+            id,
+            manager: &request.manager,
+            prune: request.prune.as_ref(),
+            undo: None,
+            may_skip_dry_run: false,
+        }
+    }
+}
+
+/// Admits all items of a request together against `state`, without webhooks and policies.
 pub(crate) fn admit(
     state: &State,
     request: &AdmissionRequest<'_>,
     now: Timestamp,
 ) -> Result<Decision, Vec<Refusal>> {
-    let items = request.items;
-    if items.is_empty() {
-        return Err(vec![refusal(
-            0,
-            "",
-            Reason::Invalid,
-            "the request has no objects",
-        )]);
-    }
-    if items.len() > OPERATIONS_MAX {
-        let message = format!(
-            "the request has {} objects, the limit is {OPERATIONS_MAX}; split it",
-            items.len()
-        );
-        return Err(vec![refusal(0, "", Reason::Invalid, message)]);
-    }
-    let mut admission = Admission::new(state, request);
-    let mut admitted = Vec::with_capacity(items.len());
-    for (index, item) in items.iter().enumerate() {
+    check_item_count(request.items)?;
+    let mut admission = Admission::new(state, request).at(now);
+    let mut admitted = Vec::with_capacity(request.items.len());
+    for (index, item) in request.items.iter().enumerate() {
         admitted.extend(admission.admit_item(index, item));
     }
+    decide(state, request, now, admission, admitted)
+}
+
+/// The stage of [`admit`] before mutating admission: merges and defaults every item.
+fn prepare(
+    state: &State,
+    request: &AdmissionRequest<'_>,
+    now: Timestamp,
+) -> Result<Vec<PreparedItem>, Vec<Refusal>> {
+    check_item_count(request.items)?;
+    let mut admission = Admission::new(state, request).at(now);
+    let items = request.items.iter().enumerate();
+    let prepared = items.filter_map(|(index, item)| admission.prepare_item(index, item));
+    let prepared: Vec<PreparedItem> = prepared.collect();
+    match admission.refusals.is_empty() {
+        true => Ok(prepared),
+        false => Err(admission.refusals),
+    }
+}
+
+/// The stage of [`admit`] after mutating admission.
+fn admit_prepared(
+    state: &State,
+    request: &AdmissionRequest<'_>,
+    now: Timestamp,
+    prepared: Vec<PreparedItem>,
+) -> Result<Decision, Vec<Refusal>> {
+    let mut admission = Admission::new(state, request).at(now);
+    let admitted = prepared.into_iter().filter_map(|one| admission.finish_item(one));
+    let admitted = admitted.collect();
+    decide(state, request, now, admission, admitted)
+}
+
+fn check_item_count(items: &[ApplyItem]) -> Result<(), Vec<Refusal>> {
+    let message = match items.len() {
+        0 => "the request has no objects".to_owned(),
+        1..=OPERATIONS_MAX => return Ok(()),
+        count => format!("the request has {count} objects, the limit is {OPERATIONS_MAX}; split it"),
+    };
+    Err(vec![refusal(0, "", Reason::Invalid, message)])
+}
+
+/// Checks the admitted items together, and builds their transaction.
+fn decide(
+    state: &State,
+    request: &AdmissionRequest<'_>,
+    now: Timestamp,
+    admission: Admission<'_>,
+    mut admitted: Vec<AdmittedItem>,
+) -> Result<Decision, Vec<Refusal>> {
+    let items = request.items;
     let (mut refusals, released) = (admission.refusals, admission.released);
     // Order dependencies first: an object needs its namespace, a pod gets its priority from its PriorityClass at creation, and a custom
     // resource needs its CRD.
@@ -139,7 +192,7 @@ pub(crate) fn admit(
     let may_skip_dry_run = request.may_skip_dry_run && refusals.is_empty() && admitted.len() == 1;
     // The policy rules compare a namespace before and after the write, which needs the dry run.
     let is_direct =
-        |one: &mut AdmittedItem| one.last_applied.is_some() && object::kind(&one.object) != Kind::Namespace;
+        |one: &mut AdmittedItem| one.is_certain_change() && object::kind(&one.object) != Kind::Namespace;
     if let Some(one) = admitted.pop_if(|one| may_skip_dry_run && is_direct(one)) {
         let findings = policy::check_policies(state, state, std::slice::from_ref(&one), &mut refusals);
         if !refusals.is_empty() {

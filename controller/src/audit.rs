@@ -6,6 +6,7 @@
 
 mod file;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -77,6 +78,9 @@ pub(crate) struct Entry {
         skip_serializing_if = "Vec::is_empty"
     )]
     pub(crate) pod_security_violations: Vec<String>,
+    /// The audit annotations of admission webhooks and policies.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) annotations: BTreeMap<String, String>,
     /// Whether to record the request even if it was allowed.
     #[serde(skip)]
     pub(crate) noted: bool,

@@ -4,6 +4,7 @@
 //! waits until they are applied, and sleeps while nothing is due. Each iteration sees the results of the previous one.
 
 mod change_tracker;
+mod pod_admitter;
 #[cfg(test)]
 mod retry_check;
 
@@ -18,6 +19,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::change_tracker::ChangeTracker;
+use self::pod_admitter::PodAdmitter;
+use crate::admission::dynamic::Dispatcher;
 use crate::clock;
 use crate::events::Events;
 use crate::leases::Leases;
@@ -53,6 +56,8 @@ pub(crate) struct LeaderLoop {
     pub(crate) settled: watch::Receiver<u64>,
     pub(crate) events: Events,
     pub(crate) metrics: ProcessMetrics,
+    /// Sends the pods of workloads to admission webhooks and policies.
+    pub(crate) dispatcher: Dispatcher,
     /// Finished pods to keep; 0: no limit.
     pub(crate) terminated_pod_gc_threshold: usize,
 }
@@ -61,6 +66,7 @@ pub(crate) struct LeaderLoop {
 struct LoopState {
     term: u64,
     tracker: ChangeTracker,
+    admitter: PodAdmitter,
     leases: Option<LeaseSnapshot>,
 }
 
@@ -128,6 +134,7 @@ impl LeaderLoop {
         let mut loop_state = LoopState {
             term,
             tracker: ChangeTracker::new(&self.node, self.terminated_pod_gc_threshold),
+            admitter: PodAdmitter::new(self.node.clone(), self.dispatcher.clone()),
             leases: None,
         };
         let (mut levels_asked, mut checked) = (None, Instant::now());
@@ -166,6 +173,7 @@ impl LeaderLoop {
                     }
                 }
                 () = self.leases.changed() => loop_state.leases = None,
+                outcome = loop_state.admitter.next_outcome() => loop_state.tracker.reconciler.record_admission(outcome, clock::now_ms()),
                 Ok(()) = settled.changed() => loop_state.tracker.reconciler.set_settled_revision(*settled.borrow_and_update()),
                 () = tokio::time::sleep_until(end.map_or(next, |end| end.min(next))) => {}
             }
@@ -174,6 +182,11 @@ impl LeaderLoop {
 
     /// Proposes the due steps and waits until they are applied.
     async fn run_iteration(&self, loop_state: &mut LoopState) -> IterationOutcome {
+        // A busy loop never waits, so it collects the results here.
+        while let Some(outcome) = loop_state.admitter.try_next_outcome() {
+            let reconciler = &mut loop_state.tracker.reconciler;
+            reconciler.record_admission(outcome, clock::now_ms());
+        }
         let is_due = loop_state
             .tracker
             .next_due_ms()
@@ -195,6 +208,11 @@ impl LeaderLoop {
             tokio::time::sleep(FAILED_PAUSE).await;
             return IterationOutcome::NoChange;
         };
+        let (requests, failures) = loop_state.tracker.reconciler.take_admission_work();
+        loop_state.admitter.start(requests);
+        if !failures.is_empty() {
+            self.events.record(failures);
+        }
         let (lost, misses) = loop_state
             .leases
             .as_ref()

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use kube_api::AdmissionReport;
 use proto::v1::object::Object as Any;
 use rpc::v1::ApplyResponse;
 use state::State;
@@ -12,6 +13,7 @@ use super::guard::impersonate::Impersonator;
 use super::{Service, blocking};
 use crate::admission::access::{self, Requirement, RequirementKind};
 use crate::admission::authorization::unmet_requirements;
+use crate::admission::dynamic::{Notes, Origin};
 use crate::admission::refusal::rejection_status;
 use crate::audit::{Audit, AuditedObject, Entry};
 use crate::security::identity::Identity;
@@ -26,6 +28,8 @@ pub(crate) struct Requester {
     impersonator: Option<RbacUser>,
     /// The permission of the request to the Kubernetes API that the call serves.
     pub(super) kubernetes: Option<kube_api::RequestPermission>,
+    /// Set if the call is a write from the Kubernetes endpoint.
+    report: Option<AdmissionReport>,
 }
 
 impl Requester {
@@ -39,6 +43,7 @@ impl Requester {
                     .get::<Impersonator>()
                     .map(|Impersonator(who)| who.clone()),
                 kubernetes: extensions.get().cloned(),
+                report: extensions.get::<AdmissionReport>().cloned(),
             }),
             _ => Err(Status::unauthenticated("the request has no authenticated user")),
         }
@@ -48,6 +53,8 @@ impl Requester {
 /// An authorized call, with its pending audit entry.
 pub(super) struct AuthorizedCall {
     pub(super) who: RbacUser,
+    /// The warnings and audit annotations of admission webhooks and policies.
+    pub(super) notes: Notes,
     audit: Audit,
     entry: Entry,
 }
@@ -87,6 +94,15 @@ impl CallInfo<'_> {
 }
 
 impl AuthorizedCall {
+    /// Returns the call as admission webhooks and policies see it.
+    pub(super) fn origin(&self) -> Origin<'_> {
+        Origin {
+            user: &self.who,
+            notes: &self.notes,
+            dry_run: false,
+        }
+    }
+
     /// Adds violations of a namespace's Pod Security `audit` level to the call's audit entry.
     pub(super) fn record_violations(&mut self, violations: Vec<String>) {
         self.entry.pod_security_violations = violations;
@@ -95,6 +111,7 @@ impl AuthorizedCall {
     /// Records the outcome in the audit log if the call is audited, and returns the result unchanged.
     pub(super) async fn finish<T>(mut self, result: Result<T, Status>) -> Result<T, Status> {
         if self.entry.noted {
+            self.entry.annotations = self.notes.take_annotations();
             self.entry.outcome = Some(match &result {
                 Ok(_) => "Ok".to_owned(),
                 Err(status) => format!("{:?}", status.code()),
@@ -168,6 +185,7 @@ impl Service {
             address,
             impersonator: real,
             kubernetes: _,
+            report,
         } = requester;
         let by = real.as_ref().unwrap_or(&who);
         let mut entry = Entry::new(call.name, &by.name, &by.groups, address);
@@ -179,7 +197,13 @@ impl Service {
         }
         entry.add_objects(needs.iter().filter_map(audited_object));
         let audit = self.audit.clone();
-        AuthorizedCall { who, audit, entry }
+        let notes = Notes::new(report);
+        AuthorizedCall {
+            who,
+            notes,
+            audit,
+            entry,
+        }
     }
 
     /// Removes from an apply response the values of Secrets that the caller may not read. A Secret can have more keys than the caller

@@ -1,6 +1,9 @@
 //! A request as admission webhooks and policies see it, and the rules and selectors that choose them.
 
 pub mod matching;
+pub mod object_type;
+pub mod review;
+pub mod scale;
 pub(crate) mod validation;
 pub mod webhook;
 

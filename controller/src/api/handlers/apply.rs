@@ -17,7 +17,10 @@ use state::State;
 use state::rbac::RbacUser;
 use tonic::{Request, Status};
 
+use super::conversion::ResponseVersion;
 use crate::admission::access;
+use crate::admission::dynamic::Origin;
+use crate::admission::dynamic::apply::needs_review;
 use crate::admission::refusal::rejection_status;
 use crate::admission::warnings::response_with_warnings;
 use crate::admission::{self, AdmissionRequest, Decision, Findings, authorization};
@@ -43,6 +46,7 @@ const INLINE_OBJECTS_MAX: usize = 100;
 impl Service {
     pub(crate) async fn handle_apply(&self, request: Request<ApplyRequest>) -> Result<ApplyResponse, Status> {
         let requester = Requester::from_extensions(request.extensions())?;
+        let version = ResponseVersion::from_request(&request);
         let mut request = request.into_inner();
         let local_state = || self.node.local_state();
         admission::certificate_request::record_requester(&mut request.items, &requester.who, local_state);
@@ -60,9 +64,20 @@ impl Service {
             })
             .await?;
         let mut findings = Findings::default();
-        let response = self.do_apply(request, &authorized.who, &mut findings).await;
+        if request.manager.is_empty() {
+            DEFAULT_MANAGER.clone_into(&mut request.manager);
+        }
+        let request = Arc::new(request);
+        let mut response = self.do_apply(&request, authorized.origin(), &mut findings).await;
+        if let Ok(applied) = &mut response
+            && has_custom_resource(&request)
+            && let Err(status) = Box::pin(self.convert_results(&request, &version, applied)).await
+        {
+            response = Err(status);
+        }
         let response = response.map(|mut response| {
             response.warnings.extend(findings.warnings);
+            response.warnings.extend(authorized.notes.take_warnings());
             match is_kubernetes_request {
                 true => response,
                 false => self.redact_unreadable_secrets(&authorized.who, response),
@@ -75,22 +90,19 @@ impl Service {
     /// `findings` receives the warnings and audit violations of the last attempt.
     async fn do_apply(
         &self,
-        mut request: ApplyRequest,
-        who: &RbacUser,
+        request: &Arc<ApplyRequest>,
+        origin: Origin<'_>,
         findings: &mut Findings,
     ) -> Result<ApplyResponse, Status> {
+        let who = origin.user;
         let id = request_id_or_new(&request.request_id);
-        let by = Author::new(who, &history_verb(&request)?);
-        if request.manager.is_empty() {
-            DEFAULT_MANAGER.clone_into(&mut request.manager);
-        }
-        let request = Arc::new(request);
+        let by = Author::new(who, &history_verb(request)?);
         for attempt in 0..ATTEMPTS_MAX {
-            let early = (attempt == 0).then(|| self.admit_with_local_state(&request, &id, who, findings));
+            let early = (attempt == 0).then(|| self.admit_with_local_state(request, &id, who, findings));
             let transaction = match early.transpose()?.flatten() {
                 Some(transaction) => transaction,
                 // Boxed, because few calls take this path and every waiting call would otherwise reserve its memory.
-                None => match Box::pin(self.admit_with_latest_state(&request, &id, who, findings)).await? {
+                None => match Box::pin(self.admit_with_latest_state(request, &id, origin, findings)).await? {
                     NextStep::Write(transaction) => transaction,
                     NextStep::Respond(response) => return Ok(response),
                 },
@@ -100,7 +112,7 @@ impl Service {
                 .await?
             {
                 Ok(applied) => {
-                    return response_from_reply(self.node.local_state(), &request, &id, who, applied).await;
+                    return response_from_reply(self.node.local_state(), request, &id, who, applied).await;
                 }
                 // A concurrent write interfered. The next attempt shows whether it matters.
                 Err(refusal) => {
@@ -125,6 +137,9 @@ impl Service {
             return Ok(None);
         }
         let state = self.node.local_state();
+        if needs_review(&state, request) {
+            return Ok(None);
+        }
         let decision = admit_request(&state, request, id, true).ok();
         let Some(decision) = decision.filter(|decision| !decision.transaction.operations.is_empty()) else {
             return Ok(None);
@@ -139,23 +154,35 @@ impl Service {
         &self,
         request: &Arc<ApplyRequest>,
         id: &str,
-        who: &RbacUser,
+        origin: Origin<'_>,
         findings: &mut Findings,
     ) -> Result<NextStep, Status> {
+        let who = origin.user;
         let state = self.state().await?;
         if let Some(applied) = stored_reply(&state, id) {
             return response_from_reply(state, request, id, who, applied)
                 .await
                 .map(NextStep::Respond);
         }
-        let decided = if is_small(request) {
-            admit_request(&state, request, id, false)
-        } else {
-            let (state, request, id) = (state.clone(), request.clone(), id.to_owned());
-            blocking(move || admit_request(&state, &request, &id, false)).await?
+        let has_custom = has_custom_resource(request);
+        let mut view = state.clone();
+        if has_custom {
+            view = Box::pin(self.converter.with_requested_versions(&state, &request.items)).await?;
+        }
+        let mut decision = match needs_review(&view, request) {
+            true => {
+                let (dispatcher, now) = (self.dispatcher(), clock::timestamp(clock::now_ms()));
+                Box::pin(dispatcher.admit_apply(&view, request, id, origin, now)).await?
+            }
+            false => admit_without_review(&view, request, id, who).await?,
         };
-        let decision = decided.map_err(rejection_status)?;
-        authorization::check_apply(&state, who, request, &decision)?;
+        if has_custom {
+            Box::pin(
+                self.converter
+                    .to_storage_version(&state, &request.items, &mut decision),
+            )
+            .await?;
+        }
         *findings = decision.findings;
         let revision = match request.dry_run {
             true => state.revision(),
@@ -204,6 +231,24 @@ fn build_response(
         .right_future()
 }
 
+/// Admits and authorizes a request to which no webhook or policy applies.
+async fn admit_without_review(
+    state: &State,
+    request: &Arc<ApplyRequest>,
+    id: &str,
+    who: &RbacUser,
+) -> Result<Decision, Status> {
+    let decided = if is_small(request) {
+        admit_request(state, request, id, false)
+    } else {
+        let (state, request, id) = (state.clone(), request.clone(), id.to_owned());
+        blocking(move || admit_request(&state, &request, &id, false)).await?
+    };
+    let decision = decided.map_err(rejection_status)?;
+    authorization::check_apply(state, who, request, &decision)?;
+    Ok(decision)
+}
+
 fn admit_request(
     state: &State,
     request: &ApplyRequest,
@@ -211,12 +256,8 @@ fn admit_request(
     unseen: bool,
 ) -> Result<Decision, Vec<Refusal>> {
     let admission_request = AdmissionRequest {
-        items: &request.items,
-        id,
-        manager: &request.manager,
-        prune: request.prune.as_ref(),
-        undo: None,
         may_skip_dry_run: unseen,
+        ..AdmissionRequest::for_apply(request, id)
     };
     admission::admit(state, &admission_request, clock::timestamp(clock::now_ms()))
 }
@@ -225,8 +266,12 @@ fn admit_request(
 fn is_small(request: &ApplyRequest) -> bool {
     let bytes: usize = request.items.iter().map(Message::encoded_len).sum();
     // The cost of a CRD's validation rules does not depend on the size of the object.
+    bytes <= INLINE_BYTES_MAX && !has_custom_resource(request)
+}
+
+fn has_custom_resource(request: &ApplyRequest) -> bool {
     let objects = request.items.iter().filter_map(|item| item.object.as_ref());
-    bytes <= INLINE_BYTES_MAX && !objects.filter_map(object::try_kind).any(Kind::is_custom)
+    objects.filter_map(object::try_kind).any(Kind::is_custom)
 }
 
 /// Returns the verb that the history records for this request.

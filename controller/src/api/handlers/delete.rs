@@ -7,9 +7,13 @@ use tonic::{Request, Status};
 
 use crate::admission::access;
 use crate::admission::delete::admit_delete;
+use crate::admission::dynamic::Origin;
 use crate::admission::refusal::{Reason, from_state_machine, reject, rejection_status};
 use crate::api::audited_call::{CallInfo, Requester};
-use crate::api::{Author, Service, blocking, not_found_message, request_id_or_new, scoped_request_id};
+use crate::api::{
+    ATTEMPTS_MAX, Author, Service, attempt_id, blocking, not_found_message, request_id_or_new,
+    scoped_request_id, too_many_conflicts,
+};
 use crate::clock;
 
 impl Service {
@@ -27,43 +31,68 @@ impl Service {
         };
         let needs = access::for_delete(&request);
         let authorized = self.authorize(call, requester, |_| Ok(needs)).await?;
-        let by = Author::new(&authorized.who, "delete");
-        authorized.finish(self.do_delete(request, &by).await).await
+        let response = self.do_delete(request, authorized.origin()).await;
+        authorized.finish(response).await
     }
 
-    async fn do_delete(&self, request: DeleteRequest, by: &Author) -> Result<DeleteResponse, Status> {
+    async fn do_delete(
+        &self,
+        mut request: DeleteRequest,
+        origin: Origin<'_>,
+    ) -> Result<DeleteResponse, Status> {
+        let (by, origin) = (
+            Author::new(origin.user, "delete"),
+            origin.with_dry_run(request.dry_run),
+        );
         let id = request_id_or_new(&request.request_id);
-        let state = self.state().await?;
-        if let Some(Reply::Applied(applied)) = state.reply(&id).and_then(|reply| reply.reply) {
-            return Ok(DeleteResponse {
-                revision: applied.revision,
-            });
-        }
-        let now = clock::timestamp(clock::now_ms());
-        let (targets, version) = (request.targets, request.resource_version);
-        if !version.is_empty() && targets.len() != 1 {
+        if !request.resource_version.is_empty() && request.targets.len() != 1 {
             let message = "a resourceVersion precondition needs exactly one target";
             return Err(reject(Reason::Invalid, message));
         }
-        let decided = {
-            let state = state.clone();
-            blocking(move || admit_delete(&state, targets, &version, now)).await?
-        };
-        let transaction = decided.map_err(rejection_status)?;
-        if request.dry_run {
-            return Ok(DeleteResponse {
-                revision: state.revision(),
-            });
+        for attempt in 0..ATTEMPTS_MAX {
+            let (state, id) = (self.state().await?, attempt_id(&id, attempt));
+            // Only a reviewed deletion has more than one attempt.
+            let is_repeatable = state.has_dynamic_admission();
+            match state.reply(&id).and_then(|reply| reply.reply) {
+                Some(Reply::Applied(applied)) => {
+                    return Ok(DeleteResponse {
+                        revision: applied.revision,
+                    });
+                }
+                Some(Reply::Refused(_)) if is_repeatable => continue,
+                _ => {}
+            }
+            let decided = {
+                let (state, version) = (state.clone(), request.resource_version.clone());
+                let targets = match is_repeatable {
+                    true => request.targets.clone(),
+                    false => std::mem::take(&mut request.targets),
+                };
+                let now = clock::timestamp(clock::now_ms());
+                blocking(move || admit_delete(&state, targets, &version, now)).await?
+            };
+            let mut transaction = decided.map_err(rejection_status)?;
+            let is_reviewed = self.review_transaction(&state, origin, &mut transaction).await?;
+            if request.dry_run {
+                return Ok(DeleteResponse {
+                    revision: state.revision(),
+                });
+            }
+            match self.propose(&by, id, Body::Transaction(transaction)).await? {
+                Ok(applied) => {
+                    return Ok(DeleteResponse {
+                        revision: applied.revision,
+                    });
+                }
+                // An object changed after its review. The next attempt reviews it again.
+                Err(refusal) if is_reviewed => tracing::debug!(attempt, ?refusal, "retrying a deletion"),
+                Err(refusal) => {
+                    let item = refusal.index as usize;
+                    return Err(rejection_status(vec![from_state_machine(item, &refusal)]));
+                }
+            }
         }
-        match self.propose(by, id, Body::Transaction(transaction)).await? {
-            Ok(applied) => Ok(DeleteResponse {
-                revision: applied.revision,
-            }),
-            Err(reason) => Err(rejection_status(vec![from_state_machine(
-                reason.index as usize,
-                &reason,
-            )])),
-        }
+        Err(too_many_conflicts("an object"))
     }
 }
 

@@ -30,7 +30,11 @@ impl Service {
             })
             .await?;
         let by = Author::new(&authorized.who, "evict");
-        let response = self.do_evict(&evict, request.dry_run, &by).await;
+        let origin = authorized.origin().with_dry_run(request.dry_run);
+        let response = match self.review_eviction(origin, &evict).await {
+            Ok(()) => self.do_evict(&evict, request.dry_run, &by).await,
+            Err(denied) => Err(denied),
+        };
         authorized.finish(response).await
     }
 

@@ -1,5 +1,7 @@
 //! Builds the templates of the pods that workloads create.
 
+mod admitted;
+
 use std::sync::Arc;
 
 use model::Kind;
@@ -22,7 +24,7 @@ impl State {
     pub fn preview_pod_template(&self, create: &CreatePods) -> Option<(ObjectKey, Arc<Template>)> {
         let owner = ObjectKey::from_proto(create.owner.as_ref()?)?;
         let record = self.records.get(&owner)?;
-        let content = self.owner_template(&owner, record, &create.revision).ok()?;
+        let content = self.creation_template(&owner, record, create).ok()?;
         let shared = self.intern_for_owner(&owner, record, content).ok()?;
         Some((owner, shared))
     }
@@ -37,21 +39,25 @@ impl State {
         let TemplateContent { metadata, spec } = content.into();
         let (mut meta, mut spec) = (metadata.unwrap_or_default(), spec.unwrap_or_default());
         meta.managed_fields.clear();
-        meta.owner_references = vec![OwnerReference {
-            api_version: owner.kind.api_version().to_owned(),
-            kind: owner.kind.as_str().to_owned(),
-            name: owner.name().to_owned(),
-            uid: record.uid().to_owned(),
-            controller: Some(true),
-            block_owner_deletion: Some(true),
-        }];
+        meta.owner_references = vec![owner_reference(owner, record)];
         let admitted = self.admit_pod(owner.namespace(), &mut meta, &mut spec);
         admitted.or_else(|message| reject(RejectionReason::Forbidden, message))?;
         Ok(self.intern(shared_template(meta, Some(spec))))
     }
 
+    /// Returns the template of an operation's pods: the result of mutating admission, or else the owner's template.
+    pub(super) fn creation_template(
+        &self,
+        owner: &ObjectKey,
+        record: &Record,
+        create: &CreatePods,
+    ) -> Result<PodTemplateSpec, Rejection> {
+        let own = self.owner_template(owner, record, &create.revision)?;
+        Ok(create.admitted.clone().unwrap_or(own))
+    }
+
     /// Returns the template of an owner's new pods.
-    pub(super) fn owner_template(
+    fn owner_template(
         &self,
         owner: &ObjectKey,
         record: &Record,
@@ -89,6 +95,17 @@ impl State {
             mount_claims(pods, &spec.volume_claim_templates, |_| String::new());
         }
         Ok(template)
+    }
+}
+
+fn owner_reference(owner: &ObjectKey, record: &Record) -> OwnerReference {
+    OwnerReference {
+        api_version: owner.kind.api_version().to_owned(),
+        kind: owner.kind.as_str().to_owned(),
+        name: owner.name().to_owned(),
+        uid: record.uid().to_owned(),
+        controller: Some(true),
+        block_owner_deletion: Some(true),
     }
 }
 

@@ -1,0 +1,74 @@
+//! Dynamic admission: the webhooks and CEL policies that administrators configure.
+//!
+//! [`Dispatcher`] runs the mutating and the validating phase for one object. `apply` puts them around the built-in admission of an apply,
+//! `transaction` around the other writing calls, `subresource` around calls that store nothing, and `pods` around the pods of workloads.
+//!
+//! The webhooks and policies come from the state before the request. So a request that installs a webhook is not sent to that webhook.
+
+pub(crate) mod apply;
+pub(crate) mod call;
+mod dispatcher;
+mod notes;
+pub(crate) mod pods;
+pub(crate) mod subresource;
+mod transaction;
+
+use model::admission::review::Denial;
+use model::admission::{Attributes, Operation, UserInfo};
+use serde_json::{Value, json};
+use state::rbac::RbacUser;
+use tonic::Status;
+
+use super::refusal::{Reason, refusal, rejection_status};
+pub(crate) use dispatcher::Dispatcher;
+pub(crate) use notes::Notes;
+
+/// Maximum number of objects of one request that are reviewed at the same time.
+const CONCURRENT_OBJECTS_MAX: usize = 8;
+
+/// The user of a call, and the collector of its warnings and audit annotations.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin<'a> {
+    pub(crate) user: &'a RbacUser,
+    pub(crate) notes: &'a Notes,
+    /// The call stores nothing.
+    pub(crate) dry_run: bool,
+}
+
+impl Origin<'_> {
+    pub(crate) fn with_dry_run(self, dry_run: bool) -> Self {
+        Self { dry_run, ..self }
+    }
+
+    /// Adds the user and the options to the attributes of a request.
+    fn complete(&self, request: &mut Attributes) {
+        request.user = UserInfo {
+            username: self.user.name.clone(),
+            groups: self.user.groups.clone(),
+        };
+        request.dry_run = self.dry_run;
+        let kind = match request.operation {
+            Operation::Create => "CreateOptions",
+            Operation::Update => "UpdateOptions",
+            Operation::Delete => "DeleteOptions",
+            Operation::Connect => return,
+        };
+        request.options = json!({ "kind": kind, "apiVersion": "meta.k8s.io/v1" });
+        if self.dry_run {
+            request.options["dryRun"] = Value::from(["All"]);
+        }
+    }
+
+    /// Converts the denial of one item to the call's error.
+    fn reject(&self, item: usize, denial: Denial) -> Status {
+        let status = rejection_status(vec![refusal(item, "", Reason::Forbidden, &denial.message)]);
+        self.notes.record_denial(denial);
+        status
+    }
+}
+
+/// Runs CPU-intensive work on the blocking thread pool.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Denial> {
+    let result = crate::blocking(work).await;
+    result.map_err(|cause| Denial::internal(&format!("a background task of admission failed: {cause}")))
+}

@@ -1,0 +1,385 @@
+//! Runs the policies and webhooks of one phase for one object (Kubernetes, apiserver/pkg/admission/plugin/webhook/mutating and
+//! validating).
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use model::admission::Attributes;
+use model::admission::matching::{matches_namespace, matches_object};
+use model::admission::object_type::{ObjectType, WrittenPart, keep_identity};
+use model::admission::review::{self, Denial, Phase, Review, Verdict};
+use model::admission::webhook::Webhook;
+use model::admission_policy::{self, MatchConditions, Reinvocation};
+use serde_json::{Value, json};
+use state::State;
+use state::admission::webhooks::ConfiguredWebhook;
+
+use super::{Notes, blocking, call};
+use crate::admission::cel_policy;
+use crate::admission::conversion::Converter;
+use crate::security::new_uuid;
+use crate::tunnel::Tunnel;
+
+/// Calls webhooks and evaluates policies.
+#[derive(Clone)]
+pub(crate) struct Dispatcher {
+    tunnel: Tunnel,
+    pub(super) converter: Converter,
+}
+
+/// The surroundings of one object's review.
+#[derive(Clone, Copy)]
+pub(super) struct Scope<'a> {
+    /// The source of the webhooks, policies, namespaces and CRDs.
+    pub(super) state: &'a State,
+    pub(super) notes: &'a Notes,
+    /// The index of the object in its request.
+    pub(super) item: usize,
+}
+
+/// How to check and default a mutated object. `None`: the object is not of a stored kind, like a Scale.
+pub(super) type Schema<'a> = Option<(&'a ObjectType, WrittenPart)>;
+
+/// A request in the form that one webhook receives.
+struct Invocation<'a> {
+    /// The version of the resource that the webhook's rule matched.
+    version: &'a str,
+    /// The request with its objects in that version.
+    request: Cow<'a, Attributes>,
+}
+
+/// A mutating webhook is called at most twice.
+const ROUNDS: usize = 2;
+
+impl Dispatcher {
+    pub(crate) fn new(tunnel: Tunnel) -> Self {
+        Self {
+            converter: Converter::new(tunnel.clone()),
+            tunnel,
+        }
+    }
+
+    /// Runs the mutating policies and webhooks one after another. Returns whether they changed `request.object`.
+    pub(super) async fn mutate(
+        &self,
+        scope: Scope<'_>,
+        request: &mut Attributes,
+        schema: Schema<'_>,
+    ) -> Result<bool, Denial> {
+        if request.is_exempt() {
+            return Ok(false);
+        }
+        let webhooks: Vec<ConfiguredWebhook<'_>> = scope.state.webhooks(Phase::Mutating).collect();
+        let mut policies = Reinvocation::default();
+        // The webhooks with `reinvocationPolicy: IfNeeded` that were called, and those of them whose result has changed since.
+        let (mut called, mut outdated) = (Vec::new(), BTreeSet::new());
+        let mut is_changed = false;
+        for round in 0..ROUNDS {
+            if round > 0 && !is_changed {
+                break;
+            }
+            if self.apply_policies(scope, request, &mut policies, schema).await? {
+                is_changed = true;
+                outdated.extend(called.drain(..));
+            }
+            for (index, configured) in webhooks.iter().enumerate() {
+                if round > 0 && !outdated.contains(&index) {
+                    continue;
+                }
+                let position = format!("round_{round}_index_{index}");
+                let Some(is_mutated) = self
+                    .call_mutating(scope, configured, &position, request, schema)
+                    .await?
+                else {
+                    continue;
+                };
+                if is_mutated {
+                    is_changed = true;
+                    outdated.extend(called.drain(..));
+                }
+                if configured.webhook.is_reinvocable {
+                    called.push(index);
+                }
+            }
+        }
+        Ok(is_changed)
+    }
+
+    /// Runs the validating policies, and then the validating webhooks in parallel. The first denial in calling order is returned.
+    pub(super) async fn validate(&self, scope: Scope<'_>, request: &Attributes) -> Result<(), Denial> {
+        if request.is_exempt() {
+            return Ok(());
+        }
+        let verdict = cel_policy::validate(&self.converter, scope.state, request).await;
+        for warning in &verdict.warnings {
+            scope.notes.warn(scope.item, warning);
+        }
+        for (key, value) in &verdict.audit_annotations {
+            scope.notes.annotate(key, value);
+        }
+        if let Some(denial) = verdict.denial {
+            return Err(from_policy(denial));
+        }
+        let mut calls = Vec::new();
+        let webhooks: Vec<ConfiguredWebhook<'_>> = scope.state.webhooks(Phase::Validating).collect();
+        for ConfiguredWebhook { webhook, .. } in &webhooks {
+            if let Some(invocation) = self.select(scope, webhook, request).await? {
+                let position = format!("round_0_index_{}", calls.len());
+                calls.push(async move {
+                    self.call(scope, webhook, Phase::Validating, &position, &invocation)
+                        .await
+                });
+            }
+        }
+        join_all(calls)
+            .await
+            .into_iter()
+            .try_for_each(|result| result.map(drop))
+    }
+
+    /// Runs the mutating policies. Returns whether they changed the object.
+    async fn apply_policies(
+        &self,
+        scope: Scope<'_>,
+        request: &mut Attributes,
+        reinvocation: &mut Reinvocation,
+        schema: Schema<'_>,
+    ) -> Result<bool, Denial> {
+        if !scope.state.admission_policies().may_match(request) {
+            return Ok(false);
+        }
+        let before = request.object.clone();
+        let result = cel_policy::mutate(&self.converter, scope.state, request, reinvocation).await;
+        if !result.map_err(from_policy)? {
+            return Ok(false);
+        }
+        let normalized = normalize(schema, &before, request.object.take()).await?;
+        request.object = normalized.map_err(|cause| {
+            Denial::internal(&format!(
+                "a MutatingAdmissionPolicy produced an invalid object: {cause}"
+            ))
+        })?;
+        Ok(true)
+    }
+
+    /// Calls one mutating webhook. Returns `None` if it does not apply to the request, and otherwise whether it changed the object.
+    async fn call_mutating(
+        &self,
+        scope: Scope<'_>,
+        configured: &ConfiguredWebhook<'_>,
+        position: &str,
+        request: &mut Attributes,
+        schema: Schema<'_>,
+    ) -> Result<Option<bool>, Denial> {
+        let webhook = &configured.webhook;
+        let Some(invocation) = self.select(scope, webhook, request).await? else {
+            return Ok(None);
+        };
+        let patch = self
+            .call(scope, webhook, Phase::Mutating, position, &invocation)
+            .await?;
+        let invalid = |cause: String| {
+            let name = webhook.name;
+            Denial::internal(&format!(
+                "admission webhook {name:?} returned an invalid patch: {cause}"
+            ))
+        };
+        let mut mutated = None;
+        if !patch.is_empty() {
+            let seen = invocation.request.object.clone();
+            let patched = blocking(move || {
+                let mut patched = review::apply_patch(&seen, &patch)?;
+                if let Some(patched) = &mut patched {
+                    keep_identity(&seen, patched)?;
+                }
+                Ok::<_, String>(patched)
+            });
+            if let Some(mut patched) = patched.await?.map_err(invalid)? {
+                if invocation.version != request.resource.version {
+                    patched = self
+                        .convert(scope, request, patched, &request.resource.version)
+                        .await?;
+                }
+                let normalized = normalize(schema, &request.object, patched).await?;
+                mutated = Some(normalized.map_err(invalid)?).filter(|it| *it != request.object);
+            }
+        }
+        let is_mutated = mutated.is_some();
+        let note = json!({ "configuration": configured.configuration, "webhook": webhook.name, "mutated": is_mutated });
+        let key = format!("mutation.webhook.admission.k8s.io/{position}");
+        scope.notes.annotate(&key, &note.to_string());
+        if let Some(mutated) = mutated {
+            request.object = mutated;
+        }
+        Ok(Some(is_mutated))
+    }
+
+    /// Returns the request for a webhook if its rules, selectors and match conditions select it.
+    async fn select<'r>(
+        &self,
+        scope: Scope<'_>,
+        webhook: &Webhook<'_>,
+        request: &'r Attributes,
+    ) -> Result<Option<Invocation<'r>>, Denial> {
+        let labels = scope.state.namespace_labels(&request.namespace);
+        let Some(version) = webhook.matched_version(request).filter(|_| {
+            matches_namespace(webhook.namespace_selector, request, labels)
+                && matches_object(webhook.object_selector, request)
+        }) else {
+            return Ok(None);
+        };
+        let mut versioned = Cow::Borrowed(request);
+        if version != request.resource.version {
+            let converted = versioned.to_mut();
+            for object in [&mut converted.object, &mut converted.old_object] {
+                *object = self.convert(scope, request, object.take(), version).await?;
+            }
+        }
+        if !webhook.match_conditions.is_empty() {
+            let (state, conditions) = (scope.state.clone(), webhook.match_conditions.to_vec());
+            let input = Attributes::clone(&versioned);
+            let evaluate =
+                move || cel_policy::match_conditions(&state, &MatchConditions::compile(&conditions), &input);
+            match blocking(evaluate).await? {
+                Ok(true) => {}
+                Ok(false) => return Ok(None),
+                Err(cause) if webhook.ignores_failure => {
+                    tracing::warn!(
+                        webhook = webhook.name,
+                        cause,
+                        "skipping a webhook whose match conditions failed"
+                    );
+                    return Ok(None);
+                }
+                Err(cause) => {
+                    let cause = format!("{cause} (in the matchConditions of webhook {:?})", webhook.name);
+                    return Err(Denial::forbidden(request, &cause));
+                }
+            }
+        }
+        Ok(Some(Invocation {
+            version,
+            request: versioned,
+        }))
+    }
+
+    /// Sends a review and records its notes. Returns the patch, which is empty if the failure of the call is ignored.
+    async fn call(
+        &self,
+        scope: Scope<'_>,
+        webhook: &Webhook<'_>,
+        phase: Phase,
+        position: &str,
+        invocation: &Invocation<'_>,
+    ) -> Result<Vec<u8>, Denial> {
+        let name = webhook.name;
+        let verdict = match self.exchange(webhook, phase, invocation).await {
+            Ok(verdict) => verdict,
+            Err(cause) if webhook.ignores_failure => {
+                tracing::warn!(webhook = name, cause, "ignoring a failed webhook call");
+                let phase = match phase {
+                    Phase::Mutating => "mutation",
+                    Phase::Validating => "validating",
+                };
+                let key = format!("failed-open.{phase}.webhook.admission.k8s.io/{position}");
+                scope.notes.annotate(&key, name);
+                return Ok(Vec::new());
+            }
+            Err(cause) => {
+                return Err(Denial::internal(&format!(
+                    "failed calling webhook {name:?}: {cause}"
+                )));
+            }
+        };
+        for warning in &verdict.warnings {
+            scope.notes.warn(scope.item, warning);
+        }
+        for (key, value) in &verdict.audit_annotations {
+            scope.notes.annotate(&format!("{name}/{key}"), value);
+        }
+        verdict.denial.map_or(Ok(verdict.patch), Err)
+    }
+
+    async fn exchange(
+        &self,
+        webhook: &Webhook<'_>,
+        phase: Phase,
+        invocation: &Invocation<'_>,
+    ) -> Result<Verdict, String> {
+        let config = webhook.client_config.ok_or("it has no clientConfig")?;
+        let version = webhook
+            .review_version()
+            .ok_or("it accepts no known AdmissionReview version")?;
+        let (name, version, uid) = (webhook.name.to_owned(), version.to_owned(), new_uuid());
+        let review = Review {
+            webhook: &name,
+            phase,
+            version: &version,
+            uid: &uid,
+        };
+        let body = review
+            .to_json(&invocation.request, invocation.version)
+            .to_string();
+        let response = call::post(&self.tunnel, config, webhook.timeout(), body.into_bytes()).await;
+        let response = response.map_err(|cause| format!("failed to call webhook: {cause}"))?;
+        let parse = move || {
+            Review {
+                webhook: &name,
+                phase,
+                version: &version,
+                uid: &uid,
+            }
+            .parse_response(&response)
+        };
+        let verdict = blocking(parse).await.map_err(|failure| failure.message)?;
+        verdict.map_err(|cause| format!("received invalid webhook response: {cause}"))
+    }
+
+    /// Converts an object of a request to another version of its custom resource. Null and a Scale are the same in every version.
+    async fn convert(
+        &self,
+        scope: Scope<'_>,
+        request: &Attributes,
+        object: Value,
+        version: &str,
+    ) -> Result<Value, Denial> {
+        let definition = scope
+            .state
+            .definitions()
+            .find_by_kind(&request.kind.group, &request.kind.kind);
+        let Some(definition) = definition.filter(|_| !object.is_null()) else {
+            return Ok(object);
+        };
+        let converted = self
+            .converter
+            .convert_json(definition, vec![object], version)
+            .await;
+        let converted = converted
+            .map_err(|cause| Denial::internal(&cause.to_string()))?
+            .pop();
+        converted.ok_or_else(|| Denial::internal("the conversion returned no object"))
+    }
+}
+
+/// Checks and defaults the result of one mutation.
+async fn normalize(
+    schema: Schema<'_>,
+    before: &Value,
+    mut mutated: Value,
+) -> Result<Result<Value, String>, Denial> {
+    let Some((object_type, part)) = schema else {
+        return Ok(keep_identity(before, &mut mutated).map(|()| mutated));
+    };
+    let (object_type, before) = (object_type.clone(), before.clone());
+    blocking(move || object_type.normalize_mutation(&before, mutated, part)).await
+}
+
+fn from_policy(denial: admission_policy::Denial) -> Denial {
+    Denial {
+        code: denial.code,
+        reason: denial.reason.to_owned(),
+        details: json!({ "causes": [{ "message": denial.message }] }),
+        message: denial.message,
+    }
+}

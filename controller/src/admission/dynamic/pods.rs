@@ -1,0 +1,119 @@
+//! The pipeline for one pod that a workload creates. Quotas and Pod Security are checked afterwards, by the reconciler.
+
+use model::admission::Operation;
+use model::admission::object_type::{ObjectType, WrittenPart};
+use model::admission::review::Denial;
+use model::{Kind, default, object, validate};
+use proto::state::v1::{CreatePods, NewPod};
+use proto::v1::{Object, PodTemplateSpec};
+use state::State;
+use state::rbac::{self, RbacUser};
+
+use super::dispatcher::Scope;
+use super::{Dispatcher, Notes, Origin, blocking};
+use crate::clock;
+
+/// The namespace of the service accounts of Kubernetes' controllers.
+const CONTROLLERS_NAMESPACE: &str = "kube-system";
+const POD: ObjectType = ObjectType::BuiltIn(Kind::Pod);
+
+impl Dispatcher {
+    /// Admits the pod `new` of an operation. Returns its template if a mutation changed it.
+    pub(crate) async fn admit_workload_pod(
+        &self,
+        state: &State,
+        create: &CreatePods,
+        new: &NewPod,
+    ) -> Result<Option<PodTemplateSpec>, Denial> {
+        let (user, notes) = (controller_user(create), Notes::default());
+        let origin = Origin {
+            user: &user,
+            notes: &notes,
+            dry_run: false,
+        };
+        let scope = Scope {
+            state,
+            notes: &notes,
+            item: 0,
+        };
+        let inputs = || (state.clone(), create.clone(), new.clone());
+
+        let (base, operation, pod) = inputs();
+        let submitted = blocking(move || {
+            let submitted = base.submitted_pod(&operation, &pod)?;
+            let json = POD.requested_json(&submitted, None, WrittenPart::Content);
+            Ok::<_, String>((submitted, json))
+        });
+        let (submitted, json) = submitted.await?.map_err(|cause| Denial::internal(&cause))?;
+        let mut request = POD.attributes(Operation::Create, object::meta(&submitted));
+        origin.complete(&mut request);
+        request.object = json;
+        let is_mutated = self
+            .mutate(scope, &mut request, Some((&POD, WrittenPart::Content)))
+            .await?;
+
+        let ((base, mut operation, pod), mutated) = (inputs(), request.object.take());
+        let now = clock::timestamp(clock::now_ms());
+        let admitted = blocking(move || {
+            if is_mutated {
+                let mutated = POD.apply_mutation(&submitted, &mutated, WrittenPart::Content)?;
+                let mutated = validate_mutated(&submitted, mutated)?;
+                operation.admitted = Some(base.template_of_mutated_pod(&operation, &pod, mutated)?);
+            }
+            let stored = base.stored_pod(&operation, &pod, now)?;
+            Ok::<_, String>((operation.admitted, POD.to_json(&stored)))
+        });
+        let admitted = admitted.await?;
+        request.name.clone_from(&new.name);
+        let (template, stored) = admitted.map_err(|cause| {
+            let prefix = object_prefix(create);
+            let cause = if is_mutated {
+                format!("after admission webhooks and policies changed it: {cause}")
+            } else {
+                cause
+            };
+            Denial {
+                message: format!("pods \"{prefix}\" is forbidden: {cause}"),
+                ..Denial::forbidden(&request, &cause)
+            }
+        })?;
+        request.object = stored;
+        self.validate(scope, &request).await?;
+        Ok(template)
+    }
+}
+
+/// Defaults a mutated pod, and rejects the errors that the mutation introduced.
+fn validate_mutated(submitted: &Object, mut mutated: Object) -> Result<Object, String> {
+    default::apply_defaults(&mut mutated);
+    let spec = object::of::<proto::v1::Pod>(&mutated).and_then(|pod| pod.spec.as_ref());
+    if spec.is_some_and(|spec| !spec.ephemeral_containers.is_empty()) {
+        return Err("spec.ephemeralContainers: a new pod cannot have them".to_owned());
+    }
+    match validate::new_errors(submitted, &mutated).first() {
+        Some(error) => Err(error.to_string()),
+        None => Ok(mutated),
+    }
+}
+
+/// Returns the start of the pods' names. Errors use it, so that they do not change with each attempt.
+fn object_prefix(create: &CreatePods) -> String {
+    format!("{}-", create.owner.as_ref().map_or("", |owner| &owner.name))
+}
+
+/// Returns the user as which Kubernetes creates the pods of this kind of owner. Policies exempt these users by name.
+fn controller_user(create: &CreatePods) -> RbacUser {
+    let account = match create
+        .owner
+        .as_ref()
+        .and_then(|owner| Kind::from_name(&owner.kind))
+    {
+        Some(Kind::StatefulSet) => "statefulset-controller",
+        Some(Kind::DaemonSet) => "daemon-set-controller",
+        Some(Kind::Job) => "job-controller",
+        Some(Kind::ReplicationController) => "replication-controller",
+        _ => "replicaset-controller",
+    };
+    let groups = rbac::account_groups(CONTROLLERS_NAMESPACE);
+    RbacUser::authenticated(rbac::account_user(CONTROLLERS_NAMESPACE, account), &groups)
+}

@@ -1,0 +1,115 @@
+//! Reviews the requests whose object is not stored: a Scale, an Eviction, a Binding, a TokenRequest or the options of a connection.
+
+use model::admission::object_type::ObjectType;
+use model::admission::review::Denial;
+use model::admission::scale::{self, ScalePaths};
+use model::admission::{Attributes, GroupVersionKind, Operation};
+use model::{Kind, object};
+use proto::state::v1::Key;
+use proto::v1::{Object, ObjectMeta};
+use serde_json::{Value, json};
+use state::State;
+use tonic::Status;
+
+use super::dispatcher::Scope;
+use super::{Dispatcher, Origin};
+
+/// A request to a subresource of a built-in object.
+pub(crate) struct SubresourceRequest<'a> {
+    /// `Create` or `Connect`.
+    pub(crate) operation: Operation,
+    pub(crate) key: &'a Key,
+    pub(crate) subresource: &'static str,
+    /// The body or the options, with `apiVersion` and `kind`. The metadata of a body is added.
+    pub(crate) object: Value,
+}
+
+impl Dispatcher {
+    /// Runs both phases. A mutation is rejected, because the call would ignore it.
+    pub(crate) async fn review_subresource(
+        &self,
+        state: &State,
+        origin: Origin<'_>,
+        call: SubresourceRequest<'_>,
+    ) -> Result<(), Status> {
+        let Some(kind) = Kind::from_name(&call.key.kind) else {
+            return Ok(()); // the call rejects an unknown kind
+        };
+        let meta = ObjectMeta {
+            name: call.key.name.clone(),
+            namespace: call.key.namespace.clone(),
+            ..ObjectMeta::default()
+        };
+        let mut request = ObjectType::BuiltIn(kind).attributes(call.operation, &meta);
+        call.subresource.clone_into(&mut request.subresource);
+        let text = |name: &str| call.object[name].as_str().unwrap_or_default();
+        request.kind = GroupVersionKind::new(text("apiVersion"), text("kind"));
+        request.object = call.object;
+        if call.operation == Operation::Create {
+            request.object["metadata"]["name"] = json!(request.name);
+            request.object["metadata"]["namespace"] = json!(request.namespace);
+        }
+        let requested = request.object.clone();
+        let check = |request: &Attributes| match without_empty_fields(&request.object)
+            == without_empty_fields(&requested)
+        {
+            true => Ok(()),
+            false => Err(format!("a mutation of {} is not supported", request.kind.kind)),
+        };
+        self.review_unstored(state, origin, &mut request, check).await
+    }
+
+    /// Runs both phases for a change of the replica count. Returns the count, which a mutation may have changed.
+    pub(crate) async fn review_scale(
+        &self,
+        state: &State,
+        origin: Origin<'_>,
+        live: &Object,
+        replicas: i32,
+    ) -> Result<i32, Status> {
+        let object_type = ObjectType::BuiltIn(object::kind(live));
+        let Some(paths) = ScalePaths::for_type(&object_type).filter(|_| object::kind(live).has_replicas())
+        else {
+            return Ok(replicas); // the call rejects the kind
+        };
+        let mut request = object_type.attributes(Operation::Update, object::meta(live));
+        paths.describe_request(&mut request, &object_type.to_json(live), replicas.into());
+        self.review_unstored(state, origin, &mut request, |request| {
+            scale::replicas(&request.object)
+        })
+        .await
+    }
+
+    /// `check` reads the result of the mutating phase.
+    async fn review_unstored<T>(
+        &self,
+        state: &State,
+        origin: Origin<'_>,
+        request: &mut Attributes,
+        check: impl FnOnce(&Attributes) -> Result<T, String>,
+    ) -> Result<T, Status> {
+        let scope = Scope {
+            state,
+            notes: origin.notes,
+            item: 0,
+        };
+        let denied = |denial: Denial| origin.reject(0, denial);
+        origin.complete(request);
+        self.mutate(scope, request, None).await.map_err(denied)?;
+        let result = check(request).map_err(|cause| denied(Denial::internal(&cause)))?;
+        self.validate(scope, request).await.map_err(denied)?;
+        Ok(result)
+    }
+}
+
+/// Removes the zero values. A webhook in Go adds or drops them when it encodes an object again.
+fn without_empty_fields(value: &Value) -> Value {
+    let Value::Object(fields) = value else {
+        return value.clone();
+    };
+    let fields = fields
+        .iter()
+        .map(|(name, value)| (name.clone(), without_empty_fields(value)));
+    let zeros = [Value::Null, json!(false), json!(""), json!([]), json!({})];
+    Value::Object(fields.filter(|(_, value)| !zeros.contains(value)).collect())
+}

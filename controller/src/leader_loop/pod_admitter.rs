@@ -1,0 +1,115 @@
+//! Sends the pods of workloads to admission webhooks and policies in background tasks, so that the leader's loop never waits for one.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use futures_util::future::join_all;
+use proto::state::v1::{CreatePods, NewPod};
+use proto::v1::PodTemplateSpec;
+use reconcile::{PodAdmissionOutcome, PodAdmissionRequest};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, JoinSet};
+
+use crate::admission::dynamic::Dispatcher;
+use crate::raft::Node;
+
+/// Maximum number of pods of one namespace in admission. A slow webhook can hold only the permits of the namespaces that it selects.
+const NAMESPACE_PODS_MAX: usize = 16;
+/// Maximum number of pods of all namespaces in admission. It bounds the memory of their reviews.
+const PODS_MAX: usize = 1024;
+
+/// The running admissions of one term. Dropping it cancels them; the next leader starts its own.
+pub(super) struct PodAdmitter {
+    node: Node,
+    dispatcher: Dispatcher,
+    tasks: JoinSet<PodAdmissionOutcome>,
+    all_permits: Arc<Semaphore>,
+    /// The permits of each namespace with a running task.
+    namespace_permits: BTreeMap<String, Weak<Semaphore>>,
+}
+
+impl PodAdmitter {
+    pub(super) fn new(node: Node, dispatcher: Dispatcher) -> Self {
+        Self {
+            node,
+            dispatcher,
+            tasks: JoinSet::new(),
+            all_permits: Arc::new(Semaphore::new(PODS_MAX)),
+            namespace_permits: BTreeMap::new(),
+        }
+    }
+
+    /// Starts one task for each request. The reconciler has at most one request for each workload at a time.
+    pub(super) fn start(&mut self, requests: Vec<PodAdmissionRequest>) {
+        if requests.is_empty() {
+            return;
+        }
+        self.namespace_permits
+            .retain(|_, permits| permits.strong_count() > 0);
+        for request in requests {
+            let known = self
+                .namespace_permits
+                .entry(request.namespace().to_owned())
+                .or_default();
+            let own = known
+                .upgrade()
+                .unwrap_or_else(|| Arc::new(Semaphore::new(NAMESPACE_PODS_MAX)));
+            *known = Arc::downgrade(&own);
+            let task = Task {
+                node: self.node.clone(),
+                dispatcher: self.dispatcher.clone(),
+                permits: [own, self.all_permits.clone()],
+            };
+            self.tasks.spawn(task.run(request));
+        }
+    }
+
+    /// Waits for the next finished request. It is safe to cancel.
+    pub(super) async fn next_outcome(&mut self) -> PodAdmissionOutcome {
+        while let Some(joined) = self.tasks.join_next().await {
+            if let Some(outcome) = log_failure(joined) {
+                return outcome;
+            }
+        }
+        std::future::pending().await
+    }
+
+    pub(super) fn try_next_outcome(&mut self) -> Option<PodAdmissionOutcome> {
+        log_failure(self.tasks.try_join_next()?)
+    }
+}
+
+struct Task {
+    node: Node,
+    dispatcher: Dispatcher,
+    /// The namespace's permits come first, so that its waiting pods hold none of the shared ones.
+    permits: [Arc<Semaphore>; 2],
+}
+
+impl Task {
+    async fn run(self, request: PodAdmissionRequest) -> PodAdmissionOutcome {
+        let mut admissions = Vec::with_capacity(request.pods.len());
+        for pod in &request.pods {
+            admissions.push(self.admit(&request.operation, pod));
+        }
+        let results = join_all(admissions).await;
+        PodAdmissionOutcome { request, results }
+    }
+
+    async fn admit(&self, operation: &CreatePods, pod: &NewPod) -> Result<Option<PodTemplateSpec>, String> {
+        let [own, shared] = &self.permits;
+        let _own = own.acquire().await.map_err(|cause| cause.to_string())?;
+        let _shared = shared.acquire().await.map_err(|cause| cause.to_string())?;
+        let state = self.node.local_state();
+        // Boxed, so that a pod that waits for its permits takes little memory.
+        let admitted = Box::pin(self.dispatcher.admit_workload_pod(&state, operation, pod)).await;
+        admitted.map_err(|denial| denial.message)
+    }
+}
+
+/// A task fails only by a panic. The reconciler repeats a request that gets no outcome.
+fn log_failure(joined: Result<PodAdmissionOutcome, JoinError>) -> Option<PodAdmissionOutcome> {
+    joined
+        .inspect_err(|cause| tracing::error!(%cause, "the admission of a workload's pods failed"))
+        .ok()
+}

@@ -1,0 +1,81 @@
+//! Finds the admission webhooks that apply to a request.
+
+use std::collections::BTreeMap;
+
+use model::Kind;
+use model::admission::Attributes;
+use model::admission::matching::matches_labels;
+use model::admission::review::Phase;
+use model::admission::webhook::Webhook;
+use proto::v1::{MutatingWebhookConfiguration, PodSpec, ValidatingWebhookConfiguration};
+
+use crate::store::State;
+
+/// A webhook and the name of its configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct ConfiguredWebhook<'a> {
+    /// The name of the configuration.
+    pub configuration: &'a str,
+    /// The webhook.
+    pub webhook: Webhook<'a>,
+}
+
+impl State {
+    /// Whether the cluster has any admission webhook or policy. This is all that a write costs if it has none.
+    pub fn has_dynamic_admission(&self) -> bool {
+        let has_any = |kind| self.entries(kind, None, None).next().is_some();
+        has_any(Kind::MutatingWebhookConfiguration)
+            || has_any(Kind::ValidatingWebhookConfiguration)
+            || !self.admission_policies().is_empty()
+    }
+
+    /// Returns the webhooks of a phase in calling order: by the name of the configuration, then as listed.
+    pub fn webhooks(&self, phase: Phase) -> impl Iterator<Item = ConfiguredWebhook<'_>> {
+        let kind = match phase {
+            Phase::Mutating => Kind::MutatingWebhookConfiguration,
+            Phase::Validating => Kind::ValidatingWebhookConfiguration,
+        };
+        self.entries(kind, None, None).flat_map(|(key, record)| {
+            let mutating = record.typed::<MutatingWebhookConfiguration>().into_iter();
+            let validating = record.typed::<ValidatingWebhookConfiguration>().into_iter();
+            let mutating = mutating.flat_map(|it| &it.webhooks).map(Webhook::from);
+            let validating = validating.flat_map(|it| &it.webhooks).map(Webhook::from);
+            mutating.chain(validating).map(|webhook| ConfiguredWebhook {
+                configuration: key.name(),
+                webhook,
+            })
+        })
+    }
+
+    /// Returns the webhooks of both phases whose rules and `namespaceSelector` may match a request. The request needs no JSON.
+    pub fn candidate_webhooks<'a>(&'a self, request: &'a Attributes) -> impl Iterator<Item = Webhook<'a>> {
+        // The request may relabel or create the namespace, and then its stored labels decide nothing.
+        let namespace = self.namespace(&request.namespace).filter(|_| !request.is_for_namespace());
+        let labels = namespace.and_then(|it| it.metadata.as_ref()).map(|meta| &meta.labels);
+        let all = self.webhooks(Phase::Mutating).chain(self.webhooks(Phase::Validating));
+        all.map(|configured| configured.webhook).filter(move |webhook| {
+            webhook.matched_version(request).is_some()
+                && labels.is_none_or(|labels| matches_labels(webhook.namespace_selector, labels))
+        })
+    }
+
+    /// Whether a webhook or policy may apply to a request. The request needs no JSON.
+    pub fn may_review(&self, request: &Attributes) -> bool {
+        !request.is_exempt()
+            && (self.candidate_webhooks(request).next().is_some() || self.admission_policies().may_match(request))
+    }
+
+    /// Applies the built-in mutations that Kubernetes runs before the webhooks of a new pod. Creating the pod applies them again.
+    pub fn prepare_new_pod(&self, namespace: &str, spec: &mut PodSpec) {
+        self.add_token_volume(namespace, spec);
+        // A webhook may still correct the RuntimeClass. If none does, the creation reports the error.
+        self.apply_runtime_class(spec).unwrap_or_default();
+    }
+
+    /// Returns the labels of a namespace. A namespace that does not exist has none.
+    pub fn namespace_labels(&self, name: &str) -> &BTreeMap<String, String> {
+        static NONE: BTreeMap<String, String> = BTreeMap::new();
+        let meta = self.namespace(name).and_then(|it| it.metadata.as_ref());
+        meta.map_or(&NONE, |meta| &meta.labels)
+    }
+}
