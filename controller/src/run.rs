@@ -19,6 +19,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::aggregator::Aggregator;
+use crate::admission::dynamic::Dispatcher;
 use crate::audit::Audit;
 use crate::barrier::Barrier;
 use crate::events::Events;
@@ -348,6 +349,7 @@ impl Components {
             node: node.clone(),
             leases: self.leases.clone(),
             settled: self.barrier.settled(),
+            dispatcher: Dispatcher::new(self.calls.tunnel()),
             events: self.events.clone(),
             metrics: self.metrics.clone(),
             terminated_pod_gc_threshold: self.terminated_pod_gc_threshold,

@@ -16,6 +16,7 @@ pub mod power;
 pub mod registry;
 pub mod rest;
 pub mod tools;
+pub mod webhook;
 
 pub use access::Access;
 pub use cluster::{Cluster, Output, Process};

@@ -85,7 +85,11 @@ impl WebhookServer {
         Self::start(binding.join().expect("a listener"), dns_name, respond)
     }
 
-    fn start(listener: TcpListener, name: &str, respond: impl Fn(&Call) -> Answer + Send + Sync + 'static) -> Self {
+    fn start(
+        listener: TcpListener,
+        name: &str,
+        respond: impl Fn(&Call) -> Answer + Send + Sync + 'static,
+    ) -> Self {
         let pair = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
         let key = PrivatePkcs8KeyDer::from(pair.signing_key.serialize_der());
         let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
@@ -106,7 +110,9 @@ impl WebhookServer {
             certificate: pair.cert.pem(),
             shared,
             listener,
-            accepting: Some(thread::spawn(move || accept(&server, &incoming, &Arc::new(config)))),
+            accepting: Some(thread::spawn(move || {
+                accept(&server, &incoming, &Arc::new(config))
+            })),
         }
     }
 
@@ -169,7 +175,9 @@ impl Call {
     /// Answers a review with this `response`, to which it adds the uid.
     pub fn respond(&self, mut response: Value) -> Answer {
         response["uid"] = self.request()["uid"].clone();
-        Answer::Json(json!({ "apiVersion": self.body["apiVersion"], "kind": self.body["kind"], "response": response }))
+        Answer::Json(
+            json!({ "apiVersion": self.body["apiVersion"], "kind": self.body["kind"], "response": response }),
+        )
     }
 
     /// Admits the request unchanged.
@@ -237,8 +245,12 @@ fn serve(shared: &Shared, stream: TcpStream, config: Arc<ServerConfig>) -> io::R
             Answer::Hang => return io::copy(&mut connection, &mut io::sink()).map(drop),
         };
         let length = body.len();
-        let head = format!("HTTP/1.1 {code} -\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n");
-        connection.get_mut().write_all(&[head.as_bytes(), &body].concat())?;
+        let head = format!(
+            "HTTP/1.1 {code} -\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n"
+        );
+        connection
+            .get_mut()
+            .write_all(&[head.as_bytes(), &body].concat())?;
         connection.get_mut().flush()?;
     }
     Ok(())
@@ -257,7 +269,9 @@ fn read_call(connection: &mut BufReader<impl Read>) -> io::Result<Option<Call>> 
             .and_modify(|known| *known = format!("{known},{}", value.trim()))
             .or_insert_with(|| value.trim().to_owned());
     }
-    let length = headers.get("content-length").map_or(Ok(0), |length| length.parse());
+    let length = headers
+        .get("content-length")
+        .map_or(Ok(0), |length| length.parse());
     let mut body = vec![0; length.map_err(io::Error::other)?];
     connection.read_exact(&mut body)?;
     let mut words = first.split(' ');

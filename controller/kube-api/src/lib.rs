@@ -8,6 +8,7 @@
 //! Invariant: a request for an unsupported feature fails with a `Status`. No part of a request that changes its meaning is ignored.
 
 mod aggregation;
+mod admission_report;
 mod body;
 mod compat_fields;
 mod context;
@@ -60,6 +61,7 @@ pub use oidc::TokenIssuer;
 use path::{Route, Target};
 pub use permission::RequestPermission;
 
+pub use admission_report::AdmissionReport;
 pub use crd::RequestedVersion;
 
 /// Log filters depend on this name, so it does not follow the module path.
@@ -120,7 +122,15 @@ impl KubeEndpoint {
     /// Serves a request. Its extensions must identify the connection to the gRPC API.
     pub async fn serve(&self, request: Request<Body>) -> Response<Body> {
         let endpoint = self.clone();
-        let serving = Box::pin(async move { endpoint.translate_or_refuse(request).await });
+        let serving = Box::pin(async move {
+            let mut request = request;
+            let report = AdmissionReport::attach(&mut request);
+            let response = endpoint.translate_or_refuse(request).await;
+            match report {
+                Some(report) => report.amend(response),
+                None => response,
+            }
+        });
         match load::run::<BlockingPool, _>(serving).await {
             Ok((response, None)) => response,
             Ok((response, Some(share))) => response.map(|body| hold_until_sent(body, share)),

@@ -16,6 +16,7 @@
 pub(crate) mod affinity_index;
 mod batch;
 mod finished_pods;
+pub(crate) mod pod_admission;
 pub(crate) mod pod_classes;
 mod preempt;
 mod queue;
@@ -37,6 +38,7 @@ use state::record::Record;
 
 use self::batch::{BatchBuilder, Origin};
 use self::finished_pods::FinishedPods;
+use self::pod_admission::PodAdmission;
 use self::pod_classes::{FixedHasher, PodClasses};
 use self::queue::WorkQueue;
 use self::retries::Retries;
@@ -89,6 +91,7 @@ pub struct Reconciler {
     unsettled: BTreeSet<(u64, ObjectKey)>,
     /// Workloads that lack pods because a quota is exhausted.
     quota_blocked: BTreeSet<ObjectKey>,
+    pod_admission: PodAdmission,
     replacement: ReplacementMode,
     triggers: Triggers,
     pending: SchedulingQueue,
@@ -234,6 +237,7 @@ impl Reconciler {
             nodes: &self.nodes,
             leases: &self.leases,
             rejected: &self.rejected,
+            pod_admission: &self.pod_admission,
             surplus_pods: &surplus_pods,
             settled: self.settled,
             replacement: &self.replacement,
@@ -242,7 +246,7 @@ impl Reconciler {
         // Objects that this turn's steps change. Other reconciles of these objects wait until the steps are applied.
         let mut changed: HashSet<ObjectKey, FixedHasher> = HashSet::default();
         let (mut again, mut unsettled, mut short) = (Vec::new(), Vec::new(), Vec::new());
-        let mut postponed = BTreeSet::new();
+        let (mut postponed, mut reviewed) = (BTreeSet::new(), BTreeSet::new());
         for one in CONTROLLERS {
             for key in due.iter().filter(|key| one.handles(key.kind)) {
                 if changed.contains(key) {
@@ -253,6 +257,7 @@ impl Reconciler {
                 again.extend(result.requeue_at.map(|time| (key, time)));
                 unsettled.extend(result.requeue_at_revision.map(|revision| (revision, key.clone())));
                 short.extend(result.is_quota_blocked.then(|| key.clone()));
+                reviewed.extend(result.needs_admission.then_some(key));
                 if result.steps.is_empty() {
                     continue;
                 }
@@ -272,6 +277,7 @@ impl Reconciler {
         }
         // A postponed object has not had its retry yet, so it is not marked as attempted.
         let reconciled = due.iter().filter(|key| !postponed.contains(key));
+        self.hold_back_pods(state, &mut steps, &reviewed, reconciled.clone());
         for key in reconciled.chain(steps.iter().map(|(key, _)| *key)) {
             self.rejected.mark_attempted(key);
         }

@@ -51,6 +51,7 @@ use state::event::PendingEvent;
 use state::key::ObjectKey;
 use state::record::Template;
 
+use crate::cache::pod_admission::PodAdmission;
 use crate::cache::pod_classes::{PodClass, PodClasses};
 use crate::cache::retries::Retries;
 use crate::scheduler::NodeIndex;
@@ -171,6 +172,8 @@ pub(crate) struct ReconcileContext<'a> {
     pub(crate) leases: &'a BTreeMap<String, Lease>,
     /// Objects whose last steps were rejected.
     pub(crate) rejected: &'a Retries,
+    /// The workloads whose pods wait for admission webhooks and policies.
+    pub(crate) pod_admission: &'a PodAdmission,
     /// Finished pods above the cluster's threshold.
     pub(crate) surplus_pods: &'a BTreeSet<ObjectKey>,
     /// The revision that all nodes have reached.
@@ -220,6 +223,8 @@ pub(crate) struct ReconcileResult {
     pub(crate) requeue_at_revision: Option<u64>,
     /// A quota blocks some pods; reconcile again when the quota changes.
     pub(crate) is_quota_blocked: bool,
+    /// The pods in the steps must pass admission webhooks or policies first.
+    pub(crate) needs_admission: bool,
     /// A `FailedCreate` event. It is sent with the next status update, so a blocked workload does not repeat it at every reconcile.
     failed_create: Option<PendingEvent>,
     /// Other objects that the steps change. They are not reconciled until the steps are applied.

@@ -11,5 +11,6 @@ mod cache;
 mod controllers;
 pub mod scheduler;
 
+pub use cache::pod_admission::{PodAdmissionOutcome, PodAdmissionRequest};
 pub use cache::{Batch, NodeLiveness, Reconciler, TERMINATED_POD_GC_THRESHOLD};
 pub use controllers::{Lease, offer_encryption};

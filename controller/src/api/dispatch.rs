@@ -94,17 +94,18 @@ impl Api for Service {
 
     async fn scale(&self, request: Request<ScaleRequest>) -> Result<Response<Object>, Status> {
         let requester = Requester::from_extensions(request.extensions())?;
-        let request = request.into_inner();
+        let mut request = request.into_inner();
         let who = requester.who.clone();
         let needs = |state: &_| access::for_scale(state, &who, &request);
         let authorized = self
             .authorize(CallInfo::writes("Scale"), requester, needs)
             .await?;
         let by = Author::new(&authorized.who, "scale");
-        authorized
-            .finish(self.do_scale(&request, &by).await)
-            .await
-            .map(Response::new)
+        let response = match self.review_scale(authorized.origin(), &mut request).await {
+            Ok(()) => self.do_scale(&request, &by).await,
+            Err(denied) => Err(denied),
+        };
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn top(&self, request: Request<TopRequest>) -> Result<Response<TopResponse>, Status> {
@@ -121,7 +122,7 @@ impl Api for Service {
         let authorized = self
             .authorize(CallInfo::writes("SetSchedulable"), requester, |_| Ok(needs))
             .await?;
-        let response = self.do_set_schedulable(&request, &authorized.who).await;
+        let response = self.do_set_schedulable(&request, authorized.origin()).await;
         authorized.finish(response).await.map(Response::new)
     }
 
@@ -132,7 +133,7 @@ impl Api for Service {
         let authorized = self
             .authorize(CallInfo::writes("Rollback"), requester, |_| Ok(needs))
             .await?;
-        let response = self.do_rollback(&request, &authorized.who).await;
+        let response = self.do_rollback(&request, authorized.origin()).await;
         authorized.finish(response).await.map(Response::new)
     }
 
@@ -334,10 +335,11 @@ impl Api for Service {
                 Ok(needs)
             })
             .await?;
-        authorized
-            .finish(self.do_create_account_token(&request).await)
-            .await
-            .map(Response::new)
+        let response = match self.review_token_request(authorized.origin(), &request).await {
+            Ok(()) => self.do_create_account_token(&request).await,
+            Err(denied) => Err(denied),
+        };
+        authorized.finish(response).await.map(Response::new)
     }
 
     async fn remove_member(

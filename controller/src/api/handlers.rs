@@ -8,6 +8,7 @@ mod cluster;
 pub(crate) mod conversion;
 mod credentials;
 mod delete;
+mod dynamic_admission;
 mod endpoints_watch;
 mod event;
 pub(crate) mod evict;

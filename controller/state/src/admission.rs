@@ -7,3 +7,4 @@ pub(crate) mod qos;
 pub(crate) mod quota;
 mod runtime_class;
 pub(crate) mod service_account_token;
+pub mod webhooks;

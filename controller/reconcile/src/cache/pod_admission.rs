@@ -89,7 +89,8 @@ struct Workload {
 
 impl Workload {
     fn is_running(&self, now: i64) -> bool {
-        self.running_since.is_some_and(|since| since.abs_diff(now) < REQUEST_MS_MAX.unsigned_abs())
+        self.running_since
+            .is_some_and(|since| since.abs_diff(now) < REQUEST_MS_MAX.unsigned_abs())
     }
 
     /// A time beyond the longest backoff means that the clock was set back.
@@ -107,7 +108,12 @@ impl Workload {
     fn fail(&mut self, key: &ObjectKey, mut message: String, now: i64) -> Event {
         message.truncate(message.floor_char_boundary(FAILURE_BYTES_MAX));
         self.back_off(now);
-        let subject = EventSubject { key, uid: &self.uid, version: "", now };
+        let subject = EventSubject {
+            key,
+            uid: &self.uid,
+            version: "",
+            now,
+        };
         let event = subject.warning("FailedCreate", format!("Error creating: {message}"));
         self.failure = Some(message);
         event.into()
@@ -118,7 +124,9 @@ impl Workload {
         let mut groups: Vec<(Option<PodTemplateSpec>, Vec<NewPod>)> = Vec::new();
         create.pods.retain(|wanted| {
             // Pods that have no ordinal, index or node are interchangeable. An admitted pod keeps the name that the webhooks saw.
-            let is_same = |pod: &NewPod| (pod.ordinal, pod.index, &pod.pinned) == (wanted.ordinal, wanted.index, &wanted.pinned);
+            let is_same = |pod: &NewPod| {
+                (pod.ordinal, pod.index, &pod.pinned) == (wanted.ordinal, wanted.index, &wanted.pinned)
+            };
             let Some(found) = self.admitted.iter().position(|(pod, _)| is_same(pod)) else {
                 return true;
             };
@@ -137,6 +145,7 @@ impl PodAdmission {
     /// Returns how many of its missing pods a workload may plan now, and the reason why the last ones failed. `None`: no webhook or policy
     /// applies. Otherwise Pod Security and quotas are checked later, because a mutation can change their verdict.
     pub(crate) fn allowance(
+        &self,
         view: &ReconcileContext,
         owner: &ObjectKey,
         template: &PodTemplateSpec,
@@ -148,24 +157,38 @@ impl PodAdmission {
         }
         result.needs_admission = true;
         let uid = view.state.records().get(owner).map(|record| record.uid());
-        let known = view.pod_admission.workloads.get(owner);
+        let known = self.workloads.get(owner);
         let Some(workload) = known.filter(|workload| Some(workload.uid.as_str()) == uid) else {
             return Some((missing, None));
         };
         let is_waiting = workload.is_running(view.now) || workload.is_backing_off(view.now);
-        let allowed = if is_waiting && workload.admitted.is_empty() { 0 } else { missing };
+        let allowed = if is_waiting && workload.admitted.is_empty() {
+            0
+        } else {
+            missing
+        };
         Some((allowed, workload.failure.clone()))
     }
 
     /// Replaces a step that creates pods with one step for each group of admitted pods, and requests the admission of further pods.
-    fn split_step(&mut self, state: &State, key: &ObjectKey, mut create: CreatePods, step: &Step, now: i64) -> Vec<Step> {
+    fn split_step(
+        &mut self,
+        state: &State,
+        key: &ObjectKey,
+        mut create: CreatePods,
+        step: &Step,
+        now: i64,
+    ) -> Vec<Step> {
         // The reconciler has just read the owner and its revision from this state.
         let Ok(source) = state.source_template(&create) else {
             return Vec::new();
         };
         let workload = self.workloads.entry(key.clone()).or_default();
         if workload.uid != create.uid {
-            *workload = Workload { uid: create.uid.clone(), ..Workload::default() };
+            *workload = Workload {
+                uid: create.uid.clone(),
+                ..Workload::default()
+            };
         }
         let groups = match workload.source == source {
             true => workload.take_admitted(&mut create),
@@ -174,11 +197,16 @@ impl PodAdmission {
         let waiting = std::mem::take(&mut create.pods);
         let (mut steps, mut error) = (Vec::new(), None);
         for (admitted, mut pods) in groups {
-            let (allowed, reason) = allowed_pods(state, key, admitted.as_ref().unwrap_or(&source), pods.len());
+            let (allowed, reason) =
+                allowed_pods(state, key, admitted.as_ref().unwrap_or(&source), pods.len());
             error = error.or(reason);
             pods.truncate(allowed);
             if !pods.is_empty() {
-                let operation = CreatePods { pods, admitted, ..create.clone() };
+                let operation = CreatePods {
+                    pods,
+                    admitted,
+                    ..create.clone()
+                };
                 steps.push(creation_step(key, operation, step, now));
             }
         }
@@ -204,7 +232,12 @@ impl PodAdmission {
 }
 
 /// Returns how many pods of an admitted template Pod Security and the quotas allow, and the reason for rejecting the rest.
-fn allowed_pods(state: &State, owner: &ObjectKey, template: &PodTemplateSpec, wanted: usize) -> (usize, Option<String>) {
+fn allowed_pods(
+    state: &State,
+    owner: &ObjectKey,
+    template: &PodTemplateSpec,
+    wanted: usize,
+) -> (usize, Option<String>) {
     if let Some(error) = state.pod_security_error(owner.namespace(), owner.name(), template) {
         return (0, Some(error));
     }
@@ -214,7 +247,12 @@ fn allowed_pods(state: &State, owner: &ObjectKey, template: &PodTemplateSpec, wa
 
 /// Returns a step like `planned` for some of its pods.
 fn creation_step(key: &ObjectKey, operation: CreatePods, planned: &Step, now: i64) -> Step {
-    let subject = EventSubject { key, uid: &operation.uid, version: "", now };
+    let subject = EventSubject {
+        key,
+        uid: &operation.uid,
+        version: "",
+        now,
+    };
     let names = operation.pods.iter().map(|pod| pod.name.as_str());
     let events = subject.pod_events("SuccessfulCreate", "Created", names);
     Step {
@@ -229,7 +267,10 @@ impl Reconciler {
     /// Returns the requests that the leader must start, and the events that it must record.
     pub fn take_admission_work(&mut self) -> (Vec<PodAdmissionRequest>, Vec<Event>) {
         let admission = &mut self.pod_admission;
-        (std::mem::take(&mut admission.requests), std::mem::take(&mut admission.events))
+        (
+            std::mem::take(&mut admission.requests),
+            std::mem::take(&mut admission.events),
+        )
     }
 
     /// Records the results of a request, and wakes its workload.
@@ -249,7 +290,9 @@ impl Reconciler {
             }
         }
         if let Some(error) = error {
-            self.pod_admission.events.push(workload.fail(&request.owner, error, now));
+            self.pod_admission
+                .events
+                .push(workload.fail(&request.owner, error, now));
         }
         self.triggers.keys.insert(request.owner);
     }

@@ -17,7 +17,7 @@
 //! | a volume is unbound, or a StorageClass changes | all claims |
 //! | a ResourceQuota or its usage | the namespace's workloads that a quota blocks |
 //! | a LimitRange, or a namespace's labels | the namespace's workloads |
-//! | the default Pod Security level | all workloads |
+//! | the default Pod Security level, or an admission webhook or policy | all workloads |
 //! | a ClusterRole | all ClusterRoles, because some aggregate others |
 //! | a node is added, deleted, lost or back, or its labels or taints change | all DaemonSets |
 //! | a lease begins or expires | the node; all lost nodes if the verdict on mass node loss changes |
@@ -414,6 +414,9 @@ impl Reconciler {
             }
             Kind::ResourceQuota => {
                 triggers.quota_namespaces.insert(place);
+            }
+            kind if kind.group() == model::admission::CONFIGURATION_GROUP => {
+                triggers.has_pod_admission_changed = true;
             }
             Kind::IngressClass => triggers.has_ingress_address_changed = true,
             Kind::ClusterRole | Kind::ClusterRoleBinding => triggers.is_role_changed = true,

@@ -428,6 +428,12 @@ pub(super) fn admitted_pod_count(
     let (state, Some(template), 1..) = (view.state, template, missing) else {
         return (missing, None);
     };
+    if let Some(allowance) = view
+        .pod_admission
+        .allowance(view, owner, template, result, missing)
+    {
+        return allowance;
+    }
     let (pods, error) = match state.pod_security_error(owner.namespace(), owner.name(), template) {
         Some(error) => (0, Some(error)),
         None => {

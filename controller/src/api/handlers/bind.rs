@@ -31,7 +31,10 @@ impl Service {
             })
             .await?;
         let by = Author::new(&authorized.who, "bind");
-        let response = self.do_bind_pod(request, &by).await;
+        let response = match self.review_binding(authorized.origin(), &request).await {
+            Ok(()) => self.do_bind_pod(request, &by).await,
+            Err(denied) => Err(denied),
+        };
         authorized.finish(response).await
     }
 

@@ -19,7 +19,12 @@ impl Service {
     }
 
     /// See [`Dispatcher::review_transaction`].
-    pub(crate) async fn review_transaction(&self, state: &State, origin: Origin<'_>, transaction: &mut Transaction) -> Result<bool, Status> {
+    pub(crate) async fn review_transaction(
+        &self,
+        state: &State,
+        origin: Origin<'_>,
+        transaction: &mut Transaction,
+    ) -> Result<bool, Status> {
         if !state.has_dynamic_admission() {
             return Ok(false);
         }
@@ -27,7 +32,11 @@ impl Service {
     }
 
     /// Puts the replica count that admission allows into the request.
-    pub(crate) async fn review_scale(&self, origin: Origin<'_>, request: &mut ScaleRequest) -> Result<(), Status> {
+    pub(crate) async fn review_scale(
+        &self,
+        origin: Origin<'_>,
+        request: &mut ScaleRequest,
+    ) -> Result<(), Status> {
         let Some(state) = self.state_for_review().await? else {
             return Ok(());
         };
@@ -35,7 +44,8 @@ impl Service {
         // The call itself rejects a missing object and a negative count.
         if let Some(live) = state.get(&key).filter(|_| request.replicas >= 0) {
             let (dispatcher, origin) = (self.dispatcher(), origin.with_dry_run(request.dry_run));
-            request.replicas = Box::pin(dispatcher.review_scale(&state, origin, &live, request.replicas)).await?;
+            request.replicas =
+                Box::pin(dispatcher.review_scale(&state, origin, &live, request.replicas)).await?;
         }
         Ok(())
     }
@@ -51,11 +61,21 @@ impl Service {
             }
             json!({ "apiVersion": "policy/v1", "kind": "Eviction", "deleteOptions": options })
         };
-        self.review_subresource(origin, Operation::Create, evict.pod.as_ref(), "eviction", eviction)
-            .await
+        self.review_subresource(
+            origin,
+            Operation::Create,
+            evict.pod.as_ref(),
+            "eviction",
+            eviction,
+        )
+        .await
     }
 
-    pub(crate) async fn review_binding(&self, origin: Origin<'_>, request: &BindPodRequest) -> Result<(), Status> {
+    pub(crate) async fn review_binding(
+        &self,
+        origin: Origin<'_>,
+        request: &BindPodRequest,
+    ) -> Result<(), Status> {
         let Some(binding) = &request.binding else {
             return Ok(()); // the call rejects the request
         };
@@ -70,19 +90,25 @@ impl Service {
             .await
     }
 
-    pub(crate) async fn review_token_request(&self, origin: Origin<'_>, request: &CreateServiceAccountTokenRequest) -> Result<(), Status> {
+    pub(crate) async fn review_token_request(
+        &self,
+        origin: Origin<'_>,
+        request: &CreateServiceAccountTokenRequest,
+    ) -> Result<(), Status> {
         let object = || {
             let mut spec = json!({ "audiences": request.audiences });
             if request.expiration_seconds > 0 {
                 spec["expirationSeconds"] = request.expiration_seconds.into();
             }
             if !request.bound_pod.is_empty() {
-                spec["boundObjectRef"] = json!({ "apiVersion": "v1", "kind": "Pod", "name": request.bound_pod });
+                spec["boundObjectRef"] =
+                    json!({ "apiVersion": "v1", "kind": "Pod", "name": request.bound_pod });
             }
             json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec })
         };
         let key = access::account_key(request);
-        self.review_subresource(origin, Operation::Create, Some(&key), "token", object).await
+        self.review_subresource(origin, Operation::Create, Some(&key), "token", object)
+            .await
     }
 
     pub(crate) async fn review_exec(&self, origin: Origin<'_>, start: &ExecStart) -> Result<(), Status> {
@@ -101,12 +127,23 @@ impl Service {
             }
             options
         };
-        self.review_subresource(origin, Operation::Connect, Some(&pod_key(&pod)), subresource, options)
-            .await
+        self.review_subresource(
+            origin,
+            Operation::Connect,
+            Some(&pod_key(&pod)),
+            subresource,
+            options,
+        )
+        .await
     }
 
     /// Port 0 stands for a request that names no port.
-    pub(crate) async fn review_port_forward(&self, origin: Origin<'_>, pod: Option<&PodRef>, port: u32) -> Result<(), Status> {
+    pub(crate) async fn review_port_forward(
+        &self,
+        origin: Origin<'_>,
+        pod: Option<&PodRef>,
+        port: u32,
+    ) -> Result<(), Status> {
         let options = || {
             let ports: Vec<u32> = (port > 0).then_some(port).into_iter().collect();
             json!({ "apiVersion": "v1", "kind": "PodPortForwardOptions", "ports": ports })
@@ -131,7 +168,12 @@ impl Service {
             return Ok(());
         }
         let (_, key) = parse_key(key)?;
-        let request = SubresourceRequest { operation, key: &key, subresource, object: object() };
+        let request = SubresourceRequest {
+            operation,
+            key: &key,
+            subresource,
+            object: object(),
+        };
         Box::pin(self.dispatcher().review_subresource(&state, origin, request)).await
     }
 

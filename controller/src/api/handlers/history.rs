@@ -10,12 +10,12 @@ use proto::v1::object::Object as Any;
 use proto::v1::{ManagedFieldsEntry, Object, ObjectMeta};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, HistoryEntry, HistoryRequest, HistoryResponse, UndoRequest, UndoResponse};
-use state::rbac::RbacUser;
 use state::{State, schema_level};
 use tonic::{Code, Request, Status};
 
 use super::last_applied;
 use crate::admission::access::{self, Requirement};
+use crate::admission::dynamic::Origin;
 use crate::admission::refusal::{Reason, reject, rejection_status};
 use crate::admission::{self, AdmissionRequest, authorization};
 use crate::api::audited_call::{CallInfo, Requester};
@@ -70,11 +70,12 @@ impl Service {
             Code::PermissionDenied if request.key.is_none() => change_not_found(request.revision),
             _ => status,
         })?;
-        let answer = self.do_undo(request, &authorized.who).await;
+        let answer = self.do_undo(request, authorized.origin()).await;
         authorized.finish(answer).await
     }
 
-    async fn do_undo(&self, request: UndoRequest, who: &RbacUser) -> Result<UndoResponse, Status> {
+    async fn do_undo(&self, request: UndoRequest, origin: Origin<'_>) -> Result<UndoResponse, Status> {
+        let (who, origin) = (origin.user, origin.with_dry_run(request.dry_run));
         let by = Author::new(who, "undo");
         let id = request_id_or_new(&request.request_id);
         let request = std::sync::Arc::new(request);
@@ -92,10 +93,12 @@ impl Service {
                 let (state, request, id) = (state.clone(), request.clone(), id.clone());
                 blocking(move || admit_undo(&state, &request, &id)).await??
             };
-            let (decision, revision) = decided;
+            let (mut decision, revision) = decided;
             // Authorize again, because the revision to restore may have changed meanwhile.
             authorization::check(&state, who, &undo_requirements(&state, &request)?)?;
             admission::tenant::check(&state, who, &decision.transaction, &[], &id)?;
+            self.review_transaction(&state, origin, &mut decision.transaction)
+                .await?;
             let result = decision.results.into_iter().next().unwrap_or_default();
             let answer = |object: Option<Object>| UndoResponse {
                 object: object.map(redact_secret_values),

@@ -212,7 +212,10 @@ impl Service {
         let authorized = self
             .authorize(audited_call::CallInfo::writes("Exec"), requester, |_| Ok(needs))
             .await?;
-        let opened = self.open_exec(&authorized.who, start).await;
+        let opened = match self.review_exec(authorized.origin(), &start).await {
+            Ok(()) => self.open_exec(&authorized.who, start).await,
+            Err(denied) => Err(denied),
+        };
         let call = authorized.finish(opened).await?;
         let input = input.map(|message| match message? {
             ExecInput {
@@ -247,7 +250,7 @@ impl Service {
         if start.port > u16::MAX.into() {
             return Err(Status::invalid_argument("the port must be at most 65535"));
         }
-        let is_probe = start.port == 0;
+        let (port, is_probe) = (start.port, start.port == 0);
         let (pod, start) = (start.pod.clone(), open::Call::PortForward(start));
         let needs = access::for_pod_call(&start, pod.as_ref())?;
         let authorized = self
@@ -256,6 +259,8 @@ impl Service {
             })
             .await?;
         let opened = async {
+            self.review_port_forward(authorized.origin(), pod.as_ref(), port)
+                .await?;
             let location = self.locate_pod(pod.as_ref()).await?;
             if is_probe {
                 return Ok(None);

@@ -14,13 +14,13 @@ use proto::v1::{Deployment, Node, Object, ObjectMeta, PodTemplateSpec};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyResponse, ApplyResult, RollbackRequest, ScaleRequest, SetSchedulableRequest};
 use serde_json::json;
-use state::rbac::RbacUser;
 use state::{MANAGER_BYTES_MAX, REVISION_ANNOTATION, State, schema_level};
 use tonic::Status;
 
 use super::apply::DEFAULT_MANAGER;
 use super::delete::not_found_status;
 use super::last_applied;
+use crate::admission::dynamic::Origin;
 use crate::admission::refusal::{Reason, from_apply_error, invalid, refusal, reject, rejection_status};
 use crate::api::{ATTEMPTS_MAX, Author, Service, attempt_id, too_many_conflicts};
 use crate::security::new_uuid;
@@ -37,17 +37,23 @@ pub(crate) struct Change {
 }
 
 impl Service {
-    /// Computes a change and proposes it. It retries if a concurrent write fails the preconditions.
+    /// Computes a change and proposes it. It retries if a concurrent write fails the preconditions. `origin` is `None` if admission webhooks
+    /// and policies have reviewed the request already.
     async fn propose_change(
         &self,
         what: &str,
         by: &Author,
+        origin: Option<Origin<'_>>,
         decide: impl Fn(&State) -> Result<Change, Status>,
     ) -> Result<(Vec<Object>, u64), Status> {
         let id = new_uuid();
         for attempt in 0..ATTEMPTS_MAX {
             let state = self.state().await?;
-            let change = decide(&state)?;
+            let mut change = decide(&state)?;
+            if let Some(origin) = origin {
+                self.review_transaction(&state, origin, &mut change.transaction)
+                    .await?;
+            }
             if change.transaction.operations.is_empty() {
                 return Ok((change.unchanged_objects, state.revision()));
             }
@@ -66,10 +72,11 @@ impl Service {
         &self,
         key: &Key,
         by: &Author,
+        origin: Option<Origin<'_>>,
         decide: impl Fn(&State) -> Result<Change, Status>,
     ) -> Result<Object, Status> {
         let (objects, _) = self
-            .propose_change(&format!("{} {}", key.kind, key.name), by, decide)
+            .propose_change(&format!("{} {}", key.kind, key.name), by, origin, decide)
             .await?;
         let object = objects.into_iter().next();
         object.ok_or_else(|| Status::internal("the state machine's reply has no object"))
@@ -87,14 +94,14 @@ impl Service {
             set_replicas(&mut object, request.replicas);
             return Ok(object);
         }
-        self.propose_single_change(&key, by, |state| plan_scale(state, kind, &key, request))
+        self.propose_single_change(&key, by, None, |state| plan_scale(state, kind, &key, request))
             .await
     }
 
     pub(crate) async fn do_set_schedulable(
         &self,
         request: &SetSchedulableRequest,
-        who: &RbacUser,
+        origin: Origin<'_>,
     ) -> Result<ApplyResponse, Status> {
         if request.nodes.is_empty() || request.nodes.len() > state::OPERATIONS_MAX {
             return Err(reject(
@@ -104,14 +111,14 @@ impl Service {
         }
         let decide = |state: &State| plan_set_schedulable(state, &request.nodes, request.unschedulable);
         let by = Author::new(
-            who,
+            origin.user,
             if request.unschedulable {
                 "cordon"
             } else {
                 "uncordon"
             },
         );
-        let (written, revision) = self.propose_change("a node", &by, decide).await?;
+        let (written, revision) = self.propose_change("a node", &by, Some(origin), decide).await?;
         let state = self.node.local_state();
         let written: BTreeMap<&str, &Object> = written
             .iter()
@@ -139,8 +146,9 @@ impl Service {
     pub(crate) async fn do_rollback(
         &self,
         request: &RollbackRequest,
-        who: &RbacUser,
+        origin: Origin<'_>,
     ) -> Result<Object, Status> {
+        let who = origin.user;
         let (kind, key) = crate::api::parse_key(request.key.as_ref())?;
         if !matches!(kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet) {
             let message =
@@ -152,7 +160,7 @@ impl Service {
             crate::admission::tenant::check(state, who, &change.transaction, &[], "")?;
             Ok(change)
         };
-        self.propose_single_change(&key, &Author::new(who, "rollout undo"), decide)
+        self.propose_single_change(&key, &Author::new(who, "rollout undo"), Some(origin), decide)
             .await
     }
 }

@@ -50,9 +50,15 @@ impl State {
     /// Returns the webhooks of both phases whose rules and `namespaceSelector` may match a request. The request needs no JSON.
     pub fn candidate_webhooks<'a>(&'a self, request: &'a Attributes) -> impl Iterator<Item = Webhook<'a>> {
         // The request may relabel or create the namespace, and then its stored labels decide nothing.
-        let namespace = self.namespace(&request.namespace).filter(|_| !request.is_for_namespace());
-        let labels = namespace.and_then(|it| it.metadata.as_ref()).map(|meta| &meta.labels);
-        let all = self.webhooks(Phase::Mutating).chain(self.webhooks(Phase::Validating));
+        let namespace = self
+            .namespace(&request.namespace)
+            .filter(|_| !request.is_for_namespace());
+        let labels = namespace
+            .and_then(|it| it.metadata.as_ref())
+            .map(|meta| &meta.labels);
+        let all = self
+            .webhooks(Phase::Mutating)
+            .chain(self.webhooks(Phase::Validating));
         all.map(|configured| configured.webhook).filter(move |webhook| {
             webhook.matched_version(request).is_some()
                 && labels.is_none_or(|labels| matches_labels(webhook.namespace_selector, labels))
@@ -62,7 +68,8 @@ impl State {
     /// Whether a webhook or policy may apply to a request. The request needs no JSON.
     pub fn may_review(&self, request: &Attributes) -> bool {
         !request.is_exempt()
-            && (self.candidate_webhooks(request).next().is_some() || self.admission_policies().may_match(request))
+            && (self.candidate_webhooks(request).next().is_some()
+                || self.admission_policies().may_match(request))
     }
 
     /// Applies the built-in mutations that Kubernetes runs before the webhooks of a new pod. Creating the pod applies them again.

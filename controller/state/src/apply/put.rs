@@ -322,7 +322,7 @@ impl ApplyContext {
         if record.is_terminating() {
             return reject(RejectionReason::Conflict, format!("{owner} is being deleted"));
         }
-        let content = self.state.owner_template(&owner, &record, &create.revision)?;
+        let content = self.state.creation_template(&owner, &record, create)?;
         if let Some(spec) = &content.spec {
             let account = ObjectKey::new(
                 Kind::ServiceAccount,
