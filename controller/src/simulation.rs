@@ -5,7 +5,7 @@
 //! - `scenario` runs one cluster from bootstrap to the final checks.
 //! - `faults` and `long_faults` inject faults, and `convergence` checks the recovery.
 //! - `network`, `member`, `agent`, `volumes` and `fence` simulate the machines.
-//! - `client`, `deployments`, `workloads`, `constraints` and `membership` generate load.
+//! - `client`, `deployments`, `workloads`, `constraints`, `webhooks` and `membership` generate load.
 //! - `history` records the run, and `check` and `workload_checks` verify it.
 //!
 //! `leader_loop/retry_check.rs` checks in every scenario that rejected steps back off and do not delay other objects.
@@ -29,6 +29,7 @@ mod membership;
 mod network;
 mod scenario;
 mod volumes;
+pub(crate) mod webhooks;
 mod workload_checks;
 mod workloads;
 
@@ -61,6 +62,7 @@ thread_local! {
 /// Runs `work` in a new simulation.
 fn run_in_simulation<T>(seed: u64, work: impl Future<Output = T>) -> T {
     TASKS.take();
+    webhooks::reset();
     simulated_host::set_host(0);
     let runtime = Builder::new_current_thread()
         .enable_time()

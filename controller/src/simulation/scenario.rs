@@ -23,7 +23,7 @@ use super::history::History;
 use super::member::{Endpoints, Machine, ProcessExit, World};
 use super::membership::{MachineCommand, MembershipOperator};
 use super::network::{CLIENTS, Host, Network, NetworkConditions};
-use super::workload_checks;
+use super::{webhooks, workload_checks};
 use crate::raft::{MemberId, Node};
 use crate::security::ca::Authority;
 use crate::security::new_uuid;
@@ -188,6 +188,7 @@ impl Scenario {
         }
         self.inject_faults(until).await;
         let state = self.heal_and_converge(clients, watchers, &goal).await?;
+        webhooks::check_injected_pods(&state)?;
         if !self.has_wrong_clocks {
             workload_checks::check_nightly_cron_job(&state, simulated_host::DST_START)?;
         }
@@ -313,6 +314,10 @@ impl Scenario {
         if self.random.below(2) == 0 {
             let (at, worker) = client(&mut self.random);
             clients.push(self.world.network.spawn(at, worker.run_workloads(until)));
+        }
+        if self.random.below(3) == 0 {
+            let (at, installer) = client(&mut self.random);
+            clients.push(self.world.network.spawn(at, installer.run_webhooks(until)));
         }
         let mut watchers = Vec::new();
         for _ in 0..WATCHERS {

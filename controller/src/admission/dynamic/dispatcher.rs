@@ -121,8 +121,8 @@ impl Dispatcher {
         if let Some(denial) = verdict.denial {
             return Err(from_policy(denial));
         }
-        let mut calls = Vec::new();
         let webhooks: Vec<ConfiguredWebhook<'_>> = scope.state.webhooks(Phase::Validating).collect();
+        let mut calls = Vec::new();
         for ConfiguredWebhook { webhook, .. } in &webhooks {
             if let Some(invocation) = self.select(scope, webhook, request).await? {
                 let position = format!("round_0_index_{}", calls.len());
