@@ -325,6 +325,7 @@ fn subresource(mode: ApplyMode) -> &'static str {
         | ApplyMode::Replace
         | ApplyMode::Patch => "",
         ApplyMode::Status | ApplyMode::PatchStatus => "status",
+        ApplyMode::Approval | ApplyMode::PatchApproval => "approval",
         ApplyMode::Debug => "ephemeralcontainers",
         ApplyMode::Resize => "resize",
         ApplyMode::Finalize => "finalize",
