@@ -13,7 +13,11 @@ fn exceeded_quota_is_reported_by_apply_describe_and_why() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    cluster.ctl_ok(&["create", "quota", "team", "--hard", "pods=1,configmaps=1"]);
+    // The cluster's own ConfigMap counts towards the quota.
+    wait_for("the root CA", Duration::from_secs(20), || {
+        (cluster.ctl(&["get", "configmap/kube-root-ca.crt"]).code == 0).then_some(())
+    });
+    cluster.ctl_ok(&["create", "quota", "team", "--hard", "pods=1,configmaps=2"]);
     let map = |name: &str| format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n---\n");
     let both = cluster.write_file("both.yaml", &(map("a") + &map("b")));
     let refused = cluster.ctl(&["apply", "-f", &both.display().to_string()]);
@@ -23,8 +27,9 @@ fn exceeded_quota_is_reported_by_apply_describe_and_why() {
         "{}",
         refused.stderr
     );
-    assert!(
-        !cluster.ctl_ok(&["get", "configmaps"]).contains('a'),
+    assert_eq!(
+        cluster.list("configmaps", "").len(),
+        1,
         "the rejected apply created an object"
     );
     cluster.apply(&map("a"));
@@ -32,7 +37,7 @@ fn exceeded_quota_is_reported_by_apply_describe_and_why() {
     assert!(
         described
             .lines()
-            .any(|line| line.split_whitespace().eq(["configmaps", "1", "1"])),
+            .any(|line| line.split_whitespace().eq(["configmaps", "2", "2"])),
         "{described}"
     );
     cluster.apply(

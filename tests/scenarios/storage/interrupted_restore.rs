@@ -149,7 +149,11 @@ fn interrupted_restore_is_atomic() {
         let done = restore.wait().expect("ctl").success();
         new.bring_up();
         // This linearizable read is ordered after the outcome of the restore.
-        let there = new.list("configmaps", "").len();
+        let maps = new.list("configmaps", "");
+        let there = maps
+            .iter()
+            .filter(|map| map["metadata"]["name"] != "kube-root-ca.crt")
+            .count();
         let expected = if done || there > 0 { OBJECTS } else { 0 };
         wait_for_count_on_all_members(&new, expected);
         assert!(
