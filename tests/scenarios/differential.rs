@@ -105,12 +105,13 @@ fn filter() -> Option<Regex> {
     Some(Regex::new(&pattern).expect("BULKHEAD_ONLY is a regular expression"))
 }
 
-/// Starts both servers, and fails if the report has any content. Neither cluster has a node, so no pod runs.
+/// Starts both servers, and fails if the report has any content. No pod runs, because the only node has a taint.
 fn compare_servers(test: &str, run: impl FnOnce(&Servers) -> Report) {
     if !can_run(test, &["ip", "nft"]) || !Kubernetes::ensure_downloaded(test) {
         return;
     }
-    let cluster = Cluster::up_with(1, 0, &[]);
+    let cluster = Cluster::up_with(1, 1, &[]);
+    cluster.ctl_ok(&["taint", "nodes", "node-1", "unused:NoSchedule"]);
     let kubernetes = Kubernetes::up(&cluster, &KUBE_APISERVER_ARGUMENTS);
     let report = run(&Servers::new(KubeClient::admin(&cluster), kubernetes.client()));
     // The servers' logs would bury the report, and they are printed only during a panic.

@@ -19,7 +19,7 @@ fn events_support_every_verb_on_all_members() {
     if !can_run("events_support_every_verb_on_all_members", &["ip", "nft"]) {
         return;
     }
-    let cluster = Cluster::up_with(3, 0, &[]);
+    let cluster = Cluster::up_with(3, 1, &[]);
     let (api, other) = (
         KubeClient::admin(&cluster),
         KubeClient::new(Access::for_admin(&cluster), 1),

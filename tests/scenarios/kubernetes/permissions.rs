@@ -15,7 +15,7 @@ fn requests_need_and_return_the_same_as_in_kubernetes() {
     ) {
         return;
     }
-    let cluster = Cluster::up_with(1, 0, &[]);
+    let cluster = Cluster::up_with(1, 1, &[]);
     let api = KubeClient::admin(&cluster);
     api.wait_until(
         &format!("{RBAC}/namespaces/kube-system/roles/extension-apiserver-authentication-reader"),
