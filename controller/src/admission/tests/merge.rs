@@ -49,21 +49,14 @@ fn apply_keeps_replicas_that_the_manifest_omits() {
 }
 
 #[test]
-fn unchanged_apply_still_records_last_applied() {
+fn unchanged_apply_still_records_ownership() {
     let mut cluster = Cluster::new();
     cluster.apply(&[item_with_mode("CREATE", config_map("a", "", "1"))], "r1");
-    assert_eq!(
-        cluster
-            .0
-            .last_applied(&object::key(&config_map("a", "default", ""))),
-        []
-    );
-    let revision = cluster.0.revision();
-    assert_eq!(
-        outcomes(&cluster.apply(&[item(config_map("a", "", "1"))], "r2")),
-        ["unchanged"]
-    );
-    assert_eq!(cluster.0.revision(), revision);
+    let decision = cluster.admit(&[item(config_map("a", "", "1"))], "r2").unwrap();
+    assert_eq!(outcomes(&decision.results), ["unchanged"]);
+    cluster.apply_command(Body::Transaction(decision.transaction));
+    let again = cluster.admit(&[item(config_map("a", "", "1"))], "again").unwrap();
+    assert_eq!(again.transaction.operations, []);
     let mut without = config_map("a", "", "1");
     if let Some(Any::ConfigMap(map)) = &mut without.object {
         map.data.clear();

@@ -180,6 +180,9 @@ impl<'a> ObjectType<'a> {
             Self::BuiltIn(kind) => {
                 fields.insert("apiVersion".to_owned(), kind.api_version().into());
                 fields.insert("kind".to_owned(), kind.as_str().into());
+                // The generated labels of a Job are recognized by its name and uid.
+                metadata.insert("name".to_owned(), header.name.as_str().into());
+                metadata.insert("uid".to_owned(), header.uid.as_str().into());
                 fields.insert("metadata".to_owned(), metadata.into());
                 client_view::from_json(kind, &Value::Object(fields))?
             }

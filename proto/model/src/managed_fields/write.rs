@@ -106,6 +106,7 @@ impl Write<'_> {
             // An object without entries is not tracked until its first apply (skipnonapplied.go).
             return Ok(());
         };
+        self.fill_uid(object);
         let old = self.live_document();
         let mut new = self.object_type.document(object, self.subresource);
         if self.hand_over_to_client_side_apply(&mut entries, object, &old, &mut new) {
@@ -154,6 +155,7 @@ impl Write<'_> {
                 (self.object_type.manifest_json(&given, empty), Dialect::Ctl)
             }
         };
+        self.fill_uid(&mut given);
         let document = self.object_type.restrict(json, self.subresource);
         let fields = manifest_fields(self.object_type.shape(), &document);
         let manager = self.manager_for(Operation::Apply);
@@ -376,6 +378,14 @@ impl Write<'_> {
         self.object_type
             .parse(new, object::meta(given))
             .map_err(ApplyError::Invalid)
+    }
+
+    /// Copies an omitted uid from the stored object, because the client JSON of a Job derives fields from it.
+    fn fill_uid(&self, object: &mut Object) {
+        let uid = &mut object::meta_mut(object).uid;
+        if let Some(live) = self.live.filter(|_| uid.is_empty()) {
+            uid.clone_from(&object::meta(live).uid);
+        }
     }
 
     fn live_document(&self) -> Value {
