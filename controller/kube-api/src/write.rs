@@ -5,6 +5,7 @@ mod server_side_apply;
 
 use http::header::WARNING;
 use http::{HeaderValue, Method, Response, StatusCode};
+use model::client_view::{self, Parse, UnknownFields, Validation};
 use model::read::{Manifest, ManifestErrors};
 use model::{Kind, object, patch};
 use proto::v1::Object;
@@ -193,11 +194,23 @@ fn parse_body(
         }
         return Ok((object, warnings));
     }
+    let validation = call.query.text("fieldValidation");
+    let unknown_fields = match call.is_compatibility_mode() && validation != "Strict" {
+        true => UnknownFields::Drop,
+        false => UnknownFields::Refuse,
+    };
     let mut body = normalize_body(target, body)?;
     if let Some(status) = status {
         body["status"] = status;
     }
-    Ok((parse_normalized(target, &body)?.object, Vec::new()))
+    let manifest = parse_built_in(target, &body, unknown_fields)
+        .map_err(|errors| parse_failure(target, &body, &errors))?;
+    let dropped = manifest.dropped.iter().filter(|_| validation != "Ignore");
+    let warnings = dropped.take(WARNINGS_MAX).map(|path| Warning {
+        message: format!("unknown field \"{path}\""),
+        ..Warning::default()
+    });
+    Ok((manifest.object, warnings.collect()))
 }
 
 /// Removes and returns the status if the mode writes it.
@@ -208,18 +221,21 @@ fn take_status(body: &mut Value, mode: ApplyMode) -> Option<Value> {
 
 /// Parses the body of a built-in kind strictly, without its status.
 pub(crate) fn parse_unvalidated(target: &Target, body: Value) -> Result<Manifest, Failure> {
-    parse_normalized(target, &normalize_body(target, body)?)
+    let body = normalize_body(target, body)?;
+    parse_built_in(target, &body, UnknownFields::Refuse)
+        .map_err(|errors| parse_failure(target, &body, &errors))
 }
 
-/// Like [`parse_unvalidated`], for a body that already passed [`normalize_body`].
-pub(crate) fn parse_normalized(target: &Target, body: &Value) -> Result<Manifest, Failure> {
-    parse_built_in(target, body).map_err(|errors| parse_failure(target, body, &errors))
-}
-
-fn parse_built_in(target: &Target, body: &Value) -> Result<Manifest, ManifestErrors> {
-    let mut manifests =
-        model::read::partial_manifests(target.kind.as_str(), model::write::value_json(body).as_bytes())?;
-    manifests.pop().ok_or_else(ManifestErrors::default)
+fn parse_built_in(
+    target: &Target,
+    body: &Value,
+    unknown_fields: UnknownFields,
+) -> Result<Manifest, ManifestErrors> {
+    let options = Parse {
+        validation: Validation::None,
+        unknown_fields,
+    };
+    client_view::parse(target.kind, body, options)
 }
 
 fn parse_failure(target: &Target, body: &Value, errors: &ManifestErrors) -> Failure {

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::apply::merge;
 use model::crd::{CostMeter, Definitions};
 use model::validate::{EPHEMERAL_CONTAINERS_MESSAGE, FieldError};
-use model::{Kind, default, name, object, validate};
+use model::{Kind, client_view, default, name, object, validate};
 use proto::Timestamp;
 use proto::state::v1::LastApply;
 use proto::v1::object::Object as Any;
@@ -226,6 +226,7 @@ impl<'a> Admission<'a> {
             has_kubernetes_rules: given.kubernetes_rules,
             entries: Vec::new(),
         };
+        self.accept_written_form(&mut prepared, given);
         if mode == ApplyMode::Finalize {
             return Some(prepared);
         }
@@ -248,13 +249,34 @@ impl<'a> Admission<'a> {
             role.rules.clear();
         }
         finalize::keep_finalizers(&mut prepared.object, prepared.live.as_ref());
-        default::apply_defaults(&mut prepared.object);
+        client_view::apply_defaults(&mut prepared.object);
         if kind.is_custom() {
             self.default_custom_resource(&mut prepared.object);
         }
         match is_apply {
             true => Some(prepared),
             false => self.record_ownership(prepared, given),
+        }
+    }
+
+    /// Checks the request's record of how the client spelled its values. A revision from the history already has the stored form.
+    fn accept_written_form(&self, prepared: &mut PreparedItem, given: &ApplyItem) {
+        let PreparedItem {
+            mode, object, live, ..
+        } = prepared;
+        if self.undo.is_none() {
+            let is_edit = matches!(
+                mode,
+                ApplyMode::Replace | ApplyMode::Patch | ApplyMode::Debug | ApplyMode::Resize
+            ) && !object::meta(object).resource_version.is_empty();
+            client_view::accept(object, live.as_ref().filter(|_| is_edit));
+            // The Kubernetes endpoint has already recorded these values.
+            if !given.kubernetes_rules {
+                client_view::add_empty_fields(object, &given.empty);
+            }
+        }
+        if !self.tracks_ownership() || is_status(*mode) || *mode == ApplyMode::Finalize {
+            client_view::clear(object);
         }
     }
 
@@ -272,6 +294,7 @@ impl<'a> Admission<'a> {
         // The entries have a size limit of their own, so the object is validated without them.
         let entries = self.take_entries(&mut object, entries);
         if is_status(mode) {
+            client_view::clear(&mut object);
             object::meta_mut(&mut object).managed_fields = entries;
             if kind == Kind::CertificateSigningRequest || mode.is_approval() {
                 return self.admit_request_status(item, mode, object, live);
@@ -281,7 +304,7 @@ impl<'a> Admission<'a> {
         if mode == ApplyMode::Finalize {
             return self.admit_finalize(item, &object, live);
         }
-        default::apply_defaults(&mut object);
+        client_view::apply_defaults(&mut object);
         if kind.is_custom() {
             self.admit_custom_resource(item, &mut object, live.as_ref());
         }
@@ -291,9 +314,7 @@ impl<'a> Admission<'a> {
         {
             self.refuse(item, &taken.path, Reason::Conflict, taken.message);
         }
-        if let Some(live) = &live {
-            model::apply::equality::keep_live_spelling(&mut object, live);
-        }
+        let spellings = client_view::Spellings::take(&mut object, live.as_ref());
         let errors = match &live {
             Some(live) => validate::new_errors(live, &object),
             None => validate::object(&object),
@@ -307,6 +328,10 @@ impl<'a> Admission<'a> {
             None => self.admit_create(item, kind, mode, &mut object),
             Some(live) if !has_kubernetes_rules && self.refuse_if_terminating(item, mode, &object, live) => {}
             Some(live) => self.admit_update(item, mode, &mut object, live, is_current),
+        }
+        match self.tracks_ownership() {
+            true => spellings.restore(&mut object),
+            false => client_view::clear(&mut object),
         }
         object::meta_mut(&mut object).managed_fields = entries;
         self.check_duplicate(item, kind, &object);

@@ -161,11 +161,17 @@ fn print_results(
 /// Converts manifests to request items in the default (merge) mode.
 pub(crate) fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
     let item = |manifest: &Manifest| ApplyItem {
-        object: Some(manifest.object.clone()),
+        object: Some(without_ownership(manifest.object.clone())),
         empty: manifest.empty.clone(),
         ..ApplyItem::default()
     };
     manifests.iter().map(item).collect()
+}
+
+/// Removes the `managedFields` of an exported object. The controller computes them, and older controllers reject the field.
+fn without_ownership(mut object: Object) -> Object {
+    object::meta_mut(&mut object).managed_fields.clear();
+    object
 }
 
 /// Implements `--dry-run=client`: predicts each outcome only from whether the object exists. Without a configured cluster, as in offline
@@ -220,7 +226,7 @@ pub(crate) async fn apply_objects(
     let items = objects
         .into_iter()
         .map(|object| ApplyItem {
-            object: Some(object),
+            object: Some(without_ownership(object)),
             mode: mode.as_str().to_owned(),
             ..ApplyItem::default()
         })

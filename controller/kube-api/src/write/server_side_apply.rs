@@ -1,6 +1,7 @@
 //! Server-side apply: the gRPC API merges one manager's complete or partial manifest into the stored object.
 
 use http::{Response, StatusCode};
+use model::client_view::UnknownFields;
 use model::read::{self, ManifestErrors};
 use model::write::value_json;
 use proto::v1::Object;
@@ -98,7 +99,8 @@ fn parse(
     if let Some(status) = status {
         body["status"] = status;
     }
-    let manifest = parse_built_in(target, &body).map_err(|errors| translate(&body, errors))?;
+    let manifest =
+        parse_built_in(target, &body, UnknownFields::Refuse).map_err(|errors| translate(&body, errors))?;
     Ok((manifest.object, manifest.empty, Vec::new()))
 }
 

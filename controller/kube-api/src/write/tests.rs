@@ -13,7 +13,7 @@ fn target(kind: Kind, name: &str) -> Target {
 
 fn parse(target: &Target, body: Value) -> Result<Object, Failure> {
     let mut object = parse_unvalidated(target, body)?.object;
-    model::default::apply_defaults(&mut object);
+    client_view::apply_defaults(&mut object);
     Ok(object)
 }
 
@@ -107,6 +107,6 @@ fn empty_patch_leaves_the_stored_object_unchanged() {
     let live = parse(&web, self::web()).unwrap();
     let patched = patch_document(&web, live.clone(), &json!({}), patch::PatchType::Strategic).unwrap();
     let mut back = parse(&web, patched).unwrap();
-    model::apply::equality::keep_live_spelling(&mut back, &live);
+    client_view::Spellings::take(&mut back, Some(&live)).restore(&mut back);
     assert_eq!(back, live);
 }

@@ -4,8 +4,8 @@ use model::crd::{self, Definition};
 use model::managed_fields::{
     self, ApplyError, EarlierOwnership, Manifest, ObjectType, OnConflict, Subresource, Write,
 };
-use model::object;
 use model::validate::FieldError;
+use model::{client_view, object};
 use proto::v1::{ManagedFieldsEntry, Object};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::ApplyItem;
@@ -109,6 +109,10 @@ impl Admission<'_> {
                     on_conflict,
                 )?,
             };
+            if !self.tracks_ownership() {
+                client_view::apply_defaults(&mut object);
+                client_view::clear(&mut object);
+            }
             return Ok(object);
         }
         if let Some((path, live)) = replicas_path.zip(live) {

@@ -22,7 +22,8 @@ pub fn changed_paths(old: &Object, new: &Object) -> Vec<String> {
 }
 
 fn diff_message(old: &DynamicMessage, new: &DynamicMessage, path: &str, paths: &mut Vec<String>) {
-    for field in old.descriptor().fields() {
+    let is_shown = |field: &FieldDescriptor| !matches!(field.name(), "managedFields" | "spellings");
+    for field in old.descriptor().fields().filter(is_shown) {
         let path = match path {
             "" => field.name().to_owned(),
             path => format!("{path}.{}", field.name()),

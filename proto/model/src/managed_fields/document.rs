@@ -68,9 +68,7 @@ impl<'a> ObjectType<'a> {
 
     pub(super) fn shape(self) -> Shape<'a> {
         match self {
-            Self::BuiltIn(kind) => {
-                Shape::Message(MessageInfo::get(&format!("bulkhead.v1.{}", kind.as_str())))
-            }
+            Self::BuiltIn(kind) => Shape::Message(MessageInfo::get(&kind.message_name())),
             Self::Custom(version, _) => Shape::Resource(version.schema()),
         }
     }
@@ -95,7 +93,7 @@ impl<'a> ObjectType<'a> {
         let mut object = object.clone();
         object::meta_mut(&mut object).managed_fields.clear();
         match self {
-            Self::BuiltIn(_) => client_view::to_json(&object),
+            Self::BuiltIn(_) => client_view::to_json_without_aliases(&object),
             Self::Custom(version, _) => version.to_client_json(&object),
         }
     }
@@ -103,7 +101,7 @@ impl<'a> ObjectType<'a> {
     /// Returns the JSON of a manifest that arrived as a typed object, without defaults. The fields in `empty` become null.
     pub(super) fn manifest_json(self, manifest: &Object, empty: &[String]) -> Value {
         let mut json = match self {
-            Self::BuiltIn(_) => write::json(manifest),
+            Self::BuiltIn(_) => client_view::written_json(manifest),
             Self::Custom(..) => self.stored_json(manifest),
         };
         for path in empty {

@@ -15,7 +15,7 @@ use super::merge::{Dialect, Kept, prune};
 use super::write::Apply;
 use super::{CTL, Write};
 use crate::crd::canonical_json;
-use crate::{default, object, validate};
+use crate::{client_view, object, validate};
 
 /// The default manager of `kubectl apply --server-side`.
 pub(super) const KUBECTL: &str = "kubectl";
@@ -158,6 +158,6 @@ fn share_a_container(one: &FieldSet, other: &FieldSet, pod_spec: &str) -> bool {
 /// Whether a manifest is valid without the stored object.
 fn is_complete(manifest: &Object) -> bool {
     let mut object = manifest.clone();
-    default::apply_defaults(&mut object);
+    client_view::apply_defaults(&mut object);
     validate::object(&object).is_empty()
 }

@@ -13,7 +13,7 @@ use super::shape::{Shape, Structure};
 pub(super) enum Dialect {
     /// Server-side apply.
     Kubernetes,
-    /// `ctl apply` differs in two rules. A null clears a whole list or map. A manifest that changes a union, such as a strategy or a probe,
+    /// `ctl apply` differs in two rules. A null or an empty list clears the whole field. A manifest that changes a union, such as a strategy or a probe,
     /// replaces it, because the fields of the previous case would be invalid.
     Ctl,
 }
@@ -32,7 +32,9 @@ pub(super) fn merge(shape: Shape<'_>, live: &mut Value, manifest: &Value, dialec
                 }
             }
         }
-        (Structure::List, Value::Array(live), Value::Array(manifest)) => {
+        (Structure::List, Value::Array(live), Value::Array(manifest))
+            if dialect == Dialect::Kubernetes || !manifest.is_empty() =>
+        {
             *live = merge_list(shape, std::mem::take(live), manifest, dialect);
         }
         (Structure::Map | Structure::List, _, Value::Null) if dialect == Dialect::Kubernetes => {}

@@ -13,7 +13,7 @@ use super::merge::{Dialect, Kept, merge, prune, remove_fields, retain_fields};
 use super::{BYTES_MAX, encoded_len};
 use crate::read::ERRORS_MAX;
 use crate::validate::FieldError;
-use crate::{Kind, default, object};
+use crate::{Kind, client_view, default, object};
 
 /// One write of one object.
 #[derive(Clone, Copy, Debug)]
@@ -111,7 +111,7 @@ impl Write<'_> {
         let mut new = self.object_type.document(object, self.subresource);
         if self.hand_over_to_client_side_apply(&mut entries, object, &old, &mut new) {
             *object = self.object_type.parse(new, object::meta(object))?;
-            default::apply_defaults(object);
+            client_view::apply_defaults(object);
             new = self.object_type.document(object, self.subresource);
         }
         let difference = compare(self.object_type.shape(), &old, &new);
