@@ -6,3 +6,4 @@ mod controllers;
 mod events;
 mod permissions;
 mod runtime_class;
+mod field_ownership;

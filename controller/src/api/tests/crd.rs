@@ -306,7 +306,7 @@ async fn server_side_apply_tracks_ownership_in_custom_resources() {
     let (code, refused) = apply("bob", json!({ "size": 4 })).await;
     assert_eq!(
         (code, &refused["details"]["causes"][0]["field"]),
-        (409, &json!("spec.size")),
+        (409, &json!(".spec.size")),
         "{refused}"
     );
     // Fields that the manager now omits are removed. Fields of other managers stay.

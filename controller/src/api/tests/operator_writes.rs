@@ -287,7 +287,7 @@ async fn third_party_controller_writes_ingress_status() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn terminating_object_accepts_only_metadata_patches() {
+async fn terminating_object_accepts_every_write_except_new_finalizers() {
     const MAP: &str = "/api/v1/namespaces/default/configmaps";
     let one = TestMember::new().await;
     let endpoint = endpoint_with_roles(&one).await;
@@ -316,16 +316,14 @@ async fn terminating_object_accepts_only_metadata_patches() {
         "{response}"
     );
     let more = json!({ "metadata": { "finalizers": ["example.com/keep", "example.com/more"] } });
-    for (query, patch) in [
-        ("", json!({ "data": { "a": "c" } })),
-        ("", more),
-        ("?fieldManager=test", map),
-    ] {
+    let (code, response) = send_as_admin(&endpoint, "PATCH", &path, more).await;
+    assert!(
+        code >= 400 && response.to_string().contains("is being deleted"),
+        "{response}"
+    );
+    for (query, patch) in [("?fieldManager=test", map), ("", json!({ "data": { "a": "c" } }))] {
         let (code, response) = send_as_admin(&endpoint, "PATCH", &format!("{path}{query}"), patch).await;
-        assert!(
-            code >= 400 && response.to_string().contains("is being deleted"),
-            "{response}"
-        );
+        assert_eq!(code, 200, "{response}");
     }
 }
 

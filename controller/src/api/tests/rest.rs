@@ -480,7 +480,7 @@ async fn server_side_apply_conflicts_unless_forced() {
     };
     assert_eq!(
         apply("fieldManager=", "1").await.0,
-        400,
+        422,
         "the field manager is empty"
     );
     assert_eq!(apply("fieldManager=kubectl", "1").await.0, 201);
@@ -490,7 +490,7 @@ async fn server_side_apply_conflicts_unless_forced() {
     let cause = &refused["details"]["causes"][0];
     assert_eq!(
         (&cause["reason"], &cause["field"]),
-        (&json!("FieldManagerConflict"), &json!("data[k]"))
+        (&json!("FieldManagerConflict"), &json!(".data.k"))
     );
     let (code, taken) = apply("fieldManager=helm&force=true", "3").await;
     assert_eq!((code, &taken["data"]["k"]), (200, &json!("3")));

@@ -47,7 +47,12 @@ fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpe
         return None;
     }
     let cause = default::user_namespace_obstacle(spec)?;
-    // The stored object includes its defaults. The last applied configurations show whether a user wrote the field.
+    // The stored object includes its defaults. The client view shows whether a user wrote the field, as do the last applied configurations
+    // of an object from before schema level 17.
+    let pointer = format!("/{}/hostUsers", path.replace('.', "/"));
+    if model::client_view::to_json(applied).pointer(&pointer).is_some() {
+        return None;
+    }
     let last_applied = state.last_applied(&ObjectKey::from_object(applied)?.to_proto());
     let mut written = last_applied.iter().filter_map(|(_, manifest)| pod_spec(manifest));
     if written.any(|(_, spec)| spec.host_users.is_some()) {

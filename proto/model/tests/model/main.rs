@@ -15,6 +15,7 @@ mod indexed_jobs;
 mod ingresses;
 mod jobs;
 mod limits;
+mod managed_fields;
 mod manifests;
 mod merge;
 mod network_policies;
