@@ -66,9 +66,17 @@ impl Store {
     /// Returns the conflicts as `MANAGER: PATH`.
     fn try_apply(&mut self, manager: &str, json: &Value, on_conflict: OnConflict) -> Vec<String> {
         let json = self.complete(json);
-        match self.write(manager).apply(self.parse(&json), Manifest::Json(&json), on_conflict) {
+        match self
+            .write(manager)
+            .apply(self.parse(&json), Manifest::Json(&json), on_conflict)
+        {
             Ok(object) => self.store(object),
-            Err(ApplyError::Conflicts(all)) => return all.iter().map(|it| format!("{}: {}", it.manager, it.path)).collect(),
+            Err(ApplyError::Conflicts(all)) => {
+                return all
+                    .iter()
+                    .map(|it| format!("{}: {}", it.manager, it.path))
+                    .collect();
+            }
             Err(error) => panic!("{error:?}"),
         }
         Vec::new()
@@ -81,10 +89,16 @@ impl Store {
 
     fn ctl_apply(&mut self, json: &Value) {
         let text = self.complete(json).to_string();
-        let mut manifest = read::partial_manifests("test", text.as_bytes()).unwrap().remove(0);
+        let mut manifest = read::partial_manifests("test", text.as_bytes())
+            .unwrap()
+            .remove(0);
         client_view::accept(&mut manifest.object, None);
         client_view::add_empty_fields(&mut manifest.object, &manifest.empty);
-        let applied = self.write("ctl").apply(manifest.object, Manifest::Typed(&manifest.empty), OnConflict::Force);
+        let applied = self.write("ctl").apply(
+            manifest.object,
+            Manifest::Typed(&manifest.empty),
+            OnConflict::Force,
+        );
         self.store(applied.unwrap());
     }
 
@@ -114,12 +128,17 @@ impl Store {
     }
 
     fn managers(&self) -> Vec<&str> {
-        self.entries().iter().map(|entry| entry.manager.as_str()).collect()
+        self.entries()
+            .iter()
+            .map(|entry| entry.manager.as_str())
+            .collect()
     }
 
     fn fields(&self, manager: &str) -> Value {
         let entry = self.entries().iter().find(|entry| entry.manager == manager);
-        entry.map_or(Value::Null, |entry| model::crd::parse_json(entry.fields_v1.as_ref().unwrap()))
+        entry.map_or(Value::Null, |entry| {
+            model::crd::parse_json(entry.fields_v1.as_ref().unwrap())
+        })
     }
 }
 
@@ -155,7 +174,10 @@ fn is_privileged(store: &Store) -> bool {
 fn update_owns_changed_fields_and_apply_owns_its_manifest() {
     let mut map = Store::new(Kind::ConfigMap);
     map.update("ann", &json!({ "data": { "a": "1", "b": "2" } }));
-    assert_eq!(map.fields("ann"), json!({ "f:data": { ".": {}, "f:a": {}, "f:b": {} } }));
+    assert_eq!(
+        map.fields("ann"),
+        json!({ "f:data": { ".": {}, "f:a": {}, "f:b": {} } })
+    );
     map.edit("bob", |json| json["data"]["b"] = "3".into());
     map.apply("cyd", &json!({ "data": { "a": "1" } }));
     assert_eq!(map.managers(), ["cyd", "ann", "bob"]);
@@ -175,7 +197,10 @@ fn changing_a_shared_field_conflicts_with_every_owner_unless_forced() {
         [r#""ann" using v1: .data.a"#, r#""bob": .data.a"#]
     );
     map.try_apply("cyd", &changed, OnConflict::Force);
-    assert_eq!((map.at("/data/a"), map.managers()), (json!("2"), vec!["cyd", "ann"]));
+    assert_eq!(
+        (map.at("/data/a"), map.managers()),
+        (json!("2"), vec!["cyd", "ann"])
+    );
 }
 
 #[test]
@@ -192,7 +217,10 @@ fn omitted_field_is_removed_with_its_last_owner() {
 #[test]
 fn list_items_merge_by_key_with_its_default() {
     let mut web = Store::new(Kind::Deployment);
-    web.apply("ann", &deployment(json!({ "ports": [{ "containerPort": 53, "name": "dns" }] })));
+    web.apply(
+        "ann",
+        &deployment(json!({ "ports": [{ "containerPort": 53, "name": "dns" }] })),
+    );
     let udp = json!({ "containerPort": 53, "protocol": "UDP" });
     web.apply("bob", &deployment(json!({ "ports": [udp] })));
     assert_eq!(web.at(&format!("{CONTAINER}/ports/1")), udp);
@@ -209,23 +237,39 @@ fn manifest_orders_its_items_and_others_keep_their_place() {
     let mut map = Store::new(Kind::ConfigMap);
     map.apply("ann", &finalizers("abc"));
     map.apply("bob", &finalizers("bz"));
-    assert_eq!(map.at("/metadata/finalizers"), json!(["x/a", "x/b", "x/c", "x/z"]));
+    assert_eq!(
+        map.at("/metadata/finalizers"),
+        json!(["x/a", "x/b", "x/c", "x/z"])
+    );
     map.apply("ann", &finalizers("ca"));
-    assert_eq!(map.at("/metadata/finalizers"), json!(["x/b", "x/c", "x/z", "x/a"]));
+    assert_eq!(
+        map.at("/metadata/finalizers"),
+        json!(["x/b", "x/c", "x/z", "x/a"])
+    );
 }
 
 #[test]
 fn atomic_list_conflicts_as_a_whole() {
     let mut web = Store::new(Kind::Deployment);
     web.apply("ann", &deployment(json!({ "args": ["a"] })));
-    let conflicts = web.try_apply("bob", &deployment(json!({ "args": ["a", "b"] })), OnConflict::Fail);
-    assert_eq!(conflicts, [r#""ann": .spec.template.spec.containers[name="main"].args"#]);
+    let conflicts = web.try_apply(
+        "bob",
+        &deployment(json!({ "args": ["a", "b"] })),
+        OnConflict::Fail,
+    );
+    assert_eq!(
+        conflicts,
+        [r#""ann": .spec.template.spec.containers[name="main"].args"#]
+    );
 }
 
 #[test]
 fn omitted_struct_is_removed_together_with_its_defaults() {
     let mut web = Store::new(Kind::Deployment);
-    web.apply("ann", &deployment(json!({ "livenessProbe": { "tcpSocket": { "port": 80 } } })));
+    web.apply(
+        "ann",
+        &deployment(json!({ "livenessProbe": { "tcpSocket": { "port": 80 } } })),
+    );
     assert_eq!(web.at(&format!("{CONTAINER}/livenessProbe/periodSeconds")), 10);
     web.apply("ann", &deployment(json!({})));
     assert_eq!(web.at(&format!("{CONTAINER}/livenessProbe")), Value::Null);
@@ -253,18 +297,27 @@ fn oldest_updates_are_combined_beyond_ten_managers() {
     let mut map = Store::new(Kind::ConfigMap);
     map.update("m0", &json!({ "data": { "k0": "" } }));
     for index in 1..12 {
-        map.edit(&format!("m{index}"), |json| json["data"][format!("k{index}")] = "v".into());
+        map.edit(&format!("m{index}"), |json| {
+            json["data"][format!("k{index}")] = "v".into()
+        });
     }
     assert_eq!((map.managers().len(), map.managers()[0]), (10, "ancient-changes"));
-    assert_eq!(map.fields("ancient-changes"), json!({ "f:data": { ".": {}, "f:k0": {}, "f:k1": {}, "f:k2": {} } }));
+    assert_eq!(
+        map.fields("ancient-changes"),
+        json!({ "f:data": { ".": {}, "f:k0": {}, "f:k1": {}, "f:k2": {} } })
+    );
 }
 
 #[test]
 fn client_can_replace_and_reset_the_entries() {
     let mut map = Store::new(Kind::ConfigMap);
     map.update("ann", &json!({ "data": { "a": "1" } }));
-    map.edit("x", |json| json["metadata"]["managedFields"][0]["manager"] = "bob".into());
-    map.edit("x", |json| json["metadata"]["managedFields"][0]["operation"] = "Malformed".into());
+    map.edit("x", |json| {
+        json["metadata"]["managedFields"][0]["manager"] = "bob".into()
+    });
+    map.edit("x", |json| {
+        json["metadata"]["managedFields"][0]["operation"] = "Malformed".into()
+    });
     assert_eq!(map.managers(), ["bob"]);
     map.edit("x", |json| json["metadata"]["managedFields"] = json!([{}]));
     map.edit("x", |json| json["data"]["b"] = "2".into());
@@ -279,14 +332,21 @@ fn apply_is_refused_when_the_entries_exceed_their_limit() {
     let manifest = json!({ "data": serde_json::Map::from_iter(keys) });
     let mut map = Store::new(Kind::ConfigMap);
     map.apply("ann", &manifest);
-    let applied = map.write("bob").apply(map.parse(&manifest), Manifest::Json(&manifest), OnConflict::Fail);
-    assert!(matches!(applied, Err(ApplyError::Invalid(errors)) if errors[0].path == "metadata.managedFields"));
+    let applied = map
+        .write("bob")
+        .apply(map.parse(&manifest), Manifest::Json(&manifest), OnConflict::Fail);
+    assert!(
+        matches!(applied, Err(ApplyError::Invalid(errors)) if errors[0].path == "metadata.managedFields")
+    );
 }
 
 #[test]
 fn server_side_kubectl_takes_over_the_fields_in_its_annotation() {
     let mut web = Store::new(Kind::Deployment);
-    web.update("kubectl-client-side-apply", &with_annotation(&web, &deployment(json!({}))));
+    web.update(
+        "kubectl-client-side-apply",
+        &with_annotation(&web, &deployment(json!({}))),
+    );
     let newer = deployment(json!({ "image": "web:2" }));
     assert_eq!(web.try_apply("other", &newer, OnConflict::Fail).len(), 1);
     web.apply("kubectl", &newer);
@@ -303,7 +363,8 @@ fn switching_to_or_from_ctl_removes_privileged() {
         ("client-side", |web, manifest| {
             let base = web.live.as_ref().map_or(manifest.clone(), |_| web.json());
             let mut json = base;
-            json["metadata"]["annotations"] = with_annotation(web, manifest)["metadata"]["annotations"].take();
+            json["metadata"]["annotations"] =
+                with_annotation(web, manifest)["metadata"]["annotations"].take();
             web.update("kubectl-client-side-apply", &json);
         }),
     ];
@@ -323,13 +384,18 @@ fn partial_manifest_takes_nothing_over_from_ctl() {
     let mut web = Store::new(Kind::Deployment);
     web.ctl_apply(&privileged());
     let container = json!({ "name": "main", "workingDir": "/a" });
-    web.apply("kubectl", &json!({ "spec": { "template": { "spec": { "containers": [container] } } } }));
+    web.apply(
+        "kubectl",
+        &json!({ "spec": { "template": { "spec": { "containers": [container] } } } }),
+    );
     assert!(is_privileged(&web));
 }
 
 #[test]
 fn ctl_removes_a_field_that_it_once_shared_with_the_creator() {
-    let manifest = deployment(json!({ "securityContext": { "privileged": true }, "livenessProbe": { "exec": { "command": ["x"] } } }));
+    let manifest = deployment(
+        json!({ "securityContext": { "privileged": true }, "livenessProbe": { "exec": { "command": ["x"] } } }),
+    );
     let mut web = Store::new(Kind::Deployment);
     web.update("kubectl-create", &manifest);
     web.ctl_apply(&manifest);
@@ -360,7 +426,10 @@ fn ctl_applies_explicit_zero_values() {
     let mut manifest = deployment(json!({ "env": [] }));
     manifest["spec"]["paused"] = false.into();
     web.ctl_apply(&manifest);
-    assert_eq!([web.at("/spec/paused"), web.at(&format!("{CONTAINER}/env"))], [Value::Null, Value::Null]);
+    assert_eq!(
+        [web.at("/spec/paused"), web.at(&format!("{CONTAINER}/env"))],
+        [Value::Null, Value::Null]
+    );
 }
 
 #[test]
