@@ -214,7 +214,10 @@ impl Client<'_> {
 
     /// Omits events for changes that only a controller made.
     fn watch(&self, path: &str) -> Value {
-        let mut watch = self.api.watch(path);
+        let mut watch = match self.api.try_watch(path) {
+            Ok(watch) => watch,
+            Err((code, body)) => return json!({ "code": code, "body": body }),
+        };
         let mut events: Vec<Value> = Vec::new();
         loop {
             let event = match watch.try_next_event(TIMEOUT) {
