@@ -8,6 +8,7 @@ use proto::v1::{Container, Object, PodSpec};
 use super::{FieldWarning, is_workload, template_spec};
 use crate::key::ObjectKey;
 use crate::record::controller_ref;
+use crate::schema_level::MANAGED_FIELDS;
 use crate::store::State;
 
 /// Returns the warnings for a pod or for the pod template of a workload.
@@ -41,25 +42,45 @@ fn pod_spec(applied: &Object) -> Option<(String, PodSpec)> {
     Some((format!("{}.spec", kind.template_path()), template_spec(applied)?))
 }
 
-/// Warns that a pod loses its user namespace without having requested access to the host.
+/// Warns that a pod loses its user namespace although its manifest requests neither that nor access to the host.
 fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpec) -> Option<FieldWarning> {
-    if spec.host_users != Some(true) || default::shares_host(spec) {
+    if spec.host_users != Some(true) || default::shares_host(spec) || has_written_host_users(state, applied) {
         return None;
     }
-    let cause = default::user_namespace_obstacle(spec)?;
-    // The stored object includes its defaults. The client view shows whether a user wrote the field, as do the last applied configurations
-    // of an object from before schema level 17.
-    let pointer = format!("/{}/hostUsers", path.replace('.', "/"));
-    if model::client_view::to_json(applied).pointer(&pointer).is_some() {
+    if spec.spellings.iter().any(|spelling| spelling.path == "hostUsers") {
         return None;
     }
-    let last_applied = state.last_applied(&ObjectKey::from_object(applied)?.to_proto());
-    let mut written = last_applied.iter().filter_map(|(_, manifest)| pod_spec(manifest));
-    if written.any(|(_, spec)| spec.host_users.is_some()) {
-        return None;
-    }
+    let cause = match default::user_namespace_obstacle(spec) {
+        Some(cause) => cause,
+        // Releases before field ownership stored the implied value for good. It cannot be told from a value that an unrecorded client
+        // wrote, and removing it would start a rollout.
+        None if state.level() >= MANAGED_FIELDS && object::kind(applied).rolls_out() => {
+            "nothing requires that, and the value may be left from a revision that was privileged; remove the field unless you have set it"
+        }
+        None => return None,
+    };
     let message = format!("is true, so the pod runs without a user namespace: {cause}");
     Some((format!("{path}.hostUsers"), message))
+}
+
+/// Whether a client is known to have written `hostUsers`. The stored value may also be a default.
+fn has_written_host_users(state: &State, applied: &Object) -> bool {
+    let meta = object::meta(applied);
+    let managers = meta
+        .managed_fields
+        .iter()
+        .filter(|entry| entry.manager != "before-first-apply");
+    let owned = managers.filter_map(|entry| entry.fields_v1.as_ref().map(|fields| &fields.text));
+    let of_kubectl = meta
+        .annotations
+        .get("kubectl.kubernetes.io/last-applied-configuration");
+    if owned.chain(of_kubectl).any(|text| text.contains("hostUsers\"")) {
+        return true;
+    }
+    let last_applied = ObjectKey::from_object(applied).map(|key| state.last_applied(&key.to_proto()));
+    let manifests = last_applied.iter().flatten();
+    let mut written = manifests.filter_map(|(_, manifest)| pod_spec(manifest));
+    written.any(|(_, spec)| spec.host_users.is_some())
 }
 
 fn capability_warnings(path: &str, spec: &PodSpec, container: &Container) -> Vec<FieldWarning> {
