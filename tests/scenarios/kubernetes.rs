@@ -2,6 +2,7 @@
 
 mod api_access;
 mod certificates;
+mod as_written;
 mod controllers;
 mod events;
 mod permissions;

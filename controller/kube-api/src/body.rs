@@ -13,7 +13,7 @@ use tonic::body::Body;
 
 use crate::ByteCharge;
 use crate::failure::{self, Failure};
-use crate::protobuf;
+use crate::{protobuf, strict};
 
 /// Maximum size of a body, the same as that of a Raft log entry.
 const BYTES_MAX: usize = 8 << 20;
@@ -36,6 +36,8 @@ enum Format {
 
 /// A complete body, and its charge against the user's limit for bodies in progress.
 struct BufferedBody {
+    /// Whether a duplicate field is an error.
+    is_strict: bool,
     bytes: Vec<u8>,
     hold: ByteCharge,
 }
@@ -71,7 +73,7 @@ impl Patch {
             PatchType::Apply => (Format::Yaml, 0),
             PatchType::Patch(_) => (Format::Json, PATCH_BYTES_MIN),
         };
-        let value = parse(collect(request.into_body(), hold).await?, format, least).await?;
+        let value = parse(collect(request, hold).await?, format, least).await?;
         if let (PatchType::Patch(patch::PatchType::Json), Value::Array(operations)) = (how, &value) {
             if operations.len() > patch::OPERATIONS_MAX {
                 let (count, limit) = (operations.len(), patch::OPERATIONS_MAX);
@@ -102,7 +104,7 @@ pub(crate) async fn read_optional(
     hold: ByteCharge,
 ) -> Result<Option<Value>, Failure> {
     let media_type = media_type(request.headers());
-    let body = collect(request.into_body(), hold).await?;
+    let body = collect(request, hold).await?;
     if body.bytes.is_empty() {
         return Ok(None);
     }
@@ -131,7 +133,9 @@ fn media_type(headers: &HeaderMap<HeaderValue>) -> String {
     text.trim().to_ascii_lowercase()
 }
 
-async fn collect(mut body: Body, mut hold: ByteCharge) -> Result<BufferedBody, Failure> {
+async fn collect(request: Request<Body>, mut hold: ByteCharge) -> Result<BufferedBody, Failure> {
+    let is_strict = strict::is_requested(request.uri());
+    let mut body = request.into_body();
     let collecting = async {
         let mut bytes = Vec::new();
         while let Some(frame) = body.frame().await {
@@ -158,12 +162,20 @@ async fn collect(mut body: Body, mut hold: ByteCharge) -> Result<BufferedBody, F
         )
     };
     let bytes = collected.map_err(late)??;
-    Ok(BufferedBody { bytes, hold })
+    Ok(BufferedBody {
+        is_strict,
+        bytes,
+        hold,
+    })
 }
 
 /// Reserves the memory for the request and parses its body. `least` is the minimum reservation if the request needs one.
 async fn parse(body: BufferedBody, format: Format, least: usize) -> Result<Value, Failure> {
-    let BufferedBody { bytes, mut hold } = body;
+    let BufferedBody {
+        is_strict,
+        bytes,
+        mut hold,
+    } = body;
     let copies = bytes.len() * COST_PER_REQUEST_BYTE;
     if copies > LIGHT_BYTES_MAX {
         load::leave_serving_thread().await;
@@ -185,6 +197,10 @@ async fn parse(body: BufferedBody, format: Format, least: usize) -> Result<Value
     }
     load::hold_until_done(hold);
     let value = match format {
+        Format::Json if is_strict => {
+            let value = parse_json(&bytes)?;
+            return strict::check_duplicates(&bytes, &value).map(|()| value);
+        }
         Format::Json => return parse_json(&bytes),
         Format::Yaml => parse_yaml(&bytes)?,
         Format::Protobuf => protobuf::to_json(&bytes)?,
@@ -214,7 +230,10 @@ fn parse_yaml(bytes: &[u8]) -> Result<Value, Failure> {
         },
     };
     let value = serde_saphyr::from_str_with_options(text, options);
-    value.map_err(|cause| failure::bad_request(format!("the body is not valid YAML: {cause}")))
+    value.map_err(|cause| {
+        let invalid = || failure::bad_request(format!("the body is not valid YAML: {cause}"));
+        strict::duplicate_keys(text).unwrap_or_else(invalid)
+    })
 }
 
 #[cfg(test)]

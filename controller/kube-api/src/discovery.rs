@@ -3,7 +3,6 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use http::header::CACHE_CONTROL;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use model::Kind;
 use model::crd::{Definitions, sort_versions_by_priority};
@@ -14,11 +13,10 @@ use tonic::body::Body;
 
 use crate::failure::{self, Failure};
 use crate::path::Route;
-use crate::query::Query;
 use crate::review::REVIEWS;
 use crate::subresource::SUBRESOURCES;
 use crate::versions::{self, split as split_api_version};
-use crate::{crd, metrics, openapi, response};
+use crate::{crd, metrics, response};
 
 /// The groups by descending priority (Kubernetes, pkg/controlplane/apiserver/aggregator.go). If several groups have a resource name,
 /// kubectl uses the first. Other groups follow in alphabetical order.
@@ -60,9 +58,6 @@ const WITHOUT_CREATE: &[&str] = VERBS.split_at(1).1;
 /// The verbs of kinds that only the cluster writes.
 const READ_ONLY_VERBS: &[&str] = &["get", "list", "watch"];
 
-/// Lets a client cache a response for a year, which kubectl does.
-const CACHE_IMMUTABLE: &str = "private, max-age=31536000, immutable";
-
 /// The versions and media types of aggregated discovery. Both versions have the same body (Kubernetes,
 /// staging/src/k8s.io/api/apidiscovery).
 const AGGREGATED: [(&str, &str); 2] = [
@@ -78,7 +73,6 @@ const AGGREGATED: [(&str, &str); 2] = [
 
 pub(crate) fn serve(
     place: &Route,
-    query: &Query,
     headers: &HeaderMap<HeaderValue>,
     definitions: &Definitions,
 ) -> Result<Response<Body>, Failure> {
@@ -113,23 +107,6 @@ pub(crate) fn serve(
             group
         }
         Route::Resources(version) if known(version) => legacy_resource_list(version),
-        Route::OpenApiV2 => return Ok(openapi::serve_v2(headers)),
-        Route::OpenApiV3Index => {
-            let mut all = openapi::v3_index(versions());
-            crd::add_crd_groups(&mut all, definitions);
-            all
-        }
-        Route::OpenApiV3(version) if known(version) => {
-            let text = openapi::v3_document(version).to_string();
-            let mut document = response::compressed(headers, "application/json", text);
-            // The URL contains a hash of the schema, so its content never changes.
-            if query.text("hash") == openapi::schema_hash() {
-                document
-                    .headers_mut()
-                    .insert(CACHE_CONTROL, HeaderValue::from_static(CACHE_IMMUTABLE));
-            }
-            return Ok(document);
-        }
         _ => return Err(failure::path_not_found()),
     };
     Ok(response::json(StatusCode::OK, &document))
@@ -181,7 +158,7 @@ fn negotiate_aggregated_format(headers: &HeaderMap<HeaderValue>) -> Option<(&'st
 }
 
 /// Returns each `apiVersion` once.
-fn versions() -> impl Iterator<Item = &'static str> {
+pub(crate) fn versions() -> impl Iterator<Item = &'static str> {
     let kinds = Kind::ALL.into_iter().filter(|kind| !kind.is_custom());
     let kinds = kinds.flat_map(|kind| [kind.api_version()].into_iter().chain(versions::other(kind)));
     let mut versions: Vec<&str> = kinds

@@ -340,17 +340,14 @@ impl Subject<'_> {
 
     /// Translates the errors from parsing and validating a request body.
     pub(crate) fn translate_parse_errors(&self, refusals: &read::ManifestErrors) -> Failure {
-        let all = || refusals.errors.iter();
-        let line = |refusal: &read::ManifestError| match refusal.path.as_str() {
-            "" => refusal.message.clone(),
-            path => format!("{path}: {}", refusal.message),
-        };
-        let lines = all().map(line).collect::<Vec<_>>().join(", ");
-        let unknown = all().any(|refusal| refusal.message.starts_with("unknown field"));
-        if unknown || all().any(|refusal| refusal.path.is_empty()) {
-            return bad_request(format!("strict decoding error: {lines}"));
+        let version = self
+            .custom
+            .map_or_else(|| self.kind.api_version().to_owned(), CrdVersion::api_version);
+        if let Some(failure) = crate::strict::decoding_failure(self.kind(), &version, refusals) {
+            return failure;
         }
-        let errors = all().map(|refusal| FieldError::new(&refusal.path, &refusal.message));
+        let errors = refusals.errors.iter();
+        let errors = errors.map(|refusal| FieldError::new(&refusal.path, &refusal.message));
         self.invalid_fields(&Vec::from_iter(errors))
     }
 }

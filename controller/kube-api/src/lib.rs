@@ -33,6 +33,7 @@ mod response;
 mod review;
 mod spdy;
 mod streaming;
+mod strict;
 mod subresource;
 mod table;
 mod versions;
@@ -69,7 +70,7 @@ const LOG_TARGET: &str = "kube";
 
 /// The Kubernetes version that this API reports: the one whose manifests it supports. kubectl warns about a skew of more than one minor
 /// version. The product name follows a plus, because Helm treats a suffix after a minus as a pre-release.
-const VERSION: &str = concat!("v1.34.0+bulkhead.", env!("CARGO_PKG_VERSION"));
+const VERSION: &str = model::client_view::KUBERNETES_VERSION;
 const MINOR: &str = "34";
 
 /// An in-process channel to the cluster's gRPC API, including that API's authentication and request limits.
@@ -84,6 +85,7 @@ pub struct KubeEndpoint {
     /// The service behind `api`.
     channel: Channel,
     converter: convert::Converter,
+    openapi: openapi::Cache,
     process: Arc<dyn Process>,
     line_cache: Arc<watch::line_cache::LineCache>,
 }
@@ -114,6 +116,7 @@ impl KubeEndpoint {
             api: ApiClient::new(api.clone()).max_decoding_message_size(usize::MAX),
             channel: api,
             converter: convert::Converter::default(),
+            openapi: openapi::Cache::default(),
             process: Arc::new(process),
             line_cache: Arc::default(),
         }
@@ -202,9 +205,14 @@ impl KubeEndpoint {
                         let body = body::read(request, self.process.start_charge(&who.name)).await?;
                         review::serve(&call, review, namespace, &body, &who).await
                     }
+                    Route::OpenApiV2 | Route::OpenApiV3Index | Route::OpenApiV3(_) => {
+                        require_method(&Method::GET, request.method())?;
+                        let headers = request.into_parts().0.headers;
+                        openapi::serve(&self.openapi, &place, &call.query, &headers, &definitions).await
+                    }
                     _ => {
                         require_method(&Method::GET, request.method())?;
-                        let local = discovery::serve(&place, &call.query, request.headers(), &definitions);
+                        let local = discovery::serve(&place, request.headers(), &definitions);
                         aggregation::add_to_discovery(&call, &place, local).await
                     }
                 }

@@ -1,231 +1,129 @@
-//! OpenAPI documents for `kubectl apply`, `explain` and `diff`. They are generated from Bulkhead's schema, whose comments become the
-//! descriptions.
+//! Serves the OpenAPI documents of built-in and custom kinds: version 2 as JSON or protobuf, and version 3 for each group version.
+//!
+//! kubectl reads them for `apply`, `explain` and validation, and Terraform and Argo CD for types and merge keys. Built-in definitions are
+//! generated from Bulkhead's schema and have Kubernetes' names.
 
-mod v2;
+mod built_in;
+mod cache;
+mod custom;
+mod document;
+mod paths;
+mod protobuf;
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, LazyLock};
 
-use http::header::ACCEPT;
-use http::{HeaderMap, HeaderValue, Response};
-use model::Kind;
-use model::display::explain::{self, FieldDoc};
-use serde_json::{Map, Value, json};
+use http::header::{ACCEPT, CACHE_CONTROL, ETAG, IF_NONE_MATCH};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use model::crd::{Definition, Definitions};
+use serde_json::{Map, json};
 use tonic::body::Body;
 
-use crate::{VERSION, response};
+pub(crate) use self::cache::Cache;
+use self::document::{Document, Format};
+use crate::failure::{self, Failure};
+use crate::path::Route;
+use crate::query::Query;
+use crate::{VERSION, discovery, response};
 
 /// The media type of OpenAPI 2 in protobuf, the only form that kubectl accepts. Clients request it with `@` in place of a dot, but old ones
 /// cannot parse that spelling in a response.
 const V2_PROTOBUF_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-pub(crate) const TITLE: &str = "Kubernetes";
-/// The query parameters of every write. kubectl leaves validation to the server only if it finds the first one.
-pub(crate) const PARAMETERS: [&str; 4] = ["fieldValidation", "dryRun", "fieldManager", "force"];
-/// Fields with mutually exclusive members. With this patch strategy, `kubectl apply` removes the members that the manifest lacks, including
-/// defaults.
-const RETAIN_KEYS_FIELDS: [(&str, &str, &str); 2] = [
-    ("DeploymentSpec", "strategy", "retainKeys"),
-    ("PodSpec", "volumes", "merge,retainKeys"),
-];
+/// For a URL that contains the hash of its content.
+const CACHE_IMMUTABLE: &str = "private, max-age=31536000, immutable";
 
-/// Serves the OpenAPI 2 document, which covers all kinds.
-pub(crate) fn serve_v2(headers: &HeaderMap<HeaderValue>) -> Response<Body> {
-    let document = v2::to_v2(&all_kinds_document());
-    let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok());
-    match accept.is_some_and(|accept| accept.contains("protobuf")) {
-        true => response::compressed(headers, V2_PROTOBUF_TYPE, v2::encode_document(&document)),
-        false => response::compressed(headers, "application/json", document.to_string()),
-    }
-}
+/// The hash of everything that the built-in definitions depend on.
+static SCHEMA_HASH: LazyLock<u64> = LazyLock::new(|| hash((VERSION, proto::DESCRIPTORS, proto::COMMENTS)));
 
-/// Returns the hash of the schema for the URLs of its documents.
-pub(crate) fn schema_hash() -> String {
-    let mut hasher = DefaultHasher::new();
-    (VERSION, proto::DESCRIPTORS).hash(&mut hasher);
-    format!("{:016X}", hasher.finish())
-}
-
-/// Builds the index of OpenAPI 3 documents. Clients cache by URL, so the URLs change with the schema.
-pub(crate) fn v3_index(versions: impl Iterator<Item = &'static str>) -> Value {
-    let sum = schema_hash();
-    let paths: Map<String, Value> = versions
-        .map(|version| {
-            let path = match version.contains('/') {
-                true => format!("apis/{version}"),
-                false => format!("api/{version}"),
-            };
-            let url = format!("/openapi/v3/{path}?hash={sum}");
-            (path, json!({ "serverRelativeURL": url }))
-        })
-        .collect();
-    json!({ "paths": paths })
-}
-
-/// Builds the OpenAPI 3 document of one group version.
-pub(crate) fn v3_document(version: &str) -> Value {
-    document(response::kinds_in_version(version).map(|kind| (version, kind)))
-}
-
-/// Builds a document with all kinds, each in its newest version.
-fn all_kinds_document() -> Value {
-    document(Kind::ALL.into_iter().map(|kind| (kind.api_version(), kind)))
-}
-
-fn document<'a>(kinds: impl Iterator<Item = (&'a str, Kind)>) -> Value {
-    let mut schemas = BTreeMap::new();
-    let mut paths = Map::new();
-    for (version, kind) in kinds {
-        let (group, number) = version.split_once('/').unwrap_or(("", version));
-        let own = json!({ "group": group, "version": number, "kind": kind.as_str() });
-        if let Ok(explained) = explain::find(kind, "") {
-            collect_schemas(kind.as_str(), &explained, &mut schemas);
+/// Serves a path below `/openapi`.
+pub(crate) async fn serve(
+    cache: &Cache,
+    route: &Route,
+    query: &Query,
+    headers: &HeaderMap<HeaderValue>,
+    definitions: &Definitions,
+) -> Result<Response<Body>, Failure> {
+    let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let document = match route {
+        Route::OpenApiV2 => Document {
+            format: match header(ACCEPT).is_some_and(|accept| accept.contains("protobuf")) {
+                true => Format::V2Protobuf,
+                false => Format::V2Json,
+            },
+            api_version: None,
+            crds: definitions.established().cloned().collect(),
+        },
+        Route::OpenApiV3(api_version) => {
+            let found = group_versions(definitions).remove_entry(api_version);
+            v3_document(found.ok_or_else(failure::path_not_found)?)
         }
-        if let Some(schema) = schemas.get_mut(kind.as_str()) {
-            schema["x-kubernetes-group-version-kind"] = json!([own]);
-        }
-        let parameters =
-            PARAMETERS.map(|name| json!({ "name": name, "in": "query", "schema": { "type": "string" } }));
-        let patch = json!({
-            "parameters": parameters, "responses": { "200": { "description": "OK" } },
-            "x-kubernetes-action": "patch", "x-kubernetes-group-version-kind": own,
-        });
-        let root = if group.is_empty() { "api" } else { "apis" };
-        let place = if kind.namespaced() {
-            "namespaces/{namespace}/"
-        } else {
-            ""
-        };
-        let path = format!("/{root}/{version}/{place}{}/{{name}}", kind.plural());
-        paths.insert(path, json!({ "patch": patch }));
-    }
-    json!({
-        "openapi": "3.0.0", "info": { "title": TITLE, "version": VERSION },
-        "paths": paths, "components": { "schemas": schemas },
-    })
-}
-
-/// Adds the schema of a message and of every message that it references.
-pub(crate) fn collect_schemas(name: &str, explained: &FieldDoc, schemas: &mut BTreeMap<String, Value>) {
-    if schemas.contains_key(name) {
-        return;
-    }
-    schemas.insert(name.to_owned(), Value::Null); // a placeholder that stops recursion
-    let mut properties = Map::new();
-    let mut required = Vec::new();
-    for field in explained.fields() {
-        if field.is_required() {
-            required.push(field.name().to_owned());
-        }
-        let mut property = property(&field, schemas);
-        if let Some((.., how)) = RETAIN_KEYS_FIELDS
-            .iter()
-            .find(|(of, own, _)| (*of, *own) == (name, field.name()))
-        {
-            property["x-kubernetes-patch-strategy"] = (*how).into();
-        }
-        properties.insert(field.name().to_owned(), property);
-    }
-    // kubectl cannot compute a patch for an object with a field that is missing here, even if the field has no effect.
-    for name in explained.unsupported() {
-        let property = json!({ "description": "Not supported yet." });
-        properties.insert(name.to_owned(), property);
-    }
-    let mut schema = json!({ "type": "object", "properties": properties });
-    if explained.name().is_empty() {
-        // Only a top-level message gets a description. A nested message is described by the field that contains it.
-        schema["description"] = explained.description().join("\n").into();
-    }
-    if !required.is_empty() {
-        schema["required"] = required.into();
-    }
-    schemas.insert(name.to_owned(), schema);
-}
-
-fn property(field: &FieldDoc, schemas: &mut BTreeMap<String, Value>) -> Value {
-    let kind = field.type_name();
-    let mut property = if let Some(item) = kind.strip_prefix("[]") {
-        json!({ "type": "array", "items": value_schema(item, field, schemas) })
-    } else if let Some(item) = kind.strip_prefix("map[string]") {
-        json!({ "type": "object", "additionalProperties": value_schema(item, field, schemas) })
-    } else {
-        value_schema(&kind, field, schemas)
+        _ => return Ok(v3_index(definitions)),
     };
-    property["description"] = field.description().join("\n").into();
-    let values = field.values();
-    if !values.is_empty() && kind == "string" {
-        property["enum"] = values.into();
-    }
-    match field.merge_keys() {
-        [] if field.is_set() => {
-            property["x-kubernetes-list-type"] = "set".into();
-            property["x-kubernetes-patch-strategy"] = "merge".into();
+    let (hash, format) = (document_hash(&document), document.format);
+    let tag = format!("\"{hash}\"");
+    let mut response = match header(IF_NONE_MATCH) == Some(tag.as_str()) {
+        true => response::with_content(StatusCode::NOT_MODIFIED, media_type(format), ""),
+        false => {
+            let packed = cache.get(&hash, move || document.to_gzip()).await?;
+            cache::unpack_if_needed(headers, media_type(format), packed)
         }
-        [] => {}
-        keys => {
-            property["x-kubernetes-list-type"] = "map".into();
-            property["x-kubernetes-list-map-keys"] = keys.into();
-            property["x-kubernetes-patch-strategy"] = "merge".into();
-            property["x-kubernetes-patch-merge-key"] = keys[0].into();
-        }
+    };
+    let own = response.headers_mut();
+    own.extend(HeaderValue::try_from(tag).ok().map(|tag| (ETAG, tag)));
+    if query.text("hash") == hash {
+        own.insert(CACHE_CONTROL, HeaderValue::from_static(CACHE_IMMUTABLE));
     }
-    property
+    Ok(response)
 }
 
-/// Returns the schema of a single value of this type.
-fn value_schema(kind: &str, field: &FieldDoc, schemas: &mut BTreeMap<String, Value>) -> Value {
-    match kind {
-        "boolean" | "integer" | "number" | "string" => json!({ "type": kind }),
-        "Time" | "MicroTime" => json!({ "type": "string", "format": "date-time" }),
-        "Json" => json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true }),
-        "Quantity" => json!({ "type": "string" }),
-        "IntOrString" => json!({ "type": "string", "format": "int-or-string" }),
-        message => {
-            collect_schemas(message, field, schemas);
-            // Siblings of `$ref` are ignored, so the reference is wrapped in `allOf`.
-            json!({ "allOf": [{ "$ref": format!("#/components/schemas/{message}") }] })
-        }
+fn media_type(format: Format) -> &'static str {
+    match format {
+        Format::V2Protobuf => V2_PROTOBUF_TYPE,
+        Format::V2Json | Format::V3 => "application/json",
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn v3_document_has_merge_keys_parameters_and_valid_references() {
-        let document = v3_document("apps/v1");
-        let patch = &document["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
-        assert_eq!(patch["x-kubernetes-group-version-kind"]["kind"], "Deployment");
-        assert_eq!(patch["parameters"][0]["name"], "fieldValidation");
-        let schemas = &document["components"]["schemas"];
-        let containers = &schemas["PodSpec"]["properties"]["containers"];
-        assert_eq!(containers["x-kubernetes-patch-merge-key"], "name");
-        let text = schemas.to_string();
-        for reference in text.split("#/components/schemas/").skip(1) {
-            let name = reference.split('"').next().unwrap();
-            assert!(schemas[name].is_object(), "{name}");
+/// Returns the CRDs of each served group version.
+fn group_versions(definitions: &Definitions) -> BTreeMap<String, Vec<Arc<Definition>>> {
+    let mut all = BTreeMap::from_iter(discovery::versions().map(|version| (version.to_owned(), Vec::new())));
+    for crd in definitions.established() {
+        for version in crd.versions() {
+            let crds = all.entry(crd.api_version(version.name())).or_default();
+            crds.push(crd.clone());
         }
     }
+    all
+}
 
-    /// kubectl up to 1.27 reads the OpenAPI 2 document to detect dry-run support, and Argo CD reads it to find merge keys.
-    #[test]
-    fn v2_document_has_every_kind_merge_keys_and_valid_references() {
-        let document = v2::to_v2(&all_kinds_document());
-        let definitions = &document["definitions"];
-        for kind in Kind::ALL {
-            let own = &definitions[kind.as_str()]["x-kubernetes-group-version-kind"][0];
-            assert_eq!(
-                (&own["group"], &own["kind"]),
-                (&json!(kind.group()), &json!(kind.as_str()))
-            );
-        }
-        let containers = &definitions["PodSpec"]["properties"]["containers"];
-        assert_eq!(containers["x-kubernetes-patch-merge-key"], "name");
-        let text = document.to_string();
-        assert!(!text.contains("components"), "references are of this version");
-        for reference in text.split("#/definitions/").skip(1) {
-            let name = reference.split('"').next().unwrap();
-            assert!(definitions[name].is_object(), "{name}");
-        }
+fn v3_document((api_version, crds): (String, Vec<Arc<Definition>>)) -> Document {
+    Document {
+        format: Format::V3,
+        api_version: Some(api_version),
+        crds,
     }
+}
+
+/// Lists the OpenAPI 3 documents. Clients cache them by URL, so each URL changes with its document.
+fn v3_index(definitions: &Definitions) -> Response<Body> {
+    let paths = group_versions(definitions).into_iter().map(|entry| {
+        let path = paths::root(&entry.0);
+        let url = format!("/openapi/v3{path}?hash={}", document_hash(&v3_document(entry)));
+        let name = path.trim_start_matches('/').to_owned();
+        (name, json!({ "serverRelativeURL": url }))
+    });
+    response::json(StatusCode::OK, &json!({ "paths": Map::from_iter(paths) }))
+}
+
+/// Identifies the content of a document without building it.
+fn document_hash(document: &Document) -> String {
+    let crds = Vec::from_iter(document.crds.iter().map(|crd| (crd.name(), crd.revision())));
+    let sum = hash((*SCHEMA_HASH, document.format, &document.api_version, crds));
+    format!("{sum:016X}")
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }

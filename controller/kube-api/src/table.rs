@@ -12,7 +12,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Event, Object};
 use serde_json::{Value, json};
 
-use crate::compat_fields::RUNTIME;
+use model::client_view::RUNTIME_VERSION as RUNTIME;
 
 /// kubectl's placeholder for an empty cell.
 const NONE: &str = "<none>";

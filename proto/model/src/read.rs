@@ -125,6 +125,13 @@ pub struct ManifestError {
     pub message: String,
 }
 
+impl ManifestError {
+    /// Whether the parser has rejected a value that fits the types of Kubernetes: an unsupported field, or a second case of a union.
+    pub fn is_decodable(&self) -> bool {
+        self.message.starts_with(unsupported::NOT_SUPPORTED) || self.message.ends_with(walk::EXCLUSIVE)
+    }
+}
+
 impl fmt::Display for ManifestError {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         write!(f, "{}:{}:{}: ", self.file, self.line, self.column)?;
@@ -204,6 +211,19 @@ pub fn manifests_with(
 /// Parses a document that contains only an object's metadata.
 pub fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, ManifestErrors> {
     custom_resource::read_metadata(file, bytes)
+}
+
+/// Returns the line and the name of the first [`ERRORS_MAX`] keys that a YAML text repeats within one mapping.
+pub fn duplicate_keys(text: &str) -> Vec<(u32, String)> {
+    let (start, mut found) = (Position { line: 1, column: 1 }, Vec::new());
+    tree::parse_documents(text, start, &mut 0, &mut |at, message| {
+        if let Some(key) = message.strip_prefix(tree::DUPLICATE_KEY)
+            && found.len() < ERRORS_MAX
+        {
+            found.push((at.line, key.trim_start().trim_matches('`').to_owned()));
+        }
+    });
+    found
 }
 
 /// Adds the CustomResourceDefinitions in a file to `into`, as if they had been applied. Ignores other objects and all errors,

@@ -40,7 +40,7 @@ pub(crate) fn is_scalar(message: &str) -> bool {
     matches!(message, INT_OR_STRING | JSON | MICRO_TIME | QUANTITY | TIMESTAMP)
 }
 
-fn field_info(field: &FieldDescriptor) -> &'static Field {
+pub(crate) fn field_info(field: &FieldDescriptor) -> &'static Field {
     let found = MessageInfo::get(field.parent_message().full_name()).field_by_number(field.number());
     found.expect("the constants and descriptors come from the same schema")
 }

@@ -1,20 +1,16 @@
-//! Discovery and OpenAPI for custom resources: groups, resources and schemas.
+//! Discovery for custom resources: groups and resources.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use http::{Response, StatusCode};
-use model::Kind;
 use model::crd::{Definition, Definitions, singular, sort_versions_by_priority};
-use model::display::explain;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tonic::body::Body;
 
 use crate::discovery::VERBS;
-use crate::openapi::{self, PARAMETERS, TITLE};
 use crate::path::Route;
-use crate::{VERSION, response};
+use crate::response;
 
 /// The verbs of subresources.
 const SUBRESOURCE_VERBS: [&str; 3] = ["get", "patch", "update"];
@@ -57,21 +53,6 @@ pub(crate) fn add_crd_groups(document: &mut Value, definitions: &Definitions) {
             json!({ "metadata": { "name": name, "creationTimestamp": null }, "versions": versions })
         }));
     }
-    if let Some(Value::Object(paths)) = document.get_mut("paths") {
-        let mut hasher = DefaultHasher::new();
-        for definition in definitions.established() {
-            (definition.name(), definition.revision()).hash(&mut hasher);
-        }
-        let hash = hasher.finish();
-        for (name, version) in groups
-            .iter()
-            .flat_map(|(name, versions)| versions.iter().map(move |version| (name, version)))
-        {
-            let path = format!("apis/{name}/{version}");
-            let url = format!("/openapi/v3/{path}?hash={hash:016X}");
-            paths.insert(path, json!({ "serverRelativeURL": url }));
-        }
-    }
 }
 
 /// Returns the CRDs of a group that have this version.
@@ -108,10 +89,6 @@ pub(crate) fn serve_discovery(place: &Route, definitions: &Definitions) -> Optio
                 .flat_map(|definition| legacy_resources(definition, version))
                 .collect();
             json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": text, "resources": resources })
-        }
-        Route::OpenApiV3(text) => {
-            let (group, version) = known(text)?;
-            openapi_document(definitions, group, version)
         }
         _ => return None,
     };
@@ -167,48 +144,5 @@ fn aggregated_resource(definition: &Arc<Definition>, version: &str) -> Value {
         "resource": names.plural, "scope": scope, "singularResource": singular(names), "verbs": VERBS,
         "responseKind": { "group": definition.group(), "version": version, "kind": names.kind },
         "shortNames": names.short_names, "categories": names.categories, "subresources": Vec::from_iter(parts),
-    })
-}
-
-/// Builds the OpenAPI 3 document of a group version.
-fn openapi_document(definitions: &Definitions, group: &str, version: &str) -> Value {
-    let mut schemas = BTreeMap::new();
-    if let Ok(metadata) = explain::find(Kind::ConfigMap, "metadata") {
-        openapi::collect_schemas("ObjectMeta", &metadata, &mut schemas);
-    }
-    let mut paths = Map::new();
-    for definition in crds_in_version(definitions, group, version) {
-        let names = definition.names();
-        let own = json!({ "group": group, "version": version, "kind": names.kind });
-        let text = definition
-            .version(version)
-            .and_then(|version| version.schema_text());
-        let mut schema: Value = text
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default();
-        schema["x-kubernetes-group-version-kind"] = json!([own]);
-        for name in ["apiVersion", "kind"] {
-            schema["properties"][name] = json!({ "type": "string" });
-        }
-        schema["properties"]["metadata"] =
-            json!({ "allOf": [{ "$ref": "#/components/schemas/ObjectMeta" }] });
-        schemas.insert(format!("{group}.{version}.{}", names.kind), schema);
-        let parameters =
-            PARAMETERS.map(|name| json!({ "name": name, "in": "query", "schema": { "type": "string" } }));
-        let patch = json!({
-            "parameters": parameters, "responses": { "200": { "description": "OK" } },
-            "x-kubernetes-action": "patch", "x-kubernetes-group-version-kind": own,
-        });
-        let place = if definition.kind().namespaced() {
-            "namespaces/{namespace}/"
-        } else {
-            ""
-        };
-        let path = format!("/apis/{group}/{version}/{place}{}/{{name}}", names.plural);
-        paths.insert(path, json!({ "patch": patch }));
-    }
-    json!({
-        "openapi": "3.0.0", "info": { "title": TITLE, "version": VERSION },
-        "paths": paths, "components": { "schemas": schemas },
     })
 }

@@ -7,7 +7,8 @@ use std::sync::LazyLock;
 use prost_reflect::{Cardinality, FieldDescriptor, Kind as Type, MessageDescriptor};
 
 use crate::Kind;
-use crate::schema::{self, closest_name, did_you_mean, field_options};
+use crate::client_view::shape::{Rules, Shape};
+use crate::schema::{self, MessageInfo, closest_name, did_you_mean, field_options};
 use crate::text::excerpt;
 
 /// The documentation of a kind or of one of its fields.
@@ -181,6 +182,42 @@ impl FieldDoc {
     /// Whether the list is merged as a set, with separate ownership of each value.
     pub fn is_set(&self) -> bool {
         self.field.as_ref().is_some_and(|field| field_options(field).set)
+    }
+
+    /// Whether the field is owned and merged as a whole.
+    pub fn is_atomic(&self) -> bool {
+        self.field.as_ref().is_some_and(schema::is_atomic)
+    }
+
+    /// Whether every field of this type is atomic.
+    pub fn is_type_atomic(&self) -> bool {
+        let message = self.message.as_ref();
+        let info = message.and_then(|message| MessageInfo::find(message.full_name()));
+        info.is_some_and(|info| info.is_atomic)
+    }
+
+    /// Returns the schema comment of the field's type.
+    pub fn type_description(&self) -> Option<String> {
+        comment(self.message.as_ref()?.full_name())
+    }
+
+    /// Returns the OpenAPI format of a number or of bytes.
+    pub fn format(&self) -> Option<&'static str> {
+        match schema::field_info(self.field.as_ref()?).element_type() {
+            schema::Type::Int32 => Some("int32"),
+            schema::Type::Int64 | schema::Type::Uint32 | schema::Type::Uint64 => Some("int64"),
+            schema::Type::Bytes => Some("byte"),
+            _ => None,
+        }
+    }
+
+    /// Whether Kubernetes clients see the field in an object of this kind.
+    pub fn is_shown_to_clients(&self, kind: Kind) -> bool {
+        self.field.as_ref().is_none_or(|field| {
+            let rules = Rules::new(MessageInfo::get(field.parent_message().full_name()), Some(kind));
+            let rule = rules.find(schema::field_info(field));
+            rule.is_none_or(|rule| rule.shape != Shape::Hidden)
+        })
     }
 
     /// Whether the type has child fields to list. Some messages, such as `Quantity`, appear as a scalar in manifests and have none.

@@ -12,6 +12,8 @@ use crate::text::excerpt;
 
 /// The prefix of YAML syntax errors.
 pub(super) const SYNTAX: &str = "not valid YAML";
+/// The prefix of the error for a repeated key. The key follows in backticks.
+pub(super) const DUPLICATE_KEY: &str = "duplicate key";
 
 /// A value and its start position. Aliases share the node of their anchor.
 pub(super) struct Node {
@@ -386,7 +388,7 @@ impl Builder {
             );
         } else if !seen.insert(text.clone()) {
             // Both entries are well-formed, so the rest of the document can still be checked.
-            report(at, format!("duplicate key `{}`", excerpt(&text)));
+            report(at, format!("{DUPLICATE_KEY} `{}`", excerpt(&text)));
         }
         *key = Some((text, at));
         Ok(())

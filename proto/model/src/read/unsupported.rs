@@ -8,6 +8,9 @@ use super::tree::{Entry, Node, Value};
 use crate::schema;
 use crate::text::excerpt;
 
+/// The start of the error for an unsupported field.
+pub(super) const NOT_SUPPORTED: &str = "not supported yet";
+
 /// Unsupported fields that are lists in Kubernetes, where an empty list has no effect. For any other field a list is an error.
 const LIST_FIELDS: [&str; 6] = [
     "claims",
@@ -130,10 +133,7 @@ fn unsupported_message(entry: &Entry, place: &FieldContext) -> String {
     };
     let word = scalar_field(place.entries, &entry.key).filter(|word| word.len() >= HINT_MIN);
     let near = word.and_then(|word| schema::closest_name(word, no_op_values(place.message, &entry.key)));
-    format!(
-        "not supported yet: {what}{}",
-        schema::did_you_mean(near.as_deref())
-    )
+    format!("{NOT_SUPPORTED}: {what}{}", schema::did_you_mean(near.as_deref()))
 }
 
 /// Returns the values of a field that have no effect.

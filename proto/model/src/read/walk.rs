@@ -20,6 +20,9 @@ use crate::schema::{
 use crate::{crd, quantity, schema, text};
 use cel::time;
 
+/// The end of the error for two cases of one `oneof`.
+pub(super) const EXCLUSIVE: &str = "exclude each other";
+
 /// A field value in its wire representation.
 enum WireValue {
     Number(u64),
@@ -221,7 +224,7 @@ impl<'a> Walker<'a> {
             // Setting a second case of a `oneof` would silently discard the first.
             if let Some(other) = conflicting_oneof_key(outline, field, entries, entry) {
                 let at = self.positions.get(&self.path).copied().unwrap_or(node.position);
-                self.add_error(at, format!("{other} and {} exclude each other", entry.key));
+                self.add_error(at, format!("{other} and {} {EXCLUSIVE}", entry.key));
                 continue;
             }
             let at = if matches!(entry.value.value, Value::Scalar { .. }) {
