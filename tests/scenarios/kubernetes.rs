@@ -1,8 +1,8 @@
 //! Behaviour of the Kubernetes API that operators, charts and Kubernetes' conformance suite depend on.
 
 mod api_access;
-mod certificates;
 mod as_written;
+mod certificates;
 mod controllers;
 mod events;
 mod permissions;

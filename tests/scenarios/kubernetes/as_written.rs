@@ -178,7 +178,7 @@ fn check_scheduling_gates(_: &Cluster, api: &KubeClient) {
     assert!(gated["spec"]["nodeName"].is_null());
     let another = json!({ "spec": { "schedulingGates": [{ "name": "example.com/other" }] } });
     api.patch(&path, PatchType::Strategic, &another)
-        .fails(422, "can only be removed");
+        .fails(422, "only deletion is allowed");
     let release =
         json!({ "spec": { "schedulingGates": null, "nodeSelector": { "kubernetes.io/os": "linux" } } });
     api.patch(&path, PatchType::Merge, &release).ok();

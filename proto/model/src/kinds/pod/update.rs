@@ -34,6 +34,9 @@ pub(super) fn validate_update(errors: &mut Errors, before: &PodSpec, after: &Pod
     }
     allowed.tolerations.clone_from(&after.tolerations);
     crate::pod_spec::scheduler::validate_gates_update(errors, before, after);
+    if !before.scheduling_gates.is_empty() {
+        copy_added_node_constraints(&mut allowed, after);
+    }
     allowed.scheduling_gates.clone_from(&after.scheduling_gates);
     if let Some(old) = before.active_deadline_seconds
         && after.active_deadline_seconds.is_none_or(|new| new > old)
@@ -62,6 +65,18 @@ pub(super) fn validate_update(errors: &mut Errors, before: &PodSpec, after: &Pod
             }
         };
         errors.add(path, message);
+    }
+}
+
+/// Copies new entries of the node selector, and a node affinity if there was none. A queue controller adds them to a gated pod.
+fn copy_added_node_constraints(before: &mut PodSpec, after: &PodSpec) {
+    let mut old = before.node_selector.iter();
+    if old.all(|(key, value)| after.node_selector.get(key) == Some(value)) {
+        before.node_selector.clone_from(&after.node_selector);
+    }
+    if let Some(new) = after.affinity.as_ref().and_then(|it| it.node_affinity.as_ref()) {
+        let affinity = before.affinity.get_or_insert_default();
+        affinity.node_affinity.get_or_insert_with(|| new.clone());
     }
 }
 
