@@ -35,11 +35,6 @@ pub fn client_json(object: &Object) -> Value {
     Document::new(object, Audience::Clients(Aliases::Shown)).to_value()
 }
 
-/// Appends the serialized [`client_json`] to `text`.
-pub fn append_client_json(object: &Object, text: &mut Vec<u8>) {
-    Document::new(object, Audience::Clients(Aliases::Shown)).append_json(text);
-}
-
 /// Appends only the client JSON of an object's `metadata` to `text`.
 pub fn append_client_metadata(metadata: &ObjectMeta, text: &mut Vec<u8>) {
     let audience = Audience::Clients(Aliases::Shown);
