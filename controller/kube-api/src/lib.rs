@@ -10,7 +10,6 @@
 mod aggregation;
 mod admission_report;
 mod body;
-mod compat_fields;
 mod context;
 mod convert;
 mod crd;
