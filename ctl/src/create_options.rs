@@ -1,6 +1,6 @@
 //! Creates or prints an object that a subcommand builds from its arguments.
 
-use model::{object, write};
+use model::object;
 use proto::state::v1::Key;
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::commands::apply;
 use crate::error::CtlError;
 use crate::output::Output;
-use crate::{rows, target};
+use crate::{custom_resources, rows, target};
 
 /// The flags of commands that create an object from their arguments.
 #[derive(clap::Args, Default)]
@@ -91,7 +91,7 @@ impl CreateOptions {
             match self.output.as_deref() {
                 Some("yaml") => {
                     let between = if index > 0 { "---\n" } else { "" };
-                    out.data(&format!("{between}{}", write::yaml(object)))?;
+                    out.data(&format!("{between}{}", custom_resources::to_yaml(object)))?;
                 }
                 Some("json") => out.json(&(rows::json_text(object)? + "\n"))?,
                 Some(_) => out.line(shown)?,

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use model::crd::{self, Definition, Definitions};
+use model::crd::{self, Definition, Definitions, Version};
 use model::{Kind, object, write};
 use proto::v1::Object;
 use serde_json::Value;
@@ -14,9 +14,30 @@ use crate::error::CtlError;
 /// The fetched CRDs. One cache is enough, because a command uses one cluster.
 static CRD_CACHE: OnceLock<Definitions> = OnceLock::new();
 
+/// The CRDs with which the command's manifests were parsed, including those in the manifests.
+static MANIFEST_CRDS: OnceLock<Definitions> = OnceLock::new();
+
 /// Returns the CRDs that have been fetched.
 pub(crate) fn cached_crds() -> Definitions {
     CRD_CACHE.get().cloned().unwrap_or_default()
+}
+
+/// Keeps the CRDs of the command's manifests for printing their objects.
+pub(crate) fn remember_crds(definitions: Definitions) {
+    MANIFEST_CRDS.get_or_init(|| definitions);
+}
+
+/// Returns the CRD version in which to show a custom resource: the preferred one, unless only a webhook can convert the object to it.
+fn displayed_version(object: &Object) -> Option<Version<'static>> {
+    let meta = object::meta(object);
+    let stored_name = if meta.name.is_empty() { &meta.generate_name } else { &meta.name };
+    let name = object::kind(object).is_custom().then(|| crd::split_name(stored_name).0)?;
+    let mut known = MANIFEST_CRDS.get().into_iter().chain(CRD_CACHE.get());
+    let definition = known.find_map(|definitions| definitions.get(name))?;
+    match definition.conversion_webhook() {
+        Some(_) => definition.declared_version(definition.content_version(object)),
+        None => definition.versions().into_iter().next(),
+    }
 }
 
 /// Fetches the CRDs if an argument names a kind that is not built in.
@@ -62,11 +83,7 @@ pub(crate) async fn fetch_crds(cluster: &Cluster) -> Result<(), CtlError> {
 
 /// Converts an object to its user-facing JSON.
 pub(crate) fn to_json(object: &Object) -> Value {
-    let known = cached_crds();
-    let definition = known.get(crd::split_name(&object::meta(object).name).0);
-    let definition = definition.filter(|_| object::kind(object).is_custom());
-    let version = definition.and_then(|definition| definition.versions().into_iter().next());
-    version.map_or_else(|| write::json(object), |version| version.to_client_json(object))
+    displayed_version(object).map_or_else(|| write::json(object), |version| version.to_client_json(object))
 }
 
 /// Converts an object to its user-facing YAML.
@@ -76,12 +93,7 @@ pub(crate) fn to_yaml(object: &Object) -> String {
 
 /// Returns the column headings and cells of a custom resource; `None` for a built-in kind.
 pub(crate) fn table_row(object: &Object, wide: bool) -> Option<Vec<(String, String)>> {
-    if !object::kind(object).is_custom() {
-        return None;
-    }
-    let known = cached_crds();
-    let definition = known.get(crd::split_name(&object::meta(object).name).0)?;
-    let version = definition.versions().into_iter().next()?;
+    let version = displayed_version(object)?;
     let shown = version.to_client_json(object);
     let text = |value: &Value| match value {
         Value::Null => String::new(),

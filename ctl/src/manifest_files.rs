@@ -30,12 +30,8 @@ pub(crate) struct ManifestFiles {
 }
 
 impl ManifestFiles {
-    /// Reads the manifests of the `-f` paths and of `extra_paths`. On failure, returns the errors of all files.
-    pub(crate) fn read(&self, extra_paths: &[PathBuf]) -> Result<Vec<Manifest>, CtlError> {
-        parse(&self.load(extra_paths)?, read::manifests_with)
-    }
-
-    /// As [`Self::read`], but if a kind is unknown, calls `fetch_crds` to fetch the CRDs and parses again.
+    /// Reads the manifests of the `-f` paths and of `extra_paths`. If a kind is unknown, calls `fetch_crds` to fetch the CRDs and parses
+    /// again. On failure, returns the errors of all files.
     pub(crate) async fn read_with_crds(
         &self,
         extra_paths: &[PathBuf],
@@ -172,6 +168,7 @@ fn parse(
     if all.is_empty() {
         return Err(CtlError::rejected("no manifests were found"));
     }
+    custom_resources::remember_crds(definitions);
     Ok(all)
 }
 

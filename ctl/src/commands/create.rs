@@ -23,6 +23,7 @@ use crate::age;
 use crate::cluster::Cluster;
 use crate::commands::apply;
 use crate::create_options::CreateOptions;
+use crate::custom_resources;
 use crate::error::CtlError;
 use crate::manifest_files::ManifestFiles;
 use crate::output::Output;
@@ -128,7 +129,7 @@ struct TokenArgs {
 /// Runs `ctl create`.
 pub(crate) async fn run(
     args: CreateArgs,
-    open: impl FnOnce() -> Result<Cluster, CtlError>,
+    open: impl Fn() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
@@ -201,11 +202,12 @@ fn metadata_with_name(name: &str) -> ObjectMeta {
 async fn create_from_manifests(
     files: &ManifestFiles,
     options: &CreateOptions,
-    open: impl FnOnce() -> Result<Cluster, CtlError>,
+    open: impl Fn() -> Result<Cluster, CtlError>,
     namespace: Option<&str>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let mut manifests = files.read(&[])?;
+    let fetch_crds = async || custom_resources::fetch_crds(&open()?).await;
+    let mut manifests = files.read_with_crds(&[], fetch_crds).await?;
     apply::reject_cluster_managed_kinds(&manifests)?;
     apply::assign_namespaces(&mut manifests, namespace)?;
     let objects: Vec<Object> = manifests.iter().map(|manifest| manifest.object.clone()).collect();

@@ -108,14 +108,10 @@ async fn compare(
 
 /// Returns an object's name in the diff header, as kubectl formats it: `apps.v1.Deployment.default.web`.
 fn header_name(object: &Object) -> String {
-    let kind = object::kind(object);
-    let meta = object::meta(object);
-    let version = kind.api_version().replace('/', ".");
-    let namespace = match meta.namespace.as_str() {
-        "" => String::new(),
-        namespace => format!(".{namespace}"),
-    };
-    format!("{version}.{kind}{namespace}.{}", meta.name)
+    let shown = custom_resources::to_json(object);
+    let parts = ["/apiVersion", "/kind", "/metadata/namespace", "/metadata/name"];
+    let parts = parts.into_iter().filter_map(|pointer| shown.pointer(pointer)?.as_str());
+    parts.collect::<Vec<_>>().join(".").replace('/', ".")
 }
 
 /// Renders both objects as YAML, without server-set fields. Secret values are masked and show only whether they differ.
@@ -141,7 +137,7 @@ fn without_server_fields(mut object: Object) -> Value {
     meta.resource_version.clear();
     meta.generation = 0;
     meta.creation_timestamp = None;
-    model::write::json(&object)
+    custom_resources::to_json(&object)
 }
 
 fn mask_secret_values(old: &mut Value, new: &mut Value) {

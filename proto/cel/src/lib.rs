@@ -39,7 +39,7 @@ pub use value::{Key, List, Map, Type, Value};
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The rule exceeded its cost limit. Unlike other errors, this one is not absorbed by a logical operator or a macro.
-    #[error("it exceeds the cost limit of {} steps", cost::RULE_STEPS_MAX)]
+    #[error("call cost exceeds limit of {} steps", cost::RULE_STEPS_MAX)]
     RuleCostExceeded,
     #[error(
         "the rules of this request take more than {} steps together",

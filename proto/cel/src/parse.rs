@@ -79,8 +79,8 @@ fn split_heights(all: Vec<Subtree>) -> (Vec<Expression>, usize) {
 impl<'a> Parser<'a> {
     fn expected<T>(&self, what: &str) -> ParseResult<T> {
         Err(match self.tokens.last() {
-            Some((_, rest)) => format!("{what} is expected at `{}`", excerpt(rest)),
-            None => format!("{what} is expected at its end"),
+            Some((_, rest)) => format!("Syntax error: {what} is expected at `{}`", excerpt(rest)),
+            None => format!("Syntax error: {what} is expected at its end"),
         })
     }
 

@@ -428,7 +428,7 @@ async fn unsupported_or_invalid_crd_is_rejected_with_its_field() {
     };
     let webhook = refused(|it| it["spec"]["conversion"] = json!({ "strategy": "Webhook" })).await;
     assert!(
-        webhook.contains("spec.conversion.strategy: Webhook is not supported yet"),
+        webhook.contains("required when strategy is set to Webhook"),
         "{webhook}"
     );
     let untyped = refused(|it| {

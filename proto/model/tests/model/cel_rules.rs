@@ -187,7 +187,7 @@ fn object_that_exceeds_the_cost_limit_is_rejected() {
     let hosts =
         |count: usize| json!({ "hosts": Vec::from_iter((0..count).map(|number| format!("h{number}"))) });
     assert_eq!(violations(hosts(100), None), [""; 0]);
-    let message = "spec.hosts: are not unique (the rule could not be evaluated: it exceeds the cost limit of 1000000 steps)";
+    let message = "spec.hosts: are not unique (the rule could not be evaluated: call cost exceeds limit of 1000000 steps)";
     assert_eq!(violations(hosts(1000), None), [message]);
 }
 
@@ -198,9 +198,9 @@ fn invalid_rule_is_rejected_with_its_crd() {
         (
             "self.most\"",
             "self.mots\"",
-            "[0].rule: the schema has no field `mots` there",
+            "[0].rule: undefined field 'mots'",
         ),
-        ("a == b", "a.name == b", "no field `name`"),
+        ("a == b", "a.name == b", "undefined field 'name'"),
         (
             "[self.most]",
             "[most]",
@@ -209,7 +209,7 @@ fn invalid_rule_is_rejected_with_its_crd() {
         (
             "fieldPath: .least",
             "fieldPath: .lest",
-            "fieldPath: the schema has no field `lest`",
+            "fieldPath: undefined field 'lest'",
         ),
         (
             "fieldPath: .least",

@@ -158,7 +158,7 @@ impl<'a> StaticType<'a> {
             Self::Collection(Type::Map, item) => Ok(Self::clone(item)),
             Self::Unknown | Self::Plain(Type::Map | Type::Optional) => Ok(Self::Unknown),
             Self::WithSchema { .. } | Self::Plain(_) | Self::Message(_) | Self::Collection(..) => {
-                Err(format!("the schema has no field `{}` there", excerpt(name)))
+                Err(format!("undefined field '{}': the schema does not have it", excerpt(name)))
             }
         }
     }
