@@ -8,3 +8,5 @@ mod events;
 mod permissions;
 mod runtime_class;
 mod field_ownership;
+mod admission_policies;
+mod crd_conversion;

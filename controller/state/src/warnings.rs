@@ -407,12 +407,16 @@ impl WarningContext<'_> {
     }
 }
 
-/// Returns the resources of a rule that Bulkhead does not have, such as `leases.coordination.k8s.io`.
+/// Returns the resources of a rule that their built-in API group does not have. Other groups may belong to CRDs or aggregated APIs, and roles
+/// often name optional ones.
 fn unknown_resources(rule: &PolicyRule) -> Vec<String> {
     let is_here = |group: &str, resource: &str| {
-        let kind = |kind: &Kind| kind.plural() == resource && (kind.group() == group || group == "*");
+        let mut kinds = Kind::ALL.iter().filter(|kind| kind.group() == group).peekable();
         let is_signer = (group, resource) == (Kind::CertificateSigningRequest.group(), "signers");
-        resource == "*" || is_signer || group == BULKHEAD_GROUP || Kind::ALL.iter().any(kind)
+        resource == "*"
+            || is_signer || group == BULKHEAD_GROUP
+            || kinds.peek().is_none()
+            || kinds.any(|kind| kind.plural() == resource)
     };
     let mut names = Vec::new();
     for resource in &rule.resources {
@@ -425,10 +429,6 @@ fn unknown_resources(rule: &PolicyRule) -> Vec<String> {
             group => names.push(format!("{resource}.{group}")),
         }
     }
-    // `*` is normal in an administrator's role.
-    let paths = rule.non_resource_ur_ls.iter();
-    let is_oidc = |path: &str| path.starts_with("/openid/") || path.starts_with("/.well-known/");
-    names.extend(paths.filter(|path| *path != "*" && !is_oidc(path)).cloned());
     names
 }
 

@@ -228,13 +228,14 @@ fn missing_roles_and_unknown_resources_get_warnings() {
         0,
         &["roleRef.name: there is no ClusterRole system:auth-delegator"],
     );
-    let rules = "[{apiGroups: [\"\"], resources: [pods, pods/log, componentstatuses], verbs: [get]}, \
+    let rules = "[{apiGroups: [\"\"], resources: [pods, pods/log, configmap], verbs: [get]}, \
+        {apiGroups: [example.com], resources: [widgets], verbs: [get]}, \
         {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get]}, \
         {apiGroups: [apps], resources: [deployments/scale], verbs: [get]}, \
         {apiGroups: [\"*\"], resources: [\"*\"], verbs: [\"*\"]}]";
     let role = ROLE.replace("[{apiGroups: [\"\"], resources: [pods], verbs: [get]}]", rules);
     let warnings = apply_and_warn(&mut cluster(), &admin(), &[&role]);
-    assert_one_warning(&warnings, 0, &["rules: grants nothing for componentstatuses: "]);
+    assert_one_warning(&warnings, 0, &["rules: grants nothing for configmap: "]);
 }
 
 #[test]

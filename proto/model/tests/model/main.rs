@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod admission_policies;
 mod at_most_once;
 mod autoscalers;
 mod cel_rules;
