@@ -30,8 +30,14 @@ pub(crate) fn remember_crds(definitions: Definitions) {
 /// Returns the CRD version in which to show a custom resource: the preferred one, unless only a webhook can convert the object to it.
 fn displayed_version(object: &Object) -> Option<Version<'static>> {
     let meta = object::meta(object);
-    let stored_name = if meta.name.is_empty() { &meta.generate_name } else { &meta.name };
-    let name = object::kind(object).is_custom().then(|| crd::split_name(stored_name).0)?;
+    let stored_name = if meta.name.is_empty() {
+        &meta.generate_name
+    } else {
+        &meta.name
+    };
+    let name = object::kind(object)
+        .is_custom()
+        .then(|| crd::split_name(stored_name).0)?;
     let mut known = MANIFEST_CRDS.get().into_iter().chain(CRD_CACHE.get());
     let definition = known.find_map(|definitions| definitions.get(name))?;
     match definition.conversion_webhook() {

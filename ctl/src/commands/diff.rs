@@ -110,7 +110,9 @@ async fn compare(
 fn header_name(object: &Object) -> String {
     let shown = custom_resources::to_json(object);
     let parts = ["/apiVersion", "/kind", "/metadata/namespace", "/metadata/name"];
-    let parts = parts.into_iter().filter_map(|pointer| shown.pointer(pointer)?.as_str());
+    let parts = parts
+        .into_iter()
+        .filter_map(|pointer| shown.pointer(pointer)?.as_str());
     parts.collect::<Vec<_>>().join(".").replace('/', ".")
 }
 

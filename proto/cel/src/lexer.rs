@@ -26,7 +26,8 @@ pub(crate) fn tokenize(text: &str) -> Result<Vec<(Token<'_>, &str)>, String> {
             rest = rest.split_once('\n').map_or("", |(_, rest)| rest).trim_start();
             continue;
         }
-        let (token, after) = lex_token(rest).map_err(|cause| format!("Syntax error: {cause} at `{}`", excerpt(rest)))?;
+        let (token, after) =
+            lex_token(rest).map_err(|cause| format!("Syntax error: {cause} at `{}`", excerpt(rest)))?;
         all.push((token, rest));
         rest = after.trim_start();
     }

@@ -49,16 +49,31 @@ fn a_denial_reaches_both_clients(cluster: &Cluster, api: &KubeClient) {
     api.get(&format!("{DEPLOYMENTS}/small")).fails(404, "small");
 
     let limit = json!({ "data": { "max": "6" } });
-    api.patch("/api/v1/namespaces/default/configmaps/replica-limit", PatchType::Merge, &limit).ok();
-    api.post(&format!("{DEPLOYMENTS}?dryRun=All"), &deployment("big", 6)).ok();
+    api.patch(
+        "/api/v1/namespaces/default/configmaps/replica-limit",
+        PatchType::Merge,
+        &limit,
+    )
+    .ok();
+    api.post(&format!("{DEPLOYMENTS}?dryRun=All"), &deployment("big", 6))
+        .ok();
 }
 
 fn pods_of_workloads_are_mutated(api: &KubeClient) {
     api.post(DEPLOYMENTS, &deployment("web", 1)).ok();
-    let pods = api.wait_until("/api/v1/namespaces/default/pods", |list| list["items"][0].is_object());
+    let pods = api.wait_until("/api/v1/namespaces/default/pods", |list| {
+        list["items"][0].is_object()
+    });
     let pod = &pods["items"][0];
-    assert_eq!(pod["spec"]["containers"][0]["env"], json!([{ "name": "TZ", "value": "UTC" }]), "{pod}");
-    assert_eq!(pod["metadata"]["labels"]["example.com/namespace"], "default", "{pod}");
+    assert_eq!(
+        pod["spec"]["containers"][0]["env"],
+        json!([{ "name": "TZ", "value": "UTC" }]),
+        "{pod}"
+    );
+    assert_eq!(
+        pod["metadata"]["labels"]["example.com/namespace"], "default",
+        "{pod}"
+    );
 }
 
 fn the_status_reports_type_errors(api: &KubeClient) {
@@ -97,7 +112,8 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: ann}]
                 "paramRef": { "name": param, "namespace": "default", "parameterNotFoundAction": "Deny" },
             },
         });
-        api.impersonate("ann").post(&format!("{BINDINGS}?dryRun=All"), &binding)
+        api.impersonate("ann")
+            .post(&format!("{BINDINGS}?dryRun=All"), &binding)
     };
     bind("private").fails(403, "configmaps");
     bind("replica-limit").ok();
@@ -105,9 +121,15 @@ subjects: [{apiGroup: rbac.authorization.k8s.io, kind: User, name: ann}]
 
 fn a_warning_does_not_deny(api: &KubeClient) {
     let warn = json!({ "spec": { "validationActions": ["Warn"] } });
-    api.patch(&format!("{BINDINGS}/replica-limit"), PatchType::Merge, &warn).ok();
+    api.patch(&format!("{BINDINGS}/replica-limit"), PatchType::Merge, &warn)
+        .ok();
     let reply = api.post(&format!("{DEPLOYMENTS}?dryRun=All"), &deployment("big", 7));
     reply.ok();
     let warnings = reply.warnings();
-    assert!(warnings.iter().any(|warning| warning.contains("at most 6 replicas")), "{warnings:?}");
+    assert!(
+        warnings
+            .iter()
+            .any(|warning| warning.contains("at most 6 replicas")),
+        "{warnings:?}"
+    );
 }

@@ -19,7 +19,8 @@ struct TestCluster(Definitions);
 
 impl Authorizer for TestCluster {
     fn authorize(&self, check: &AccessCheck, verb: &str) -> Option<Arc<str>> {
-        (verb == "list" && &*check.resource == "pods" && check.service_account.is_none()).then(|| "a role".into())
+        (verb == "list" && &*check.resource == "pods" && check.service_account.is_none())
+            .then(|| "a role".into())
     }
 }
 
@@ -35,7 +36,9 @@ impl Cluster for TestCluster {
     fn find_params(&self, _: &ParamKind, reference: &ParamRef, _: &str) -> Result<Vec<Value>, String> {
         let all = [("two", "2"), ("five", "5")].into_iter();
         let selected = all.filter(|(name, _)| reference.selector.is_some() || *name == reference.name);
-        Ok(selected.map(|(name, max)| json!({ "metadata": { "uid": name }, "data": { "max": max } })).collect())
+        Ok(selected
+            .map(|(name, max)| json!({ "metadata": { "uid": name }, "data": { "max": max } }))
+            .collect())
     }
 
     fn convert(&self, _: Value, version: &str) -> Result<Value, String> {
@@ -66,7 +69,9 @@ fn manifest(kind: &str, defaults: Value, spec: Value) -> String {
     let mut manifest = json!({
         "apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": { "name": "p" }, "spec": defaults,
     });
-    let Value::Object(fields) = spec else { panic!("the spec is an object") };
+    let Value::Object(fields) = spec else {
+        panic!("the spec is an object")
+    };
     manifest["spec"].as_object_mut().unwrap().extend(fields);
     manifest.to_string()
 }
@@ -77,19 +82,34 @@ fn constraints() -> Value {
 }
 
 fn validating_policy(spec: Value) -> String {
-    manifest("ValidatingAdmissionPolicy", json!({ "matchConstraints": constraints() }), spec)
+    manifest(
+        "ValidatingAdmissionPolicy",
+        json!({ "matchConstraints": constraints() }),
+        spec,
+    )
 }
 
 fn validating_binding(spec: Value) -> String {
-    manifest("ValidatingAdmissionPolicyBinding", json!({ "policyName": "p", "validationActions": ["Deny"] }), spec)
+    manifest(
+        "ValidatingAdmissionPolicyBinding",
+        json!({ "policyName": "p", "validationActions": ["Deny"] }),
+        spec,
+    )
 }
 
 fn mutating_policy(spec: Value) -> String {
-    manifest("MutatingAdmissionPolicy", json!({ "matchConstraints": constraints(), "reinvocationPolicy": "Never" }), spec)
+    manifest(
+        "MutatingAdmissionPolicy",
+        json!({ "matchConstraints": constraints(), "reinvocationPolicy": "Never" }),
+        spec,
+    )
 }
 
 fn parse(text: &str) -> Object {
-    let mut object = read::manifests("policy", text.as_bytes()).unwrap().remove(0).object;
+    let mut object = read::manifests("policy", text.as_bytes())
+        .unwrap()
+        .remove(0)
+        .object;
     default::apply_defaults(&mut object);
     object
 }
@@ -103,7 +123,8 @@ fn policies(manifests: [String; 2]) -> Policies {
 }
 
 fn validate(policy: Value, binding: Value) -> Verdict {
-    policies([validating_policy(policy), validating_binding(binding)]).validate(&TestCluster::default(), &request())
+    policies([validating_policy(policy), validating_binding(binding)])
+        .validate(&TestCluster::default(), &request())
 }
 
 /// Returns the message after `denied request:`.
@@ -117,7 +138,11 @@ fn requiring(expression: &str) -> Value {
 }
 
 fn mutating_policies(spec: Value) -> Policies {
-    let binding = manifest("MutatingAdmissionPolicyBinding", json!({ "policyName": "p" }), json!({}));
+    let binding = manifest(
+        "MutatingAdmissionPolicyBinding",
+        json!({ "policyName": "p" }),
+        json!({}),
+    );
     policies([mutating_policy(spec), binding])
 }
 
@@ -131,7 +156,11 @@ fn apply_configuration(expression: &str) -> Value {
 
 fn mutate(spec: Value) -> Result<Value, Denial> {
     let mut request = request();
-    mutating_policies(spec).mutate(&TestCluster::default(), &mut request, &mut Reinvocation::default())?;
+    mutating_policies(spec).mutate(
+        &TestCluster::default(),
+        &mut request,
+        &mut Reinvocation::default(),
+    )?;
     Ok(request.object)
 }
 
@@ -140,23 +169,42 @@ fn expressions_are_compiled_when_a_policy_is_written() {
     for (expression, cause) in [
         ("object.spec.replicas <", "Syntax error"),
         ("1 + 1 == 'two' || self", "`self` is not a declared variable"),
-        ("variables.missing", "`variables.missing` is not a declared variable"),
+        (
+            "variables.missing",
+            "`variables.missing` is not a declared variable",
+        ),
         ("params.data.max == '1'", "`params` is available only"),
         ("'text'", "must evaluate to bool but got string"),
         ("Object{} == null", "`Object` is not a declared variable"),
     ] {
         let text = validating_policy(requiring(expression));
-        assert_single_error(&text, "spec.validations[0].expression", &format!("compilation failed: {cause}"));
+        assert_single_error(
+            &text,
+            "spec.validations[0].expression",
+            &format!("compilation failed: {cause}"),
+        );
     }
     let forward = json!({
         "variables": [{ "name": "a", "expression": "variables.b" }, { "name": "b", "expression": "1" }],
         "validations": [{ "expression": "true" }],
     });
-    assert_single_error(&validating_policy(forward), "spec.variables[0].expression", "compilation failed");
+    assert_single_error(
+        &validating_policy(forward),
+        "spec.variables[0].expression",
+        "compilation failed",
+    );
     let misspelled = mutating_policy(json!({ "mutations": [json_patch("[JSONPatch{opp: 'add'}]")] }));
-    assert_single_error(&misspelled, "spec.mutations[0].jsonPatch.expression", "compilation failed: JSONPatch has no field");
+    assert_single_error(
+        &misspelled,
+        "spec.mutations[0].jsonPatch.expression",
+        "compilation failed: JSONPatch has no field",
+    );
     let too_many = json!({ "validations": vec![json!({ "expression": "true" }); 257] });
-    assert_single_error(&validating_policy(too_many), "spec.validations", "must have at most 256");
+    assert_single_error(
+        &validating_policy(too_many),
+        "spec.validations",
+        "must have at most 256",
+    );
     let both = validating_binding(json!({ "validationActions": ["Deny", "Warn"] }));
     assert_single_error(&both, "spec.validationActions", "must not contain both");
 }
@@ -178,17 +226,24 @@ fn expressions_see_the_request_its_namespace_and_the_authorizer() {
 #[test]
 fn a_denial_has_the_message_and_the_code_of_its_validation() {
     let with = |message_expression: &str| {
-        let validation =
-            json!({ "expression": "false", "message": "fixed", "messageExpression": message_expression, "reason": "Forbidden" });
+        let validation = json!({ "expression": "false", "message": "fixed", "messageExpression": message_expression, "reason": "Forbidden" });
         json!({ "validations": [{ "expression": "true" }, validation] })
     };
-    let denied = validate(with("'has ' + string(object.spec.replicas)"), json!({})).denial.unwrap();
+    let denied = validate(with("'has ' + string(object.spec.replicas)"), json!({}))
+        .denial
+        .unwrap();
     let message = "deployments.apps \"web\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'p' denied request: has 3";
-    assert_eq!((denied.message.as_str(), denied.reason, denied.code), (message, "Forbidden", 403));
+    assert_eq!(
+        (denied.message.as_str(), denied.reason, denied.code),
+        (message, "Forbidden", 403)
+    );
     for unusable in ["object.missing", "' '", r"'a\nb'"] {
         assert_eq!(denial(with(unusable), json!({})).unwrap(), "fixed");
     }
-    assert_eq!(denial(requiring("1 > 2"), json!({})).unwrap(), "failed expression: 1 > 2");
+    assert_eq!(
+        denial(requiring("1 > 2"), json!({})).unwrap(),
+        "failed expression: 1 > 2"
+    );
 }
 
 #[test]
@@ -199,10 +254,17 @@ fn warn_and_audit_do_not_deny() {
     ]);
     let verdict = validate(policy, json!({ "validationActions": ["Warn", "Audit"] }));
     assert_eq!(verdict.denial, None);
-    let warning = "Validation failed for ValidatingAdmissionPolicy 'p' with binding 'p': failed expression: false";
+    let warning =
+        "Validation failed for ValidatingAdmissionPolicy 'p' with binding 'p': failed expression: false";
     assert_eq!(verdict.warnings, [warning]);
     let keys: Vec<&String> = verdict.audit_annotations.keys().collect();
-    assert_eq!(keys, ["p/replicas", "validation.policy.admission.k8s.io/validation_failure"]);
+    assert_eq!(
+        keys,
+        [
+            "p/replicas",
+            "validation.policy.admission.k8s.io/validation_failure"
+        ]
+    );
     assert_eq!(verdict.audit_annotations["p/replicas"], "3");
 }
 
@@ -228,7 +290,11 @@ fn the_cost_of_an_expression_and_of_a_policy_is_limited() {
     let three = denial(requiring(&[check; 3].join(" || ")), json!({})).unwrap();
     assert!(three.ends_with("actual cost limit exceeded"), "{three}");
     let many = json!({ "validations": vec![json!({ "expression": format!("!{check}") }); 29] });
-    assert!(denial(many, json!({})).unwrap().contains("running out of cost budget"));
+    assert!(
+        denial(many, json!({}))
+            .unwrap()
+            .contains("running out of cost budget")
+    );
 }
 
 #[test]
@@ -236,21 +302,41 @@ fn a_policy_is_evaluated_for_each_parameter_object() {
     let mut policy = requiring("object.spec.replicas <= int(params.data.max)");
     policy["paramKind"] = json!({ "apiVersion": "v1", "kind": "ConfigMap" });
     let with = |field: &str, value: Value, action: &str| {
-        denial(policy.clone(), json!({ "paramRef": { field: value, "parameterNotFoundAction": action } }))
+        denial(
+            policy.clone(),
+            json!({ "paramRef": { field: value, "parameterNotFoundAction": action } }),
+        )
     };
     assert_eq!(with("name", json!("five"), "Deny"), None);
-    assert!(with("selector", json!({}), "Deny").unwrap().starts_with("failed expression"));
+    assert!(
+        with("selector", json!({}), "Deny")
+            .unwrap()
+            .starts_with("failed expression")
+    );
     assert_eq!(with("name", json!("other"), "Allow"), None);
-    assert!(with("name", json!("other"), "Deny").unwrap().starts_with("failed to configure binding: no params found"));
+    assert!(
+        with("name", json!("other"), "Deny")
+            .unwrap()
+            .starts_with("failed to configure binding: no params found")
+    );
 }
 
 #[test]
 fn bindings_narrow_the_requests_of_their_policy() {
     let named = |name: &str| json!([{ "operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"], "resourceNames": [name] }]);
     for (resources, applies) in [
-        (json!({ "namespaceSelector": { "matchLabels": { "tier": "production" } } }), true),
-        (json!({ "namespaceSelector": { "matchLabels": { "tier": "test" } } }), false),
-        (json!({ "objectSelector": { "matchLabels": { "app": "other" } } }), false),
+        (
+            json!({ "namespaceSelector": { "matchLabels": { "tier": "production" } } }),
+            true,
+        ),
+        (
+            json!({ "namespaceSelector": { "matchLabels": { "tier": "test" } } }),
+            false,
+        ),
+        (
+            json!({ "objectSelector": { "matchLabels": { "app": "other" } } }),
+            false,
+        ),
         (json!({ "resourceRules": named("other") }), false),
         (json!({ "excludeResourceRules": named("web") }), false),
         (json!({ "excludeResourceRules": named("other") }), true),
@@ -272,7 +358,11 @@ fn a_false_match_condition_overrides_a_failed_one() {
     };
     assert_eq!(matches(["true", "request.name == 'web'"]), Ok(true));
     assert_eq!(matches(["object.missing", "false"]), Ok(false));
-    assert!(matches(["object.missing", "true"]).unwrap_err().contains("no such key"));
+    assert!(
+        matches(["object.missing", "true"])
+            .unwrap_err()
+            .contains("no such key")
+    );
 }
 
 #[test]
@@ -286,7 +376,10 @@ fn each_mutation_sees_the_previous_one() {
         ),
     ] }))
     .unwrap();
-    assert_eq!(object["metadata"]["labels"], json!({ "app": "web", "a.io/b": "c" }));
+    assert_eq!(
+        object["metadata"]["labels"],
+        json!({ "app": "web", "a.io/b": "c" })
+    );
     assert_eq!(object["spec"]["replicas"], 2);
     let merged = json!([{ "name": "main", "image": "web:1", "tty": true }]);
     assert_eq!(object["spec"]["template"]["spec"]["containers"], merged);
@@ -296,27 +389,42 @@ fn each_mutation_sees_the_previous_one() {
 fn a_failed_mutation_is_denied_or_skipped() {
     let doubled = (0..20).fold("[0]".to_owned(), |list, _| format!("{list}.map(x, [x, x])"));
     for (mutation, cause) in [
-        (json_patch("[JSONPatch{op: 'remove', path: '/a/b'}]"), "JSON Patch: "),
-        (json_patch(&format!("[JSONPatch{{op: 'add', path: '/a', value: {doubled}}}]")), "the result has more than"),
+        (
+            json_patch("[JSONPatch{op: 'remove', path: '/a/b'}]"),
+            "JSON Patch: ",
+        ),
+        (
+            json_patch(&format!("[JSONPatch{{op: 'add', path: '/a', value: {doubled}}}]")),
+            "the result has more than",
+        ),
         (
             apply_configuration("Object{spec: Object.spec{selector: {'matchLabels': {'a': 'b'}}}}"),
             "may not mutate atomic arrays, maps or structs: .spec.selector",
         ),
     ] {
         let message = mutate(json!({ "mutations": [mutation] })).unwrap_err().message;
-        assert!(message.starts_with("policy 'p' with binding 'p' denied request: ") && message.contains(cause), "{message}");
-        assert_eq!(mutate(json!({ "mutations": [mutation], "failurePolicy": "Ignore" })), Ok(request().object));
+        assert!(
+            message.starts_with("policy 'p' with binding 'p' denied request: ") && message.contains(cause),
+            "{message}"
+        );
+        assert_eq!(
+            mutate(json!({ "mutations": [mutation], "failurePolicy": "Ignore" })),
+            Ok(request().object)
+        );
     }
 }
 
 #[test]
 fn only_a_reinvocable_policy_runs_in_the_second_pass() {
-    let increment = json_patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: object.spec.replicas + 1}]");
+    let increment =
+        json_patch("[JSONPatch{op: 'replace', path: '/spec/replicas', value: object.spec.replicas + 1}]");
     for (policy, replicas) in [("Never", 4), ("IfNeeded", 5)] {
         let policies = mutating_policies(json!({ "mutations": [increment], "reinvocationPolicy": policy }));
         let (mut request, mut reinvocation) = (request(), Reinvocation::default());
         for _ in 0..2 {
-            policies.mutate(&TestCluster::default(), &mut request, &mut reinvocation).unwrap();
+            policies
+                .mutate(&TestCluster::default(), &mut request, &mut reinvocation)
+                .unwrap();
         }
         assert_eq!(request.object["spec"]["replicas"], replicas, "{policy}");
     }
@@ -328,9 +436,26 @@ fn type_checking_reports_misspelled_fields_of_the_matched_kind() {
         { "expression": "object.spec.template.spec.containers.all(c, c.image != '' && object.metadata.labels.app == 'x')" },
         { "expression": "object.spec.replicas > '1'", "messageExpression": "string(object.spec.replica)" },
     ] })));
-    let spec = object::of::<ValidatingAdmissionPolicy>(&policy).unwrap().spec.as_ref().unwrap();
+    let spec = object::of::<ValidatingAdmissionPolicy>(&policy)
+        .unwrap()
+        .spec
+        .as_ref()
+        .unwrap();
     let warnings = type_warnings(spec, &Definitions::default());
-    let paths: Vec<&str> = warnings.iter().map(|warning| warning.field_ref.as_str()).collect();
-    assert_eq!(paths, ["spec.validations[1].expression", "spec.validations[1].messageExpression"]);
-    assert!(warnings[1].warning.starts_with("apps/v1, Kind=Deployment: ERROR: undefined field 'replica'"));
+    let paths: Vec<&str> = warnings
+        .iter()
+        .map(|warning| warning.field_ref.as_str())
+        .collect();
+    assert_eq!(
+        paths,
+        [
+            "spec.validations[1].expression",
+            "spec.validations[1].messageExpression"
+        ]
+    );
+    assert!(
+        warnings[1]
+            .warning
+            .starts_with("apps/v1, Kind=Deployment: ERROR: undefined field 'replica'")
+    );
 }

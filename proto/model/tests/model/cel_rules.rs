@@ -195,11 +195,7 @@ fn object_that_exceeds_the_cost_limit_is_rejected() {
 fn invalid_rule_is_rejected_with_its_crd() {
     let share = "rule: self * 2.0 <= 2.0";
     for (from, to, words) in [
-        (
-            "self.most\"",
-            "self.mots\"",
-            "[0].rule: undefined field 'mots'",
-        ),
+        ("self.most\"", "self.mots\"", "[0].rule: undefined field 'mots'"),
         ("a == b", "a.name == b", "undefined field 'name'"),
         (
             "[self.most]",

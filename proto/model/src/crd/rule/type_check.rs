@@ -157,9 +157,9 @@ impl<'a> StaticType<'a> {
             Self::Message(message) if message.reserved.contains(&name) => Ok(Self::Unknown),
             Self::Collection(Type::Map, item) => Ok(Self::clone(item)),
             Self::Unknown | Self::Plain(Type::Map | Type::Optional) => Ok(Self::Unknown),
-            Self::WithSchema { .. } | Self::Plain(_) | Self::Message(_) | Self::Collection(..) => {
-                Err(format!("undefined field '{}': the schema does not have it", excerpt(name)))
-            }
+            Self::WithSchema { .. } | Self::Plain(_) | Self::Message(_) | Self::Collection(..) => Err(
+                format!("undefined field '{}': the schema does not have it", excerpt(name)),
+            ),
         }
     }
 
