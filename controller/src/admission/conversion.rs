@@ -23,6 +23,7 @@ use state::State;
 use tonic::Status;
 
 use super::Decision;
+use super::dynamic::call::post;
 use crate::security::new_uuid;
 use crate::tunnel::Tunnel;
 
@@ -31,8 +32,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// One call converts objects up to this stored size, or a single larger object. A JSON value takes at least two bytes, so the converted
 /// objects may double before they exceed the limit on the values in a response.
 const BATCH_BYTES_MAX: usize = NODES_MAX;
-/// Maximum size of a response: the largest object with every character escaped.
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Maximum number of lists of one user that are converted concurrently. Each holds a page of objects while it waits for the webhook.
 const USER_LISTS_MAX: usize = 4;
 /// Maximum number of lists of all users that are converted concurrently.
@@ -194,7 +193,7 @@ impl Converter {
             return Err(error("failed: the CRD has no clientConfig".to_owned()));
         };
         let review = ConversionReview::new(webhook, new_uuid(), definition.api_version(version), objects);
-        let response = post(&self.tunnel, config, review.request_body()).await;
+        let response = post(&self.tunnel, config, CALL_TIMEOUT, review.request_body()).await;
         let response = response.map_err(|cause| error(format!("failed: {cause}")))?;
         let read = crate::blocking(move || review.read_response(&response)).await;
         read.map_err(|cause| format!("failed: {cause}"))
@@ -344,43 +343,4 @@ fn defaulted_key(given: &Object) -> proto::state::v1::Key {
         default::NAMESPACE.clone_into(&mut key.namespace);
     }
     key
-}
-
-async fn post(
-    tunnel: &Tunnel,
-    config: &proto::v1::WebhookClientConfig,
-    body: Vec<u8>,
-) -> Result<bytes::Bytes, String> {
-    use crate::tunnel::Destination;
-    let (destination, path) = match (&config.url, &config.service) {
-        (_, Some(service)) => {
-            let (namespace, name) = (service.namespace.clone(), service.name.clone());
-            let port = service
-                .port
-                .and_then(|port| u16::try_from(port).ok())
-                .unwrap_or(443);
-            (
-                Destination::Service {
-                    namespace,
-                    name,
-                    port,
-                },
-                service.path.as_deref().unwrap_or("/"),
-            )
-        }
-        (url, None) => (Destination::Url(url.clone().unwrap_or_default()), "/"),
-    };
-    let request = http::Request::post(path)
-        .header("content-type", "application/json")
-        .body(body.into());
-    let request = request.map_err(|cause| cause.to_string())?;
-    let response = tunnel.https(&destination, &config.ca_bundle, request, RESPONSE_BYTES_MAX);
-    let response = tokio::time::timeout(CALL_TIMEOUT, response)
-        .await
-        .map_err(|cause| cause.to_string())?;
-    let response = response.map_err(|cause| cause.to_string())?;
-    match response.status().is_success() {
-        true => Ok(response.into_body()),
-        false => Err(format!("the server returned status {}", response.status())),
-    }
 }
