@@ -22,7 +22,10 @@ fn deployment(name: &str, replicas: u32) -> Value {
 
 #[test]
 fn policies_validate_and_mutate_requests_and_the_pods_of_workloads() {
-    if !can_run("policies_validate_and_mutate_requests_and_the_pods_of_workloads") {
+    if !can_run(
+        "policies_validate_and_mutate_requests_and_the_pods_of_workloads",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);

@@ -54,7 +54,10 @@ fn convert(call: &Call) -> Answer {
 
 #[test]
 fn a_webhook_converts_every_read_and_write_of_another_version() {
-    if !can_run("a_webhook_converts_every_read_and_write_of_another_version") {
+    if !can_run(
+        "a_webhook_converts_every_read_and_write_of_another_version",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 1);
