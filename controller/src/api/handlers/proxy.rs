@@ -16,6 +16,8 @@ use http_body_util::{BodyDataStream, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use kube_api::proxy::headers;
+use model::admission::Operation;
+use proto::state::v1::Key;
 use rpc::v1::proxy_input::Input;
 use rpc::v1::proxy_output::Output;
 use rpc::v1::{ListAggregatedApisResponse, ProxyHead, ProxyInput, ProxyOutput, ProxyStart};
@@ -31,7 +33,7 @@ use super::pod_calls::START_TIMEOUT;
 use crate::admission::access::{Requirement, RequirementKind};
 use crate::aggregator;
 use crate::api::Service;
-use crate::api::audited_call::{CallInfo, Requester};
+use crate::api::audited_call::{AuthorizedCall, CallInfo, Requester};
 use crate::run::wait_for_stop;
 use crate::tunnel::{Permit, Purpose, Tls, Trust, TunnelError};
 use target::ProxyTarget;
@@ -75,9 +77,14 @@ impl Service {
             ),
             (false, false) => (Body::empty(), None),
         };
-        let sent = self
-            .send_proxied(&authorized.who, &target, request.map(|()| body))
-            .await;
+        let sent = async {
+            if let ProxyTarget::Workload { name, .. } = &target {
+                self.review_proxy(&authorized, &start, name).await?;
+            }
+            let request = request.map(|()| body);
+            self.send_proxied(&authorized.who, &target, request).await
+        };
+        let sent = sent.await;
         let (response, permit) = authorized.finish(sent).await?;
         let head = ProxyHead {
             status: response.status().as_u16().into(),
@@ -110,6 +117,28 @@ impl Service {
         ListAggregatedApisResponse {
             apis: self.aggregator.list_apis().await,
         }
+    }
+
+    /// Runs the admission webhooks and policies for CONNECT on the `proxy` subresource.
+    async fn review_proxy(
+        &self,
+        authorized: &AuthorizedCall,
+        start: &ProxyStart,
+        name: &str,
+    ) -> Result<(), Status> {
+        let key = Key {
+            kind: start.kind.clone(),
+            namespace: start.namespace.clone(),
+            name: name.to_owned(),
+        };
+        let (kind, path) = (
+            format!("{}ProxyOptions", start.kind),
+            start.path.split('?').next(),
+        );
+        let options = || serde_json::json!({ "apiVersion": "v1", "kind": kind, "path": path });
+        let origin = authorized.origin();
+        self.review_subresource(origin, Operation::Connect, Some(&key), "proxy", options)
+            .await
     }
 
     async fn send_proxied(
