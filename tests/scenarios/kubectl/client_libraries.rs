@@ -11,8 +11,8 @@ use tests::{Access, can_run, machine};
 
 use super::{ALL_KINDS_MANIFEST, MINUTE, cluster_with_fixtures};
 
-/// The Accept header of Prometheus and Argo CD. Both accept JSON if the server does not send protobuf.
-const ACCEPT: &str = "application/vnd.kubernetes.protobuf, */*";
+/// Prometheus and Argo CD prefer protobuf, which `kubernetes::protobuf` checks. These tests read the same content as JSON.
+const ACCEPT: &str = "application/json, */*";
 
 #[test]
 fn the_python_client_works() {
