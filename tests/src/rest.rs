@@ -22,7 +22,7 @@ use crate::Access;
 pub use blocking::{KubeClient, PatchType, Reply, Watch};
 
 /// The Kubernetes API's port is the gRPC API's port minus this offset.
-pub(crate) const PORT_OFFSET: u16 = 1000;
+pub const PORT_OFFSET: u16 = 1000;
 /// The connection's flow-control window. It is as large as in Go's client, so that unread streams do not block other streams.
 const WINDOW_BYTES: u32 = 1 << 30;
 
