@@ -137,3 +137,45 @@ fn sign(
     let signed = authority.sign_public_key(key, &subject, issued);
     signed.map_err(|cause| error_chain(&cause))
 }
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::{CertificateSigningRequestStatus, ObjectMeta};
+
+    use super::*;
+
+    #[test]
+    fn completed_request_expires_after_an_hour_and_any_other_after_a_day() {
+        let time = |seconds| Some(Timestamp { seconds, nanos: 0 });
+        for (decision, updated, issued, wanted) in [
+            ("Other", 1500, "", 1000 + PENDING_SECONDS),
+            (APPROVED, 1500, "", 1500 + PENDING_SECONDS),
+            (APPROVED, 1500, "certificate", 1500 + COMPLETED_SECONDS),
+            (DENIED, 1500, "", 1500 + COMPLETED_SECONDS),
+            (FAILED, -1, "", 1000 + COMPLETED_SECONDS),
+            (
+                DENIED,
+                i64::MAX,
+                "",
+                1000 + 2 * PENDING_SECONDS + COMPLETED_SECONDS,
+            ),
+        ] {
+            let request = CertificateSigningRequest {
+                metadata: Some(ObjectMeta {
+                    creation_timestamp: time(1000),
+                    ..ObjectMeta::default()
+                }),
+                status: Some(CertificateSigningRequestStatus {
+                    conditions: vec![Condition {
+                        r#type: decision.to_owned(),
+                        last_update_time: time(updated),
+                        ..Condition::default()
+                    }],
+                    certificate: issued.into(),
+                }),
+                ..CertificateSigningRequest::default()
+            };
+            assert_eq!(expiry(&request), wanted, "{decision} at {updated}");
+        }
+    }
+}

@@ -95,3 +95,28 @@ impl SigningKey {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::security::ca::Authority;
+
+    #[test]
+    fn full_cache_is_emptied_and_forged_tokens_are_never_cached() {
+        let ca = Authority::generate("test", 0).unwrap();
+        let key = ca.signing_key();
+        let claims = json!({
+            "iss": "i", "sub": "s", "aud": [], "exp": 1, "iat": 0, "nbf": 0, "jti": "j",
+            "kubernetes.io": { "namespace": "n", "serviceaccount": { "name": "a", "uid": "u" } },
+        });
+        let token = key.sign(&claims);
+        let (signed, _) = token.rsplit_once('.').unwrap();
+        let forged = format!("{signed}.{}", BASE64URL.encode([1; 2 * COORDINATE_BYTES]));
+        assert_eq!(key.verify(forged.as_bytes()), Err(AccountTokenError::Foreign));
+        assert!(key.verified().is_empty());
+        let digest = |number: usize| <[u8; 32]>::from(Sha256::digest(number.to_le_bytes()));
+        key.verified().extend((0..VERIFIED_MAX).map(digest));
+        assert!(key.verify(token.as_bytes()).is_ok());
+        assert_eq!(key.verified().len(), 1);
+    }
+}

@@ -6,12 +6,13 @@ use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{
-    Bind, ClusterSettings, Command, DeleteOp, NodeJoin, Operation, PodStatusUpdate, Put, StatusBatch,
-    Transaction,
+    Bind, ClusterSettings, Command, DeleteOp, NodeJoin, Operation, PodStatusUpdate, Put, RaiseLevel,
+    StatusBatch, Transaction,
 };
 use proto::v1::{Container, Node, ObjectMeta, Pod, PodSpec, PodStatus, ServiceAccount};
 use serde_json::{Value, json};
 use state::State;
+use state::schema_level::SIGNED_TOKENS;
 
 use super::{AccountKey, AccountTokenError, Claims, IssueError, TOKEN_BYTES_MAX, sign_raw};
 use crate::security::ca::{ADMIN_CERT_LIFETIME, Authority};
@@ -428,4 +429,23 @@ fn signing_key_is_derived_from_the_ca_key() {
         other.account_key().verify(token.as_bytes()),
         Err(AccountTokenError::Foreign)
     );
+}
+
+#[test]
+fn token_with_a_mac_stays_valid_after_the_cluster_signs_with_a_public_key() {
+    let mut cluster = Cluster::new();
+    let ca = Authority::generate("test", NOW).unwrap();
+    let old = ca.sign_token(&cluster.claims(None));
+    cluster.apply_command(Body::RaiseLevel(RaiseLevel { level: SIGNED_TOKENS }));
+    let new = ca.sign_token(&cluster.claims(None));
+    let other = Authority::generate("test", NOW).unwrap();
+    for (token, algorithm) in [(old, "HS256"), (new, "ES256")] {
+        assert_eq!(read(parts(&token)[0])["alg"], algorithm);
+        let claims = ca.verify_token(token.as_bytes()).unwrap();
+        assert_eq!(claims.check(&cluster.state, NOW), Ok(()));
+        assert_eq!(
+            other.verify_token(token.as_bytes()),
+            Err(AccountTokenError::Foreign)
+        );
+    }
 }
