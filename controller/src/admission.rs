@@ -32,7 +32,7 @@ pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
 
-use model::{Kind, object};
+use model::{Kind, managed_fields, object};
 use proto::Timestamp;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
@@ -187,8 +187,8 @@ fn decide(
             refusals.push(refusal(one.item, "", Reason::Invalid, message));
         }
     }
-    // A changed last-applied configuration is always written. A single such item skips the dry run, which would double the cost of
-    // admission; the state machine checks the item when it applies the transaction.
+    // A single item that certainly changes the state skips the dry run, which would double the cost of admission. The state machine
+    // checks the item when it applies the transaction.
     let may_skip_dry_run = request.may_skip_dry_run && refusals.is_empty() && admitted.len() == 1;
     // The policy rules compare a namespace before and after the write, which needs the dry run.
     let is_direct =
@@ -211,7 +211,7 @@ fn decide(
         });
     }
     let dry_run_result = dry_run(state, &admitted, request, now, &mut refusals);
-    let findings = policy::check_policies(state, &dry_run_result.state, &admitted, &mut refusals);
+    let mut findings = policy::check_policies(state, &dry_run_result.state, &admitted, &mut refusals);
     if !refusals.is_empty() {
         refusals.sort_by(|a, b| (a.item, &a.path).cmp(&(b.item, &b.path)));
         return Err(refusals);
@@ -220,19 +220,25 @@ fn decide(
     let mut results = vec![ApplyResult::default(); items.len()];
     for one in &admitted {
         let key = object::key(&one.object);
-        let outcome = match &one.live {
-            None => "created",
-            Some(_) if dry_run_result.changed.contains(&object_id(&key)) => "configured",
-            Some(_) => "unchanged",
+        let is_written = one.live.is_none() || dry_run_result.changed.contains(&object_id(&key));
+        let after = dry_run_result.state.get(&key);
+        let outcome = match (&one.live, &after) {
+            (None, _) => "created",
+            (Some(_), _) if !is_written => "unchanged",
+            (Some(live), Some(after)) if !one.is_status && managed_fields::has_same_content(after, live) => {
+                findings.ownership_only.push(one.item);
+                "unchanged"
+            }
+            (Some(_), _) => "configured",
         };
         if let Some(result) = results.get_mut(one.item) {
             *result = ApplyResult {
-                object: dry_run_result.state.get(&key),
+                object: after,
                 outcome: outcome.to_owned(),
             };
         }
         // The reply must contain a finalized namespace, which can be removed right after the transaction.
-        if outcome != "unchanged" || one.last_applied.is_some() || !released.is_empty() {
+        if is_written || one.last_applied.is_some() || !released.is_empty() {
             transaction.preconditions.push(one.precondition());
             transaction.operations.push(one.to_operation(request));
         }

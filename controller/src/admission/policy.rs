@@ -27,6 +27,8 @@ pub(crate) struct Findings {
     pub(crate) warnings: Vec<Warning>,
     /// Violations of the `audit` level, for the audit log.
     pub(crate) audit_violations: Vec<String>,
+    /// The items that are written only because their field ownership changes. Their outcome is `unchanged`.
+    pub(crate) ownership_only: Vec<usize>,
 }
 
 /// Checks the items of a request and appends the reasons to reject it to `refusals`.

@@ -76,6 +76,11 @@ impl Service {
             response = Err(status);
         }
         let response = response.map(|mut response| {
+            for item in findings.ownership_only {
+                if let Some(result) = response.results.get_mut(item) {
+                    "unchanged".clone_into(&mut result.outcome);
+                }
+            }
             response.warnings.extend(findings.warnings);
             response.warnings.extend(authorized.notes.take_warnings());
             match is_kubernetes_request {
