@@ -18,8 +18,8 @@ use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::aggregator::Aggregator;
 use crate::admission::dynamic::Dispatcher;
+use crate::aggregator::Aggregator;
 use crate::audit::Audit;
 use crate::barrier::Barrier;
 use crate::events::Events;

@@ -7,8 +7,8 @@
 //!
 //! Invariant: a request for an unsupported feature fails with a `Status`. No part of a request that changes its meaning is ignored.
 
-mod aggregation;
 mod admission_report;
+mod aggregation;
 mod body;
 mod context;
 mod convert;

@@ -67,6 +67,10 @@ impl Origin<'_> {
     }
 }
 
+fn invalid_mutation(cause: &str) -> Denial {
+    Denial::internal(&format!("the mutated object is invalid: {cause}"))
+}
+
 /// Runs CPU-intensive work on the blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Denial> {
     let result = crate::blocking(work).await;

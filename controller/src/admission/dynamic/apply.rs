@@ -22,7 +22,7 @@ use state::State;
 use tonic::Status;
 
 use super::dispatcher::Scope;
-use super::{CONCURRENT_OBJECTS_MAX, Dispatcher, Origin, blocking};
+use super::{CONCURRENT_OBJECTS_MAX, Dispatcher, Origin, blocking, invalid_mutation};
 use crate::admission::item::PreparedItem;
 use crate::admission::refusal::rejection_status;
 use crate::admission::{self, AdmissionRequest, Decision, authorization, derive_uid};
@@ -204,8 +204,7 @@ impl Dispatcher {
         }
         let original = one.object.clone();
         let (mutated, subject) = blocking(move || (subject.mutated_object(&original), subject)).await?;
-        one.object =
-            mutated.map_err(|cause| Denial::internal(&format!("the mutated object is invalid: {cause}")))?;
+        one.object = mutated.map_err(|cause| invalid_mutation(&cause))?;
         Ok(Some(subject))
     }
 

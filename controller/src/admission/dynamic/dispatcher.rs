@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
+use model::Kind;
 use model::admission::Attributes;
 use model::admission::matching::{matches_namespace, matches_object};
 use model::admission::object_type::{ObjectType, WrittenPart, keep_identity};
@@ -336,7 +337,7 @@ impl Dispatcher {
         verdict.map_err(|cause| format!("received invalid webhook response: {cause}"))
     }
 
-    /// Converts an object of a request to another version of its custom resource. Null and a Scale are the same in every version.
+    /// Converts an object of a request to another version of its resource. Null and a Scale are the same in every version.
     async fn convert(
         &self,
         scope: Scope<'_>,
@@ -344,6 +345,18 @@ impl Dispatcher {
         object: Value,
         version: &str,
     ) -> Result<Value, Denial> {
+        if request.kind.kind == Kind::HorizontalPodAutoscaler.as_str()
+            && request.kind.group == Kind::HorizontalPodAutoscaler.group()
+            && !object.is_null()
+        {
+            return match version == request.resource.version {
+                false => Ok(kube_api::to_autoscaling_v1(object)),
+                // Converting back would lose every metric other than CPU.
+                true => Err(Denial::internal(
+                    "a webhook can mutate a HorizontalPodAutoscaler only as autoscaling/v2; add v2 to its rules",
+                )),
+            };
+        }
         let definition = scope
             .state
             .definitions()

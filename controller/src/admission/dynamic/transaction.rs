@@ -1,10 +1,10 @@
-//! Reviews the transactions of the calls other than `Apply`: deletions, cordons, rollbacks and undos.
+//! Reviews the transactions of the calls other than `Apply`: deletions, cordons, rollbacks and undos. It also reviews Events.
 
 use futures_util::FutureExt;
 use model::admission::object_type::{ObjectType, WrittenPart};
 use model::admission::review::Denial;
 use model::admission::{Attributes, Operation};
-use model::object;
+use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{DeleteOp, Precondition, Transaction};
@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::apply::run_all;
 use super::dispatcher::Scope;
-use super::{Dispatcher, Origin, blocking};
+use super::{Dispatcher, Origin, blocking, invalid_mutation};
 use crate::admission::conversion::webhook_definition;
 use crate::admission::refusal::rejection_status;
 use crate::admission::{self, AdmissionRequest, access, authorization, tenant};
@@ -113,11 +113,7 @@ impl Dispatcher {
             .map_err(denied)?
         {
             let mutated = object_type.apply_mutation(written, &request.object, part);
-            let mutated = mutated.map_err(|cause| {
-                denied(Denial::internal(&format!(
-                    "the mutated object is invalid: {cause}"
-                )))
-            })?;
+            let mutated = mutated.map_err(|cause| denied(invalid_mutation(&cause)))?;
             let (state, user, exists) = (scope.state.clone(), origin.user.clone(), live.is_some());
             let admitted = blocking(move || admit_again(&state, &user, mutated, exists));
             *written = admitted.await.map_err(denied)??;
@@ -125,6 +121,36 @@ impl Dispatcher {
         }
         self.validate(scope, &request).await.map_err(denied)?;
         Ok(Some(unchanged(written, live.as_ref())))
+    }
+
+    /// Runs both phases for a client's Event, which is not stored in the state. Returns the Event if a mutation changed it.
+    pub(crate) async fn review_event(
+        &self,
+        state: &State,
+        origin: Origin<'_>,
+        mut request: Attributes,
+        (event, live): (&Object, Option<&Object>),
+    ) -> Result<Option<Object>, Status> {
+        let scope = Scope {
+            state,
+            notes: origin.notes,
+            item: 0,
+        };
+        let denied = |denial: Denial| origin.reject(0, denial);
+        let (object_type, part) = (ObjectType::BuiltIn(Kind::Event), WrittenPart::Content);
+        origin.complete(&mut request);
+        request.object = object_type.to_json(event);
+        request.old_object = live.map(|live| object_type.to_json(live)).unwrap_or_default();
+        let is_mutated = self
+            .mutate(scope, &mut request, Some((&object_type, part)))
+            .await
+            .map_err(denied)?;
+        let mutated = is_mutated.then(|| object_type.apply_mutation(event, &request.object, part));
+        let mutated = mutated
+            .transpose()
+            .map_err(|cause| denied(invalid_mutation(&cause)))?;
+        self.validate(scope, &request).await.map_err(denied)?;
+        Ok(mutated)
     }
 
     /// Runs both phases for a deletion. Returns whether a webhook or policy may have applied.

@@ -1,8 +1,10 @@
 //! Sends the calls other than `Apply` to admission webhooks and policies. In a cluster that has none, each function returns at once.
 
 use model::admission::Operation;
+use model::admission::object_type::ObjectType;
 use model::{Kind, object};
 use proto::state::v1::{Evict, Key, Transaction};
+use proto::v1::{Object, ObjectMeta};
 use rpc::v1::{BindPodRequest, CreateServiceAccountTokenRequest, ExecStart, PodRef, ScaleRequest};
 use serde_json::{Value, json};
 use state::State;
@@ -151,6 +153,33 @@ impl Service {
         let key = pod.map(pod_key);
         self.review_subresource(origin, Operation::Connect, key.as_ref(), "portforward", options)
             .await
+    }
+
+    /// Reviews a write of an Event. `preview` returns the Event that the write would store. The result is the Event to write instead, if a
+    /// mutation changed it.
+    pub(crate) async fn review_event(
+        &self,
+        origin: Origin<'_>,
+        operation: Operation,
+        meta: &ObjectMeta,
+        preview: impl FnOnce() -> Result<Object, Status>,
+    ) -> Result<Option<Object>, Status> {
+        let state = self.node.local_state();
+        if !state.has_dynamic_admission() {
+            return Ok(None);
+        }
+        let request = ObjectType::BuiltIn(Kind::Event).attributes(operation, meta);
+        if !state.may_review(&request) {
+            return Ok(None);
+        }
+        let event = preview()?;
+        let live = self.events.get(&meta.namespace, &meta.name);
+        let live = live.as_deref().filter(|_| operation == Operation::Update);
+        Box::pin(
+            self.dispatcher()
+                .review_event(&state, origin, request, (&event, live)),
+        )
+        .await
     }
 
     /// Reviews a request to a subresource. `object` builds its body or its options.

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::{Attributes, GroupVersionKind, GroupVersionResource, Operation};
 use crate::crd::{self, Definition, Definitions, Version};
+use crate::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
 use crate::validate::FieldError;
 use crate::{Kind, client_view, default, object, read, write};
 
@@ -91,7 +92,9 @@ impl ObjectType {
         let (kind, plural, equivalent_versions, stored_kind) = match self {
             Self::BuiltIn(kind) => {
                 let own = GroupVersionKind::new(kind.api_version(), kind.as_str());
-                (own, kind.plural(), Vec::new(), *kind)
+                let legacy = || GroupVersionKind::new(LEGACY_API_VERSION, kind.as_str()).version;
+                let others = Vec::from_iter((*kind == Kind::HorizontalPodAutoscaler).then(legacy));
+                (own, kind.plural(), others, *kind)
             }
             Self::Custom { definition, version } => {
                 let own = GroupVersionKind::new(&definition.api_version(version), &definition.names().kind);
