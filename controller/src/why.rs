@@ -18,6 +18,7 @@ mod quota;
 mod service;
 mod stateful_set;
 mod storage;
+mod webhook;
 mod workload;
 
 use model::Kind;
@@ -91,6 +92,7 @@ impl Diagnoser<'_> {
     /// Returns at least one reason. A healthy object gets the reason `Fine`.
     pub(crate) fn reasons(&self, object: &Object) -> Vec<Reason> {
         let mut causes = self.causes(object);
+        self.explain_webhooks(object, &mut causes);
         if causes.is_empty() {
             let subject = object::display(object);
             causes.push(cause(Severity::Info, &subject, "Fine", healthy_message(object)));

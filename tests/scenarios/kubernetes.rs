@@ -12,3 +12,4 @@ mod runtime_class;
 mod tunnel;
 mod admission_policies;
 mod crd_conversion;
+mod webhooks;

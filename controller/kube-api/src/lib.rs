@@ -63,6 +63,7 @@ pub use permission::RequestPermission;
 
 pub use admission_report::AdmissionReport;
 pub use crd::RequestedVersion;
+pub use response::to_autoscaling_v1;
 
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "kube";

@@ -237,7 +237,7 @@ pub(crate) fn object(object: Object) -> Value {
 }
 
 /// Converts an autoscaler from autoscaling/v2 to v1, which supports only CPU.
-pub(crate) fn to_autoscaling_v1(mut autoscaler: Value) -> Value {
+pub fn to_autoscaling_v1(mut autoscaler: Value) -> Value {
     autoscaler["apiVersion"] = LEGACY_API_VERSION.into();
     let places = [
         ("spec", "metrics", "target", "targetCPUUtilizationPercentage"),

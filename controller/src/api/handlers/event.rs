@@ -1,5 +1,6 @@
-//! Writes of Events: the `RecordEvent` call, and the `Delete` call for Events. They bypass Raft and admission.
+//! Writes of Events: the `RecordEvent` call, and the `Delete` call for Events. They bypass Raft.
 
+use model::admission::Operation;
 use model::patch::{self, PatchType};
 use model::{Kind, default, name, object, read, validate, write};
 use proto::Message;
@@ -63,9 +64,21 @@ impl Service {
             None => CallInfo::writes("RecordEvent"),
         };
         let authorized = self.authorize(call, requester, needs).await?;
-        let stored = match verb {
+        let write = |event, patch: &str, dry_run| match verb {
             "create" => self.create_event(event, dry_run),
-            _ => self.update_event(event, &patch, dry_run),
+            _ => self.update_event(event, patch, dry_run),
+        };
+        let operation = match verb {
+            "create" => Operation::Create,
+            _ => Operation::Update,
+        };
+        let origin = authorized.origin().with_dry_run(dry_run);
+        let preview = || write(event.clone(), &patch, true);
+        let reviewed = self.review_event(origin, operation, object::meta(&event), preview);
+        let stored = match reviewed.await {
+            Ok(Some(mutated)) => write(mutated, "", dry_run),
+            Ok(None) => write(event, &patch, dry_run),
+            Err(denied) => Err(denied),
         };
         authorized.finish(stored).await
     }
