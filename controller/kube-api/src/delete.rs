@@ -15,7 +15,7 @@ use tonic::body::Body;
 use crate::context::RequestContext;
 use crate::failure::{self, Failure};
 use crate::path::Target;
-use crate::{list, response};
+use crate::{list, response, versions};
 
 /// Kinds that Kubernetes always marks as terminating before it removes them, so that DELETE returns the object.
 const DELETED_IN_TWO_STEPS: [Kind; 5] = [
@@ -26,7 +26,8 @@ const DELETED_IN_TWO_STEPS: [Kind; 5] = [
     Kind::CustomResourceDefinition,
 ];
 /// The other kinds with `ReturnDeletedObject` (Kubernetes, pkg/registry/*/*/storage/storage.go).
-const RETURNED_WHEN_DELETED: [Kind; 4] = [
+const RETURNED_WHEN_DELETED: [Kind; 5] = [
+    Kind::PodTemplate,
     Kind::Service,
     Kind::ServiceAccount,
     Kind::ResourceQuota,
@@ -124,10 +125,13 @@ pub(crate) async fn delete_one(
 ) -> Result<Response<Body>, Failure> {
     // A missing object is reported only after the permission to delete it was checked.
     let before = ignore_unreadable(list::get(call, target, false).await)?;
-    delete(call, target, options).await?;
-    let Some(before) = before else {
-        return Ok(response_without_content(target));
+    let revision = delete(call, target, options).await?;
+    let Some(mut before) = before else {
+        return Ok(deleted_status(target, ""));
     };
+    if !options.dry_run {
+        object::meta_mut(&mut before).resource_version = revision.to_string();
+    }
     let uid = object::meta(&before).uid.clone();
     let after = match options.dry_run {
         true => None,
@@ -167,25 +171,21 @@ fn final_object(mut object: Object, options: &DeleteOptions, now: i64) -> Option
     Some(object)
 }
 
-/// The response for a user who may delete the object but not read it. Typed clients still need the right kind.
-fn response_without_content(target: &Target) -> Response<Body> {
-    if !DELETED_IN_TWO_STEPS.contains(&target.kind) && !RETURNED_WHEN_DELETED.contains(&target.kind) {
-        return deleted_status(target, "");
-    }
-    let mut object = json!({
-        "kind": target.kind.as_str(), "apiVersion": target.kind.api_version(), "metadata": { "name": target.name },
-    });
-    if target.kind.namespaced() {
-        object["metadata"]["namespace"] = target.namespace.as_str().into();
-    }
-    response::json(StatusCode::OK, &object)
-}
-
 fn deleted_status(target: &Target, uid: &str) -> Response<Body> {
     let subject = target.subject();
-    let details =
-        json!({ "name": target.name, "group": subject.group(), "kind": subject.plural(), "uid": uid });
-    success_status(StatusCode::OK, details)
+    let group = match &target.crd {
+        Some(crd) => crd.group(),
+        None => versions::split(target.built_in_api_version()).0,
+    };
+    let details = [
+        ("name", target.name.as_str()),
+        ("group", group),
+        ("kind", subject.plural()),
+        ("uid", uid),
+    ];
+    let details: Value = details.into_iter().filter(|(_, text)| !text.is_empty()).collect();
+    let status = json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details });
+    response::json(StatusCode::OK, &status)
 }
 
 fn ignore_unreadable(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> {
@@ -195,12 +195,8 @@ fn ignore_unreadable(object: Result<Object, Failure>) -> Result<Option<Object>, 
     }
 }
 
-/// Deletes one object without building a response.
-pub(crate) async fn delete(
-    call: &RequestContext,
-    target: &Target,
-    options: &DeleteOptions,
-) -> Result<(), Failure> {
+/// Deletes one object, and returns the revision of the deletion.
+async fn delete(call: &RequestContext, target: &Target, options: &DeleteOptions) -> Result<u64, Failure> {
     let request = DeleteRequest {
         targets: vec![options.operation(target.key(), &options.uid)],
         dry_run: options.dry_run,
@@ -208,8 +204,8 @@ pub(crate) async fn delete(
         ..DeleteRequest::default()
     };
     let response = call.api().delete(call.grpc_request(request)).await;
-    response.map_err(|status| target.subject().translate_error(status))?;
-    Ok(())
+    let response = response.map_err(|status| target.subject().translate_error(status))?;
+    Ok(response.get_ref().revision)
 }
 
 /// Evicts a pod if its PodDisruptionBudgets allow it. After a rejection, clients such as `kubectl drain` retry.

@@ -74,6 +74,11 @@ impl Failure {
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
             "message": message, "reason": reason, "code": code.as_u16(),
         });
+        if reason.is_empty()
+            && let Value::Object(fields) = &mut status
+        {
+            fields.remove("reason");
+        }
         if !details.is_empty() {
             status["details"] = Value::Object(details.clone());
         }
@@ -159,7 +164,7 @@ pub(crate) fn path_not_found() -> Failure {
 }
 
 pub(crate) fn method_not_allowed(method: &Method) -> Failure {
-    let message = format!("{method} is not supported here");
+    let message = format!("the server does not allow this method on the requested resource: {method}");
     Failure::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message)
 }
 
@@ -279,6 +284,14 @@ impl Subject<'_> {
                 return conflict(message).with_detail("causes", causes);
             }
             "Conflict" if is_at("metadata.resourceVersion") => return self.modified_conflict(),
+            // A requested address or port is taken, which no retry changes.
+            "Conflict"
+                if refusals
+                    .iter()
+                    .any(|refusal| refusal.cause.is_empty() && refusal.path.starts_with("spec.")) =>
+            {
+                return self.invalid(invalid("").with_field_causes(&refusals));
+            }
             "Conflict" => format!("Operation cannot be fulfilled on {what}: {detail}"),
             "Forbidden" if is_at("metadata.namespace") => return self.namespace_terminating(),
             "Forbidden" => format!("{what} is forbidden: {detail}"),

@@ -414,7 +414,8 @@ fn unknown_resources(rule: &PolicyRule) -> Vec<String> {
         let mut kinds = Kind::ALL.iter().filter(|kind| kind.group() == group).peekable();
         let is_signer = (group, resource) == (Kind::CertificateSigningRequest.group(), "signers");
         resource == "*"
-            || is_signer || group == BULKHEAD_GROUP
+            || is_signer
+            || group == BULKHEAD_GROUP
             || kinds.peek().is_none()
             || kinds.any(|kind| kind.plural() == resource)
     };

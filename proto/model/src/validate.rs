@@ -103,6 +103,21 @@ impl Errors {
         self.add_as(Cause::Required, path, Cause::REQUIRED_MESSAGE);
     }
 
+    /// Like [`Errors::missing`], with a hint.
+    pub(crate) fn add_required(&mut self, path: impl Into<String>, message: impl Into<String>) {
+        self.add_as(Cause::Required, path, message);
+    }
+
+    /// Reports a value that other fields or the stored object do not permit.
+    pub(crate) fn add_forbidden(&mut self, path: impl Into<String>, message: impl Into<String>) {
+        self.add_as(Cause::Forbidden, path, message);
+    }
+
+    /// Reports a value that an earlier item has too.
+    pub(crate) fn add_duplicate(&mut self, path: impl Into<String>, message: impl Into<String>) {
+        self.add_as(Cause::Duplicate, path, message);
+    }
+
     /// Records the error in `result`, if any.
     pub(crate) fn check(&mut self, path: impl Into<String>, result: Result<(), String>) {
         if let Err(message) = result {

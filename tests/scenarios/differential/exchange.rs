@@ -74,6 +74,7 @@ impl Servers {
                 match rules.judge(&request, &difference) {
                     Verdict::Accepted => {}
                     Verdict::Diverges => has_diverged = true,
+                    Verdict::Stops => return outcome,
                     Verdict::Undocumented => outcome.findings.push((index, difference)),
                 }
             }

@@ -15,6 +15,8 @@ pub(super) enum Verdict {
     Accepted,
     /// The difference is documented, but the servers may now store different objects.
     Diverges,
+    /// The difference is documented, and no later request of the sequence is comparable.
+    Stops,
     Undocumented,
 }
 
@@ -37,9 +39,6 @@ struct Volatile {
 struct Documented {
     /// A quotation from the manual.
     manual: String,
-    /// Later requests for the object would differ too. That is implied if only one server accepted a write.
-    #[serde(default)]
-    diverges: bool,
     cases: Vec<Case>,
     #[serde(skip)]
     is_used: Cell<bool>,
@@ -50,6 +49,12 @@ struct Documented {
 #[serde(deny_unknown_fields)]
 struct Case {
     path: Pattern,
+    /// The servers now store different objects, so a random sequence stops. That is implied if only one server accepted a write.
+    #[serde(default)]
+    diverges: bool,
+    /// A scripted sequence stops too.
+    #[serde(default)]
+    stops: bool,
     /// Matches the step, as JSON.
     request: Option<Pattern>,
     /// Must not match the step.
@@ -103,16 +108,21 @@ impl Rules {
         if self.volatile.iter().any(|rule| matches(&rule.cases)) {
             return Verdict::Accepted;
         }
-        let Some(rule) = self.documented.iter().find(|rule| matches(&rule.cases)) else {
+        let mut cases = self
+            .documented
+            .iter()
+            .flat_map(|rule| rule.cases.iter().map(move |case| (rule, case)));
+        let Some((rule, case)) = cases.find(|(_, case)| case.matches(request, difference)) else {
             return Verdict::Undocumented;
         };
         rule.is_used.set(true);
         let succeeded = |response: &str| response.starts_with('2');
         let is_stored_once = difference.path == ".code"
             && (succeeded(&difference.bulkhead) || succeeded(&difference.kubernetes));
-        match rule.diverges || is_stored_once {
-            true => Verdict::Diverges,
-            false => Verdict::Accepted,
+        match (case.stops, case.diverges || is_stored_once) {
+            (true, _) => Verdict::Stops,
+            (false, true) => Verdict::Diverges,
+            (false, false) => Verdict::Accepted,
         }
     }
 

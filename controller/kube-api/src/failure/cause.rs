@@ -32,7 +32,8 @@ fn field_error_type(refusal: &Refusal) -> Option<Cause> {
 /// Formats a refusal like `Invalid value: -1: must not be negative` (apimachinery/pkg/util/validation/field, `ErrorBody`).
 fn error_body(cause: Cause, refusal: &Refusal) -> String {
     let value = Some(refusal.value.as_str()).filter(|value| cause.shows_value() && !value.is_empty());
-    let hint = Some(refusal.message.as_str()).filter(|hint| *hint != Cause::REQUIRED_MESSAGE);
+    let hint = Some(refusal.message.as_str())
+        .filter(|hint| (cause, *hint) != (Cause::Required, Cause::REQUIRED_MESSAGE));
     let parts = [Some(cause.phrase()), value, hint].into_iter().flatten();
     parts.collect::<Vec<_>>().join(": ")
 }
