@@ -34,7 +34,7 @@ pub(crate) fn validate_webhooks<'a>(errors: &mut Errors, webhooks: impl Iterator
             errors.check(format!("{path}.name"), validate_qualified_name(webhook.name));
             if !names.insert(webhook.name) {
                 let message = format!("`{}` appears twice", excerpt(webhook.name));
-                errors.add(format!("{path}.name"), message);
+                errors.add_duplicate(format!("{path}.name"), message);
             }
         }
         if let Some(config) = webhook.client_config {
@@ -70,7 +70,7 @@ pub(crate) fn validate_review_versions(errors: &mut Errors, path: &str, versions
         let path = format!("{path}[{index}]");
         match seen.insert(version) {
             true => errors.check(path, name::validate_dns1123_label(version)),
-            false => errors.add(path, format!("`{}` appears twice", excerpt(version))),
+            false => errors.add_duplicate(path, format!("`{}` appears twice", excerpt(version))),
         }
     }
     if !versions.iter().any(|it| REVIEW_VERSIONS.contains(&it.as_str())) {
@@ -85,7 +85,7 @@ pub(crate) fn validate_rule(errors: &mut Errors, path: &str, rule: Rule<'_>) {
         ("apiVersions", rule.api_versions),
     ] {
         if values.is_empty() {
-            errors.add(format!("{path}.{field}"), "is required");
+            errors.missing(format!("{path}.{field}"));
         } else if values.len() > 1 && values.iter().any(|value| value == WILDCARD) {
             errors.add(
                 format!("{path}.{field}"),
@@ -105,7 +105,7 @@ pub(crate) fn validate_rule(errors: &mut Errors, path: &str, rule: Rule<'_>) {
 /// Rejects an entry that a wildcard covers. Like Kubernetes, it compares a subresource only with the wildcards before it.
 fn validate_resources(errors: &mut Errors, path: &str, resources: &[String]) {
     if resources.is_empty() {
-        errors.add(path, "is required");
+        errors.missing(path);
     }
     let mut earlier = BTreeSet::new();
     // Kubernetes considers only the last entry without a subresource, so `["pods", "*"]` is valid.
@@ -141,7 +141,7 @@ pub(crate) fn validate_client_config(errors: &mut Errors, path: &str, config: &W
     match (&config.url, &config.service) {
         (Some(url), None) => errors.check(format!("{path}.url"), validate_url(url)),
         (None, Some(service)) => validate_service(errors, &format!("{path}.service"), service),
-        _ => errors.add(path, "exactly one of url or service is required"),
+        _ => errors.add_required(path, "exactly one of url or service is required"),
     }
 }
 

@@ -331,7 +331,7 @@ fn validate_mutation(errors: &mut Errors, path: &str, mutation: &Mutation, scope
             (Some(source), true) => {
                 validate_expression(errors, format!("{path}.expression"), source, purpose, scope);
             }
-            (Some(_), false) => errors.add(
+            (Some(_), false) => errors.add_forbidden(
                 path,
                 format!("must not be specified unless patchType is {patch_type}"),
             ),

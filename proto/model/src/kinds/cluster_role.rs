@@ -37,7 +37,7 @@ impl KindRules for ClusterRole {
         };
         let path = "aggregationRule.clusterRoleSelectors";
         if aggregation.cluster_role_selectors.is_empty() {
-            errors.add(path, "at least one selector is required");
+            errors.add_required(path, "at least one selector is required");
         }
         for (index, selector) in aggregation.cluster_role_selectors.iter().enumerate() {
             workload::validate_label_selector(errors, &format!("{path}[{index}]"), selector);

@@ -55,13 +55,13 @@ impl KindRules for ConfigMap {
         }
         let message = "cannot change: immutable is true; delete the config map and create it again";
         if self.immutable != Some(true) {
-            errors.add("immutable", message);
+            errors.add_forbidden("immutable", message);
         }
         if before.data != self.data {
-            errors.add("data", message);
+            errors.add_forbidden("data", message);
         }
         if before.binary_data != self.binary_data {
-            errors.add("binaryData", message);
+            errors.add_forbidden("binaryData", message);
         }
     }
 

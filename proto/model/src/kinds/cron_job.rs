@@ -59,7 +59,7 @@ impl KindRules for CronJob {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         if errors.required("spec.schedule".to_owned(), &spec.schedule) {
             errors.check("spec.schedule", Schedule::parse(&spec.schedule).map(|_| ()));
@@ -75,14 +75,14 @@ impl KindRules for CronJob {
             }
         }
         let Some(template) = &spec.job_template else {
-            return errors.add("spec.jobTemplate", "is required");
+            return errors.missing("spec.jobTemplate");
         };
         if let Some(meta) = &template.metadata {
             validate::validate_template_metadata(errors, "spec.jobTemplate.metadata", meta);
         }
         match &template.spec {
             Some(spec) => job::validate_spec(errors, "spec.jobTemplate.spec", spec),
-            None => errors.add("spec.jobTemplate.spec", "is required"),
+            None => errors.missing("spec.jobTemplate.spec"),
         }
     }
 

@@ -239,7 +239,7 @@ fn validate_versions(errors: &mut Errors, versions: &[CustomResourceDefinitionVe
         let path = format!("spec.versions[{index}]");
         errors.check(format!("{path}.name"), validate_dns1035_label(&version.name));
         if !seen.insert(&version.name) {
-            errors.add(format!("{path}.name"), format!("{} appears twice", version.name));
+            errors.add_duplicate(format!("{path}.name"), format!("{} appears twice", version.name));
         }
         validate_schema(errors, &path, version);
         validate_version_paths(errors, &path, version);
@@ -253,7 +253,7 @@ fn validate_schema(errors: &mut Errors, path: &str, version: &CustomResourceDefi
         .as_ref()
         .and_then(|schema| schema.open_apiv3_schema.as_ref());
     match schema.map(|schema| serde_json::from_str::<Value>(&schema.text)) {
-        None => errors.add(path, "is required: it defines the fields of this version"),
+        None => errors.add_required(path, "is required: it defines the fields of this version"),
         Some(Err(cause)) => errors.add(path, format!("must be a schema: {cause}")),
         Some(Ok(value)) => errors.list.extend(Schema::parse(&value, &path).1),
     }

@@ -55,7 +55,7 @@ impl KindRules for DaemonSet {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         errors.range(
             "spec.minReadySeconds".to_owned(),
@@ -202,7 +202,7 @@ fn validate_strategy(errors: &mut Errors, spec: &DaemonSetSpec) {
     let Some(rolling) = rolling else { return };
     let path = "spec.updateStrategy.rollingUpdate";
     if is_on_delete(Some(spec)) {
-        errors.add(path, "is for type: RollingUpdate only");
+        errors.add_forbidden(path, "is for type: RollingUpdate only");
         return;
     }
     let surge_path = format!("{path}.maxSurge");

@@ -54,7 +54,7 @@ impl KindRules for Deployment {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         workload::validate_replicas(errors, spec.replicas);
         errors.range(
@@ -212,7 +212,7 @@ fn validate_strategy(errors: &mut Errors, strategy: &DeploymentStrategy) {
     };
     let path = format!("{path}.rollingUpdate");
     if strategy.r#type == "Recreate" {
-        errors.add(path, "is for type: RollingUpdate only");
+        errors.add_forbidden(path, "is for type: RollingUpdate only");
         return;
     }
     let unavailable = workload::validate_int_or_percent(

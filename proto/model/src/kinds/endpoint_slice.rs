@@ -117,7 +117,7 @@ pub(super) fn validate_ports(errors: &mut Errors, path: &str, ports: &[EndpointP
             errors.check(format!("{path}.name"), name::validate_dns1123_label(&port.name));
         }
         if !names.insert(&port.name) {
-            errors.add(
+            errors.add_duplicate(
                 format!("{path}.name"),
                 format!("`{}` appears twice", excerpt(&port.name)),
             );

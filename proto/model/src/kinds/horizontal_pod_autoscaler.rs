@@ -58,10 +58,10 @@ impl KindRules for HorizontalPodAutoscaler {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         match &spec.scale_target_ref {
-            None => errors.add("spec.scaleTargetRef", "is required"),
+            None => errors.missing("spec.scaleTargetRef"),
             Some(target) => check_target(errors, target),
         }
         let min_replicas = spec.min_replicas.unwrap_or(1);
@@ -212,8 +212,8 @@ fn check_metric(errors: &mut Errors, path: &str, metric: &MetricSpec) {
     for (kind, field, source) in fields {
         let path = format!("{path}.{field}");
         match (source, metric.r#type == kind) {
-            (None, true) => errors.add(path, format!("is required with type {kind}")),
-            (Some(_), false) => errors.add(path, format!("needs type {kind}")),
+            (None, true) => errors.add_required(path, format!("is required with type {kind}")),
+            (Some(_), false) => errors.add_forbidden(path, format!("needs type {kind}")),
             (Some(source), true) => validate_metric_source(errors, &path, source, kind == CONTAINER_RESOURCE),
             (None, false) => {}
         }
@@ -228,18 +228,20 @@ fn validate_metric_source(
 ) {
     errors.required(format!("{path}.name"), &source.name);
     match (is_of_container, source.container.is_empty()) {
-        (true, true) => errors.add(format!("{path}.container"), "is required"),
-        (false, false) => errors.add(format!("{path}.container"), "needs type ContainerResource"),
+        (true, true) => errors.missing(format!("{path}.container")),
+        (false, false) => errors.add_forbidden(format!("{path}.container"), "needs type ContainerResource"),
         _ => {}
     }
     let Some(target) = &source.target else {
-        return errors.add(format!("{path}.target"), "is required");
+        return errors.missing(format!("{path}.target"));
     };
     let path = format!("{path}.target");
     let is_utilization = target.r#type == UTILIZATION;
     match (is_utilization, target.average_utilization, &target.average_value) {
-        (true, _, Some(_)) => errors.add(format!("{path}.averageValue"), "needs type AverageValue"),
-        (false, 1.., _) => errors.add(format!("{path}.averageUtilization"), "needs type Utilization"),
+        (true, _, Some(_)) => errors.add_forbidden(format!("{path}.averageValue"), "needs type AverageValue"),
+        (false, 1.., _) => {
+            errors.add_forbidden(format!("{path}.averageUtilization"), "needs type Utilization")
+        }
         (true, percent, None) => {
             errors.range(format!("{path}.averageUtilization"), percent, 1, i32::MAX);
         }

@@ -79,7 +79,7 @@ impl KindRules for Ingress {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         if spec.rules.is_empty() && spec.default_backend.is_none() {
             errors.add("spec", "has no backend: set rules or defaultBackend");
@@ -95,7 +95,7 @@ impl KindRules for Ingress {
             }
             let Some(http) = &rule.http else { continue };
             if http.paths.is_empty() {
-                errors.add(format!("{path}.http.paths"), "is required");
+                errors.missing(format!("{path}.http.paths"));
             }
             for (index, one) in http.paths.iter().enumerate() {
                 let path = format!("{path}.http.paths[{index}]");
@@ -349,7 +349,7 @@ fn check_backend(errors: &mut Errors, path: &str, backend: &IngressBackend) {
     let Some(port) = &service.port else { return };
     let path = format!("{path}.port");
     match (port.name.as_str(), port.number) {
-        ("", 0) => errors.add(path, "needs a name or a number"),
+        ("", 0) => errors.add_required(path, "needs a name or a number"),
         ("", number) => errors.range(format!("{path}.number"), number, 1, 65_535),
         (name, 0) => errors.check(format!("{path}.name"), name::validate_dns1123_label(name)),
         _ => errors.add(path, "must have a name or a number, not both"),

@@ -52,7 +52,7 @@ impl KindRules for Job {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         validate_spec(errors, "spec", spec);
         // Pod names are NAME-INDEX plus a five-character suffix.
@@ -319,7 +319,7 @@ fn validate_job_name(text: &str) -> Result<(), String> {
 
 fn validate_template(errors: &mut Errors, path: &str, template: Option<&PodTemplateSpec>) {
     let Some(template) = template else {
-        return errors.add(path, "is required");
+        return errors.missing(path);
     };
     pod::validate_template(errors, path, template);
     if let Some(spec) = &template.spec
@@ -327,6 +327,6 @@ fn validate_template(errors: &mut Errors, path: &str, template: Option<&PodTempl
     {
         let message = "must be set for a Job: Never (a failed pod is replaced) or OnFailure \
                        (its containers are restarted)";
-        errors.add(format!("{path}.spec.restartPolicy"), message);
+        errors.add_required(format!("{path}.spec.restartPolicy"), message);
     }
 }

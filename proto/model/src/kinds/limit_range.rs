@@ -54,7 +54,7 @@ impl KindRules for LimitRange {
         for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
             let path = format!("spec.limits[{index}]");
             if !types.insert(item.r#type.as_str()) {
-                errors.add(format!("{path}.type"), format!("{} appears twice", item.r#type));
+                errors.add_duplicate(format!("{path}.type"), format!("{} appears twice", item.r#type));
             }
             validate_item(errors, &path, item);
         }
@@ -101,7 +101,7 @@ fn validate_item(errors: &mut Errors, path: &str, item: &LimitRangeItem) {
         let path = format!("{path}.{field}");
         let is_default = field.starts_with("default");
         if !amounts.is_empty() && (is_default && item.r#type != CONTAINER) {
-            errors.add(&path, format!("is allowed only with type {CONTAINER}"));
+            errors.add_forbidden(&path, format!("is allowed only with type {CONTAINER}"));
             continue;
         }
         if !amounts.is_empty() && field == "maxLimitRequestRatio" && item.r#type == CLAIM {

@@ -62,7 +62,7 @@ impl KindRules for NetworkPolicy {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         if let Some(selector) = &spec.pod_selector {
             validate_label_selector(errors, "spec.podSelector", selector);
@@ -80,7 +80,7 @@ impl KindRules for NetworkPolicy {
             let path = format!("spec.policyTypes[{index}]");
             match direction.as_str() {
                 INGRESS | EGRESS if !seen.insert(direction) => {
-                    errors.add(path, format!("{direction} appears twice"));
+                    errors.add_duplicate(path, format!("{direction} appears twice"));
                 }
                 INGRESS | EGRESS => {}
                 other => errors.add(
@@ -240,12 +240,12 @@ fn check_peer(errors: &mut Errors, path: &str, peer: &NetworkPolicyPeer) {
         }
     }
     match &peer.ip_block {
-        Some(_) if selects => errors.add(
+        Some(_) if selects => errors.add_forbidden(
             format!("{path}.ipBlock"),
             "cannot be combined with a selector: use a separate peer",
         ),
         Some(block) => check_block(errors, &format!("{path}.ipBlock"), block),
-        None if !selects => errors.add(
+        None if !selects => errors.add_required(
             path,
             "selects nothing: set podSelector, namespaceSelector or ipBlock; `podSelector: {}` means all pods of the namespace",
         ),

@@ -40,7 +40,7 @@ impl KindRules for Node {
                 .map_or(String::new(), |spec| spec.pod_cidr.clone())
         };
         if !range(before).is_empty() && range(before) != range(self) {
-            errors.add("spec.podCIDR", "cannot change");
+            errors.add_forbidden("spec.podCIDR", "cannot change");
         }
     }
 

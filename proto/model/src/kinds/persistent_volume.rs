@@ -58,7 +58,7 @@ impl KindRules for PersistentVolume {
             );
         }
         match &spec.source {
-            None => errors.add("spec", "needs hostPath, local or nfs as its source"),
+            None => errors.add_required("spec", "needs hostPath, local or nfs as its source"),
             Some(Source::HostPath(host)) => volume::validate_host_path(errors, "spec.hostPath.path", host),
             Some(Source::Nfs(share)) => volume::validate_nfs(errors, "spec.nfs", share),
             Some(Source::Local(local)) => {
@@ -71,7 +71,7 @@ impl KindRules for PersistentVolume {
                     volume::validate_host_path(errors, "spec.local.path", &host);
                 }
                 if spec.node_affinity.is_none() {
-                    errors.add(
+                    errors.add_required(
                         "spec.nodeAffinity",
                         "is required with local: which node has the directory",
                     );
@@ -88,10 +88,10 @@ impl KindRules for PersistentVolume {
         };
         let message = "cannot change: the data would not move; create another volume";
         if new.source != old.source {
-            errors.add("spec", message);
+            errors.add_forbidden("spec", message);
         }
         if old.node_affinity.is_some() && new.node_affinity != old.node_affinity {
-            errors.add("spec.nodeAffinity", message);
+            errors.add_forbidden("spec.nodeAffinity", message);
         }
     }
 
@@ -131,7 +131,7 @@ impl KindRules for PersistentVolume {
 fn validate_mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     let list = "spec.mountOptions";
     if !spec.mount_options.is_empty() && !matches!(spec.source, Some(Source::Nfs(_))) {
-        errors.add(
+        errors.add_forbidden(
             list,
             "is for nfs: other volumes are directories of the node, mounted already",
         );
@@ -167,7 +167,7 @@ fn validate_affinity(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     };
     match &affinity.required {
         Some(selector) => scheduling::validate_node_selector(errors, "spec.nodeAffinity.required", selector),
-        None => errors.add(
+        None => errors.add_required(
             "spec.nodeAffinity.required",
             "is required: without a term no node has it",
         ),

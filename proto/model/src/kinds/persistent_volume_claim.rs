@@ -74,14 +74,14 @@ impl KindRules for PersistentVolumeClaim {
         }
         let message = "cannot change: make another claim and copy the data";
         if new.access_modes != old.access_modes {
-            errors.add("spec.accessModes", message);
+            errors.add_forbidden("spec.accessModes", message);
         }
         // An update may omit the values that the cluster filled in.
         if new.storage_class_name.is_some() && new.storage_class_name != old.storage_class_name {
-            errors.add("spec.storageClassName", message);
+            errors.add_forbidden("spec.storageClassName", message);
         }
         if !new.volume_name.is_empty() && new.volume_name != old.volume_name {
-            errors.add("spec.volumeName", message);
+            errors.add_forbidden("spec.volumeName", message);
         }
         validate_resize(errors, "spec", new, old);
     }
@@ -166,7 +166,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PersistentVo
 /// Validates the access modes and the volume mode.
 pub(super) fn validate_modes(errors: &mut Errors, path: &str, modes: &[String], volume_mode: &str) {
     if modes.is_empty() {
-        errors.add(
+        errors.add_required(
             format!("{path}.accessModes"),
             "is required, for example ReadWriteOnce",
         );
@@ -189,7 +189,7 @@ pub(super) fn validate_modes(errors: &mut Errors, path: &str, modes: &[String], 
 pub(super) fn validate_size(errors: &mut Errors, path: &str, amounts: &BTreeMap<String, Quantity>) {
     let storage = format!("{path}[{STORAGE}]");
     match amounts.get(STORAGE).map(quantity::from_proto) {
-        None => errors.add(storage, "is required, as 10Gi"),
+        None => errors.add_required(storage, "is required, as 10Gi"),
         Some(Err(error)) => errors.add(storage, error.to_string()),
         Some(Ok(amount)) if amount.is_negative() || amount.is_zero() => {
             errors.add(storage, "must be above 0");
@@ -197,7 +197,7 @@ pub(super) fn validate_size(errors: &mut Errors, path: &str, amounts: &BTreeMap<
         Some(Ok(_)) => {}
     }
     for name in amounts.keys().filter(|name| *name != STORAGE) {
-        errors.add(
+        errors.add_forbidden(
             format!("{path}[{name}]"),
             "is not allowed: only storage can be set",
         );

@@ -59,7 +59,7 @@ impl KindRules for Pod {
         }
         match &self.spec {
             Some(spec) => validate::pod::validate_spec(errors, "spec", spec),
-            None => errors.add("spec", "is required"),
+            None => errors.missing("spec"),
         }
     }
 
@@ -73,7 +73,7 @@ impl KindRules for Pod {
             meta.is_some_and(|meta| at_most_once::is_requested(&meta.annotations))
         };
         if is_at_most_once(before) != is_at_most_once(self) {
-            errors.add(
+            errors.add_forbidden(
                 format!("metadata.annotations[{}]", at_most_once::ANNOTATION),
                 "cannot change in a pod: delete the pod and create it again",
             );

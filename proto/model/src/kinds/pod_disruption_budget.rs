@@ -33,7 +33,7 @@ impl KindRules for PodDisruptionBudget {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         if let Some(selector) = &spec.selector {
             workload::validate_label_selector(errors, "spec.selector", selector);

@@ -60,17 +60,17 @@ impl KindRules for PriorityClass {
                 ),
             }
         } else if self.value > VALUE_MAX {
-            errors.add("value", format!("must be at most {VALUE_MAX}, is {}", self.value));
+            errors.add_forbidden("value", format!("must be at most {VALUE_MAX}, is {}", self.value));
         }
     }
 
     fn validate_update(&self, before: &Self, errors: &mut Errors) {
         let message = "cannot change: delete the class and create it again";
         if before.value != self.value {
-            errors.add("value", message);
+            errors.add_forbidden("value", message);
         }
         if before.preemption_policy != self.preemption_policy {
-            errors.add("preemptionPolicy", message);
+            errors.add_forbidden("preemptionPolicy", message);
         }
     }
 

@@ -56,7 +56,7 @@ pub(crate) fn subject_cells(subjects: &[Subject]) -> [Cell; 3] {
 /// Validates a policy rule.
 pub(crate) fn validate_rule(errors: &mut Errors, path: &str, rule: &PolicyRule) {
     if rule.verbs.is_empty() {
-        errors.add(format!("{path}.verbs"), "at least one verb is required");
+        errors.add_required(format!("{path}.verbs"), "at least one verb is required");
     }
     let of_resources =
         !rule.api_groups.is_empty() || !rule.resources.is_empty() || !rule.resource_names.is_empty();
@@ -70,18 +70,18 @@ pub(crate) fn validate_rule(errors: &mut Errors, path: &str, rule: &PolicyRule) 
     }
     if rule.api_groups.is_empty() {
         let message = "at least one group is required: \"\" for v1, apps, ..., or *";
-        errors.add(format!("{path}.apiGroups"), message);
+        errors.add_required(format!("{path}.apiGroups"), message);
     }
     if rule.resources.is_empty() {
         let message = "at least one resource is required: pods, pods/log, ..., or *";
-        errors.add(format!("{path}.resources"), message);
+        errors.add_required(format!("{path}.resources"), message);
     }
 }
 
 /// Validates a binding's `roleRef`.
 pub(crate) fn validate_role_ref(errors: &mut Errors, role: Option<&RoleRef>, kinds: &[&str]) {
     let Some(role) = role else {
-        return errors.add("roleRef", "is required");
+        return errors.missing("roleRef");
     };
     errors.one_of("roleRef.apiGroup".to_owned(), &role.api_group, &[RBAC_GROUP]);
     errors.one_of("roleRef.kind".to_owned(), &role.kind, kinds);

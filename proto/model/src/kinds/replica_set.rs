@@ -36,7 +36,7 @@ impl KindRules for ReplicaSet {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         workload::validate_replicas(errors, spec.replicas);
         errors.range(

@@ -47,7 +47,7 @@ impl KindRules for ReplicationController {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         workload::validate_replicas(errors, spec.replicas);
         let path = "spec.minReadySeconds".to_owned();

@@ -209,7 +209,7 @@ impl KindRules for ResourceQuota {
             }
             let is_best_effort = scopes.iter().any(|one| one.scope_name == BEST_EFFORT);
             if !scopes.is_empty() && !measure.is_pod_resource() {
-                errors.add(path, "cannot be combined with scopes, which apply only to pods");
+                errors.add_forbidden(path, "cannot be combined with scopes, which apply only to pods");
             } else if is_best_effort && measure != QuotaResource::Pods {
                 errors.add(path, "is always 0 for pods with the scope BestEffort");
             }
@@ -275,13 +275,13 @@ impl KindRules for ResourceQuota {
 fn validate_scope_expression(errors: &mut Errors, path: &str, scope: &ScopedResourceSelectorRequirement) {
     let has_values = matches!(scope.operator.as_str(), "In" | "NotIn");
     if has_values && scope.values.is_empty() {
-        errors.add(
+        errors.add_required(
             format!("{path}.values"),
             format!("is required with {}", scope.operator),
         );
     }
     if !has_values && !scope.values.is_empty() {
-        errors.add(format!("{path}.values"), "is allowed only with In and NotIn");
+        errors.add_forbidden(format!("{path}.values"), "is allowed only with In and NotIn");
     }
     if scope.scope_name != PRIORITY_CLASS && scope.operator != "Exists" {
         let message = format!("must be Exists for {}", scope.scope_name);

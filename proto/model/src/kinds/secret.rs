@@ -88,7 +88,7 @@ impl KindRules for Secret {
         match keys {
             RequiredKeys::All(keys) => {
                 for key in keys.iter().filter(|key| !has(key)) {
-                    errors.add(format!("data[{key}]"), format!("is required by type {kind}"));
+                    errors.add_required(format!("data[{key}]"), format!("is required by type {kind}"));
                 }
             }
             RequiredKeys::Any(keys) if !keys.iter().any(has) => {
@@ -98,7 +98,7 @@ impl KindRules for Secret {
             RequiredKeys::Any(_) => {}
             // Check only the JSON syntax, and keep the content out of the error message.
             RequiredKeys::Json(key) => match self.data.get(*key) {
-                None => errors.add(format!("data[{key}]"), format!("is required by type {kind}")),
+                None => errors.add_required(format!("data[{key}]"), format!("is required by type {kind}")),
                 Some(value) if serde_json::from_slice::<serde_json::Value>(value).is_err() => {
                     errors.add(format!("data[{key}]"), "is not JSON");
                 }
@@ -120,10 +120,10 @@ impl KindRules for Secret {
         }
         let message = "cannot change: immutable is true; delete the secret and create it again";
         if self.immutable != Some(true) {
-            errors.add("immutable", message);
+            errors.add_forbidden("immutable", message);
         }
         if before.data != self.data {
-            errors.add("data", message);
+            errors.add_forbidden("data", message);
         }
     }
 

@@ -143,7 +143,7 @@ impl KindRules for Service {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         validate_labels(errors, "spec.selector", &spec.selector);
         validate_addresses(errors, spec);
@@ -280,7 +280,7 @@ fn validate_addresses(errors: &mut Errors, spec: &ServiceSpec) {
     match spec.cluster_ip.as_str() {
         "" => {}
         _ if spec.r#type == EXTERNAL_NAME => {
-            errors.add(path, "a service of type ExternalName has no address: remove it");
+            errors.add_forbidden(path, "a service of type ExternalName has no address: remove it");
         }
         HEADLESS if matches!(spec.r#type.as_str(), NODE_PORT | LOAD_BALANCER) => {
             let message = format!(
@@ -307,7 +307,7 @@ fn validate_addresses(errors: &mut Errors, spec: &ServiceSpec) {
     for (index, text) in spec.external_i_ps.iter().enumerate() {
         let path = format!("spec.externalIPs[{index}]");
         if !seen.insert(text) {
-            errors.add(path, format!("{} appears twice", excerpt(text)));
+            errors.add_duplicate(path, format!("{} appears twice", excerpt(text)));
             continue;
         }
         match text.parse::<Ipv4Addr>() {
@@ -322,7 +322,7 @@ fn validate_addresses(errors: &mut Errors, spec: &ServiceSpec) {
                 );
             }
             Ok(_) if spec.cluster_ip == HEADLESS || spec.r#type == EXTERNAL_NAME => {
-                errors.add(path, "is for services that have a cluster IP: remove it");
+                errors.add_forbidden(path, "is for services that have a cluster IP: remove it");
             }
             Ok(_) => {}
         }
@@ -342,7 +342,7 @@ fn validate_external_name(errors: &mut Errors, spec: &ServiceSpec) {
     let text = spec.external_name.as_str();
     if spec.r#type != EXTERNAL_NAME {
         if !text.is_empty() {
-            errors.add(path, "is for type: ExternalName only");
+            errors.add_forbidden(path, "is for type: ExternalName only");
         }
         return;
     }
@@ -364,7 +364,7 @@ fn validate_external_name(errors: &mut Errors, spec: &ServiceSpec) {
 
 fn validate_ports(errors: &mut Errors, spec: &ServiceSpec) {
     if spec.ports.is_empty() && has_cluster_ip(spec) {
-        errors.add(
+        errors.add_required(
             "spec.ports",
             "at least one port is required; without an address (clusterIP: None) there may be none",
         );
@@ -385,10 +385,10 @@ fn validate_ports(errors: &mut Errors, spec: &ServiceSpec) {
             errors.check(format!("{path}.name"), name::validate_dns1123_label(&port.name));
             if let Some(first) = names.insert(port.name.as_str(), index) {
                 let message = format!("`{}` is the name of spec.ports[{first}] too", excerpt(&port.name));
-                errors.add(format!("{path}.name"), message);
+                errors.add_duplicate(format!("{path}.name"), message);
             }
         } else if spec.ports.len() > 1 {
-            errors.add(
+            errors.add_required(
                 format!("{path}.name"),
                 "is required where there are several ports",
             );
@@ -415,7 +415,7 @@ fn validate_ports(errors: &mut Errors, spec: &ServiceSpec) {
         }
         let path = format!("{path}.nodePort");
         if !matches!(spec.r#type.as_str(), NODE_PORT | LOAD_BALANCER) {
-            errors.add(
+            errors.add_forbidden(
                 path,
                 "is for types NodePort and LoadBalancer only: remove it, or write type: NodePort",
             );
@@ -457,10 +457,10 @@ fn validate_traffic_settings(errors: &mut Errors, spec: &ServiceSpec) {
     if !is_externally_reachable(spec) && !spec.external_traffic_policy.is_empty() {
         let message =
             "is for services that are reached from outside: types NodePort and LoadBalancer, or externalIPs";
-        errors.add("spec.externalTrafficPolicy", message);
+        errors.add_forbidden("spec.externalTrafficPolicy", message);
     }
     if spec.allocate_load_balancer_node_ports.is_some() && spec.r#type != LOAD_BALANCER {
-        errors.add(
+        errors.add_forbidden(
             "spec.allocateLoadBalancerNodePorts",
             "is for type: LoadBalancer only",
         );
@@ -469,7 +469,7 @@ fn validate_traffic_settings(errors: &mut Errors, spec: &ServiceSpec) {
     if !class.is_empty() {
         match spec.r#type == LOAD_BALANCER {
             true => errors.check(path, name::validate_label_key(class)),
-            false => errors.add(path, "is for type: LoadBalancer only"),
+            false => errors.add_forbidden(path, "is for type: LoadBalancer only"),
         }
     }
     validate_source_ranges(errors, spec);
@@ -484,7 +484,7 @@ fn validate_source_ranges(errors: &mut Errors, spec: &ServiceSpec) {
     if spec.r#type != LOAD_BALANCER {
         let message =
             "is for type: LoadBalancer only: remove it; use a NetworkPolicy to restrict access to the pods";
-        return errors.add(path, message);
+        return errors.add_forbidden(path, message);
     }
     if ranges.len() > SOURCE_RANGES_MAX {
         let message = format!("are {}, at most {SOURCE_RANGES_MAX} are allowed", ranges.len());

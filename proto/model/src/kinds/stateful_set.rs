@@ -80,7 +80,7 @@ impl KindRules for StatefulSet {
 
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else {
-            return errors.add("spec", "is required");
+            return errors.missing("spec");
         };
         workload::validate_replicas(errors, spec.replicas);
         let start = spec.ordinals.as_ref().map_or(0, |ordinals| ordinals.start);
@@ -134,7 +134,7 @@ impl KindRules for StatefulSet {
                 let message = format!(
                     "cannot change: run `ctl delete sts/{name} --cascade orphan` and apply it again, which takes over its pods"
                 );
-                errors.add(path, message);
+                errors.add_forbidden(path, message);
             }
         }
         for (index, (new, old)) in new_claims.iter().zip(old_claims).enumerate() {
@@ -266,7 +266,7 @@ fn validate_claim_templates(errors: &mut Errors, templates: &[PersistentVolumeCl
                 name::validate_dns1123_label(&meta.name),
             );
             if !names.insert(meta.name.clone()) {
-                errors.add(
+                errors.add_duplicate(
                     format!("{path}.metadata.name"),
                     format!("`{}` is the name of another one too", meta.name),
                 );
@@ -321,7 +321,7 @@ fn validate_strategy(errors: &mut Errors, strategy: &StatefulSetUpdateStrategy) 
     };
     let path = "spec.updateStrategy.rollingUpdate";
     if strategy.r#type == ON_DELETE {
-        return errors.add(path, "is for type: RollingUpdate only");
+        return errors.add_forbidden(path, "is for type: RollingUpdate only");
     }
     errors.range(format!("{path}.partition"), rolling.partition, 0, i32::MAX);
     let path = format!("{path}.maxUnavailable");

@@ -117,7 +117,7 @@ impl KindRules for StorageClass {
             ),
         ] {
             if is != was {
-                errors.add(field, message);
+                errors.add_forbidden(field, message);
             }
         }
         let has_changed = match is_external(self) {

@@ -40,13 +40,13 @@ pub(crate) fn validate_replicas(errors: &mut Errors, replicas: Option<i32>) {
 /// Validates the template of a workload whose pods run indefinitely.
 pub(crate) fn validate_template(errors: &mut Errors, template: Option<&PodTemplateSpec>) {
     let Some(template) = template else {
-        return errors.add("spec.template", "is required");
+        return errors.missing("spec.template");
     };
     pod::validate_template(errors, "spec.template", template);
     if let Some(spec) = &template.spec
         && spec.active_deadline_seconds.is_some()
     {
-        errors.add(
+        errors.add_forbidden(
             "spec.template.spec.activeDeadlineSeconds",
             "is for pods and Jobs: these pods are replaced whenever they terminate",
         );
@@ -72,7 +72,9 @@ pub(crate) fn validate_label_selector(errors: &mut Errors, path: &str, selector:
         }
         errors.required(format!("{path}.operator"), &expression.operator);
         match (expression.operator.as_str(), expression.values.is_empty()) {
-            ("In" | "NotIn", true) => errors.add(format!("{path}.values"), "is required with In and NotIn"),
+            ("In" | "NotIn", true) => {
+                errors.add_required(format!("{path}.values"), "is required with In and NotIn")
+            }
             ("Exists" | "DoesNotExist", false) => {
                 errors.add(
                     format!("{path}.values"),
@@ -98,7 +100,7 @@ pub(crate) fn validate_selector(
 ) {
     let path = "spec.selector";
     let Some(selector) = selector else {
-        return errors.add(path, "is required");
+        return errors.missing(path);
     };
     let before = errors.list.len();
     if selector.match_labels.is_empty() && selector.match_expressions.is_empty() {

@@ -65,7 +65,7 @@ pub(super) fn validate_container(
     volume::validate_mounts(errors, path, container, pod);
     let sidecar = init && sidecar::is_sidecar(container);
     if !init && !container.restart_policy.is_empty() {
-        errors.add(
+        errors.add_forbidden(
             format!("{path}.restartPolicy"),
             "is for init containers: set it in the pod's spec, where it applies to all containers",
         );
@@ -73,7 +73,7 @@ pub(super) fn validate_container(
     if let Some(lifecycle) = &container.lifecycle {
         let path = format!("{path}.lifecycle");
         match init && !sidecar {
-            true => errors.add(path, "an init container has no hooks: it runs to completion"),
+            true => errors.add_forbidden(path, "an init container has no hooks: it runs to completion"),
             false => lifecycle::validate_lifecycle(errors, &path, lifecycle, container, pod),
         }
     }
@@ -85,7 +85,7 @@ pub(super) fn validate_container(
     for (field, written, purpose) in probes {
         match written {
             Some(_) if init && !sidecar => {
-                errors.add(
+                errors.add_forbidden(
                     format!("{path}.{field}"),
                     "an init container has no probes: it runs to completion",
                 );
@@ -108,14 +108,14 @@ fn validate_ports(errors: &mut Errors, path: &str, container: &Container, pod: &
         if !port.name.is_empty() {
             errors.check(format!("{path}.name"), name::validate_port_name(&port.name));
             if !names.insert(&port.name) {
-                errors.add(
+                errors.add_duplicate(
                     format!("{path}.name"),
                     format!("`{}` is the name of another port too", port.name),
                 );
             }
         }
         if port.container_port == 0 {
-            errors.add(format!("{path}.containerPort"), "is required");
+            errors.missing(format!("{path}.containerPort"));
         } else {
             errors.range(format!("{path}.containerPort"), port.container_port, 1, 65_535);
         }
@@ -145,7 +145,7 @@ fn validate_env(errors: &mut Errors, path: &str, container: &Container, pod: &Po
             Some(env_from_source::Source::ConfigMapRef(map)) => ("configMapRef", &map.name),
             Some(env_from_source::Source::SecretRef(secret)) => ("secretRef", &secret.name),
             None => {
-                errors.add(path, "one of configMapRef and secretRef is required");
+                errors.add_required(path, "one of configMapRef and secretRef is required");
                 continue;
             }
         };
@@ -190,7 +190,7 @@ fn validate_value_from(errors: &mut Errors, path: &str, from: &EnvVarSource, pod
             );
         }
         None => {
-            return errors.add(
+            return errors.add_required(
                 path,
                 "one of configMapKeyRef, secretKeyRef, fieldRef and resourceFieldRef is required",
             );

@@ -32,7 +32,7 @@ pub(super) fn validate_hostname_and_dns(errors: &mut Errors, path: &str, spec: &
     }
     let config = spec.dns_config.as_ref();
     if spec.dns_policy == "None" && config.is_none_or(|config| config.nameservers.is_empty()) {
-        errors.add(
+        errors.add_required(
             format!("{path}.dnsConfig.nameservers"),
             "at least one is required with dnsPolicy: None",
         );

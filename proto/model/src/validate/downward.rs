@@ -36,7 +36,7 @@ pub(super) fn validate_file_sources(
                     validate_resource_field_ref(errors, &path, from, pod);
                 }
             }
-            None => errors.add(path, "one of fieldRef and resourceFieldRef is required"),
+            None => errors.add_required(path, "one of fieldRef and resourceFieldRef is required"),
         }
     }
 }

@@ -80,6 +80,6 @@ fn validate_handler(
                 errors.add(format!("{path}.sleep.seconds"), message);
             }
         }
-        None => errors.add(path, "one of exec, httpGet and sleep is required"),
+        None => errors.add_required(path, "one of exec, httpGet and sleep is required"),
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn validate_template(errors: &mut Errors, path: &str, template: &PodT
             }
             validate_spec(errors, &format!("{path}.spec"), inner);
         }
-        None => errors.add(format!("{path}.spec"), "is required"),
+        None => errors.missing(format!("{path}.spec")),
     }
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     }
     volume::validate_volumes(errors, &format!("{path}.volumes"), spec);
     if spec.containers.is_empty() {
-        errors.add(format!("{path}.containers"), "at least one container is required");
+        errors.add_required(format!("{path}.containers"), "at least one container is required");
     }
     limits::validate_container_count(errors, path, spec);
     let mut all = containers_with_paths(path, spec);
@@ -103,7 +103,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
         if let Some(first) = names.insert(container.name.as_str(), path.clone())
             && !container.name.is_empty()
         {
-            errors.add(
+            errors.add_duplicate(
                 format!("{path}.name"),
                 format!("`{}` is the name of {first} too", container.name),
             );
@@ -112,7 +112,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     for (index, (path, each)) in all.iter().enumerate() {
         container::validate_container(errors, path, each, spec, index < init);
         if !each.target_container_name.is_empty() {
-            errors.add(
+            errors.add_forbidden(
                 format!("{path}.targetContainerName"),
                 "is only for ephemeral containers",
             );
@@ -123,7 +123,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
         container::validate_container(errors, &path, each, spec, false);
         validate_ephemeral_container(errors, &path, each, spec);
         if let Some(first) = names.insert(each.name.as_str(), path.clone()) {
-            errors.add(
+            errors.add_duplicate(
                 format!("{path}.name"),
                 format!("`{}` is the name of {first} too", each.name),
             );
@@ -150,7 +150,7 @@ fn validate_ephemeral_container(errors: &mut Errors, path: &str, container: &Con
         ),
     ] {
         if is_set {
-            errors.add(
+            errors.add_forbidden(
                 format!("{path}.{field}"),
                 "is not allowed in an ephemeral container",
             );

@@ -36,12 +36,12 @@ pub(super) fn validate_probe(
         Some(Handler::Grpc(grpc)) => {
             let path = format!("{path}.grpc");
             if grpc.port == 0 {
-                errors.add(format!("{path}.port"), "is required");
+                errors.missing(format!("{path}.port"));
             } else {
                 errors.range(format!("{path}.port"), grpc.port, 1, 65_535);
             }
         }
-        None => errors.add(path, "one of exec, httpGet, tcpSocket and grpc is required"),
+        None => errors.add_required(path, "one of exec, httpGet, tcpSocket and grpc is required"),
     }
     errors.range(
         format!("{path}.initialDelaySeconds"),
@@ -76,7 +76,7 @@ pub(super) fn validate_probe(
     }
     if let Some(seconds) = probe.termination_grace_period_seconds {
         if purpose == ProbeType::Readiness {
-            errors.add(
+            errors.add_forbidden(
                 format!("{path}.terminationGracePeriodSeconds"),
                 "a readiness probe never terminates a container",
             );
@@ -94,7 +94,7 @@ pub(super) fn validate_probe(
 pub(super) fn validate_exec(errors: &mut Errors, path: &str, action: &ExecAction) {
     let path = format!("{path}.command");
     if action.command.is_empty() {
-        errors.add(&path, "is required");
+        errors.missing(&path);
     }
     limits::validate_command_size(errors, &path, &action.command);
 }
@@ -126,7 +126,7 @@ pub(super) fn validate_http_get(errors: &mut Errors, path: &str, get: &HttpGetAc
 fn validate_port(errors: &mut Errors, path: &str, port: Option<&IntOrString>, container: &Container) {
     let path = format!("{path}.port");
     match port.and_then(|port| port.value.as_ref()) {
-        None => errors.add(path, "is required"),
+        None => errors.missing(path),
         Some(Value::Number(number)) => errors.range(path, *number, 1, 65_535),
         Some(Value::Text(text)) => {
             if let Err(message) = name::validate_port_name(text) {

@@ -62,7 +62,7 @@ pub(crate) fn validate_node_selector(errors: &mut Errors, path: &str, selector: 
     let path = format!("{path}.nodeSelectorTerms");
     let terms = &selector.node_selector_terms;
     if terms.is_empty() {
-        errors.add(&path, "is required: without a term no node fits");
+        errors.add_required(&path, "is required: without a term no node fits");
     }
     if limits::report_excess(errors, &path, terms.len(), COUNT_MAX, "terms") {
         return;
@@ -111,7 +111,7 @@ fn validate_node_term(errors: &mut Errors, path: &str, term: &NodeSelectorTerm) 
 fn validate_operator(errors: &mut Errors, path: &str, expression: &NodeSelectorRequirement) {
     let path = format!("{path}.values");
     match (expression.operator.as_str(), expression.values.as_slice()) {
-        ("In" | "NotIn", []) => errors.add(path, "is required with In and NotIn"),
+        ("In" | "NotIn", []) => errors.add_required(path, "is required with In and NotIn"),
         ("Exists" | "DoesNotExist", [_, ..]) => {
             errors.add(path, "must be empty with Exists and DoesNotExist");
         }
@@ -208,7 +208,7 @@ fn validate_pod_selector(
             continue;
         }
         if selector.is_none() && !keys.is_empty() {
-            errors.add(&path, "needs a labelSelector: without one, no pod is selected");
+            errors.add_required(&path, "needs a labelSelector: without one, no pod is selected");
         }
         for (index, key) in keys.iter().enumerate() {
             let path = format!("{path}[{index}]");
@@ -252,7 +252,7 @@ pub(super) fn validate_spread_constraints(
             let path = format!("{path}.minDomains");
             match is_hard {
                 true => errors.range(path, domains, 1, i32::MAX),
-                false => errors.add(path, "is for whenUnsatisfiable: DoNotSchedule only"),
+                false => errors.add_forbidden(path, "is for whenUnsatisfiable: DoNotSchedule only"),
             }
         }
         let own = [("matchLabelKeys", &one.match_label_keys)];

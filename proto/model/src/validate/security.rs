@@ -198,7 +198,7 @@ fn validate_sysctls(errors: &mut Errors, path: &str, context: &PodSecurityContex
             errors.add(&path, "would change the node's IPC: not with hostIPC: true");
         }
         if !names.insert(dotted) {
-            errors.add(&path, format!("`{}` is written twice", excerpt(&sysctl.name)));
+            errors.add_duplicate(&path, format!("`{}` is written twice", excerpt(&sysctl.name)));
         }
     }
 }
@@ -234,7 +234,7 @@ fn validate_profile(errors: &mut Errors, path: &str, kind: &str, localhost: &str
     let path = format!("{path}.localhostProfile");
     if kind == "Localhost" {
         if localhost.is_empty() {
-            errors.add(path, "is required with type: Localhost");
+            errors.add_required(path, "is required with type: Localhost");
         } else if localhost.starts_with('/') || localhost.split('/').any(|part| part == "..") {
             errors.add(path, "must be a relative path without `..`");
         } else {
@@ -244,7 +244,7 @@ fn validate_profile(errors: &mut Errors, path: &str, kind: &str, localhost: &str
             );
         }
     } else if !localhost.is_empty() {
-        errors.add(path, "is for type: Localhost only");
+        errors.add_forbidden(path, "is for type: Localhost only");
     }
 }
 

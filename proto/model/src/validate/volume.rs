@@ -29,7 +29,7 @@ pub(super) fn validate_volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
         if errors.required(format!("{path}.name"), &volume.name) {
             errors.check(format!("{path}.name"), name::validate_dns1123_label(&volume.name));
             if !names.insert(&volume.name) {
-                errors.add(
+                errors.add_duplicate(
                     format!("{path}.name"),
                     format!("`{}` is the name of another volume too", volume.name),
                 );
@@ -254,7 +254,7 @@ fn validate_file_path<'a>(errors: &mut Errors, path: &str, text: &'a str, paths:
         limits::validate_path(text, limits::INNER_PATH_BYTES_MAX),
     );
     if paths.as_mut().is_some_and(|paths| !paths.insert(text)) {
-        errors.add(path, format!("`{text}` is written twice"));
+        errors.add_duplicate(path, format!("`{text}` is written twice"));
     }
 }
 
@@ -314,7 +314,8 @@ pub(super) fn validate_mounts(errors: &mut Errors, path: &str, container: &Conta
             let names = volumes.iter().map(|volume| volume.name.as_str());
             let hint =
                 crate::schema::did_you_mean(crate::schema::closest_name(&mount.name, names).as_deref());
-            errors.add(
+            errors.add_as(
+                super::Cause::NotFound,
                 format!("{path}.name"),
                 format!("the pod has no volume `{}`{hint}", mount.name),
             );

@@ -27,14 +27,14 @@ pub(super) fn validate_indexed(errors: &mut Errors, path: &str, spec: &JobSpec) 
         ("successPolicy", spec.success_policy.is_some()),
     ] {
         if is_set && !is_indexed {
-            errors.add(format!("{path}.{field}"), "is for completionMode: Indexed only");
+            errors.add_forbidden(format!("{path}.{field}"), "is for completionMode: Indexed only");
         }
     }
     if let Some(max) = spec.max_failed_indexes {
         let field = format!("{path}.maxFailedIndexes");
         match spec.backoff_limit_per_index {
             Some(_) => errors.range(field, max, 0, spec.completions.unwrap_or(0)),
-            None => errors.add(field, "is for backoffLimitPerIndex only"),
+            None => errors.add_forbidden(field, "is for backoffLimitPerIndex only"),
         }
     }
     if spec.backoff_limit_per_index.is_some() && restart_policy(spec) != "Never" {
@@ -52,7 +52,7 @@ pub(super) fn validate_indexed(errors: &mut Errors, path: &str, spec: &JobSpec) 
     };
     match spec.completions {
         Some(completions) => errors.range(format!("{path}.completions"), completions, 0, max),
-        None => errors.add(
+        None => errors.add_required(
             format!("{path}.completions"),
             "is required with completionMode: Indexed",
         ),
@@ -77,7 +77,7 @@ pub(super) fn validate_indexed(errors: &mut Errors, path: &str, spec: &JobSpec) 
 
 fn validate_success_rule(errors: &mut Errors, path: &str, rule: &SuccessPolicyRule, completions: i32) {
     if rule.succeeded_indexes.is_empty() && rule.succeeded_count.is_none() {
-        errors.add(path, "needs succeededIndexes, succeededCount or both");
+        errors.add_required(path, "needs succeededIndexes, succeededCount or both");
     }
     let max = match Indexes::parse(&rule.succeeded_indexes, completions) {
         Ok(indexes) if !rule.succeeded_indexes.is_empty() => indexes.count(),

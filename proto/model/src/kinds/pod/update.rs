@@ -14,7 +14,7 @@ pub(super) fn validate_update(errors: &mut Errors, before: &PodSpec, after: &Pod
     copy_images(&mut allowed.init_containers, &after.init_containers);
     copy_images(&mut allowed.containers, &after.containers);
     if before.ephemeral_containers != after.ephemeral_containers {
-        errors.add(
+        errors.add_forbidden(
             "spec.ephemeralContainers",
             "cannot be changed or removed; add one with `ctl debug`",
         );
@@ -27,7 +27,7 @@ pub(super) fn validate_update(errors: &mut Errors, before: &PodSpec, after: &Pod
         .iter()
         .all(|old| after.tolerations.contains(old))
     {
-        errors.add(
+        errors.add_forbidden(
             "spec.tolerations",
             "existing tolerations of a pod cannot change; only additions are allowed",
         );
@@ -64,7 +64,7 @@ pub(super) fn validate_update(errors: &mut Errors, before: &PodSpec, after: &Pod
                 "cannot change in a pod, only images, tolerations and the deadline can: delete the pod and create it again"
             }
         };
-        errors.add(path, message);
+        errors.add_forbidden(path, message);
     }
 }
 
