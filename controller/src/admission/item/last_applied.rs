@@ -69,7 +69,9 @@ impl Admission<'_> {
             }
             for path in paths {
                 let message = format!("conflict with {manager:?}, which applied a different value");
-                self.refuse(item, &path, Reason::Conflict, message);
+                let mut conflict = crate::admission::refusal::refusal(item, &path, Reason::Conflict, message);
+                "FieldManagerConflict".clone_into(&mut conflict.cause);
+                self.refusals.push(conflict);
             }
         }
     }
