@@ -12,6 +12,7 @@ use model::admission::object_type::{ObjectType, WrittenPart, keep_identity};
 use model::admission::review::{self, Denial, Phase, Review, Verdict};
 use model::admission::webhook::Webhook;
 use model::admission_policy::{self, MatchConditions, Reinvocation};
+use model::read::UnknownFields;
 use serde_json::{Value, json};
 use state::State;
 use state::admission::webhooks::ConfiguredWebhook;
@@ -155,7 +156,7 @@ impl Dispatcher {
         if !result.map_err(from_policy)? {
             return Ok(false);
         }
-        let normalized = normalize(schema, &before, request.object.take()).await?;
+        let normalized = normalize(scope.state, schema, &before, request.object.take()).await?;
         request.object = normalized.map_err(|cause| {
             Denial::internal(&format!(
                 "a MutatingAdmissionPolicy produced an invalid object: {cause}"
@@ -202,7 +203,7 @@ impl Dispatcher {
                         .convert(scope, request, patched, &request.resource.version)
                         .await?;
                 }
-                let normalized = normalize(schema, &request.object, patched).await?;
+                let normalized = normalize(scope.state, schema, &request.object, patched).await?;
                 mutated = Some(normalized.map_err(invalid)?).filter(|it| *it != request.object);
             }
         }
@@ -377,6 +378,7 @@ impl Dispatcher {
 
 /// Checks and defaults the result of one mutation.
 async fn normalize(
+    state: &State,
     schema: Schema<'_>,
     before: &Value,
     mut mutated: Value,
@@ -385,7 +387,11 @@ async fn normalize(
         return Ok(keep_identity(before, &mut mutated).map(|()| mutated));
     };
     let (object_type, before) = (object_type.clone(), before.clone());
-    blocking(move || object_type.normalize_mutation(&before, mutated, part)).await
+    let unknown_fields = match state.is_compatibility_mode() {
+        true => UnknownFields::Drop,
+        false => UnknownFields::Refuse,
+    };
+    blocking(move || object_type.normalize_mutation(&before, mutated, part, unknown_fields)).await
 }
 
 fn from_policy(denial: admission_policy::Denial) -> Denial {

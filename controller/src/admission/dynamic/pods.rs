@@ -3,7 +3,7 @@
 use model::admission::Operation;
 use model::admission::object_type::{ObjectType, WrittenPart};
 use model::admission::review::Denial;
-use model::{Kind, default, object, validate};
+use model::{Kind, client_view, object, validate};
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{Object, PodTemplateSpec};
 use state::State;
@@ -85,7 +85,7 @@ impl Dispatcher {
 
 /// Defaults a mutated pod, and rejects the errors that the mutation introduced.
 fn validate_mutated(submitted: &Object, mut mutated: Object) -> Result<Object, String> {
-    default::apply_defaults(&mut mutated);
+    client_view::apply_defaults(&mut mutated);
     let spec = object::of::<proto::v1::Pod>(&mutated).and_then(|pod| pod.spec.as_ref());
     if spec.is_some_and(|spec| !spec.ephemeral_containers.is_empty()) {
         return Err("spec.ephemeralContainers: a new pod cannot have them".to_owned());

@@ -4,7 +4,7 @@ use futures_util::FutureExt;
 use model::admission::object_type::{ObjectType, WrittenPart};
 use model::admission::review::Denial;
 use model::admission::{Attributes, Operation};
-use model::{Kind, object};
+use model::{Kind, client_view, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{DeleteOp, Precondition, Transaction};
@@ -146,10 +146,11 @@ impl Dispatcher {
             .await
             .map_err(denied)?;
         let mutated = is_mutated.then(|| object_type.apply_mutation(event, &request.object, part));
-        let mutated = mutated
+        let mut mutated = mutated
             .transpose()
             .map_err(|cause| denied(invalid_mutation(&cause)))?;
         self.validate(scope, &request).await.map_err(denied)?;
+        mutated.iter_mut().for_each(client_view::apply_defaults);
         Ok(mutated)
     }
 

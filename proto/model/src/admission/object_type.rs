@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::{Attributes, GroupVersionKind, GroupVersionResource, Operation};
 use crate::crd::{self, Definition, Definitions, Version};
 use crate::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
-use crate::validate::FieldError;
+use crate::read::{ManifestErrors, Parse, UnknownFields, Validation};
 use crate::{Kind, client_view, default, object, read, write};
 
 /// The fields that identify an object. Authorization and the choice of webhooks depend on them, so a mutation may not change them.
@@ -167,7 +167,8 @@ impl ObjectType {
         mutated: &Value,
         part: WrittenPart,
     ) -> Result<Object, String> {
-        let mut parsed = self.parse(mutated, part)?;
+        // `normalize_mutation` has rejected the unknown fields, if they are an error.
+        let mut parsed = self.parse(mutated, part, UnknownFields::Drop)?;
         if part == WrittenPart::Status {
             let mut object = original.clone();
             object::copy_status(&mut object, &parsed);
@@ -186,9 +187,10 @@ impl ObjectType {
         before: &Value,
         mut mutated: Value,
         part: WrittenPart,
+        unknown_fields: UnknownFields,
     ) -> Result<Value, String> {
         keep_identity(before, &mut mutated)?;
-        let parsed = self.parse(&mutated, part)?;
+        let parsed = self.parse(&mutated, part, unknown_fields)?;
         // As in Kubernetes, a custom resource is pruned only after the last mutation.
         if self.custom_version().is_some() || part == WrittenPart::Status {
             return Ok(mutated);
@@ -201,7 +203,12 @@ impl ObjectType {
         Ok(normalized)
     }
 
-    fn parse(&self, json: &Value, part: WrittenPart) -> Result<Object, String> {
+    fn parse(
+        &self,
+        json: &Value,
+        part: WrittenPart,
+        unknown_fields: UnknownFields,
+    ) -> Result<Object, String> {
         let mut json = json.clone();
         if let Some(metadata) = json.get_mut("metadata").and_then(Value::as_object_mut) {
             metadata.retain(|name, _| !SERVER_SET.contains(&name.as_str()));
@@ -211,7 +218,12 @@ impl ObjectType {
                 if let (Some(fields), WrittenPart::Content) = (json.as_object_mut(), part) {
                     fields.shift_remove("status");
                 }
-                client_view::from_json(*kind, &json).map_err(|errors| join_errors(errors.into_iter()))
+                let options = Parse {
+                    validation: Validation::None,
+                    unknown_fields,
+                };
+                let parsed = client_view::parse(*kind, &json, options);
+                parsed.map(|manifest| manifest.object).map_err(join_errors)
             }
             Self::Custom { .. } => {
                 let version = self.custom_version().ok_or("the CRD has no such version")?;
@@ -247,10 +259,7 @@ fn parse_custom_resource(
     part: WrittenPart,
 ) -> Result<Object, String> {
     let metadata =
-        read::metadata("object", write::value_json(&json["metadata"]).as_bytes()).map_err(|refusals| {
-            let errors = refusals.errors.into_iter();
-            join_errors(errors.map(|error| FieldError::new(error.path, error.message)))
-        })?;
+        read::metadata("object", write::value_json(&json["metadata"]).as_bytes()).map_err(join_errors)?;
     version.prune(&mut json);
     let status = json.get("status").filter(|status| !status.is_null()).cloned();
     let mut object = version.to_stored(metadata, json);
@@ -277,10 +286,10 @@ fn copy_field(to: &mut Value, from: &Value, name: &str) {
     };
 }
 
-fn join_errors(errors: impl Iterator<Item = FieldError>) -> String {
+fn join_errors(refusals: ManifestErrors) -> String {
+    let errors = refusals.errors.into_iter().take(ERRORS_SHOWN_MAX);
     let lines: Vec<String> = errors
-        .take(ERRORS_SHOWN_MAX)
-        .map(|error| error.to_string())
+        .map(|error| format!("{}: {}", error.path, error.message))
         .collect();
     lines.join("; ")
 }

@@ -1,0 +1,153 @@
+//! The pods of workloads that admission webhooks must review. The tests play the leader's background tasks.
+
+use std::collections::BTreeSet;
+
+use model::object::{self, from};
+use model::{Kind, read};
+use proto::state::v1::Command;
+use proto::v1::{Object, PodTemplateSpec};
+use reconcile::{PodAdmissionOutcome, PodAdmissionRequest, Reconciler};
+use state::{SCHEMA_LEVEL, State, invariant};
+
+use crate::support::*;
+
+/// Longer than the reconciler's debounce time, and shorter than the first backoff.
+const TURN_MS: i64 = 110;
+
+struct Leader {
+    state: State,
+    reconciler: Reconciler,
+    now: i64,
+}
+
+impl Leader {
+    /// Starts with a webhook for the pods with the label `app: web`, and with the workload.
+    fn new(workload: Object) -> Self {
+        let text = "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: w, uid: w}, \
+            webhooks: [{name: w.example.com, clientConfig: {url: 'https://w.invalid'}, sideEffects: None, admissionReviewVersions: [v1], \
+            objectSelector: {matchLabels: {app: web}}, rules: [{operations: [CREATE], apiGroups: [''], apiVersions: [v1], resources: [pods]}]}]}";
+        let mut webhook = read::manifests("w", text.as_bytes()).unwrap().remove(0).object;
+        model::default::apply_defaults(&mut webhook);
+        let mut state = cluster();
+        raise_level(&mut state, SCHEMA_LEVEL);
+        run(&mut state, 1, vec![put(webhook), put(workload)]);
+        let reconciler = Reconciler::from_state(&state);
+        Self {
+            state,
+            reconciler,
+            now: 1_000_000,
+        }
+    }
+
+    fn apply(&mut self, command: &Command) {
+        let outcome = self.state.apply(command);
+        assert_applied(&outcome);
+        invariant::check(&self.state).unwrap();
+        outcome
+            .changes
+            .iter()
+            .for_each(|change| self.reconciler.observe(change));
+    }
+
+    /// Advances the clock, reconciles until nothing is due, and returns the new requests.
+    fn settle(&mut self) -> Vec<PodAdmissionRequest> {
+        self.now += TURN_MS;
+        for _ in 0..10 {
+            for batch in self.reconciler.reconcile_due(&self.state, self.now) {
+                self.apply(&batch.command);
+            }
+        }
+        self.reconciler.take_admission_work().0
+    }
+
+    fn only_request(&mut self) -> PodAdmissionRequest {
+        let mut requests = self.settle();
+        assert_eq!(requests.len(), 1);
+        requests.remove(0)
+    }
+
+    /// Admits the pods of a request with an added annotation.
+    fn admit(&mut self, request: PodAdmissionRequest) {
+        let mutate = |new| -> Result<Option<PodTemplateSpec>, String> {
+            let mut pod = self.state.submitted_pod(&request.operation, new)?;
+            object::meta_mut(&mut pod)
+                .annotations
+                .insert("seen".to_owned(), "yes".to_owned());
+            self.state
+                .template_of_mutated_pod(&request.operation, new, pod)
+                .map(Some)
+        };
+        let results = request.pods.iter().map(mutate).collect();
+        self.reconciler
+            .record_admission(PodAdmissionOutcome { request, results }, self.now);
+    }
+}
+
+#[test]
+fn requests_double_and_equally_mutated_pods_share_one_template() {
+    let mut set = stateful_set("web", 10, "web:1");
+    set.spec.as_mut().unwrap().pod_management_policy = "Parallel".to_owned();
+    for workload in [from(deployment("web", 10, "web:1")), from(set)] {
+        let mut leader = Leader::new(workload);
+        let mut sizes = Vec::new();
+        while let Some(request) = leader.settle().pop() {
+            assert!(leader.settle().is_empty(), "one request at a time");
+            sizes.push(request.pods.len());
+            leader.admit(request);
+        }
+        assert_eq!(sizes, [1, 2, 4, 3]);
+        let pods = leader
+            .state
+            .entries(Kind::Pod, None, None)
+            .filter_map(|(_, record)| record.pod());
+        let templates: BTreeSet<_> = pods.map(|pod| std::sync::Arc::as_ptr(&pod.template)).collect();
+        assert_eq!((leader.state.count(Kind::Pod), templates.len()), (10, 1));
+        let mut pods = leader.state.list(Kind::Pod, None, None);
+        assert!(pods.all(|pod| object::meta(&pod).annotations.contains_key("seen")));
+    }
+}
+
+#[test]
+fn unselected_pods_are_created_at_once() {
+    let mut leader = Leader::new(from(deployment("other", 10, "web:1")));
+    assert!(leader.settle().is_empty());
+    assert_eq!(leader.state.count(Kind::Pod), 10);
+}
+
+#[test]
+fn result_is_dropped_if_the_workload_changed_during_admission() {
+    for (replicas, image, is_requested_again) in [(0, "web:1", false), (1, "web:2", true)] {
+        let mut leader = Leader::new(from(stateful_set("web", 1, "web:1")));
+        let request = leader.only_request();
+        leader.apply(&transaction(
+            leader.now,
+            vec![put(from(stateful_set("web", replicas, image)))],
+        ));
+        leader.settle();
+        leader.admit(request);
+        assert_eq!(leader.settle().len(), usize::from(is_requested_again));
+        assert_eq!(leader.state.count(Kind::Pod), 0);
+    }
+}
+
+#[test]
+fn denied_workload_backs_off_and_reports_the_denial() {
+    let mut leader = Leader::new(from(deployment("web", 10, "web:1")));
+    let (end, mut attempts) = (leader.now + 60_000, 0);
+    while leader.now < end {
+        for request in leader.settle() {
+            attempts += request.pods.len();
+            let results = vec![Err("no".to_owned()); request.pods.len()];
+            leader
+                .reconciler
+                .record_admission(PodAdmissionOutcome { request, results }, leader.now);
+        }
+    }
+    assert!((8..=12).contains(&attempts), "{attempts}");
+    let set = leader.state.list(Kind::ReplicaSet, None, None).next().unwrap();
+    let condition = &object::conditions(&set)[0];
+    assert_eq!(
+        (condition.reason.as_str(), condition.message.as_str()),
+        ("FailedCreate", "no")
+    );
+}
