@@ -30,6 +30,7 @@ mod join_token;
 mod lost_nodes;
 mod namespace_deletion;
 mod namespaces;
+mod pod_admission;
 mod pod_security;
 mod priority;
 mod properties;

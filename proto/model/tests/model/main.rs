@@ -37,4 +37,5 @@ mod strict;
 mod tables;
 mod text_encodings;
 mod validation;
+mod webhooks;
 mod wellknown;
