@@ -14,10 +14,11 @@ const SPEC: &str = "/spec/template/spec";
 
 type Check = (&'static str, fn(&Cluster, &KubeClient));
 
-const CHECKS: [Check; 7] = [
+const CHECKS: [Check; 8] = [
     ("implied values", check_implied_values),
     ("spellings", check_spellings),
     ("job", check_job),
+    ("generation", check_generation),
     ("scheduling gates", check_scheduling_gates),
     ("strict decoding", check_strict_decoding),
     ("built-in definitions", openapi::check_built_in),
@@ -165,6 +166,27 @@ fn check_job(_: &Cluster, api: &KubeClient) {
     let written_back = api.put(&format!("{jobs}/once"), &read).ok();
     assert_eq!(written_back["spec"], created["spec"]);
     assert_eq!(written_back["metadata"]["generation"], 1);
+}
+
+fn check_generation(_: &Cluster, api: &KubeClient) {
+    let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
+    let spec = |app: &str| json!({ "podSelector": { "matchLabels": { "app": app } } });
+    let created = api
+        .post(
+            policies,
+            &json!({ "metadata": { "name": "a" }, "spec": spec("one") }),
+        )
+        .ok();
+    assert_eq!(created["metadata"]["generation"], 1);
+    for (change, generation) in [
+        (json!({ "metadata": { "labels": { "a": "b" } } }), 1),
+        (json!({ "spec": spec("two") }), 2),
+    ] {
+        let changed = api
+            .patch(&format!("{policies}/a"), PatchType::Merge, &change)
+            .ok();
+        assert_eq!(changed["metadata"]["generation"], generation);
+    }
 }
 
 fn check_scheduling_gates(_: &Cluster, api: &KubeClient) {

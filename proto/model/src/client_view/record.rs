@@ -14,13 +14,14 @@ use crate::{Kind, default, object, write};
 /// The fields whose stored value can differ from the written one, unlike in Kubernetes. Defaulting implies or normalizes them, or an update
 /// keeps an equivalent stored value ([`equality::keep_live_spelling`]).
 #[rustfmt::skip]
-const RESPELLED: [(&str, &[&str]); 19] = [
+const RESPELLED: [(&str, &[&str]); 20] = [
     ("ConfigMap", &["immutable"]),
     ("ConfigMapEnvSource", &["optional"]),
     ("ConfigMapKeySelector", &["optional"]),
     ("ConfigMapVolumeSource", &["optional"]),
     ("Container", &["resizePolicy"]),
     ("ContainerPort", &["hostPort"]),
+    ("DaemonSetUpdateStrategy", &["rollingUpdate"]),
     ("JobSpec", &["parallelism", "completions", "backoffLimit"]),
     ("PodSecurityContext", &["seccompProfile", "seLinuxOptions"]),
     ("PodSpec", &["hostUsers", "serviceAccountName", "shareProcessNamespace"]),
@@ -46,12 +47,37 @@ pub fn apply_defaults(object: &mut Object) {
     let is_respelled = pod_spec(object).is_some() || matches!(kind, Kind::RoleBinding | Kind::Service);
     let written = is_respelled.then(|| object.encode_to_vec());
     default::apply_defaults(object);
-    if kind == Kind::ControllerRevision
-        && let Some(spec) = pod_spec_mut(object)
-    {
-        default::default_pod_spec(spec);
-    }
+    default_written(object);
     Spellings::compute(written.as_deref(), no_ops, object).restore(object);
+}
+
+/// Applies the defaults that concern only a write, and not the objects that are already stored.
+fn default_written(object: &mut Object) {
+    match &mut object.object {
+        Some(Any::ControllerRevision(_)) => pod_spec_mut(object)
+            .into_iter()
+            .for_each(default::default_pod_spec),
+        // Kubernetes ignores the `rollingUpdate` that remains after a change of the type.
+        Some(Any::DaemonSet(set)) => {
+            let strategies = set.spec.iter_mut().flat_map(|spec| &mut spec.update_strategy);
+            for strategy in strategies.filter(|strategy| strategy.r#type == "OnDelete") {
+                strategy.rolling_update = None;
+            }
+        }
+        // Kubernetes, pkg/apis/batch/v1/defaults.go, `SetDefaults_Job`.
+        Some(Any::Job(job)) => {
+            let template = job.spec.as_ref().and_then(|spec| spec.template.as_ref());
+            if let (Some(meta), Some(pods)) =
+                (&mut job.metadata, template.and_then(|it| it.metadata.as_ref()))
+                && meta.labels.is_empty()
+            {
+                meta.labels.clone_from(&pods.labels);
+            }
+        }
+        Some(Any::LimitRange(range)) if range.spec.is_none() => range.spec = Some(Default::default()),
+        Some(Any::ResourceQuota(quota)) if quota.spec.is_none() => quota.spec = Some(Default::default()),
+        _ => {}
+    }
 }
 
 /// The spellings of an object, set aside while its update is validated.
@@ -199,7 +225,12 @@ fn compare(message: &MessageInfo, written: &[u8], shown: &[u8], prefix: &str, fo
         let is_listed =
             |(name, fields): &(&str, &[&str])| *name == message_name && fields.contains(&field.name);
         if RESPELLED.iter().any(is_listed) {
-            let is_default = written.is_empty() && message_name == "JobSpec";
+            // Kubernetes has these defaults too.
+            let is_default = match message_name {
+                "JobSpec" => written.is_empty(),
+                "DaemonSetUpdateStrategy" => !shown.is_empty(),
+                _ => false,
+            };
             found.extend((!is_default).then(|| Spelling {
                 path: format!("{prefix}{}", field.name),
                 json: match written.is_empty() {

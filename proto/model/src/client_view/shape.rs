@@ -42,6 +42,18 @@ const META_CONDITIONS: &[Kind] = &[
 ];
 const PROBED: &[Kind] = &[Kind::Pod, Kind::Job, Kind::PersistentVolumeClaim];
 const UPDATED: &[Kind] = &[Kind::Deployment, Kind::CertificateSigningRequest];
+/// The kinds that have a generation only in Bulkhead.
+const WITHOUT_GENERATION: &[Kind] = &[
+    Kind::ApiService,
+    Kind::CertificateSigningRequest,
+    Kind::HorizontalPodAutoscaler,
+    Kind::Namespace,
+    Kind::Node,
+    Kind::PersistentVolume,
+    Kind::PersistentVolumeClaim,
+    Kind::ResourceQuota,
+    Kind::Service,
+];
 const NULL: Shape = Constant("null");
 
 /// The message, its fields, and their shape. The first matching rule applies. A `status` always has the shape [`Zero`].
@@ -90,6 +102,7 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("NodeSystemInfo", &["machineID", "bootID", "kernelVersion", "osImage", "operatingSystem", "architecture"], Zero, All),
     ("NodeSystemInfo", &["agentVersion", "cgroupMode", "selinux", "idmappedMounts", "schemaLevel", "certificateIssuer"], Hidden, All),
     ("NodeSystemInfo", &["wireguard", "wireguardKeys", "podTraffic", "certificateExpires"], Hidden, All),
+    ("ObjectMeta", &["generation"], Hidden, Only(WITHOUT_GENERATION)),
     ("OwnerReference", &["apiVersion", "kind", "name", "uid"], Zero, All),
     ("PersistentVolumeClaimTemplate", &["metadata"], Zero, All),
     ("PersistentVolumeClaimVolumeSource", &["volume"], Hidden, All),

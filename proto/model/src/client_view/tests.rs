@@ -213,6 +213,7 @@ fn spellings_are_not_part_of_the_identity_of_a_template() {
 fn writing_back_the_view_changes_nothing() {
     let claim = json!({ "metadata": { "name": "data" }, "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } } });
     let mut labelled_job = job();
+    labelled_job["metadata"]["labels"] = json!({ "app": "web" });
     labelled_job["spec"]["template"]["metadata"] = json!({ "labels": { "job-name": "web" } });
     let variable = json!({ "name": "A", "valueFrom": { "resourceFieldRef": { "resource": "limits.cpu" } } });
     for manifest in [
@@ -345,6 +346,31 @@ fn stateful_set_has_a_partition_as_in_kubernetes() {
             json!({ "type": "OnDelete" })
         );
     }
+}
+
+#[test]
+fn daemon_set_keeps_a_rolling_update_without_effect() {
+    let live = create(&workload("DaemonSet", json!({})));
+    let mut expected = shown(&live, "/spec/updateStrategy");
+    expected["type"] = "OnDelete".into();
+    let after = kubectl_patch(
+        &live,
+        &json!({ "spec": { "updateStrategy": { "type": "OnDelete" } } }),
+    );
+    assert_eq!(shown(&after, "/spec/updateStrategy"), expected);
+}
+
+#[test]
+fn omitted_labels_and_specs_are_defaulted_as_in_kubernetes() {
+    let mut manifest = job();
+    manifest["spec"]["template"]["metadata"] = json!({ "labels": { "app": "web" } });
+    assert_eq!(
+        shown(&create(&manifest), "/metadata/labels"),
+        json!({ "app": "web" })
+    );
+    let quota = create(&json!({ "kind": "ResourceQuota", "metadata": { "name": "a", "generation": 1 } }));
+    assert_eq!(shown(&quota, "/spec"), json!({}));
+    assert_eq!(shown(&quota, "/metadata/generation"), Value::Null);
 }
 
 #[test]
