@@ -4,6 +4,7 @@ mod check;
 mod daemon_set;
 mod delete;
 mod evict;
+mod generation;
 mod job;
 mod join_token;
 mod node;

@@ -116,6 +116,8 @@ pub const CONVERSION_WEBHOOKS: u32 = 17;
 pub const KUBERNETES_VERBS: u32 = 17;
 /// From this level on, every member removes an Event that another member has deleted.
 pub const EVENT_DELETION: u32 = 17;
+/// From this level on, some kinds without a status have a `metadata.generation`, as in Kubernetes.
+pub(crate) const GENERATION_WITHOUT_STATUS: u32 = 17;
 /// The level of the tunnel, and of APIServices with the objects that the leader creates for them.
 pub const AGGREGATED_APIS: u32 = 17;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.

@@ -38,7 +38,7 @@ async fn generation_rises_once_when_deletion_begins() {
     let metadata = json!({ "name": "a", "finalizers": ["example.com/keep"] });
     for (resource, object, expected) in [
         ("pods", pod(metadata.clone()), json!(2)),
-        ("services", service(metadata.clone()), json!(2)),
+        ("services", service(metadata.clone()), Value::Null),
         ("configmaps", json!({ "metadata": metadata }), Value::Null),
     ] {
         create(&endpoint, &format!("{CORE}/{resource}"), object).await;

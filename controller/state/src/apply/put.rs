@@ -221,7 +221,7 @@ impl ApplyContext {
         object::set_type_meta(&mut object);
         let meta = object::meta_mut(&mut object);
         normalize_metadata(meta, key);
-        meta.generation = i32::from(key.kind.has_status());
+        meta.generation = super::generation::initial(key.kind, self.state.level());
         meta.creation_timestamp = Some(self.time);
         meta.deletion_timestamp = None;
         meta.deletion_grace_period_seconds = None;
@@ -509,7 +509,7 @@ impl ApplyContext {
             &before.finalizers,
             &object::meta(&new).finalizers,
         )?;
-        if spec_changed {
+        if spec_changed || super::generation::content_changed(&new, old, self.state.level()) {
             let meta = object::meta_mut(&mut new);
             meta.generation = meta.generation.saturating_add(1);
         }
