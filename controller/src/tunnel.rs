@@ -14,10 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use http::header::HOST;
 use http::{HeaderValue, Request, Response, Uri};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use rpc::v1::{CarryUp, Dial, carry_up, open};
@@ -144,7 +146,7 @@ impl Tunnel {
             trust: Trust::from_bundle(ca_bundle),
             identity: None,
         };
-        let _permit = self.admit(Purpose::Webhook, &format!("{route}")).await?;
+        let _permit = self.admit(Purpose::Webhook, &route.to_string()).await?;
         self.fetch(&route, &tls, request, response_bytes_max).await
     }
 
@@ -163,22 +165,7 @@ impl Tunnel {
     ) -> Result<Response<Bytes>, TunnelError> {
         let (parts, body) = request.into_parts();
         let copy = || Request::from_parts(parts.clone(), Body::new(Full::new(body.clone())));
-        let key = PoolKey::new(route, Some(tls));
-        let mut response = None;
-        if let Some(connection) = self.take_idle(&key) {
-            // The server may have closed the idle connection a moment ago, so a failure is retried on a new one.
-            match self.exchange(&key, connection, copy()).await {
-                Ok(received) => response = Some(received),
-                Err(cause) => tracing::debug!(%cause, %route, "a pooled connection failed"),
-            }
-        }
-        let response = match response {
-            Some(response) => response,
-            None => {
-                let connection = self.connect(route, Some(tls)).await?;
-                self.exchange(&key, connection, copy()).await?
-            }
-        };
+        let response = self.send_repeatable(route, Some(tls), copy).await?;
         let (head, body) = response.into_parts();
         match Limited::new(body, bytes_max).collect().await {
             Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
@@ -187,19 +174,42 @@ impl Tunnel {
         }
     }
 
-    /// Sends a request once, and streams both bodies. The caller must hold a [`Permit`] until it drops the response.
+    /// Streams both bodies. Only a request without an effect is ever repeated. The caller must hold a [`Permit`] until it drops the response.
     pub(crate) async fn send(
         &self,
         route: &Route,
         tls: Option<&Tls>,
         request: Request<Body>,
     ) -> Result<Response<Incoming>, TunnelError> {
+        if request.method().is_safe() && request.body().is_end_stream() {
+            let (parts, _) = request.into_parts();
+            let copy = || Request::from_parts(parts.clone(), Body::empty());
+            return self.send_repeatable(route, tls, copy).await;
+        }
         let key = PoolKey::new(route, tls);
         let connection = match self.take_idle(&key) {
             Some(connection) => connection,
             None => self.connect(route, tls).await?,
         };
         self.exchange(&key, connection, request).await
+    }
+
+    /// The server may have closed an idle connection a moment ago, so a failure on a pooled connection is retried on a new one.
+    async fn send_repeatable(
+        &self,
+        route: &Route,
+        tls: Option<&Tls>,
+        request: impl Fn() -> Request<Body>,
+    ) -> Result<Response<Incoming>, TunnelError> {
+        let key = PoolKey::new(route, tls);
+        if let Some(connection) = self.take_idle(&key) {
+            match self.exchange(&key, connection, request()).await {
+                Ok(response) => return Ok(response),
+                Err(cause) => tracing::debug!(%cause, %route, "a pooled connection failed"),
+            }
+        }
+        let connection = self.connect(route, tls).await?;
+        self.exchange(&key, connection, request()).await
     }
 
     /// Returns a pooled connection whose pod still serves the route.
@@ -234,12 +244,11 @@ impl Tunnel {
         }
         let candidates = self.find_backends(route).await?;
         let mut candidates = candidates.into_iter().take(ATTEMPTS_MAX);
-        let mut attempts = futures_util::stream::FuturesUnordered::new();
+        let mut attempts = FuturesUnordered::new();
         let mut failure = None;
         loop {
             attempts.extend(candidates.next().map(|backend| self.connect_to_pod(backend, tls)));
-            let next = futures_util::StreamExt::next(&mut attempts);
-            match tokio::time::timeout(FAILOVER_DELAY, next).await {
+            match tokio::time::timeout(FAILOVER_DELAY, attempts.next()).await {
                 Ok(Some(Ok(connection))) => return Ok(connection),
                 Ok(Some(Err(cause))) => failure = Some(cause),
                 Ok(None) => {

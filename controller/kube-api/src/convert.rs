@@ -76,3 +76,35 @@ impl Converter {
         self.buffer_bytes.clone().try_acquire_many_owned(bytes).ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use model::{Kind, object};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn halves_of_a_page_are_concatenated_in_order() {
+        for count in [0, 1, 2, 5001] {
+            let names = Vec::from_iter((0..count).map(|number| format!("name-{number}")));
+            let objects = names
+                .iter()
+                .map(|name| object::with_key(Kind::Pod, "default", name));
+            let append = |object: Object, out: &mut Vec<u8>| {
+                out.extend(object::meta(&object).name.as_bytes());
+                Ok(())
+            };
+            let converted = Converter::default().convert_all(objects.collect(), append).await;
+            assert!(converted.unwrap() == names.concat().as_bytes(), "{count}");
+        }
+    }
+
+    #[test]
+    fn buffered_pages_share_one_limit() {
+        let converter = Converter::default();
+        let held = converter.try_reserve_buffer(BUFFER_BYTES_MAX).unwrap();
+        assert!(converter.clone().try_reserve_buffer(1).is_none());
+        drop(held);
+        assert!(converter.try_reserve_buffer(1).is_some());
+    }
+}

@@ -21,6 +21,10 @@ pub(super) const CHECKS: &[Check] = &[
         "only_the_addresses_of_pods_are_dialled",
         only_the_addresses_of_pods_are_dialled,
     ),
+    (
+        "user_at_the_limit_does_not_delay_others",
+        user_at_the_limit_does_not_delay_others,
+    ),
 ];
 
 const ANY: &str = "0.0.0.0:8080";
@@ -237,4 +241,24 @@ fn only_the_addresses_of_pods_are_dialled(cluster: &Cluster, api: &KubeClient) {
     api.post(&format!("{CORE}/services"), &alias).ok();
     api.get(&format!("{CORE}/services/alias:80/proxy/"))
         .fails(400, "ExternalName");
+}
+
+fn user_at_the_limit_does_not_delay_others(cluster: &Cluster, api: &KubeClient) {
+    const USER_REQUESTS_MAX: usize = 64;
+    let pod = start_pod(cluster, api, "busy", "busy");
+    let server = PodServer::start(cluster, &pod, ANY, None, respond);
+    let rule = json!({ "apiGroups": [""], "resources": ["pods/proxy"], "verbs": ["get"] });
+    let (bob, root) = (
+        user_with_rule(api, "bob", &rule),
+        format!("{CORE}/pods/busy/proxy"),
+    );
+    let mut streams = Vec::from_iter((0..USER_REQUESTS_MAX).map(|_| bob.watch(&format!("{root}/events"))));
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| bob.get(&format!("{root}/waiting")).text());
+        assert_eq!(api.get(&format!("{root}/other")).text(), "GET /other");
+        assert_eq!(server.requests().len(), USER_REQUESTS_MAX + 1);
+        // A client that disconnects frees its place, although the server never ends the response.
+        streams.pop();
+        assert_eq!(waiting.join().unwrap(), "GET /waiting");
+    });
 }
