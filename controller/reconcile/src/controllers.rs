@@ -75,6 +75,7 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
             Kind::Namespace,
             Kind::ClusterRole,
             Kind::ClusterRoleBinding,
+            Kind::Role,
             Kind::PriorityClass,
             Kind::StorageClass,
             Kind::IngressClass,
