@@ -31,7 +31,7 @@ pub(crate) use self::edit::redo_edit;
 pub use self::edit::{accept, add_empty_fields};
 pub(crate) use self::kubernetes_defaults::remove_generated_job_labels;
 pub use self::record::{Spellings, apply_defaults};
-pub use self::spellings::clear;
+pub use self::spellings::{clear, inherit_spellings};
 pub(crate) use self::spellings::{copy_spellings, mark_written};
 use crate::kinds::controller_revision;
 use crate::read::{self, Manifest, ManifestErrors};

@@ -25,7 +25,7 @@ use std::fmt;
 use proto::v1::{Object, ObjectMeta};
 
 use crate::crd::Definitions;
-use crate::{Kind, object, text};
+use crate::{Kind, object, schema, text};
 
 /// Size limit of one file. It exceeds the largest transaction but is safe for a small machine.
 pub const TEXT_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -211,6 +211,21 @@ pub fn manifests_with(
 /// Parses a document that contains only an object's metadata.
 pub fn metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, ManifestErrors> {
     custom_resource::read_metadata(file, bytes)
+}
+
+/// Removes the fields of an object's metadata that Kubernetes does not have, and returns the paths of the first [`ERRORS_MAX`].
+pub fn prune_metadata(metadata: &mut serde_json::Value) -> Vec<String> {
+    let (known, mut removed) = (schema::MessageInfo::get(schema::METADATA), Vec::new());
+    if let Some(fields) = metadata.as_object_mut() {
+        fields.retain(|name, _| {
+            let is_known = known.field(name).is_some() || known.reserved.contains(&name.as_str());
+            if !is_known && removed.len() < ERRORS_MAX {
+                removed.push(format!("metadata.{}", text::excerpt(name)));
+            }
+            is_known
+        });
+    }
+    removed
 }
 
 /// Returns the line and the name of the first [`ERRORS_MAX`] keys that a YAML text repeats within one mapping.

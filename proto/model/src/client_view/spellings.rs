@@ -1,7 +1,7 @@
 //! The places where an object keeps its spellings, and the mark of a written object.
 
 use proto::v1::object::Object as Any;
-use proto::v1::{Object, PodSpec, Spelling};
+use proto::v1::{Object, PodSpec, PodTemplateSpec, Spelling};
 
 use crate::{Kind, object};
 
@@ -11,6 +11,24 @@ pub fn clear(object: &mut Object) {
         object::meta_mut(object).spellings = Vec::new();
     }
     set_pod_spellings(object, &[]);
+}
+
+/// Gives the template of an immutable revision the spellings of its owner's template, if the pod specs are otherwise equal. A value that the
+/// owner has spelled out since then reaches new pods, where an admission policy may require it.
+pub fn inherit_spellings(revision: &mut PodTemplateSpec, owner: Option<&PodTemplateSpec>) {
+    let (Some(old), Some(new)) = (&revision.spec, owner.and_then(|it| it.spec.as_ref())) else {
+        return;
+    };
+    if old.spellings == new.spellings {
+        return;
+    }
+    let respelled = PodSpec {
+        spellings: new.spellings.clone(),
+        ..old.clone()
+    };
+    if respelled == *new {
+        revision.spec = Some(respelled);
+    }
 }
 
 /// Marks an object as written, with these spellings. Their paths start at the object, also within its pod spec.

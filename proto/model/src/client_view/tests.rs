@@ -210,6 +210,18 @@ fn spellings_are_not_part_of_the_identity_of_a_template() {
 }
 
 #[test]
+fn revision_inherits_the_spellings_of_an_equal_template_only() {
+    let owner = template(&admit(written(&explicit()), Some(&legacy(&explicit()))));
+    let mut revision = template(&legacy(&explicit()));
+    inherit_spellings(&mut revision, Some(&owner));
+    assert_eq!(revision, owner);
+    let older = template(&legacy(&with_container(json!({}))));
+    let mut revision = older.clone();
+    inherit_spellings(&mut revision, Some(&owner));
+    assert_eq!(revision, older);
+}
+
+#[test]
 fn writing_back_the_view_changes_nothing() {
     let claim = json!({ "metadata": { "name": "data" }, "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Gi" } } } });
     let mut labelled_job = job();

@@ -44,6 +44,8 @@ pub(super) fn check_custom(_: &Cluster, api: &KubeClient) {
     let newer = api.get("/openapi/v3/apis/shop.example.com/v2").ok();
     assert!(newer["components"]["schemas"]["com.example.shop.v2.Gear"].is_object());
 
+    check_unknown_metadata(api);
+
     let path = format!("{CRDS}/gears.shop.example.com");
     let unserve = json!([{ "op": "replace", "path": "/spec/versions/1/served", "value": false }]);
     api.patch(&path, PatchType::Json, &unserve).ok();
@@ -51,4 +53,18 @@ pub(super) fn check_custom(_: &Cluster, api: &KubeClient) {
     assert!(definition(&document, "v1").is_object());
     api.delete(&path).ok();
     api.wait_until(V2, |document| definition(document, "v1").is_null());
+}
+
+/// Unknown metadata of a custom resource is pruned like its other unknown fields, and an apply reports it first.
+fn check_unknown_metadata(api: &KubeClient) {
+    let gears = "/apis/shop.example.com/v1/namespaces/default/gears";
+    let gear = json!({ "apiVersion": "shop.example.com/v1", "kind": "Gear", "metadata": { "name": "a", "colour": "red" }, "teeth": 9 });
+    let unknown = r#"unknown field "metadata.colour""#;
+    api.post(&format!("{gears}?fieldValidation=Strict"), &gear)
+        .fails(400, unknown);
+    let created = api.post(&format!("{gears}?dryRun=All"), &gear);
+    assert!(created.ok()["metadata"]["colour"].is_null());
+    assert!(created.warnings().concat().contains("metadata.colour"));
+    api.apply(&format!("{gears}/a"), "test", &gear)
+        .fails(500, ".metadata.colour: field not declared in schema");
 }
