@@ -149,10 +149,11 @@ impl CrdVersion {
         body: Value,
     ) -> Result<(Object, Vec<Warning>), Failure> {
         let mut body = normalize_body(target, body)?;
+        let mut unknown = read::prune_metadata(&mut body["metadata"]);
         let metadata = write::value_json(&body["metadata"].take());
         let metadata = read::metadata("body", metadata.as_bytes());
         let metadata = metadata.map_err(|refusals| target.subject().translate_parse_errors(&refusals))?;
-        let mut unknown = self.version().prune(&mut body);
+        unknown.extend(self.version().prune(&mut body));
         unknown.truncate(WARNINGS_MAX);
         let named = |path: &String| format!("unknown field \"{path}\"");
         let unknown = match call.query.text("fieldValidation") {

@@ -85,12 +85,12 @@ fn parse(
         }
     };
     if let Some(custom) = &target.crd {
-        if let Some(path) = custom.version().prune(&mut body.clone()).first() {
-            return Err(undeclared_field(target, path, ""));
-        }
         let header = normalize_body(target, serde_json::json!({ "metadata": body["metadata"] }))?;
         read::metadata("body", value_json(&header["metadata"]).as_bytes())
             .map_err(|errors| translate(&header, errors))?;
+        if let Some(path) = custom.version().prune(&mut body.clone()).first() {
+            return Err(undeclared_field(target, path, ""));
+        }
         let (object, warnings) = parse_body(call, target, body, mode)?;
         return Ok((object, Vec::new(), warnings));
     }

@@ -250,6 +250,8 @@ fn patch_event(live: &Object, patch: &str) -> Result<Object, Status> {
 
 /// Returns the Event in its stored form.
 fn validate_event(mut object: Object) -> Result<Event, Status> {
+    // Only admission checks the spellings of a request, and an Event needs none.
+    model::client_view::clear(&mut object);
     default::apply_defaults(&mut object);
     let errors = validate::object(&object).into_iter();
     let mut refusals = Vec::from_iter(errors.map(|error| invalid(0, error)));

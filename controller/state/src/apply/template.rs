@@ -81,6 +81,18 @@ impl State {
                 format!("{owner} has no revision {revision}"),
             );
         };
+        let of_set = record
+            .typed::<StatefulSet>()
+            .and_then(|set| set.spec.as_ref()?.template.as_ref());
+        let of_daemons = || {
+            record
+                .typed::<proto::v1::DaemonSet>()?
+                .spec
+                .as_ref()?
+                .template
+                .as_ref()
+        };
+        model::client_view::inherit_spellings(&mut template, of_set.or_else(of_daemons));
         let mut mark = revision;
         if owner.kind == Kind::DaemonSet {
             mark = daemon_set::revision_hash(revision);
