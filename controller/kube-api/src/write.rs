@@ -354,20 +354,31 @@ pub(crate) async fn apply(
             )));
         }
     }
+    let dry_run = call.dry_run(std::iter::empty())?;
+    let given = item.object.as_ref().filter(|_| dry_run);
+    let given_version = given.map(|object| object::meta(object).resource_version.clone());
     let request = ApplyRequest {
         items: vec![item],
         manager: match manager {
             "" => field_manager(call)?,
             manager => manager.to_owned(),
         },
-        dry_run: call.dry_run(std::iter::empty())?,
+        dry_run,
         verb: call.history_verb(verb),
         ..ApplyRequest::default()
     };
     let result = call.api().apply(call.grpc_request(request)).await;
-    result
-        .map(tonic::Response::into_inner)
-        .map_err(|status| target.subject().translate_error(status))
+    let mut response = result
+        .map_err(|status| target.subject().translate_error(status))?
+        .into_inner();
+    // A dry run assigns no resourceVersion.
+    if let (Some(version), Some(result)) = (given_version, response.results.first_mut())
+        && let Some(object) = &mut result.object
+        && (result.outcome == "created" || !version.is_empty())
+    {
+        object::meta_mut(object).resource_version = version;
+    }
+    Ok(response)
 }
 
 /// Builds the response to a write: the stored object, and warning headers.

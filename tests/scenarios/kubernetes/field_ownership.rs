@@ -84,6 +84,14 @@ fn check_updates(api: &KubeClient) {
     );
     api.apply(&path, "ann", &forced)
         .fails(400, "managedFields must be nil");
+    let generated = json!({ "metadata": { "generateName": "a-" } });
+    let preview = api
+        .post(&format!("{CORE}/configmaps?dryRun=All"), &generated)
+        .ok();
+    assert_eq!(
+        (&preview["metadata"]["generateName"], version(&preview)),
+        (&json!("a-"), &Value::Null)
+    );
     let reset = json!({ "metadata": { "managedFields": [{}] } });
     assert_eq!(
         managers(&api.patch(&path, PatchType::Merge, &reset).ok()),
@@ -217,8 +225,9 @@ fn check_pods(cluster: &Cluster, api: &KubeClient) {
     let pod =
         |spec: Value| json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "a" }, "spec": spec });
     let cpu = |amount: &str| json!({ "requests": { "cpu": amount } });
-    let manifest =
-        pod(json!({ "containers": [{ "name": "main", "image": "hello:1", "resources": cpu("10m") }] }));
+    let manifest = pod(
+        json!({ "containers": [{ "name": "main", "image": "hello:1", "command": ["sleep", "3600"], "resources": cpu("10m") }] }),
+    );
     api.apply(&path, "ann", &manifest).ok();
     cluster.wait_ready("a");
     api.apply(&path, "ann", &manifest).ok();

@@ -61,6 +61,10 @@ fn compare_nodes(old: Option<&Node<'_>>, new: Option<&Node<'_>>) -> Difference {
     let null = Node::new(Shape::Atomic, &Value::Null);
     let mut add = |element: String, one: Option<&Node<'_>>, other: Option<&Node<'_>>| {
         let is_implicit = old.is_some() && new.is_some_and(|new| new.shape.always_has(&element));
+        let is_zero = |node: Option<&Node<'_>>| node.is_none_or(|node| *node.value == 0 || *node.value == "");
+        if is_implicit && is_zero(one) && is_zero(other) {
+            return;
+        }
         let implicit = is_implicit.then_some(&null);
         let below = compare_nodes(one.or(implicit), other.or(implicit));
         if !below.removed.is_empty() {

@@ -1,8 +1,9 @@
 //! Converts between objects and documents. A document is the part of an object's client JSON that managers can own.
 
 use proto::v1::{Object, ObjectMeta};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
+use super::field_set::FieldSet;
 use super::merge::{self, Dialect};
 use super::shape::{Shape, is_empty_container};
 use crate::crd::{self, Version};
@@ -85,6 +86,33 @@ impl<'a> ObjectType<'a> {
         match self {
             Self::BuiltIn(kind) if kind.creates_pods() => Some(format!("{}.spec", kind.template_path())),
             _ => None,
+        }
+    }
+
+    /// Removes the values that Kubernetes adds to a new object only after it has recorded the creator's fields.
+    pub(super) fn remove_admission_defaults(self, document: &mut Value) {
+        let (Self::BuiltIn(kind), Some(Value::Object(spec))) = (self, document.get_mut("spec")) else {
+            return;
+        };
+        spec.retain(|name, value| match (kind, name.as_str()) {
+            (Kind::Namespace, "finalizers") => *value != json!(["kubernetes"]),
+            (Kind::Pod, "preemptionPolicy") => *value != "PreemptLowerPriority",
+            (Kind::Pod, "priority") => *value != 0,
+            (Kind::Pod, "serviceAccountName") => *value != "default",
+            (Kind::Service, "ipFamilies") => *value != json!(["IPv4"]),
+            (Kind::Service, "ipFamilyPolicy") => *value != "SingleStack",
+            _ => true,
+        });
+    }
+
+    /// Documents omit `serviceAccount`, which repeats `serviceAccountName`. In Kubernetes, an update changes both.
+    pub(super) fn add_aliases(self, fields: &mut FieldSet) {
+        let path = match self {
+            Self::BuiltIn(Kind::Pod) => Some("spec".to_owned()),
+            _ => self.pod_spec_path(),
+        };
+        if let Some(path) = path.filter(|path| fields.at(&format!("{path}.serviceAccountName")).is_some()) {
+            fields.add(&FieldSet::from_path(&format!("{path}.serviceAccount")));
         }
     }
 

@@ -12,12 +12,13 @@ use crate::quantity;
 use crate::schema::{self, Cardinality, Field, METADATA, MessageInfo, QUANTITY, Type};
 
 /// Messages that are atomic in Kubernetes (`structType=atomic`), but that a strategic merge patch merges field by field.
-const ATOMIC_MESSAGES: [&str; 6] = [
+const ATOMIC_MESSAGES: [&str; 7] = [
     "LocalObjectReference",
     "NodeSelector",
     "OwnerReference",
     "RoleRef",
     "ScopeSelector",
+    "ServiceBackendPort",
     "TypedLocalObjectReference",
 ];
 /// Fields that are atomic only for an apply, as message and field.
@@ -42,6 +43,16 @@ const ALWAYS_PRESENT: [&str; 14] = [
     "strategy",
     "template",
     "updateStrategy",
+];
+
+/// Like [`ALWAYS_PRESENT`], for names that are optional in other messages.
+const ALWAYS_PRESENT_IN: [(&str, &str); 6] = [
+    ("ClusterRole", "rules"),
+    ("EndpointSlice", "endpoints"),
+    ("EndpointSlice", "ports"),
+    ("PriorityClass", "value"),
+    ("Role", "rules"),
+    ("StatefulSetSpec", "serviceName"),
 ];
 
 /// The type of a value.
@@ -195,6 +206,7 @@ impl<'a> Shape<'a> {
     pub(super) fn always_has(self, element: &str) -> bool {
         let name = element.strip_prefix(FIELD).unwrap_or_default();
         match self {
+            Self::Message(message) if ALWAYS_PRESENT_IN.contains(&(message.name(), name)) => true,
             Self::Message(message) => {
                 ALWAYS_PRESENT.contains(&name)
                     && (message.name(), name) != ("ReplicationControllerSpec", "template")

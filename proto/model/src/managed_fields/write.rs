@@ -114,7 +114,13 @@ impl Write<'_> {
             client_view::apply_defaults(object);
             new = self.object_type.document(object, self.subresource);
         }
-        let difference = compare(self.object_type.shape(), &old, &new);
+        if self.live.is_none() {
+            self.object_type.remove_admission_defaults(&mut new);
+        }
+        let mut difference = compare(self.object_type.shape(), &old, &new);
+        self.object_type.add_aliases(&mut difference.changed);
+        self.object_type.add_aliases(&mut difference.removed);
+        self.remove_ignored(&mut difference.changed);
         if difference.is_empty() && requested.is_empty() {
             object::meta_mut(object).managed_fields = stored.to_vec();
             return Ok(());
@@ -157,7 +163,8 @@ impl Write<'_> {
         };
         self.fill_uid(&mut given);
         let document = self.object_type.restrict(json, self.subresource);
-        let fields = manifest_fields(self.object_type.shape(), &document);
+        let mut fields = manifest_fields(self.object_type.shape(), &document);
+        self.remove_ignored(&mut fields);
         let manager = self.manager_for(Operation::Apply);
         let (mut object, mut entries, time) = match self.live {
             None => (given, Entries::default(), self.entry_time()),
@@ -378,6 +385,14 @@ impl Write<'_> {
         self.object_type
             .parse(new, object::meta(given))
             .map_err(ApplyError::Invalid)
+    }
+
+    /// The spec of a CertificateSigningRequest is immutable, so Kubernetes records no owner for it (pkg/registry/certificates/certificates,
+    /// `GetResetFields`).
+    fn remove_ignored(&self, fields: &mut FieldSet) {
+        if let ObjectType::BuiltIn(Kind::CertificateSigningRequest) = self.object_type {
+            fields.remove(&fields.within("spec"));
+        }
     }
 
     /// Copies an omitted uid from the stored object, because the client JSON of a Job derives fields from it.
