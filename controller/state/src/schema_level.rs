@@ -92,6 +92,8 @@ const CEL_RULES: u32 = 12;
 const EXTENDED_VALIDATION: u32 = 16;
 /// From this level on, objects have `managedFields`, which replace the last applied configurations.
 pub const MANAGED_FIELDS: u32 = 17;
+/// From this level on, an object that a client wrote keeps its `generateName`.
+pub(crate) const STORED_GENERATE_NAME: u32 = 17;
 /// The level of images in a node's status.
 pub const NODE_IMAGES: u32 = 14;
 /// From this level on, `metadata.generation` rises when the deletion of an object begins.

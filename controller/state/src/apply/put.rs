@@ -220,7 +220,7 @@ impl ApplyContext {
         let mut object = object.clone();
         object::set_type_meta(&mut object);
         let meta = object::meta_mut(&mut object);
-        normalize_metadata(meta, key);
+        normalize_metadata(meta, key, self.state.level());
         meta.generation = super::generation::initial(key.kind, self.state.level());
         meta.creation_timestamp = Some(self.time);
         meta.deletion_timestamp = None;
@@ -241,7 +241,9 @@ impl ApplyContext {
             uid: meta.uid.clone(),
             ..NewPod::default()
         };
-        let template = self.state.intern(shared_template(meta, Some(spec)));
+        let template = self
+            .state
+            .intern(written_template(meta, Some(spec), self.state.level()));
         self.check_host_ports(&template)?;
         self.store_new_pod(key.clone(), &new, template, status)
     }
@@ -451,7 +453,7 @@ impl ApplyContext {
             shared.unwrap_or_default().clone_into(&mut spec.hostname);
         }
         self.resize(key, old, &mut spec)?;
-        let new = shared_template(meta, Some(spec));
+        let new = written_template(meta, Some(spec), self.state.level());
         if new == old.template.content {
             return Ok(());
         }
@@ -475,7 +477,7 @@ impl ApplyContext {
         let mut new = object.clone();
         object::set_type_meta(&mut new);
         let meta = object::meta_mut(&mut new);
-        normalize_metadata(meta, key);
+        normalize_metadata(meta, key, self.state.level());
         meta.uid.clone_from(&before.uid);
         meta.resource_version.clone_from(&before.resource_version);
         meta.generation = before.generation;
@@ -566,9 +568,21 @@ fn check_uid(key: &ObjectKey, there: &str, object: &Object) -> Result<(), Reject
 }
 
 /// Normalizes the metadata of an object that is stored.
-fn normalize_metadata(meta: &mut ObjectMeta, key: &ObjectKey) {
-    meta.generate_name.clear();
+fn normalize_metadata(meta: &mut ObjectMeta, key: &ObjectKey, level: u32) {
+    if level < crate::schema_level::STORED_GENERATE_NAME {
+        meta.generate_name.clear();
+    }
     key.namespace().clone_into(&mut meta.namespace);
+}
+
+/// Builds the template of a pod that a client wrote.
+pub(super) fn written_template(mut meta: ObjectMeta, spec: Option<PodSpec>, level: u32) -> PodTemplateSpec {
+    let prefix = std::mem::take(&mut meta.generate_name);
+    let mut template = shared_template(meta, spec);
+    if level >= crate::schema_level::STORED_GENERATE_NAME {
+        template.metadata.get_or_insert_default().generate_name = prefix;
+    }
+    template
 }
 
 /// Builds the template that pods share. It omits the default service account, which is added when a pod is assembled.

@@ -7,7 +7,7 @@ use proto::v1::{Object, ObjectMeta, Pod};
 
 use super::readiness_gates;
 use crate::apply::check::check_object;
-use crate::apply::put::{check_no_new_finalizers, shared_template};
+use crate::apply::put::{check_no_new_finalizers, written_template};
 use crate::apply::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::key::ObjectKey;
 use crate::kinds::{job, pod_ordinal};
@@ -97,7 +97,7 @@ impl ApplyContext {
         if old.index.is_some() {
             job::strip_index_metadata(&mut meta);
         }
-        let content = shared_template(meta, old.template.spec().cloned());
+        let content = written_template(meta, old.template.spec().cloned(), self.state.level());
         let mut status = given.status.clone().unwrap_or_default();
         readiness_gates::apply(old, &mut status, &old.status.decoded().conditions, &self.time);
         let mut new = old.clone();
