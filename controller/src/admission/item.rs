@@ -316,7 +316,7 @@ impl<'a> Admission<'a> {
             Some(live) => validate::new_errors(live, &object),
             None => validate::object(&object),
         };
-        let document = || model::client_view::to_json(&object);
+        let document = || client_view::to_json(&object);
         self.refusals.extend(invalid_with_values(item, errors, document));
         let is_current = self.check_server_set_fields(item, &object, live.as_ref());
         self.check_owners(item, &object, live.as_ref(), has_kubernetes_rules);
@@ -511,7 +511,7 @@ impl<'a> Admission<'a> {
             let errors = errors
                 .into_iter()
                 .chain(deadline::check_quota_scope(self.state, live, object));
-            let document = || model::client_view::to_json(object);
+            let document = || client_view::to_json(object);
             self.refusals
                 .extend(invalid_with_values(item, errors.collect(), document));
         }

@@ -10,7 +10,7 @@ use state::State;
 pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> Vec<FieldError> {
     let refuse = |path: &str, message: &str| {
         vec![FieldError {
-            cause: model::validate::Cause::Forbidden,
+            cause: validate::Cause::Forbidden,
             path: path.to_owned(),
             message: message.to_owned(),
         }]
