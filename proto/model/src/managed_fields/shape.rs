@@ -22,7 +22,8 @@ const ATOMIC_MESSAGES: [&str; 7] = [
     "TypedLocalObjectReference",
 ];
 /// Fields that are atomic only for an apply, as message and field.
-const ATOMIC_FIELDS: [(&str, &str); 3] = [
+const ATOMIC_FIELDS: [(&str, &str); 4] = [
+    ("ControllerRevision", "data"),
     ("PodSpec", "nodeSelector"),
     ("ServiceAccount", "imagePullSecrets"),
     ("ServiceSpec", "selector"),
@@ -46,10 +47,16 @@ const ALWAYS_PRESENT: [&str; 14] = [
 ];
 
 /// Like [`ALWAYS_PRESENT`], for names that are optional in other messages.
-const ALWAYS_PRESENT_IN: [(&str, &str); 6] = [
+const ALWAYS_PRESENT_IN: [(&str, &str); 12] = [
     ("ClusterRole", "rules"),
     ("EndpointSlice", "endpoints"),
     ("EndpointSlice", "ports"),
+    ("Event", "eventTime"),
+    ("Event", "firstTimestamp"),
+    ("Event", "lastTimestamp"),
+    ("Event", "reportingComponent"),
+    ("Event", "reportingInstance"),
+    ("Event", "source"),
     ("PriorityClass", "value"),
     ("Role", "rules"),
     ("StatefulSetSpec", "serviceName"),
@@ -110,7 +117,7 @@ impl<'a> Shape<'a> {
             // The reference is atomic only in autoscaling/v1.
             Cardinality::One if field.name == "scaleTargetRef" => Self::for_type(field.value_type),
             _ if ATOMIC_FIELDS.contains(&(message.name(), field.name)) => Self::Atomic,
-            Cardinality::List if options.set || !options.keys.is_empty() => Self::Collection(field),
+            Cardinality::List if options.set || !list_keys(field).is_empty() => Self::Collection(field),
             Cardinality::List => Self::Atomic,
             Cardinality::Map if field.is_atomic() => Self::Atomic,
             Cardinality::Map => Self::Collection(field),
@@ -175,7 +182,7 @@ impl<'a> Shape<'a> {
                     };
                     Some(((*name).to_owned(), value?))
                 };
-                field.options().keys.iter().filter_map(key).collect()
+                list_keys(field).iter().filter_map(key).collect()
             }
             Self::Custom(schema) => {
                 let default = |name: &str| {
@@ -308,6 +315,14 @@ impl<'a> Node<'a> {
             (_, Value::Null, other) | (_, other, Value::Null) => is_empty_container(other),
             _ => false,
         }
+    }
+}
+
+/// Returns the keys of a built-in list. Only a ServiceAccount has a list named `secrets`.
+fn list_keys(field: &Field) -> &'static [&'static str] {
+    match field.name {
+        "secrets" => &["name"],
+        _ => field.options().keys,
     }
 }
 
