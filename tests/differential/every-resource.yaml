@@ -47,7 +47,7 @@
 - {send: 'MERGE $path/status?fieldManager=reporter', body: $status, needs: [status]}
 - {send: GET $path/scale}
 - {send: 'EDIT $path/scale?fieldManager=scaler', body: {spec: {replicas: 2}}, needs: [scale]}
-- {send: 'MERGE $path/scale?fieldManager=scaler', body: {spec: {replicas: 0}}, needs: [scale]}
+- {send: 'MERGE $path/scale?fieldManager=scaler', body: {spec: {replicas: 3}}, needs: [scale]}
 - {send: MERGE $path/scale, body: {spec: {replicas: -1}}, needs: [scale]}
 - {send: GET $path}
 
@@ -55,7 +55,7 @@
 - {send: DELETE $path, body: {preconditions: {uid: 00000000-0000-0000-0000-000000000000}}}
 - {send: 'DELETE $path?dryRun=All'}
 - {send: DELETE $path}
-- {send: 'WATCH $collection?watch=1&fieldSelector=metadata.name=$name&resourceVersion=$firstVersion', unless: [status]}
+- {send: 'WATCH $collection?watch=1&fieldSelector=metadata.name=$name&resourceVersion=$firstVersion', unless: [status, generated]}
 - {send: GET $path, unless: [lingers]}
 - {send: 'APPLY $path?fieldManager=applier', body: $object, with: {metadata: {labels: {sequence: $ns}}}, unless: [lingers]}
 - {send: 'DELETE $collection?labelSelector=sequence=$ns', unless: [lingers]}

@@ -3,19 +3,40 @@
 # Random and time-dependent values. Both servers must return the field.
 - cases:
   - {path: '.', apart_from: '[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}'}
-  - {path: '(\.(creationTimestamp|deletionTimestamp|lastTransitionTime|lastUpdateTime|lastPhaseTransitionTime|Created At)|\)\.time)$', both: '^"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ"$'}
+  - path: '(\.(creationTimestamp|deletionTimestamp|lastTransitionTime|lastUpdateTime|Created At)|\)\.time)$'
+    both: '^"20\d\d-\d\d-\d\dT\d\d:\d\d:\d\dZ"$'
   - {path: '\.cells\.(Age|Last Seen|First Seen|Duration)$', both: '^"\d+s"$'}
   - {path: '\.metadata\.continue$', both: '^".+"$'}
   - {path: '.', request: generateName, apart_from: 'new-[a-z0-9]{5}'}
 
 # Allocated addresses and ports.
 - cases:
-  - {path: '\.(clusterIPs?|Cluster-IP)$', except: clusterIP, apart_from: '10\.96\.\d+\.\d+'}
+  - {path: '\.(clusterIPs?|Cluster-IP)$', except: '10\.96\.', apart_from: '10\.96\.\d+\.\d+'}
   - {path: '\.nodePort$', except: nodePort, both: '^3\d{4}$'}
 
-# A controller's write changes the resourceVersion.
+# The build and the address of the server, and the name of its administrators' group.
+- cases:
+  - {path: '^\.body\.(buildDate|compiler|gitCommit|gitTreeState|gitVersion|goVersion)$', request: GET /version, both: '^"'}
+  - {path: '\[(customresourcedefinitions|mutatingadmissionpolic\w+)\]\.storageVersionHash$', both: '^"'}
+  - {path: '^\.body\.serverAddressByClientCIDRs', request: GET /api"}
+  - {path: '\.spec\.(groups|extra)$', request: certificatesigningrequests}
+
+# The work of controllers. Bulkhead's controllers run, and kube-controller-manager and kube-scheduler do not.
 - controller: true
   cases:
   - {path: '\.metadata\.resourceVersion$', both: '^"\d+"$'}
-  # kube-controller-manager would fill in the status. Bulkhead must return every field that kube-apiserver returns without it.
-  - {path: '^(\.body|.*\.object|.*\.items\[[^\]]*\])\.status[.\[]', bulkhead: '^[^a]', except: '/status\?|/widgets|/scale|reviews'}
+  - {path: '^\.hasNewVersion$', request: 'as=PartialObjectMetadata;'}
+  # Bulkhead must return each status field that kube-apiserver returns.
+  - {path: &status '^(\.body|.*\.object|.*\.items\[[^\]]*\])\.status[.\[]', bulkhead: '^[^a]', except: '/status\?|/widgets/|/scale|reviews'}
+  # In a write to the status, only the additional fields come from controllers.
+  - {path: *status, kubernetes: '^absent$', request: '/status\?', except: /widgets/}
+  - {path: '\.status\.(phase|replicas)$', both: '^[^a]', request: '/status\?|/scale', except: /widgets/}
+  - {path: '\.cells\.(Status|Request|Limit|Available)$', both: '^"', request: '/(jobs|persistentvolumes|resourcequotas|apiservices)'}
+  - {path: '\.metadata\.annotations\.deployment\.kubernetes\.io/revision$', kubernetes: '^absent$'}
+  - {path: '\.metadata\.annotations$', bulkhead: '^\{"deployment\.kubernetes\.io/revision":"\d+"\}$', kubernetes: '^absent$'}
+  # A manager owns a map or list itself only if no controller has created it before.
+  - {path: '\.fieldsV1\.f:status\.f:conditions\.\.$'}
+  - {path: '\.fieldsV1\.f:metadata\.f:annotations\.\.$', request: /deployments}
+  - {path: '\.managedFields\.\(reporter,', request: '/resourcequotas/', bulkhead: '^absent$'}
+  # The controllers for CRDs and APIServices run inside kube-apiserver, some time after the write.
+  - {path: '\.status\.conditions(\[(Available|Terminating|Established|NamesAccepted)\].*)?$', request: '/(apiservices|customresourcedefinitions)'}

@@ -269,7 +269,12 @@ fn legacy_resource_list(version: &str) -> Value {
         }));
     }
     resources.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
-    json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": resources })
+    match version {
+        "v1" => json!({ "kind": "APIResourceList", "groupVersion": version, "resources": resources }),
+        _ => {
+            json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": version, "resources": resources })
+        }
+    }
 }
 
 /// Returns the kinds for which this group version has metrics, with the kinds of those metrics.

@@ -101,10 +101,11 @@ fn layout(kind: Kind) -> Vec<Column> {
             cell_type,
             is_wide: plain != definition,
             placeholder: placeholder(name),
-            // `ctl` appends the count to an Event's age, which Kubernetes has in a column of its own.
-            source: own
-                .iter()
-                .position(|cell| cell.column.eq_ignore_ascii_case(name) && name != "Last Seen"),
+            // `ctl` adds the count and defaults to these cells of an Event.
+            source: own.iter().position(|cell| {
+                cell.column.eq_ignore_ascii_case(name)
+                    && !(kind == Kind::Event && matches!(name, "Last Seen" | "Type"))
+            }),
         }
     });
     let mut columns = Vec::from_iter(columns);
@@ -169,7 +170,11 @@ fn kubernetes_only_cell(object: &Object, column: &str, now: i64) -> String {
 }
 
 fn event_cell(stored: &Event, column: &str, now: i64) -> String {
-    let mut event = stored.clone();
+    // Without the metadata, an Event that has no time of its own shows `<unknown>` instead of its age.
+    let mut event = Event {
+        metadata: None,
+        ..stored.clone()
+    };
     event::fill_legacy_fields(&mut event);
     let source = event.source.unwrap_or_default();
     let instance = if source.host.is_empty() {
@@ -180,6 +185,7 @@ fn event_cell(stored: &Event, column: &str, now: i64) -> String {
     match column {
         "Last Seen" => age::since(event.last_timestamp.as_ref(), now),
         "First Seen" => age::since(event.first_timestamp.as_ref(), now),
+        "Type" => stored.r#type.clone(),
         "Count" => event.count.to_string(),
         "Subobject" => event.involved_object.unwrap_or_default().field_path,
         "Source" if !instance.is_empty() => format!("{}, {instance}", source.component),

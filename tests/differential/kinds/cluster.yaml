@@ -1,5 +1,5 @@
 - collection: /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/roles
-  object: {apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: one}}
+  object: {apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: one}, rules: [{apiGroups: [''], resources: [services], verbs: [get]}]}
   features: [createdByPut]
   changes: &rules
   - {rules: [{apiGroups: [''], resources: [pods], verbs: [get]}]}
@@ -9,11 +9,11 @@
   - {rules: [{nonResourceURLs: [/metrics], verbs: [get]}]}
 
 - collection: /apis/rbac.authorization.k8s.io/v1/clusterroles
-  object: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: $ns}}
+  object: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: $ns}, rules: [{apiGroups: [''], resources: [services], verbs: [get]}]}
   features: [createdByPut]
   changes: *rules
   creates:
-  - {aggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}}
+  - {rules: null, aggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}}
   - {rules: [{nonResourceURLs: [/metrics], verbs: [get]}]}
 
 - collection: /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/rolebindings
@@ -25,6 +25,7 @@
   creates:
   - {subjects: [{kind: ServiceAccount, name: robot}]}
   - {subjects: [{kind: Robot, name: a}]}
+  - {subjects: [{kind: User, name: a, namespace: $ns}]}
   updates:
   - {roleRef: {name: other}}
 
@@ -37,7 +38,7 @@
 
 - collection: /apis/coordination.k8s.io/v1/namespaces/$ns/leases
   object: {apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: one}}
-  features: [createdByPut]
+  features: [needsVersion, createdByPut]
   changes:
   - {spec: {holderIdentity: a, leaseDurationSeconds: 15}}
   - {spec: {holderIdentity: '', leaseTransitions: 0}}
@@ -68,7 +69,7 @@
 
 - collection: /apis/node.k8s.io/v1/runtimeclasses
   object: {apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: $ns}, handler: runc}
-  features: [createdByPut]
+  features: [needsVersion, createdByPut]
   changes:
   - {overhead: {podFixed: {cpu: 10m}}}
   - {scheduling: {nodeSelector: {a: b}}}
@@ -79,7 +80,7 @@
   object:
     apiVersion: certificates.k8s.io/v1
     kind: CertificateSigningRequest
-    metadata: {name: $ns}
+    metadata: {name: $ns, labels: {signer: other}}
     spec:
       signerName: example.com/other
       usages: [client auth]

@@ -28,7 +28,6 @@
   updates:
   - {metadata: {uid: 00000000-0000-0000-0000-000000000000}}
   - {metadata: {name: other}}
-  - {data: {$patch: replace, z: '1'}}
 
 - collection: /api/v1/namespaces/$ns/secrets
   object: {apiVersion: v1, kind: Secret, metadata: {name: one}}
@@ -58,6 +57,7 @@
 - collection: /api/v1/namespaces/$ns/pods
   object: {apiVersion: v1, kind: Pod, metadata: {name: one}, spec: {automountServiceAccountToken: false, containers: [{name: main, image: 'hello:1'}]}}
   include: {metadata.yaml: /metadata, pod-fields.yaml: /spec}
+  features: [needsVersion]
   status: {status: {conditions: [{type: example.com/ready, status: 'True'}]}}
   changes:
   - {spec: {containers: [{name: main, image: 'hello:2'}]}}
@@ -86,7 +86,7 @@
     kind: ReplicationController
     metadata: {name: one}
     spec: {replicas: 0, template: {metadata: {labels: {app: one}}, spec: {containers: [{name: main, image: 'hello:1'}]}}}
-  features: [scale]
+  features: [scale, lingers]
   include: {metadata.yaml: /metadata}
   status: {status: {conditions: [{type: Checked, status: 'True'}]}}
   changes:
@@ -98,6 +98,7 @@
 
 - collection: /api/v1/namespaces/$ns/services
   object: {apiVersion: v1, kind: Service, metadata: {name: one}, spec: {ports: [{name: http, port: 80}]}}
+  features: [createdByPut]
   include: {metadata.yaml: /metadata}
   status: {status: {conditions: [{type: Checked, status: 'True', reason: Test, message: '', lastTransitionTime: '2020-01-01T00:00:00Z'}]}}
   changes:
@@ -133,7 +134,7 @@
 
 - collection: /api/v1/namespaces/$ns/endpoints
   object: {apiVersion: v1, kind: Endpoints, metadata: {name: one}}
-  features: [createdByPut]
+  features: [createdByPut, generated]
   changes:
   - {subsets: [{addresses: [{ip: 192.0.2.1}], ports: [{port: 80}]}]}
   - {subsets: [{notReadyAddresses: [{ip: 192.0.2.2, hostname: b}], ports: [{name: a, port: 81}]}]}

@@ -6,6 +6,7 @@
     metadata: {name: $ns}
     webhooks: &webhooks
     - {name: a.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {service: {namespace: $ns, name: hook}}}
+  features: [needsVersion]
   changes: &webhookChanges
   - {webhooks: [{name: a.example.com, rules: [&rule {operations: [CREATE], apiGroups: [none.example.com], apiVersions: [v1], resources: [none]}]}]}
   - {webhooks: [{name: a.example.com, failurePolicy: Ignore, timeoutSeconds: 5}]}
@@ -18,6 +19,7 @@
 
 - collection: /apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations
   object: {apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: $ns}, webhooks: *webhooks}
+  features: [needsVersion]
   changes: *webhookChanges
 
 - collection: /apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies
@@ -26,6 +28,7 @@
     kind: ValidatingAdmissionPolicy
     metadata: {name: $ns}
     spec: {matchConstraints: {resourceRules: [*rule]}, validations: [{expression: 'true'}]}
+  features: [needsVersion]
   status: {status: {conditions: [{type: Checked, status: 'True', reason: Test, message: '', lastTransitionTime: '2020-01-01T00:00:00Z'}]}}
   changes:
   - {spec: {failurePolicy: Ignore}}
@@ -39,6 +42,7 @@
     kind: ValidatingAdmissionPolicyBinding
     metadata: {name: $ns}
     spec: {policyName: none, validationActions: [Deny]}
+  features: [needsVersion]
   changes:
   - {spec: {matchResources: {namespaceSelector: {matchLabels: {a: b}}}}}
   - {spec: {validationActions: [Warn]}}
@@ -52,11 +56,13 @@
       matchConstraints: {resourceRules: [*rule]}
       reinvocationPolicy: Never
       mutations: [{patchType: JSONPatch, jsonPatch: {expression: '[JSONPatch{op: "remove", path: "/a"}]'}}]
+  features: [needsVersion]
   changes:
   - {spec: {failurePolicy: Ignore}}
 
 - collection: /apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicybindings
   object: {apiVersion: admissionregistration.k8s.io/v1beta1, kind: MutatingAdmissionPolicyBinding, metadata: {name: $ns}, spec: {policyName: none}}
+  features: [needsVersion]
   changes:
   - {spec: {matchResources: {namespaceSelector: {matchLabels: {a: b}}}}}
 
@@ -133,7 +139,7 @@
                       items: {type: object, required: [name], properties: {name: {type: string}, count: {type: integer, default: 1}}}
   - {send: GET /apis/example.com/v1/namespaces/$ns/widgets, until: 200}
   object: {apiVersion: example.com/v1, kind: Widget, metadata: {name: one}, spec: {size: 1}}
-  features: [custom, scale]
+  features: [custom, scale, needsVersion]
   include: {metadata.yaml: /metadata}
   status: {status: {phase: Ready, replicas: 1}}
   changes:

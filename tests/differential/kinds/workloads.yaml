@@ -8,7 +8,7 @@
       selector: &selector {matchLabels: {app: one}}
       template: &template {metadata: {labels: {app: one}}, spec: {containers: [{name: main, image: 'hello:1'}]}}
   features: [scale]
-  include: {metadata.yaml: /metadata, pod-spec.yaml: /spec/template/spec, pod-fields.yaml: /spec/template/spec}
+  include: {labels.yaml: /metadata, pod-spec.yaml: /spec/template/spec, pod-fields.yaml: /spec/template/spec}
   status: &status {status: {conditions: [{type: Checked, status: 'True'}]}}
   changes:
   - {spec: {minReadySeconds: 5}}
@@ -64,7 +64,7 @@
 
 - collection: /apis/apps/v1/namespaces/$ns/daemonsets
   object: {apiVersion: apps/v1, kind: DaemonSet, metadata: {name: one}, spec: {selector: *selector, template: *template}}
-  include: {metadata.yaml: /metadata}
+  include: {labels.yaml: /metadata}
   status: *status
   changes:
   - {spec: {minReadySeconds: 5}}
@@ -83,9 +83,9 @@
   object:
     apiVersion: batch/v1
     kind: Job
-    metadata: {name: one}
+    metadata: {name: one, labels: {app: one}}
     spec: &job {suspend: true, template: {spec: {restartPolicy: Never, containers: [{name: main, image: 'hello:1'}]}}}
-  features: [lingers]
+  features: [needsVersion, lingers]
   include: {metadata.yaml: /metadata}
   status: *status
   changes:
@@ -95,6 +95,7 @@
   - {spec: {ttlSecondsAfterFinished: 0}}
   creates:
   - {spec: {suspend: null}}
+  - {metadata: {labels: null}}
   - {spec: {completions: 3, completionMode: Indexed, backoffLimitPerIndex: 1}}
   - {spec: {podFailurePolicy: {rules: [{action: Ignore, onPodConditions: [{type: DisruptionTarget}]}]}}}
   - {spec: {manualSelector: true, selector: *selector, template: {metadata: {labels: {app: one}}}}}
@@ -143,7 +144,8 @@
 
 - collection: /apis/policy/v1/namespaces/$ns/poddisruptionbudgets
   object: {apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: one}, spec: {selector: *selector, minAvailable: 1}}
-  status: {status: {disruptedPods: {web: '2020-01-01T00:00:00Z'}}}
+  features: [needsVersion]
+  status: {status: {conditions: [{type: Checked, status: 'True', reason: Test, message: '', lastTransitionTime: '2020-01-01T00:00:00Z'}]}}
   changes:
   - {spec: {minAvailable: 50%}}
   - {spec: {unhealthyPodEvictionPolicy: AlwaysAllow}}

@@ -52,9 +52,9 @@
   - {send: MERGE /api/v1/namespaces/$ns/secrets/a, headers: {impersonate-user: patch}, body: {data: {l: Mg==}}}
   - {send: MERGE /api/v1/namespaces/$ns/secrets/a, headers: {impersonate-user: get}, body: {}}
   - {send: MERGE /api/v1/namespaces/$ns/secrets/b, headers: {impersonate-user: patch}, body: {}}
-  - {send: 'APPLY /api/v1/namespaces/$ns/secrets/a?fieldManager=a', headers: {impersonate-user: patch}, body: {apiVersion: v1, kind: Secret}}
-  - {send: 'APPLY /api/v1/namespaces/$ns/secrets/b?fieldManager=a', headers: {impersonate-user: patch}, body: {apiVersion: v1, kind: Secret}}
-  - {send: 'APPLY /api/v1/namespaces/$ns/secrets/b?fieldManager=a', headers: {impersonate-user: create}, body: {apiVersion: v1, kind: Secret}}
+  - {send: 'APPLY /api/v1/namespaces/$ns/secrets/a?fieldManager=a', headers: {impersonate-user: patch}, body: {apiVersion: v1, kind: Secret, metadata: {name: a}}}
+  - {send: 'APPLY /api/v1/namespaces/$ns/secrets/b?fieldManager=a', headers: {impersonate-user: patch}, body: {apiVersion: v1, kind: Secret, metadata: {name: b}}}
+  - {send: 'APPLY /api/v1/namespaces/$ns/secrets/b?fieldManager=a', headers: {impersonate-user: create}, body: {apiVersion: v1, kind: Secret, metadata: {name: b}}}
   - {send: GET /apis/apps/v1/namespaces/$ns/deployments/a/scale, headers: {impersonate-user: get}}
   - {send: GET /apis/apps/v1/namespaces/$ns/deployments/a, headers: {impersonate-user: get}}
   - {send: MERGE /apis/apps/v1/namespaces/$ns/deployments/a/scale, headers: {impersonate-user: patch}, body: {spec: {replicas: 1}}}

@@ -227,7 +227,8 @@ fn causes(ours: &[Value], theirs: &[Value], found: &mut Vec<Difference>) {
     let (mut further, mut has_pair) = (Vec::new(), false);
     for own in ours {
         let position = |matches: &dyn Fn(&Value) -> bool| unpaired.iter().position(|other| matches(other));
-        let partner = position(&|other| field(other) == field(own) && other["reason"] == own["reason"])
+        let partner = position(&|other| other == own)
+            .or_else(|| position(&|other| field(other) == field(own) && other["reason"] == own["reason"]))
             .or_else(|| position(&|other| field(other) == field(own)))
             .or_else(|| position(&|other| is_inside(&field(own), &field(other))));
         let Some(other) = partner.map(|index| unpaired.remove(index)) else {

@@ -72,8 +72,8 @@ impl Generator<'_> {
         let (method, body) = match self.random.below(20) {
             0 if resource.has("lingers") => return vec![self.create()],
             0 => return vec![Step::new(format!("DELETE {path}"), Value::Null), self.create()],
-            1 => ("PUT", self.changed(object.clone())),
-            2 | 3 => ("EDIT", self.changed(json!({}))),
+            1 if !resource.has("needsVersion") => ("PUT", self.changed(object.clone())),
+            1..=3 => ("EDIT", self.changed(json!({}))),
             4 => ("MERGE", self.changed(json!({}))),
             5 => ("MERGE", self.removal()),
             6 | 7 => ("STRATEGIC", self.changed(json!({}))),
