@@ -15,22 +15,36 @@ fn pairs() -> impl Strategy<Value = Pairs> {
     prop::collection::btree_map("[a-d]", "[12]", 0..4)
 }
 
+/// Omits an empty map. It is never stored, so each apply of it is a change, and two managers would conflict as they do in Kubernetes.
+fn metadata(labels: &Pairs) -> Value {
+    match labels.is_empty() {
+        true => json!({}),
+        false => json!({ "labels": labels }),
+    }
+}
+
 /// A Deployment with a map, a list with keys, a set, an atomic list and a struct with defaults.
 fn manifest() -> impl Strategy<Value = Value> {
     let env = pairs().prop_map(Vec::from_iter).prop_shuffle();
-    (pairs(), env, pairs(), any::<Option<bool>>(), any::<bool>()).prop_map(|(labels, env, set, args, has_probe)| {
-        let env = env.iter().map(|(name, value)| json!({ "name": name, "value": value }));
-        let mut container = json!({ "env": Vec::from_iter(env) });
-        if let Some(argument) = args {
-            container["args"] = json!([argument.to_string()]);
-        }
-        if has_probe {
-            container["readinessProbe"] = json!({ "tcpSocket": { "port": 80 } });
-        }
-        let mut manifest = deployment(container);
-        manifest["metadata"] = json!({ "labels": labels, "finalizers": Vec::from_iter(set.keys().map(|key| format!("x/{key}"))) });
-        manifest
-    })
+    (pairs(), env, pairs(), any::<Option<bool>>(), any::<bool>()).prop_map(
+        |(labels, env, set, args, has_probe)| {
+            let env = env
+                .iter()
+                .map(|(name, value)| json!({ "name": name, "value": value }));
+            let mut container = json!({ "env": Vec::from_iter(env) });
+            if let Some(argument) = args {
+                container["args"] = json!([argument.to_string()]);
+            }
+            if has_probe {
+                container["readinessProbe"] = json!({ "tcpSocket": { "port": 80 } });
+            }
+            let mut manifest = deployment(container);
+            manifest["metadata"] = metadata(&labels);
+            manifest["metadata"]["finalizers"] =
+                json!(Vec::from_iter(set.keys().map(|key| format!("x/{key}"))));
+            manifest
+        },
+    )
 }
 
 fn steps() -> impl Strategy<Value = Vec<(&'static str, Value)>> {
@@ -94,7 +108,7 @@ proptest! {
             let others = owned.iter().filter(|(name, _)| **name != manager);
             let expected = others.flat_map(|(_, pairs)| pairs).filter(|pair| !force && differs(*pair)).count();
             // The key in `data` keeps the object tracked while no manager owns a label.
-            let manifest = json!({ "metadata": { "labels": labels }, "data": { "a": "b" } });
+            let manifest = json!({ "metadata": metadata(&labels), "data": { "a": "b" } });
             let on_conflict = if force { OnConflict::Force } else { OnConflict::Fail };
             prop_assert_eq!(store.try_apply(manager, &manifest, on_conflict).len(), expected);
             if expected == 0 {
@@ -117,10 +131,7 @@ proptest! {
                 keys = labels;
             }
             let data = json!({ "a": values.get("a").map_or("", String::as_str), "b": "x" });
-            let mut manifest = json!({ "data": data, "metadata": {} });
-            if !keys.is_empty() {
-                manifest["metadata"]["labels"] = json!(keys);
-            }
+            let mut manifest = json!({ "data": data, "metadata": metadata(&keys) });
             typed.ctl_apply(&manifest);
             general.apply("ctl", &manifest);
             prop_assert_eq!(typed.json(), general.json());
