@@ -10,6 +10,7 @@ mod json;
 mod strategic;
 
 pub use json::OPERATIONS_MAX;
+pub(crate) use strategic::is_replaced;
 
 use proto::v1::Object;
 use serde_json::Value;
@@ -121,6 +122,24 @@ mod tests {
         assert_eq!(containers[0]["args"], json!(["c"]));
         assert_eq!(containers[0]["env"], json!([{ "name": "B", "value": "2" }]));
         assert_eq!(pod(&patched)["volumes"][0]["name"], "v");
+    }
+
+    #[test]
+    fn strategic_patch_replaces_the_fields_that_kubernetes_replaces() {
+        let selector = |name: &str| json!({ "selector": { "matchLabels": { name: "1" } } });
+        let actions = |name: &str| json!({ "validationActions": [name] });
+        for (kind, old, new) in [
+            (Kind::PodDisruptionBudget, selector("a"), selector("b")),
+            (
+                Kind::ValidatingAdmissionPolicyBinding,
+                actions("Deny"),
+                actions("Warn"),
+            ),
+        ] {
+            let patch = json!({ "spec": new });
+            let patched = apply_to_json(json!({ "spec": old }), Some(kind), &patch, PatchType::Strategic);
+            assert_eq!(patched.unwrap(), patch);
+        }
     }
 
     #[test]

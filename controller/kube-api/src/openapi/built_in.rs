@@ -232,6 +232,9 @@ impl Schemas {
             property["default"] = "TCP".into();
         }
         add_merge_rules(&mut property, field);
+        if field.is_replaced_by_patches() {
+            property["x-kubernetes-patch-strategy"] = "replace".into();
+        }
         let mut retaining = RETAIN_KEYS_FIELDS.iter();
         if let Some((.., strategy)) = retaining.find(|(of, own, _)| (*of, *own) == (parent.name, name)) {
             property["x-kubernetes-patch-strategy"] = (*strategy).into();

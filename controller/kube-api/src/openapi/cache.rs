@@ -96,7 +96,33 @@ pub(super) fn unpack_if_needed(
 
 #[cfg(test)]
 mod tests {
+    use flate2::Compression;
+    use flate2::bufread::GzEncoder;
+    use http_body_util::BodyExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn document_is_decompressed_unless_the_client_accepts_gzip() {
+        let text = "long ".repeat(CHUNK_BYTES as usize).into_bytes();
+        let mut packed = Vec::new();
+        let mut encoder = GzEncoder::new(text.as_slice(), Compression::fast());
+        encoder.read_to_end(&mut packed).unwrap();
+        for (accepted, expected) in [
+            ("gzip, deflate", &packed),
+            ("identity", &text),
+            ("gzip;q=0", &text),
+        ] {
+            let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static(accepted))]);
+            let response = unpack_if_needed(&headers, "text/plain", packed.clone().into());
+            assert_eq!(
+                response.headers().contains_key(CONTENT_ENCODING),
+                *expected == packed
+            );
+            let body = response.into_body().collect().await.unwrap().to_bytes();
+            assert!(body == *expected, "{accepted}");
+        }
+    }
 
     #[tokio::test]
     async fn document_is_built_once_and_evicted_at_the_size_limit() {

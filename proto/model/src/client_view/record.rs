@@ -74,6 +74,16 @@ fn default_written(object: &mut Object) {
                 meta.labels.clone_from(&pods.labels);
             }
         }
+        // Kubernetes, pkg/registry/core/service/storage/storage.go, `defaultOnReadService`.
+        Some(Any::Service(service)) => {
+            for spec in service
+                .spec
+                .iter_mut()
+                .filter(|spec| spec.r#type == "ExternalName")
+            {
+                spec.internal_traffic_policy.clear();
+            }
+        }
         Some(Any::LimitRange(range)) if range.spec.is_none() => range.spec = Some(Default::default()),
         Some(Any::ResourceQuota(quota)) if quota.spec.is_none() => quota.spec = Some(Default::default()),
         _ => {}

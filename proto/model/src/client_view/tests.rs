@@ -386,6 +386,14 @@ fn omitted_labels_and_specs_are_defaulted_as_in_kubernetes() {
 }
 
 #[test]
+fn external_name_has_no_internal_traffic_policy() {
+    let spec =
+        json!({ "type": "ExternalName", "externalName": "example.com", "internalTrafficPolicy": "Cluster" });
+    let service = create(&json!({ "kind": "Service", "metadata": { "name": "a" }, "spec": spec }));
+    assert_eq!(shown(&service, "/spec/internalTrafficPolicy"), Value::Null);
+}
+
+#[test]
 fn forged_spellings_cannot_change_the_view() {
     let honest = with_container(privileged(true.into()));
     let mut object = written(&honest);

@@ -189,6 +189,11 @@ impl FieldDoc {
         self.field.as_ref().is_some_and(schema::is_atomic)
     }
 
+    /// Whether a strategic merge patch replaces the field, although it is a set or a message.
+    pub fn is_replaced_by_patches(&self) -> bool {
+        self.field.as_ref().is_some_and(crate::patch::is_replaced)
+    }
+
     /// Whether every field of this type is atomic.
     pub fn is_type_atomic(&self) -> bool {
         let message = self.message.as_ref();

@@ -22,6 +22,15 @@ const STEPS_MAX: usize = 1_000_000;
 /// Every this many bytes of a merge key cost one additional step.
 const STEP_BYTES: usize = 64;
 
+/// Whether a patch replaces the field as a whole, although its type or its list type would suggest a merge.
+pub(crate) fn is_replaced(field: &FieldDescriptor) -> bool {
+    matches!(
+        field.full_name(),
+        "bulkhead.v1.PodDisruptionBudgetSpec.selector"
+            | "bulkhead.v1.ValidatingAdmissionPolicyBindingSpec.validationActions"
+    )
+}
+
 /// Merges a patch into a document of the type `message`.
 pub(super) fn apply(
     document: &mut Value,
@@ -107,6 +116,9 @@ impl Merger {
                 continue;
             }
             let target = fields.entry(name.clone()).or_insert(Value::Null);
+            if field(name).as_ref().is_some_and(is_replaced) {
+                *target = Value::Null;
+            }
             match field(name) {
                 Some(field) if field.is_list() => self.merge_list(target, value, &field, &path)?,
                 field => self.merge(
