@@ -1,11 +1,7 @@
 //! Responses: content negotiation, and the serialization of objects.
 
-use std::io::Write;
-
 use bytes::Bytes;
-use flate2::Compression;
-use flate2::write::GzEncoder;
-use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE, VARY};
+use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 use model::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
@@ -21,9 +17,6 @@ use crate::{table, versions};
 
 /// The `apiVersion` of Table and PartialObjectMetadata.
 pub(crate) const META_API_VERSION: &str = "meta.k8s.io/v1";
-
-/// Smaller documents are not compressed, because they fit into one or two packets.
-const GZIP_BYTES_MIN: usize = 2 << 10;
 
 /// The format of objects in a response.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -312,38 +305,6 @@ pub(crate) fn with_content(
     with_body(code, media_type, Body::new(Full::new(content.into())))
 }
 
-/// Builds a response, compressed with gzip if the client accepts that.
-pub(crate) fn compressed(
-    headers: &HeaderMap<HeaderValue>,
-    media_type: &'static str,
-    content: impl Into<Vec<u8>>,
-) -> Response<Body> {
-    let content = content.into();
-    let accepted_encodings = headers
-        .get_all(ACCEPT_ENCODING)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    let mut accepted_encodings = accepted_encodings
-        .flat_map(|value| value.split(','))
-        .map(str::trim);
-    if content.len() < GZIP_BYTES_MIN
-        || !accepted_encodings.any(|one| one == "gzip" || one.starts_with("gzip;q=1"))
-    {
-        return with_content(StatusCode::OK, media_type, content);
-    }
-    let mut packing = GzEncoder::new(Vec::new(), Compression::fast());
-    // Compressing in memory cannot fail. If it did, the uncompressed document would do.
-    let packed = packing.write_all(&content).and_then(|()| packing.finish());
-    let Ok(packed) = packed else {
-        return with_content(StatusCode::OK, media_type, content);
-    };
-    let mut response = with_content(StatusCode::OK, media_type, packed);
-    let headers = response.headers_mut();
-    headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
-    response
-}
-
 pub(crate) fn with_body(code: StatusCode, media_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = code;
@@ -354,9 +315,6 @@ pub(crate) fn with_body(code: StatusCode, media_type: &'static str, body: Body) 
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-
-    use http_body_util::BodyExt;
     use model::{patch, read};
     use proto::v1::{ControllerRevision, ControllerRevisionData, PodSpec, PodTemplateSpec, TemplateContent};
 
@@ -412,33 +370,6 @@ mod tests {
             (&json!("Always"), &json!("ClusterFirst"))
         );
         assert!(pod["securityContext"].is_object());
-    }
-
-    #[tokio::test]
-    async fn document_is_gzipped_if_the_client_accepts_it() {
-        let text = "long ".repeat(1000);
-        for (accepted_encodings, encoding) in [
-            ("gzip, deflate", Some("gzip")),
-            ("identity", None),
-            ("gzip;q=0", None),
-        ] {
-            let mut headers = HeaderMap::new();
-            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(accepted_encodings));
-            let response = compressed(&headers, "text/plain", text.clone());
-            let named = response
-                .headers()
-                .get(CONTENT_ENCODING)
-                .and_then(|value| value.to_str().ok());
-            assert_eq!(named, encoding, "{accepted_encodings}");
-            let bytes = response.into_body().collect().await.unwrap().to_bytes();
-            let mut plain = String::new();
-            match encoding {
-                Some(_) => flate2::read::GzDecoder::new(&bytes[..]).read_to_string(&mut plain),
-                None => (&bytes[..]).read_to_string(&mut plain),
-            }
-            .unwrap();
-            assert!(plain == text, "{accepted_encodings}");
-        }
     }
 
     #[test]
