@@ -89,6 +89,10 @@ fn scale_object(custom: &CrdVersion, object: &Value) -> Value {
         "" => &Value::Null,
         path => value_at(object, path),
     };
+    let mut status = json!({ "replicas": replicas(&paths.status_replicas_path) });
+    if let Some(selector) = selector.as_str().filter(|selector| !selector.is_empty()) {
+        status["selector"] = selector.into();
+    }
     json!({
         "kind": "Scale", "apiVersion": "autoscaling/v1",
         "metadata": {
@@ -96,9 +100,7 @@ fn scale_object(custom: &CrdVersion, object: &Value) -> Value {
             "resourceVersion": metadata["resourceVersion"], "creationTimestamp": metadata["creationTimestamp"],
         },
         "spec": { "replicas": replicas(&paths.spec_replicas_path) },
-        "status": {
-            "replicas": replicas(&paths.status_replicas_path), "selector": selector.as_str().unwrap_or_default(),
-        },
+        "status": status,
     })
 }
 
