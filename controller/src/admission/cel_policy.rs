@@ -318,10 +318,15 @@ impl Cluster for ClusterView {
         let text = |name: &str| object[name].as_str().unwrap_or_default();
         let parsed = GroupVersionKind::new(text("apiVersion"), text("kind"));
         let Some(definition) = self.definitions().find_by_kind(&parsed.group, &parsed.kind) else {
-            return Err(format!(
-                "policies see a {} only in {}: add that version to the rules",
-                parsed.kind, parsed.version
-            ));
+            // The only built-in kind with an equivalent version is HorizontalPodAutoscaler. Converting it back from v1 would lose every
+            // metric other than CPU.
+            return match parsed.api_version() == Kind::HorizontalPodAutoscaler.api_version() {
+                true => Ok(kube_api::to_autoscaling_v1(object)),
+                false => Err(format!(
+                    "a policy can mutate a {} only as {version}; add {version} to its rules",
+                    parsed.kind
+                )),
+            };
         };
         Ok(self
             .convert_all(definition, vec![object], version)?
