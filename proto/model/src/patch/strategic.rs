@@ -152,7 +152,9 @@ impl Merger {
         path: &str,
     ) -> Result<(), PatchError> {
         let key = merge_key(field);
-        let is_merged = key.is_some() || schema::field_options(field).set;
+        // In Kubernetes, `validationActions` is a set for server-side apply, but has no patch strategy.
+        let is_merged_set = schema::field_options(field).set && field.name() != "validationActions";
+        let is_merged = key.is_some() || is_merged_set;
         let Some(patch_items) = patch.as_array().filter(|_| is_merged) else {
             *target = patch.clone(); // validation rejects a value that is not a list
             return Ok(());
