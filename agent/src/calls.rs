@@ -30,9 +30,9 @@ use crate::pod_manager::PodManager;
 const CALLS_MAX: usize = 128;
 /// Concurrent port-forward connections. They have their own limit, so that a browser's dozens of connections cannot block a shell.
 const CONNECTIONS_MAX: usize = 256;
-/// Concurrent connections of the controllers' tunnel. Three controllers at their limit for the `proxy` subresources leave a quarter for
-/// webhooks and aggregated APIs.
-const DIALS_MAX: usize = 1024;
+/// Concurrent connections of the controllers' tunnel. Five controllers at their limit for the `proxy` subresources leave more than a third
+/// for webhooks and aggregated APIs.
+const DIALS_MAX: usize = 2048;
 /// Length of the queue of frames to the controller. The producer waits while it is full.
 const FRAMES_MAX: usize = 8;
 /// The time limit for opening a call's `Carry` stream. The controller waits ten seconds for it.

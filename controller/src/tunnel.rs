@@ -152,7 +152,16 @@ impl Tunnel {
 
     /// Waits until one more request of this purpose may start. `share` names the user or the server whose requests are counted together.
     pub(crate) async fn admit(&self, purpose: Purpose, share: &str) -> Result<Permit, TunnelError> {
-        self.shared.limits.admit(purpose, share).await
+        self.shared.limits.admit(purpose, share, None).await
+    }
+
+    /// Like [`Self::admit`], for a user's request to a `proxy` subresource. It also counts against the namespace of the target.
+    pub(crate) async fn admit_proxy(&self, user: &str, route: &Route) -> Result<Permit, TunnelError> {
+        let namespace = match route {
+            Route::Pod { namespace, .. } | Route::Service { namespace, .. } => Some(namespace.as_str()),
+            Route::Host { .. } => None,
+        };
+        self.shared.limits.admit(Purpose::Proxy, user, namespace).await
     }
 
     /// Sends an idempotent request and buffers the response. The caller must hold a [`Permit`].

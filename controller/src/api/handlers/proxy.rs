@@ -165,11 +165,7 @@ impl Service {
                     identity: None,
                 });
                 set_default_host(&mut request, name);
-                let permit = self
-                    .tunnel
-                    .admit(Purpose::Proxy, &user)
-                    .await
-                    .map_err(to_status)?;
+                let permit = self.tunnel.admit_proxy(&user, route).await.map_err(to_status)?;
                 let response = self.tunnel.send(route, tls.as_ref(), request).await;
                 Ok((response.map_err(to_status)?, permit))
             }
