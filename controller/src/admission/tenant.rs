@@ -53,6 +53,13 @@ pub(crate) fn check(
                 .as_ref()
                 .filter(|_| old.is_none())
                 .and_then(|spec| check_priority_class("spec", spec)),
+            // A StatefulSet may create pods from a revision, whose data is immutable.
+            Some(Any::ControllerRevision(revision)) => revision
+                .data
+                .as_ref()
+                .filter(|_| old.is_none())
+                .and_then(|data| data.template.as_ref()?.spec.as_ref())
+                .and_then(|spec| check_priority_class("data.template.spec", spec)),
             _ => check_template_priority(old, new),
         };
         if let Some(FieldError { path, message, .. }) = error {

@@ -86,7 +86,7 @@ impl KindRules for ControllerRevision {
 ///
 /// A template becomes a patch of the revision's owner, which `kubectl rollout undo` sends back. Clients compare its bytes with the patch
 /// that they compute from the workload (Kubernetes, pkg/controller/daemon/update.go, `getPatch`), so it has sorted keys and the empty
-/// values that Go's encoder writes.
+/// values that Go's encoder writes. Clients from 1.34 on omit `creationTimestamp: null`, so only older ones find the bytes equal.
 pub fn data_to_client(revision: &mut Value) {
     let Some(data) = revision.get_mut("data") else {
         return;
