@@ -264,6 +264,11 @@ fn compare(message: &MessageInfo, written: &[u8], shown: &[u8], prefix: &str, fo
                 let shown = shown.first().map_or(&[][..], |(_, shown)| bytes(*shown));
                 compare(inner, bytes(*written), shown, &format!("{path}."), found);
             }
+            (Cardinality::One, None) if inner.name() == "SecurityContext" => found.push(Spelling {
+                path: format!("{prefix}{}", field.name),
+                json: String::new(),
+                replaces: true,
+            }),
             (Cardinality::List, _) => {
                 for (index, ((_, written), (_, shown))) in written.iter().zip(shown).enumerate() {
                     let prefix = format!("{prefix}{}[{index}].", field.name);

@@ -319,6 +319,14 @@ fn equivalent_value_reads_back_without_a_rollout() {
 }
 
 #[test]
+fn removed_security_context_stays_removed_without_a_rollout() {
+    let live = create(&with_container(privileged(false.into())));
+    let after = admit(written(&with_container(json!({}))), Some(&live));
+    assert_eq!(effective(&after).containers, effective(&live).containers);
+    assert!(shown(&after, SPEC)["containers"][0]["securityContext"].is_null());
+}
+
+#[test]
 fn job_defaults_are_absent_from_a_cron_job() {
     let stored = create(&job());
     let expected = json!({
