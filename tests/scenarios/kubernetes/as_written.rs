@@ -203,6 +203,9 @@ fn check_scheduling_gates(_: &Cluster, api: &KubeClient) {
         .fails(422, "only deletion is allowed");
     let release =
         json!({ "spec": { "schedulingGates": null, "nodeSelector": { "kubernetes.io/os": "linux" } } });
+    // `pods/resize` has a permission of its own, which must not release a pod.
+    api.patch(&format!("{path}/resize"), PatchType::Merge, &release)
+        .fails(422, "spec.schedulingGates");
     api.patch(&path, PatchType::Merge, &release).ok();
     api.wait_until(&path, |pod| pod["spec"]["nodeName"].is_string());
 }

@@ -20,6 +20,12 @@ pub(super) fn find_forbidden_change(stored: &Pod, wanted: &Pod) -> Option<&'stat
             "spec.activeDeadlineSeconds",
             before.active_deadline_seconds != after.active_deadline_seconds,
         ),
+        (
+            "spec.schedulingGates",
+            before.scheduling_gates != after.scheduling_gates,
+        ),
+        ("spec.nodeSelector", before.node_selector != after.node_selector),
+        ("spec.affinity", before.affinity != after.affinity),
         ("metadata.labels", old.labels != new.labels),
         ("metadata.annotations", old.annotations != new.annotations),
         ("metadata.finalizers", old.finalizers != new.finalizers),
