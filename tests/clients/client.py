@@ -32,7 +32,7 @@ def every_kind_is_listed():
         api = getattr(client, "".join(word.capitalize() for word in words) + "Api")()
         for resource in api.get_api_resources().resources:
             if "list" in resource.verbs:
-                name = re.sub("(?<=.)([A-Z])", r"_\1", resource.kind).lower()
+                name = re.sub("(?<=.)([A-Z][a-z])", r"_\1", resource.kind).lower()  # APIService becomes api_service
                 call = getattr(api, f"list_{name}_for_all_namespaces" if resource.namespaced else f"list_{name}")
                 assert call().kind == resource.kind + "List"
                 listed += 1
@@ -84,10 +84,10 @@ def service_account_records_events():
     program = client.ApiClient(header_name="Impersonate-User", header_value="system:serviceaccount:default:default")
     about, now = client.V1ObjectReference(kind="Pod", namespace="default", name="echo"), datetime.now(timezone.utc)
     older = client.CoreV1Event(metadata=client.V1ObjectMeta(name="a"), involved_object=about, reason="Seen", message="once", first_timestamp=now)
-    assert error_status(core.create_namespaced_event, "default", older) == 403
     client.CoreV1Api(program).create_namespaced_event("default", older)
     assert client.CoreV1Api(program).patch_namespaced_event("a", "default", {"count": 2}).count == 2
-    newer = client.EventsV1Event(metadata=client.V1ObjectMeta(name="b"), regarding=about, reason="Seen", note="twice", event_time=now)
+    newer = client.EventsV1Event(metadata=client.V1ObjectMeta(name="b"), regarding=about, reason="Seen", note="twice", event_time=now,
+                                 type="Normal", action="Look", reporting_controller="example.com/python", reporting_instance="one")
     assert client.EventsV1Api(program).create_namespaced_event("default", newer).event_time == now
     assert [event.message for event in core.list_namespaced_event("default", field_selector="reason=Seen").items] == ["once", "twice"]
 

@@ -1,6 +1,7 @@
 //! Clusters that mix the programs of a release with today's. `tests/run released` builds the release and sets `BULKHEAD_RELEASED`.
 
 mod node_state;
+mod ownership;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -74,8 +75,12 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
 /// An object that needs the newest schema level.
-const NEWEST_LEVEL_OBJECT: &str =
-    "{apiVersion: v1, kind: Namespace, metadata: {name: newest}, spec: {finalizers: [example.com/keep]}}";
+const NEWEST_LEVEL_OBJECT: &str = "\
+apiVersion: v1
+kind: PodTemplate
+metadata: {name: newest}
+template: {spec: {containers: [{name: main, image: 'hello:1'}]}}
+";
 
 /// The schema level of `hostAliases`.
 const ALIASES_LEVEL: u64 = 8;
@@ -405,6 +410,7 @@ fn rolling_upgrade_fails_no_write_and_restarts_no_container() {
         old.apply(&deployment("changed", word));
         old.ok(&["rollout", "status", "deployment/changed"]);
     }
+    ownership::write_before_upgrade(old);
     new.check_rollout_commands("early");
 
     // A node that is newer than its controllers.
@@ -435,11 +441,8 @@ fn rolling_upgrade_fails_no_write_and_restarts_no_container() {
     cluster.upgrade("node-1", &current);
     assert_workloads_undisturbed(&cluster, &before);
     assert_config_map_propagates(&cluster, "apple");
-    let applied = new.apply(WORKLOADS);
-    assert!(
-        applied.lines().all(|line| line.ends_with("unchanged")),
-        "{applied}"
-    );
+    ownership::assert_same_manifests_change_nothing(new, old);
+    ownership::assert_omitted_fields_are_removed(old);
     let service = string_at(&cluster.get("service/web"), "/spec/clusterIP");
     let script = format!("timeout 5 wget -q -O - http://{service}/");
     for pod in cluster.list("pods", "app=web") {
