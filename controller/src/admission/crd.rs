@@ -17,10 +17,7 @@ use super::rejected_values::invalid_with_values;
 fn find_version<'a>(definition: &'a Definition, object: &Object) -> Option<Version<'a>> {
     match crd::version_of(object) {
         "" => definition.storage_version(),
-        // A client may send back a stored object, whose version need not be served.
-        name if definition.stored_versions().iter().any(|stored| stored == name) => {
-            definition.declared_version(name)
-        }
+        // Field ownership and admission webhooks skip an item of a version that is not served, and rely on its rejection here.
         name => definition.version(name),
     }
 }

@@ -54,6 +54,8 @@ impl Service {
                         .convert(definition, [&mut object], version.resolve(definition)),
                 )
                 .await?;
+            } else {
+                forget_version(&mut object);
             }
         }
         Ok(object)
@@ -65,8 +67,13 @@ impl Service {
         version: ResponseVersion,
     ) -> Result<ListResponse, Status> {
         let definition = self.selected_definition(&request.kind, &request.field_selector);
+        let is_custom = definition.is_some();
         let Some(definition) = definition.filter(|it| it.conversion_webhook().is_some()) else {
-            return self.do_list(request).await;
+            let mut list = self.do_list(request).await?;
+            if is_custom {
+                list.items.iter_mut().for_each(forget_version);
+            }
+            return Ok(list);
         };
         let content = take_content_selector(&mut request.field_selector)?;
         let _permit = self.converter.list_permit().await?;
@@ -161,6 +168,12 @@ impl Service {
         let name = crd::split_name(fields.name()?).0;
         self.node.local_state().definitions().get(name).cloned()
     }
+}
+
+/// Removes the recorded version from an object that needs no conversion. `ctl` sends such an object back, and that version may no longer be
+/// served.
+fn forget_version(object: &mut Object) {
+    crd::set_version(object, "");
 }
 
 /// Removes the terms that depend on the version of an object from a field selector, and returns them.
