@@ -256,7 +256,7 @@ fn non_structural_schema_is_rejected() {
         ),
         (
             "size: {type: integer, x-kubernetes-validations: [{rule: self >}]}",
-            "properties[size].x-kubernetes-validations[0].rule: a value is expected",
+            "properties[size].x-kubernetes-validations[0].rule: Syntax error: a value is expected",
         ),
     ] {
         let message = refused(size, to);

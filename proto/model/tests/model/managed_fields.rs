@@ -57,6 +57,7 @@ impl Store {
 
     fn store(&mut self, mut object: Object) {
         client_view::apply_defaults(&mut object);
+        client_view::Spellings::take(&mut object, self.live.as_ref()).restore(&mut object);
         if let Some(live) = &self.live {
             managed_fields::keep_times_if_unchanged(&mut object, live);
         }

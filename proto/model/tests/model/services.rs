@@ -297,7 +297,7 @@ fn endpoint_slices_reject_special_addresses() {
         (
             "addressType: IPv4, endpoints: [{addresses: [192.0.2.1, 127.0.0.1]}]",
             "endpoints[0].addresses[1]",
-            "loopback",
+            "127.0.0.1 is a loopback",
         ),
         (
             "addressType: IPv4, endpoints: [{addresses: [a]}]",

@@ -29,7 +29,14 @@ fn annotated(place: KeyLocation, of: AppliesTo, key: &str, value: &str) -> Strin
         Kind::Ingress => ", spec: {defaultBackend: {service: {name: s, port: {number: 80}}}}",
         Kind::EndpointSlice => ", addressType: IPv4, endpoints: []",
         Kind::IngressClass => ", spec: {controller: bulkhead.io/ingress}",
+        Kind::ApiService => {
+            ", spec: {group: example.com, version: v1, groupPriorityMinimum: 1, versionPriority: 1}"
+        }
         _ => "",
+    };
+    let meta = match of {
+        Kind::ApiService => meta.replacen("kube-system", "v1.example.com", 1),
+        _ => meta,
     };
     let (version, kind) = (of.api_version(), of.as_str());
     format!("{{apiVersion: {version}, kind: {kind}, {meta}{rest}}}\n")
