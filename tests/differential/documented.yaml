@@ -56,9 +56,9 @@
 - manual: A list with `resourceVersionMatch=Exact` and an earlier `resourceVersion`
   cases:
   - {path: '^\.code$', request: Exact, bulkhead: '^410', kubernetes: '^200'}
-- manual: An Event or a PodDisruptionBudget whose name is not a DNS subdomain, and a LimitRange without a name
+- manual: An Event or a PodDisruptionBudget whose name is not a DNS subdomain, and a LimitRange without a name or without limits
   cases:
-  - {path: '^\.code$', bulkhead: '^422 (Event|PodDisruptionBudget|LimitRange)\S* \S+ is invalid: metadata\.name', kubernetes: '^201'}
+  - {path: '^\.code$', bulkhead: '^422 (Event|PodDisruptionBudget|LimitRange)\S* \S+ is invalid: (metadata\.name|spec\.limits: Required)', kubernetes: '^201'}
 - manual: A PodDisruptionBudget with neither `minAvailable` nor `maxUnavailable`, a `namespace` in the User or Group subject of a binding, and an EndpointSlice of the type `FQDN`
   cases:
   - {path: '^\.code$', bulkhead: '^422 .*(must set minAvailable|is not namespaced|FQDN)|^422 PodDisruptionBudget.*spec: Required', kubernetes: '^20'}
@@ -188,3 +188,16 @@
 - manual: Errors about Events name the core group too
   cases:
   - {path: '^\.body\.(message|details\.group)$', request: /events\.k8s\.io/, apart_from: '^absent$|^"events\.k8s\.io"$|\.events\.k8s\.io'}
+- manual: The response to a patch that removes the last finalizer has the `resourceVersion` of the deletion
+  cases:
+  - {path: '^\.hasNewVersion$', request: finalizers, bulkhead: 'true'}
+- manual: A TokenReview does not return the token
+  cases:
+  - {path: '^\.body\.spec$', request: tokenreviews, bulkhead: '^absent$'}
+- manual: A `generation` in a request is ignored
+  cases:
+  - {path: '\.metadata\.generation$', request: '"generation":7', bulkhead: '^absent$'}
+- manual: 'the creator of a pod does not own `serviceAccountName: default`, the conditions of a Job are owned one by one, and those of a CertificateSigningRequest have owners too'
+  cases:
+  - {path: '\.fieldsV1\.f:spec\.f:serviceAccount(Name)?$', request: '/pods.*"serviceAccount(Name)?":"default"', bulkhead: '^absent$'}
+  - {path: '\.managedFields\.\(reporter,Update,status,(batch/v1\)\.fieldsV1\.f:status\.f:conditions\.k:|certificates)', kubernetes: '^absent$'}

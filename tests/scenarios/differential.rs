@@ -36,18 +36,24 @@ fn scripted_requests_get_the_responses_of_kube_apiserver() {
     let test = "scripted_requests_get_the_responses_of_kube_apiserver";
     let (resources, rules) = (requests::resources(), Rules::load());
     let filter = filter();
-    let mut sequences = requests::scripts();
-    sequences.extend(resources.iter().flat_map(Resource::sequences));
-    sequences.retain(|sequence| filter.as_ref().is_none_or(|only| only.is_match(&sequence.name)));
+    let is_selected = |sequence: &Sequence| filter.as_ref().is_none_or(|only| only.is_match(&sequence.name));
+    let scripts = Vec::from_iter(requests::scripts().into_iter().filter(is_selected));
+    let sequences = Vec::from_iter(resources.iter().flat_map(Resource::sequences).filter(is_selected));
     compare_servers(test, |servers| {
         let mut report = Report::default();
-        for sequence in &sequences {
-            report.add(sequence, servers.run(sequence, &rules, AfterDifference::Continue));
+        // A script may read cluster-wide state, such as discovery, so it runs alone.
+        for script in scripts.iter().chain([&requests::setup(&resources)]) {
+            report.add(script, servers.run(script, &rules, AfterDifference::Continue));
+        }
+        for (sequence, outcome) in
+            sequences
+                .iter()
+                .zip(servers.run_all(&sequences, &rules, AfterDifference::Continue))
+        {
+            report.add(sequence, outcome);
         }
         if filter.is_none() {
-            report
-                .notes
-                .extend(untested_resources(&servers.bulkhead, &resources));
+            report.notes.extend(untested_resources(servers, &resources));
             report.notes.extend(rules.unused());
         }
         report
@@ -70,10 +76,13 @@ fn random_sequences_get_the_responses_of_kube_apiserver() {
     };
     compare_servers(test, |servers| {
         let mut report = Report::default();
-        for seed in first..first + count {
-            let sequence = random::sequence(&resources, seed);
-            let findings = servers.run(&sequence, &rules, AfterDifference::Stop);
-            if report.add(&sequence, findings) && report.notes.len() < SHRUNK_MAX {
+        let setup = requests::setup(&resources);
+        report.add(&setup, servers.run(&setup, &rules, AfterDifference::Continue));
+        let sequences = Vec::from_iter((first..first + count).map(|seed| random::sequence(&resources, seed)));
+        let outcomes = servers.run_all(&sequences, &rules, AfterDifference::Stop);
+        for (mut sequence, outcome) in sequences.into_iter().zip(outcomes) {
+            sequence.steps.truncate(outcome.steps);
+            if report.add(&sequence, outcome) && report.notes.len() < SHRUNK_MAX {
                 report.notes.push(shrink(servers, &rules, sequence).to_script());
             }
         }
@@ -120,8 +129,10 @@ fn compare_servers(test: &str, run: impl FnOnce(&Servers) -> Report) {
     assert!(report.is_empty(), "{report}");
 }
 
-/// Returns a note for each built-in resource in Bulkhead's discovery that has no entry in `tests/differential/kinds`.
-fn untested_resources(bulkhead: &KubeClient, resources: &[Resource]) -> Vec<String> {
+/// Returns a note for each built-in resource that both servers have and `tests/differential/kinds` lacks. A resource that only one server
+/// has is a difference in discovery.
+fn untested_resources(servers: &Servers, resources: &[Resource]) -> Vec<String> {
+    let bulkhead = &servers.bulkhead;
     let groups = bulkhead.get("/apis").ok();
     let groups = groups["groups"].as_array().expect("groups").iter();
     let versions = groups.flat_map(|group| group["versions"].as_array().expect("versions"));
@@ -135,7 +146,10 @@ fn untested_resources(bulkhead: &KubeClient, resources: &[Resource]) -> Vec<Stri
             let plural = served["name"].as_str().expect("a name");
             let verbs = served["verbs"].as_array().expect("verbs");
             let is_tested = |resource: &Resource| resource.is_served_at(&prefix, plural);
-            if verbs.iter().any(|verb| verb == "watch") && !resources.iter().any(is_tested) {
+            if verbs.iter().any(|verb| verb == "watch")
+                && !resources.iter().any(is_tested)
+                && servers.kubernetes.get(&format!("{prefix}/{plural}")).code == 200
+            {
                 notes.push(format!("add {prefix}/{plural} to tests/differential/kinds"));
             }
         }

@@ -132,10 +132,10 @@ fn layout(kind: Kind) -> Vec<Column> {
 }
 
 fn placeholder(column: &str) -> &'static str {
-    if WITHOUT_PLACEHOLDER.contains(&column) {
-        ""
-    } else {
-        NONE
+    match column {
+        "First Seen" | "Last Seen" => "<unknown>",
+        _ if WITHOUT_PLACEHOLDER.contains(&column) => "",
+        _ => NONE,
     }
 }
 

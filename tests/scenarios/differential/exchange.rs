@@ -1,7 +1,7 @@
 //! Executes a sequence on both servers.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -18,11 +18,13 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const USER_AGENT: &str = "differential/1";
 /// A controller's status update can make an edit conflict, but not this often in a row.
 const EDIT_ATTEMPTS_MAX: usize = 10;
+/// The number of sequences that run at once. Each mostly waits for one of the servers.
+const WORKERS: usize = 6;
 
 pub(super) struct Servers {
     pub(super) bulkhead: KubeClient,
-    kubernetes: KubeClient,
-    namespaces: Cell<u32>,
+    pub(super) kubernetes: KubeClient,
+    namespaces: AtomicUsize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -48,8 +50,32 @@ impl Servers {
         Self {
             bulkhead: bulkhead.with_header("user-agent", USER_AGENT),
             kubernetes: kubernetes.with_header("user-agent", USER_AGENT),
-            namespaces: Cell::new(0),
+            namespaces: AtomicUsize::new(0),
         }
+    }
+
+    /// Runs independent sequences concurrently, and returns their outcomes in order.
+    pub(super) fn run_all(
+        &self,
+        sequences: &[Sequence],
+        rules: &Rules,
+        after: AfterDifference,
+    ) -> Vec<Outcome> {
+        let next = AtomicUsize::new(0);
+        let work = || {
+            let indexes = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+            Vec::from_iter(
+                indexes.map_while(|index| Some((index, self.run(sequences.get(index)?, rules, after)))),
+            )
+        };
+        let outcomes: BTreeMap<usize, Outcome> = std::thread::scope(|scope| {
+            let workers = Vec::from_iter((0..WORKERS).map(|_| scope.spawn(work)));
+            workers
+                .into_iter()
+                .flat_map(|worker| worker.join().expect("a worker"))
+                .collect()
+        });
+        outcomes.into_values().collect()
     }
 
     pub(super) fn run(&self, sequence: &Sequence, rules: &Rules, after: AfterDifference) -> Outcome {
@@ -87,7 +113,7 @@ impl Servers {
 
     /// Returns the name of a new namespace, which also names the sequence's cluster-scoped objects.
     fn create_namespace(&self) -> String {
-        let name = format!("seq{:05}", self.namespaces.replace(self.namespaces.get() + 1));
+        let name = format!("seq{:05}", self.namespaces.fetch_add(1, Ordering::Relaxed));
         for api in [&self.bulkhead, &self.kubernetes] {
             api.post("/api/v1/namespaces", &json!({ "metadata": { "name": name } }))
                 .ok();

@@ -93,6 +93,17 @@ pub(super) fn scripts() -> Vec<Sequence> {
     read_all("scripts")
 }
 
+/// Returns the `setup` of all resources. It runs once before concurrent sequences repeat it, which would race to create its objects.
+pub(super) fn setup(resources: &[Resource]) -> Sequence {
+    Sequence {
+        name: "setup".to_owned(),
+        steps: resources
+            .iter()
+            .flat_map(|resource| resource.setup.clone())
+            .collect(),
+    }
+}
+
 pub(super) fn resources() -> Vec<Resource> {
     let mut resources: Vec<Resource> = read_all("kinds");
     for resource in &mut resources {

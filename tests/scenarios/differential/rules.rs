@@ -3,7 +3,7 @@
 //! `volatile.yaml` lists the values that would also differ between two Kubernetes clusters. `documented.yaml` lists the differences in
 //! behaviour, each with its text in the manual.
 
-use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use regex::Regex;
 use serde::{Deserialize, Deserializer};
@@ -41,7 +41,7 @@ struct Documented {
     manual: String,
     cases: Vec<Case>,
     #[serde(skip)]
-    is_used: Cell<bool>,
+    is_used: AtomicBool,
 }
 
 /// Regular expressions that must all match.
@@ -115,7 +115,7 @@ impl Rules {
         let Some((rule, case)) = cases.find(|(_, case)| case.matches(request, difference)) else {
             return Verdict::Undocumented;
         };
-        rule.is_used.set(true);
+        rule.is_used.store(true, Ordering::Relaxed);
         let succeeded = |response: &str| response.starts_with('2');
         let is_stored_once = difference.path == ".code"
             && (succeeded(&difference.bulkhead) || succeeded(&difference.kubernetes));
@@ -139,7 +139,10 @@ impl Rules {
 
     /// Returns a note for each documented difference that no request has shown.
     pub(super) fn unused(&self) -> impl Iterator<Item = String> {
-        let unused = self.documented.iter().filter(|rule| !rule.is_used.get());
+        let unused = self
+            .documented
+            .iter()
+            .filter(|rule| !rule.is_used.load(Ordering::Relaxed));
         unused.map(|rule| {
             format!(
                 "no request shows this difference; add one, or remove the entry: {}",
