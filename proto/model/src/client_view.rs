@@ -110,8 +110,11 @@ pub fn parse(kind: Kind, json: &Value, options: Parse<'_>) -> Result<Manifest, M
     read::written_object(kind, &json, options)
 }
 
-/// Converts a stored object to its written form. Use it for an object that the server has assembled from stored parts, as in a rollback.
+/// Converts an object that has passed [`accept`] to its written form, which a merge needs.
 pub fn to_written(object: &mut Object) {
+    if spellings::is_written(object) || object::try_kind(object).is_none_or(Kind::is_custom) {
+        return;
+    }
     // An object that cannot be parsed keeps its effective values, and validation reports its errors.
     if let Some(written) = reparse(object, to_json_without_aliases(object)) {
         *object = written;
