@@ -266,7 +266,14 @@ impl<'a> Admission<'a> {
                 mode,
                 ApplyMode::Replace | ApplyMode::Patch | ApplyMode::Debug | ApplyMode::Resize
             ) && !object::meta(object).resource_version.is_empty();
-            client_view::accept(object, live.as_ref().filter(|_| is_edit));
+            // An exported manifest has the effective values too.
+            let is_export = matches!(mode, ApplyMode::Apply | ApplyMode::ApplyWithoutForce)
+                && self.tracks_ownership()
+                && !object::meta(object).resource_version.is_empty();
+            client_view::accept(object, live.as_ref().filter(|_| is_edit || is_export));
+            if is_export {
+                client_view::to_written(object);
+            }
             // The Kubernetes endpoint has already recorded these values.
             if !given.kubernetes_rules {
                 client_view::add_empty_fields(object, &given.empty);
