@@ -221,7 +221,9 @@ fn reapplying_an_exported_object_changes_nothing() {
         for object in [whole.clone(), read[0].object.clone()] {
             let decision = cluster.admit(&[item(object)], "r2").unwrap();
             assert_eq!(outcomes(&decision.results), ["unchanged"], "{text}");
-            assert_eq!(decision.results[0].object.as_ref(), Some(&whole));
+            // The manager now also owns the defaults that the export spells out.
+            let result = decision.results[0].object.as_ref().unwrap();
+            assert!(managed_fields::has_same_content(result, &whole), "{result:?}");
         }
     }
 }
@@ -405,9 +407,9 @@ fn changing_immutable_fields_is_rejected() {
 #[test]
 fn read_only_kinds_and_malformed_items_are_rejected() {
     let cluster = Cluster::new();
-    let set = object::from(proto::v1::ReplicaSet::default());
+    let event = object::from(proto::v1::Event::default());
     assert_eq!(
-        cluster.refusals(&[item(set)]),
+        cluster.refusals(&[item(event)]),
         [expected_refusal(0, "kind", "Forbidden")]
     );
     assert_eq!(
