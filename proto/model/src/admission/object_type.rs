@@ -31,6 +31,8 @@ const SERVER_SET: [&str; 7] = [
     "resourceVersion",
     "selfLink",
 ];
+/// The requester in the spec of a CertificateSigningRequest. Approvers trust it, so changes to it are discarded too.
+const REQUESTER: [&str; 4] = ["username", "uid", "groups", "extra"];
 /// Maximum number of parse errors in one message.
 const ERRORS_SHOWN_MAX: usize = 5;
 
@@ -190,6 +192,11 @@ impl ObjectType {
         unknown_fields: UnknownFields,
     ) -> Result<Value, String> {
         keep_identity(before, &mut mutated)?;
+        if matches!(self, Self::BuiltIn(Kind::CertificateSigningRequest)) {
+            for name in REQUESTER {
+                copy_field(&mut mutated["spec"], &before["spec"], name);
+            }
+        }
         let parsed = self.parse(&mutated, part, unknown_fields)?;
         // As in Kubernetes, a custom resource is pruned only after the last mutation.
         if self.custom_version().is_some() || part == WrittenPart::Status {

@@ -244,3 +244,17 @@ fn mutation_keeps_the_identity_and_the_server_set_metadata() {
     );
     assert_eq!(unknown(UnknownFields::Drop).unwrap()["dta"], Value::Null);
 }
+
+#[test]
+fn mutation_cannot_change_the_requester_of_a_certificate() {
+    let request = |user: &str| {
+        json!({
+            "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": { "name": "a" },
+            "spec": { "signerName": "example.com/a", "username": user },
+        })
+    };
+    let object_type = ObjectType::BuiltIn(Kind::CertificateSigningRequest);
+    let (part, unknown) = (WrittenPart::Content, UnknownFields::Refuse);
+    let mutated = object_type.normalize_mutation(&request("ann"), request("admin"), part, unknown);
+    assert_eq!(mutated.unwrap()["spec"]["username"], "ann");
+}
