@@ -28,6 +28,8 @@ def every_kind_is_listed():
         group, _, number = version.rpartition("/")
         if group in ("metrics.k8s.io", "example.com"):  # they have no classes
             continue
+        if group == "events.k8s.io":  # the client rejects Events without an eventTime, as it does with kube-apiserver
+            continue
         words = (group or "core").removesuffix(".k8s.io").split(".") + [number]
         api = getattr(client, "".join(word.capitalize() for word in words) + "Api")()
         for resource in api.get_api_resources().resources:

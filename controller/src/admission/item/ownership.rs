@@ -1,6 +1,7 @@
 //! Records the field ownership of a write, and merges the manifest of an apply. [`model::managed_fields`] has the rules.
 
 use model::crd::{self, Definition};
+use model::encoding::json_size::JsonSize;
 use model::managed_fields::{
     self, ApplyError, EarlierOwnership, Manifest, ObjectType, OnConflict, Subresource, Write,
 };
@@ -45,9 +46,14 @@ impl Admission<'_> {
             Some(definition) => custom_type(definition, &prepared.object),
             None => (!kind.is_custom()).then_some(ObjectType::BuiltIn(kind)),
         };
-        // The second stage reports a missing CRD or version.
         let Some(object_type) = object_type else {
-            return Some(prepared);
+            // The permission for the `scale` subresource must never cover an unrestricted object.
+            if given.scale {
+                let error = invalid("the CustomResourceDefinition does not serve this version");
+                self.refusals.extend(from_apply_error(prepared.item, error));
+                return None;
+            }
+            return Some(prepared); // the second stage reports the missing CRD or version
         };
         let object = std::mem::take(&mut prepared.object);
         match self.write_fields(object_type, object, &prepared, given) {
@@ -200,6 +206,9 @@ fn subresource(mode: ApplyMode, given: &ApplyItem) -> Subresource {
 
 /// Parses `ApplyItem.manifest`. An apply to the `scale` subresource may set only the field at `replicas_path`.
 fn parse_manifest(text: &str, replicas_path: Option<&str>) -> Result<Value, ApplyError> {
+    let size = JsonSize::from_text(text.as_bytes());
+    size.check()
+        .map_err(|cause| invalid(format!("the manifest {cause}")))?;
     let manifest: Value =
         serde_json::from_str(text).map_err(|cause| invalid(format!("the manifest is not JSON: {cause}")))?;
     let mut names = replicas_path

@@ -59,6 +59,7 @@ impl Store {
         client_view::apply_defaults(&mut object);
         client_view::Spellings::take(&mut object, self.live.as_ref()).restore(&mut object);
         if let Some(live) = &self.live {
+            client_view::Spellings::take(&mut object, Some(live)).restore(&mut object);
             managed_fields::keep_times_if_unchanged(&mut object, live);
         }
         (self.live, self.seconds) = (Some(object), self.seconds + 1);
