@@ -1,5 +1,6 @@
 //! Accounts for the memory that a call needs, before the call allocates it (see [`rpc::load`]).
 
+use model::encoding::json_size::{JsonSize, NODES_MAX};
 use model::object;
 use rpc::load::{self, COST_PER_REQUEST_BYTE, COST_PER_STORED_BYTE, LIGHT_BYTES_MAX, ThreadFuture};
 use rpc::v1::ApplyItem;
@@ -11,6 +12,8 @@ use crate::api::{RESPONSE_BYTES_MAX, Service};
 
 /// The memory of a call in progress, beside its message. Counting it limits the number of a user's concurrent calls.
 const CALL_BYTES: usize = 4 << 10;
+/// The memory of each key and value in the manifest of an apply: its parsed copies and its field set.
+const MANIFEST_NODE_BYTES: usize = 400;
 
 /// The blocking thread pool, or its substitute in the simulation.
 pub(crate) struct Threads;
@@ -58,6 +61,11 @@ impl Service {
             }
         }
         drop(state);
-        load::reserve(bytes * COST_PER_STORED_BYTE).await
+        // Admission parses one manifest at a time, and rejects a larger one before parsing it.
+        let nodes = items
+            .iter()
+            .map(|item| JsonSize::from_text(item.manifest.as_bytes()).nodes);
+        let nodes = nodes.max().unwrap_or(0).min(NODES_MAX);
+        load::reserve(bytes * COST_PER_STORED_BYTE + nodes * MANIFEST_NODE_BYTES).await
     }
 }
