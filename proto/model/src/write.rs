@@ -9,7 +9,7 @@ mod overlay;
 use std::io;
 
 use proto::Message;
-use proto::v1::{Object, ObjectMeta, Spelling};
+use proto::v1::{Object, Spelling};
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 use serde_json::ser::Formatter;
@@ -36,9 +36,12 @@ pub fn client_json(object: &Object) -> Value {
 }
 
 /// Appends only the client JSON of an object's `metadata` to `text`.
-pub fn append_client_metadata(metadata: &ObjectMeta, text: &mut Vec<u8>) {
-    let audience = Audience::Clients(Aliases::Shown);
-    Document::from_encoded(METADATA, metadata.encode_to_vec(), None, audience).append_json(text);
+pub fn append_client_metadata(object: &Object, text: &mut Vec<u8>) {
+    let (bytes, audience) = (
+        object::meta(object).encode_to_vec(),
+        Audience::Clients(Aliases::Shown),
+    );
+    Document::from_encoded(METADATA, bytes, object::try_kind(object), audience).append_json(text);
 }
 
 /// Returns the JSON text of the encoded values of one field.

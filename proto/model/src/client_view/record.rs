@@ -64,12 +64,14 @@ fn default_written(object: &mut Object) {
                 strategy.rolling_update = None;
             }
         }
-        // Kubernetes, pkg/apis/batch/v1/defaults.go, `SetDefaults_Job`.
+        // Kubernetes, pkg/apis/batch/v1/defaults.go, `SetDefaults_Job`. Only a new Job, which has no uid yet, gets the labels. Applying
+        // the manifest of a Job from an earlier release must change nothing.
         Some(Any::Job(job)) => {
             let template = job.spec.as_ref().and_then(|spec| spec.template.as_ref());
             if let (Some(meta), Some(pods)) =
                 (&mut job.metadata, template.and_then(|it| it.metadata.as_ref()))
                 && meta.labels.is_empty()
+                && meta.uid.is_empty()
             {
                 meta.labels.clone_from(&pods.labels);
             }

@@ -384,6 +384,9 @@ fn daemon_set_keeps_a_rolling_update_without_effect() {
 fn omitted_labels_and_specs_are_defaulted_as_in_kubernetes() {
     let mut manifest = job();
     manifest["spec"]["template"]["metadata"] = json!({ "labels": { "app": "web" } });
+    let old = legacy(&manifest);
+    assert_eq!(admit(written(&manifest), Some(&old)), old);
+    manifest["metadata"]["uid"] = Value::Null;
     assert_eq!(
         shown(&create(&manifest), "/metadata/labels"),
         json!({ "app": "web" })
