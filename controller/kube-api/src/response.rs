@@ -90,7 +90,7 @@ impl ResponseFormat {
             Self::OlderVersion => append_json(&versions::to_other(self::object(object)), text),
             Self::Metadata => {
                 default::apply_defaults(&mut object);
-                write_metadata_only(object::meta(&object), text);
+                write_metadata_only(&object, text);
             }
             Self::Table(included) => {
                 text.extend(br#"{"cells":"#);
@@ -99,7 +99,7 @@ impl ResponseFormat {
                 match included {
                     IncludeObject::Nothing => text.extend(b"null"),
                     IncludeObject::Labels => write_labels_only(&mut object, text),
-                    IncludeObject::Metadata => write_metadata_only(object::meta(&object), text),
+                    IncludeObject::Metadata => write_metadata_only(&object, text),
                     IncludeObject::Object => Self::Full.write_item(object, now, text),
                 }
                 text.push(b'}');
@@ -194,7 +194,7 @@ pub(crate) fn partial_object_metadata(object: &Value) -> Value {
 }
 
 /// Serializes a PartialObjectMetadata without converting the rest of the object, which is most of a pod.
-fn write_metadata_only(metadata: &ObjectMeta, text: &mut Vec<u8>) {
+fn write_metadata_only(object: &Object, text: &mut Vec<u8>) {
     for part in [
         r#"{"kind":"PartialObjectMetadata","apiVersion":""#,
         META_API_VERSION,
@@ -202,19 +202,19 @@ fn write_metadata_only(metadata: &ObjectMeta, text: &mut Vec<u8>) {
     ] {
         text.extend_from_slice(part.as_bytes());
     }
-    write::append_client_metadata(metadata, text);
+    write::append_client_metadata(object, text);
     text.push(b'}');
 }
 
 fn write_labels_only(object: &mut Object, text: &mut Vec<u8>) {
     let whole = std::mem::take(object::meta_mut(object));
-    let shown = ObjectMeta {
+    *object::meta_mut(object) = ObjectMeta {
         name: whole.name,
         namespace: whole.namespace,
         labels: whole.labels,
         ..ObjectMeta::default()
     };
-    write_metadata_only(&shown, text);
+    write_metadata_only(object, text);
 }
 
 fn is_kubectl_get(headers: &HeaderMap<HeaderValue>) -> bool {
