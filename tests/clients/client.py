@@ -26,14 +26,15 @@ def every_kind_is_listed():
     listed = 0
     for version in versions:
         group, _, number = version.rpartition("/")
-        if group in ("metrics.k8s.io", "example.com"):  # they have no classes
+        if group in ("metrics.k8s.io", "example.com", "idle.example.com"):  # they have no classes
             continue
         if group == "events.k8s.io":  # the client rejects Events without an eventTime, as it does with kube-apiserver
             continue
         words = (group or "core").removesuffix(".k8s.io").split(".") + [number]
         api = getattr(client, "".join(word.capitalize() for word in words) + "Api")()
         for resource in api.get_api_resources().resources:
-            if "list" in resource.verbs:
+            # Kubernetes 1.34 has the mutating policies only in v1beta1.
+            if "list" in resource.verbs and not (number == "v1" and resource.kind.startswith("MutatingAdmissionPolicy")):
                 name = re.sub("(?<=.)([A-Z][a-z])", r"_\1", resource.kind).lower()  # APIService becomes api_service
                 call = getattr(api, f"list_{name}_for_all_namespaces" if resource.namespaced else f"list_{name}")
                 assert call().kind == resource.kind + "List"

@@ -197,3 +197,63 @@ spec:
   scope: Cluster
   names: {kind: Idler, plural: idlers}
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+---
+apiVersion: v1
+kind: PodTemplate
+metadata: {name: idle}
+template: {spec: {containers: [{name: main, image: 'hello:1'}]}}
+---
+apiVersion: node.k8s.io/v1
+kind: RuntimeClass
+metadata: {name: idle}
+handler: runc
+---
+apiVersion: certificates.k8s.io/v1
+kind: CertificateSigningRequest
+metadata: {name: idle}
+spec:
+  signerName: example.com/idle
+  usages: [client auth]
+  request: LS0tLS1CRUdJTiBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0KTUlHT01FSUNBUUF3RHpFTk1Bc0dBMVVFQXd3RWRHVnpkREFxTUFVR0F5dGxjQU1oQU1HcWovTCtvSHhST2hSbwpLdkUwQVJZcmxjZWxaMjQ0VXRPTC9zY1o2WnZ3b0FBd0JRWURLMlZ3QTBFQUx6RUc0RURMcmt0YzVTeUZQTm9OCkJYemlvZmhleWorQ1VvYmpWZVNscjJLMW01YnJ3Q3dicFI3OWk5WEpEamdIM3U3cmFvTnBKdDh0YVFhWkxQN2oKQ0E9PQotLS0tLUVORCBDRVJUSUZJQ0FURSBSRVFVRVNULS0tLS0K
+---
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1.idle.example.com}
+spec: {group: idle.example.com, version: v1, groupPriorityMinimum: 100, versionPriority: 1}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata: {name: idle}
+webhooks:
+- {name: idle.example.com, clientConfig: {service: {namespace: idle, name: idle}}, sideEffects: None, admissionReviewVersions: [v1]}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: idle}
+webhooks:
+- {name: idle.example.com, clientConfig: {service: {namespace: idle, name: idle}}, sideEffects: None, admissionReviewVersions: [v1]}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: idle}
+spec:
+  matchConstraints: {resourceRules: [{operations: [CREATE], apiGroups: [example.com], apiVersions: [v1], resources: [idlers]}]}
+  validations: [{expression: 'true'}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: idle}
+spec: {policyName: idle, validationActions: [Audit]}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingAdmissionPolicy
+metadata: {name: idle}
+spec:
+  matchConstraints: {resourceRules: [{operations: [CREATE], apiGroups: [example.com], apiVersions: [v1], resources: [idlers]}]}
+  mutations: [{patchType: JSONPatch, jsonPatch: {expression: '[]'}}]
+  reinvocationPolicy: Never
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingAdmissionPolicyBinding
+metadata: {name: idle}
+spec: {policyName: idle}

@@ -436,7 +436,7 @@ async fn unsupported_or_invalid_crd_is_rejected_with_its_field() {
     })
     .await;
     assert!(
-        untyped.contains("properties[spec].type: is required"),
+        untyped.contains("properties[spec].type: Required value"),
         "{untyped}"
     );
     let name = refused(|it| it["metadata"]["name"] = "wodgets.example.com".into()).await;

@@ -94,5 +94,6 @@ async fn only_one_of_two_candidates_acquires_a_lease() {
     wrong["spec"]["strategy"] = "OldestEmulationVersion".into();
     let (_, refused) = send("POST", "", wrong).await;
     let message = refused["message"].as_str().expect("a message");
-    assert!(message.contains("spec.strategy: not supported yet"), "{message}");
+    let expected = "spec.strategy: Invalid value: not supported yet";
+    assert!(message.contains(expected), "{message}");
 }

@@ -157,6 +157,12 @@ pub(crate) const FIXED_PATHS: &[(&str, &str, &str, TestUser)] = &[
     ),
     ("GET", "/api/v1/watch/pods?watch=false", "", TestUser::View),
     (
+        "GET",
+        "/apis/events.k8s.io/v1/namespaces/default/events",
+        "",
+        TestUser::View,
+    ),
+    (
         "POST",
         "/api/v1/namespaces/default/configmaps",
         CONFIG_MAP,
@@ -183,6 +189,7 @@ pub(crate) const FIXED_PATHS: &[(&str, &str, &str, TestUser)] = &[
 ];
 
 const POD: &str = r#"{"spec":{"containers":[{"name":"main","image":"hello:1"}]}}"#;
+const BINDING: &str = r#"{"target":{"name":"n1"}}"#;
 
 /// Path, method, body and least privileged user of each subresource.
 const SUBRESOURCES: &[(&str, &str, &str, TestUser)] = &[
@@ -197,6 +204,9 @@ const SUBRESOURCES: &[(&str, &str, &str, TestUser)] = &[
     ("finalize", "PUT", "{}", TestUser::ClusterAdmin),
     ("eviction", "POST", "{}", TestUser::Edit),
     ("token", "POST", "{}", TestUser::Edit),
+    ("proxy/", "GET", "", TestUser::Edit),
+    ("approval", "GET", "", TestUser::ClusterAdmin),
+    ("binding", "POST", BINDING, TestUser::ClusterAdmin),
 ];
 
 pub(crate) async fn send_request(
@@ -346,7 +356,7 @@ async fn every_path_is_allowed_for_exactly_the_expected_roles() {
                 continue;
             };
             let mut rules = SUBRESOURCES.iter();
-            let rule = rules.find(|(asked, ..)| asked.split('?').next() == Some(part));
+            let rule = rules.find(|(asked, ..)| asked.split(['?', '/']).next() == Some(part));
             let (asked, method, body, least) =
                 rule.unwrap_or_else(|| panic!("no expected permission for {name}"));
             let least = match part {

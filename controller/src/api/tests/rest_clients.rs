@@ -98,7 +98,7 @@ async fn delete_returns_the_object_where_kubernetes_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn delete_without_permission_to_read_returns_only_kind_and_name() {
+async fn delete_returns_the_object_without_the_permission_to_get_it() {
     let one = TestMember::new().await;
     let endpoint = endpoint_with_roles(&one).await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
@@ -124,9 +124,9 @@ async fn delete_without_permission_to_read_returns_only_kind_and_name() {
         "",
     )
     .await;
-    let expected =
-        json!({ "kind": "Pod", "apiVersion": "v1", "metadata": { "name": "a", "namespace": "default" } });
-    assert_eq!(response, (200, expected));
+    let (code, deleted) = response;
+    assert_eq!(code, 200, "{deleted}");
+    assert_eq!(deleted["spec"]["containers"][0]["name"], "main", "{deleted}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,6 +51,11 @@ async fn every_write_verb_is_allowed_for_exactly_the_expected_roles() {
     let manifests = read::manifests("kinds.yaml", EXAMPLES.as_bytes()).unwrap();
     let mut examples: Vec<Value> = manifests.iter().map(|it| write::json(&it.object)).collect();
     examples.push(json!({ "kind": "Node", "metadata": { "name": "n1" } }));
+    // An Event is not a manifest.
+    examples.push(json!({
+        "apiVersion": "v1", "kind": "Event", "metadata": { "name": "idle" },
+        "involvedObject": { "kind": "Pod", "namespace": "default", "name": "idle" },
+    }));
     for example in examples.iter().filter(|example| example["kind"] != "Node") {
         let kind = Kind::ALL
             .into_iter()
@@ -90,7 +95,7 @@ async fn every_write_verb_is_allowed_for_exactly_the_expected_roles() {
             .filter_map(Value::as_str)
         {
             let ways: &[(&str, &str)] = match (verb, part) {
-                ("get" | "list" | "watch", _) => &[], // the test of all paths covers these
+                ("get" | "list" | "watch", _) | (_, "/proxy") => &[], // the test of all paths covers these
                 ("create", "") => &[("POST", "")],
                 ("create", _) => &[],
                 ("update", _) => &[("PUT", "")],

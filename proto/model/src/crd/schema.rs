@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::rule::{self, Rule, RuleLocation};
 use crate::read::ERRORS_MAX;
-use crate::validate::FieldError;
+use crate::validate::{Cause, FieldError};
 use cel::pattern::Pattern;
 
 /// The estimated memory of all distinct patterns of one schema, once compiled.
@@ -188,11 +188,13 @@ impl Schema {
 impl SchemaParser {
     fn add_error(&mut self, path: &str, field: &str, message: impl Into<String>) {
         if self.errors.len() < ERRORS_MAX {
-            self.errors.push(FieldError {
-                cause: crate::validate::Cause::Invalid,
-                path: format!("{path}.{field}"),
-                message: message.into(),
-            });
+            let message: String = message.into();
+            let cause = match message.starts_with(Cause::REQUIRED_MESSAGE) {
+                true => Cause::Required,
+                false => Cause::Invalid,
+            };
+            self.errors
+                .push(FieldError::with_cause(cause, format!("{path}.{field}"), message));
         }
     }
 
