@@ -77,7 +77,8 @@ pub(crate) fn admit_delete(
                     "{} has changed: its resourceVersion is {resource_version}, not {version}; get it again",
                     object::display(&object)
                 );
-                refusals.push(refusal(item, "", Reason::Conflict, message));
+                let path = "metadata.resourceVersion";
+                refusals.push(refusal(item, path, Reason::Conflict, message));
                 continue;
             }
             preconditions.push(Precondition {

@@ -150,7 +150,7 @@ fn rules_for_kinds(kinds: impl Fn(Kind) -> bool, writes: bool, verbs: &[&str]) -
     for kind in Kind::ALL.into_iter().filter(|kind| kinds(*kind)) {
         let resources = groups.entry(kind.group()).or_default();
         resources.insert(kind.plural().to_owned());
-        let observed = kind.has_status() && kind.namespaced() && !writes;
+        let observed = kind.has_status() && !writes;
         let parts = SUBRESOURCES
             .iter()
             .filter(|(of, _, written)| *of == kind && *written == writes);
