@@ -82,7 +82,7 @@ def logs_exec_and_port_forward_work():
 def service_account_records_events():
     rbac, account = client.RbacAuthorizationV1Api(), {"kind": "ServiceAccount", "name": "default", "namespace": "default"}
     named = {"metadata": {"name": "recorder"}}
-    rbac.create_namespaced_role("default", named | {"rules": [{"apiGroups": [""], "resources": ["events"], "verbs": ["create", "patch"]}]})
+    rbac.create_namespaced_role("default", named | {"rules": [{"apiGroups": ["", "events.k8s.io"], "resources": ["events"], "verbs": ["create", "patch"]}]})
     rbac.create_namespaced_role_binding("default", named | {"roleRef": {"kind": "Role", "name": "recorder"}, "subjects": [account]})
     program = client.ApiClient(header_name="Impersonate-User", header_value="system:serviceaccount:default:default")
     about, now = client.V1ObjectReference(kind="Pod", namespace="default", name="echo"), datetime.now(timezone.utc)
