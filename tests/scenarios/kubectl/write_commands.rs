@@ -235,8 +235,7 @@ fn check_patch(tools: &Tools) {
     assert_eq!(spec["template"]["spec"]["containers"][0]["image"], "hello:2");
 }
 
-/// Checks defaults that derive from other fields, such as a request from its limit. Kubernetes does not store them in a template, so
-/// clients never reset them. The server must update them with their source fields.
+/// Checks values that other fields imply, such as a request from its limit. kubectl sees such a value only if it has outlived its cause.
 fn check_derived_defaults(tools: &Tools) {
     let plain = apply_empty_deployment(tools, "implied");
     let with = |fields: &str| {
@@ -244,15 +243,15 @@ fn check_derived_defaults(tools: &Tools) {
         tools.kubectl("apply -f implied");
         tools.get("deployment implied")["spec"]["template"]["spec"].take()
     };
-    assert_eq!(with("securityContext: {privileged: true}")["hostUsers"], true);
-    assert_eq!(with("resources: {limits: {memory: 1Gi}}")["hostUsers"], false);
+    assert!(with("securityContext: {privileged: true}")["hostUsers"].is_null());
+    assert!(with("resources: {limits: {memory: 1Gi}}")["hostUsers"].is_null());
     let larger = with("resources: {limits: {memory: 2Gi}}");
-    assert_eq!(larger["containers"][0]["resources"]["requests"]["memory"], "2Gi");
-    let smaller = tools.run("set resources deployment implied --limits=memory=64Mi");
-    assert!(
-        smaller.code == 0 && smaller.stderr.contains("requests[memory]: changed from"),
-        "{smaller:?}"
-    );
+    let resources = &larger["containers"][0]["resources"];
+    assert_eq!(*resources, json!({ "limits": { "memory": "2Gi" } }));
+    tools.kubectl("set resources deployment implied --limits=memory=64Mi");
+    let smaller = tools.get("deployment implied");
+    let resources = &smaller["spec"]["template"]["spec"]["containers"][0]["resources"];
+    assert_eq!(*resources, json!({ "limits": { "memory": "64Mi" } }));
 }
 
 fn check_service_type_changes(tools: &Tools) {
