@@ -33,8 +33,7 @@ def every_kind_is_listed():
         words = (group or "core").removesuffix(".k8s.io").split(".") + [number]
         api = getattr(client, "".join(word.capitalize() for word in words) + "Api")()
         for resource in api.get_api_resources().resources:
-            # Kubernetes 1.34 has the mutating policies only in v1beta1.
-            if "list" in resource.verbs and not (number == "v1" and resource.kind.startswith("MutatingAdmissionPolicy")):
+            if "list" in resource.verbs:
                 name = re.sub("(?<=.)([A-Z][a-z])", r"_\1", resource.kind).lower()  # APIService becomes api_service
                 call = getattr(api, f"list_{name}_for_all_namespaces" if resource.namespaced else f"list_{name}")
                 assert call().kind == resource.kind + "List"
