@@ -12,6 +12,7 @@ use crate::apply::rotation::is_consistent;
 use crate::key::ObjectKey;
 use crate::record::{CompactStatus, PodRecord, Record, Template};
 use crate::store::State;
+use model::encoding::level;
 use model::{Kind, object};
 
 /// The size at which a chunk is closed. Its last record may exceed it: see [`CHUNK_BYTES_MAX`].
@@ -22,6 +23,10 @@ pub const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + RECORD_BYTES_MAX;
 const RECORD_BYTES_MAX: usize = 64 << 20;
 /// An upper bound for revisions: one per nanosecond would take 292 years to reach it.
 pub(crate) const REVISION_MAX: u64 = i64::MAX as u64;
+
+/// The start of a masked record: an empty `template`, then the key of field 1000, which holds the real record. A decoder that does not know
+/// masks skips that field, and sees a template that no pod uses.
+const MASK_PREFIX: [u8; 4] = [0x12, 0x00, 0xc2, 0x3e];
 
 /// Why a snapshot cannot be decoded.
 #[derive(Debug, thiserror::Error)]
@@ -55,9 +60,22 @@ fn inconsistent<T>(problem: &'static str) -> Result<T, DecodeError> {
 impl State {
     /// Encodes the state as chunks of at most [`CHUNK_BYTES_MAX`]. Equal states give equal chunks.
     pub fn encode(&self) -> impl Iterator<Item = Vec<u8>> + Send + use<> {
+        self.chunks(Vec::new())
+    }
+
+    /// Like [`State::encode`], but masks the records of kinds that a decoder of level `oldest` would reject. That decoder skips them, and
+    /// [`State::decode`] reads them.
+    pub fn encode_masked(&self, oldest: u32) -> impl Iterator<Item = Vec<u8>> + Send + use<> {
+        let is_newer =
+            |kind: &Kind| level::required(&object::with_key(*kind, "", ""), "bulkhead.v1.Object") > oldest;
+        self.chunks(Kind::ALL.into_iter().filter(is_newer).collect())
+    }
+
+    fn chunks(&self, masked_kinds: Vec<Kind>) -> Chunks {
         // The clone shares all data, and the original can keep changing meanwhile.
         Chunks {
             snapshot_records: Box::new(snapshot_records(self.clone())),
+            masked_kinds,
             records: 0,
             ended: false,
         }
@@ -75,6 +93,7 @@ impl State {
 
 struct Chunks {
     snapshot_records: Box<dyn Iterator<Item = Part> + Send>,
+    masked_kinds: Vec<Kind>,
     records: u64,
     ended: bool,
 }
@@ -95,12 +114,41 @@ impl Iterator for Chunks {
                 })
             });
             self.records += 1;
-            chunk.extend(SnapshotRecord { record: Some(part) }.encode_length_delimited_to_vec());
+            let is_masked = !self.masked_kinds.is_empty()
+                && kind_of(&part).is_some_and(|kind| self.masked_kinds.contains(&kind));
+            let record = SnapshotRecord { record: Some(part) }.encode_length_delimited_to_vec();
+            if is_masked {
+                prost::encoding::encode_varint((MASK_PREFIX.len() + record.len()) as u64, &mut chunk);
+                chunk.extend(MASK_PREFIX);
+            }
+            chunk.extend(record);
             if self.ended {
                 break;
             }
         }
         Some(chunk)
+    }
+}
+
+/// Returns the kind of the object that a record belongs to; `None` for pods and for records without an object.
+fn kind_of(part: &Part) -> Option<Kind> {
+    let key = match part {
+        Part::Object(object) => return object::try_kind(object),
+        Part::Said(last_applied) => last_applied.key.as_ref(),
+        Part::Past(past) => past.key.as_ref(),
+        _ => None,
+    };
+    ObjectKey::from_proto(key?).map(|key| key.kind)
+}
+
+/// Returns the record inside a masked record, and any other record unchanged.
+fn unmask(body: &[u8]) -> &[u8] {
+    let Some(mut masked) = body.strip_prefix(MASK_PREFIX.as_slice()) else {
+        return body;
+    };
+    match prost::decode_length_delimiter(&mut masked) {
+        Ok(length) if length == masked.len() => masked,
+        _ => body,
     }
 }
 
@@ -246,7 +294,7 @@ impl Decoder {
             let Some(body) = bytes.get(at + prefix..at + prefix + length) else {
                 break;
             };
-            let record = SnapshotRecord::decode(body).map_err(|source| DecodeError::Record {
+            let record = SnapshotRecord::decode(unmask(body)).map_err(|source| DecodeError::Record {
                 record: self.records,
                 source,
             })?;
