@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::{Kind, object};
 use prost_reflect::DescriptorPool;
 use proto::Message;
-use proto::state::v1::{DeleteOp, Evict};
+use proto::state::v1::{Bind, DeleteOp, Evict};
 use proto::v1::{ConfigMap, Object, ObjectMeta, RoleBinding, RoleRef, ServiceAccount, Subject as Bound};
 use rpc::v1::{
     AgentMessage, ApplyItem, ApplyRequest, BackupPart, CarryUp, CreateServiceAccountTokenRequest,
@@ -303,6 +303,18 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
                 ..Default::default()
             }),
             AllowedCallers::NamespaceAdmins,
+        ),
+        (
+            "Api",
+            "BindPod",
+            bytes(rpc::v1::BindPodRequest {
+                binding: Some(Bind {
+                    pod: some_key("Pod"),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }),
+            AllowedCallers::Admins,
         ),
         // The request has the same fields as a list request.
         ("Api", "Top", list("Pod", "default"), AllowedCallers::Readers),
