@@ -5,8 +5,10 @@
 //! body is compiled in a method without bounds, and the trait's method only calls it.
 
 /// Takes `impl Trait for Type { ... }` with associated types and `async fn`s that have `&self` and one argument.
+/// rustfmt formats the content only if the call has parentheses and the `impl` has a doc comment.
 macro_rules! grpc_service {
-    (impl $(<$param:ident: $bound:ident>)? $service:ident for $type:ty { $($items:tt)* }) => {
+    ($(#[$attribute:meta])* impl $(<$param:ident: $bound:ident>)? $service:ident for $type:ty { $($items:tt)* }) => {
+        $(#[$attribute])*
         impl $(<$param: $bound>)? $service for $type {
             $crate::grpc_service::grpc_service!(@items [$($param: $bound)?] $service, $type, $($items)*);
         }

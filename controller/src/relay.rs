@@ -21,6 +21,7 @@ use crate::admission::authorization::check_forwarded;
 use crate::api::status::from_read_error;
 use crate::barrier::Barrier;
 use crate::events::Events;
+use crate::grpc_service::grpc_service;
 use crate::leases::{self, Leases};
 use crate::node_calls::{Call, NodeCalls};
 use crate::raft::{MemberId, Node};
@@ -105,113 +106,117 @@ impl Service {
     }
 }
 
-crate::grpc_service::grpc_service! {
-impl Relay for Service {
-    type BarrierStream = ReceiverStream<Result<Settled, Status>>;
-    type CallStream = Pin<Box<dyn Stream<Item = Result<CarryUp, Status>> + Send>>;
+grpc_service!(
+    /// The calls that other members relay.
+    impl Relay for Service {
+        type BarrierStream = ReceiverStream<Result<Settled, Status>>;
+        type CallStream = Pin<Box<dyn Stream<Item = Result<CarryUp, Status>> + Send>>;
 
-    async fn renew_leases(
-        &self,
-        request: Request<RenewLeasesRequest>,
-    ) -> Result<Response<RenewLeasesResponse>, Status> {
-        self.require_member(&request)?;
-        let renewed = leases::renew_as_leader(&self.node, &self.leases, request.into_inner().nodes).await;
-        Ok(Response::new(RenewLeasesResponse {
-            granted: renewed.is_some(),
-            behind: renewed.and_then(|renewed| renewed.read_index),
-        }))
-    }
-
-    async fn barrier(
-        &self,
-        request: Request<Streaming<NodesReached>>,
-    ) -> Result<Response<Self::BarrierStream>, Status> {
-        self.require_member(&request)?;
-        let mut leadership = self.node.leadership();
-        if !leadership.borrow_and_update().is_me {
-            return Err(Status::unavailable("this controller does not lead"));
+        async fn renew_leases(
+            &self,
+            request: Request<RenewLeasesRequest>,
+        ) -> Result<Response<RenewLeasesResponse>, Status> {
+            self.require_member(&request)?;
+            let renewed = leases::renew_as_leader(&self.node, &self.leases, request.into_inner().nodes).await;
+            Ok(Response::new(RenewLeasesResponse {
+                granted: renewed.is_some(),
+                behind: renewed.and_then(|renewed| renewed.read_index),
+            }))
         }
-        let (answers, told) = mpsc::channel(1);
-        let (barrier, leases) = (self.barrier.clone(), self.leases.clone());
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                _ = leadership.wait_for(|now| !now.is_me) => {}
-                () = barrier.receive_reports(&leases, request.into_inner()) => {}
-                () = barrier.stream_settled(&answers) => {}
-                () = answers.closed() => {}
+
+        async fn barrier(
+            &self,
+            request: Request<Streaming<NodesReached>>,
+        ) -> Result<Response<Self::BarrierStream>, Status> {
+            self.require_member(&request)?;
+            let mut leadership = self.node.leadership();
+            if !leadership.borrow_and_update().is_me {
+                return Err(Status::unavailable("this controller does not lead"));
             }
-        });
-        Ok(Response::new(ReceiverStream::new(told)))
-    }
-
-    async fn call(
-        &self,
-        request: Request<Streaming<CallDown>>,
-    ) -> Result<Response<Self::CallStream>, Status> {
-        self.require_member(&request)?;
-        let mut frames = request.into_inner();
-        let first = tokio::time::timeout(FIRST_FRAME_TIMEOUT, frames.message()).await;
-        let first =
-            first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
-        let Some(call_down::Frame::Open(open)) = first.and_then(|frame| frame.frame) else {
-            return Err(Status::invalid_argument("the first frame has to be open"));
-        };
-        let request_open = open
-            .open
-            .ok_or_else(|| Status::invalid_argument("open is empty"))?;
-        self.authorize_again(open.caller, &request_open).await?;
-        let Call { up, down } = self.calls.open_local(&open.node, request_open).await?;
-        let (give_up, given_up) = oneshot::channel();
-        tokio::spawn(forward_frames(frames, down, give_up));
-        let given_up = async move {
-            if given_up.await.is_err() {
-                std::future::pending::<()>().await; // the client finished without cancelling
-            }
-        };
-        Ok(Response::new(Box::pin(
-            ReceiverStream::new(up).take_until(Box::pin(given_up)),
-        )))
-    }
-
-    async fn record_events(
-        &self,
-        request: Request<EventReports>,
-    ) -> Result<Response<RecordEventsResponse>, Status> {
-        self.require_member(&request)?;
-        let mut events = request.into_inner().events;
-        events.truncate(EVENTS_MAX);
-        self.events.record_remote(events);
-        Ok(Response::new(RecordEventsResponse {}))
-    }
-
-    async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
-        self.require_member(&request)?;
-        Ok(Response::new(self.calls.local_usage(request.get_ref())))
-    }
-
-    /// Each member can fetch the key only once, because a stolen key of the old CA allows impersonating any member.
-    async fn fetch_ca(&self, request: Request<FetchCaRequest>) -> Result<Response<FetchCaResponse>, Status> {
-        let member = self.require_member(&request)?;
-        let ca = request.into_inner().ca;
-        let state = self.node.read().await.map_err(from_read_error)?;
-        let rotation = state.ca_rotation().filter(|rotation| rotation.ca == ca);
-        let (Some(rotation), Some(held)) = (rotation, self.authorities.get(&ca)) else {
-            return Err(Status::not_found("this controller does not have that CA"));
-        };
-        if rotation.members.contains(&member) {
-            return Err(Status::permission_denied(
-                "this controller has already fetched the key; if its files were lost, remove it from the cluster and join it again",
-            ));
+            let (answers, told) = mpsc::channel(1);
+            let (barrier, leases) = (self.barrier.clone(), self.leases.clone());
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = leadership.wait_for(|now| !now.is_me) => {}
+                    () = barrier.receive_reports(&leases, request.into_inner()) => {}
+                    () = barrier.stream_settled(&answers) => {}
+                    () = answers.closed() => {}
+                }
+            });
+            Ok(Response::new(ReceiverStream::new(told)))
         }
-        tracing::info!(member, ca, "a controller is given the key of the new CA");
-        Ok(Response::new(FetchCaResponse {
-            certificate: held.certificate().to_owned(),
-            key: held.key().to_owned(),
-        }))
+
+        async fn call(
+            &self,
+            request: Request<Streaming<CallDown>>,
+        ) -> Result<Response<Self::CallStream>, Status> {
+            self.require_member(&request)?;
+            let mut frames = request.into_inner();
+            let first = tokio::time::timeout(FIRST_FRAME_TIMEOUT, frames.message()).await;
+            let first =
+                first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
+            let Some(call_down::Frame::Open(open)) = first.and_then(|frame| frame.frame) else {
+                return Err(Status::invalid_argument("the first frame has to be open"));
+            };
+            let request_open = open
+                .open
+                .ok_or_else(|| Status::invalid_argument("open is empty"))?;
+            self.authorize_again(open.caller, &request_open).await?;
+            let Call { up, down } = self.calls.open_local(&open.node, request_open).await?;
+            let (give_up, given_up) = oneshot::channel();
+            tokio::spawn(forward_frames(frames, down, give_up));
+            let given_up = async move {
+                if given_up.await.is_err() {
+                    std::future::pending::<()>().await; // the client finished without cancelling
+                }
+            };
+            Ok(Response::new(Box::pin(
+                ReceiverStream::new(up).take_until(Box::pin(given_up)),
+            )))
+        }
+
+        async fn record_events(
+            &self,
+            request: Request<EventReports>,
+        ) -> Result<Response<RecordEventsResponse>, Status> {
+            self.require_member(&request)?;
+            let mut events = request.into_inner().events;
+            events.truncate(EVENTS_MAX);
+            self.events.record_remote(events);
+            Ok(Response::new(RecordEventsResponse {}))
+        }
+
+        async fn usage(&self, request: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
+            self.require_member(&request)?;
+            Ok(Response::new(self.calls.local_usage(request.get_ref())))
+        }
+
+        /// Each member can fetch the key only once, because a stolen key of the old CA allows impersonating any member.
+        async fn fetch_ca(
+            &self,
+            request: Request<FetchCaRequest>,
+        ) -> Result<Response<FetchCaResponse>, Status> {
+            let member = self.require_member(&request)?;
+            let ca = request.into_inner().ca;
+            let state = self.node.read().await.map_err(from_read_error)?;
+            let rotation = state.ca_rotation().filter(|rotation| rotation.ca == ca);
+            let (Some(rotation), Some(held)) = (rotation, self.authorities.get(&ca)) else {
+                return Err(Status::not_found("this controller does not have that CA"));
+            };
+            if rotation.members.contains(&member) {
+                return Err(Status::permission_denied(
+                    "this controller has already fetched the key; if its files were lost, remove it from the cluster and join it again",
+                ));
+            }
+            tracing::info!(member, ca, "a controller is given the key of the new CA");
+            Ok(Response::new(FetchCaResponse {
+                certificate: held.certificate().to_owned(),
+                key: held.key().to_owned(),
+            }))
+        }
     }
-}
-}
+);
 
 /// Forwards a client's frames and signals `give_up` if the client cancels.
 async fn forward_frames(

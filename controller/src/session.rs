@@ -37,6 +37,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::guard::Guard;
 use crate::events::Events;
+use crate::grpc_service::grpc_service;
 use crate::leases::Renewals;
 use crate::raft::Node;
 use crate::security::authorities::Authorities;
@@ -147,73 +148,74 @@ async fn read_state(node: &Node) -> Result<state::State, Status> {
     read.map_err(|cause| behind(cause.to_string()))
 }
 
-crate::grpc_service::grpc_service! {
-impl NodeApi for Service {
-    type SessionStream = ReceiverStream<Result<ControllerMessage, Status>>;
-    type CarryStream = Pin<Box<dyn Stream<Item = Result<CarryDown, Status>> + Send>>;
+grpc_service!(
+    /// The calls of agents.
+    impl NodeApi for Service {
+        type SessionStream = ReceiverStream<Result<ControllerMessage, Status>>;
+        type CarryStream = Pin<Box<dyn Stream<Item = Result<CarryDown, Status>> + Send>>;
 
-    async fn session(
-        &self,
-        request: Request<Streaming<AgentMessage>>,
-    ) -> Result<Response<Self::SessionStream>, Status> {
-        let name = node_name(&request)?;
-        let caller = request.extensions().get::<Caller>().cloned();
-        let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
-        // Only one message is buffered, so a slow agent receives the newest state when it continues to read.
-        let (outbox, messages) = mpsc::channel(1);
-        tokio::spawn(connection::serve(
-            self.desk.clone(),
-            name,
-            caller.authenticated,
-            self.authorities.clone(),
-            request.into_inner(),
-            outbox,
-        ));
-        Ok(Response::new(ReceiverStream::new(messages)))
-    }
-
-    async fn carry(
-        &self,
-        request: Request<Streaming<CarryUp>>,
-    ) -> Result<Response<Self::CarryStream>, Status> {
-        let name = node_name(&request)?;
-        let frames = call::serve_call(self.desk.sessions.clone(), name, request.into_inner());
-        Ok(Response::new(Box::pin(frames)))
-    }
-
-    async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
-        let caller = request.extensions().get::<Caller>();
-        let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
-        let renewed = renew::renew(&self.desk, &self.authorities, caller, &request.get_ref().csr);
-        renewed.await.map(Response::new)
-    }
-
-    async fn pod_token(
-        &self,
-        request: Request<PodTokenRequest>,
-    ) -> Result<Response<PodTokenResponse>, Status> {
-        let name = node_name(&request)?;
-        let state = read_state(&self.desk.node).await?;
-        let token_request = request.get_ref();
-        let life_seconds = service_account::clamp_lifetime(token_request.life_seconds);
-        let claims =
-            service_account::claims(&state, &name, &token_request.pod_uid, life_seconds, unix_now())?;
-        let authority = self.authorities.issuing(state.ca_rotation());
-        let mut response = PodTokenResponse {
-            life_seconds,
-            ..PodTokenResponse::default()
-        };
-        for (audience, claims) in claims {
-            let token = authority.sign_token(&claims);
-            match audience.is_empty() {
-                true => response.token = token,
-                false => response.others.push(AudienceToken { audience, token }),
-            }
+        async fn session(
+            &self,
+            request: Request<Streaming<AgentMessage>>,
+        ) -> Result<Response<Self::SessionStream>, Status> {
+            let name = node_name(&request)?;
+            let caller = request.extensions().get::<Caller>().cloned();
+            let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
+            // Only one message is buffered, so a slow agent receives the newest state when it continues to read.
+            let (outbox, messages) = mpsc::channel(1);
+            tokio::spawn(connection::serve(
+                self.desk.clone(),
+                name,
+                caller.authenticated,
+                self.authorities.clone(),
+                request.into_inner(),
+                outbox,
+            ));
+            Ok(Response::new(ReceiverStream::new(messages)))
         }
-        Ok(Response::new(response))
+
+        async fn carry(
+            &self,
+            request: Request<Streaming<CarryUp>>,
+        ) -> Result<Response<Self::CarryStream>, Status> {
+            let name = node_name(&request)?;
+            let frames = call::serve_call(self.desk.sessions.clone(), name, request.into_inner());
+            Ok(Response::new(Box::pin(frames)))
+        }
+
+        async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
+            let caller = request.extensions().get::<Caller>();
+            let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
+            let renewed = renew::renew(&self.desk, &self.authorities, caller, &request.get_ref().csr);
+            renewed.await.map(Response::new)
+        }
+
+        async fn pod_token(
+            &self,
+            request: Request<PodTokenRequest>,
+        ) -> Result<Response<PodTokenResponse>, Status> {
+            let name = node_name(&request)?;
+            let state = read_state(&self.desk.node).await?;
+            let token_request = request.get_ref();
+            let life_seconds = service_account::clamp_lifetime(token_request.life_seconds);
+            let claims =
+                service_account::claims(&state, &name, &token_request.pod_uid, life_seconds, unix_now())?;
+            let authority = self.authorities.issuing(state.ca_rotation());
+            let mut response = PodTokenResponse {
+                life_seconds,
+                ..PodTokenResponse::default()
+            };
+            for (audience, claims) in claims {
+                let token = authority.sign_token(&claims);
+                match audience.is_empty() {
+                    true => response.token = token,
+                    false => response.others.push(AudienceToken { audience, token }),
+                }
+            }
+            Ok(Response::new(response))
+        }
     }
-}
-}
+);
 
 /// The API addresses of all members.
 fn endpoints(node: &Node) -> Vec<String> {

@@ -25,6 +25,7 @@ use super::revocations::{self, issuing_time};
 use super::token::{self, JoinTokenError, Role};
 use super::{new_uuid, unix_now};
 use crate::audit::{self, Audit, AuditedObject};
+use crate::grpc_service::grpc_service;
 use crate::raft::{ChangeError, Member, MemberInfo, Node, ProposeError, ReadError};
 use crate::store::Dir;
 
@@ -256,29 +257,30 @@ fn address_of<T>(request: &Request<T>) -> Option<SocketAddr> {
     request.extensions().get::<Caller>().map(|caller| caller.address)
 }
 
-crate::grpc_service::grpc_service! {
-impl<D: Dir> Join for JoinService<D> {
-    async fn join_node(
-        &self,
-        request: Request<JoinNodeRequest>,
-    ) -> Result<Response<JoinNodeResponse>, Status> {
-        let (from, name) = (address_of(&request), request.get_ref().name.clone());
-        let result = self.admit_node(request.into_inner()).await;
-        self.audit_attempt("JoinNode", "nodes", &name, from, &result);
-        result.map(Response::new)
-    }
+grpc_service!(
+    /// The calls of joining machines.
+    impl<D: Dir> Join for JoinService<D> {
+        async fn join_node(
+            &self,
+            request: Request<JoinNodeRequest>,
+        ) -> Result<Response<JoinNodeResponse>, Status> {
+            let (from, name) = (address_of(&request), request.get_ref().name.clone());
+            let result = self.admit_node(request.into_inner()).await;
+            self.audit_attempt("JoinNode", "nodes", &name, from, &result);
+            result.map(Response::new)
+        }
 
-    async fn join_member(
-        &self,
-        request: Request<JoinMemberRequest>,
-    ) -> Result<Response<JoinMemberResponse>, Status> {
-        let (from, name) = (address_of(&request), request.get_ref().name.clone());
-        let result = self.admit_member(request.into_inner()).await;
-        self.audit_attempt("JoinMember", "members", &name, from, &result);
-        result.map(Response::new)
+        async fn join_member(
+            &self,
+            request: Request<JoinMemberRequest>,
+        ) -> Result<Response<JoinMemberResponse>, Status> {
+            let (from, name) = (address_of(&request), request.get_ref().name.clone());
+            let result = self.admit_member(request.into_inner()).await;
+            self.audit_attempt("JoinMember", "members", &name, from, &result);
+            result.map(Response::new)
+        }
     }
-}
-}
+);
 
 impl<D: Dir> JoinService<D> {
     async fn admit_node(&self, request: JoinNodeRequest) -> Result<JoinNodeResponse, Status> {
