@@ -72,7 +72,7 @@ fn kubectl_and_ctl_manage_custom_resources() {
     );
     // CEL rules see the status on writes to the object and to each subresource.
     let green = r#"patch widget one --type=merge -p {"spec":{"color":"green"}}"#;
-    tools.assert_fails(green, "spec.color: is fixed once the widget is built");
+    tools.assert_fails(green, "spec.color: Forbidden: is fixed once the widget is built");
     tools.assert_fails(&format!("{green} -v=8"), "FieldValueForbidden");
     tools.assert_fails(
         "scale widget/one --replicas=2",
