@@ -47,7 +47,7 @@ fn a_denial_reaches_both_clients(cluster: &Cluster, api: &KubeClient) {
     assert_eq!(status["reason"], "Invalid");
     let both = format!("{}\n---\n{}", deployment("small", 1), deployment("big", 6));
     let file = cluster.write_file("both.yaml", &both);
-    let output = cluster.ctl(&["apply", "-f", file.to_str().unwrap()]);
+    let output = cluster.ctl(&["apply", "-f", &file.to_string_lossy()]);
     assert!(output.code == 1 && output.stderr.contains(message), "{output:?}");
     api.get(&format!("{DEPLOYMENTS}/small")).fails(404, "small");
 

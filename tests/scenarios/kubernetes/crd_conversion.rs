@@ -36,7 +36,7 @@ fn versions(storage: &str) -> Value {
 
 fn convert(call: &Call) -> Answer {
     let mut objects = call.request()["objects"].clone();
-    for object in objects.as_array_mut().unwrap() {
+    for object in objects.as_array_mut().expect("a list of objects") {
         object["apiVersion"] = call.request()["desiredAPIVersion"].clone();
         for field in ["spec", "status"] {
             let Some(part) = object.get_mut(field) else {
@@ -148,10 +148,10 @@ fn writes_are_stored_in_the_storage_version(api: &KubeClient, server: &WebhookSe
 
 fn selectors_apply_to_converted_objects(api: &KubeClient) {
     let list = api.get(&gates("v2", "?fieldSelector=spec.host%3Da")).ok();
-    assert_eq!(list["items"].as_array().unwrap().len(), 1, "{list}");
+    assert_eq!(list["items"].as_array().map(Vec::len), Some(1), "{list}");
     let mut watch = api.watch(&gates("v2", "?watch=1&fieldSelector=spec.host%3Da"));
     let mut expect_event = |expected: [&str; 2]| {
-        let event = watch.next_event().unwrap();
+        let event = watch.next_event().expect("an event");
         assert_eq!(
             [&event["type"], &event["object"]["spec"]["port"]],
             expected,
@@ -208,7 +208,7 @@ fn ctl_uses_the_preferred_version(cluster: &Cluster) {
             "gate.yaml",
             &gate("v1", "third", &json!({ "address": address })).to_string(),
         );
-        file.to_str().unwrap().to_owned()
+        file.display().to_string()
     };
     cluster.ctl_ok(&["create", "-f", &write("t:1")]);
     let host = cluster.ctl_ok(&["get", "gate/old", "-n", "shop", "-o", "jsonpath={.spec.host}"]);
