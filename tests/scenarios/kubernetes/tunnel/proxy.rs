@@ -88,7 +88,7 @@ fn requests_and_responses_pass(cluster: &Cluster, api: &KubeClient) {
     let moved = api.get(&format!("{root}?m"));
     assert_eq!(
         (moved.code, &moved.headers["location"]),
-        (301, &format!("{root}/?m").parse().unwrap())
+        (301, &format!("{root}/?m").parse().expect("a header"))
     );
 
     assert_eq!(
@@ -259,6 +259,6 @@ fn user_at_the_limit_does_not_delay_others(cluster: &Cluster, api: &KubeClient) 
         assert_eq!(server.requests().len(), USER_REQUESTS_MAX + 1);
         // A client that disconnects frees its place, although the server never ends the response.
         streams.pop();
-        assert_eq!(waiting.join().unwrap(), "GET /waiting");
+        assert_eq!(waiting.join().expect("no panic"), "GET /waiting");
     });
 }
