@@ -100,7 +100,9 @@ fn node_path(api: &KubeClient) -> String {
     let nodes = api.get("/api/v1/nodes").ok();
     format!(
         "/api/v1/nodes/{}",
-        items(&nodes)[0]["metadata"]["name"].as_str().unwrap()
+        items(&nodes)[0]["metadata"]["name"]
+            .as_str()
+            .expect("an object has a name")
     )
 }
 

@@ -19,7 +19,10 @@ const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 
 fn last_node(api: &KubeClient) -> Value {
-    items(&api.get("/api/v1/nodes").ok()).last().unwrap()["metadata"]["name"].clone()
+    items(&api.get("/api/v1/nodes").ok())
+        .last()
+        .expect("the cluster has a node")["metadata"]["name"]
+        .clone()
 }
 
 fn bind(api: &KubeClient, pod: &str) -> tests::rest::Reply {
@@ -40,7 +43,9 @@ fn external_scheduler_binds_pods_that_fit(cluster: &Cluster, api: &KubeClient) {
     );
     let pending = format!("{CORE}/pods?fieldSelector=spec.schedulerName%3Dmine");
     let pods = api.wait_until(&pending, |pods| items(pods).len() == 1);
-    let name = items(&pods)[0]["metadata"]["name"].as_str().unwrap();
+    let name = items(&pods)[0]["metadata"]["name"]
+        .as_str()
+        .expect("an object has a name");
     // The built-in scheduler has had its turn once a later pod runs.
     api.post(&format!("{CORE}/pods"), &pod("later", json!({}))).ok();
     wait_ready(api, "later");
@@ -135,10 +140,10 @@ fn wait_for_request(api: &KubeClient, name: &str) -> Value {
 /// Creates the volume for a claim as a provisioner does, and returns its path in the API.
 fn provision(cluster: &Cluster, api: &KubeClient, claim: &Value) -> String {
     let meta = &claim["metadata"];
-    let name = format!("pvc-{}", meta["uid"].as_str().unwrap());
+    let name = format!("pvc-{}", meta["uid"].as_str().expect("a claim has a uid"));
     let directory = cluster.directory().join(&name);
-    std::fs::create_dir(&directory).unwrap();
-    std::fs::write(directory.join("marker"), "").unwrap();
+    std::fs::create_dir(&directory).expect("the volume's directory can be created");
+    std::fs::write(directory.join("marker"), "").expect("the directory is writable");
     let mut volume = json!({
         "metadata": { "name": name, "annotations": { "pv.kubernetes.io/provisioned-by": PROVISIONER } },
         "spec": {

@@ -94,7 +94,9 @@ fn every_kind_keeps_a_foreign_condition(_: &Cluster, api: &KubeClient) {
         assert_eq!(patched["metadata"]["annotations"]["patched"], "true", "{patched}");
         watch.wait_until(|event| condition(&event["object"], "Patched") == "True");
         let updated = update_status(api, &path, |object| {
-            let conditions = object["status"]["conditions"].as_array_mut().unwrap();
+            let conditions = object["status"]["conditions"]
+                .as_array_mut()
+                .expect("the status has conditions");
             conditions.push(json!({ "type": "Updated", "status": "False", "reason": "Test", "message": "" }));
         });
         let updated = updated.ok();
@@ -231,7 +233,9 @@ fn pod_status_cannot_lie(_: &Cluster, api: &KubeClient) {
     assert_eq!(noted["status"]["message"], "noted");
     assert_eq!(noted["status"]["podIP"], running["status"]["podIP"]);
     let unready = update_status(api, &path, |pod| {
-        let conditions = pod["status"]["conditions"].as_array_mut().unwrap();
+        let conditions = pod["status"]["conditions"]
+            .as_array_mut()
+            .expect("the status has conditions");
         let ready = conditions
             .iter_mut()
             .filter(|it| it["type"] == "Ready" || it["type"] == "ContainersReady");
@@ -351,7 +355,8 @@ fn announced_disruption_counts_against_the_budget(_: &Cluster, api: &KubeClient)
     api.wait_until(&path, |it| it["status"]["disruptionsAllowed"] == 1);
     let pods = api.get(&format!("{CORE}/pods?labelSelector=app%3Dpair")).ok();
     let [first, second] = [0, 1].map(|index| items(&pods)[index]["metadata"].clone());
-    let [first_name, second_name] = [&first, &second].map(|meta| meta["name"].as_str().unwrap());
+    let [first_name, second_name] =
+        [&first, &second].map(|meta| meta["name"].as_str().expect("a pod has a name"));
     let disrupted = json!({ first_name: first["creationTimestamp"] });
     let patch = json!({ "status": { "disruptedPods": disrupted, "disruptionsAllowed": 9 } });
     api.patch(&format!("{path}/status"), PatchType::Merge, &patch)

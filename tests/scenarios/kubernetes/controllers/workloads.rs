@@ -107,7 +107,9 @@ fn daemon_set_revision_has_the_form_of_kubernetes(_: &Cluster, api: &KubeClient)
     // A copy with a higher number becomes the DaemonSet's revision, so deleting the original creates no third one.
     let path = format!(
         "{APPS}/controllerrevisions/{}",
-        revision["metadata"]["name"].as_str().unwrap()
+        revision["metadata"]["name"]
+            .as_str()
+            .expect("an object has a name")
     );
     let patched = api.patch(
         &path,
@@ -189,7 +191,7 @@ fn deleted_slice_is_recreated(_: &Cluster, api: &KubeClient) {
     assert!(slice["ports"].as_array().is_none_or(Vec::is_empty), "{slice}");
     api.delete(&format!(
         "{slices}/{}",
-        slice["metadata"]["name"].as_str().unwrap()
+        slice["metadata"]["name"].as_str().expect("an object has a name")
     ))
     .ok();
     let uid = |event: Value| event["object"]["metadata"]["uid"].clone();
