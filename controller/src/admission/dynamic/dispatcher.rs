@@ -134,10 +134,10 @@ impl Dispatcher {
                 });
             }
         }
-        join_all(calls)
-            .await
-            .into_iter()
-            .try_for_each(|result| result.map(drop))
+        for result in join_all(calls).await {
+            result?;
+        }
+        Ok(())
     }
 
     /// Runs the mutating policies. Returns whether they changed the object.

@@ -112,7 +112,7 @@ fn calls_of_ctl_are_reviewed(setup: &Setup) {
             .cluster
             .write_file("set.yaml", &text)
             .to_str()
-            .unwrap()
+            .expect("a UTF-8 path")
             .to_owned()
     };
     setup.ctl_ok(&["apply", "-f", &apply("old")]);
@@ -124,7 +124,7 @@ fn calls_of_ctl_are_reviewed(setup: &Setup) {
         json!({}),
     );
     let deletions = json!({ "operations": ["DELETE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"] });
-    webhook["rules"].as_array_mut().unwrap().push(deletions);
+    webhook["rules"].as_array_mut().expect("a list").push(deletions);
     setup.install(VALIDATING, &[webhook]);
     setup.ctl_fails(
         &["scale", "deployment/web", "--replicas", "1"],

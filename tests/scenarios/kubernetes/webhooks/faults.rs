@@ -187,7 +187,7 @@ fn admission_survives_the_loss_of_the_leader() {
     let pods = setup.api.get(&setup.core("pods")).ok();
     let marks = pods["items"]
         .as_array()
-        .unwrap()
+        .expect("a list")
         .iter()
         .map(|pod| &pod["metadata"]["annotations"]["admitted"]);
     assert_eq!(marks.collect::<Vec<_>>(), ["yes"; 3]);

@@ -94,7 +94,7 @@ fn injector_behind_a_service_reaches_every_workload(setup: &Setup) {
     let pods = api
         .get(&setup.core("pods?labelSelector=app+in+(web,shipper,store)"))
         .ok();
-    let pods = pods["items"].as_array().unwrap();
+    let pods = pods["items"].as_array().expect("a list");
     assert_eq!(pods.len(), 6);
     assert!(
         pods.iter()
@@ -119,10 +119,14 @@ fn injector_behind_a_service_reaches_every_workload(setup: &Setup) {
     let mut requests = calls.iter().map(|call| call.request());
     let request = requests
         .find(|it| it["object"]["metadata"]["labels"]["app"] == "web")
-        .unwrap();
+        .expect("a review of a Deployment's pod");
     let meta = &request["object"]["metadata"];
     assert!(
-        meta["generateName"].as_str().unwrap().starts_with("web-") && meta["name"].is_null(),
+        meta["generateName"]
+            .as_str()
+            .expect("a string")
+            .starts_with("web-")
+            && meta["name"].is_null(),
         "{meta}"
     );
     assert_eq!(meta["ownerReferences"][0]["kind"], "ReplicaSet");
@@ -210,7 +214,7 @@ fn mutation_cannot_detach_a_pod_or_evade_pod_security(setup: &Setup) {
     assert_eq!(
         api.get(&setup.core("pods")).ok()["items"]
             .as_array()
-            .unwrap()
+            .expect("a list")
             .len(),
         1
     );

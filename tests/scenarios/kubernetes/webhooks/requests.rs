@@ -69,7 +69,7 @@ fn review_describes_the_request(setup: &Setup) {
 
     let path = setup.core(&format!(
         "configmaps/{}",
-        created["metadata"]["name"].as_str().unwrap()
+        created["metadata"]["name"].as_str().expect("a string")
     ));
     let change = json!({ "data": { "k": "2" } });
     api.patch(&format!("{path}?dryRun=All"), PatchType::Merge, &change)
@@ -333,7 +333,9 @@ fn denied_apply_writes_nothing(setup: &Setup) {
              {{apiVersion: v1, kind: ConfigMap, metadata: {{name: {last}, namespace: atomic-new}}}}\n"
         );
         let file = setup.cluster.write_file("atomic.yaml", &text);
-        setup.cluster.ctl(&["apply", "-f", file.to_str().unwrap()])
+        setup
+            .cluster
+            .ctl(&["apply", "-f", file.to_str().expect("a UTF-8 path")])
     };
     let denied = manifests("bad");
     assert!(
