@@ -37,6 +37,7 @@ use super::refusal::{Reason, refusal};
 use super::rejected_values::invalid_with_values;
 use super::results::{derive_name_suffix, derive_uid};
 use carry_over::{clear_server_set_fields, copy_omitted_fields};
+pub(super) use ownership::has_same_effect;
 
 /// Maximum number of attempts to find a free name for `generateName`.
 const NAME_ATTEMPTS_MAX: u32 = 16;

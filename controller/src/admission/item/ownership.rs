@@ -186,6 +186,17 @@ pub(super) fn keep_times_if_unchanged(admitted: &mut AdmittedItem) {
     }
 }
 
+/// Whether a write changed only the field ownership and the spellings, such as an implied value that an exported manifest spells out.
+pub(in crate::admission) fn has_same_effect(after: &Object, live: &Object) -> bool {
+    if object::kind(live).is_custom() || object::spec_equal(after, live) {
+        return managed_fields::has_same_content(after, live);
+    }
+    let [mut after, mut live] = [after.clone(), live.clone()];
+    client_view::clear(&mut after);
+    client_view::clear(&mut live);
+    managed_fields::has_same_content(&after, &live)
+}
+
 fn custom_type<'a>(definition: &'a Definition, object: &Object) -> Option<ObjectType<'a>> {
     let version = match crd::version_of(object) {
         "" => definition.storage_version(),
