@@ -32,7 +32,7 @@ pub(crate) mod warnings;
 
 use std::collections::BTreeSet;
 
-use model::{Kind, managed_fields, object};
+use model::{Kind, object};
 use proto::Timestamp;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
@@ -42,7 +42,7 @@ use proto::state::v1::{Apply, Command, Key, LastApply, Operation, Precondition, 
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResult, Prune, Refusal};
 use state::{OPERATIONS_MAX, State, schema_level};
 
-use item::{Admission, AdmittedItem, PreparedItem};
+use item::{Admission, AdmittedItem, PreparedItem, has_same_effect};
 pub(crate) use policy::Findings;
 use refusal::{Reason, from_state_machine, refusal};
 pub(crate) use results::{derive_name_suffix, derive_uid, results_from_reply};
@@ -225,7 +225,7 @@ fn decide(
         let outcome = match (&one.live, &after) {
             (None, _) => "created",
             (Some(_), _) if !is_written => "unchanged",
-            (Some(live), Some(after)) if !one.is_status && managed_fields::has_same_content(after, live) => {
+            (Some(live), Some(after)) if !one.is_status && has_same_effect(after, live) => {
                 findings.ownership_only.push(one.item);
                 "unchanged"
             }

@@ -223,7 +223,7 @@ fn reapplying_an_exported_object_changes_nothing() {
             assert_eq!(outcomes(&decision.results), ["unchanged"], "{text}");
             // The manager now also owns the defaults that the export spells out.
             let result = decision.results[0].object.as_ref().unwrap();
-            assert!(managed_fields::has_same_content(result, &whole), "{result:?}");
+            assert!(has_same_effect(result, &whole), "{result:?}");
         }
     }
 }
