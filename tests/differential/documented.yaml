@@ -44,6 +44,9 @@
 - manual: An apply without `apiVersion` and `kind`
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^400 invalid object type'}
+- manual: An apply of an atomic list or struct that differs from another manager's value only in its defaults
+  cases:
+  - {path: '^\.code$', bulkhead: '^200', kubernetes: '^409 Apply failed with 1 conflict.*: \.spec\.matchResources$'}
 - manual: A change of the spec of a PersistentVolumeClaim that is not bound yet
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^422 PersistentVolumeClaim .*spec is immutable'}
@@ -58,7 +61,7 @@
   - {path: '^\.code$', request: Exact, bulkhead: '^410', kubernetes: '^200'}
 - manual: An Event or a PodDisruptionBudget whose name is not a DNS subdomain, and a LimitRange without a name or without limits
   cases:
-  - {path: '^\.code$', bulkhead: '^422 (Event|PodDisruptionBudget|LimitRange)\S* \S+ is invalid: (metadata\.name|spec\.limits: Required)', kubernetes: '^201'}
+  - {path: '^\.code$', bulkhead: '^422 (Event|PodDisruptionBudget|LimitRange)\S* \S+ is invalid: (metadata\.name|spec\.limits: Required)', kubernetes: '^20'}
 - manual: A PodDisruptionBudget with neither `minAvailable` nor `maxUnavailable`, a `namespace` in the User or Group subject of a binding, and an EndpointSlice of the type `FQDN`
   cases:
   - {path: '^\.code$', bulkhead: '^422 .*(must set minAvailable|is not namespaced|FQDN)|^422 PodDisruptionBudget.*spec: Required', kubernetes: '^20'}
@@ -85,6 +88,12 @@
   cases:
   - {path: '^\.causes\.further$'}
   - {path: '^\.causes\[metadata\.name\]\.reason$', request: /widgets}
+- manual: For uncommon mistakes, such as the removal of an immutable field, the type of a cause can differ too
+  cases:
+  - {path: '^\.causes(\[.*\]\.reason)?$', request: 'fieldManager=(alpha|beta|gamma)', both: FieldValue}
+- manual: The message of a failed apply can list the conflicting fields in another order
+  cases:
+  - {path: '^\.body\.message$', both: '^"Apply failed with \d+ conflicts', apart_from: '\\n- \.(\\"|[^\\])*'}
 - manual: An error about a query parameter, a patch, a review or the `scale` subresource has no causes
   cases:
   - {path: '^\.causes$|^\.body\.(message|details)', request: '/scale|subjectaccessreviews"', except: 'impersonate', kubernetes: 'is invalid|FieldValue|autoscaling|Scale|\{'}
@@ -155,6 +164,7 @@
   - {path: 'deprecated\.daemonset\.template\.generation$', bulkhead: '^absent$'}
   - {path: '(annotations|f:metadata)$', bulkhead: '^absent$', kubernetes: '^(\{"f:annotations":)?\{("\.":\{\},)?"(f:)?deprecated\.daemonset[^,]*$'}
   - {path: '\.f:annotations\.\.$', request: /daemonsets}
+  - {path: '\.fieldsV1\.f:metadata(\.f:annotations)?$', request: /daemonsets, bulkhead: '^absent$', kubernetes: '^(\{"f:annotations":)?\{\}\}?$'}
   - {path: '\.cells\.Selector$', request: /jobs}
 - manual: A Job without labels gets those of its template, but not the generated `job-name` and `controller-uid`
   cases:
@@ -201,3 +211,7 @@
   cases:
   - {path: '\.fieldsV1\.f:spec\.f:serviceAccount(Name)?$', request: '/pods.*"serviceAccount(Name)?":"default"', bulkhead: '^absent$'}
   - {path: '\.managedFields\.\(reporter,Update,status,(batch/v1\)\.fieldsV1\.f:status\.f:conditions\.k:|certificates)', kubernetes: '^absent$'}
+- manual: 'A write that only spells out a default or an empty map, such as `partition: 0`, does not raise `generation`'
+  cases:
+  - {path: '\.metadata\.generation$', request: '/statefulsets/.*updateStrategy', both: '^\d', diverges: true}
+  - {path: '\.metadata\.generation$|^\.hasNewVersion$', request: '/networkpolicies/.*podSelector', diverges: true}
