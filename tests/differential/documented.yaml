@@ -41,6 +41,9 @@
 - manual: A PUT of a Job or a pod may also omit the fields that the server has filled in
   cases:
   - {path: '^\.code$', request: 'PUT \S*/(jobs|pods)/', bulkhead: '^200', kubernetes: 'spec\.selector: Required|pod updates may not'}
+- manual: An RBAC rule for `create` or `patch` in either API group of Events applies to both groups
+  cases:
+  - {path: '^\.code$', bulkhead: '^201', kubernetes: '^403 .*cannot create resource "events"'}
 - manual: An apply without `apiVersion` and `kind`
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^400 invalid object type'}

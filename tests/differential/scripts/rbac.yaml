@@ -68,6 +68,14 @@
   - {send: GET /api/v1/nodes, headers: {impersonate-user: get}}
   - {send: GET /apis/events.k8s.io/v1/namespaces/$ns/events, headers: {impersonate-user: get}}
 
+- name: rbac for events
+  steps:
+  - send: POST /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/roles
+    body: {metadata: {name: recorder}, rules: [{apiGroups: [events.k8s.io], resources: [events], verbs: [create]}]}
+  - send: POST /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/rolebindings
+    body: {metadata: {name: recorder}, roleRef: {kind: Role, name: recorder}, subjects: [{kind: User, name: recorder}]}
+  - {send: POST /api/v1/namespaces/$ns/events, headers: {impersonate-user: recorder}, body: {metadata: {name: a}, involvedObject: {namespace: $ns}}}
+
 - name: reviews
   steps:
   - send: POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews

@@ -70,6 +70,16 @@ fn check_verbs(api: &KubeClient) {
         .apply(&format!("{SECRETS}/new"), "test", &manifest)
         .fails(403, "cannot create");
 
+    let event = json!({
+        "metadata": { "name": "a" }, "regarding": { "namespace": "default" }, "eventTime": "2020-01-01T00:00:00.000001Z",
+        "action": "Test", "reason": "Tested", "type": "Normal", "reportingController": "tester", "reportingInstance": "here",
+    });
+    let events = "/apis/events.k8s.io/v1/namespaces/default/events";
+    user(api, "create", "", "events").post(events, &event).ok();
+    user(api, "list", "", "events")
+        .get(events)
+        .fails(403, "events.k8s.io");
+
     let metrics = "/apis/metrics.k8s.io/v1beta1";
     user(api, "list", "metrics.k8s.io", "pods")
         .get(&format!("{metrics}/pods"))

@@ -27,6 +27,7 @@ pub(crate) fn for_kubernetes_request(
         let keeps = || state.level() < KUBERNETES_VERBS && rbac::authorize(state, who, access).is_some();
         if is_about(request, access) && !keeps() {
             replace(request, access);
+            accept_either_events_group(state, who, access);
         }
     }
     needs
@@ -51,5 +52,24 @@ fn replace(request: &RequestPermission, access: &mut Access) {
     // The path of these requests has no name, so a rule with `resourceNames` does not grant them.
     if matches!(request.verb, "create" | "deletecollection") && request.subresource.is_empty() {
         access.name.clear();
+    }
+}
+
+/// A rule for either API group of Events permits recording them through both, as in earlier releases.
+fn accept_either_events_group(state: &State, who: &RbacUser, access: &mut Access) {
+    let other_group = match access.group.as_str() {
+        "" => "events.k8s.io",
+        "events.k8s.io" => "",
+        _ => return,
+    };
+    if access.resource != "events" || !matches!(access.verb.as_str(), "create" | "patch") {
+        return;
+    }
+    let other = Access {
+        group: other_group.to_owned(),
+        ..access.clone()
+    };
+    if rbac::authorize(state, who, &other).is_some() {
+        *access = other;
     }
 }

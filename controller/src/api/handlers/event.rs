@@ -21,8 +21,8 @@ use crate::api::{Service, not_found_message, parse_key};
 use crate::security::new_uuid;
 use crate::{clock, events};
 
-/// Maximum size of an Event after its message is truncated. It leaves space for labels, annotations and field managers, and limits all clients' Events to
-/// 40 MiB.
+/// Maximum size of an Event after its message is truncated. It leaves space for labels, annotations and field managers, and limits all
+/// clients' Events to 40 MiB.
 const BYTES_MAX: usize = 8 << 10;
 /// Maximum size of a patch. It may contain a whole message, and libraries "should be prepared to handle values up to 64kB" (Kubernetes,
 /// events/v1, `note`).
