@@ -261,6 +261,8 @@ async fn open_watches(access: &Access, count: usize) -> Vec<tonic::Streaming<rpc
         let request = WatchRequest {
             kind: "ConfigMap".to_owned(),
             namespace: "default".to_owned(),
+            // An initial event in each unread watch would exhaust the flow control window.
+            field_selector: "metadata.name!=kube-root-ca.crt".to_owned(),
             ..Default::default()
         };
         let api = channels
