@@ -14,6 +14,7 @@ pub(super) const CHECKS: &[Check] = &[
     ("broken", failed_call_follows_the_failure_policy),
     ("patches", bad_patch_is_never_ignored),
     ("deletable", dead_webhook_can_be_deleted),
+    ("shop", example_of_the_manual_blocks_its_namespace),
 ];
 
 fn failed_call_follows_the_failure_policy(setup: &Setup) {
@@ -138,6 +139,20 @@ fn dead_webhook_can_be_deleted(setup: &Setup) {
         setup.cluster.ctl_ok(&["delete", &target]);
     }
     create().ok();
+}
+
+fn example_of_the_manual_blocks_its_namespace(setup: &Setup) {
+    let page = tests::machine::root().join("docs/security/admission-webhooks.md");
+    let page = std::fs::read_to_string(page).expect("the page");
+    let manifest = page.split("```").nth(1).and_then(|it| it.strip_prefix("yaml"));
+    setup.cluster.apply(manifest.expect("a manifest"));
+    let (path, object) = (setup.core("configmaps"), config_map("a", json!({})));
+    setup.api.post(&path, &object).fails(500, "check.example.com");
+    let target = "validatingwebhookconfiguration/checker";
+    let why = setup.cluster.ctl(&["why", target]).stdout;
+    assert!(why.contains("default/checker does not exist"), "{why}");
+    setup.cluster.ctl_ok(&["delete", target]);
+    setup.api.post(&path, &object).ok();
 }
 
 #[test]
