@@ -47,9 +47,9 @@
 - manual: An apply without `apiVersion` and `kind`
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^400 invalid object type'}
-- manual: An apply of an atomic list or struct that differs from another manager's value only in its defaults
+- manual: In `v1beta1` of the mutating policies, an apply of an atomic struct that differs from another manager's value only in its defaults
   cases:
-  - {path: '^\.code$', bulkhead: '^200', kubernetes: '^409 Apply failed with 1 conflict.*: \.spec\.matchResources$'}
+  - {path: '^\.code$', request: /v1beta1/, bulkhead: '^200', kubernetes: '^409 Apply failed with 1 conflict.*: \.spec\.match(Resources|Constraints)$'}
 - manual: A change of the spec of a PersistentVolumeClaim that is not bound yet
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^422 PersistentVolumeClaim .*spec is immutable'}
@@ -68,6 +68,9 @@
 - manual: A PodDisruptionBudget with neither `minAvailable` nor `maxUnavailable`, a `namespace` in the User or Group subject of a binding, and an EndpointSlice of the type `FQDN`
   cases:
   - {path: '^\.code$', bulkhead: '^422 .*(must set minAvailable|is not namespaced|FQDN)|^422 PodDisruptionBudget.*spec: Required', kubernetes: '^20'}
+- manual: A watch of Endpoints or EndpointSlices from a `resourceVersion` before the latest change of a Service
+  cases:
+  - {path: '^\.events\[', request: '/endpoints\?.*metadata\.name=a"'}
 - manual: A dry run with a `nodePort` outside the range
   cases:
   - {path: '^\.code$', request: dryRun, bulkhead: '^422 .*nodePort: Invalid value: 80', kubernetes: '^201'}
@@ -218,3 +221,6 @@
   cases:
   - {path: '\.metadata\.generation$', request: '/statefulsets/.*updateStrategy', both: '^\d', diverges: true}
   - {path: '\.metadata\.generation$|^\.hasNewVersion$', request: '/networkpolicies/.*podSelector', diverges: true}
+- manual: A change of a Service to `ExternalName` leaves no owner of `internalTrafficPolicy`
+  cases:
+  - {path: '\.f:internalTrafficPolicy$', request: ExternalName, bulkhead: '^absent$'}
