@@ -86,7 +86,7 @@ fn expressions_follow_the_specification() {
 
 #[test]
 fn every_function_has_a_test_expression() {
-    for function in Function::all(crate::Dialect::Rules) {
+    for function in Function::all(Dialect::Rules) {
         assert!(
             TRUE_EXPRESSIONS.contains(&format!("{}(", function.name)),
             "{}",
@@ -224,7 +224,7 @@ proptest! {
 
     #[test]
     fn no_function_or_operator_panics(a in any_value(), b in any_value(), c in any_value()) {
-        let calls = Function::all(crate::Dialect::Rules).flat_map(|Function { name, .. }| {
+        let calls = Function::all(Dialect::Rules).flat_map(|Function { name, .. }| {
             [format!("{name}({a})"), format!("{name}({a}, {b})"), format!("({a}).{name}()"), format!("({a}).{name}({b})"), format!("({a}).{name}({b}, {c})")]
         });
         let operations = Operator::BY_PRECEDENCE.concat().into_iter().map(|operator| format!("({a}) {} ({b})", operator.symbol()));
