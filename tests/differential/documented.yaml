@@ -68,7 +68,7 @@
 - manual: A PodDisruptionBudget with neither `minAvailable` nor `maxUnavailable`, a `namespace` in the User or Group subject of a binding, and an EndpointSlice of the type `FQDN`
   cases:
   - {path: '^\.code$', bulkhead: '^422 .*(must set minAvailable|is not namespaced|FQDN)|^422 PodDisruptionBudget.*spec: Required', kubernetes: '^20'}
-- manual: A watch of Endpoints or EndpointSlices from a `resourceVersion` before the latest change of a Service
+- manual: A watch of Endpoints or EndpointSlices from a `resourceVersion` before the latest update or deletion of a Service
   cases:
   - {path: '^\.events\[', request: '/endpoints\?.*metadata\.name=a"'}
 - manual: A dry run with a `nodePort` outside the range

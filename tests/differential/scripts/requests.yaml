@@ -131,4 +131,5 @@
   - {send: DELETE /api/v1/namespaces/$ns/endpoints/a}
   - {send: 'WATCH /api/v1/namespaces/$ns/endpoints?watch=1&resourceVersion=$firstVersion'}
   - {send: POST /api/v1/namespaces/$ns/services, body: {metadata: {name: b}, spec: {ports: [{port: 80}]}}}
+  - {send: DELETE /api/v1/namespaces/$ns/services/b}
   - {send: 'WATCH /api/v1/namespaces/$ns/endpoints?watch=1&resourceVersion=$firstVersion&fieldSelector=metadata.name=a'}
