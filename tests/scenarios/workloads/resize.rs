@@ -169,7 +169,7 @@ fn running_pod_is_resized_but_not_below_its_memory_usage() {
     assert_eq!(cluster.container_pids(&after), first);
     // `ctl inspect` compares against the new size. One row shows both the expected and the observed value.
     let rows = cluster.ctl(&["inspect", "pod/box"]).stdout;
-    let counts = ["30000/100000", "50331648"].map(|limit| rows.matches(limit).count());
+    let counts = ["30000/100000", " 50331648"].map(|limit| rows.matches(limit).count());
     assert_eq!(counts, [2, 2], "{rows}");
 
     let other = r#"{"spec": {"containers": [{"name": "main", "resources": {"limits": {"cpu": "1"}}}]}}"#;
