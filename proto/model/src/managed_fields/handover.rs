@@ -11,7 +11,7 @@ use super::compare::{compare, manifest_fields};
 use super::document::Subresource;
 use super::entries::{Entries, Manager, Operation};
 use super::field_set::FieldSet;
-use super::merge::{Dialect, Kept, prune};
+use super::merge::{Dialect, RetainedFields, prune};
 use super::write::Apply;
 use super::{CTL, Write};
 use crate::crd::canonical_json;
@@ -96,7 +96,7 @@ impl Write<'_> {
         owned.add(&fields);
         owned.add(&compare(shape, old, new).changed);
         let before = new.clone();
-        let kept = Kept {
+        let kept = RetainedFields {
             fields: &owned,
             unions: &owned,
         };

@@ -93,7 +93,7 @@ fn merge_list(shape: Shape<'_>, live: Vec<Value>, manifest: &[Value], dialect: D
 
 /// The fields that survive pruning.
 #[derive(Clone, Copy)]
-pub(super) struct Kept<'a> {
+pub(super) struct RetainedFields<'a> {
     pub(super) fields: &'a FieldSet,
     /// Replaces `fields` at a union.
     pub(super) unions: &'a FieldSet,
@@ -101,12 +101,12 @@ pub(super) struct Kept<'a> {
 
 /// Removes the fields of a manager's previous apply that have no owner now (structured-merge-diff, merge/update.go, `prune`). A declared
 /// field counts as owned if a field below it is owned. So a struct is removed together with the defaults inside it.
-pub(super) fn prune(shape: Shape<'_>, value: &mut Value, previous: &FieldSet, kept: Kept<'_>) {
+pub(super) fn prune(shape: Shape<'_>, value: &mut Value, previous: &FieldSet, kept: RetainedFields<'_>) {
     shape.retain_children(value, |element, shape, is_declared, value| {
         let Some(previous) = previous.child(element) else {
             return true;
         };
-        let below = Kept {
+        let below = RetainedFields {
             fields: kept.fields.child(element).unwrap_or(&EMPTY),
             unions: kept.unions.child(element).unwrap_or(&EMPTY),
         };

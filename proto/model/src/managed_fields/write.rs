@@ -9,7 +9,7 @@ use super::document::{OWNED_METADATA, ObjectType, Subresource};
 use super::entries::{Entries, Entry, Manager, Operation};
 use super::field_set::FieldSet;
 use super::handover;
-use super::merge::{Dialect, Kept, merge, prune, remove_fields, retain_fields};
+use super::merge::{Dialect, RetainedFields, merge, prune, remove_fields, retain_fields};
 use super::{BYTES_MAX, encoded_len};
 use crate::read::ERRORS_MAX;
 use crate::validate::FieldError;
@@ -257,7 +257,7 @@ impl Write<'_> {
         owned.add(&apply.fields);
         owned.add(&self.cluster_written_containers());
         applied.add(&FieldSet::from_path("spec"));
-        let kept = Kept {
+        let kept = RetainedFields {
             fields: &owned,
             unions: if apply.dialect == Dialect::Ctl {
                 &applied
