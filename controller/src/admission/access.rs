@@ -502,7 +502,8 @@ pub(crate) fn for_access_review(
     }
     let anywhere = review_access("authorization.k8s.io", "subjectaccessreviews", "");
     let there = review_access("authorization.k8s.io", "localsubjectaccessreviews", namespace);
-    let mut rights = [anywhere, there].into_iter();
+    // A local review is always about one namespace.
+    let mut rights = std::iter::once(anywhere).chain((!namespace.is_empty()).then_some(there));
     match rights.find(|access| rbac::authorize(state, who, access).is_some()) {
         Some(access) => require_one(access),
         None => for_impersonation(user, groups),
