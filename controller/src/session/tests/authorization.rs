@@ -76,8 +76,6 @@ enum AllowedCallers {
     Readers,
     NamespaceAdmins,
     Admins,
-    /// ServiceAccounts that may write events; none of the test identities.
-    Recorders,
     Nodes,
     /// Controllers; none of the test identities.
     Members,
@@ -101,7 +99,7 @@ impl AllowedCallers {
             AllowedCallers::Readers => rank >= 1,
             AllowedCallers::NamespaceAdmins => rank >= 2,
             AllowedCallers::Admins => rank >= 3,
-            AllowedCallers::Recorders | AllowedCallers::Nodes | AllowedCallers::Members => false,
+            AllowedCallers::Nodes | AllowedCallers::Members => false,
         }
     }
 }
@@ -481,7 +479,7 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
         ),
         ("Api", "ReviewAccess", review(""), AllowedCallers::Users),
         ("Api", "ReviewAccess", review("friend"), AllowedCallers::Admins),
-        ("Api", "RecordEvent", Vec::new(), AllowedCallers::Recorders),
+        ("Api", "RecordEvent", Vec::new(), AllowedCallers::Admins),
         ("Api", "ReviewRules", Vec::new(), AllowedCallers::Users),
         ("Api", "ReviewToken", Vec::new(), AllowedCallers::Admins),
         ("Api", "WhoAmI", Vec::new(), AllowedCallers::Users),
