@@ -178,6 +178,8 @@ impl<'a> Shape<'a> {
                 let key = |name: &&str| {
                     let value = match (*name, given(name)) {
                         ("protocol", value) => value.filter(|value| value != "").or(Some("TCP".into())),
+                        // Charts often render a reference with an empty name, which the stored object omits.
+                        ("name", None) if field.name == "imagePullSecrets" => Some("".into()),
                         (_, value) => value,
                     };
                     Some(((*name).to_owned(), value?))
