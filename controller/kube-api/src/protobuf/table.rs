@@ -1,6 +1,6 @@
 //! The fields of Kubernetes' protobuf messages.
 //!
-//! The script `generate-numbers` writes `numbers.tsv` from the sources of Kubernetes 1.37, so that the fields of the newest clients have
+//! `numbers.tsv` lists the field numbers of Kubernetes 1.37 (`k8s.io/api`, `generated.proto`), so that the fields of the newest clients have
 //! names. Each line is `MESSAGE TAB FIELD TAB ...`, sorted by message, and each field is `NUMBER JSON-NAME [pointer|list|map] TYPE`.
 
 use std::sync::LazyLock;
