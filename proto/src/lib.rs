@@ -6,9 +6,11 @@
 
 mod managed_fields;
 mod secret;
+mod shared;
 mod template;
 mod wire;
 
+pub use shared::Shared;
 pub use wire::{DecodeError, Message};
 
 /// The newest schema level that this version can apply and read. Commands, snapshots, members and agents each declare theirs.

@@ -1,19 +1,11 @@
 //! An entry of `metadata.managedFields` that the clones of an object share. Every write and every read clones the object several times, and
 //! the entries are often half of its size.
 
-use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
-
-use prost::DecodeError;
-use prost::bytes::{Buf, BufMut};
-use prost::encoding::{DecodeContext, WireType};
-
-use crate::Timestamp;
 use crate::v1::Json;
+use crate::{Shared, Timestamp};
 
 /// The `ManagedFieldsEntry` message of `schema/meta.proto`. It dereferences to a [`ManagedFieldsContent`], which is copied on write.
-#[derive(Clone, Debug, Default)]
-pub struct ManagedFieldsEntry(Arc<ManagedFieldsContent>);
+pub type ManagedFieldsEntry = Shared<ManagedFieldsContent>;
 
 /// The fields that one manager owns through one type of operation.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -39,57 +31,6 @@ pub struct ManagedFieldsContent {
     /// The subresource that the manager wrote, or empty.
     #[prost(string, tag = "8")]
     pub subresource: String,
-}
-
-impl From<ManagedFieldsContent> for ManagedFieldsEntry {
-    fn from(content: ManagedFieldsContent) -> Self {
-        Self(Arc::new(content))
-    }
-}
-
-impl Deref for ManagedFieldsEntry {
-    type Target = ManagedFieldsContent;
-
-    #[inline]
-    fn deref(&self) -> &ManagedFieldsContent {
-        &self.0
-    }
-}
-
-impl DerefMut for ManagedFieldsEntry {
-    fn deref_mut(&mut self) -> &mut ManagedFieldsContent {
-        Arc::make_mut(&mut self.0)
-    }
-}
-
-impl PartialEq for ManagedFieldsEntry {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
-    }
-}
-
-impl prost::Message for ManagedFieldsEntry {
-    fn encode_raw(&self, buf: &mut impl BufMut) {
-        self.0.encode_raw(buf);
-    }
-
-    fn merge_field(
-        &mut self,
-        tag: u32,
-        wire_type: WireType,
-        buf: &mut impl Buf,
-        context: DecodeContext,
-    ) -> Result<(), DecodeError> {
-        self.deref_mut().merge_field(tag, wire_type, buf, context)
-    }
-
-    fn encoded_len(&self) -> usize {
-        self.0.encoded_len()
-    }
-
-    fn clear(&mut self) {
-        *self = Self::default();
-    }
 }
 
 #[cfg(test)]

@@ -3,18 +3,11 @@
 //! The template is most of a Deployment or ReplicaSet and rarely changes. Every status update clones the object, while watches and the
 //! history keep the previous version.
 
-use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
-
-use prost::DecodeError;
-use prost::bytes::{Buf, BufMut};
-use prost::encoding::{DecodeContext, WireType};
-
+use crate::Shared;
 use crate::v1::{ObjectMeta, PodSpec};
 
 /// The `PodTemplateSpec` message of `schema/pod.proto`. It dereferences to a [`TemplateContent`], which is copied on write.
-#[derive(Clone, Debug, Default)]
-pub struct PodTemplateSpec(Arc<TemplateContent>);
+pub type PodTemplateSpec = Shared<TemplateContent>;
 
 /// The metadata and spec of a workload's pods.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -27,60 +20,9 @@ pub struct TemplateContent {
     pub spec: Option<PodSpec>,
 }
 
-impl From<TemplateContent> for PodTemplateSpec {
-    fn from(content: TemplateContent) -> Self {
-        Self(Arc::new(content))
-    }
-}
-
 impl From<PodTemplateSpec> for TemplateContent {
     fn from(shared: PodTemplateSpec) -> Self {
-        Arc::unwrap_or_clone(shared.0)
-    }
-}
-
-impl Deref for PodTemplateSpec {
-    type Target = TemplateContent;
-
-    #[inline]
-    fn deref(&self) -> &TemplateContent {
-        &self.0
-    }
-}
-
-impl DerefMut for PodTemplateSpec {
-    fn deref_mut(&mut self) -> &mut TemplateContent {
-        Arc::make_mut(&mut self.0)
-    }
-}
-
-impl PartialEq for PodTemplateSpec {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
-    }
-}
-
-impl prost::Message for PodTemplateSpec {
-    fn encode_raw(&self, buf: &mut impl BufMut) {
-        self.0.encode_raw(buf);
-    }
-
-    fn merge_field(
-        &mut self,
-        tag: u32,
-        wire_type: WireType,
-        buf: &mut impl Buf,
-        context: DecodeContext,
-    ) -> Result<(), DecodeError> {
-        self.deref_mut().merge_field(tag, wire_type, buf, context)
-    }
-
-    fn encoded_len(&self) -> usize {
-        self.0.encoded_len()
-    }
-
-    fn clear(&mut self) {
-        *self = Self::default();
+        shared.into_inner()
     }
 }
 
