@@ -10,7 +10,7 @@ use rpc::v1::{ApplyItem, Prune, UndoRequest};
 
 use super::*;
 use crate::admission::{self, AdmissionRequest};
-use crate::api::handlers::{history, scale_cordon_rollback};
+use crate::api::handlers::{history, rollback};
 use crate::clock;
 
 #[derive(Clone)]
@@ -128,7 +128,7 @@ impl Cluster {
 
     fn rollout_undo(&mut self) {
         self.run_reconcilers();
-        let change = scale_cordon_rollback::plan_rollback(&self.state, Kind::Deployment, &web(), 0).unwrap();
+        let change = rollback::plan_rollback(&self.state, Kind::Deployment, &web(), 0).unwrap();
         self.apply_command("rollout undo", Body::Transaction(change.transaction));
     }
 
@@ -372,7 +372,7 @@ fn undo_is_a_plain_put_at_an_older_schema_level() {
     cluster.run_reconcilers();
     cluster.apply(&minimal_manifest());
     cluster.run_reconcilers();
-    let rollback = scale_cordon_rollback::plan_rollback(&cluster.state, Kind::Deployment, &web(), 0).unwrap();
+    let rollback = rollback::plan_rollback(&cluster.state, Kind::Deployment, &web(), 0).unwrap();
     let request = UndoRequest {
         key: Some(web()),
         ..UndoRequest::default()

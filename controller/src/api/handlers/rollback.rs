@@ -1,0 +1,224 @@
+//! The call that rolls a workload back to an earlier revision.
+
+use std::collections::BTreeMap;
+
+use model::pod_spec::template_hash;
+use model::{Kind, object};
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{Key, Operation, Put, Transaction, Undo};
+use proto::v1::object::Object as Any;
+use proto::v1::{Deployment, Object, PodTemplateSpec};
+use rpc::v1::RollbackRequest;
+use state::{REVISION_ANNOTATION, State, schema_level};
+use tonic::Status;
+
+use super::change::{Change, version_precondition};
+use super::delete::not_found_status;
+use super::last_applied;
+use crate::admission::dynamic::Origin;
+use crate::admission::refusal::{Reason, reject};
+use crate::api::{Author, Service};
+
+impl Service {
+    pub(crate) async fn do_rollback(
+        &self,
+        request: &RollbackRequest,
+        origin: Origin<'_>,
+    ) -> Result<Object, Status> {
+        let who = origin.user;
+        let (kind, key) = crate::api::parse_key(request.key.as_ref())?;
+        if !matches!(kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet) {
+            let message =
+                format!("only Deployments, StatefulSets and DaemonSets have revisions, not a {kind}");
+            return Err(reject(Reason::Invalid, message));
+        }
+        let decide = |state: &State| {
+            let change = plan_rollback(state, kind, &key, request.revision)?;
+            crate::admission::tenant::check(state, who, &change.transaction, &[], "")?;
+            Ok(change)
+        };
+        self.propose_single_change(&key, &Author::new(who, "rollout undo"), Some(origin), decide)
+            .await
+    }
+}
+
+/// Restores the pod template of an earlier revision, like `kubectl rollout undo`. Nothing changes if it is already the current template.
+pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> Result<Change, Status> {
+    let Some(mut object) = state.get(key) else {
+        return Err(not_found_status(kind, key));
+    };
+    let subject = object::display(&object);
+    let deployment = object::of::<Deployment>(&object);
+    if deployment.is_some_and(|it| it.spec.as_ref().is_some_and(|spec| spec.paused)) {
+        return Err(Status::failed_precondition(format!(
+            "{subject} is paused: a paused deployment can't be rolled back; apply it with spec.paused false first"
+        )));
+    }
+    let meta = object::meta(&object).clone();
+    let revisions = revisions(state, &meta.uid);
+    let wanted = match revision {
+        0 => {
+            let mut earlier = revisions.iter().rev().skip(1);
+            earlier.next().ok_or_else(|| {
+                reject(
+                    Reason::NotFound,
+                    format!("{subject} has no revision before the current one"),
+                )
+            })?
+        }
+        wanted => revisions.get_key_value(&u64::from(wanted)).ok_or_else(|| {
+            let available: Vec<String> = revisions.keys().map(u64::to_string).collect();
+            let available = match available.is_empty() {
+                true => "it has none yet".to_owned(),
+                false => format!("there are {}", available.join(", ")),
+            };
+            reject(
+                Reason::NotFound,
+                format!("{subject} has no revision {wanted}: {available}"),
+            )
+        })?,
+    };
+    let template = without_template_hash(wanted.1);
+    let live = object.clone();
+    let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
+    let mut transaction = Transaction::default();
+    if let Some(pods) = object::workload_mut(&mut object)
+        && pods.template.as_ref() != Some(&template)
+    {
+        let last_applied = (knows && meta.managed_fields.is_empty())
+            .then(|| last_applied::last_applied_for_rollback(state, &live, &template));
+        *pods.template = Some(template);
+        transaction
+            .preconditions
+            .push(version_precondition(key.clone(), &meta));
+        if !meta.managed_fields.is_empty() {
+            object::meta_mut(&mut object).managed_fields =
+                last_applied::entries_for_rollback(state, &live, &object);
+        }
+        let object = Some(object.clone());
+        let operation = match last_applied {
+            Some(last_applied) => Op::Undo(Box::new(Undo {
+                object,
+                said: last_applied,
+            })),
+            None => Op::Put(Box::new(Put { object })),
+        };
+        transaction.operations.push(Operation {
+            operation: Some(operation),
+        });
+    }
+    Ok(Change {
+        transaction,
+        unchanged_objects: vec![object],
+    })
+}
+
+/// Returns a workload's pod templates by revision. A Deployment keeps them in ReplicaSets.
+fn revisions(state: &State, uid: &str) -> BTreeMap<u64, PodTemplateSpec> {
+    let numbered = state.owned_by(uid).filter_map(|object| match object.object? {
+        Any::ReplicaSet(set) => {
+            let number = set.metadata?.annotations.get(REVISION_ANNOTATION)?.parse().ok()?;
+            Some((number, set.spec?.template?))
+        }
+        Any::ControllerRevision(kept) => Some((u64::try_from(kept.revision).ok()?, kept.data?.template?)),
+        _ => None,
+    });
+    numbered.collect()
+}
+
+fn without_template_hash(template: &PodTemplateSpec) -> PodTemplateSpec {
+    let mut template = template.clone();
+    if let Some(meta) = &mut template.metadata {
+        meta.labels.remove(template_hash::LABEL);
+    }
+    template
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::state::v1::command::Kind as Body;
+    use tonic::Code;
+
+    use super::*;
+    use crate::api::handlers::change::fixtures::{
+        apply, apply_command, deployment, initial_state, key, put_and_reconcile, run_reconcilers,
+    };
+    use crate::api::handlers::change::put;
+
+    fn image(state: &State) -> String {
+        let deployment = object::into::<Deployment>(state.get(&key()).unwrap()).unwrap();
+        deployment
+            .spec
+            .unwrap()
+            .template
+            .unwrap()
+            .spec
+            .clone()
+            .unwrap()
+            .containers[0]
+            .image
+            .clone()
+    }
+
+    #[test]
+    fn rollback_toggles_between_the_last_two_revisions() {
+        let mut state = initial_state();
+        put_and_reconcile(&mut state, "a:1");
+        let first = plan_rollback(&state, Kind::Deployment, &key(), 0).err().unwrap();
+        assert_eq!(first.code(), Code::NotFound);
+        put_and_reconcile(&mut state, "a:2");
+        let back = plan_rollback(&state, Kind::Deployment, &key(), 0).unwrap();
+        apply(&mut state, back);
+        run_reconcilers(&mut state);
+        assert_eq!(image(&state), "a:1");
+        let forth = plan_rollback(&state, Kind::Deployment, &key(), 0).unwrap();
+        apply(&mut state, forth);
+        assert_eq!(image(&state), "a:2");
+    }
+
+    #[test]
+    fn rollback_to_unknown_revision_lists_the_revisions() {
+        let mut state = initial_state();
+        put_and_reconcile(&mut state, "a:1");
+        put_and_reconcile(&mut state, "a:2");
+        let refused = plan_rollback(&state, Kind::Deployment, &key(), 7).err().unwrap();
+        assert_eq!(refused.code(), Code::NotFound);
+        assert_eq!(
+            refused.message(),
+            "deployment/web has no revision 7: there are 1, 2"
+        );
+        let same = plan_rollback(&state, Kind::Deployment, &key(), 2).unwrap();
+        assert!(same.transaction.operations.is_empty(), "it is that revision");
+        assert_eq!(same.unchanged_objects.len(), 1);
+        let other = Key {
+            name: "other".to_owned(),
+            ..key()
+        };
+        assert_eq!(
+            plan_rollback(&state, Kind::Deployment, &other, 0)
+                .err()
+                .unwrap()
+                .code(),
+            Code::NotFound
+        );
+    }
+
+    #[test]
+    fn a_paused_deployment_is_not_rolled_back() {
+        let mut state = initial_state();
+        put_and_reconcile(&mut state, "a:1");
+        let mut paused = deployment("a:2");
+        if let Some(Any::Deployment(deployment)) = &mut paused.object {
+            deployment.spec.as_mut().unwrap().paused = true;
+        }
+        apply_command(
+            &mut state,
+            Body::Transaction(Transaction {
+                operations: vec![put(paused)],
+                ..Default::default()
+            }),
+        );
+        let refused = plan_rollback(&state, Kind::Deployment, &key(), 1).err().unwrap();
+        assert_eq!(refused.code(), Code::FailedPrecondition);
+    }
+}
