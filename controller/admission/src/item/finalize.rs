@@ -5,7 +5,7 @@ use model::{object, validate};
 use proto::v1::{Namespace, Object};
 
 use super::{Admission, AdmittedItem, clear_server_set_fields};
-use crate::admission::refusal::{Reason, invalid};
+use crate::refusal::{Reason, invalid};
 
 /// Maximum number of objects whose finalizers one request removes. They are written in one transaction; the client can repeat the request.
 const RELEASED_MAX: usize = 500;

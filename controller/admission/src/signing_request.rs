@@ -7,33 +7,38 @@ use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
 /// The parts of a request that the built-in signer uses.
-pub(crate) struct SigningRequest {
+pub struct SigningRequest {
     /// The SubjectPublicKeyInfo in DER. `None` if Bulkhead lacks the signature algorithm, and so could not verify the request.
-    pub(crate) verified_key: Option<Vec<u8>>,
+    pub verified_key: Option<Vec<u8>>,
     /// The common names of the subject.
-    pub(crate) common_names: Vec<String>,
+    pub common_names: Vec<String>,
     /// The organizations of the subject.
-    pub(crate) organizations: Vec<String>,
+    pub organizations: Vec<String>,
 }
 
 /// Why a request or a certificate is invalid.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PemError {
+pub enum PemError {
+    /// The first PEM block is missing or has another type.
     #[error("PEM block type must be CERTIFICATE REQUEST")]
     NoRequest,
+    /// The DER content of the request is malformed.
     #[error("is not a valid PKCS #10 request")]
     Request,
+    /// The signature of the request is invalid.
     #[error("is not signed by its own key, or that key is too short")]
     Signature,
+    /// The PEM blocks of a certificate chain are missing or have another type.
     #[error("must contain at least one CERTIFICATE PEM block, and no other blocks")]
     NoCertificate,
+    /// The DER content of a certificate is malformed.
     #[error("has a CERTIFICATE PEM block that is not an X.509 certificate")]
     Certificate,
 }
 
 impl SigningRequest {
     /// Parses the first PEM block and verifies its signature. A signature with an algorithm that Bulkhead lacks is left to the signer.
-    pub(crate) fn parse(pem: &[u8]) -> Result<Self, PemError> {
+    pub fn parse(pem: &[u8]) -> Result<Self, PemError> {
         let block = Pem::iter_from_buffer(pem).next().and_then(Result::ok);
         let block = block.filter(|block| block.label == "CERTIFICATE REQUEST");
         let der = block.ok_or(PemError::NoRequest)?.contents;

@@ -5,7 +5,7 @@ use model::object;
 use proto::v1::{Ingress, IngressStatus, Object, ObjectMeta};
 
 use super::{Admission, AdmittedItem};
-use crate::admission::refusal::{Reason, invalid};
+use crate::refusal::{Reason, invalid};
 
 impl Admission<'_> {
     pub(super) fn admit_ingress_status(

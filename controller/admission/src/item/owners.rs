@@ -6,7 +6,7 @@ use proto::v1::{Object, OwnerReference};
 use state::node_view::slices;
 
 use super::Admission;
-use crate::admission::refusal::Reason;
+use crate::refusal::Reason;
 
 impl Admission<'_> {
     /// The garbage collector deletes an object whose owners are missing. `ctl` users get an error instead. Kubernetes accepts such an

@@ -11,7 +11,7 @@ use rpc::apply_mode::ApplyMode;
 use rpc::v1::ApplyItem;
 
 use super::{Admission, PreparedItem};
-use crate::admission::refusal::Reason;
+use crate::refusal::Reason;
 
 impl Admission<'_> {
     pub(super) fn apply_with_last_applied(&mut self, prepared: &mut PreparedItem, given: &ApplyItem) {
@@ -69,7 +69,7 @@ impl Admission<'_> {
             }
             for path in paths {
                 let message = format!("conflict with {manager:?}, which applied a different value");
-                let mut conflict = crate::admission::refusal::refusal(item, &path, Reason::Conflict, message);
+                let mut conflict = crate::refusal::refusal(item, &path, Reason::Conflict, message);
                 "FieldManagerConflict".clone_into(&mut conflict.cause);
                 self.refusals.push(conflict);
             }

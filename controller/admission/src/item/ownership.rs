@@ -15,7 +15,7 @@ use state::MANAGER_BYTES_MAX;
 use state::schema_level::MANAGED_FIELDS;
 
 use super::{Admission, AdmittedItem, PreparedItem, is_apply, is_status};
-use crate::admission::refusal::from_apply_error;
+use crate::refusal::from_apply_error;
 
 impl Admission<'_> {
     pub(super) fn tracks_ownership(&self) -> bool {
@@ -187,7 +187,7 @@ pub(super) fn keep_times_if_unchanged(admitted: &mut AdmittedItem) {
 }
 
 /// Whether a write changed only the field ownership and the spellings, such as an implied value that an exported manifest spells out.
-pub(in crate::admission) fn has_same_effect(after: &Object, live: &Object) -> bool {
+pub(crate) fn has_same_effect(after: &Object, live: &Object) -> bool {
     if object::kind(live).is_custom() || object::spec_equal(after, live) {
         return managed_fields::has_same_content(after, live);
     }

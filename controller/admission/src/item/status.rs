@@ -8,7 +8,7 @@ use rpc::v1::ApplyItem;
 use state::schema_level::WRITABLE_STATUS;
 
 use super::{Admission, AdmittedItem};
-use crate::admission::refusal::{Reason, invalid};
+use crate::refusal::{Reason, invalid};
 
 impl Admission<'_> {
     pub(super) fn admit_status(
@@ -84,7 +84,7 @@ impl Admission<'_> {
 
 /// Returns the operation for an admitted status. Below [`WRITABLE_STATUS`], admission returns only a key, a uid and a status. From that
 /// level on it returns the whole stored object, which has a resourceVersion.
-pub(in crate::admission) fn status_operation(object: Object) -> Op {
+pub(crate) fn status_operation(object: Object) -> Op {
     let is_whole = !object::meta(&object).resource_version.is_empty();
     let object = Some(object);
     match is_whole {

@@ -8,22 +8,28 @@ use rpc::v1::{Refusal, Refusals};
 use tonic::{Code, Status};
 
 /// Maximum size of the details. They are sent as base64 in a trailer, and HTTP/2 clients accept 16 KiB of trailers by default.
-pub(crate) const REFUSALS_BYTES_MAX: usize = 8 << 10;
+const REFUSALS_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a status message. It shares that trailer, in which each non-ASCII byte takes three.
 const MESSAGE_BYTES_MAX: usize = 1 << 10;
 
 /// The reason for rejecting an item, named as in the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reason {
+pub enum Reason {
+    /// The request or an object fails validation.
     Invalid,
+    /// The object or its namespace does not exist.
     NotFound,
+    /// An object with this name exists.
     AlreadyExists,
+    /// The object has changed, or another manager owns a field.
     Conflict,
+    /// A permission is missing, or a policy denies the write.
     Forbidden,
 }
 
 impl Reason {
-    pub(crate) fn as_str(self) -> &'static str {
+    /// Returns the value for `Refusal.reason`.
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Invalid => "Invalid",
             Self::NotFound => "NotFound",
@@ -35,7 +41,7 @@ impl Reason {
 }
 
 /// Builds one rejection of one item.
-pub(crate) fn refusal(item: usize, path: &str, reason: Reason, message: impl Into<String>) -> Refusal {
+pub fn refusal(item: usize, path: &str, reason: Reason, message: impl Into<String>) -> Refusal {
     Refusal {
         item: u32::try_from(item).unwrap_or(u32::MAX),
         path: path.to_owned(),
@@ -47,7 +53,7 @@ pub(crate) fn refusal(item: usize, path: &str, reason: Reason, message: impl Int
 }
 
 /// Converts a validation error of one item.
-pub(crate) fn invalid(item: usize, error: FieldError) -> Refusal {
+pub fn invalid(item: usize, error: FieldError) -> Refusal {
     Refusal {
         cause: error.cause.as_str().to_owned(),
         ..refusal(item, &error.path, Reason::Invalid, error.message)
@@ -55,7 +61,7 @@ pub(crate) fn invalid(item: usize, error: FieldError) -> Refusal {
 }
 
 /// Converts the failure of an apply. Conflicts have the wording and the cause that Kubernetes uses.
-pub(crate) fn from_apply_error(item: usize, error: ApplyError) -> Vec<Refusal> {
+pub fn from_apply_error(item: usize, error: ApplyError) -> Vec<Refusal> {
     match error {
         ApplyError::Invalid(errors) => errors.into_iter().map(|error| invalid(item, error)).collect(),
         ApplyError::Conflicts(conflicts) => Vec::from_iter(conflicts.into_iter().map(|conflict| {
@@ -69,7 +75,7 @@ pub(crate) fn from_apply_error(item: usize, error: ApplyError) -> Vec<Refusal> {
 }
 
 /// Converts the state's rejection of one item.
-pub(crate) fn from_state_machine(item: usize, refused: &Refused) -> Refusal {
+pub fn from_state_machine(item: usize, refused: &Refused) -> Refusal {
     Refusal {
         item: u32::try_from(item).unwrap_or(u32::MAX),
         path: String::new(),
@@ -81,7 +87,7 @@ pub(crate) fn from_state_machine(item: usize, refused: &Refused) -> Refusal {
 }
 
 /// Builds the status of a rejected write, with as many of its reasons as fit.
-pub(crate) fn rejection_status(mut refusals: Vec<Refusal>) -> Status {
+pub fn rejection_status(mut refusals: Vec<Refusal>) -> Status {
     let count = refusals.len();
     let code = common_code(&refusals);
     let mut bytes = 0;
@@ -145,7 +151,7 @@ fn truncate_message(text: &mut String, bytes_max: usize) {
 }
 
 /// Builds the status for one reason that concerns the whole call.
-pub(crate) fn reject(reason: Reason, message: impl Into<String>) -> Status {
+pub fn reject(reason: Reason, message: impl Into<String>) -> Status {
     rejection_status(vec![refusal(0, "", reason, message)])
 }
 

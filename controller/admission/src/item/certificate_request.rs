@@ -13,8 +13,8 @@ use rpc::v1::ApplyItem;
 use state::rbac::ADMINS;
 
 use super::{Admission, AdmittedItem, PreparedItem};
-use crate::admission::refusal::{Reason, invalid};
-use crate::security::signing_request::{SigningRequest, validate_certificates};
+use crate::refusal::{Reason, invalid};
+use crate::signing_request::{SigningRequest, validate_certificates};
 
 /// The groups that bypass RBAC, here and in Kubernetes.
 const PRIVILEGED_GROUPS: [&str; 2] = [ADMINS, "system:masters"];

@@ -6,7 +6,7 @@ use proto::v1::Object;
 use proto::v1::object::Object as Any;
 
 use super::{Cluster, config_map, deployment, expected_refusal, item, item_with_mode, outcomes};
-use crate::admission::*;
+use crate::*;
 
 #[test]
 fn apply_keeps_replicas_that_the_manifest_omits() {

@@ -5,7 +5,7 @@ use proto::v1::Object;
 use state::rbac;
 
 use super::{Admission, manifest_status};
-use crate::admission::refusal::Reason;
+use crate::refusal::Reason;
 
 /// The error for a server-set field with a different value.
 const SET_BY_CLUSTER: &str =
@@ -63,7 +63,7 @@ impl Admission<'_> {
     }
 
     /// Checks the uid and resourceVersion in the request against the stored object, and records a conflict if either differs.
-    pub(in crate::admission) fn check_preconditions(
+    pub(crate) fn check_preconditions(
         &mut self,
         item: usize,
         object: &Object,

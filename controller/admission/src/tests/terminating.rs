@@ -3,7 +3,7 @@
 use proto::state::v1::DeleteOp;
 
 use super::{Cluster, config_map, expected_refusal, item, item_with_mode, namespace, outcomes};
-use crate::admission::*;
+use crate::*;
 
 #[test]
 fn apply_to_terminating_object_is_rejected() {

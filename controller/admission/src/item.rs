@@ -27,7 +27,7 @@ use proto::Timestamp;
 use proto::state::v1::LastApply;
 use proto::v1::object::Object as Any;
 use proto::v1::{ManagedFieldsEntry, Namespace, Object};
-use rpc::apply_mode::ApplyMode;
+use rpc::apply_mode::{ApplyMode, OBJECT_TERMINATING};
 use rpc::v1::{ApplyItem, Refusal};
 use state::kinds::services::ServiceIndex;
 use state::{State, rbac};
@@ -47,14 +47,15 @@ const EMPTY_FIELDS_MAX: usize = 4096;
 
 /// An item after the first stage of admission: merged and defaulted, but not validated. Mutating admission may replace `object`.
 #[derive(Clone, Debug)]
-pub(crate) struct PreparedItem {
+pub struct PreparedItem {
     /// The index of the item in the request.
-    pub(crate) item: usize,
-    pub(crate) mode: ApplyMode,
+    pub item: usize,
+    /// The type of the write.
+    pub mode: ApplyMode,
     /// The requested object, with its new field ownership.
-    pub(crate) object: Object,
+    pub object: Object,
     /// The currently stored object, if any.
-    pub(crate) live: Option<Object>,
+    pub live: Option<Object>,
     /// See [`AdmittedItem::last_applied`].
     last_applied: Option<Object>,
     /// See `ApplyItem.kubernetesRules`.
@@ -494,7 +495,7 @@ impl<'a> Admission<'a> {
                 format!("{subject} exists already")
             };
             let cause = if is_terminating {
-                kube_api::OBJECT_TERMINATING
+                OBJECT_TERMINATING
             } else {
                 ""
             };
@@ -548,7 +549,7 @@ fn is_status(mode: ApplyMode) -> bool {
 }
 
 /// Returns the stored CRDs together with those among `items`.
-pub(super) fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
+pub fn definitions(state: &State, items: &[ApplyItem]) -> Definitions {
     let mut definitions = state.definitions().clone();
     let objects = items.iter().filter_map(|item| item.object.as_ref());
     for object in objects.filter(|object| object::try_kind(object) == Some(Kind::CustomResourceDefinition)) {

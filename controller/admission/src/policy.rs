@@ -22,13 +22,13 @@ const FINDINGS_MAX: usize = 100;
 
 /// Results of admission that do not reject the request.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Findings {
+pub struct Findings {
     /// Warnings for the client.
-    pub(crate) warnings: Vec<Warning>,
+    pub warnings: Vec<Warning>,
     /// Violations of the `audit` level, for the audit log.
-    pub(crate) audit_violations: Vec<String>,
+    pub audit_violations: Vec<String>,
     /// The items that are written only because their field ownership changes. Their outcome is `unchanged`.
-    pub(crate) ownership_only: Vec<usize>,
+    pub ownership_only: Vec<usize>,
 }
 
 /// Checks the items of a request and appends the reasons to reject it to `refusals`.
@@ -58,7 +58,7 @@ pub(super) fn check_policies(
 }
 
 /// The pod template of a workload.
-pub(super) fn pod_template(object: &Object) -> Option<PodTemplateSpec> {
+pub fn pod_template(object: &Object) -> Option<PodTemplateSpec> {
     if !object::try_kind(object)?.creates_pods() {
         return None;
     }

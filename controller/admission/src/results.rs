@@ -11,14 +11,14 @@ use sha2::{Digest, Sha256};
 use state::State;
 
 /// Returns the uid of the object that this item of this request creates.
-pub(crate) fn derive_uid(request: &str, item: usize) -> String {
+pub fn derive_uid(request: &str, item: usize) -> String {
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest("uid", request, item, 0)[..16]);
     name::uid(bytes)
 }
 
 /// Returns the suffix of a generated name for this item. `round` counts the attempts to find a free name.
-pub(crate) fn derive_name_suffix(request: &str, item: usize, round: u32) -> [u8; name::SUFFIX_LEN] {
+pub fn derive_name_suffix(request: &str, item: usize, round: u32) -> [u8; name::SUFFIX_LEN] {
     let mut bytes = [0; name::SUFFIX_LEN];
     let length = bytes.len();
     bytes.copy_from_slice(&digest("name", request, item, round)[..length]);
@@ -37,7 +37,7 @@ fn digest(what: &str, request: &str, item: usize, round: u32) -> [u8; 32] {
 
 /// Returns the outcome of each item from the objects that the request wrote. An object with a uid of this request was created, any other
 /// was configured, an unwritten one is unchanged, and a deleted one was pruned.
-pub(crate) fn results_from_reply(
+pub fn results_from_reply(
     state: &State,
     items: &[ApplyItem],
     request: &str,

@@ -6,7 +6,7 @@ use state::rbac::RbacUser;
 use state::warnings::{self, ApplyWarning};
 
 /// Builds the response to an apply, with the warnings about its objects in `state`.
-pub(crate) fn response_with_warnings(
+pub fn response_with_warnings(
     state: &State,
     who: &RbacUser,
     results: Vec<ApplyResult>,
