@@ -253,6 +253,7 @@ impl CallHandler {
                     ends: filter_by_container(self.pod(uid)?.terminations(), &target.container, |end| {
                         &end.container
                     }),
+                    pulls: Vec::new(),
                 };
                 up.send(carry_up::Frame::Describe(answer)).await
             }

@@ -15,7 +15,6 @@ pub mod member_certificate;
 pub mod renewal;
 pub mod revocations;
 pub(crate) mod rotation;
-pub(crate) mod signing_request;
 pub mod token;
 pub mod trust;
 

@@ -14,6 +14,11 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("daemon", &[]),
     ("state", &["model", "proto"]),
     ("reconcile", &["model", "proto", "state"]),
+    ("admission", &["model", "proto", "rpc", "state"]),
+    (
+        "check",
+        &["admission", "model", "proto", "reconcile", "rpc", "state"],
+    ),
     ("kube-api", &["model", "proto", "rpc"]),
     ("seal", &[]),
     ("backup", &["proto", "rpc", "seal"]),
@@ -21,6 +26,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "controller",
         &[
+            "admission",
             "backup",
             "daemon",
             "kube-api",
@@ -57,7 +63,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     (
         "ctl",
-        &["backup", "daemon", "model", "proto", "rpc", "seal", "state"],
+        &[
+            "backup", "check", "daemon", "model", "proto", "rpc", "seal", "state",
+        ],
     ),
     ("tests", &["model", "proto", "reconcile", "rpc", "state"]),
     ("skip", &[]),

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use crate::crd::CrdVersion;
 use crate::response;
-pub use cause::{CONTINUE_EXPIRED, OBJECT_TERMINATING, PERMISSION_DENIED};
+pub use cause::{CONTINUE_EXPIRED, PERMISSION_DENIED};
 
 /// The text that clients search for in the message of a conflict (Kubernetes, apiserver/pkg/registry/generic/registry/store.go,
 /// `OptimisticLockErrorMsg`).
@@ -275,7 +275,7 @@ impl Subject<'_> {
                     .with_detail("kind", "namespaces");
             }
             "NotFound" if !self.name.is_empty() => format!("{what} not found"),
-            "AlreadyExists" if has_cause(OBJECT_TERMINATING) => {
+            "AlreadyExists" if has_cause(rpc::apply_mode::OBJECT_TERMINATING) => {
                 format!("object is being deleted: {what} already exists")
             }
             "AlreadyExists" => format!("{what} already exists"),

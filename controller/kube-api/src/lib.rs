@@ -56,7 +56,7 @@ use tower::util::BoxCloneSyncService;
 
 use context::RequestContext;
 use failure::Failure;
-pub use failure::{CONTINUE_EXPIRED, OBJECT_TERMINATING, PERMISSION_DENIED};
+pub use failure::{CONTINUE_EXPIRED, PERMISSION_DENIED};
 pub use oidc::TokenIssuer;
 use path::{Route, Target};
 pub use permission::RequestPermission;

@@ -17,9 +17,8 @@ use state::rbac::{self, Access, RbacUser};
 use state::{IngressHosts, State};
 use tonic::Status;
 
-use super::derive_uid;
-use super::policy::pod_template;
 use super::refusal::{Reason, refusal, rejection_status};
+use super::{derive_uid, pod_template};
 
 /// The prefix of the priority classes that are reserved for the cluster's own pods.
 const SYSTEM_CLASSES: &str = "system-";

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use admission::signing_request::SigningRequest;
 use model::kinds::certificate_signing_request::{
     APPROVED, CLIENT_SIGNER, DENIED, FAILED, certificate, condition,
 };
@@ -17,7 +18,6 @@ use crate::security::authorities::Authorities;
 use crate::security::ca::{ADMIN_CERT_LIFETIME, GROUPS_MAX, Subject};
 use crate::security::identity::ADMINS;
 use crate::security::revocations;
-use crate::security::signing_request::SigningRequest;
 use crate::{clock, error_chain};
 
 /// How long an issued, denied or failed request is kept, as in Kubernetes.

@@ -1,5 +1,8 @@
 //! The modes of an apply. On the wire, the mode is the string `ApplyItem.mode`.
 
+/// The `cause` of a refusal to create an object whose predecessor is terminating.
+pub const OBJECT_TERMINATING: &str = "ObjectTerminating";
+
 /// Selects how an apply writes one object, and which permission it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApplyMode {

@@ -8,8 +8,6 @@ use serde_json::{Value, json};
 pub const PERMISSION_DENIED: &str = "PermissionDenied";
 /// The `cause` of a refusal for an expired `continue` token. Its `value` is a token for the current revision.
 pub const CONTINUE_EXPIRED: &str = "ContinueExpired";
-/// The `cause` of a refusal to create an object whose predecessor is terminating.
-pub const OBJECT_TERMINATING: &str = "ObjectTerminating";
 /// The `cause` of a refusal for a field that another manager owns. Its message is `conflict with MANAGER`.
 pub(super) const FIELD_MANAGER_CONFLICT: &str = "FieldManagerConflict";
 

@@ -23,9 +23,8 @@ use tonic::Status;
 
 use super::dispatcher::Scope;
 use super::{CONCURRENT_OBJECTS_MAX, Dispatcher, Origin, blocking, invalid_mutation};
-use crate::admission::item::PreparedItem;
 use crate::admission::refusal::rejection_status;
-use crate::admission::{self, AdmissionRequest, Decision, authorization, derive_uid};
+use crate::admission::{self, AdmissionRequest, Decision, PreparedItem, authorization, derive_uid};
 
 /// Whether a webhook or policy may apply to an item of the request, or to an object that it prunes.
 pub(crate) fn needs_review(state: &State, request: &ApplyRequest) -> bool {
