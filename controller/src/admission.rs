@@ -19,6 +19,6 @@ pub(crate) mod request;
 pub(crate) mod tenant;
 
 pub(crate) use admission::{
-    AdmissionRequest, Decision, Findings, PreparedItem, admit, admit_prepared, definitions, derive_name_suffix,
-    derive_uid, pod_template, prepare, refusal, results_from_reply, warnings,
+    AdmissionRequest, Decision, Findings, PreparedItem, admit, admit_prepared, definitions,
+    derive_name_suffix, derive_uid, pod_template, prepare, refusal, results_from_reply, warnings,
 };

@@ -494,11 +494,7 @@ impl<'a> Admission<'a> {
             } else {
                 format!("{subject} exists already")
             };
-            let cause = if is_terminating {
-                OBJECT_TERMINATING
-            } else {
-                ""
-            };
+            let cause = if is_terminating { OBJECT_TERMINATING } else { "" };
             self.refusals.push(Refusal {
                 cause: cause.to_owned(),
                 ..refusal(item, "metadata.name", Reason::AlreadyExists, message)

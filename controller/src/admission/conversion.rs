@@ -208,7 +208,7 @@ impl Converter {
         items: &[ApplyItem],
     ) -> Result<State, Status> {
         let mut groups = Groups::default();
-        let definitions = super::item::definitions(state, items);
+        let definitions = super::definitions(state, items);
         for given in items.iter().filter_map(|item| item.object.as_ref()) {
             if let Some(definition) = webhook_definition(&definitions, given)
                 && let Some(version) = definition.version(requested_version(definition, given))
@@ -228,7 +228,7 @@ impl Converter {
         items: &[ApplyItem],
         decision: &mut Decision,
     ) -> Result<(), Status> {
-        let definitions = super::item::definitions(state, items);
+        let definitions = super::definitions(state, items);
         add_migrations(state, &definitions, items, decision);
         let results = decision
             .results

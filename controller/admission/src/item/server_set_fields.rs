@@ -63,12 +63,7 @@ impl Admission<'_> {
     }
 
     /// Checks the uid and resourceVersion in the request against the stored object, and records a conflict if either differs.
-    pub(crate) fn check_preconditions(
-        &mut self,
-        item: usize,
-        object: &Object,
-        live: &Object,
-    ) -> bool {
+    pub(crate) fn check_preconditions(&mut self, item: usize, object: &Object, live: &Object) -> bool {
         let given = object::meta(object);
         let stored = object::meta(live);
         let subject = object::display(object);
