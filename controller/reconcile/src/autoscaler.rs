@@ -499,6 +499,7 @@ fn metric_status(spec: &MetricSpec, value: MetricValueStatus) -> MetricStatus {
         r#type: spec.r#type.clone(),
         resource: status.clone().filter(|_| is_whole),
         container_resource: status.filter(|_| !is_whole),
+        ..MetricStatus::default()
     }
 }
 

@@ -122,6 +122,12 @@ pub const EVENT_DELETION: u32 = 17;
 pub(crate) const GENERATION_WITHOUT_STATUS: u32 = 17;
 /// The level of the tunnel, and of APIServices with the objects that the leader creates for them.
 pub const AGGREGATED_APIS: u32 = 17;
+/// From this level on, a LoadBalancer Service whose port is in use is accepted and stays pending.
+pub const PENDING_LOAD_BALANCERS: u32 = 18;
+/// From this level on, a PodDisruptionBudget may have no bounds, and a HorizontalPodAutoscaler may scale a custom resource.
+pub const RELAXED_POLICY_KINDS: u32 = 18;
+/// From this level on, a foreground deletion waits only for dependents with `blockOwnerDeletion`.
+pub const BLOCK_OWNER_DELETION: u32 = 18;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

@@ -51,9 +51,9 @@ fn invalid_manifests_are_rejected_with_line_and_column() {
         ),
         (
             "kubernetes' own field",
-            "apiVersion: v1\nkind: Pod\nmetadata:\n  name: web\nspec:\n  hostnameOverride: mine\n  containers: []\n"
+            "apiVersion: v1\nkind: Pod\nmetadata:\n  name: web\nspec:\n  schedulingGroup: {podGroupName: mine}\n  containers: []\n"
                 .to_owned(),
-            &["bad.yaml:6:3", "spec.hostnameOverride", "not supported"],
+            &["bad.yaml:6:3", "spec.schedulingGroup", "not supported"],
         ),
     ];
     for (what, text, expected) in cases {

@@ -241,6 +241,7 @@ mod tests {
             stabilization_window_seconds: window,
             select_policy: select.to_owned(),
             policies: policies.iter().map(policy).collect(),
+            tolerance: None,
         }
     }
 

@@ -137,6 +137,7 @@ pub(super) fn evaluate_metric(
     let value = MetricValueStatus {
         average_utilization: share.map(|share| i32::try_from(share).unwrap_or(i32::MAX)),
         average_value: Some(to_quantity(source, counted.measured_usage / 100 / counted.pods)),
+        value: None,
     };
     let mut all = counted;
     for (wanted, most) in unmeasured {

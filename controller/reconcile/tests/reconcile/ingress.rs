@@ -53,6 +53,7 @@ fn class(name: &str, controller: &str) -> Object {
         }),
         spec: Some(IngressClassSpec {
             controller: controller.to_owned(),
+            parameters: None,
         }),
         ..Default::default()
     })

@@ -109,6 +109,7 @@ pub fn builtin_class() -> IngressClass {
         }),
         spec: Some(IngressClassSpec {
             controller: CONTROLLER.to_owned(),
+            parameters: None,
         }),
         ..IngressClass::default()
     }

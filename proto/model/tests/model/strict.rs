@@ -112,8 +112,8 @@ fn kubernetes_defaults_without_effect_are_accepted() {
         "stdin: false\nstdinOnce: false\ntty: false\nterminationMessagePolicy: File",
     ));
     accepted("apiVersion: v1\nkind: Namespace\nmetadata: {name: a}\nspec: {finalizers: [kubernetes]}\n");
-    let refused = error_lines(&with("hostnameOverride: mine"));
-    let message = "hostnameOverride: not supported yet: remove it";
+    let refused = error_lines(&with("schedulingGroup: {podGroupName: mine}"));
+    let message = "schedulingGroup: not supported yet: remove it";
     assert!(refused.len() == 1 && refused[0].ends_with(message), "{refused:?}");
 }
 

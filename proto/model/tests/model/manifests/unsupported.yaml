@@ -16,7 +16,7 @@ spec:
         podAntiAffinity: {}
       topologySpreadConstraints:
       - {maxSkew: 1, topologyKey: zone, whenUnsatisfiable: ScheduleAnyway}
-      hostnameOverride: api # refused
+      schedulingGroup: {podGroupName: api} # refused
       dnsPolicy: ClusterFirst
       containers:
       - name: api
