@@ -257,6 +257,9 @@ impl CallHandler {
                 };
                 up.send(carry_up::Frame::Describe(answer)).await
             }
+            open::Call::Scrape(_) | open::Call::UsageHistory(_) => {
+                Err(Status::unimplemented("this agent does not support the call; upgrade the node").into())
+            }
             open::Call::ImportImage(start) => images::import(&self.node, start, up, down).await,
             open::Call::ListImages(_) => images::list(&self.node, up).await,
         }

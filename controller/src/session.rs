@@ -8,12 +8,14 @@
 //! - `service_account` decides which pods get tokens. Pure.
 //! - `call` serves one call that an agent opens.
 //! - `renew` renews a node's certificate.
+//! - `kubelet` serves the calls behind a node's metrics port.
 
 mod call;
 mod connection;
 mod desired;
 mod dispatch;
 mod items;
+mod kubelet;
 mod registry;
 mod renew;
 mod reports;
@@ -28,7 +30,8 @@ use proto::state::v1::Key;
 use rpc::v1::node_server::{Node as NodeApi, NodeServer};
 use rpc::v1::{
     AgentMessage, AudienceToken, CarryDown, CarryUp, ControllerMessage, PodTokenRequest, PodTokenResponse,
-    RenewRequest, RenewResponse,
+    RenewRequest, RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
+    ServingCertificateResponse,
 };
 use state::node_view::Items;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -188,6 +191,28 @@ grpc_service!(
             let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
             let renewed = renew::renew(&self.desk, &self.authorities, caller, &request.get_ref().csr);
             renewed.await.map(Response::new)
+        }
+
+        async fn serving_certificate(
+            &self,
+            request: Request<ServingCertificateRequest>,
+        ) -> Result<Response<ServingCertificateResponse>, Status> {
+            let name = node_name(&request)?;
+            let caller = request.extensions().get::<Caller>();
+            let caller = caller.ok_or_else(|| Status::unauthenticated("no TLS connection"))?;
+            let state = read_state(&self.desk.node).await?;
+            let (node, csr) = ((name.as_str(), caller.address.ip()), &request.get_ref().csr);
+            let certificate = kubelet::sign_serving_certificate(&state, &self.authorities, node, csr)?;
+            Ok(Response::new(ServingCertificateResponse { certificate }))
+        }
+
+        async fn review_scrape(
+            &self,
+            request: Request<ReviewScrapeRequest>,
+        ) -> Result<Response<ReviewScrapeResponse>, Status> {
+            let name = node_name(&request)?;
+            let state = read_state(&self.desk.node).await?;
+            kubelet::review_scrape(&state, &self.authorities, &name, request.get_ref()).map(Response::new)
         }
 
         async fn pod_token(

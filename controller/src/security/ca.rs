@@ -31,6 +31,8 @@ pub const CSR_BYTES_MAX: usize = 8 << 10;
 pub(crate) const GROUPS_MAX: usize = 64;
 /// Longest name in a certificate: that of a DNS subdomain.
 const NAME_BYTES_MAX: usize = 253;
+/// The name in the serving certificate of every node's metrics port.
+const KUBELET_SERVER_NAME: &str = "kubelet.bulkhead";
 
 /// Why a CA cannot be loaded, or a certificate cannot be signed.
 #[derive(Debug, thiserror::Error)]
@@ -290,6 +292,23 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::OrganizationalUnitName, uid);
+        self.sign_with(request, params)
+    }
+
+    /// Signs the serving certificate of a node's metrics port, which cannot authenticate a client. It omits the node's name from its
+    /// alternative names: a joining machine chooses that name, and could choose a controller's.
+    pub(crate) fn sign_kubelet(
+        &self,
+        request: &[u8],
+        node: &str,
+        address: Option<IpAddr>,
+        now: u64,
+    ) -> Result<String, CaError> {
+        let name = node.to_owned();
+        let mut params = params_for(&Subject::Node { name }, now)?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.subject_alt_names = vec![alternative_name(KUBELET_SERVER_NAME)?];
+        params.subject_alt_names.extend(address.map(SanType::IpAddress));
         self.sign_with(request, params)
     }
 

@@ -76,15 +76,17 @@ pub(super) async fn renew(
 
 /// Refuses a certificate whose CA is retired according to the committed state. A member that was off during the rotation still trusts that
 /// CA in handshakes.
-fn check_issuer(state: &State, authorities: &Authorities, certificate: &Authenticated) -> Result<(), Status> {
+pub(super) fn check_issuer(
+    state: &State,
+    authorities: &Authorities,
+    certificate: &Authenticated,
+) -> Result<(), Status> {
     let Some(rotation) = state.ca_rotation().filter(|rotation| rotation.phase == FINISHED) else {
         return Ok(());
     };
     match authorities.get(&rotation.ca) {
         Some(current) if current.name() == certificate.issuer => Ok(()),
-        Some(_) => Err(Status::unauthenticated(
-            "a retired CA signed the node's certificate",
-        )),
+        Some(_) => Err(Status::unauthenticated("a retired CA signed the certificate")),
         None => Err(Status::unavailable(
             "this controller does not have the cluster's current CA",
         )),

@@ -1,0 +1,4 @@
+//! The kubelet's metrics endpoints.
+
+/// The kubelet's port.
+pub const PORT: u16 = 10_250;
