@@ -176,6 +176,7 @@ impl NodeStatusBuilder {
             node_info: Some(self.info.clone()),
             volumes: Vec::new(), // the session adds them
             patched_resources: Vec::new(),
+            kubelet_port: 0, // the session sets it
             images,
         }
     }

@@ -47,11 +47,13 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         "agent-ingress",
         &["daemon", "model", "proto", "rpc", "skip", "sys"],
     ),
+    ("agent-metrics", &["rpc", "sys"]),
     (
         "agent",
         &[
             "agent-image",
             "agent-ingress",
+            "agent-metrics",
             "daemon",
             "model",
             "proto",

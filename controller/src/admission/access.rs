@@ -16,8 +16,8 @@
 //! | SetSchedulable, Rollback | `patch` |
 //! | Logs, Describe | `get` on `pods/log` |
 //! | Exec | `create` on `pods/exec` or `pods/attach` |
-//! | Proxy | the verb of the HTTP method on `pods/proxy` or `services/proxy`; for an aggregated API, the permission that its path implies |
-//! | Inspect | `get` on the pod |
+//! | Proxy | the verb of the HTTP method on `pods/proxy`, `services/proxy` or `nodes/proxy`; for an aggregated API, the permission that its path implies |
+//! | Inspect, UsageHistory | `get` on the pod |
 //! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
 //! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
 //! | CreateServiceAccountToken | `create` on `serviceaccounts/token` |
@@ -413,7 +413,10 @@ fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
         open::Call::Exec(_) => to("create").subresource("exec"),
         open::Call::PortForward(_) => to("create").subresource("portforward"),
         open::Call::Dial(_) => to("get").subresource("proxy"),
-        open::Call::Inspect(_) => to("get"),
+        open::Call::Scrape(scrape) => {
+            Access::for_object("get", Kind::Node, "", &scrape.node).subresource("proxy")
+        }
+        open::Call::Inspect(_) | open::Call::UsageHistory(_) => to("get"),
         open::Call::Logs(_) | open::Call::Describe(_) => to("get").subresource("log"),
         open::Call::ImportImage(_) => bulkhead_access("create", "images", ""),
         open::Call::ListImages(_) => bulkhead_access("list", "images", ""),
@@ -433,7 +436,10 @@ pub(crate) fn for_pod_call(
 
 /// The permission for a call that another member forwards. None: the pod does not exist.
 pub(crate) fn forwarded_call_access(state: &State, call: &open::Call, pod_uid: &str) -> Option<Access> {
-    if matches!(call, open::Call::ImportImage(_) | open::Call::ListImages(_)) {
+    if matches!(
+        call,
+        open::Call::ImportImage(_) | open::Call::ListImages(_) | open::Call::Scrape(_)
+    ) {
         return Some(node_call_access(call, "", ""));
     }
     let key = state.key_by_uid(pod_uid)?;

@@ -254,6 +254,20 @@ grpc_service!(
             authorized.finish(response).await.map(Response::new)
         }
 
+        async fn usage_history(
+            &self,
+            request: Request<PodRef>,
+        ) -> Result<Response<rpc::v1::UsageHistoryResponse>, Status> {
+            let requester = Requester::from_extensions(request.extensions())?;
+            let request = request.into_inner();
+            let needs = access::for_pod_call(&open::Call::UsageHistory(request.clone()), Some(&request))?;
+            let authorized = self
+                .authorize(CallInfo::reads("UsageHistory"), requester, |_| Ok(needs))
+                .await?;
+            let response = self.do_usage_history(&authorized.who, request).await;
+            authorized.finish(response).await.map(Response::new)
+        }
+
         type ImportImageStream = BoxStream<'static, Result<ImportProgress, Status>>;
 
         async fn import_image(

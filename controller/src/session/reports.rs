@@ -87,6 +87,9 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u3
     if cluster < state::schema_level::VOLUME_REATTACHMENT {
         status.volumes.iter_mut().for_each(|volume| volume.claim.clear());
     }
+    if cluster < state::schema_level::KUBELET_METRICS {
+        status.kubelet_port = 0;
+    }
     status.addresses.retain(|view| view.r#type != INTERNAL_IP);
     let own = NodeAddress {
         r#type: INTERNAL_IP.to_owned(),

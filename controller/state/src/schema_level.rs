@@ -128,6 +128,8 @@ pub const PENDING_LOAD_BALANCERS: u32 = 18;
 pub const RELAXED_POLICY_KINDS: u32 = 18;
 /// From this level on, a foreground deletion waits only for dependents with `blockOwnerDeletion`.
 pub const BLOCK_OWNER_DELETION: u32 = 18;
+/// The level of the kubelet's metrics endpoints, and of their port in a node's status.
+pub const KUBELET_METRICS: u32 = 18;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

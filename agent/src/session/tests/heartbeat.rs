@@ -8,7 +8,8 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use rpc::v1::node_server::{Node as Api, NodeServer};
 use rpc::v1::{
     CarryDown, CarryUp, Desired, HeartbeatReply, Open, PodTokenRequest, PodTokenResponse, RenewRequest,
-    RenewResponse,
+    RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
+    ServingCertificateResponse,
 };
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -112,6 +113,20 @@ impl Api for MockController {
 
     async fn pod_token(&self, _: Request<PodTokenRequest>) -> Result<Response<PodTokenResponse>, Status> {
         Err(Status::unimplemented("no tokens"))
+    }
+
+    async fn serving_certificate(
+        &self,
+        _: Request<ServingCertificateRequest>,
+    ) -> Result<Response<ServingCertificateResponse>, Status> {
+        Err(Status::unimplemented("no metrics port"))
+    }
+
+    async fn review_scrape(
+        &self,
+        _: Request<ReviewScrapeRequest>,
+    ) -> Result<Response<ReviewScrapeResponse>, Status> {
+        Err(Status::unimplemented("no metrics port"))
     }
 }
 

@@ -16,7 +16,16 @@ use tonic::{Code, Status};
 use super::buffer_quota::Charge;
 
 /// The unary calls with large responses. They have no side effects, so a finished response can still be replaced by an error.
-const LARGE_READ_METHODS: [&str; 7] = ["Get", "List", "History", "Why", "Describe", "Inspect", "Top"];
+const LARGE_READ_METHODS: [&str; 8] = [
+    "Get",
+    "List",
+    "History",
+    "Why",
+    "Describe",
+    "Inspect",
+    "Top",
+    "UsageHistory",
+];
 
 /// The time to read a response, as in kube-apiserver (`--request-timeout`). The transfer time over the slowest supported link is added.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);

@@ -165,6 +165,19 @@ impl Service {
         }
     }
 
+    pub(crate) async fn do_usage_history(
+        &self,
+        who: &RbacUser,
+        request: PodRef,
+    ) -> Result<rpc::v1::UsageHistoryResponse, Status> {
+        let location = self.locate_pod(Some(&request)).await?;
+        let call = open::Call::UsageHistory(request);
+        match self.query_node(who, &location.node, call, &location.uid).await? {
+            Up::UsageHistory(response) => Ok(response),
+            other => Err(unexpected_frame(&CarryUp { frame: Some(other) })),
+        }
+    }
+
     /// Sends a query whose response is a single frame.
     pub(crate) async fn query_node(
         &self,

@@ -416,6 +416,12 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
             AllowedCallers::Admins,
         ),
         ("Api", "ListImages", Vec::new(), AllowedCallers::Admins),
+        (
+            "Api",
+            "UsageHistory",
+            bytes(missing_pod_ref()),
+            AllowedCallers::Readers,
+        ),
         ("Api", "CreateToken", token("node"), AllowedCallers::Admins),
         ("Api", "CreateToken", token("member"), AllowedCallers::Admins),
         (
@@ -509,6 +515,8 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
         ),
         ("Node", "Renew", Vec::new(), AllowedCallers::Nodes),
         ("Node", "PodToken", Vec::new(), AllowedCallers::Nodes),
+        ("Node", "ServingCertificate", Vec::new(), AllowedCallers::Nodes),
+        ("Node", "ReviewScrape", Vec::new(), AllowedCallers::Nodes),
         ("Raft", "Append", Vec::new(), AllowedCallers::Members),
         ("Raft", "Vote", Vec::new(), AllowedCallers::Members),
         ("Raft", "PreVote", Vec::new(), AllowedCallers::Members),

@@ -197,8 +197,9 @@ fn add_to_node(node: &Node, aliases: Aliases, extra: &mut Vec<Spelling>) {
     if aliases == Aliases::Shown && !range.is_empty() {
         extra.push(omitted_value("spec.podCIDRs", json!([range]).to_string()));
     }
-    let no_port = r#"{"kubeletEndpoint":{"Port":0}}"#;
-    extra.push(omitted_value("status.daemonEndpoints", no_port));
+    let port = node.status.as_ref().map_or(0, |status| status.kubelet_port);
+    let endpoints = json!({ "kubeletEndpoint": { "Port": port } });
+    extra.push(omitted_value("status.daemonEndpoints", endpoints.to_string()));
     let Some(info) = node.status.as_ref().and_then(|it| it.node_info.as_ref()) else {
         return;
     };
