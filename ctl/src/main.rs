@@ -3,18 +3,13 @@
 //! Each subcommand has one file, which parses arguments, calls the API and prints the result. Only `main` maps errors to exit codes:
 //! 0 success, 1 rejected or failed, 2 usage error, 3 cluster unreachable, 4 timeout.
 
-mod age;
 mod archive;
 mod backup;
-mod bearer;
-mod cluster;
 mod command_line;
 mod commands;
-mod config;
 mod create_options;
 mod custom_resources;
 mod dev;
-mod error;
 mod help;
 mod manifest_files;
 mod output;
@@ -23,15 +18,14 @@ mod prune;
 mod rows;
 mod selection;
 mod target;
-mod unified_diff;
 mod update;
-mod volume_claims;
 mod watch_until;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use client::{age, bearer, cluster, config, error, volume_claims};
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;

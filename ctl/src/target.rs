@@ -1,5 +1,6 @@
 //! Parses object references on the command line: `pod/web-1`, `pods web-1 web-2`, `deploy,po`, or a bare pod name.
 
+pub(crate) use client::key::{display_key, key};
 use model::{Kind, crd};
 use proto::state::v1::Key;
 
@@ -187,29 +188,6 @@ pub(crate) fn parse_rbac_resource(text: &str) -> RbacResource {
         resource: resource.to_owned(),
         namespaced: !group.ends_with("bulkhead.io") && !["users", "groups"].contains(&resource),
     }
-}
-
-/// Returns the key of an object. A cluster-scoped kind gets no namespace.
-pub(crate) fn key(kind: Kind, namespace: &str, name: String) -> Key {
-    let namespace = if kind.namespaced() {
-        namespace.to_owned()
-    } else {
-        String::new()
-    };
-    Key {
-        kind: kind.as_str().to_owned(),
-        namespace,
-        name,
-    }
-}
-
-/// Formats a key as `kind/name`.
-pub(crate) fn display_key(key: &Key) -> String {
-    if Kind::from_name(&key.kind).is_some_and(Kind::is_custom) {
-        let (definition, name) = crd::split_name(&key.name);
-        return format!("{definition}/{name}");
-    }
-    format!("{}/{}", key.kind.to_lowercase(), key.name)
 }
 
 #[cfg(test)]

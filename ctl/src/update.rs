@@ -1,22 +1,17 @@
 //! Updates one object with optimistic concurrency: it reads, modifies and replaces, and retries after a conflict.
 
+use client::write::{self, ModeAndVerb};
 use model::{object, read};
 use proto::state::v1::Key;
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
-use tonic::Code;
+use rpc::v1::ApplyResponse;
 
 use crate::cluster::Cluster;
 use crate::commands::apply;
 use crate::error::CtlError;
 use crate::output::Output;
 use crate::target::display_key;
-
-/// Attempts of one update. Status updates cause conflicts too, several times during a rollout.
-const ATTEMPTS_MAX: u32 = 16;
-
-/// An apply mode, and the verb that the history records.
-type ModeAndVerb<'a> = (ApplyMode, &'a str);
 
 /// Applies `change` to the object and writes it. Returns whether the object changed.
 pub(crate) async fn update_object(
@@ -46,21 +41,8 @@ async fn update_with_retry(
     dry_run: bool,
     change: impl Fn(&mut Object) -> Result<(), CtlError>,
 ) -> Result<bool, CtlError> {
-    for _ in 0..ATTEMPTS_MAX {
-        let current = cluster.get(key.clone()).await?;
-        let mut changed = current.clone();
-        change(&mut changed)?;
-        if changed == current {
-            return Ok(false);
-        }
-        if write(cluster, changed, how, dry_run).await? {
-            return Ok(true);
-        }
-    }
-    Err(CtlError::rejected(format!(
-        "{} was modified concurrently on every attempt; try again",
-        display_key(key)
-    )))
+    let response = write::update(cluster, key, how, dry_run, &change).await?;
+    Ok(response.inspect(print_warnings).is_some())
 }
 
 /// Replaces an object that was read before. Returns false if it has changed since.
@@ -70,25 +52,14 @@ pub(crate) async fn replace(
     verb: &str,
     dry_run: bool,
 ) -> Result<bool, CtlError> {
-    write(cluster, object, (ApplyMode::Replace, verb), dry_run).await
+    let response = write::write_if_current(cluster, object, (ApplyMode::Replace, verb), dry_run)
+        .await
+        .map_err(|status| cluster.convert_status(status))?;
+    Ok(response.inspect(print_warnings).is_some())
 }
 
-async fn write(
-    cluster: &Cluster,
-    mut object: Object,
-    (mode, verb): ModeAndVerb<'_>,
-    dry_run: bool,
-) -> Result<bool, CtlError> {
-    // The cluster owns the status, and the resourceVersion guarantees that it is unchanged.
-    object::clear_status(&mut object);
-    match apply::apply_objects(cluster, vec![object], mode, verb, dry_run).await {
-        Ok(response) => {
-            apply::print_warnings(&[], &response, &mut Output::new());
-            Ok(true)
-        }
-        Err(status) if status.code() == Code::Aborted => Ok(false),
-        Err(status) => Err(cluster.convert_status(status)),
-    }
+fn print_warnings(response: &ApplyResponse) {
+    apply::print_warnings(&[], response, &mut Output::new());
 }
 
 /// Parses one object from `file`. It must be the same object as `before`.

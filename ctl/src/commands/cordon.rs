@@ -1,6 +1,6 @@
 //! `ctl cordon NODE...` and `ctl uncordon NODE...`: marks nodes as unschedulable or schedulable. Running pods are not affected.
 
-use rpc::v1::SetSchedulableRequest;
+use client::drain;
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
@@ -41,24 +41,8 @@ pub(crate) async fn set_unschedulable(
     unschedulable: bool,
     out: &mut Output,
 ) -> Result<(), CtlError> {
-    let nodes: Vec<String> = nodes
-        .iter()
-        .map(|node| {
-            node.trim_start_matches("node/")
-                .trim_start_matches("nodes/")
-                .to_owned()
-        })
-        .collect();
-    let request = SetSchedulableRequest {
-        nodes: nodes.clone(),
-        unschedulable,
-    };
-    let response = cluster
-        .call(request, async |mut api, request| {
-            api.set_schedulable(request).await
-        })
-        .await
-        .map_err(|status| cluster.convert_status(status))?;
+    let nodes = node_names(nodes);
+    let response = drain::set_unschedulable(cluster, &nodes, unschedulable).await?;
     let word = if unschedulable { "cordoned" } else { "uncordoned" };
     for (node, result) in nodes.iter().zip(&response.results) {
         let already = if result.outcome == "unchanged" {
@@ -69,4 +53,10 @@ pub(crate) async fn set_unschedulable(
         out.line(format_args!("node/{node} {already}{word}"))?;
     }
     Ok(())
+}
+
+/// Removes the optional `node/` prefix of each argument.
+pub(crate) fn node_names(arguments: &[String]) -> Vec<String> {
+    let name = |node: &String| node.trim_start_matches("node/").trim_start_matches("nodes/").to_owned();
+    arguments.iter().map(name).collect()
 }

@@ -3,11 +3,10 @@
 
 use std::path::PathBuf;
 
+use client::{object_diff, unified_diff};
 use model::object;
 use proto::v1::Object;
-use proto::v1::object::Object as Any;
 use rpc::v1::ApplyRequest;
-use serde_json::Value;
 
 use super::apply;
 use crate::cluster::Cluster;
@@ -16,7 +15,6 @@ use crate::error::CtlError;
 use crate::manifest_files::ManifestFiles;
 use crate::output::Output;
 use crate::prune::PruneArgs;
-use crate::unified_diff;
 
 /// The exit code after an error, because 1 means that differences were found.
 const ERROR_EXIT_CODE: i32 = 2;
@@ -98,7 +96,7 @@ async fn compare(
             "pruned" => (Some(merged), None),
             _ => (cluster.find(object::key(&merged)).await?, Some(merged)),
         };
-        let (old, new) = render_pair(live, merged);
+        let (old, new) = object_diff::render_pair(live, merged, &custom_resources::to_json);
         let text = unified_diff::diff(&format!("LIVE/{name}"), &format!("MERGED/{name}"), &old, &new);
         differs |= !text.is_empty();
         out.text(&text)?;
@@ -116,97 +114,13 @@ fn header_name(object: &Object) -> String {
     parts.collect::<Vec<_>>().join(".").replace('/', ".")
 }
 
-/// Renders both objects as YAML, without server-set fields. Secret values are masked and show only whether they differ.
-fn render_pair(live: Option<Object>, merged: Option<Object>) -> (String, String) {
-    let either = merged.as_ref().or(live.as_ref());
-    let secret = either.is_some_and(|object| matches!(object.object, Some(Any::Secret(_))));
-    let mut old = live.map_or(Value::Null, without_server_fields);
-    let mut new = merged.map_or(Value::Null, without_server_fields);
-    if secret {
-        mask_secret_values(&mut old, &mut new);
-    }
-    let text = |value: &Value| match value {
-        Value::Null => String::new(),
-        value => model::write::value_yaml(value),
-    };
-    (text(&old), text(&new))
-}
-
-fn without_server_fields(mut object: Object) -> Value {
-    object::clear_status(&mut object);
-    let meta = object::meta_mut(&mut object);
-    meta.uid.clear();
-    meta.resource_version.clear();
-    meta.generation = 0;
-    meta.creation_timestamp = None;
-    custom_resources::to_json(&object)
-}
-
-fn mask_secret_values(old: &mut Value, new: &mut Value) {
-    let before = old.get("data").cloned().unwrap_or_default();
-    let after = new.get("data").cloned().unwrap_or_default();
-    let hide = |side: &mut Value, other: &Value, differs: &str| {
-        let Some(data) = side.get_mut("data").and_then(Value::as_object_mut) else {
-            return;
-        };
-        for (key, value) in data {
-            let same = other.get(key).is_none_or(|other| *other == *value);
-            *value = Value::from(if same { "***" } else { differs });
-        }
-    };
-    hide(old, &after, "*** (before)");
-    hide(new, &before, "*** (after)");
-}
-
 #[cfg(test)]
 mod tests {
-    use proto::v1::{ObjectMeta, Secret};
-
     use super::*;
-
-    fn secret(value: &str) -> Object {
-        object::from(Secret {
-            metadata: Some(ObjectMeta {
-                name: "s".to_owned(),
-                namespace: "default".to_owned(),
-                uid: value.to_owned(),
-                ..ObjectMeta::default()
-            }),
-            data: [
-                ("changes".to_owned(), value.as_bytes().to_vec()),
-                ("stays".to_owned(), b"hunter2".to_vec()),
-            ]
-            .into(),
-            ..Secret::default()
-        })
-    }
-
-    #[test]
-    fn secret_diff_marks_changes_but_hides_values() {
-        let (old, new) = render_pair(Some(secret("hunter3")), Some(secret("hunter4")));
-        let text = unified_diff::diff("old", "new", &old, &new);
-        assert!(
-            text.contains("before") && text.contains("after") && text.contains("stays"),
-            "{text}"
-        );
-        for value in ["hunter2", "hunter3", "hunter4"] {
-            let coded = model::write::yaml(&secret(value));
-            let coded = coded
-                .lines()
-                .find(|line| line.contains("changes"))
-                .unwrap()
-                .trim()
-                .to_owned();
-            assert!(!old.contains(&coded) && !new.contains(&coded), "{text}");
-        }
-        let (old, new) = render_pair(None, Some(secret("hunter3")));
-        assert!(old.is_empty() && new.contains("***"));
-        let (old, new) = render_pair(Some(secret("hunter3")), None);
-        assert!(new.is_empty() && old.contains("***"));
-    }
 
     #[test]
     fn header_name_matches_kubectl() {
-        assert_eq!(header_name(&secret("x")), "v1.Secret.default.s");
+        let secret = object::with_key(model::Kind::Secret, "default", "s");
+        assert_eq!(header_name(&secret), "v1.Secret.default.s");
     }
 }

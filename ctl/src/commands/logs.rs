@@ -1,20 +1,13 @@
 //! `ctl logs POD`: prints a container's output from the log files on its node.
 
-use std::time::{Duration, Instant};
-
+use client::logs::LogStream;
 use proto::Timestamp;
-use rpc::v1::{LogChunk, LogsRequest, PodRef};
-use tonic::{Code, Status, Streaming};
+use rpc::v1::{LogsRequest, PodRef};
 
-use crate::cluster::{Api, Cluster};
-use crate::error::{self, CtlError};
+use crate::cluster::Cluster;
+use crate::error::CtlError;
 use crate::output::Output;
 use crate::{age, pods};
-
-/// How long to retry resuming an interrupted stream. A node reconnects within seconds after its controller fails or its agent restarts.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delay between retries.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
 pub(crate) struct LogsArgs {
@@ -72,7 +65,7 @@ pub(crate) async fn run(args: LogsArgs, cluster: &Cluster, out: &mut Output) -> 
     });
     let name = pods::resolve_pod(cluster, &args.pod, out).await?;
     let container = pods::resolve_container(cluster, &name, args.container.or(args.second), out).await?;
-    let mut request = LogsRequest {
+    let request = LogsRequest {
         pod: Some(PodRef {
             namespace: cluster.namespace.clone(),
             name,
@@ -85,56 +78,11 @@ pub(crate) async fn run(args: LogsArgs, cluster: &Cluster, out: &mut Output) -> 
         timestamps: args.timestamps,
         position: Vec::new(),
     };
-    let mut chunks = cluster
-        .call_once(request.clone(), open_stream)
+    let mut stream = LogStream::open(cluster, request)
         .await
         .map_err(|status| cluster.convert_status(status))?;
-    // An older agent sends no resume position. Before the first chunk, resuming from the beginning is always possible.
-    let mut resumable = true;
-    loop {
-        match chunks.message().await {
-            Ok(Some(chunk)) => {
-                out.bytes(&chunk.data)?;
-                resumable = !chunk.position.is_empty();
-                if resumable {
-                    request.position = chunk.position;
-                }
-            }
-            Ok(None) => return Ok(()),
-            // The controller or the agent has stopped or crashed.
-            Err(status) if error::is_connection_lost(&status) && resumable => {
-                chunks = resume_stream(cluster, &request).await?;
-            }
-            Err(status) => return Err(cluster.convert_status(status)),
-        }
+    while let Some(data) = stream.read().await.map_err(|status| cluster.convert_status(status))? {
+        out.bytes(&data)?;
     }
-}
-
-async fn open_stream(
-    mut api: Api,
-    request: LogsRequest,
-) -> Result<tonic::Response<Streaming<LogChunk>>, Status> {
-    api.logs(request).await
-}
-
-/// Reopens the stream at the last printed position, through any controller that reaches the node.
-async fn resume_stream(cluster: &Cluster, request: &LogsRequest) -> Result<Streaming<LogChunk>, CtlError> {
-    let began = Instant::now();
-    loop {
-        let status = match cluster.call(request.clone(), open_stream).await {
-            Ok(chunks) => return Ok(chunks),
-            Err(status) => status,
-        };
-        // NotFound is transient too, because an agent that has just started adopts its pods one by one.
-        let is_transient = error::is_connection_lost(&status)
-            || error::is_older_controller(&status)
-            || status.code() == Code::NotFound;
-        if !is_transient || began.elapsed() >= RESUME_TIMEOUT {
-            return Err(cluster.convert_status(status));
-        }
-        if error::is_older_controller(&status) {
-            cluster.switch_controller();
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+    Ok(())
 }

@@ -1,24 +1,19 @@
 //! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`. Only `pause` and `resume` are limited to Deployments.
 
 use clap::Subcommand;
+use client::rollout::{self, Revision};
 use model::rules::Progress;
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
-use proto::v1::{Deployment, DeploymentSpec, Object, ObjectMeta, PodTemplateSpec, TemplateContent};
+use proto::v1::{DeploymentSpec, Object};
 use rpc::v1::RollbackRequest;
 
-use crate::cluster::{Cluster, Query};
+use crate::cluster::Cluster;
+use crate::commands::apply;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
 use crate::{age, target, update, watch_until};
-
-/// The Kubernetes annotation that holds a ReplicaSet's revision.
-const REVISION: &str = "deployment.kubernetes.io/revision";
-/// The annotation that `kubectl rollout restart` sets to the time of the restart.
-const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// The optional annotation in which a user records the reason for a change.
-const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 
 #[derive(clap::Args)]
 pub(crate) struct RolloutArgs {
@@ -148,34 +143,8 @@ async fn wait_for_rollout(
     ))
 }
 
-/// Sets a template annotation, which creates a new revision, as kubectl does.
 async fn restart(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let now = age::format_timestamp(&proto::Timestamp {
-        seconds: age::now(),
-        nanos: 0,
-    });
-    let restart = |object: &mut Object| {
-        if object::of::<Deployment>(object).is_some_and(is_paused) {
-            let message = format!(
-                "{} is paused: run `ctl rollout resume` first",
-                target::display_key(key)
-            );
-            return Err(CtlError::rejected(message));
-        }
-        let pods = object::workload_mut(object).ok_or_else(unexpected_kind)?;
-        let template = pods.template.get_or_insert_default();
-        let annotations = &mut template.metadata.get_or_insert_default().annotations;
-        annotations.insert(RESTARTED_AT.to_owned(), now.clone());
-        Ok(())
-    };
-    let changed = update::update_object(cluster, key, "rollout restart", false, restart).await?;
-    if !changed {
-        let message = format!(
-            "{} was already restarted within this second; try again",
-            target::display_key(key)
-        );
-        return Err(CtlError::rejected(message));
-    }
+    apply::print_warnings(&[], &rollout::restart(cluster, key).await?, out);
     out.line(format_args!("{} restarted", target::display_key(key)))
 }
 
@@ -198,109 +167,28 @@ async fn set_paused(key: &Key, paused: bool, cluster: &Cluster, out: &mut Output
 fn deployment_spec(object: &mut Object) -> Result<&mut DeploymentSpec, CtlError> {
     match &mut object.object {
         Some(Any::Deployment(deployment)) => Ok(deployment.spec.get_or_insert_default()),
-        _ => Err(unexpected_kind()),
+        _ => Err(rollout::unexpected_kind()),
     }
 }
 
-fn unexpected_kind() -> CtlError {
-    CtlError::rejected("the cluster returned an object of an unexpected kind")
-}
-
-fn is_paused(deployment: &Deployment) -> bool {
-    deployment.spec.as_ref().is_some_and(|spec| spec.paused)
-}
-
-/// A current or earlier pod template of a workload.
-struct Revision {
-    number: u64,
-    meta: ObjectMeta,
-    /// Set only for a ReplicaSet.
-    replicas: Option<i32>,
-    template: PodTemplateSpec,
-}
-
-impl Revision {
-    /// Reads the revision from a Deployment's ReplicaSet, or from another workload's ControllerRevision.
-    fn from_object(object: Object) -> Option<Revision> {
-        match object.object? {
-            Any::ReplicaSet(set) => {
-                let meta = set.metadata.unwrap_or_default();
-                let spec = set.spec.unwrap_or_default();
-                let number = meta.annotations.get(REVISION).and_then(|it| it.parse().ok());
-                Some(Revision {
-                    number: number.unwrap_or_default(),
-                    meta,
-                    replicas: Some(spec.replicas.unwrap_or_default()),
-                    template: spec.template.unwrap_or_default(),
-                })
-            }
-            Any::ControllerRevision(kept) => Some(Revision {
-                number: u64::try_from(kept.revision).unwrap_or_default(),
-                meta: kept.metadata.unwrap_or_default(),
-                replicas: None,
-                template: kept.data.unwrap_or_default().template.unwrap_or_default(),
-            }),
-            _ => None,
-        }
-    }
-
-    fn row(self) -> Vec<String> {
-        let containers = TemplateContent::from(self.template)
-            .spec
-            .unwrap_or_default()
-            .containers;
-        let images: Vec<String> = containers.into_iter().map(|container| container.image).collect();
-        let cause = self.meta.annotations.get(CHANGE_CAUSE);
-        let mut row = vec![self.number.to_string(), self.meta.name.clone()];
-        row.extend(self.replicas.map(|replicas| replicas.to_string()));
-        row.extend([
-            age::since(self.meta.creation_timestamp.as_ref()),
-            images.join(","),
-            cause.cloned().unwrap_or_default(),
-        ]);
-        row
-    }
+fn row(revision: &Revision) -> Vec<String> {
+    let mut row = vec![revision.number.to_string(), revision.meta.name.clone()];
+    row.extend(revision.replicas.map(|replicas| replicas.to_string()));
+    row.extend([
+        age::since(revision.meta.creation_timestamp.as_ref()),
+        revision.images().join(","),
+        revision.cause().to_owned(),
+    ]);
+    row
 }
 
 async fn print_history(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let object = cluster.get(key.clone()).await?;
-    let uid = &object::meta(&object).uid;
-    let is_deployment = key.kind == Kind::Deployment.as_str();
-    let (kind, mut table) = match is_deployment {
-        true => {
-            let heading = [
-                "REVISION",
-                "REPLICASET",
-                "REPLICAS",
-                "AGE",
-                "IMAGES",
-                "CHANGE-CAUSE",
-            ];
-            (Kind::ReplicaSet, Table::new(heading))
-        }
-        false => {
-            let heading = ["REVISION", "CONTROLLERREVISION", "AGE", "IMAGES", "CHANGE-CAUSE"];
-            (Kind::ControllerRevision, Table::new(heading))
-        }
+    let mut table = match key.kind == Kind::Deployment.as_str() {
+        true => Table::new(["REVISION", "REPLICASET", "REPLICAS", "AGE", "IMAGES", "CHANGE-CAUSE"]),
+        false => Table::new(["REVISION", "CONTROLLERREVISION", "AGE", "IMAGES", "CHANGE-CAUSE"]),
     };
-    let query = Query {
-        kind: kind.as_str().to_owned(),
-        namespace: key.namespace.clone(),
-        ..Query::default()
-    };
-    let all = cluster.list(&query).await?.items.into_iter();
-    let mut revisions: Vec<Revision> = all
-        .filter(|one| {
-            object::meta(one)
-                .owner_references
-                .iter()
-                .any(|owner| owner.uid == *uid)
-        })
-        .filter_map(Revision::from_object)
-        .collect();
-    revisions.sort_by_key(|revision| revision.number);
-    for revision in revisions {
-        table.row(revision.row());
+    for revision in rollout::list_revisions(cluster, key).await? {
+        table.row(row(&revision));
     }
     out.table(&table)
 }

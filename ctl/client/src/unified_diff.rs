@@ -11,7 +11,7 @@ const CONTEXT_LINES: usize = 3;
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Returns the diff with these names in its header; empty if the strings are equal.
-pub(crate) fn diff(old_name: &str, new_name: &str, old: &str, new: &str) -> String {
+pub fn diff(old_name: &str, new_name: &str, old: &str, new: &str) -> String {
     diff_within(SEARCH_TIME_MAX, old_name, new_name, old, new)
 }
 

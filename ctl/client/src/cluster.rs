@@ -1,4 +1,4 @@
-//! The connection to a cluster, and the API calls that all subcommands share.
+//! The connection to a cluster, and the API calls that all of its users share.
 
 mod failover;
 
@@ -19,7 +19,8 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use self::failover::{Connection, WatchStream};
+use self::failover::Connection;
+pub use self::failover::WatchStream;
 use crate::age;
 use crate::bearer::BearerInterceptor;
 use crate::config::{Config, Context, Credentials};
@@ -42,10 +43,10 @@ const CLIENT_CERT_TIME_ERRORS: [&str; 1] = ["CertificateExpired"];
 const SERVER_CERT_TIME_ERRORS: [&str; 2] = ["certificate expired", "certificate not valid yet"];
 
 /// The API client. It adds the context's bearer token, if any, to each call.
-pub(crate) type Api = ApiClient<InterceptedService<Channel, BearerInterceptor>>;
+pub type Api = ApiClient<InterceptedService<Channel, BearerInterceptor>>;
 
 /// A cluster and the default namespace for this command.
-pub(crate) struct Cluster {
+pub struct Cluster {
     controllers: Controllers,
     bearer: BearerInterceptor,
     /// The controller that receives calls first.
@@ -54,27 +55,30 @@ pub(crate) struct Cluster {
     connections_opened: Cell<u32>,
     has_multiple_endpoints: bool,
     /// From `-n`, else `default`.
-    pub(crate) namespace: String,
+    pub namespace: String,
     endpoints: String,
     /// The name of the context.
-    pub(crate) context: String,
+    pub context: String,
     /// The type of credential, for messages: `certificate` or `token`.
     credential_type: &'static str,
 }
 
 /// Selects objects of one kind.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Query {
-    pub(crate) kind: String,
+pub struct Query {
+    /// The stored kind, such as `Pod`.
+    pub kind: String,
     /// Empty: all namespaces.
-    pub(crate) namespace: String,
-    pub(crate) labels: String,
-    pub(crate) fields: String,
+    pub namespace: String,
+    /// A label selector.
+    pub labels: String,
+    /// A field selector.
+    pub fields: String,
 }
 
 impl Cluster {
     /// Loads a context from the configuration. No connection is opened yet.
-    pub(crate) fn open(
+    pub fn open(
         config: &Path,
         context: Option<&str>,
         namespace: Option<&str>,
@@ -84,7 +88,7 @@ impl Cluster {
     }
 
     /// Creates a client for `context`.
-    pub(crate) fn connect(context: &Context, namespace: Option<&str>) -> Result<Self, CtlError> {
+    pub fn connect(context: &Context, namespace: Option<&str>) -> Result<Self, CtlError> {
         let (identity, token) = match context.credentials()? {
             Credentials::Certificate { cert, key } => (Some((cert, key)), None),
             Credentials::Token(token) => (None, Some(token)),
@@ -112,7 +116,7 @@ impl Cluster {
     }
 
     /// Converts the status of a failed call into an error for the user.
-    pub(crate) fn convert_status(&self, status: Status) -> CtlError {
+    pub fn convert_status(&self, status: Status) -> CtlError {
         if is_unknown_ca(&status) {
             return CtlError::rejected(format!(
                 "{} and context {} do not have the same CA: either the address belongs to another cluster, or the CA was rotated. \
@@ -164,7 +168,7 @@ impl Cluster {
     }
 
     /// Returns an object, or `None` if it does not exist.
-    pub(crate) async fn find(&self, key: Key) -> Result<Option<Object>, CtlError> {
+    pub async fn find(&self, key: Key) -> Result<Option<Object>, CtlError> {
         match self.fetch(key).await {
             Ok(object) => Ok(Some(object)),
             Err(status) if status.code() == Code::NotFound => Ok(None),
@@ -173,7 +177,7 @@ impl Cluster {
     }
 
     /// Returns an object. A missing object is an error.
-    pub(crate) async fn get(&self, key: Key) -> Result<Object, CtlError> {
+    pub async fn get(&self, key: Key) -> Result<Object, CtlError> {
         self.fetch(key)
             .await
             .map_err(|status| self.convert_status(status))
@@ -189,7 +193,7 @@ impl Cluster {
     }
 
     /// Returns all matching objects at one revision.
-    pub(crate) async fn list(&self, query: &Query) -> Result<ListResponse, CtlError> {
+    pub async fn list(&self, query: &Query) -> Result<ListResponse, CtlError> {
         let mut all = ListResponse::default();
         let mut restarts = 0;
         loop {
@@ -228,7 +232,7 @@ impl Cluster {
     }
 
     /// Watches the changes after a revision. With revision 0 the watch begins with the existing objects.
-    pub(crate) async fn watch(&self, query: &Query, revision: u64) -> Result<WatchStream<'_>, CtlError> {
+    pub async fn watch(&self, query: &Query, revision: u64) -> Result<WatchStream<'_>, CtlError> {
         let request = WatchRequest {
             kind: query.kind.clone(),
             namespace: query.namespace.clone(),
@@ -245,7 +249,7 @@ impl Cluster {
 
     /// Calls `show` for each change after `revision`, with a flag for deletions, until an error occurs. `listed` has been shown already.
     /// A deletion is missed if it happens while no member can report it.
-    pub(crate) async fn watch_forever(
+    pub async fn watch_forever(
         &self,
         query: &Query,
         listed: &[Object],
@@ -311,7 +315,7 @@ fn uid_and_version(object: &Object) -> (String, (i64, i32)) {
 }
 
 /// Formats an error and all its causes as one line.
-pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {

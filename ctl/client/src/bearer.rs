@@ -13,7 +13,7 @@ const TOKEN_BYTES_MAX: u64 = 4 << 10;
 
 /// The source of a token.
 #[derive(Clone)]
-pub(crate) enum TokenSource {
+pub enum TokenSource {
     /// The token itself.
     Text(String),
     /// A file. It is read for each call, because a renewal replaces it.
@@ -22,7 +22,7 @@ pub(crate) enum TokenSource {
 
 /// Adds the token, if there is one, to each call.
 #[derive(Clone)]
-pub(crate) struct BearerInterceptor(pub(crate) Option<TokenSource>);
+pub struct BearerInterceptor(pub(crate) Option<TokenSource>);
 
 impl TokenSource {
     fn read(&self) -> Result<String, Status> {

@@ -52,12 +52,12 @@ impl Connection {
 
 impl Cluster {
     /// Returns the API client for the controller that responded last.
-    pub(crate) fn api(&self) -> Api {
+    pub fn api(&self) -> Api {
         self.member.borrow().api.clone()
     }
 
     /// Returns an API client with its own connection, so that an unread stream on it blocks no other call.
-    pub(crate) fn dedicated_api(&self) -> Api {
+    pub fn dedicated_api(&self) -> Api {
         self.next_connection().api
     }
 
@@ -71,7 +71,7 @@ impl Cluster {
     /// Sends an idempotent call: a read, or a write with a request id, for which a member repeats its first response.
     /// The call goes to another member if the connection is lost before the response, or if the member terminates, finds no
     /// leader or does not respond for a while.
-    pub(crate) async fn call<M: Clone, T>(
+    pub async fn call<M: Clone, T>(
         &self,
         request: M,
         call: impl AsyncFn(Api, M) -> Result<Response<T>, Status>,
@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// Sends a call that must not be repeated, to a controller that can reach a quorum.
-    pub(crate) async fn call_once<M, T>(
+    pub async fn call_once<M, T>(
         &self,
         request: M,
         call: impl AsyncFnOnce(Api, M) -> Result<Response<T>, Status>,
@@ -136,13 +136,13 @@ impl Cluster {
     }
 
     /// Switches to another controller for later calls.
-    pub(crate) fn switch_controller(&self) {
+    pub fn switch_controller(&self) {
         let next = self.next_connection();
         *self.member.borrow_mut() = next;
     }
 
     /// Switches away from a partitioned controller if a better one exists. Fails if no controller is reachable.
-    pub(crate) async fn select_healthy_controller(&self) -> Result<(), Status> {
+    pub async fn select_healthy_controller(&self) -> Result<(), Status> {
         if !self.has_multiple_endpoints {
             return Ok(());
         }
@@ -162,7 +162,7 @@ impl Cluster {
 }
 
 /// The events of a watch, for as long as its controller receives changes.
-pub(crate) struct WatchStream<'c> {
+pub struct WatchStream<'c> {
     cluster: &'c Cluster,
     member: u32,
     stream: Streaming<WatchEvent>,
@@ -178,7 +178,7 @@ impl<'c> WatchStream<'c> {
     }
 
     /// Returns the next event, or UNAVAILABLE if the watch must move to another controller. Cancel-safe.
-    pub(crate) async fn message(&mut self) -> Result<Option<WatchEvent>, Status> {
+    pub async fn message(&mut self) -> Result<Option<WatchEvent>, Status> {
         loop {
             if let Ok(response) = tokio::time::timeout(WATCH_IDLE_MAX, self.stream.message()).await {
                 return response;

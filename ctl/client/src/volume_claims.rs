@@ -1,4 +1,4 @@
-//! Describes PersistentVolumeClaims for other subcommands: the pods that use a claim, and the data that a deletion destroys.
+//! Describes PersistentVolumeClaims: the pods that use a claim, and the data that a deletion destroys.
 
 use model::kinds::persistent_volume::node_name;
 use model::kinds::persistent_volume_claim::{BOUND, STORAGE};
@@ -13,7 +13,7 @@ use crate::error::CtlError;
 const LISTED_CLAIMS_MAX: usize = 10;
 
 /// Returns the names of the pods that use a claim. The claim is not deleted while they exist.
-pub(crate) async fn pods_using_claim(
+pub async fn pods_using_claim(
     cluster: &Cluster,
     namespace: &str,
     claim: &str,
@@ -40,7 +40,7 @@ fn uses_claim(pod: &Pod, claim: &str) -> bool {
 }
 
 /// Returns a line for each pod with a node-local volume, because its replacement cannot run on another node.
-pub(crate) async fn local_volume_warnings(
+pub async fn local_volume_warnings(
     cluster: &Cluster,
     pods: &[Object],
 ) -> Result<Vec<String>, CtlError> {
@@ -71,7 +71,7 @@ pub(crate) async fn local_volume_warnings(
 }
 
 /// Describes the data that deleting an object destroys: that of a claim, or of all claims of a namespace.
-pub(crate) async fn data_loss_warning(
+pub async fn data_loss_warning(
     cluster: &Cluster,
     object: &Object,
 ) -> Result<Option<String>, CtlError> {

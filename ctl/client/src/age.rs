@@ -3,28 +3,28 @@
 use model::display::age;
 use proto::Timestamp;
 
-pub(crate) use model::display::age::format_timestamp;
+pub use model::display::age::format_timestamp;
 
 /// One year in seconds, which stands for no timeout.
 const NO_TIMEOUT_SECONDS: u64 = 365 * 86400;
 
 /// Returns the current Unix time in seconds.
-pub(crate) fn now() -> i64 {
+pub fn now() -> i64 {
     jiff::Timestamp::now().as_second()
 }
 
 /// Formats the age of `then` in Kubernetes' short form; `-` if there is no time.
-pub(crate) fn since(then: Option<&Timestamp>) -> String {
+pub fn since(then: Option<&Timestamp>) -> String {
     age::since(then, now())
 }
 
 /// Formats the time until `then`; empty if it has passed.
-pub(crate) fn until(then: Option<&Timestamp>) -> String {
+pub fn until(then: Option<&Timestamp>) -> String {
     age::until(then, now())
 }
 
 /// Parses `90`, `90s`, `5m`, `1h30m` or `2d` into seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
+pub fn parse_duration(text: &str) -> Result<u64, String> {
     let mut total = 0u64;
     let mut digits = String::new();
     for character in text.chars() {
@@ -59,7 +59,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a timeout. As in kubectl, 0 means no timeout.
-pub(crate) fn parse_timeout(text: &str) -> Result<u64, String> {
+pub fn parse_timeout(text: &str) -> Result<u64, String> {
     parse_duration(text).map(|seconds| if seconds == 0 { NO_TIMEOUT_SECONDS } else { seconds })
 }
 

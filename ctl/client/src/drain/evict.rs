@@ -11,9 +11,9 @@ use rpc::v1::{EvictRequest, EvictResponse};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::{Event, Report};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::output::Output;
 
 /// The delay before a blocked eviction is retried. Replacement pods must become ready meanwhile.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub(super) async fn run<'a>(
     grace_period: Option<i32>,
     seconds: u64,
     cluster: &Cluster,
-    out: &mut Output,
+    report: &mut Report<'_>,
 ) -> Result<Vec<&'a Object>, CtlError> {
     let end = Instant::now() + Duration::from_secs(seconds);
     let mut left = pods;
@@ -62,7 +62,7 @@ pub(super) async fn run<'a>(
         }
         for line in lines {
             if !reported.contains(&line) {
-                out.note(&line);
+                report(Event::Note(line.clone()))?;
                 reported.insert(line);
             }
         }

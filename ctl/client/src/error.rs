@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 /// The failure of a subcommand. `main` prints it and exits with `exit_code`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CtlError {
+pub enum CtlError {
     /// The cluster or the manifest parser rejected the request. Each line is a separate error.
     #[error("{}", .0.join("\n"))]
     Rejected(Vec<String>),
@@ -56,18 +56,18 @@ pub(crate) enum CtlError {
 
 impl CtlError {
     /// Creates a rejection with one line.
-    pub(crate) fn rejected(text: impl Into<String>) -> Self {
+    pub fn rejected(text: impl Into<String>) -> Self {
         Self::Rejected(vec![text.into()])
     }
 
     /// Returns a function that wraps an I/O error of the operation `what`.
-    pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
+    pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let what = what.into();
         move |source| Self::Io { what, source }
     }
 
     /// Returns 1 for a rejection or failure, 2 for a usage error, 3 for an unreachable cluster and 4 for a timeout. Success is 0.
-    pub(crate) fn exit_code(&self) -> i32 {
+    pub fn exit_code(&self) -> i32 {
         match self {
             Self::Rejected(_) | Self::Io { .. } => 1,
             Self::Usage(_) | Self::NoCluster { .. } => 2,
@@ -79,7 +79,7 @@ impl CtlError {
 }
 
 /// Returns one line for each reason of a rejected call.
-pub(crate) fn status_messages(status: &Status) -> Vec<String> {
+pub fn status_messages(status: &Status) -> Vec<String> {
     match Refusals::decode(status.details()) {
         Ok(refusals) if !refusals.refusals.is_empty() => refusals
             .refusals
@@ -101,18 +101,18 @@ pub(crate) fn status_messages(status: &Status) -> Vec<String> {
 }
 
 /// Returns whether a stream closed because its member terminated or the connection failed. Another member can resume it.
-pub(crate) fn is_connection_lost(status: &Status) -> bool {
+pub fn is_connection_lost(status: &Status) -> bool {
     // A status that a member sent has no source; a transport error has one.
     status.code() == Code::Unavailable || std::error::Error::source(status).is_some()
 }
 
 /// Returns whether a status means that no member was reachable, as opposed to an error that a member sent.
-pub(crate) fn is_unreachable(status: &Status) -> bool {
+pub fn is_unreachable(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable) && std::error::Error::source(status).is_some()
 }
 
 /// Returns whether an older controller rejected an unknown field. The call had no effect then.
-pub(crate) fn is_older_controller(status: &Status) -> bool {
+pub fn is_older_controller(status: &Status) -> bool {
     let words = "this version of the controller does not know";
     status.code() == Code::InvalidArgument && status.message().contains(words)
 }

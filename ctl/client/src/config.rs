@@ -17,7 +17,7 @@ const CONFIG_BYTES_MAX: u64 = 4 << 20;
 const ADMIN_CONFIG_PATH: &str = "/etc/bulkhead/controller/admin.yaml";
 
 /// The credentials of a context.
-pub(crate) enum Credentials<'a> {
+pub enum Credentials<'a> {
     /// A client certificate and its key, as PEM.
     Certificate {
         /// The certificate.
@@ -32,42 +32,42 @@ pub(crate) enum Credentials<'a> {
 /// All contexts, and the default for commands without `--context`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Config {
+pub struct Config {
     /// The name of the default context.
     #[serde(rename = "current-context", default)]
-    pub(crate) current: String,
+    pub current: String,
     /// One for each cluster and user.
     #[serde(default)]
-    pub(crate) contexts: Vec<Context>,
+    pub contexts: Vec<Context>,
 }
 
 /// The address of one cluster, and the credentials for it: `cert` and `key`, or `token`, or `tokenFile`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Context {
+pub struct Context {
     /// Name in `--context`.
-    pub(crate) name: String,
+    pub name: String,
     /// HOST:PORT of each member's API.
-    pub(crate) endpoints: Vec<String>,
+    pub endpoints: Vec<String>,
     /// The cluster's CA, PEM.
-    pub(crate) ca: String,
+    pub ca: String,
     /// The client's certificate, PEM.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) cert: String,
+    pub cert: String,
     /// Its key, PEM.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) key: String,
+    pub key: String,
     /// The bearer token of a ServiceAccount.
     #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) token: String,
+    pub token: String,
     /// The path of a token file, which another process may renew.
     #[serde(rename = "tokenFile", skip_serializing_if = "String::is_empty")]
-    pub(crate) token_file: String,
+    pub token_file: String,
 }
 
 impl Context {
     /// Returns the credentials. A context must have exactly one type.
-    pub(crate) fn credentials(&self) -> Result<Credentials<'_>, CtlError> {
+    pub fn credentials(&self) -> Result<Credentials<'_>, CtlError> {
         let refused = |why: &str| {
             Err(CtlError::rejected(format!(
                 "context {}: {why}: set exactly one of cert and key, token, or tokenFile",
@@ -93,7 +93,7 @@ impl Context {
 }
 
 /// Returns the path of the configuration: from the flag or its environment variable, or else in the home directory.
-pub(crate) fn path(flag: Option<&Path>) -> Result<PathBuf, CtlError> {
+pub fn path(flag: Option<&Path>) -> Result<PathBuf, CtlError> {
     if let Some(path) = flag {
         return Ok(path.to_owned());
     }
@@ -106,7 +106,7 @@ pub(crate) fn path(flag: Option<&Path>) -> Result<PathBuf, CtlError> {
 }
 
 /// Returns the configuration for API calls: `own`, or the administrator's if `own` was not named explicitly and selects no cluster.
-pub(crate) fn effective_path<'a>(own: &'a Path, named: bool, context: Option<&str>) -> &'a Path {
+pub fn effective_path<'a>(own: &'a Path, named: bool, context: Option<&str>) -> &'a Path {
     if named {
         own
     } else {
@@ -128,7 +128,7 @@ fn user_or_admin_path<'a>(own: &'a Path, administrator: &'a Path, context: Optio
 
 impl Config {
     /// Reads `path`. A missing file is an empty configuration.
-    pub(crate) fn read(path: &Path) -> Result<Self, CtlError> {
+    pub fn read(path: &Path) -> Result<Self, CtlError> {
         let shown = path.display();
         match std::fs::metadata(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
@@ -145,7 +145,7 @@ impl Config {
     }
 
     /// Replaces the file atomically. Its mode is 0600, because it contains a private key.
-    pub(crate) fn write(&self, path: &Path) -> Result<(), CtlError> {
+    pub fn write(&self, path: &Path) -> Result<(), CtlError> {
         use std::io::Write;
         use std::os::unix::fs::OpenOptionsExt;
         let failed = |source| CtlError::Io {
@@ -178,7 +178,7 @@ impl Config {
     }
 
     /// Returns the named context, or else the current one. A single context need not be marked as current.
-    pub(crate) fn context(&self, name: Option<&str>, path: &Path) -> Result<&Context, CtlError> {
+    pub fn context(&self, name: Option<&str>, path: &Path) -> Result<&Context, CtlError> {
         let shown = path.display();
         if let (None, "", [only]) = (name, self.current.as_str(), self.contexts.as_slice()) {
             return Ok(only);
@@ -206,14 +206,14 @@ impl Config {
     }
 
     /// Adds or replaces a context, and makes it the current one.
-    pub(crate) fn set_current_context(&mut self, context: Context) {
+    pub fn set_current_context(&mut self, context: Context) {
         self.current.clone_from(&context.name);
         self.contexts.retain(|known| known.name != context.name);
         self.contexts.push(context);
     }
 
     /// Removes a context. If it was the current one, the first remaining context becomes current.
-    pub(crate) fn remove_context(&mut self, name: &str) {
+    pub fn remove_context(&mut self, name: &str) {
         self.contexts.retain(|known| known.name != name);
         if self.current == name {
             self.current = self

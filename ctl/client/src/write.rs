@@ -1,0 +1,112 @@
+//! Builds and sends `Apply` calls.
+
+use model::object;
+use model::read::Manifest;
+use proto::state::v1::Key;
+use proto::v1::Object;
+use rpc::apply_mode::ApplyMode;
+use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse};
+use tonic::{Code, Status};
+
+use crate::cluster::Cluster;
+use crate::error::CtlError;
+use crate::key::display_key;
+
+/// Attempts of one update. Status updates cause conflicts too, several times during a rollout.
+pub const ATTEMPTS_MAX: u32 = 16;
+
+/// An apply mode, and the verb that the history records.
+pub type ModeAndVerb<'a> = (ApplyMode, &'a str);
+
+/// Converts manifests to request items in the default (merge) mode.
+pub fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
+    let item = |manifest: &Manifest| ApplyItem {
+        object: Some(without_ownership(manifest.object.clone())),
+        empty: manifest.empty.clone(),
+        ..ApplyItem::default()
+    };
+    manifests.iter().map(item).collect()
+}
+
+/// Writes objects that have no manifest in one `Apply` call.
+pub async fn apply_objects(
+    cluster: &Cluster,
+    objects: Vec<Object>,
+    mode: ApplyMode,
+    verb: &str,
+    dry_run: bool,
+) -> Result<ApplyResponse, Status> {
+    let items = objects
+        .into_iter()
+        .map(|object| ApplyItem {
+            object: Some(without_ownership(object)),
+            mode: mode.as_str().to_owned(),
+            ..ApplyItem::default()
+        })
+        .collect();
+    let request = ApplyRequest {
+        items,
+        dry_run,
+        request_id: new_request_id()?,
+        verb: verb.to_owned(),
+        ..ApplyRequest::default()
+    };
+    cluster
+        .call(request, async |mut api, request| api.apply(request).await)
+        .await
+}
+
+/// Reads an object, applies `change` and writes the result, again after each conflict. Returns `None` if nothing changes.
+pub async fn update(
+    cluster: &Cluster,
+    key: &Key,
+    how: ModeAndVerb<'_>,
+    dry_run: bool,
+    change: &dyn Fn(&mut Object) -> Result<(), CtlError>,
+) -> Result<Option<ApplyResponse>, CtlError> {
+    for _ in 0..ATTEMPTS_MAX {
+        let current = cluster.get(key.clone()).await?;
+        let mut changed = current.clone();
+        change(&mut changed)?;
+        if changed == current {
+            return Ok(None);
+        }
+        let written = write_if_current(cluster, changed, how, dry_run).await;
+        if let Some(response) = written.map_err(|status| cluster.convert_status(status))? {
+            return Ok(Some(response));
+        }
+    }
+    Err(CtlError::rejected(format!(
+        "{} was modified concurrently on every attempt; try again",
+        display_key(key)
+    )))
+}
+
+/// Writes an object that was read before. Returns `None` if the stored object has changed since.
+pub async fn write_if_current(
+    cluster: &Cluster,
+    mut object: Object,
+    (mode, verb): ModeAndVerb<'_>,
+    dry_run: bool,
+) -> Result<Option<ApplyResponse>, Status> {
+    // The cluster owns the status, and the resourceVersion guarantees that it is unchanged.
+    object::clear_status(&mut object);
+    match apply_objects(cluster, vec![object], mode, verb, dry_run).await {
+        Err(status) if status.code() == Code::Aborted => Ok(None),
+        response => response.map(Some),
+    }
+}
+
+/// Generates a random request id, so that a retry after a lost response does not write twice.
+pub fn new_request_id() -> Result<String, Status> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Status::internal(format!("failed to generate a request id: {error}")))?;
+    Ok(hex::encode(bytes))
+}
+
+/// Removes the `managedFields` of an exported object. The controller computes them, and older controllers reject the field.
+fn without_ownership(mut object: Object) -> Object {
+    object::meta_mut(&mut object).managed_fields.clear();
+    object
+}
