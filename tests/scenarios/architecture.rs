@@ -66,10 +66,12 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "ctl",
         &[
-            "backup", "check", "daemon", "model", "proto", "rpc", "seal", "state",
+            "backup", "check", "client", "console", "daemon", "model", "proto", "rpc", "seal", "state",
         ],
     ),
     ("tests", &["model", "proto", "reconcile", "rpc", "state"]),
+    ("client", &["model", "proto", "rpc"]),
+    ("console", &["client", "model", "proto", "rpc"]),
     ("skip", &[]),
     ("lint", &[]),
 ];

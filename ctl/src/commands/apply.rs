@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+pub(crate) use client::write::{apply_objects, new_request_id, to_apply_items};
 use model::read::Manifest;
 use model::{default, object};
 use proto::v1::Object;
-use rpc::apply_mode::ApplyMode;
-use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, ApplyResult, Refusals, Warning};
+use rpc::v1::{ApplyRequest, ApplyResponse, ApplyResult, Refusals, Warning};
 use state::warnings::{self, ApplyWarning};
 
 use crate::cluster::Cluster;
@@ -158,22 +158,6 @@ fn print_results(
     Ok(applied)
 }
 
-/// Converts manifests to request items in the default (merge) mode.
-pub(crate) fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
-    let item = |manifest: &Manifest| ApplyItem {
-        object: Some(without_ownership(manifest.object.clone())),
-        empty: manifest.empty.clone(),
-        ..ApplyItem::default()
-    };
-    manifests.iter().map(item).collect()
-}
-
-/// Removes the `managedFields` of an exported object. The controller computes them, and older controllers reject the field.
-fn without_ownership(mut object: Object) -> Object {
-    object::meta_mut(&mut object).managed_fields.clear();
-    object
-}
-
 /// Implements `--dry-run=client`: predicts each outcome only from whether the object exists. Without a configured cluster, as in offline
 /// validation, no object exists.
 async fn client_dry_run(
@@ -213,42 +197,6 @@ async fn client_dry_run(
         });
     }
     Ok(response)
-}
-
-/// Writes objects that have no manifest in one `Apply` call.
-pub(crate) async fn apply_objects(
-    cluster: &Cluster,
-    objects: Vec<Object>,
-    mode: ApplyMode,
-    verb: &str,
-    dry_run: bool,
-) -> Result<ApplyResponse, tonic::Status> {
-    let items = objects
-        .into_iter()
-        .map(|object| ApplyItem {
-            object: Some(without_ownership(object)),
-            mode: mode.as_str().to_owned(),
-            ..ApplyItem::default()
-        })
-        .collect();
-    let request = ApplyRequest {
-        items,
-        dry_run,
-        request_id: new_request_id()?,
-        verb: verb.to_owned(),
-        ..ApplyRequest::default()
-    };
-    cluster
-        .call(request, async |mut api, request| api.apply(request).await)
-        .await
-}
-
-/// Generates a random request id, so that a retry after a lost response does not write twice.
-pub(crate) fn new_request_id() -> Result<String, tonic::Status> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| tonic::Status::internal(format!("failed to generate a request id: {error}")))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Rejects kinds that only the cluster may create.
