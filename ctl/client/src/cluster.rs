@@ -78,11 +78,7 @@ pub struct Query {
 
 impl Cluster {
     /// Loads a context from the configuration. No connection is opened yet.
-    pub fn open(
-        config: &Path,
-        context: Option<&str>,
-        namespace: Option<&str>,
-    ) -> Result<Self, CtlError> {
+    pub fn open(config: &Path, context: Option<&str>, namespace: Option<&str>) -> Result<Self, CtlError> {
         let loaded = Config::read(config)?;
         Self::connect(loaded.context(context, config)?, namespace)
     }

@@ -62,7 +62,9 @@ pub async fn set_unschedulable(
         unschedulable,
     };
     cluster
-        .call(request, async |mut api, request| api.set_schedulable(request).await)
+        .call(request, async |mut api, request| {
+            api.set_schedulable(request).await
+        })
         .await
         .map_err(|status| cluster.convert_status(status))
 }
@@ -78,14 +80,20 @@ pub async fn run(
     for node in nodes {
         pods.extend(cluster.list(&pods_on(node)).await?.items);
     }
-    let reasons: Vec<String> = pods.iter().filter_map(|pod| blocking_reason(pod, options)).collect();
+    let reasons: Vec<String> = pods
+        .iter()
+        .filter_map(|pod| blocking_reason(pod, options))
+        .collect();
     if !reasons.is_empty() {
         return Err(CtlError::Rejected(reasons));
     }
     let (stay, pods): (Vec<Object>, Vec<Object>) = pods.into_iter().partition(is_active_daemon_pod);
     if !stay.is_empty() {
         let names: Vec<String> = stay.iter().map(object::display).collect();
-        report(Event::Note(format!("ignoring DaemonSet pods: {}", names.join(", "))))?;
+        report(Event::Note(format!(
+            "ignoring DaemonSet pods: {}",
+            names.join(", ")
+        )))?;
     }
     for line in volume_claims::local_volume_warnings(cluster, &pods).await? {
         report(Event::Note(line))?;
@@ -139,7 +147,9 @@ async fn wait_until_deleted(
         while let Some(first) = left.values().next() {
             let event = match timeout_at(end, events.message()).await {
                 Ok(Ok(Some(event))) => event,
-                Ok(Err(status)) if !error::is_connection_lost(&status) && status.code() != Code::OutOfRange => {
+                Ok(Err(status))
+                    if !error::is_connection_lost(&status) && status.code() != Code::OutOfRange =>
+                {
                     return Err(cluster.convert_status(status));
                 }
                 // The stream has closed, for example because the member terminated. List and watch again.
@@ -275,7 +285,8 @@ mod tests {
         };
         let daemon = pod(Kind::DaemonSet, "Running");
         assert!(
-            blocking_reason(&daemon, &options(false)).is_some_and(|text| text.contains("--ignore-daemonsets"))
+            blocking_reason(&daemon, &options(false))
+                .is_some_and(|text| text.contains("--ignore-daemonsets"))
         );
         assert_eq!(blocking_reason(&daemon, &options(true)), None);
         assert!(is_active_daemon_pod(&daemon));

@@ -25,4 +25,3 @@ pub fn display_key(key: &Key) -> String {
     }
     format!("{}/{}", key.kind.to_lowercase(), key.name)
 }
-

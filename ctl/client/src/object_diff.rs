@@ -6,7 +6,11 @@ use proto::v1::object::Object as Any;
 use serde_json::Value;
 
 /// Renders both objects as YAML, without server-set fields. Secret values are masked and show only whether they differ.
-pub fn render_pair(live: Option<Object>, merged: Option<Object>, to_json: &dyn Fn(&Object) -> Value) -> (String, String) {
+pub fn render_pair(
+    live: Option<Object>,
+    merged: Option<Object>,
+    to_json: &dyn Fn(&Object) -> Value,
+) -> (String, String) {
     let either = merged.as_ref().or(live.as_ref());
     let secret = either.is_some_and(|object| matches!(object.object, Some(Any::Secret(_))));
     let mut old = live.map_or(Value::Null, |object| to_json(&without_server_fields(object)));

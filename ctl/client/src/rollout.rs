@@ -34,8 +34,13 @@ pub struct Revision {
 impl Revision {
     /// Returns the images of the template's containers.
     pub fn images(&self) -> Vec<String> {
-        let spec = TemplateContent::from(self.template.clone()).spec.unwrap_or_default();
-        spec.containers.into_iter().map(|container| container.image).collect()
+        let spec = TemplateContent::from(self.template.clone())
+            .spec
+            .unwrap_or_default();
+        spec.containers
+            .into_iter()
+            .map(|container| container.image)
+            .collect()
     }
 
     /// Returns the reason that a user recorded for the change, or an empty string.
@@ -81,7 +86,12 @@ pub async fn list_revisions(cluster: &Cluster, key: &Key) -> Result<Vec<Revision
         namespace: key.namespace.clone(),
         ..Query::default()
     };
-    let is_owned = |one: &Object| object::meta(one).owner_references.iter().any(|owner| owner.uid == *uid);
+    let is_owned = |one: &Object| {
+        object::meta(one)
+            .owner_references
+            .iter()
+            .any(|owner| owner.uid == *uid)
+    };
     let all = cluster.list(&query).await?.items.into_iter();
     let mut revisions: Vec<Revision> = all.filter(is_owned).filter_map(Revision::from_object).collect();
     revisions.sort_by_key(|revision| revision.number);
@@ -106,12 +116,14 @@ pub async fn restart(cluster: &Cluster, key: &Key) -> Result<ApplyResponse, CtlE
         Ok(())
     };
     let how = (ApplyMode::Replace, "rollout restart");
-    write::update(cluster, key, how, false, &annotate).await?.ok_or_else(|| {
-        CtlError::rejected(format!(
-            "{} was already restarted within this second; try again",
-            display_key(key)
-        ))
-    })
+    write::update(cluster, key, how, false, &annotate)
+        .await?
+        .ok_or_else(|| {
+            CtlError::rejected(format!(
+                "{} was already restarted within this second; try again",
+                display_key(key)
+            ))
+        })
 }
 
 /// Returns the error for a response that has another kind than the request.

@@ -40,10 +40,7 @@ fn uses_claim(pod: &Pod, claim: &str) -> bool {
 }
 
 /// Returns a line for each pod with a node-local volume, because its replacement cannot run on another node.
-pub async fn local_volume_warnings(
-    cluster: &Cluster,
-    pods: &[Object],
-) -> Result<Vec<String>, CtlError> {
+pub async fn local_volume_warnings(cluster: &Cluster, pods: &[Object]) -> Result<Vec<String>, CtlError> {
     let query = Query {
         kind: Kind::PersistentVolume.as_str().to_owned(),
         ..Query::default()
@@ -71,10 +68,7 @@ pub async fn local_volume_warnings(
 }
 
 /// Describes the data that deleting an object destroys: that of a claim, or of all claims of a namespace.
-pub async fn data_loss_warning(
-    cluster: &Cluster,
-    object: &Object,
-) -> Result<Option<String>, CtlError> {
+pub async fn data_loss_warning(cluster: &Cluster, object: &Object) -> Result<Option<String>, CtlError> {
     let claims: Vec<PersistentVolumeClaim> = match object::try_kind(object) {
         Some(Kind::PersistentVolumeClaim) => object::into(object.clone()).into_iter().collect(),
         Some(Kind::Namespace) => {

@@ -57,6 +57,10 @@ pub(crate) async fn set_unschedulable(
 
 /// Removes the optional `node/` prefix of each argument.
 pub(crate) fn node_names(arguments: &[String]) -> Vec<String> {
-    let name = |node: &String| node.trim_start_matches("node/").trim_start_matches("nodes/").to_owned();
+    let name = |node: &String| {
+        node.trim_start_matches("node/")
+            .trim_start_matches("nodes/")
+            .to_owned()
+    };
     arguments.iter().map(name).collect()
 }

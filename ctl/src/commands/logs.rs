@@ -81,7 +81,11 @@ pub(crate) async fn run(args: LogsArgs, cluster: &Cluster, out: &mut Output) -> 
     let mut stream = LogStream::open(cluster, request)
         .await
         .map_err(|status| cluster.convert_status(status))?;
-    while let Some(data) = stream.read().await.map_err(|status| cluster.convert_status(status))? {
+    while let Some(data) = stream
+        .read()
+        .await
+        .map_err(|status| cluster.convert_status(status))?
+    {
         out.bytes(&data)?;
     }
     Ok(())

@@ -184,7 +184,14 @@ fn row(revision: &Revision) -> Vec<String> {
 
 async fn print_history(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let mut table = match key.kind == Kind::Deployment.as_str() {
-        true => Table::new(["REVISION", "REPLICASET", "REPLICAS", "AGE", "IMAGES", "CHANGE-CAUSE"]),
+        true => Table::new([
+            "REVISION",
+            "REPLICASET",
+            "REPLICAS",
+            "AGE",
+            "IMAGES",
+            "CHANGE-CAUSE",
+        ]),
         false => Table::new(["REVISION", "CONTROLLERREVISION", "AGE", "IMAGES", "CHANGE-CAUSE"]),
     };
     for revision in rollout::list_revisions(cluster, key).await? {
