@@ -7,6 +7,7 @@ mod cron_job;
 mod disruption_budget;
 mod ingress;
 mod ingress_backend;
+pub(crate) mod isolation;
 mod job;
 mod namespace;
 mod network_policy;
@@ -106,6 +107,7 @@ impl Diagnoser<'_> {
             reason: cause.reason,
             message: cause.message,
             hint: cause.hint,
+            finding: None,
         });
         converted.collect()
     }

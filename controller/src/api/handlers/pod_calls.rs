@@ -14,11 +14,13 @@ use rpc::v1::{
     CarryDown, CarryUp, DescribeResponse, ExecInput, ExecOutput, ExecStart, InspectResponse, LogChunk,
     LogsRequest, PodRef, PortForwardInput, PortForwardOutput, carry_down, open, port_forward_input,
 };
+use state::State;
 use state::rbac::RbacUser;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use super::delete::not_found_status;
+use super::diagnose::FindingsQuery;
 use crate::admission::access;
 use crate::admission::refusal::{Reason, reject};
 use crate::api::Service;
@@ -35,15 +37,15 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The location of a pod.
 #[derive(Clone, Debug)]
-struct PodLocation {
-    node: String,
-    uid: String,
+pub(super) struct PodLocation {
+    pub(super) node: String,
+    pub(super) uid: String,
     /// The requested container, or the default one.
     container: String,
 }
 
 /// Returns the location of a pod, or an error if the pod or container cannot be reached yet.
-fn locate_pod(pod: &Pod, container: &str) -> Result<PodLocation, Status> {
+pub(super) fn locate_pod(pod: &Pod, container: &str) -> Result<PodLocation, Status> {
     let meta = pod.metadata.clone().unwrap_or_default();
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
@@ -86,7 +88,13 @@ fn locate_pod(pod: &Pod, container: &str) -> Result<PodLocation, Status> {
 }
 
 impl Service {
-    async fn locate_pod(&self, reference: Option<&PodRef>) -> Result<PodLocation, Status> {
+    pub(super) async fn locate_pod(&self, reference: Option<&PodRef>) -> Result<PodLocation, Status> {
+        let (_, pod) = self.read_pod(reference).await?;
+        locate_pod(&pod, reference.map_or("", |reference| &reference.container))
+    }
+
+    /// Returns the current state and the referenced pod.
+    async fn read_pod(&self, reference: Option<&PodRef>) -> Result<(State, Pod), Status> {
         let reference =
             reference.ok_or_else(|| Status::invalid_argument("the request does not specify a pod"))?;
         let (_, key) = crate::api::parse_key(Some(&object::make_key(
@@ -97,7 +105,7 @@ impl Service {
         let state = self.state().await?;
         let pod = state.get(&key).and_then(object::into::<Pod>);
         let pod = pod.ok_or_else(|| not_found_status(Kind::Pod, &key))?;
-        locate_pod(&pod, &reference.container)
+        Ok((state, pod))
     }
 
     pub(crate) async fn do_logs(
@@ -140,14 +148,23 @@ impl Service {
         who: &RbacUser,
         request: PodRef,
     ) -> Result<InspectResponse, Status> {
-        let location = self.locate_pod(Some(&request)).await?;
-        match self
-            .query_node(who, &location.node, open::Call::Inspect(request), &location.uid)
-            .await?
-        {
-            Up::Inspect(response) => Ok(response),
-            other => Err(unexpected_frame(&CarryUp { frame: Some(other) })),
+        let (state, pod) = self.read_pod(Some(&request)).await?;
+        let location = locate_pod(&pod, &request.container)?;
+        let query = FindingsQuery::new(&state, who, &pod);
+        drop(state); // a slow node must not keep an old state in memory
+        let container = request.container.clone();
+        let inspected = self.query_node(who, &location.node, open::Call::Inspect(request), &location.uid);
+        let mut response = match inspected.await? {
+            Up::Inspect(response) => response,
+            other => return Err(unexpected_frame(&CarryUp { frame: Some(other) })),
+        };
+        if let Some(query) = query {
+            response.findings = self.query_findings(who, &query).await;
+            response
+                .findings
+                .retain(|finding| container.is_empty() || finding.container == container);
         }
+        Ok(response)
     }
 
     pub(crate) async fn do_describe(

@@ -13,11 +13,13 @@ use proto::v1::Object;
 use rpc::load::{self, Quota, Share};
 use rpc::v1::{GetRequest, ListRequest, ListResponse, Refusal, Refusals, WhyResponse};
 use state::node_view::slices::{self, PodCache, SliceGenerator};
+use state::rbac::RbacUser;
 use state::{NameFilter, State};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::delete::not_found_status;
+use super::diagnose::FindingsQuery;
 use crate::api::filter::Filter;
 use crate::api::{Service, blocking};
 use crate::session::controllers;
@@ -351,7 +353,7 @@ impl Service {
         })
     }
 
-    pub(crate) async fn do_why(&self, request: &GetRequest) -> Result<WhyResponse, Status> {
+    pub(crate) async fn do_why(&self, who: &RbacUser, request: &GetRequest) -> Result<WhyResponse, Status> {
         let (kind, key) = crate::api::parse_key(request.key.as_ref())?;
         if kind == Kind::Event {
             return Err(Status::invalid_argument(
@@ -363,17 +365,25 @@ impl Service {
             .look_up(&state, kind, &key)
             .ok_or_else(|| not_found_status(kind, &key))?;
         let events = self.events.clone();
-        let reasons = blocking(move || {
+        let caller = who.clone();
+        let diagnosed = blocking(move || {
             let diagnoser = why::Diagnoser {
                 state: &state,
                 events: &|uid: &str| events.for_object(uid),
                 now_ms: clock::now_ms(),
             };
-            diagnoser.reasons(&object)
+            let pods = why::isolation::sample_pods(&state, &object);
+            let queries = pods
+                .iter()
+                .filter_map(|pod| FindingsQuery::new(&state, &caller, pod));
+            (diagnoser.reasons(&object), Vec::from_iter(queries))
         });
-        Ok(WhyResponse {
-            reasons: reasons.await?,
-        })
+        let (mut reasons, queries) = diagnosed.await?;
+        let findings = Vec::from_iter(queries.iter().map(|query| self.query_findings(who, query)));
+        let findings = futures_util::future::join_all(findings).await;
+        let pods = queries.iter().map(FindingsQuery::pod_name);
+        why::isolation::add_findings(&mut reasons, pods.zip(findings));
+        Ok(WhyResponse { reasons })
     }
 
     async fn read_state(&self, stale: bool) -> Result<State, Status> {

@@ -9,6 +9,7 @@ use proto::v1::{
 
 use crate::Kind;
 use crate::default::TOKEN_SECONDS;
+use crate::pod_spec::seccomp::LearnedProfile;
 
 /// A reference to a ConfigMap, Secret or ServiceAccount: its kind and NAMESPACE/NAME.
 pub type ObjectRef = (Kind, String);
@@ -22,6 +23,8 @@ pub fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
     let mut names: BTreeSet<(Kind, &str)> = BTreeSet::new();
     let all = spec.init_containers.iter().chain(&spec.containers);
     for container in all.chain(&spec.ephemeral_containers) {
+        let learned = LearnedProfile::for_container(spec, container);
+        names.extend(learned.map(|profile| (Kind::ConfigMap, profile.config_map)));
         let values = container.env.iter().filter_map(|env| env.value_from.as_ref());
         for source in values.filter_map(|from| from.source.as_ref()) {
             names.extend(match source {
