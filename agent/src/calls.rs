@@ -243,11 +243,13 @@ impl CallHandler {
                         containers: filter_by_container(read.containers, &target.container, |one| {
                             &one.container
                         }),
+                        findings: Vec::new(),
                     };
                     up.send(carry_up::Frame::Inspect(answer)).await
                 };
                 cancel_on_disconnect(reading, up, down).await
             }
+            open::Call::Diagnose(_) => Err(Status::unimplemented("this agent collects no evidence").into()),
             open::Call::Describe(target) => {
                 let answer = DescribeResponse {
                     ends: filter_by_container(self.pod(uid)?.terminations(), &target.container, |end| {

@@ -130,7 +130,10 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
     if changed {
         view.wake.notify_one();
     }
-    Ok(InspectResponse { containers })
+    Ok(InspectResponse {
+        containers,
+        findings: Vec::new(),
+    })
 }
 
 fn inspect_container(

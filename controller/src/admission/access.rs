@@ -18,6 +18,7 @@
 //! | Exec | `create` on `pods/exec` or `pods/attach` |
 //! | Proxy | the verb of the HTTP method on `pods/proxy`, `services/proxy` or `nodes/proxy`; for an aggregated API, the permission that its path implies |
 //! | Inspect, UsageHistory | `get` on the pod |
+//! | Diagnose | `get` on the pod, or on `pods/log` if the containers' output is used |
 //! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
 //! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
 //! | CreateServiceAccountToken | `create` on `serviceaccounts/token` |
@@ -416,7 +417,8 @@ fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
         open::Call::Scrape(scrape) => {
             Access::for_object("get", Kind::Node, "", &scrape.node).subresource("proxy")
         }
-        open::Call::Inspect(_) | open::Call::UsageHistory(_) => to("get"),
+        open::Call::Diagnose(request) if request.with_output => to("get").subresource("log"),
+        open::Call::Inspect(_) | open::Call::UsageHistory(_) | open::Call::Diagnose(_) => to("get"),
         open::Call::Logs(_) | open::Call::Describe(_) => to("get").subresource("log"),
         open::Call::ImportImage(_) => bulkhead_access("create", "images", ""),
         open::Call::ListImages(_) => bulkhead_access("list", "images", ""),

@@ -18,6 +18,7 @@ use rpc::v1::{
     SetSchedulableRequest, TopRequest, TopResponse, UndoRequest, UndoResponse, VersionRequest,
     VersionResponse, WatchEvent, WatchRequest, WhoAmIRequest, WhoAmIResponse, WhyResponse, open,
 };
+use rpc::v1::{DiagnoseRequest, Diagnosis};
 use rpc::v1::{ListAggregatedApisRequest, ListAggregatedApisResponse, ProxyInput, ProxyOutput};
 use state::SCHEMA_LEVEL;
 use tonic::{Request, Response, Status, Streaming};
@@ -149,10 +150,8 @@ grpc_service!(
             let authorized = self
                 .authorize(CallInfo::reads("Why"), requester, |_| Ok(needs))
                 .await?;
-            authorized
-                .finish(self.do_why(&request).await)
-                .await
-                .map(Response::new)
+            let response = self.do_why(&authorized.who, &request).await;
+            authorized.finish(response).await.map(Response::new)
         }
 
         async fn history(
@@ -240,6 +239,22 @@ grpc_service!(
                 .authorize(CallInfo::reads("Inspect"), requester, |_| Ok(needs))
                 .await?;
             let response = self.do_inspect(&authorized.who, request).await;
+            authorized.finish(response).await.map(Response::new)
+        }
+
+        type DiagnoseStream = BoxStream<'static, Result<Diagnosis, Status>>;
+
+        async fn diagnose(
+            &self,
+            request: Request<DiagnoseRequest>,
+        ) -> Result<Response<Self::DiagnoseStream>, Status> {
+            let requester = Requester::from_extensions(request.extensions())?;
+            let request = request.into_inner();
+            let needs = access::for_pod_call(&open::Call::Diagnose(request.clone()), request.pod.as_ref())?;
+            let authorized = self
+                .authorize(CallInfo::reads("Diagnose"), requester, |_| Ok(needs))
+                .await?;
+            let response = self.do_diagnose(&authorized.who, request).await;
             authorized.finish(response).await.map(Response::new)
         }
 

@@ -10,6 +10,7 @@ pub(crate) mod conversion;
 mod cordon;
 mod credentials;
 mod delete;
+mod diagnose;
 mod dynamic_admission;
 mod endpoints_watch;
 mod event;

@@ -82,7 +82,8 @@ impl Template {
             level: content
                 .spec
                 .as_ref()
-                .map_or(SCHEMA_LEVEL_MIN, schema_level::for_pod),
+                .map_or(SCHEMA_LEVEL_MIN, schema_level::for_pod)
+                .max(schema_level::for_pod_metadata(content.metadata.as_ref())),
             fenced: content
                 .metadata
                 .as_ref()

@@ -7,7 +7,7 @@
 //! The effect of a command may differ between versions only if the cluster's level selects the behaviour. The constants here name those
 //! levels.
 
-use model::annotations::compatibility;
+use model::annotations::{compatibility, isolation};
 use model::encoding::level;
 use model::kinds::ingress::pattern::has_patterns;
 use model::{Kind, crd};
@@ -130,6 +130,8 @@ pub const RELAXED_POLICY_KINDS: u32 = 18;
 pub const BLOCK_OWNER_DELETION: u32 = 18;
 /// The level of the kubelet's metrics endpoints, and of their port in a node's status.
 pub const KUBELET_METRICS: u32 = 18;
+/// The level of isolation findings, learned seccomp profiles, and the pod annotations for the pids limit and the seccomp listener.
+pub const ISOLATION_DIAGNOSIS: u32 = 18;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 
@@ -150,6 +152,7 @@ pub fn for_encoded_command(command: &Command, bytes: &[u8]) -> u32 {
 /// Returns the lowest schema level that supports all fields of an object.
 pub fn for_object(object: &Object) -> u32 {
     let own = match &object.object {
+        _ if isolation::is_used_by(object) => ISOLATION_DIAGNOSIS,
         Some(Any::Secret(secret)) if secret.r#type == model::kinds::secret::TOKEN_TYPE => SIGNED_TOKENS,
         Some(Any::Namespace(namespace))
             if namespace.metadata.as_ref().is_some_and(compatibility::is_enabled) =>
@@ -176,6 +179,14 @@ pub fn for_object(object: &Object) -> u32 {
         _ => SCHEMA_LEVEL_MIN,
     };
     level::required(object, "bulkhead.v1.Object").max(own)
+}
+
+/// Returns the lowest schema level of an agent that honours a pod's annotations. Controllers reject them below that level.
+pub(crate) fn for_pod_metadata(meta: Option<&proto::v1::ObjectMeta>) -> u32 {
+    match meta.is_some_and(isolation::is_annotated) {
+        true => ISOLATION_DIAGNOSIS,
+        false => SCHEMA_LEVEL_MIN,
+    }
 }
 
 /// Returns the lowest schema level of an agent that can run a pod.

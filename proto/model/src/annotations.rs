@@ -3,5 +3,6 @@
 pub mod at_most_once;
 pub mod compatibility;
 pub mod encryption;
+pub mod isolation;
 pub mod oom_kill;
 pub mod wellknown;

@@ -8,6 +8,7 @@ pub mod image;
 pub mod references;
 pub mod resize;
 pub mod scheduler;
+pub mod seccomp;
 pub mod sidecar;
 pub mod taint;
 pub mod template_hash;

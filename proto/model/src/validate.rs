@@ -24,7 +24,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta};
 
 use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
-use crate::annotations::{at_most_once, encryption, oom_kill};
+use crate::annotations::{at_most_once, encryption, isolation, oom_kill};
 use crate::apply::merge;
 use crate::kinds::each;
 use crate::rules::KindRules;
@@ -320,7 +320,12 @@ fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
 
 /// The prefix of Bulkhead's annotations. Unknown keys are rejected, because a misspelled one would be ignored silently.
 const ANNOTATION_PREFIX: &str = "bulkhead.io/";
-const POD_ANNOTATIONS: [&str; 2] = [at_most_once::ANNOTATION, oom_kill::ANNOTATION];
+const POD_ANNOTATIONS: [&str; 4] = [
+    at_most_once::ANNOTATION,
+    oom_kill::ANNOTATION,
+    isolation::PIDS_LIMIT,
+    isolation::SECCOMP_LISTENER,
+];
 /// Annotations of one Namespace that configure all nodes.
 const CLUSTER_ANNOTATIONS: [&str; 3] = [
     encryption::ANNOTATION,

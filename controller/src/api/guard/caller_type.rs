@@ -62,6 +62,7 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "Proxy", CallerType::Users),
     ("Api", "ListAggregatedApis", CallerType::Users),
     ("Api", "Inspect", CallerType::Users),
+    ("Api", "Diagnose", CallerType::Users),
     ("Api", "Describe", CallerType::Users),
     ("Api", "UsageHistory", CallerType::Users),
     ("Api", "ImportImage", CallerType::Users),

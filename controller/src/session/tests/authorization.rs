@@ -405,6 +405,15 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
         ),
         (
             "Api",
+            "Diagnose",
+            bytes(rpc::v1::DiagnoseRequest {
+                pod: Some(missing_pod_ref()),
+                ..Default::default()
+            }),
+            AllowedCallers::Readers,
+        ),
+        (
+            "Api",
             "Describe",
             bytes(missing_pod_ref()),
             AllowedCallers::Readers,

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 
-use crate::annotations::{at_most_once, oom_kill};
+use crate::annotations::{at_most_once, isolation, oom_kill};
 use crate::kinds::{endpoint_slice, persistent_volume_claim, storage_class};
 use crate::pod_spec::taint;
 use crate::{Kind, pod_security, schema};
@@ -125,6 +125,18 @@ pub const TABLE: &[WellKnownKey] = &[
         Honored(at_most_once::validate),
     ),
     row(Annotation, POD, oom_kill::ANNOTATION, Honored(oom_kill::validate)),
+    row(
+        Annotation,
+        POD,
+        isolation::PIDS_LIMIT,
+        Honored(isolation::validate_pids_limit),
+    ),
+    row(
+        Annotation,
+        POD,
+        isolation::SECCOMP_LISTENER,
+        Honored(isolation::validate_seccomp_listener),
+    ),
     row(
         Annotation,
         POD,

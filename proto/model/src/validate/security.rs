@@ -146,12 +146,7 @@ pub(super) fn validate_pod_context(
     }
     validate_sysctls(errors, path, context, spec);
     if let Some(seccomp) = &context.seccomp_profile {
-        validate_profile(
-            errors,
-            &format!("{path}.seccompProfile"),
-            &seccomp.r#type,
-            &seccomp.localhost_profile,
-        );
+        validate_seccomp(errors, &format!("{path}.seccompProfile"), seccomp);
     }
     if let Some(armor) = &context.app_armor_profile {
         validate_profile(
@@ -224,6 +219,13 @@ fn validate_id(errors: &mut Errors, path: String, id: Option<u32>, spec: &PodSpe
             USER_NAMESPACE_IDS - 1
         );
         errors.add(path, message);
+    }
+}
+
+fn validate_seccomp(errors: &mut Errors, path: &str, profile: &proto::v1::SeccompProfile) {
+    validate_profile(errors, path, &profile.r#type, &profile.localhost_profile);
+    if let Some(Err(message)) = crate::pod_spec::seccomp::LearnedProfile::parse(&profile.localhost_profile) {
+        errors.add(format!("{path}.localhostProfile"), message);
     }
 }
 
@@ -302,12 +304,7 @@ pub(super) fn validate_container_context(
         );
     }
     if let Some(seccomp) = &context.seccomp_profile {
-        validate_profile(
-            errors,
-            &format!("{path}.seccompProfile"),
-            &seccomp.r#type,
-            &seccomp.localhost_profile,
-        );
+        validate_seccomp(errors, &format!("{path}.seccompProfile"), seccomp);
     }
     if let Some(armor) = &context.app_armor_profile {
         validate_profile(
