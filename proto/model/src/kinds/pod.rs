@@ -5,7 +5,7 @@ mod update;
 
 use proto::v1::{Condition, Pod, PodStatus};
 
-use crate::annotations::at_most_once;
+use crate::annotations::{at_most_once, isolation};
 use crate::pod_spec::sidecar;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
@@ -67,14 +67,19 @@ impl KindRules for Pod {
         if let (Some(before), Some(after)) = (&before.spec, &self.spec) {
             update::validate_update(errors, before, after);
         }
-        // The annotation is immutable, because the node reads it when the pod starts.
+        // The annotations are immutable, because the node reads them when the pod starts.
         let is_at_most_once = |pod: &Self| {
             let meta = pod.metadata.as_ref();
             meta.is_some_and(|meta| at_most_once::is_requested(&meta.annotations))
         };
-        if is_at_most_once(before) != is_at_most_once(self) {
+        let pids_limit = |pod: &Self| isolation::pids_limit(&pod.metadata.as_ref()?.annotations);
+        let changed = [
+            (is_at_most_once(before) != is_at_most_once(self)).then_some(at_most_once::ANNOTATION),
+            (pids_limit(before) != pids_limit(self)).then_some(isolation::PIDS_LIMIT),
+        ];
+        for annotation in changed.into_iter().flatten() {
             errors.add_forbidden(
-                format!("metadata.annotations[{}]", at_most_once::ANNOTATION),
+                format!("metadata.annotations[{annotation}]"),
                 "cannot change in a pod: delete the pod and create it again",
             );
         }
