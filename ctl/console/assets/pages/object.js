@@ -1,0 +1,61 @@
+// The page of an object whose kind has no page of its own, including custom resources.
+
+import { watchTable } from '../api.js';
+import { region, watched } from '../lib/live.js';
+import { formatSelector } from '../lib/selector.js';
+import { conditionsCard, metadataCard, whyCard } from '../object/cards.js';
+import { configMapData, secretData } from '../object/data.js';
+import { objectPage } from '../object/page.js';
+import { stack } from '../ui/layout.js';
+import { tableCard } from '../ui/table-card.js';
+import { columnLabel } from '../ui/table-columns.js';
+
+/** @import { Table } from '../api-types.js' */
+/** @import { PageContext } from '../lib/router.js' */
+/** @import { Subject } from '../object/page.js' */
+
+/** @type {Record<string, ((subject: Subject, signal: AbortSignal) => Node | null) | undefined>} */
+const EXTRA_SECTIONS = { configmaps: configMapData, secrets: secretData, services: servicePods };
+
+/** @param {PageContext} context */
+export default function genericObjectPage(context) {
+  return objectPage(context, {
+    resource: context.params.resource,
+    tabs: (subject) => [{ id: 'overview', label: 'Overview', render: (signal) => overview(subject, signal) }],
+  });
+}
+
+/**
+ * @param {Subject} subject
+ * @param {AbortSignal} signal
+ */
+function overview(subject, signal) {
+  const { resource, namespace, name } = subject.ref;
+  const row = watched(watchTable, { resource, namespace, fields: `metadata.name=${name}` }, signal);
+  return stack(
+    whyCard(subject, signal),
+    region([subject.changes, row], signal, () => metadataCard(subject.item, row.value && columnFacts(row.value))),
+    EXTRA_SECTIONS[resource]?.(subject, signal),
+    region([subject.changes], signal, () => conditionsCard(subject.item)));
+}
+
+/**
+ * The columns of `ctl get` summarize every kind, including the printer columns of a CRD.
+ * @param {Table} table
+ * @returns {[string, string][]}
+ */
+function columnFacts({ columns, rows: [row] }) {
+  return columns.flatMap(({ name }, index) => {
+    const cell = row?.cells[index];
+    return name === 'NAME' || name === 'AGE' || cell === '<none>' ? [] : [[columnLabel(name), cell]];
+  });
+}
+
+/**
+ * @param {Subject} subject
+ * @param {AbortSignal} signal
+ */
+function servicePods({ ref: { namespace }, item }, signal) {
+  const labels = formatSelector({ matchLabels: item.object.spec?.selector });
+  return labels ? tableCard('Pods', 'pods', { query: { namespace, labels }, emptyText: `No pod matches ${labels}.` }, signal) : null;
+}
