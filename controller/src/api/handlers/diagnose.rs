@@ -74,13 +74,18 @@ impl Service {
     }
 
     /// Returns a pod's findings. They only supplement a response, so a node that does not respond contributes none.
-    pub(super) async fn query_findings(&self, who: &RbacUser, query: &FindingsQuery) -> Vec<IsolationFinding> {
+    pub(super) async fn query_findings(
+        &self,
+        who: &RbacUser,
+        query: &FindingsQuery,
+    ) -> Vec<IsolationFinding> {
         let call = open::Call::Diagnose(DiagnoseRequest {
             with_output: query.with_output,
             ..DiagnoseRequest::default()
         });
         let PodLocation { node, uid, .. } = &query.location;
-        let status = match tokio::time::timeout(FINDINGS_TIMEOUT, self.query_node(who, node, call, uid)).await {
+        let status = match tokio::time::timeout(FINDINGS_TIMEOUT, self.query_node(who, node, call, uid)).await
+        {
             Ok(Ok(Up::Diagnosis(diagnosis))) => return diagnosis.findings,
             Ok(Ok(other)) => unexpected_frame(&CarryUp { frame: Some(other) }),
             Ok(Err(status)) => status,

@@ -39,7 +39,11 @@ pub fn is_annotated(meta: &ObjectMeta) -> bool {
 
 /// Whether an object is a pod with one of the annotations, or has a template for such pods.
 pub fn is_used_by(object: &Object) -> bool {
-    object.object.as_ref().and_then(pod_metadata).is_some_and(is_annotated)
+    object
+        .object
+        .as_ref()
+        .and_then(pod_metadata)
+        .is_some_and(is_annotated)
 }
 
 fn pod_metadata(object: &Any) -> Option<&ObjectMeta> {
@@ -68,12 +72,14 @@ pub(crate) fn validate_seccomp_listener(value: &str) -> Result<(), String> {
 
 fn parse_pids_limit(value: &str) -> Result<u32, String> {
     let limit = value.parse().ok();
-    limit.filter(|limit| (1..=PIDS_LIMIT_MAX).contains(limit)).ok_or_else(|| {
-        format!(
-            "must be a whole number from 1 to {PIDS_LIMIT_MAX}, is `{}`",
-            excerpt(value)
-        )
-    })
+    limit
+        .filter(|limit| (1..=PIDS_LIMIT_MAX).contains(limit))
+        .ok_or_else(|| {
+            format!(
+                "must be a whole number from 1 to {PIDS_LIMIT_MAX}, is `{}`",
+                excerpt(value)
+            )
+        })
 }
 
 #[cfg(test)]

@@ -87,7 +87,9 @@ pub fn parse_syscalls(text: &str) -> Result<BTreeSet<String>, String> {
         for word in line.split_whitespace() {
             if word.len() > NAME_BYTES_MAX || !word.bytes().all(is_name_byte) {
                 let (number, word) = (index + 1, excerpt(word));
-                return Err(format!("line {number}: `{word}` is not the name of a system call"));
+                return Err(format!(
+                    "line {number}: `{word}` is not the name of a system call"
+                ));
             }
             names.insert(word.to_owned());
             if names.len() > SYSCALLS_MAX {
@@ -108,7 +110,11 @@ mod tests {
             assert_eq!(LearnedProfile::parse(path).unwrap().unwrap().to_string(), path);
         }
         assert_eq!(LearnedProfile::parse("profiles/web.json"), None);
-        for path in ["bulkhead.io/web", "bulkhead.io/log/web", "bulkhead.io/audit/other/web"] {
+        for path in [
+            "bulkhead.io/web",
+            "bulkhead.io/log/web",
+            "bulkhead.io/audit/other/web",
+        ] {
             assert!(LearnedProfile::parse(path).unwrap().is_err(), "{path}");
         }
     }
@@ -117,7 +123,11 @@ mod tests {
     fn syscall_list_is_validated_and_bounded() {
         let names = parse_syscalls("write read # probes\n\n_llseek\nread\n").unwrap();
         assert_eq!(Vec::from_iter(names), ["_llseek", "read", "write"]);
-        assert!(parse_syscalls("read\n{\"a\": 1}").unwrap_err().starts_with("line 2"));
+        assert!(
+            parse_syscalls("read\n{\"a\": 1}")
+                .unwrap_err()
+                .starts_with("line 2")
+        );
         let many = Vec::from_iter((0..=SYSCALLS_MAX).map(|number| format!("call{number}")));
         assert!(parse_syscalls(&many[1..].join("\n")).is_ok());
         assert!(parse_syscalls(&many.join("\n")).is_err());
