@@ -31,6 +31,7 @@ mod manifest;
 #[cfg(test)]
 mod mock_registry;
 mod pipeline;
+mod progress;
 mod pull;
 mod read_ahead;
 mod recovery;
@@ -52,6 +53,7 @@ use serde::{Deserialize, Serialize};
 pub use config::ImageConfig;
 pub use digest::Digest;
 pub use import::{ImportError, RootfsDefaults, Spool};
+pub use progress::PullProgress;
 pub use pull::PullError;
 pub use reference::normalize;
 pub use registry::credentials::Credentials;
@@ -159,6 +161,7 @@ pub struct Store {
     pinned_layers: Mutex<BTreeMap<String, usize>>,
     /// One lock for each reference or blob, so that concurrent pulls download it only once.
     pull_locks: tokio::sync::Mutex<BTreeMap<String, pull::PullLock>>,
+    running_pulls: progress::RunningPulls,
     /// Registries that have rate-limited this node.
     rate_limits: Mutex<BTreeMap<String, pull::RateLimit>>,
     unsynced: recovery::UnsyncedLayers,
@@ -183,6 +186,7 @@ impl Store {
             index: Mutex::default(),
             pinned_layers: Mutex::default(),
             pull_locks: tokio::sync::Mutex::default(),
+            running_pulls: progress::RunningPulls::default(),
             rate_limits: Mutex::default(),
             unsynced: recovery::UnsyncedLayers::default(),
             next_temporary: 0.into(),

@@ -17,6 +17,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use super::layer_store::{ExpectedLayer, LayerStack, StoredLayer, all_directory_names};
 use super::lower_layers::LowerLayers;
 use super::manifest::Descriptor;
+use super::progress::LayerProgress;
 use super::pull::{Pull, PullError, declared_size, run_blocking};
 use super::registry::RegistryError;
 use super::registry::auth::Login;
@@ -98,6 +99,7 @@ impl Pull<'_> {
         &self,
         layers: &[Descriptor],
         diff_ids: Vec<Digest>,
+        reported: &[LayerProgress],
     ) -> Result<LayerStack, PullError> {
         let progress = Arc::new(Progress {
             directory_names: all_directory_names(&diff_ids),
@@ -106,7 +108,7 @@ impl Pull<'_> {
         });
         let mut finished: Vec<(usize, StoredLayer)> = Vec::new();
         let mut running = FuturesUnordered::new();
-        for (position, descriptor) in layers.iter().enumerate() {
+        for (position, (descriptor, reported)) in layers.iter().zip(reported).enumerate() {
             let blob = descriptor.digest.to_string();
             let blob_lock = loop {
                 tokio::select! {
@@ -121,9 +123,9 @@ impl Pull<'_> {
                 _blob_lock: blob_lock,
             };
             running.push(async move {
-                self.pull_layer(descriptor, task)
-                    .await
-                    .map(|layer| (position, layer))
+                let layer = self.pull_layer(descriptor, task, reported).await?;
+                reported.mark_stored();
+                Ok::<_, PullError>((position, layer))
             });
         }
         while let Some(layer) = running.next().await {
@@ -139,6 +141,7 @@ impl Pull<'_> {
         &self,
         descriptor: &Descriptor,
         mut task: LayerTask,
+        reported: &LayerProgress,
     ) -> Result<StoredLayer, PullError> {
         let (store, diff_ids) = (Arc::clone(self.store), task.diff_ids().to_vec());
         if let Some(layer) = run_blocking(self.store, move || store.find_layer(&diff_ids)).await? {
@@ -148,6 +151,7 @@ impl Pull<'_> {
         }
         let size = declared_size(descriptor, LAYER_BYTES_MAX)?;
         let file = self.download(descriptor, size).await?;
+        reported.mark_downloaded();
         let (store, blob) = (Arc::clone(self.store), descriptor.digest.clone());
         let (sender, receiver) = oneshot::channel();
         // Use a dedicated thread. In tokio's blocking pool, waiting layers could occupy all threads and starve the lower layers that they
@@ -189,7 +193,7 @@ impl Pull<'_> {
 }
 
 impl Store {
-    fn partial_path(&self, blob: &Digest) -> PathBuf {
+    pub(super) fn partial_path(&self, blob: &Digest) -> PathBuf {
         self.dir.join("partial").join(blob.hex())
     }
 

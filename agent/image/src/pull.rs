@@ -417,7 +417,8 @@ impl Pull<'_> {
         let diff_ids = parsed.rootfs.diff_ids;
         check_layer_count(&name, diff_ids.len(), manifest.layers.len())?;
         let _pin = self.store.pin_layers(&all_directory_names(&diff_ids));
-        let stack = self.pull_layers(&manifest.layers, diff_ids).await?;
+        let reported = self.store.running_pulls.register(name.clone(), &manifest.layers);
+        let stack = self.pull_layers(&manifest.layers, diff_ids, &reported).await?;
         let store = Arc::clone(self.store);
         let add = move || {
             // Cancelling the pull releases its own pin while this closure still runs.

@@ -1,15 +1,17 @@
 //! Finds a container's image on the node, or pulls it from its registry.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
 use proto::v1::Pod;
+use rpc::v1::ImagePull;
 use runtime::monitor::error_chain;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::context::NodeContext;
 use super::lifecycle::backoff::Backoff;
-use agent_image::{Credentials, Image, normalize};
+use agent_image::{Credentials, Image, Store, normalize};
 
 /// The reason why an image is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,6 +97,26 @@ pub(super) async fn pull(
             Err(ImageFailure { reason, message })
         }
     }
+}
+
+/// Returns the progress of the running pulls of a pod's images.
+pub(crate) fn running_pulls(images: &Store, pod: &Pod) -> Vec<ImagePull> {
+    let containers = pod.spec.iter().flat_map(|spec| {
+        let all = spec.init_containers.iter().chain(&spec.containers);
+        all.chain(&spec.ephemeral_containers)
+    });
+    let references: BTreeSet<&str> = containers.map(|container| container.image.as_str()).collect();
+    let pulls = references.into_iter().filter_map(|reference| {
+        let progress = images.pull_progress(reference)?;
+        Some(ImagePull {
+            image: reference.to_owned(),
+            bytes: progress.bytes,
+            total_bytes: progress.total_bytes,
+            layers: progress.layers,
+            total_layers: progress.total_layers,
+        })
+    });
+    pulls.collect()
 }
 
 /// Returns the waiting reason and message of a container without its image: first the failure itself, then ImagePullBackOff.
