@@ -262,10 +262,11 @@ impl LogWriter {
             remove(path)?;
         }
         let mut name = self.spec.path.clone().into_os_string();
-        // Names must be unique and ascending, but one write can rotate twice, and the clock can be set back.
-        let next = self.last_rotation.checked_add(SignedDuration::from_nanos(1));
+        // The suffix is the kubelet's (pkg/kubelet/logs/container_log_manager.go, `timestampFormat`). Names must be unique and ascending,
+        // but a log can rotate twice in a second, and the clock can be set back.
+        let next = self.last_rotation.checked_add(SignedDuration::from_secs(1));
         self.last_rotation = next.map_or(now, |next| next.max(now));
-        name.push(self.last_rotation.strftime(".%Y%m%d-%H%M%S.%9f").to_string());
+        name.push(self.last_rotation.strftime(".%Y%m%d-%H%M%S").to_string());
         let name = PathBuf::from(name);
         match fs::rename(&self.spec.path, &name) {
             // The file was deleted to free space. Continue with a new one, because the deleted file would grow invisibly.

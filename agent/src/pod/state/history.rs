@@ -37,6 +37,7 @@ impl Actor {
         }
         if self.record.seen_ms == 0 {
             self.record.seen_ms = now();
+            self.record.hashed_ids = true;
         }
         Ok(())
     }
@@ -104,6 +105,7 @@ fn from_status(pod: &Pod) -> Option<PodRecord> {
     let mut record = PodRecord {
         seen_ms,
         addressed: !status.pod_ip.is_empty(),
+        hashed_ids: !super::status::has_path_ids(status),
         last_address: status.pod_ip.parse().ok().filter(|_| !spec.host_network),
         ..PodRecord::default()
     };

@@ -8,12 +8,15 @@ use proto::v1::{
 
 use super::record::{self, ConditionRecord, ContainerRecord, PodRecord, Run, Termination};
 use super::view::IsolationVerdict;
+use crate::kubelet_logs;
 use crate::pod::lifecycle::hook::HookProgress;
 use crate::pod::lifecycle::refusal::Refusal;
 use crate::pod::plan::{RestartPolicy, Role};
 
 /// The longest message of a container or condition. The status is replicated, so it must stay small.
 const MESSAGE_BYTES_MAX: usize = 4_096;
+/// The start of every container ID.
+const ID_SCHEME: &str = "bulkhead://";
 /// Kubernetes' reason for an evicted pod.
 pub(crate) const EVICTED: &str = "Evicted";
 
@@ -65,6 +68,10 @@ pub(crate) fn timestamp(ms: i64) -> Timestamp {
 pub(crate) fn build_status(facts: &StatusInputs<'_>, record: &mut PodRecord) -> PodStatus {
     let default = Default::default();
     let spec = facts.pod.spec.as_ref().unwrap_or(&default);
+    let ids = match record.hashed_ids {
+        true => ContainerIds::Hashed { uid: facts.uid },
+        false => ContainerIds::Path { uid: facts.uid },
+    };
     let statuses = |containers: &[Container], roles: &[Role]| -> Vec<ContainerStatus> {
         let of_kind = facts.containers.iter();
         let of_kind = of_kind.filter(|fact| roles.contains(&fact.role));
@@ -72,7 +79,7 @@ pub(crate) fn build_status(facts: &StatusInputs<'_>, record: &mut PodRecord) -> 
             .iter()
             .zip(of_kind)
             .map(|(container, fact)| {
-                container_status(facts.uid, container, fact, record.containers.get(&container.name))
+                container_status(ids, container, fact, record.containers.get(&container.name))
             })
             .collect()
     };
@@ -156,7 +163,7 @@ pub(crate) fn build_refused_status(
 }
 
 fn container_status(
-    uid: &str,
+    ids: ContainerIds<'_>,
     container: &Container,
     fact: &ContainerInput,
     record: Option<&ContainerRecord>,
@@ -194,15 +201,15 @@ fn container_status(
                 }),
                 ..ContainerState::default()
             });
-            status.container_id = container_id(uid, &container.name, run.number);
+            status.container_id = ids.format(&container.name, run.number);
             status.image_id.clone_from(&run.image_id);
             status.started = Some(run.started);
             status.ready = run.ready && run.started;
             record.last_termination()
         }
         CurrentState::Terminated(end) => {
-            status.state = Some(terminated(uid, &container.name, end));
-            status.container_id = container_id(uid, &container.name, end.number);
+            status.state = Some(terminated(ids, &container.name, end));
+            status.container_id = ids.format(&container.name, end.number);
             status.image_id.clone_from(&end.image_id);
             // An init container is ready after it has succeeded. Other containers are ready only while they run.
             status.ready = fact.role == Role::Init && end.code == 0;
@@ -211,18 +218,39 @@ fn container_status(
     };
     if let Some(last) = last {
         if status.container_id.is_empty() {
-            status.container_id = container_id(uid, &container.name, last.number);
+            status.container_id = ids.format(&container.name, last.number);
         }
-        status.last_state = Some(terminated(uid, &container.name, last));
+        status.last_state = Some(terminated(ids, &container.name, last));
     }
     status
 }
 
-fn container_id(uid: &str, name: &str, number: u32) -> String {
-    format!("bulkhead://{uid}/{}", record::run_id(name, number))
+/// The form of a pod's container IDs. It never changes, because clients take a new ID for a restart.
+#[derive(Clone, Copy)]
+enum ContainerIds<'a> {
+    /// 64 hexadecimal digits, as in the name of the log's link.
+    Hashed { uid: &'a str },
+    /// `UID/CONTAINER-RUN`, for a pod that an agent below schema level 18 has started.
+    Path { uid: &'a str },
 }
 
-fn terminated(uid: &str, name: &str, end: &Termination) -> ContainerState {
+impl ContainerIds<'_> {
+    fn format(self, name: &str, number: u32) -> String {
+        match self {
+            Self::Hashed { uid } => format!("{ID_SCHEME}{}", kubelet_logs::container_id(uid, name, number)),
+            Self::Path { uid } => format!("{ID_SCHEME}{uid}/{}", record::run_id(name, number)),
+        }
+    }
+}
+
+/// Whether a reported status has container IDs of the form [`ContainerIds::Path`].
+pub(super) fn has_path_ids(status: &PodStatus) -> bool {
+    let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
+    let mut ids = containers.filter_map(|container| container.container_id.strip_prefix(ID_SCHEME));
+    ids.any(|id| id.contains('/'))
+}
+
+fn terminated(ids: ContainerIds<'_>, name: &str, end: &Termination) -> ContainerState {
     let peak = end.memory_peak.and_then(|bytes| i64::try_from(bytes).ok());
     ContainerState {
         terminated: Some(ContainerStateTerminated {
@@ -232,7 +260,7 @@ fn terminated(uid: &str, name: &str, end: &Termination) -> ContainerState {
             message: truncate_message(&end.message),
             started_at: Some(timestamp(end.started_ms)),
             finished_at: Some(timestamp(end.finished_ms)),
-            container_id: container_id(uid, name, end.number),
+            container_id: ids.format(name, end.number),
             oom_victim: end
                 .oom
                 .iter()

@@ -104,6 +104,8 @@ fn rotation_respects_limits_and_leaves_no_gaps() {
     let path = directory.path().join("0.log");
     let mut files = rotated_files(&path).unwrap();
     assert_eq!(files.len(), 2);
+    let name = files[0].file_name().unwrap();
+    assert_eq!(name.len(), "0.log.20060102-150405".len(), "{name:?}");
     files.push(path);
     let mut numbers = Vec::new();
     for file in &files {
