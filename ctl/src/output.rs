@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
 use crate::error::CtlError;
+use crate::progress;
 
 /// The colour of a word that `ctl` itself highlights.
 #[derive(Clone, Copy, Debug)]
@@ -21,8 +22,6 @@ pub(crate) struct Output {
     terminal: bool,
     /// Colours are enabled: standard output is a terminal, and `NO_COLOR` is not set (no-color.org).
     pub(crate) colours: bool,
-    /// Standard error is a terminal, so progress messages are printed.
-    pub(crate) progress: bool,
 }
 
 impl Output {
@@ -34,12 +33,12 @@ impl Output {
             stdout: io::stdout(),
             terminal,
             colours,
-            progress: io::stderr().is_terminal(),
         }
     }
 
     /// Prints one line to standard output.
     pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), CtlError> {
+        let _hidden = progress::suspend();
         exit_on_broken_pipe(writeln!(self.stdout, "{}", escape(&text.to_string())))
     }
 
@@ -53,13 +52,8 @@ impl Output {
         let Some(colour) = colour.filter(|_| self.colours) else {
             return self.line(format_args!("{word}{rest}"));
         };
-        exit_on_broken_pipe(write!(
-            self.stdout,
-            "\x1b[{}m{}\x1b[0m",
-            colour as u8,
-            escape(word)
-        ))?;
-        self.line(rest)
+        let (colour, word, rest) = (colour as u8, escape(word), rest.to_string());
+        self.bytes(format!("\x1b[{colour}m{word}\x1b[0m{}\n", escape(&rest)).as_bytes())
     }
 
     /// Prints human-readable text without adding a line break.
@@ -83,11 +77,13 @@ impl Output {
 
     /// Prints and flushes unmodified bytes. Use it only for a container's own streams, which the user requested.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CtlError> {
+        let _hidden = progress::suspend();
         exit_on_broken_pipe(self.stdout.write_all(bytes).and_then(|()| self.stdout.flush()))
     }
 
     /// Prints one line to standard error.
     pub(crate) fn note(&mut self, text: impl std::fmt::Display) {
+        let _hidden = progress::suspend();
         // The pipe may be closed, which must not cause a panic.
         writeln!(io::stderr(), "{}", escape(&text.to_string())).unwrap_or_default();
     }
@@ -159,7 +155,7 @@ impl Table {
 
 /// Replaces an empty cell with `-` and line breaks with spaces, so that each object takes one line. Escapes control characters, because
 /// users and containers control the content of cells.
-fn sanitize_cell(cell: &str) -> String {
+pub(crate) fn sanitize_cell(cell: &str) -> String {
     if cell.is_empty() {
         return "-".to_owned();
     }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cluster::{Cluster, Query};
 use crate::error::{CtlError, is_connection_lost};
 use crate::output::Output;
+use crate::progress::pulls;
 use crate::{age, target};
 
 const READY: &str = "to be ready";
@@ -110,7 +111,8 @@ pub(crate) async fn until_ready(
     until(cluster, key, READY, seconds, out, readiness).await
 }
 
-/// As [`until_ready`], for all objects that an apply returned. `revision` is the revision of that apply.
+/// As [`until_ready`], for all objects that an apply returned. `revision` is the revision of that apply. It shows the progress of
+/// image pulls.
 pub(crate) async fn until_all_ready(
     cluster: &Cluster,
     applied: Vec<Object>,
@@ -127,7 +129,10 @@ pub(crate) async fn until_all_ready(
             revision,
             ..ListResponse::default()
         });
-        until_from(initial_list, cluster, &key, READY, seconds, out, readiness).await?;
+        tokio::select! {
+            ready = until_from(initial_list, cluster, &key, READY, seconds, out, readiness) => ready?,
+            never = pulls::show(cluster, &key) => match never {},
+        }
     }
     Ok(())
 }

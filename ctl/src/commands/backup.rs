@@ -20,6 +20,7 @@ use crate::backup::{key_error, read_key};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
+use crate::progress::{self, Meter, format_transfer};
 
 /// Chunks that are buffered during a restore.
 const PARTS_MAX: usize = 4;
@@ -122,7 +123,16 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
     let failed = || format!("failed to write {}", path.display());
     let (target, file) = AtomicFile::create(path).map_err(CtlError::io(failed()))?;
     let writer = Writer::begin(BufWriter::new(file), &key, &start).map_err(CtlError::io(failed()))?;
-    let written = receive(&mut parts, writer, cluster, &failed).await?;
+    let meter = Meter::start();
+    let show = |action: &str, bytes| {
+        meter.set(Some(progress::Status {
+            action: format!("{action} {}", path.display()),
+            amount: format_transfer(bytes, None),
+            ratio: None,
+        }));
+    };
+    let (written, bytes) = receive(&mut parts, writer, cluster, &failed, &|bytes| show("writing", bytes)).await?;
+    show("verifying", bytes);
     written
         .into_inner()
         .map_err(|cause| cause.into_error())
@@ -130,6 +140,7 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
         .map_err(CtlError::io(failed()))?;
     // The file is read back, as a restore would read it, before it can replace an older backup.
     let checked = check::verify_file(target.temporary(), Some(&key))?;
+    drop(meter);
     let placed = match args.force {
         true => target.replace(),
         false => target.persist_noclobber(),
@@ -154,19 +165,25 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
     Ok(())
 }
 
-/// Writes the chunks that follow the start message to the file.
+/// Writes the chunks that follow the start message to the file, and passes their total size to `report`. Returns the file
+/// and that size.
 async fn receive<W: Write>(
     parts: &mut Streaming<BackupPart>,
     mut writer: Writer<W>,
     cluster: &Cluster,
     failed: &impl Fn() -> String,
-) -> Result<W, CtlError> {
-    let mut count = 0;
+    report: &dyn Fn(u64),
+) -> Result<(W, u64), CtlError> {
+    let (mut count, mut bytes) = (0, 0);
     loop {
         match next_part(parts, cluster).await? {
-            Some(Part::Records(records)) => writer.chunk(records).map_err(CtlError::io(failed()))?,
+            Some(Part::Records(records)) => {
+                bytes += records.len() as u64;
+                writer.chunk(records).map_err(CtlError::io(failed()))?;
+                report(bytes);
+            }
             Some(Part::End(BackupEnd { parts })) if parts == count => {
-                return writer.finish().map_err(CtlError::io(failed()));
+                return Ok((writer.finish().map_err(CtlError::io(failed()))?, bytes));
             }
             _ => {
                 return Err(CtlError::rejected(

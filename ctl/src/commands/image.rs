@@ -1,6 +1,7 @@
 //! `ctl image import FILE|DIR` and `ctl image ls`: manages images without a registry.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use clap::Subcommand;
 use rpc::v1::import_input::Input;
@@ -13,6 +14,7 @@ use crate::age;
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
+use crate::progress::{Meter, Status, format_transfer};
 
 /// Bytes of the archive in one message.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -60,37 +62,23 @@ pub(crate) async fn run(args: ImageArgs, cluster: &Cluster, out: &mut Output) ->
 }
 
 async fn import(args: ImportArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let mut source = open(&args.source)?;
+    let source = open(&args.source)?;
     let (input, messages) = mpsc::channel(CHUNKS_MAX);
     let start = ImportStart {
         reference: args.reference.unwrap_or_default(),
         nodes: args.node,
     };
     let shown = args.source.display().to_string();
-    let reading = tokio::spawn(async move {
-        let mut message = Input::Start(start);
-        loop {
-            if input.send(ImportInput { input: Some(message) }).await.is_err() {
-                return Ok(()); // the response contains the cause
-            }
-            let mut buffer = vec![0; CHUNK_BYTES];
-            let count = source.read(&mut buffer).await?;
-            if count == 0 {
-                return source.finish().await;
-            }
-            buffer.truncate(count);
-            message = Input::Data(buffer);
-        }
-    });
-    let response = cluster
+    let meter = Arc::new(Meter::start());
+    let reading = tokio::spawn(upload(source, start, input, Arc::clone(&meter), shown.clone()));
+    let mut steps = cluster
         .call_once(ReceiverStream::new(messages), async |mut api, messages| {
             api.import_image(messages).await
         })
         .await
         .map_err(|status| cluster.convert_status(status))?;
-    let mut progress = response;
     let mut failures = Vec::new();
-    while let Some(step) = progress
+    while let Some(step) = steps
         .message()
         .await
         .map_err(|status| cluster.convert_status(status))?
@@ -102,7 +90,6 @@ async fn import(args: ImportArgs, cluster: &Cluster, out: &mut Output) -> Result
                 }
             }
             "failed" => failures.push(format!("node/{}: {}", step.node, step.message)),
-            state if out.progress => out.note(format_args!("node/{}: {state} {}", step.node, step.message)),
             _ => {}
         }
     }
@@ -116,6 +103,41 @@ async fn import(args: ImportArgs, cluster: &Cluster, out: &mut Output) -> Result
         Ok(())
     } else {
         Err(CtlError::Rejected(failures))
+    }
+}
+
+/// Sends `start` and then the archive, whose display name is `name`.
+async fn upload(
+    mut source: ArchiveSource,
+    start: ImportStart,
+    input: mpsc::Sender<ImportInput>,
+    meter: Arc<Meter>,
+    name: String,
+) -> std::io::Result<()> {
+    let (mut sent, total) = (0, source.size().await);
+    let mut message = Input::Start(start);
+    loop {
+        if input.send(ImportInput { input: Some(message) }).await.is_err() {
+            return Ok(()); // the response contains the cause
+        }
+        meter.set(Some(Status {
+            action: format!("sending {name}"),
+            amount: format_transfer(sent, total),
+            ratio: total.map(|total| (sent, total)),
+        }));
+        let mut buffer = vec![0; CHUNK_BYTES];
+        let count = source.read(&mut buffer).await?;
+        if count == 0 {
+            meter.set(Some(Status {
+                action: format!("unpacking {name} on the nodes"),
+                amount: format_transfer(sent, None),
+                ratio: None,
+            }));
+            return source.finish().await;
+        }
+        sent += count as u64;
+        buffer.truncate(count);
+        message = Input::Data(buffer);
     }
 }
 
@@ -157,6 +179,15 @@ fn open(path: &Path) -> Result<ArchiveSource, CtlError> {
 }
 
 impl ArchiveSource {
+    /// Returns the size of a regular file. The size of a pipe is unknown.
+    async fn size(&self) -> Option<u64> {
+        let (Self::File(file) | Self::Stdin(file)) = self else {
+            return None;
+        };
+        let meta = file.metadata().await.ok()?;
+        meta.is_file().then_some(meta.len())
+    }
+
     async fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         match self {
             Self::File(file) | Self::Stdin(file) => file.read(buffer).await,
