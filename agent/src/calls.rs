@@ -40,6 +40,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a finished call waits for the controller to close it. That happens once the client has read the last frame.
 const END_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Lowest schema level of controllers that accept `DescribeResponse.pulls`.
+const PULLS_SCHEMA_LEVEL: u32 = 18;
+
 /// Executes calls. Clones share the limits.
 #[derive(Clone)]
 pub(crate) struct CallHandler {
@@ -51,6 +54,8 @@ pub(crate) struct CallHandler {
     dial_permits: Arc<Semaphore>,
     /// The runtime for calls. It is not the session's runtime, because calls must not delay heartbeats.
     runtime: Runtime,
+    /// The schema level of the controller that requested the current call.
+    member_level: u32,
 }
 
 /// Why a call stops.
@@ -131,14 +136,22 @@ impl CallHandler {
             connection_permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             dial_permits: Arc::new(Semaphore::new(DIALS_MAX)),
             runtime: Runtime::current(),
+            member_level: 0,
         }
     }
 
     /// Starts a call that the controller at `address` requested, as a separate task. The call gets its own connection: unread data fills
     /// the flow-control window of all streams of a connection (RFC 9113, section 5.2.1), so a slow reader of a log would otherwise
     /// block the session's heartbeats.
-    pub(crate) fn open(&self, link: Arc<ControllerLink>, address: Option<String>, open: Open) {
-        let calls = self.clone();
+    pub(crate) fn open(
+        &self,
+        link: Arc<ControllerLink>,
+        address: Option<String>,
+        member_level: u32,
+        open: Open,
+    ) {
+        let mut calls = self.clone();
+        calls.member_level = member_level;
         self.runtime.spawn(async move {
             let call_id = open.call_id.clone();
             let channel = address.ok_or_else(|| Status::unavailable("the session has no connection"));
@@ -255,7 +268,12 @@ impl CallHandler {
                     ends: filter_by_container(self.pod(uid)?.terminations(), &target.container, |end| {
                         &end.container
                     }),
-                    pulls: Vec::new(),
+                    pulls: match self.pods.pod(uid) {
+                        Some(pod) if self.member_level >= PULLS_SCHEMA_LEVEL => {
+                            crate::pod::running_pulls(&self.node.images, &pod)
+                        }
+                        _ => Vec::new(),
+                    },
                 };
                 up.send(carry_up::Frame::Describe(answer)).await
             }

@@ -22,6 +22,7 @@ mod health;
 mod host;
 mod ingress;
 pub mod items;
+mod kubelet_logs;
 pub mod ledger;
 mod metrics;
 pub mod network;

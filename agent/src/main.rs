@@ -113,6 +113,9 @@ struct RunArgs {
     /// Directory for pod logs
     #[arg(long, env = "BULKHEAD_LOG_DIR", default_value = "/var/log/bulkhead")]
     log_dir: PathBuf,
+    /// Directory in which `pods` and `containers` show the pod logs to log shippers; the systemd unit sets /var/log [default: --log-dir]
+    #[arg(long, env = "BULKHEAD_KUBELET_LOG_DIR")]
+    kubelet_log_dir: Option<PathBuf>,
     /// Parent cgroup of all pods, in every hierarchy
     #[arg(long, env = "BULKHEAD_CGROUP_PARENT", default_value = "/bulkhead", value_parser = parse_cgroup)]
     cgroup_parent: PathBuf,
@@ -314,6 +317,7 @@ async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
         config_dir: args.directories.config_dir,
         run_dir: args.run_dir,
         log_dir: args.log_dir,
+        kubelet_log_dir: args.kubelet_log_dir,
         cgroup_parent: args.cgroup_parent,
         runtime,
         node_address: address.unwrap_or(Ipv4Addr::UNSPECIFIED),

@@ -38,6 +38,7 @@ use crate::configs::Configs;
 
 pub(crate) use allocation::{Allocations, requested};
 pub use context::NodeContext;
+pub(crate) use image::running_pulls;
 pub use isolation::IsolationError;
 pub(crate) use lifecycle::stop_gate::EndpointRemoval;
 pub(crate) use state::finished::FinishedPod;

@@ -241,6 +241,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     recover::report(&node.ledger, &node.events, recovered);
     node.volumes.find_inherited(&node.ledger);
     let cluster_state = recover::wait_for_cluster_state(node.cluster.clone(), node.items.clone(), recovered);
+    crate::kubelet_logs::prepare(&node);
     let pods = PodManager::adopt(node.clone(), inventory)?;
     let counts = pods.counts();
     tracing::info!(
@@ -300,6 +301,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = renew::run(link.clone()) => {}
         () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}
         () = spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
+        () = crate::kubelet_logs::maintain(node.clone(), pods.clone()) => {}
         () = gc::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
         () = daemon::metrics::serve(metrics_listener, metrics_source) => {}
         never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_trim_failure) => match never {},

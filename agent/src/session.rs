@@ -250,6 +250,7 @@ impl Session {
         let beat = u64::from(welcome.heartbeat_ms).clamp(*HEARTBEAT_MS.start(), *HEARTBEAT_MS.end());
         let mut sent = PendingHeartbeats::new(welcome.lease_ms);
         let lease = Duration::from_millis(u64::from(welcome.lease_ms).max(2 * beat));
+        let member_level = welcome.schema_level;
         let accepts_reached = welcome.schema_level >= REACHED_SCHEMA_LEVEL;
         let accepts_usage = welcome.schema_level >= USAGE_SCHEMA_LEVEL;
         self.updates.push(Update::Welcome(welcome));
@@ -299,7 +300,7 @@ impl Session {
                     }
                     controller_message::Message::Desired(desired) => self.updates.push(Update::Desired(desired)),
                     controller_message::Message::Open(open) => {
-                        self.calls.open(self.link.clone(), reached.address(), open);
+                        self.calls.open(self.link.clone(), reached.address(), member_level, open);
                     }
                     controller_message::Message::Welcome(welcome) => self.updates.push(Update::Welcome(welcome)),
                     controller_message::Message::Settled(settled) => {

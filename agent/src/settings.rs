@@ -18,6 +18,8 @@ pub struct Settings {
     pub run_dir: PathBuf,
     /// Logs of pods.
     pub log_dir: PathBuf,
+    /// The directory that shows the logs in the kubelet's layout. `None`: `log_dir`.
+    pub kubelet_log_dir: Option<PathBuf>,
     /// The parent of all pod cgroups, as an absolute path in each hierarchy.
     pub cgroup_parent: PathBuf,
     /// The path of `bulkhead-runtime`.

@@ -14,6 +14,7 @@ mod help;
 mod manifest_files;
 mod output;
 mod pods;
+mod progress;
 mod prune;
 mod rows;
 mod selection;

@@ -115,6 +115,7 @@ mod tests {
             config_dir: top.path().join("config"),
             run_dir: top.path().join("run"),
             log_dir: top.path().join("log"),
+            kubelet_log_dir: None,
             cgroup_parent: "/bulkhead".into(),
             runtime: "bulkhead-runtime".into(),
             node_address: std::net::Ipv4Addr::LOCALHOST,

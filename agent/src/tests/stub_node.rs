@@ -31,6 +31,7 @@ fn settings(top: &Path) -> Settings {
         config_dir: top.join("config"),
         run_dir: top.join("run"),
         log_dir: top.join("log"),
+        kubelet_log_dir: None,
         cgroup_parent: format!("/bulkhead-test-light-{}", std::process::id()).into(),
         runtime: "/bin/false".into(),
         node_address: std::net::Ipv4Addr::LOCALHOST,

@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use crate::commands::cordon;
 use crate::error::CtlError;
 use crate::output::Output;
+use crate::progress::{Meter, Status};
 use crate::target;
 
 #[derive(clap::Args)]
@@ -46,15 +47,26 @@ pub(crate) async fn run(args: DrainArgs, cluster: &Cluster, out: &mut Output) ->
         disable_eviction: args.disable_eviction,
         timeout: args.timeout,
     };
-    let mut print = |event: Event<'_>| match event {
-        Event::Note(line) => {
-            out.note(line);
-            Ok(())
+    let meter = Meter::start();
+    let (mut evicted, mut pods) = (0, 0);
+    let mut print = |event: Event<'_>| {
+        match event {
+            Event::Note(line) => out.note(line),
+            Event::Started { total } => pods = total as u64,
+            Event::Evicted(key) => {
+                evicted += 1;
+                out.line(format_args!("{} evicted", target::display_key(key)))?;
+            }
         }
-        Event::Started { .. } => Ok(()),
-        Event::Evicted(key) => out.line(format_args!("{} evicted", target::display_key(key))),
+        meter.set((pods > 0).then(|| Status {
+            action: format!("draining {}", nodes.join(", ")),
+            amount: format!("{evicted} of {pods} pods evicted"),
+            ratio: Some((evicted, pods)),
+        }));
+        Ok(())
     };
     drain::run(cluster, &nodes, &options, &mut print).await?;
+    drop(meter);
     for node in &nodes {
         out.line(format_args!("node/{node} drained"))?;
     }

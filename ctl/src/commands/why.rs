@@ -17,14 +17,16 @@ pub(crate) struct WhyArgs {
 /// Prints each reason and its hint.
 pub(crate) async fn run(args: WhyArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let key = target::parse_single(&args.target, &cluster.namespace)?;
+    let namespace = key.namespace.clone();
     let request = GetRequest {
         key: Some(key),
         stale: false,
     };
-    let response = cluster
+    let mut response = cluster
         .call(request, async |mut api, request| api.why(request).await)
         .await
         .map_err(|status| cluster.convert_status(status))?;
+    crate::progress::pulls::add_reasons(cluster, &namespace, &mut response.reasons).await;
     for reason in &response.reasons {
         let colour = match reason.severity.as_str() {
             "error" => Some(Colour::Red),

@@ -137,15 +137,10 @@ fn a_reboot_with_a_damaged_ledger_keeps_empty_dirs_and_restart_counts() {
     fs::remove_dir_all(Path::new(&run).join("node-1/pods")).expect("the volatile files");
     truncate(&data_dir(&cluster).join("ledger.redb"));
     cluster.bring_up();
-    wait_for_field(
-        &cluster,
-        "pod/web",
-        "/status/containerStatuses/0/containerID",
-        &format!(
-            "bulkhead://{}/main-1",
-            string_at(&cluster.get("pod/web"), "/metadata/uid")
-        ),
-    );
+    wait_for("the second run of the container", TIMEOUT, || {
+        let status = cluster.get("pod/web")["status"]["containerStatuses"][0].take();
+        (status["restartCount"] == 1 && status["state"]["running"].is_object()).then_some(())
+    });
     cluster.wait_ready("web");
     assert_eq!(
         cluster.ctl_ok(&["exec", "web", "--", "cat", "/data/file"]),

@@ -15,6 +15,7 @@ use super::fence;
 use super::hold;
 use super::prepare::{CreateError, PreparedRun, StartableRun};
 use super::termination_message;
+use crate::kubelet_logs;
 use crate::pod::actor::{Actor, Monitor, StepError, now};
 use crate::pod::files;
 use crate::pod::image::{self, ImageLookup, ImageState};
@@ -212,6 +213,9 @@ impl Actor {
             self.process_probe_results();
         }
         let name = &container.name;
+        if let Some(pod) = &self.pod {
+            kubelet_logs::link_run(&self.node.settings, pod, &self.uid, name, number);
+        }
         self.record_event("Normal", "Created", format!("Created container: {name}"));
         self.record_event("Normal", "Started", format!("Started container {name}"));
     }

@@ -75,6 +75,7 @@ impl TestNode {
             config_dir: temp.path().join("config"),
             run_dir: temp.path().join("run"),
             log_dir: temp.path().join("log"),
+            kubelet_log_dir: None,
             cgroup_parent: top.clone(),
             runtime,
             node_address: std::net::Ipv4Addr::new(192, 0, 2, 1),

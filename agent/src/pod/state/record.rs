@@ -46,6 +46,9 @@ pub(crate) struct PodRecord {
     /// A resize has been requested at least once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) resized: bool,
+    /// The pod's container IDs have 64 hexadecimal digits. Agents below schema level 18 reported another form.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) hashed_ids: bool,
     /// The wall-clock and monotonic times of the last pass.
     #[serde(skip)]
     pub(crate) looked: Option<(i64, Instant)>,

@@ -289,6 +289,7 @@ fn config_mounts_are_read_only_and_host_paths_are_idmapped() {
         config_dir: temp.path().into(),
         run_dir: temp.path().into(),
         log_dir: temp.path().into(),
+        kubelet_log_dir: None,
         cgroup_parent: "/x".into(),
         runtime: "/x".into(),
         node_address: std::net::Ipv4Addr::LOCALHOST,

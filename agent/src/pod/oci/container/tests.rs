@@ -19,6 +19,7 @@ impl Fixture {
             config_dir: temp.path().join("config"),
             run_dir: temp.path().join("run"),
             log_dir: temp.path().join("log"),
+            kubelet_log_dir: None,
             cgroup_parent: "/bulkhead".into(),
             runtime: "/bin/false".into(),
             node_address: std::net::Ipv4Addr::new(192, 0, 2, 1),
