@@ -45,7 +45,8 @@ pub(crate) fn prepare(node: &NodeContext) {
     if let Err(error) = Layout::new(&node.settings).prepare() {
         let message = error_chain(&error);
         tracing::warn!("{message}");
-        node.events.record_node_warning("LogDirectoryUnavailable", message);
+        node.events
+            .record_node_warning("LogDirectoryUnavailable", message);
     }
 }
 
@@ -252,7 +253,9 @@ impl RunLog {
     fn link_name(&self) -> String {
         let id = container_id(&self.uid, &self.container, self.run);
         let suffix = format!("_{}_{}-{id}.log", self.namespace, self.container);
-        let length = self.pod.floor_char_boundary(NAME_BYTES_MAX.saturating_sub(suffix.len()));
+        let length = self
+            .pod
+            .floor_char_boundary(NAME_BYTES_MAX.saturating_sub(suffix.len()));
         format!("{}{suffix}", &self.pod[..length])
     }
 }

@@ -74,10 +74,7 @@ impl ManifestFiles {
 
     /// Returns the name and content of each file.
     fn load(&self, extra_paths: &[PathBuf]) -> Result<Vec<(String, Vec<u8>)>, CtlError> {
-        let mut paths = Vec::new();
-        for path in self.filename.iter().chain(extra_paths) {
-            self.expand(path, true, &mut paths)?;
-        }
+        let paths = self.list(extra_paths)?;
         let mut files = Vec::new();
         let mut refusals: Vec<String> = Vec::new();
         for path in &paths {
@@ -91,6 +88,15 @@ impl ManifestFiles {
             true => Ok(files),
             false => Err(CtlError::Rejected(refusals)),
         }
+    }
+
+    /// Returns the `-f` paths and `extra_paths`, with each directory replaced by its manifest files.
+    pub(crate) fn list(&self, extra_paths: &[PathBuf]) -> Result<Vec<PathBuf>, CtlError> {
+        let mut paths = Vec::new();
+        for path in self.filename.iter().chain(extra_paths) {
+            self.expand(path, true, &mut paths)?;
+        }
+        Ok(paths)
     }
 
     fn expand(&self, path: &Path, named: bool, paths: &mut Vec<PathBuf>) -> Result<(), CtlError> {

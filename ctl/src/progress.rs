@@ -124,7 +124,11 @@ pub(crate) fn format_transfer(done: u64, total: Option<u64>) -> String {
 
 fn paint(status: &Mutex<Option<Status>>, stopped: &mpsc::Receiver<()>) {
     let can_redraw = io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb");
-    let interval = if can_redraw { REDRAW_INTERVAL } else { LINE_INTERVAL };
+    let interval = if can_redraw {
+        REDRAW_INTERVAL
+    } else {
+        LINE_INTERVAL
+    };
     let mut printed = None;
     while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
         let Some(status) = lock(status).clone() else {
@@ -144,7 +148,10 @@ fn paint(status: &Mutex<Option<Status>>, stopped: &mpsc::Receiver<()>) {
 
 fn terminal_columns() -> usize {
     let columns = rustix::termios::tcgetwinsize(io::stderr()).map(|size| usize::from(size.ws_col));
-    columns.ok().filter(|columns| *columns > 0).unwrap_or(DEFAULT_COLUMNS)
+    columns
+        .ok()
+        .filter(|columns| *columns > 0)
+        .unwrap_or(DEFAULT_COLUMNS)
 }
 
 fn print(text: &str) {
@@ -180,7 +187,10 @@ mod tests {
     #[test]
     fn bar_never_wraps_and_has_no_control_characters() {
         let draining = status("draining", Some((1, 4)));
-        assert_eq!(draining.to_bar(80), "draining [=====               ]  25% 1 of 4 pods");
+        assert_eq!(
+            draining.to_bar(80),
+            "draining [=====               ]  25% 1 of 4 pods"
+        );
         assert_eq!(draining.to_bar(18), "drai: 1 of 4 pods");
         for columns in 0..100 {
             let bar = status("\x1b[2J\n\u{4e16}\u{754c}", Some((1, 4))).to_bar(columns);

@@ -131,7 +131,10 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
             ratio: None,
         }));
     };
-    let (written, bytes) = receive(&mut parts, writer, cluster, &failed, &|bytes| show("writing", bytes)).await?;
+    let (written, bytes) = receive(&mut parts, writer, cluster, &failed, &|bytes| {
+        show("writing", bytes)
+    })
+    .await?;
     show("verifying", bytes);
     written
         .into_inner()

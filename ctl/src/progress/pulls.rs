@@ -50,11 +50,7 @@ pub(crate) async fn show(cluster: &Cluster, key: &Key) -> Infallible {
 
 /// Returns the running pulls, each with its pod. Progress is optional, so a pod is skipped if its node does not respond, or if the user
 /// lacks `get` on `pods/log`.
-async fn find_pulls(
-    cluster: &Cluster,
-    namespace: &str,
-    reasons: &[Reason],
-) -> Vec<(String, ImagePull)> {
+async fn find_pulls(cluster: &Cluster, namespace: &str, reasons: &[Reason]) -> Vec<(String, ImagePull)> {
     let queries = starting_pods(reasons).into_iter().map(|pod| async move {
         let request = PodRef {
             namespace: namespace.to_owned(),

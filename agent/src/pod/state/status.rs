@@ -245,7 +245,10 @@ impl ContainerIds<'_> {
 
 /// Whether a reported status has container IDs of the form [`ContainerIds::Path`].
 pub(super) fn has_path_ids(status: &PodStatus) -> bool {
-    let containers = status.init_container_statuses.iter().chain(&status.container_statuses);
+    let containers = status
+        .init_container_statuses
+        .iter()
+        .chain(&status.container_statuses);
     let mut ids = containers.filter_map(|container| container.container_id.strip_prefix(ID_SCHEME));
     ids.any(|id| id.contains('/'))
 }
