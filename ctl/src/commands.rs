@@ -6,6 +6,7 @@ pub(crate) mod attach;
 pub(crate) mod auth;
 pub(crate) mod autoscale;
 pub(crate) mod backup;
+pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod completion;
 pub(crate) mod config;

@@ -75,6 +75,8 @@ commands! {
     Apply(commands::apply::ApplyArgs),
     /// Show the differences between manifests and the live objects
     Diff(commands::diff::DiffArgs),
+    /// Report how manifests or an existing Kubernetes cluster would behave on Bulkhead
+    Check(commands::check::CheckArgs),
     /// List objects, or print them as YAML or JSON
     Get(commands::get::GetArgs),
     /// Show the details and recent events of objects
@@ -202,6 +204,7 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
     let path = match verb {
         // These subcommands need no configuration, and package builds run them without HOME.
         CtlCommand::ApiResources(_) | CtlCommand::Completion(_) | CtlCommand::Manual(_) => PathBuf::new(),
+        CtlCommand::Check(_) => PathBuf::new(),
         CtlCommand::Explain(ref args) if args.is_builtin_kind() => PathBuf::new(),
         _ => config::path(global.config.as_deref())?,
     };
@@ -211,6 +214,9 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Apply(args) => commands::apply::run(args, open, global.namespace.as_deref(), out).await,
         CtlCommand::Diff(args) => commands::diff::run(args, open, global.namespace.as_deref(), out).await,
         CtlCommand::Get(args) => commands::get::run(args, &open()?, global.namespace.as_deref(), out).await,
+        CtlCommand::Check(args) => {
+            commands::check::run(args, global.context.as_deref(), global.namespace.as_deref(), out).await
+        }
         CtlCommand::Describe(args) => commands::describe::run(args, &open()?, out).await,
         CtlCommand::Delete(args) => {
             commands::delete::run(args, &open()?, global.namespace.as_deref(), out).await

@@ -13,6 +13,7 @@ mod document;
 mod encoding;
 mod json;
 mod scalar;
+mod survey;
 mod tree;
 mod unsupported;
 mod untyped;
@@ -26,6 +27,7 @@ use proto::v1::{Object, ObjectMeta};
 
 use crate::crd::Definitions;
 use crate::{Kind, object, schema, text};
+pub use survey::{ObjectError, Survey, SurveyedObject, survey};
 
 /// Size limit of one file. It exceeds the largest transaction but is safe for a small machine.
 pub const TEXT_BYTES_MAX: usize = 8 * 1024 * 1024;

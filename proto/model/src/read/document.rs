@@ -16,7 +16,7 @@ use crate::validate::FieldError;
 use crate::{Kind, KindError, client_view, default, object, schema, text, validate};
 
 /// The fields that a list document may have.
-const LIST_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "items"];
+pub(super) const LIST_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "items"];
 /// Maximum number of keys to search for a misspelled field.
 const KEYS_MAX: usize = 64;
 
@@ -45,7 +45,7 @@ impl Reader<'_> {
 
     /// Reads an object or a list. `levels` is the remaining nesting depth for lists. `of` is the default apiVersion and kind for
     /// the items of a typed list such as `PodList`.
-    fn read_item(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
+    pub(super) fn read_item(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
         self.nodes += 1;
         if self.nodes > NODES_MAX {
             // The limit is reported once, either here or in the walk.
