@@ -1,5 +1,6 @@
 //! Scenarios of the API and `ctl`: applying, patching and validating manifests, and quotas.
 
 mod apply;
+mod check;
 mod quotas;
 mod validation;

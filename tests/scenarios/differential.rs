@@ -2,6 +2,7 @@
 //!
 //! The requests and the accepted differences are YAML files in `tests/differential`. docs/internals/differential-tests.md describes them.
 
+mod check;
 mod compare;
 mod exchange;
 mod random;

@@ -5,6 +5,8 @@ mod fencing;
 mod finished_pods;
 mod images;
 mod ledger;
+mod log_layout;
+mod progress;
 mod resource_leaks;
 mod resource_limits;
 mod restore;

@@ -41,7 +41,7 @@ fn fetch_metrics(process: &Process) -> String {
 }
 
 /// Returns the samples by name and labels. Every sample must belong to a declared metric.
-fn scrape(cluster: &Cluster, process: &str) -> BTreeMap<String, f64> {
+pub(super) fn scrape(cluster: &Cluster, process: &str) -> BTreeMap<String, f64> {
     let answer = fetch_metrics(&cluster.process(process));
     let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
