@@ -122,7 +122,9 @@ fn read_files(filename: Vec<PathBuf>, paths: &[PathBuf]) -> Result<Input, CtlErr
 /// Returns the directory of the outermost Helm chart if the file is one of its templates, or a template of a subchart.
 fn chart_of_template(file: &Path) -> Option<&Path> {
     let is_chart = |directory: &&Path| directory.join("Chart.yaml").is_file();
-    let templates = file.ancestors().filter(|directory| directory.ends_with("templates"));
+    let templates = file
+        .ancestors()
+        .filter(|directory| directory.ends_with("templates"));
     let chart = templates.filter_map(Path::parent).find(is_chart)?;
     chart.ancestors().filter(is_chart).last()
 }
@@ -148,7 +150,9 @@ async fn read_cluster(path: &Path, selection: Selection<'_>, out: &mut Output) -
             context,
             cause,
         },
-        error @ (ExportError::Request { .. } | ExportError::TooLarge) => CtlError::rejected(error.to_string()),
+        error @ (ExportError::Request { .. } | ExportError::TooLarge) => {
+            CtlError::rejected(error.to_string())
+        }
     })?;
     out.note(format_args!(
         "read {} objects, and left out {} that Kubernetes itself creates",

@@ -48,19 +48,26 @@ fn compare(cluster: &Cluster, file: &Path) -> Vec<Value> {
     let checked = cluster.ctl(&["check", "-o", "json", "-f", file]);
     let mut report: Value = serde_json::from_str(&checked.stdout).expect(&checked.stderr);
     for namespace in report["assumedNamespaces"].as_array().expect("a list") {
-        cluster.apply(&format!("{{apiVersion: v1, kind: Namespace, metadata: {{name: {namespace}}}}}"));
+        cluster.apply(&format!(
+            "{{apiVersion: v1, kind: Namespace, metadata: {{name: {namespace}}}}}"
+        ));
     }
     let applied = cluster.ctl(&["apply", "--dry-run=server", "-f", file]);
     let context = format!("{file}\n{}{}", checked.stdout, applied.stderr);
     assert_eq!(checked.code, applied.code, "{context}");
     let objects: Vec<Value> = serde_json::from_value(report["objects"].take()).expect("a list");
-    let findings = objects.iter().flat_map(|object| object["findings"].as_array().expect("a list"));
+    let findings = objects
+        .iter()
+        .flat_map(|object| object["findings"].as_array().expect("a list"));
     let places = Vec::from_iter(findings.map(|finding| {
         let severity = finding["severity"].as_str().expect("a severity");
         format!("{severity}: {file}:{}:{}:", finding["line"], finding["column"])
     }));
     for line in applied.stderr.lines() {
-        assert!(places.iter().any(|place| line.starts_with(place)), "{line}\n{context}");
+        assert!(
+            places.iter().any(|place| line.starts_with(place)),
+            "{line}\n{context}"
+        );
     }
     objects
 }
@@ -78,7 +85,11 @@ fn check_agrees_with_a_real_apply() {
     let cluster = Cluster::up_with(1, 1, &[]);
     for (verdict, manifest) in CASES {
         let objects = compare(&cluster, &cluster.write_file("case.yaml", manifest));
-        assert_eq!(objects.last().expect("an object")["verdict"], verdict, "{objects:#?}");
+        assert_eq!(
+            objects.last().expect("an object")["verdict"],
+            verdict,
+            "{objects:#?}"
+        );
     }
     for directory in ["deploy/examples", "proto/model/tests/model/manifests"] {
         for file in list_files(directory) {
@@ -92,6 +103,14 @@ fn check_agrees_with_a_real_apply() {
     cluster.write_file("chart/templates/a.yaml", "apiVersion: v1\n{{- if .Values.a }}\n");
     let unrendered = cluster.ctl(&["check", chart.to_str().expect("a UTF-8 path")]);
     assert_eq!(unrendered.code, 5);
-    assert!(unrendered.stdout.contains("helm template"), "{}", unrendered.stdout);
-    assert_eq!(cluster.ctl(&["check", "/dev/null"]).code, 1, "empty input is a failure");
+    assert!(
+        unrendered.stdout.contains("helm template"),
+        "{}",
+        unrendered.stdout
+    );
+    assert_eq!(
+        cluster.ctl(&["check", "/dev/null"]).code,
+        1,
+        "empty input is a failure"
+    );
 }

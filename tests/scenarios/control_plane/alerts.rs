@@ -32,16 +32,24 @@ fn queries() -> Vec<String> {
     let dashboard: Value = serde_json::from_str(&dashboard).expect("JSON");
     let targets = array(&dashboard["panels"]).flat_map(|panel| array(&panel["targets"]));
     let all = targets.cloned().chain(alerts());
-    all.map(|it| it["expr"].as_str().expect("a query").to_owned()).collect()
+    all.map(|it| it["expr"].as_str().expect("a query").to_owned())
+        .collect()
 }
 
 #[test]
 fn every_alert_is_tested_and_documented_and_every_query_is_valid() {
-    if !can_run("every_alert_is_tested_and_documented_and_every_query_is_valid", &["promtool"]) {
+    if !can_run(
+        "every_alert_is_tested_and_documented_and_every_query_is_valid",
+        &["promtool"],
+    ) {
         return;
     }
     let tests = "deploy/monitoring/alerts.test.yaml";
-    run_successfully(Command::new("promtool").args(["test", "rules"]).arg(machine::root().join(tests)));
+    run_successfully(
+        Command::new("promtool")
+            .args(["test", "rules"])
+            .arg(machine::root().join(tests)),
+    );
     for alert in alerts() {
         let name = alert["alert"].as_str().expect("a name");
         for path in [tests, "docs/operations/alerts.md"] {
@@ -51,13 +59,20 @@ fn every_alert_is_tested_and_documented_and_every_query_is_valid() {
     let rule = |(index, query)| json!({"record": format!("query{index}"), "expr": query});
     let rules = Vec::from_iter(queries().into_iter().enumerate().map(rule));
     let file = tempfile::NamedTempFile::new().expect("a file");
-    fs::write(&file, json!({"groups": [{"name": "all", "rules": rules}]}).to_string()).expect("a file");
+    fs::write(
+        &file,
+        json!({"groups": [{"name": "all", "rules": rules}]}).to_string(),
+    )
+    .expect("a file");
     run_successfully(Command::new("promtool").args(["check", "rules"]).arg(file.path()));
 }
 
 #[test]
 fn dashboard_and_alerts_use_only_exported_series_and_labels() {
-    if !can_run("dashboard_and_alerts_use_only_exported_series_and_labels", &["ip", "nft"]) {
+    if !can_run(
+        "dashboard_and_alerts_use_only_exported_series_and_labels",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
@@ -79,7 +94,9 @@ fn dashboard_and_alerts_use_only_exported_series_and_labels() {
         // Prometheus adds `instance` to every series.
         let mut exported = words("instance");
         for name in words(&query).iter().filter(|name| name.starts_with("bulkhead_")) {
-            let series = samples.keys().filter(|it| it.split('{').next() == Some(name.as_str()));
+            let series = samples
+                .keys()
+                .filter(|it| it.split('{').next() == Some(name.as_str()));
             exported.extend(series.flat_map(|series| words(series)));
             assert!(exported.contains(name), "{name} is not exported: {query}");
         }

@@ -66,20 +66,28 @@ fn create_objects(client: &KubeClient) {
 
 /// Runs the check with the administrator's kubeconfig, or with another user in it.
 fn check(cluster: &Cluster, kubernetes: &Kubernetes, user: Option<Value>) -> Output {
-    let mut config: Value = serde_json::from_slice(&fs::read(kubernetes.kubeconfig()).expect("a file")).expect("JSON");
+    let mut config: Value =
+        serde_json::from_slice(&fs::read(kubernetes.kubeconfig()).expect("a file")).expect("JSON");
     if let Some(user) = user {
         config["users"][0]["user"] = user;
     }
     let path = kubernetes.kubeconfig().with_extension("json");
     fs::write(&path, config.to_string()).expect("a file");
-    cluster.ctl(&["check", "-o=json", "--from-kubeconfig", path.to_str().expect("a UTF-8 path")])
+    cluster.ctl(&[
+        "check",
+        "-o=json",
+        "--from-kubeconfig",
+        path.to_str().expect("a UTF-8 path"),
+    ])
 }
 
 fn verdicts(output: &Output) -> BTreeMap<String, String> {
     let report: Value = serde_json::from_str(&output.stdout).expect(&output.stderr);
     let field = |object: &Value, key: &str| object[key].as_str().expect(key).to_owned();
     let objects = report["objects"].as_array().expect("a list").iter();
-    objects.map(|it| (field(it, "name"), field(it, "verdict"))).collect()
+    objects
+        .map(|it| (field(it, "name"), field(it, "verdict")))
+        .collect()
 }
 
 #[test]
@@ -89,7 +97,8 @@ fn check_reads_a_kubernetes_cluster_with_get_requests_only() {
         return;
     }
     let cluster = Cluster::up_with(1, 1, &[]);
-    let flag = |name: &str, content: &str| format!("--{name}={}", cluster.write_file(name, content).display());
+    let flag =
+        |name: &str, content: &str| format!("--{name}={}", cluster.write_file(name, content).display());
     let flags = [
         flag("token-auth-file", "reader-token,reader,1\n"),
         flag("audit-policy-file", AUDIT_POLICY),
@@ -102,13 +111,30 @@ fn check_reads_a_kubernetes_cluster_with_get_requests_only() {
     let mut found = verdicts(&full);
     let maps = (0..CONFIG_MAPS).filter_map(|number| found.remove(&format!("map-{number}")));
     assert_eq!(maps.count(), CONFIG_MAPS);
-    for name in ["shop", "password", "web", "bare", "app", "widgets.example.com", "widget"] {
-        assert_eq!(found.remove(name).as_deref(), Some("accepted"), "{name}: {}", full.stdout);
+    for name in [
+        "shop",
+        "password",
+        "web",
+        "bare",
+        "app",
+        "widgets.example.com",
+        "widget",
+    ] {
+        assert_eq!(
+            found.remove(name).as_deref(),
+            Some("accepted"),
+            "{name}: {}",
+            full.stdout
+        );
     }
     found.retain(|_, verdict| verdict != "accepted");
     let expected = json!({"iscsi": "refused", "script": "affected"});
     assert_eq!((full.code, json!(found)), (1, expected), "{}", full.stdout);
-    assert!(!SECRET.iter().any(|it| full.stdout.contains(it) || full.stderr.contains(it)));
+    assert!(
+        !SECRET
+            .iter()
+            .any(|it| full.stdout.contains(it) || full.stderr.contains(it))
+    );
 
     let script = r#"case $KUBERNETES_EXEC_INFO in *ExecCredential*) echo "{\"status\": {\"token\": \"$TOKEN\"}}";; esac"#;
     let plugin = json!({
@@ -117,12 +143,25 @@ fn check_reads_a_kubernetes_cluster_with_get_requests_only() {
     });
     for user in [json!({"token": "reader-token"}), json!({"exec": plugin})] {
         let partial = check(&cluster, &kubernetes, Some(user));
-        assert_eq!((partial.code, verdicts(&partial).len()), (5, CONFIG_MAPS), "{}", partial.stdout);
-        assert!(partial.stdout.contains("\"subject\": \"deployments.apps\""), "{}", partial.stdout);
+        assert_eq!(
+            (partial.code, verdicts(&partial).len()),
+            (5, CONFIG_MAPS),
+            "{}",
+            partial.stdout
+        );
+        assert!(
+            partial.stdout.contains("\"subject\": \"deployments.apps\""),
+            "{}",
+            partial.stdout
+        );
     }
     let stranger = check(&cluster, &kubernetes, Some(json!({"token": "wrong"})));
     assert_eq!(stranger.code, 1);
-    assert!(stranger.stderr.contains("does not accept the credentials"), "{}", stranger.stderr);
+    assert!(
+        stranger.stderr.contains("does not accept the credentials"),
+        "{}",
+        stranger.stderr
+    );
 
     let audit = fs::read_to_string(cluster.directory().join("audit-log-path")).expect("the audit log");
     let events = audit.lines().filter(|line| line.contains("bulkhead-check/"));

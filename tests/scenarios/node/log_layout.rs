@@ -71,7 +71,10 @@ fn start_shipper(cluster: &Cluster, var_log: &Path, out: &Path) {
 
 /// Makes the writer's container print the lines with these numbers.
 fn write_lines(cluster: &Cluster, first: usize, last: usize) {
-    let script = format!("seq {first} {last} | sed 's/$/ {}/' >/proc/1/fd/1", "x".repeat(4_000));
+    let script = format!(
+        "seq {first} {last} | sed 's/$/ {}/' >/proc/1/fd/1",
+        "x".repeat(4_000)
+    );
     cluster.ctl_ok(&["exec", "writer", "--", "sh", "-c", &script]);
 }
 
@@ -104,13 +107,20 @@ fn shipper_of_var_log_containers_receives_every_line_across_rotations() {
             let lines = fs::read_to_string(out.join("lines")).ok();
             lines.filter(|lines| lines.len() >= expected.len())
         });
-        let difference = shipped.lines().zip(expected.lines()).find(|(one, other)| one != other);
+        let difference = shipped
+            .lines()
+            .zip(expected.lines())
+            .find(|(one, other)| one != other);
         assert_eq!(difference, None, "batch {batch}");
     }
     let directory = format!("default_writer_{}/main", string_at(&writer, "/metadata/uid"));
     let files = |top: &Path| fs::read_dir(top.join(&directory)).expect("the logs").count();
     let own = PathBuf::from(format!("/var/log/bulkhead/{}/node-1/pods", cluster.name));
-    assert_eq!((files(&pods), files(&own)), (3, 3), "two rotations, at both paths");
+    assert_eq!(
+        (files(&pods), files(&own)),
+        (3, 3),
+        "two rotations, at both paths"
+    );
 
     // The pods of an older version have no links either.
     cluster.kill("node-1");

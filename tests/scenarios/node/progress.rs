@@ -21,7 +21,9 @@ fn start_relay(target: String, gate: Arc<RwLock<()>>) -> String {
     let relay = move |client: TcpStream, gate: &RwLock<()>| -> io::Result<()> {
         let server = TcpStream::connect(&target)?;
         thread::scope(|scope| {
-            scope.spawn(|| io::copy(&mut &client, &mut &server).and_then(|_| server.shutdown(Shutdown::Write)));
+            scope.spawn(|| {
+                io::copy(&mut &client, &mut &server).and_then(|_| server.shutdown(Shutdown::Write))
+            });
             io::copy(&mut (&server).take(STALL_BYTES), &mut &client)?;
             drop(gate.read());
             io::copy(&mut &server, &mut &client).map(drop)
@@ -42,7 +44,9 @@ fn push_image(cluster: &Cluster, registry: &Registry) {
     layout.add_layer(&tree, &["."]);
     let mut noise = vec![0; 8 << 20];
     let random = fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut noise));
-    random.and_then(|()| fs::write(tree.join("noise"), noise)).expect("a file");
+    random
+        .and_then(|()| fs::write(tree.join("noise"), noise))
+        .expect("a file");
     layout.add_layer(&tree, &["noise"]);
     registry.push(&layout, &[], "big:1");
 }
@@ -65,8 +69,13 @@ fn stalled_pull_and_slow_drain_report_their_progress_on_standard_error() {
                     containers: [{name: main, image: 'registry.test/big:1', command: [sleep, '600']}]}}";
     let mut apply = cluster.command(&["apply", "--wait", "--timeout=60s", "-f"]);
     apply.arg(cluster.write_file("big.yaml", manifest));
-    let mut apply = apply.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ctl");
-    let is_stalled = |line: &str| line.contains("pulling registry.test/big:1: ") && line.contains("1 of 2 layers (");
+    let mut apply = apply
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("ctl");
+    let is_stalled =
+        |line: &str| line.contains("pulling registry.test/big:1: ") && line.contains("1 of 2 layers (");
     let revision = || cluster.get("pod/big")["metadata"]["resourceVersion"].take();
     wait_for("the pull in `ctl why`", TIMEOUT, || {
         is_stalled(&cluster.ctl(&["why", "pod/big"]).stdout).then_some(())
@@ -86,5 +95,8 @@ fn stalled_pull_and_slow_drain_report_their_progress_on_standard_error() {
     let drained = cluster.ctl(&["drain", "node-1", "--force", "--grace-period=7"]);
     let progress = "draining node-1: 0 of 1 pods evicted (0%)\n";
     assert_eq!(drained.stderr.matches(progress).count(), 1, "{}", drained.stderr);
-    assert_eq!(drained.stdout, "node/node-1 cordoned\npod/big evicted\nnode/node-1 drained\n");
+    assert_eq!(
+        drained.stdout,
+        "node/node-1 cordoned\npod/big evicted\nnode/node-1 drained\n"
+    );
 }

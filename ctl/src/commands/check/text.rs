@@ -27,7 +27,9 @@ pub(super) fn print(report: &Report, out: &mut Output) -> Result<(), CtlError> {
     print_gaps(report, out)?;
     let [accepted, affected, refused] =
         [Verdict::Accepted, Verdict::Affected, Verdict::Refused].map(|verdict| report.count(verdict));
-    out.line(format_args!("{accepted} accepted, {affected} affected, {refused} refused"))
+    out.line(format_args!(
+        "{accepted} accepted, {affected} affected, {refused} refused"
+    ))
 }
 
 fn print_defaults(report: &Report, out: &mut Output) -> Result<(), CtlError> {
@@ -54,11 +56,17 @@ fn print_gaps(report: &Report, out: &mut Output) -> Result<(), CtlError> {
         out.line(format_args!("create these namespaces first: {names}"))?;
     }
     if !report.other_files.is_empty() {
-        out.line(format_args!("skipped, not manifests: {}", format_names(&report.other_files)))?;
+        out.line(format_args!(
+            "skipped, not manifests: {}",
+            format_names(&report.other_files)
+        ))?;
     }
     let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for unchecked in &report.unchecked {
-        by_reason.entry(&unchecked.reason).or_default().push(&unchecked.subject);
+        by_reason
+            .entry(&unchecked.reason)
+            .or_default()
+            .push(&unchecked.subject);
     }
     for (reason, subjects) in by_reason {
         let rest = format!(": {}: {reason}", subjects.join(", "));
@@ -70,7 +78,10 @@ fn print_gaps(report: &Report, out: &mut Output) -> Result<(), CtlError> {
 /// Returns `KIND NAMESPACE/NAME`, or the file for an entry that has only syntax errors.
 fn subject(object: &ObjectReport) -> String {
     let ObjectReport {
-        kind, namespace, name, ..
+        kind,
+        namespace,
+        name,
+        ..
     } = object;
     match (kind.is_empty() && name.is_empty(), namespace.is_empty()) {
         (true, _) => object.file.clone().unwrap_or_default(),

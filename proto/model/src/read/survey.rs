@@ -85,13 +85,19 @@ pub fn survey(file: &str, bytes: &[u8], definitions: &Definitions) -> Survey {
             break; // already reported
         }
     }
-    let rejected = survey.objects.iter_mut().filter_map(|object| match &mut object.result {
-        Err(ObjectError::Kind(errors) | ObjectError::Fields(errors)) => Some(errors),
-        Ok(_) => None,
-    });
+    let rejected = survey
+        .objects
+        .iter_mut()
+        .filter_map(|object| match &mut object.result {
+            Err(ObjectError::Kind(errors) | ObjectError::Fields(errors)) => Some(errors),
+            Ok(_) => None,
+        });
     let errors = rejected.chain([&mut survey.errors]);
     // Each hint scans the text, so their number is limited.
-    for error in errors.flat_map(|errors| &mut errors.errors).take(super::ERRORS_MAX) {
+    for error in errors
+        .flat_map(|errors| &mut errors.errors)
+        .take(super::ERRORS_MAX)
+    {
         add_lookalike_hint(error, &text);
     }
     survey
@@ -107,7 +113,10 @@ impl Reader<'_> {
         let mut errors = std::mem::take(&mut self.errors);
         errors.errors.sort_by_key(|error| (error.line, error.column));
         let unsupported = self.skipped.take().filter(|skipped| !skipped.is_empty());
-        let result = match (unsupported, <[Manifest; 1]>::try_from(std::mem::take(&mut self.manifests))) {
+        let result = match (
+            unsupported,
+            <[Manifest; 1]>::try_from(std::mem::take(&mut self.manifests)),
+        ) {
             (Some(unsupported), _) => Err(ObjectError::Kind(unsupported)),
             (None, Ok([manifest])) if errors.is_empty() => Ok(manifest),
             (None, _) => {
@@ -143,7 +152,12 @@ fn list_items(root: &Rc<Node>) -> Option<(&[Rc<Node>], ItemType<'_>)> {
     };
     let items = &find_entry(root, "items")?.value;
     match &items.value {
-        _ if !entries.iter().all(|entry| LIST_FIELDS.contains(&entry.key.as_str())) => None,
+        _ if !entries
+            .iter()
+            .all(|entry| LIST_FIELDS.contains(&entry.key.as_str())) =>
+        {
+            None
+        }
         Value::List(items) => Some((items, of)),
         Value::Scalar { .. } | Value::Map(_) => items.is_null().then_some((&[], of)),
     }
