@@ -29,6 +29,7 @@ use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{Apply, Command, Key, LastApply, Operation, Precondition, Put, Transaction, Undo};
+use proto::v1::Object;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResult, Prune, Refusal};
 use state::{OPERATIONS_MAX, State, schema_level};
 
@@ -149,17 +150,8 @@ fn decide(
     admission: Admission<'_>,
     mut admitted: Vec<AdmittedItem>,
 ) -> Result<Decision, Vec<Refusal>> {
-    let items = request.items;
     let (mut refusals, released) = (admission.refusals, admission.released);
-    // Order dependencies first: an object needs its namespace, a pod gets its priority from its PriorityClass at creation, and a custom
-    // resource needs its CRD.
-    admitted.sort_by_key(|admitted| match object::kind(&admitted.object) {
-        Kind::Namespace => 0,
-        Kind::PriorityClass | Kind::CustomResourceDefinition => 1,
-        // These objects determine the overhead and the token volume of a new pod.
-        Kind::RuntimeClass | Kind::ServiceAccount | Kind::RoleBinding | Kind::ClusterRoleBinding => 1,
-        _ => 2,
-    });
+    admitted.sort_by_key(|one| dependency_rank(object::kind(&one.object)));
     let pruned = match request.prune {
         None => Vec::new(),
         Some(prune) => {
@@ -169,99 +161,143 @@ fn decide(
             })
         }
     };
+    refusals.extend(admitted.iter().filter_map(|one| check_schema_level(state, one)));
 
-    for one in &admitted {
-        let needed = schema_level::for_object(&one.object);
-        if needed > state.level() {
-            let message = format!(
-                "needs schema level {needed}, but the cluster is at level {}: upgrade the controllers with a lower level in `ctl cluster members`",
-                state.level()
-            );
-            refusals.push(refusal(one.item, "", Reason::Invalid, message));
-        }
-    }
-    // A single item that certainly changes the state skips the dry run, which would double the cost of admission. The state machine
-    // checks the item when it applies the transaction.
     let may_skip_dry_run = request.may_skip_dry_run && refusals.is_empty() && admitted.len() == 1;
-    // The policy rules compare a namespace before and after the write, which needs the dry run.
-    let is_direct =
-        |one: &mut AdmittedItem| one.is_certain_change() && object::kind(&one.object) != Kind::Namespace;
-    if let Some(one) = admitted.pop_if(|one| may_skip_dry_run && is_direct(one)) {
-        let findings = policy::check_policies(state, state, std::slice::from_ref(&one), &mut refusals);
-        if !refusals.is_empty() {
-            return Err(refusals);
-        }
-        return Ok(Decision {
-            transaction: Transaction {
-                preconditions: vec![one.precondition()],
-                operations: vec![one.into_operation(request)],
-                ..Transaction::default()
-            },
-            results: Vec::new(),
-            revision: state.revision(),
-            after: None,
-            findings,
-        });
+    if let Some(one) = admitted.pop_if(|one| may_skip_dry_run && !needs_dry_run(one)) {
+        return decide_without_dry_run(state, request, one);
     }
-    let dry_run_result = dry_run(state, &admitted, request, now, &mut refusals);
-    let mut findings = policy::check_policies(state, &dry_run_result.state, &admitted, &mut refusals);
+    let result = dry_run(state, &admitted, request, now, &mut refusals);
+    let findings = policy::check_policies(state, &result.state, &admitted, &mut refusals);
     if !refusals.is_empty() {
         refusals.sort_by(|a, b| (a.item, &a.path).cmp(&(b.item, &b.path)));
         return Err(refusals);
     }
-    let mut transaction = Transaction::default();
-    let mut results = vec![ApplyResult::default(); items.len()];
+    let mut decision = Decision {
+        transaction: Transaction::default(),
+        results: vec![ApplyResult::default(); request.items.len()],
+        revision: result.state.revision(),
+        after: None,
+        findings,
+    };
     for one in &admitted {
+        let is_written = decision.record_outcome(one, &result);
+        // The reply must contain a finalized namespace, which can be removed right after the transaction.
+        if is_written || one.last_applied.is_some() || !released.is_empty() {
+            decision.add_operation(one.precondition(), one.to_operation(request));
+        }
+    }
+    for object in released {
+        decision.remove_finalizers(object);
+    }
+    for object in pruned {
+        decision.prune(object);
+    }
+    decision.after = Some(result.state);
+    Ok(decision)
+}
+
+/// Orders dependencies first: an object needs its namespace, a pod gets its priority from its PriorityClass at creation, and a custom
+/// resource needs its CRD.
+fn dependency_rank(kind: Kind) -> u8 {
+    match kind {
+        Kind::Namespace => 0,
+        Kind::PriorityClass | Kind::CustomResourceDefinition => 1,
+        // These objects determine the overhead and the token volume of a new pod.
+        Kind::RuntimeClass | Kind::ServiceAccount | Kind::RoleBinding | Kind::ClusterRoleBinding => 1,
+        _ => 2,
+    }
+}
+
+/// Rejects an object with a field that some member does not know yet.
+fn check_schema_level(state: &State, one: &AdmittedItem) -> Option<Refusal> {
+    let (needed, level) = (schema_level::for_object(&one.object), state.level());
+    (needed > level).then(|| {
+        let message = format!(
+            "needs schema level {needed}, but the cluster is at level {level}: upgrade the controllers with a lower level in `ctl cluster members`"
+        );
+        refusal(one.item, "", Reason::Invalid, message)
+    })
+}
+
+/// Only the dry run can detect that a write changes nothing. The policy rules also need it to compare a namespace before and after the write.
+fn needs_dry_run(one: &AdmittedItem) -> bool {
+    !one.is_certain_change() || object::kind(&one.object) == Kind::Namespace
+}
+
+/// Admits the only item of a request without the dry run, which would double the cost of admission. The state machine checks the item when
+/// it applies the transaction.
+fn decide_without_dry_run(
+    state: &State,
+    request: &AdmissionRequest<'_>,
+    one: AdmittedItem,
+) -> Result<Decision, Vec<Refusal>> {
+    let mut refusals = Vec::new();
+    let findings = policy::check_policies(state, state, std::slice::from_ref(&one), &mut refusals);
+    if !refusals.is_empty() {
+        return Err(refusals);
+    }
+    Ok(Decision {
+        transaction: Transaction {
+            preconditions: vec![one.precondition()],
+            operations: vec![one.into_operation(request)],
+            ..Transaction::default()
+        },
+        results: Vec::new(),
+        revision: state.revision(),
+        after: None,
+        findings,
+    })
+}
+
+impl Decision {
+    /// Records the result of an item. Returns whether the dry run wrote its object.
+    fn record_outcome(&mut self, one: &AdmittedItem, dry_run: &DryRunResult) -> bool {
         let key = object::key(&one.object);
-        let is_written = one.live.is_none() || dry_run_result.changed.contains(&object_id(&key));
-        let after = dry_run_result.state.get(&key);
+        let is_written = one.live.is_none() || dry_run.changed.contains(&object_id(&key));
+        let after = dry_run.state.get(&key);
         let outcome = match (&one.live, &after) {
             (None, _) => "created",
             (Some(_), _) if !is_written => "unchanged",
             (Some(live), Some(after)) if !one.is_status && has_same_effect(after, live) => {
-                findings.ownership_only.push(one.item);
+                self.findings.ownership_only.push(one.item);
                 "unchanged"
             }
             (Some(_), _) => "configured",
         };
-        if let Some(result) = results.get_mut(one.item) {
+        if let Some(result) = self.results.get_mut(one.item) {
             *result = ApplyResult {
                 object: after,
                 outcome: outcome.to_owned(),
             };
         }
-        // The reply must contain a finalized namespace, which can be removed right after the transaction.
-        if is_written || one.last_applied.is_some() || !released.is_empty() {
-            transaction.preconditions.push(one.precondition());
-            transaction.operations.push(one.to_operation(request));
-        }
+        is_written
     }
-    for mut object in released {
+
+    fn add_operation(&mut self, precondition: Precondition, operation: Operation) {
+        self.transaction.preconditions.push(precondition);
+        self.transaction.operations.push(operation);
+    }
+
+    /// Releases an object whose namespace is finalized.
+    fn remove_finalizers(&mut self, mut object: Object) {
         let meta = object::meta_mut(&mut object);
         meta.finalizers.clear();
         let expect = Some(Expect::ResourceVersion(meta.resource_version.clone()));
         let key = Some(object::key(&object));
-        transaction.preconditions.push(Precondition { key, expect });
-        transaction.operations.push(Operation {
-            operation: Some(Op::Put(Box::new(Put { object: Some(object) }))),
-        });
+        let operation = Some(Op::Put(Box::new(Put { object: Some(object) })));
+        self.add_operation(Precondition { key, expect }, Operation { operation });
     }
-    for object in pruned {
+
+    /// Deletes an object that the request omits.
+    fn prune(&mut self, object: Object) {
         let (precondition, operation) = prune::delete_operation(&object);
-        transaction.preconditions.push(precondition);
-        transaction.operations.push(operation);
-        results.push(ApplyResult {
+        self.add_operation(precondition, operation);
+        self.results.push(ApplyResult {
             object: Some(object),
             outcome: "pruned".to_owned(),
         });
     }
-    Ok(Decision {
-        transaction,
-        results,
-        revision: dry_run_result.state.revision(),
-        after: Some(dry_run_result.state),
-        findings,
-    })
 }
 
 impl AdmittedItem {
