@@ -144,6 +144,30 @@ async fn only_administrators_write_templates_with_system_priority() {
     assert_eq!(status.code(), Code::PermissionDenied, "{status:?}");
 }
 
+/// A StatefulSet creates pods from a ControllerRevision, so its template needs the same check.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_administrators_write_revisions_with_system_priority() {
+    let (one, _) = member_with_namespaces(BASELINE).await;
+    let header = "apiVersion: rbac.authorization.k8s.io/v1, metadata: {name: revisions, namespace: shop}";
+    let permission = format!(
+        "{{{header}, kind: Role, rules: [{{apiGroups: [apps], resources: [controllerrevisions], verbs: ['*']}}]}}\n---\n\
+         {{{header}, kind: RoleBinding, roleRef: {{kind: Role, name: revisions}}, subjects: [{{kind: User, name: {TENANT}}}]}}"
+    );
+    apply(&one, ADMIN, &permission).await.unwrap();
+    let revision = |name: &str, class: &str| {
+        let template =
+            format!("{{spec: {{priorityClassName: {class}, containers: [{{name: c, image: a}}]}}}}");
+        format!(
+            "{{apiVersion: apps/v1, kind: ControllerRevision, metadata: {{name: {name}, namespace: shop}}, revision: 1, data: {{template: {template}}}}}"
+        )
+    };
+    apply(&one, TENANT, &revision("a", "high")).await.unwrap();
+    let system = revision("b", "system-cluster-critical");
+    let refusal = "data.template.spec.priorityClassName: only an administrator may use";
+    assert_refused(&one, TENANT, &system, refusal).await;
+    apply(&one, ADMIN, &system).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ingress_host_of_another_namespace_needs_its_consent() {
     let (one, _) = member_with_namespaces(BASELINE).await;
@@ -254,7 +278,7 @@ async fn finalize_changes_only_finalizers_and_releases_a_stuck_namespace() {
     };
     let held = "{apiVersion: v1, kind: ConfigMap, metadata: {name: held, namespace: shop, finalizers: [example.com/hold]}}";
     apply(&one, TENANT, held).await.unwrap();
-    let both = serde_json::json!(["kubernetes", "example.com/backup"]);
+    let both = serde_json::json!(["example.com/backup", "kubernetes"]);
     let answer = call(
         "PUT",
         "/finalize",
