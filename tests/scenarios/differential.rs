@@ -66,26 +66,28 @@ fn random_sequences_get_the_responses_of_kube_apiserver() {
     let test = "random_sequences_get_the_responses_of_kube_apiserver";
     let (mut resources, rules, filter) = (requests::resources(), Rules::load(), filter());
     resources.retain(|resource| filter.as_ref().is_none_or(|only| only.is_match(resource.name())));
-    let number = |name: &str| {
-        std::env::var(name)
-            .ok()
-            .map(|text| text.parse::<u64>().expect(name))
-    };
-    let (first, count) = match (number("BULKHEAD_SEED"), number("BULKHEAD_SEQUENCES")) {
-        (Some(seed), count) => (seed, count.unwrap_or(1)),
-        (None, count) => (0, count.unwrap_or(SEQUENCES)),
-    };
+    let seeds = seeds();
     compare_servers(test, |servers| {
         let mut report = Report::default();
         let setup = requests::setup(&resources);
         report.add(&setup, servers.run(&setup, &rules, AfterDifference::Continue));
-        let sequences = Vec::from_iter((first..first + count).map(|seed| random::sequence(&resources, seed)));
+        let sequences = Vec::from_iter(seeds.iter().map(|seed| random::sequence(&resources, *seed)));
         let outcomes = servers.run_all(&sequences, &rules, AfterDifference::Stop);
+        let failed = seeds
+            .iter()
+            .zip(&outcomes)
+            .filter(|(_, outcome)| !outcome.findings.is_empty());
+        let failed = Vec::from_iter(failed.map(|(seed, _)| seed.to_string()));
         for (mut sequence, outcome) in sequences.into_iter().zip(outcomes) {
             sequence.steps.truncate(outcome.steps);
             if report.add(&sequence, outcome) && report.notes.len() < SHRUNK_MAX {
                 report.notes.push(shrink(servers, &rules, sequence).to_script());
             }
+        }
+        if !failed.is_empty() {
+            report
+                .notes
+                .push(format!("replay with BULKHEAD_SEED={}", failed.join(",")));
         }
         report
     });
@@ -107,6 +109,22 @@ fn every_accepted_difference_quotes_the_manual() {
         missing.is_empty(),
         "not in docs/reference/kubernetes*.md: {missing:#?}"
     );
+}
+
+/// Returns the seeds of the random sequences: `BULKHEAD_SEQUENCES` of them from each of the comma-separated seeds in `BULKHEAD_SEED`.
+fn seeds() -> Vec<u64> {
+    let number = |text: &str| {
+        text.parse::<u64>()
+            .unwrap_or_else(|cause| panic!("`{text}`: {cause}"))
+    };
+    let count = std::env::var("BULKHEAD_SEQUENCES").ok().map(|text| number(&text));
+    let Ok(listed) = std::env::var("BULKHEAD_SEED") else {
+        return Vec::from_iter(0..count.unwrap_or(SEQUENCES));
+    };
+    let firsts = listed.split(',').map(number);
+    firsts
+        .flat_map(|first| first..first + count.unwrap_or(1))
+        .collect()
 }
 
 /// Returns the pattern in `BULKHEAD_ONLY`, which selects scripts and resources by name.
