@@ -83,6 +83,16 @@ pub fn record_scale(meta: &mut ObjectMeta, kind: Kind, manager: &str) {
     meta.managed_fields = entries.encode();
 }
 
+/// Removes the field at this path, such as `spec.finalizers`, from all entries.
+pub fn release(meta: &mut ObjectMeta, path: &str) {
+    let field = FieldSet::from_path(path);
+    let is_owned = |entries: &Entries| entries.iter().any(|entry| entry.fields.at(path).is_some());
+    if let Some(mut entries) = Entries::parse(&meta.managed_fields).filter(is_owned) {
+        entries.release(&field);
+        meta.managed_fields = entries.encode();
+    }
+}
+
 /// Whether the entries are well-formed. A mutating webhook may have changed them.
 pub fn is_valid(entries: &[ManagedFieldsEntry]) -> bool {
     encoded_len(entries) <= BYTES_MAX && Entries::parse(entries).is_some()

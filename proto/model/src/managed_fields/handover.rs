@@ -11,7 +11,7 @@ use super::compare::{compare, manifest_fields};
 use super::document::Subresource;
 use super::entries::{Entries, Manager, Operation};
 use super::field_set::FieldSet;
-use super::merge::{Dialect, RetainedFields, prune};
+use super::merge::{Dialect, Emptied, RetainedFields, prune};
 use super::write::Apply;
 use super::{CTL, Write};
 use crate::crd::canonical_json;
@@ -100,7 +100,7 @@ impl Write<'_> {
             fields: &owned,
             unions: &owned,
         };
-        prune(shape, new, &previous, kept);
+        prune(shape, new, &previous, kept, Emptied::Keep);
         let ctl_entries = entries.iter_mut().filter(|entry| is_ctl(&entry.manager));
         ctl_entries.for_each(|entry| entry.fields.remove(&previous));
         let entry = entries.entry(self.manager_for(Operation::Update));

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::compare::compare;
 use super::field_set::{EMPTY, FieldSet};
-use super::shape::{Shape, Structure};
+use super::shape::{Shape, Structure, is_empty_container};
 
 /// The rules of a merge.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -99,9 +99,24 @@ pub(super) struct RetainedFields<'a> {
     pub(super) unions: &'a FieldSet,
 }
 
+/// The treatment of a struct, map or list that loses its last child to pruning while it still has an owner.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Emptied {
+    Keep,
+    /// It becomes null (structured-merge-diff 6.3, typed/remove.go), which unsets the field of a built-in kind. An empty `valueFrom`
+    /// would be invalid.
+    Unset,
+}
+
 /// Removes the fields of a manager's previous apply that have no owner now (structured-merge-diff, merge/update.go, `prune`). A declared
 /// field counts as owned if a field below it is owned. So a struct is removed together with the defaults inside it.
-pub(super) fn prune(shape: Shape<'_>, value: &mut Value, previous: &FieldSet, kept: RetainedFields<'_>) {
+pub(super) fn prune(
+    shape: Shape<'_>,
+    value: &mut Value,
+    previous: &FieldSet,
+    kept: RetainedFields<'_>,
+    emptied: Emptied,
+) {
     shape.retain_children(value, |element, shape, is_declared, value| {
         let Some(previous) = previous.child(element) else {
             return true;
@@ -119,7 +134,11 @@ pub(super) fn prune(shape: Shape<'_>, value: &mut Value, previous: &FieldSet, ke
         if contains(previous) && !contains(owners) {
             return false;
         }
-        prune(shape, value, previous, below);
+        let had_children = !is_empty_container(value);
+        prune(shape, value, previous, below, emptied);
+        if emptied == Emptied::Unset && is_declared && had_children && is_empty_container(value) {
+            *value = Value::Null;
+        }
         true
     });
 }

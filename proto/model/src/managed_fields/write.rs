@@ -9,7 +9,7 @@ use super::document::{OWNED_METADATA, ObjectType, Subresource};
 use super::entries::{Entries, Entry, Manager, Operation};
 use super::field_set::FieldSet;
 use super::handover;
-use super::merge::{Dialect, RetainedFields, merge, prune, remove_fields, retain_fields};
+use super::merge::{Dialect, Emptied, RetainedFields, merge, prune, remove_fields, retain_fields};
 use super::{BYTES_MAX, encoded_len};
 use crate::read::ERRORS_MAX;
 use crate::validate::FieldError;
@@ -265,13 +265,25 @@ impl Write<'_> {
                 &owned
             },
         };
-        prune(shape, &mut new, &apply.previous, kept);
+        prune(
+            shape,
+            &mut new,
+            &apply.previous,
+            kept,
+            self.emptied(apply.dialect),
+        );
 
-        let (object, difference) = match apply.dialect {
+        let (object, difference, is_changed) = match apply.dialect {
             Dialect::Kubernetes => {
                 let difference = compare(shape, &old, &new);
                 self.check_conflicts(rivals.as_ref(), &difference, &old)?;
-                (self.build_object(live, apply.given, new, manifest)?, difference)
+                // Kubernetes compares the values here, so even the removal of an implicit field updates the time of the entry.
+                let is_changed = new != old;
+                (
+                    self.build_object(live, apply.given, new, manifest)?,
+                    difference,
+                    is_changed,
+                )
             }
             // The derived defaults are missing from `new`, so the comparison needs the defaulted object.
             Dialect::Ctl => {
@@ -279,10 +291,10 @@ impl Write<'_> {
                 object::copy_status(&mut object, apply.given);
                 let difference = compare(shape, &old, &self.object_type.document(&object, self.subresource));
                 self.check_conflicts(rivals.as_ref(), &difference, &old)?;
-                (object, difference)
+                let is_changed = !difference.is_empty();
+                (object, difference, is_changed)
             }
         };
-        let is_changed = !difference.is_empty();
         apply.others.release(&difference.into_paths());
         if apply.dialect == Dialect::Ctl {
             // If the creator of the object still shared these fields, removing one from the manifest would have no effect.
@@ -293,6 +305,14 @@ impl Write<'_> {
             updates.for_each(|entry| entry.fields.remove_with_ancestors(&apply.fields));
         }
         Ok((object, is_changed))
+    }
+
+    /// Kubernetes 1.34 also leaves a null in a custom resource, and then rejects the apply for it. structured-merge-diff 6.4 has fixed that.
+    fn emptied(&self, dialect: Dialect) -> Emptied {
+        match (self.object_type, dialect) {
+            (ObjectType::BuiltIn(_), Dialect::Kubernetes) => Emptied::Unset,
+            (ObjectType::Custom(..), _) | (_, Dialect::Ctl) => Emptied::Keep,
+        }
     }
 
     /// Returns the containers that pruning never removes as a whole, because they can hold values that the cluster wrote without an owner.
