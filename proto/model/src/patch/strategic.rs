@@ -26,7 +26,10 @@ const STEP_BYTES: usize = 64;
 pub(crate) fn is_replaced(field: &FieldDescriptor) -> bool {
     matches!(
         field.full_name(),
-        "bulkhead.v1.PodDisruptionBudgetSpec.selector"
+        "bulkhead.v1.CertificateSigningRequestStatus.conditions"
+            | "bulkhead.v1.PodDisruptionBudgetSpec.selector"
+            | "bulkhead.v1.ServiceAccount.imagePullSecrets"
+            | "bulkhead.v1.ValidatingAdmissionPolicyStatus.conditions"
             | "bulkhead.v1.ValidatingAdmissionPolicyBindingSpec.validationActions"
     )
 }
@@ -117,6 +120,11 @@ impl Merger {
             }
             let target = fields.entry(name.clone()).or_insert(Value::Null);
             if field(name).as_ref().is_some_and(is_replaced) {
+                // Kubernetes takes the value as it is, with its nulls and duplicates (`mergeMapHandler`, `mergeSliceHandler`).
+                if !target.is_null() && !has_directive(value) {
+                    target.clone_from(value);
+                    continue;
+                }
                 *target = Value::Null;
             }
             match field(name) {
@@ -152,9 +160,7 @@ impl Merger {
         path: &str,
     ) -> Result<(), PatchError> {
         let key = merge_key(field);
-        // In Kubernetes, `validationActions` is a set for server-side apply, but has no patch strategy.
-        let is_merged_set = schema::field_options(field).set && field.name() != "validationActions";
-        let is_merged = key.is_some() || is_merged_set;
+        let is_merged = (key.is_some() || schema::field_options(field).set) && !is_replaced(field);
         let Some(patch_items) = patch.as_array().filter(|_| is_merged) else {
             *target = patch.clone(); // validation rejects a value that is not a list
             return Ok(());
@@ -275,7 +281,19 @@ impl Merger {
 
 /// Returns the merge key of a list. A strategic merge uses one key, even where server-side apply uses two.
 fn merge_key(field: &FieldDescriptor) -> Option<&'static str> {
-    merge_keys(field)?.first().copied()
+    match field.full_name() {
+        // These lists have a `patchMergeKey` in Kubernetes, although `ctl apply` replaces them as a whole.
+        "bulkhead.v1.NodeStatus.addresses" => Some("type"),
+        "bulkhead.v1.PodStatus.hostIPs" | "bulkhead.v1.PodStatus.podIPs" => Some("ip"),
+        "bulkhead.v1.ServiceAccount.secrets" => Some("name"),
+        _ => merge_keys(field)?.first().copied(),
+    }
+}
+
+fn has_directive(value: &Value) -> bool {
+    value
+        .as_object()
+        .is_some_and(|fields| fields.keys().any(|name| name.starts_with('$')))
 }
 
 /// Returns the message type of a field. A map has none, because the schema does not know its keys.
