@@ -19,6 +19,8 @@ use crate::validate::Errors;
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// If this label is `true`, an Endpoints object is ignored, because an equivalent EndpointSlice exists.
 pub const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// The `addressType` of a slice that lists DNS names. No traffic is routed to them, as with kube-proxy.
+pub const FQDN: &str = "FQDN";
 /// Kubernetes' limits on the number of endpoints and ports in one slice.
 const ENDPOINTS_MAX: usize = 1_000;
 const PORTS_MAX: usize = 100;
@@ -54,7 +56,7 @@ impl KindRules for EndpointSlice {
             return errors.add("endpoints", message);
         }
         for (index, one) in self.endpoints.iter().enumerate() {
-            validate_endpoint(errors, &format!("endpoints[{index}]"), one);
+            validate_endpoint(errors, &format!("endpoints[{index}]"), one, &self.address_type);
         }
         validate_ports(errors, "ports", &self.ports);
     }
@@ -134,7 +136,7 @@ pub(super) fn validate_ports(errors: &mut Errors, path: &str, ports: &[EndpointP
     }
 }
 
-fn validate_endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint) {
+fn validate_endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint, address_type: &str) {
     // The limit is Kubernetes' (pkg/apis/discovery/validation, `maxAddresses`).
     const ADDRESSES_MAX: usize = 100;
     let count = endpoint.addresses.len();
@@ -143,9 +145,26 @@ fn validate_endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint) {
         return errors.add(format!("{path}.addresses"), message);
     }
     for (index, text) in endpoint.addresses.iter().enumerate() {
-        validate_address(errors, format!("{path}.addresses[{index}]"), text);
+        let path = format!("{path}.addresses[{index}]");
+        match address_type {
+            FQDN => errors.check(path, validate_domain_name(text)),
+            _ => validate_address(errors, path, text),
+        }
     }
     validate_hostname(errors, path, &endpoint.hostname);
+}
+
+/// Kubernetes, apimachinery/pkg/util/validation, `IsFullyQualifiedDomainName`.
+fn validate_domain_name(text: &str) -> Result<(), String> {
+    let text = text.strip_suffix('.').unwrap_or(text);
+    name::validate_dns1123_subdomain(text)?;
+    match text.contains('.') {
+        true => Ok(()),
+        false => Err(format!(
+            "`{}` must have at least two labels, such as db.example.com",
+            excerpt(text)
+        )),
+    }
 }
 
 pub(super) fn validate_address(errors: &mut Errors, path: String, text: &str) {

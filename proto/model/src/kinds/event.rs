@@ -27,6 +27,9 @@ pub fn validate_for_events_group(event: &Event, stored: Option<&Event>) -> Vec<F
         }
     }
     let Some(stored) = stored else {
+        if let Some(meta) = event.metadata.as_ref().filter(|meta| !meta.name.is_empty()) {
+            errors.check("metadata.name", name::validate_dns1123_subdomain(&meta.name));
+        }
         if event.event_time.is_none() {
             errors.missing("eventTime");
         }
@@ -125,7 +128,8 @@ impl KindRules for Event {
         short_names: &["ev"],
         categories: &[],
         scope: Scope::Namespaced,
-        validate_name: name::validate_dns1123_subdomain,
+        // Recorders name an Event after its object, such as the ClusterRole `system:node`.
+        validate_name: name::validate_path_segment,
         created_by: CreatedBy::Cluster { instead: None },
         pruned: false,
         read_by: BuiltinRole::View,

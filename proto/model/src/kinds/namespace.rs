@@ -24,12 +24,16 @@ pub fn foreign_finalizers(namespace: &Namespace) -> impl Iterator<Item = &str> {
 /// Every namespace has [`CONTENT_FINALIZER`]. It is stored only beside other finalizers, so an ordinary namespace is the same
 /// object at every schema level.
 pub fn normalize_finalizers(namespace: &mut Namespace) {
-    let mut finalizers = Vec::from_iter(foreign_finalizers(namespace).map(str::to_owned));
-    if !finalizers.is_empty() {
-        finalizers.insert(0, CONTENT_FINALIZER.to_owned());
+    let Some(spec) = &mut namespace.spec else { return };
+    if spec.finalizers.iter().all(|name| name == CONTENT_FINALIZER) {
+        return spec.finalizers.clear();
     }
-    if let Some(spec) = &mut namespace.spec {
-        spec.finalizers = finalizers;
+    let mut is_listed = false;
+    spec.finalizers
+        .retain(|name| name != CONTENT_FINALIZER || !std::mem::replace(&mut is_listed, true));
+    // Kubernetes appends it too (pkg/registry/core/namespace, `PrepareForCreate`).
+    if !is_listed {
+        spec.finalizers.push(CONTENT_FINALIZER.to_owned());
     }
 }
 

@@ -114,11 +114,6 @@ pub(crate) fn validate_subjects(errors: &mut Errors, subjects: &[Subject]) {
             errors.check(format!("{path}.namespace"), namespace);
         } else if USER_KINDS.contains(&subject.kind.as_str()) {
             errors.one_of(format!("{path}.apiGroup"), &subject.api_group, &[RBAC_GROUP]);
-            // Kubernetes ignores this field, so the binding would be broader than its author expects.
-            if !subject.namespace.is_empty() {
-                let message = format!("a {} is not namespaced: remove it", subject.kind);
-                errors.add(format!("{path}.namespace"), message);
-            }
         } else {
             errors.required(format!("{path}.kind"), &subject.kind);
         }
