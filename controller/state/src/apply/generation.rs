@@ -1,9 +1,10 @@
-//! `metadata.generation` of the kinds that have no status. Operators ignore an update of such an object unless its generation has changed.
+//! The changes besides those of the stored spec that raise `metadata.generation`. Operators ignore an update unless the generation has changed.
 
 use model::{Kind, object};
-use proto::v1::Object;
+use proto::v1::{Object, ObjectMeta};
 
-use crate::schema_level::GENERATION_WITHOUT_STATUS;
+use crate::REVISION_ANNOTATION;
+use crate::schema_level::{GENERATION_AS_IN_KUBERNETES, GENERATION_WITHOUT_STATUS};
 
 /// The kinds without a status whose registry strategy in Kubernetes counts generations.
 const KINDS: [Kind; 10] = [
@@ -28,13 +29,32 @@ pub(super) fn initial(kind: Kind, level: u32) -> i32 {
     i32::from(kind.has_status() || is_counted(kind, level))
 }
 
-/// Whether an update starts a new generation of such a kind: it changes more than the metadata.
+/// Whether an update starts a new generation, although the stored spec is unchanged.
 pub(super) fn content_changed(new: &Object, old: &Object, level: u32) -> bool {
     let kind = object::kind(new);
-    // As in Kubernetes, a PriorityClass stays at its first generation, and the labels of an EndpointSlice count as content.
-    if !is_counted(kind, level) || kind == Kind::PriorityClass {
+    // As in Kubernetes, a PriorityClass stays at its first generation.
+    if kind == Kind::PriorityClass {
         return false;
     }
+    if level >= GENERATION_AS_IN_KUBERNETES && metadata_counts(kind, object::meta(new), object::meta(old)) {
+        return true;
+    }
+    is_counted(kind, level) && differs_outside_metadata(kind, new, old)
+}
+
+/// Whether a change of the metadata starts a new generation. Clients see the spellings as part of the spec. The annotations of a Deployment
+/// count too (Kubernetes, pkg/registry/apps/deployment, `PrepareForUpdate`), except for the revision, which its controller writes.
+fn metadata_counts(kind: Kind, new: &ObjectMeta, old: &ObjectMeta) -> bool {
+    let [annotations, before] = [new, old].map(|meta| {
+        meta.annotations
+            .iter()
+            .filter(|(key, _)| *key != REVISION_ANNOTATION)
+    });
+    old.generation > 0 && new.spellings != old.spellings || kind == Kind::Deployment && annotations.ne(before)
+}
+
+/// As in Kubernetes, the labels of an EndpointSlice count as content.
+fn differs_outside_metadata(kind: Kind, new: &Object, old: &Object) -> bool {
     let mut content = new.clone();
     let meta = object::meta_mut(&mut content);
     let labels = std::mem::replace(meta, object::meta(old).clone()).labels;
