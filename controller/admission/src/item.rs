@@ -6,6 +6,7 @@ mod deadline;
 mod ephemeral_containers;
 mod finalize;
 mod ingress_status;
+mod kubernetes_rules;
 mod last_applied;
 mod manifest_status;
 mod owners;
@@ -22,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::apply::merge;
 use model::crd::{CostMeter, Definitions};
 use model::validate::{EPHEMERAL_CONTAINERS_MESSAGE, FieldError};
-use model::{Kind, client_view, default, name, object, validate};
+use model::{Kind, client_view, default, managed_fields, name, object, validate};
 use proto::Timestamp;
 use proto::state::v1::LastApply;
 use proto::v1::object::Object as Any;
@@ -60,6 +61,8 @@ pub struct PreparedItem {
     last_applied: Option<Object>,
     /// See `ApplyItem.kubernetesRules`.
     has_kubernetes_rules: bool,
+    /// The item creates a Job that gets the labels of its pod template.
+    inherits_job_labels: bool,
     /// The `managedFields` that the first stage computed.
     entries: Vec<ManagedFieldsEntry>,
 }
@@ -152,7 +155,8 @@ impl<'a> Admission<'a> {
     /// refusals.
     pub(super) fn prepare_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
         let before = self.refusals.len();
-        let mut prepared = certificate_request::with_requester(self.merge_item(item, given)?, given);
+        let identified = self.identify_item(item, given)?;
+        let mut prepared = certificate_request::with_requester(self.merge_item(identified, given)?, given);
         prepared
             .entries
             .clone_from(&object::meta(&prepared.object).managed_fields);
@@ -181,7 +185,8 @@ impl<'a> Admission<'a> {
         self.refusals.push(refusal(item, path, reason, message));
     }
 
-    fn merge_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
+    /// Checks the kind and the mode of an item, and finds the stored object.
+    fn identify_item(&mut self, item: usize, given: &ApplyItem) -> Option<PreparedItem> {
         let Some((kind, object)) = given
             .object
             .clone()
@@ -216,15 +221,20 @@ impl<'a> Admission<'a> {
             self.state.get(&key)
         };
         self.check_empty_fields(item, given, &object);
-        let mut prepared = PreparedItem {
+        Some(PreparedItem {
             item,
             mode,
             object,
             live,
             last_applied: None,
             has_kubernetes_rules: given.kubernetes_rules,
+            inherits_job_labels: false,
             entries: Vec::new(),
-        };
+        })
+    }
+
+    fn merge_item(&mut self, mut prepared: PreparedItem, given: &ApplyItem) -> Option<PreparedItem> {
+        let (kind, mode) = (object::kind(&prepared.object), prepared.mode);
         self.accept_written_form(&mut prepared, given);
         if mode == ApplyMode::Finalize {
             return Some(prepared);
@@ -232,6 +242,8 @@ impl<'a> Admission<'a> {
         if is_status(mode) {
             return self.record_ownership(prepared, given);
         }
+        self.default_limit_range_name(&mut prepared);
+        let omits_finalizers = prepared.omits_namespace_finalizers();
         finalize::keep_finalizers(&mut prepared.object, None);
         let is_aggregated = rbac::aggregation_rule(&prepared.object).is_some();
         let is_apply = is_apply(mode) || !given.manifest.is_empty();
@@ -248,14 +260,18 @@ impl<'a> Admission<'a> {
             role.rules.clear();
         }
         finalize::keep_finalizers(&mut prepared.object, prepared.live.as_ref());
+        prepared.default_job_labels();
         client_view::apply_defaults(&mut prepared.object);
         if kind.is_custom() {
             self.default_custom_resource(&mut prepared.object);
         }
-        match is_apply {
-            true => Some(prepared),
-            false => self.record_ownership(prepared, given),
+        if !is_apply {
+            prepared = self.record_ownership(prepared, given)?;
+            if omits_finalizers {
+                managed_fields::release(object::meta_mut(&mut prepared.object), "spec.finalizers");
+            }
         }
+        Some(prepared)
     }
 
     /// Checks the request's record of how the client spelled its values. A revision from the history already has the stored form.
@@ -294,6 +310,7 @@ impl<'a> Admission<'a> {
             live,
             last_applied,
             has_kubernetes_rules,
+            inherits_job_labels,
             entries,
         } = prepared;
         let kind = object::kind(&object);
@@ -329,11 +346,21 @@ impl<'a> Admission<'a> {
         self.refusals.extend(invalid_with_values(item, errors, document));
         let is_current = self.check_server_set_fields(item, &object, live.as_ref());
         self.check_owners(item, &object, live.as_ref(), has_kubernetes_rules);
+        if let Some(live) = live
+            .as_ref()
+            .filter(|_| has_kubernetes_rules && is_current && mode != ApplyMode::Create)
+        {
+            self.check_no_new_finalizers(item, &object, live);
+        }
         clear_server_set_fields(&mut object);
         match &live {
             None => self.admit_create(item, kind, mode, &mut object),
             Some(live) if !has_kubernetes_rules && self.refuse_if_terminating(item, mode, &object, live) => {}
             Some(live) => self.admit_update(item, mode, &mut object, live, is_current),
+        }
+        if inherits_job_labels {
+            let identity = object::meta(&object).clone();
+            client_view::inherit_job_labels(&mut object, &identity);
         }
         match self.tracks_ownership() {
             true => spellings.restore(&mut object),

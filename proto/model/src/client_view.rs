@@ -29,6 +29,7 @@ use serde_json::Value;
 
 pub(crate) use self::edit::redo_edit;
 pub use self::edit::{accept, add_empty_fields};
+pub use self::kubernetes_defaults::inherit_job_labels;
 pub(crate) use self::kubernetes_defaults::remove_generated_job_labels;
 pub use self::record::{Spellings, apply_defaults};
 pub use self::spellings::{clear, inherit_spellings};

@@ -3,9 +3,9 @@
 
 use proto::v1::object::Object as Any;
 use proto::v1::{
-    HorizontalPodAutoscalerBehavior, HpaScalingPolicy, Job, JobSpec, LabelSelector, Node, Object, ObjectMeta,
-    PersistentVolumeClaimStatus, ServiceSpec, Spelling, StatefulSetPersistentVolumeClaimRetentionPolicy,
-    StatefulSetSpec,
+    Endpoint, HorizontalPodAutoscalerBehavior, HpaScalingPolicy, Job, JobSpec, LabelSelector, LeaseSpec,
+    Node, Object, ObjectMeta, PersistentVolumeClaimStatus, Pod, ServiceSpec, Spelling,
+    StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetSpec,
 };
 use serde_json::json;
 
@@ -26,7 +26,7 @@ const SCALING_PERIOD_SECONDS: i32 = 15;
 pub(super) fn add(object: &mut Object, aliases: Aliases) {
     let mut extra = Vec::new();
     match &mut object.object {
-        Some(Any::Pod(pod)) => crate::status::add_container_resources(pod),
+        Some(Any::Pod(pod)) => add_to_pod(pod),
         Some(Any::Job(job)) => add_to_job(job, &mut extra),
         Some(Any::StatefulSet(set)) => set.spec.iter_mut().for_each(add_to_stateful_set),
         Some(Any::HorizontalPodAutoscaler(autoscaler)) => {
@@ -84,6 +84,21 @@ pub(super) fn keep_live_defaults(object: &mut Object, live: &Object) {
                 new.behavior.clone_from(&old.behavior);
             }
         }
+        // The view always has these messages, even if they are not stored.
+        (Some(Any::EndpointSlice(new)), Some(Any::EndpointSlice(live))) => {
+            let conditions = |endpoint: &Endpoint| endpoint.conditions.unwrap_or_default();
+            for (new, old) in new.endpoints.iter_mut().zip(&live.endpoints) {
+                if conditions(new) == conditions(old) {
+                    new.conditions = old.conditions;
+                }
+            }
+        }
+        (Some(Any::Lease(new)), Some(Any::Lease(live))) => {
+            let mut specs = new.spec.iter().chain(&live.spec);
+            if specs.all(|spec| *spec == LeaseSpec::default()) {
+                new.spec.clone_from(&live.spec);
+            }
+        }
         _ => {}
     }
 }
@@ -101,6 +116,24 @@ pub(crate) fn remove_generated_job_labels(object: &mut Object) {
                 template.labels.remove(label);
             }
         }
+    }
+}
+
+/// Adds the labels that the view shows in the template of a Job to the Job itself. `identity` has the Job's name and uid.
+pub fn inherit_job_labels(object: &mut Object, identity: &ObjectMeta) {
+    let Some(Any::Job(job)) = &mut object.object else {
+        return;
+    };
+    let (Some(meta), Some(spec)) = (&mut job.metadata, &job.spec) else {
+        return;
+    };
+    let template = spec.template.iter().flat_map(|template| &template.metadata);
+    let written = template
+        .flat_map(|meta| &meta.labels)
+        .map(|(label, value)| (label.clone(), value));
+    let generated = job_labels(identity).filter(|_| !spec.manual_selector);
+    for (label, value) in written.chain(generated.map(|(label, value)| (label.to_owned(), value))) {
+        meta.labels.entry(label).or_insert_with(|| value.clone());
     }
 }
 
@@ -123,6 +156,16 @@ fn keep_job_defaults(new: &mut JobSpec, old: &JobSpec, job: &ObjectMeta) {
     for (label, value) in job_labels(job).filter(|(label, value)| old.labels.get(*label) == Some(*value)) {
         let labels = &mut template.metadata.get_or_insert_default().labels;
         labels.entry(label.to_owned()).or_insert_with(|| value.clone());
+    }
+}
+
+fn add_to_pod(pod: &mut Pod) {
+    crate::status::add_container_resources(pod);
+    // Scheduling gates can only be set at creation.
+    let created = pod.metadata.as_ref().and_then(|meta| meta.creation_timestamp);
+    let conditions = pod.status.iter_mut().flat_map(|status| &mut status.conditions);
+    for gated in conditions.filter(|condition| condition.reason == "SchedulingGated") {
+        gated.last_transition_time = gated.last_transition_time.or(created);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use proto::Message;
 use proto::v1::object::Object as Any;
-use proto::v1::{Object, Spelling};
+use proto::v1::{IntOrString, Object, Spelling, int_or_string};
 
 use super::spellings::{self, omitted_value, pod_spec, pod_spec_mut, pod_spellings};
 use super::{implied, kubernetes_defaults, reparse, shape, to_json_without_aliases};
@@ -42,6 +42,7 @@ pub fn apply_defaults(object: &mut Object) {
     if !spellings::is_written(object) {
         return default::apply_defaults(object);
     }
+    complete_unused_rolling_update(object);
     let no_ops = take_no_ops(object);
     let kind = object::kind(object);
     let is_respelled = pod_spec(object).is_some() || matches!(kind, Kind::RoleBinding | Kind::Service);
@@ -49,6 +50,23 @@ pub fn apply_defaults(object: &mut Object) {
     default::apply_defaults(object);
     default_written(object);
     Spellings::compute(written.as_deref(), no_ops, object).restore(object);
+}
+
+/// Completes the `rollingUpdate` of a DaemonSet of the type `OnDelete`. Kubernetes does not default it, but its internal type has no
+/// pointers, so an omitted limit reads back as 0 (pkg/apis/apps/types.go, `RollingUpdateDaemonSet`).
+fn complete_unused_rolling_update(object: &mut Object) {
+    let Some(Any::DaemonSet(set)) = &mut object.object else {
+        return;
+    };
+    let strategies = set.spec.iter_mut().flat_map(|spec| &mut spec.update_strategy);
+    let on_delete = strategies.filter(|strategy| strategy.r#type == "OnDelete");
+    for rolling in on_delete.flat_map(|strategy| &mut strategy.rolling_update) {
+        for limit in [&mut rolling.max_surge, &mut rolling.max_unavailable] {
+            limit.get_or_insert(IntOrString {
+                value: Some(int_or_string::Value::Number(0)),
+            });
+        }
+    }
 }
 
 /// Applies the defaults that concern only a write, and not the objects that are already stored.
@@ -87,6 +105,9 @@ fn default_written(object: &mut Object) {
             }
         }
         Some(Any::LimitRange(range)) if range.spec.is_none() => range.spec = Some(Default::default()),
+        Some(Any::PodDisruptionBudget(budget)) if budget.spec.is_none() => {
+            budget.spec = Some(Default::default())
+        }
         Some(Any::ResourceQuota(quota)) if quota.spec.is_none() => quota.spec = Some(Default::default()),
         _ => {}
     }
