@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use http::header::AUTHORIZATION;
-use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Request};
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request};
+use model::validate::{Cause, FieldError};
 use rpc::v1::api_client::ApiClient;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
@@ -13,7 +14,7 @@ use crate::failure::{self, Failure};
 use crate::query::Query;
 use crate::response::ResponseFormat;
 use crate::watch::line_cache::LineCache;
-use crate::{Channel, KubeEndpoint};
+use crate::{AdmissionReport, Channel, KubeEndpoint, RequestPermission};
 
 /// The prefix of impersonation headers. The gRPC API enforces them, and rejects unsupported ones.
 const IMPERSONATION: &str = "impersonate-";
@@ -21,7 +22,9 @@ const IMPERSONATION: &str = "impersonate-";
 pub(crate) const COMMAND: &str = "kubectl-command";
 
 /// One request, without its body.
+#[derive(Clone)]
 pub(crate) struct RequestContext {
+    method: Method,
     pub(crate) query: Query,
     /// The format of objects in the response.
     pub(crate) format: ResponseFormat,
@@ -49,11 +52,45 @@ impl RequestContext {
     /// Creates the context of a request whose query and `Accept` header are meant for another server.
     pub(crate) fn for_proxy(endpoint: &KubeEndpoint, request: &Request<Body>) -> Self {
         Self {
+            method: request.method().clone(),
             format: ResponseFormat::Full,
             query: Query::parse(request.uri().query().unwrap_or_default()),
             headers: request.headers().clone(),
             extensions: request.extensions().clone(),
             endpoint: endpoint.clone(),
+        }
+    }
+
+    /// Returns the context for a further step of the request, which needs the permission for another verb.
+    pub(crate) fn with_verb(&self, verb: &'static str) -> Self {
+        let mut call = self.clone();
+        if let Some(permission) = call.extensions.get_mut::<RequestPermission>() {
+            permission.verb = verb;
+        }
+        call
+    }
+
+    /// Returns the error for a query parameter. Kubernetes validates the parameters as the fields of an object such as `PatchOptions`.
+    pub(crate) fn invalid_option(&self, name: &str, cause: Cause, message: impl Into<String>) -> Failure {
+        let kind = match self.method {
+            Method::POST => "CreateOptions",
+            Method::PUT => "UpdateOptions",
+            Method::PATCH => "PatchOptions",
+            Method::DELETE => "DeleteOptions",
+            _ => "ListOptions",
+        };
+        failure::invalid_object(
+            "meta.k8s.io",
+            kind,
+            "",
+            &[FieldError::with_cause(cause, name, message)],
+        )
+    }
+
+    /// Adds a `Warning` header to the response of a write.
+    pub(crate) fn warn(&self, text: &str) {
+        if let Some(report) = self.extensions.get::<AdmissionReport>() {
+            report.add_warning(text);
         }
     }
 
@@ -106,7 +143,13 @@ impl RequestContext {
             match value {
                 "All" => dry = true,
                 "" => {}
-                other => return Err(failure::bad_request(format!("dryRun must be All, is `{other}`"))),
+                other => {
+                    return Err(self.invalid_option(
+                        "dryRun",
+                        Cause::NotSupported,
+                        format!("must be All, is `{other}`"),
+                    ));
+                }
             }
         }
         Ok(dry)

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use http::{Response, StatusCode};
+use model::validate::Cause;
 use model::{Kind, object};
 use proto::state::v1::{DeleteOp, Evict};
 use proto::v1::Object;
@@ -79,17 +80,18 @@ impl DeleteOptions {
         let propagation = match (text("propagationPolicy"), orphan) {
             (policy, None) => policy,
             (policy, Some(_)) if !policy.is_empty() => {
-                return Err(failure::invalid(
-                    "orphanDependents and propagationPolicy exclude each other",
+                return Err(call.invalid_option(
+                    "propagationPolicy",
+                    Cause::Invalid,
+                    "cannot be combined with orphanDependents",
                 ));
             }
             (_, Some(true)) => "Orphan".to_owned(),
             (_, Some(false)) => "Background".to_owned(),
         };
         if !matches!(&*propagation, "" | "Background" | "Foreground" | "Orphan") {
-            return Err(failure::invalid(format!(
-                "propagationPolicy must be Background, Foreground or Orphan, is `{propagation}`"
-            )));
+            let message = format!("must be Background, Foreground or Orphan, is `{propagation}`");
+            return Err(call.invalid_option("propagationPolicy", Cause::NotSupported, message));
         }
         let precondition = |name: &str| {
             body["preconditions"][name]
@@ -104,6 +106,25 @@ impl DeleteOptions {
             resource_version: precondition("resourceVersion"),
             dry_run,
         })
+    }
+
+    /// Applies the default policy of a kind. For compatibility with their first clients, Kubernetes orphans the pods of these two kinds
+    /// (`DefaultGarbageCollectionPolicy` in pkg/registry/batch/job and pkg/registry/core/replicationcontroller).
+    fn with_default_policy(&self, call: &RequestContext, kind: Kind, live: Option<&Object>) -> Self {
+        let mut options = self.clone();
+        if !options.propagation.is_empty() || !matches!(kind, Kind::Job | Kind::ReplicationController) {
+            return options;
+        }
+        let mut finalizers = live.iter().flat_map(|live| &object::meta(live).finalizers);
+        if finalizers.any(|name| name == object::FOREGROUND) {
+            "Foreground".clone_into(&mut options.propagation);
+        } else {
+            "Orphan".clone_into(&mut options.propagation);
+            call.warn(&format!(
+                "the pods of a deleted {kind} are kept by default: set propagationPolicy=Background to delete them"
+            ));
+        }
+        options
     }
 
     fn operation(&self, key: proto::state::v1::Key, uid: &str) -> DeleteOp {
@@ -125,6 +146,7 @@ pub(crate) async fn delete_one(
 ) -> Result<Response<Body>, Failure> {
     // A missing object is reported only after the permission to delete it was checked.
     let before = ignore_unreadable(list::get(call, target, false).await)?;
+    let options = &options.with_default_policy(call, target.kind, before.as_ref());
     let revision = delete(call, target, options).await?;
     let Some(mut before) = before else {
         return Ok(deleted_status(target, ""));
@@ -152,9 +174,16 @@ pub(crate) async fn delete_one(
 fn final_object(mut object: Object, options: &DeleteOptions, now: i64) -> Option<Object> {
     let kind = object::kind(&object);
     let meta = object::meta_mut(&mut object);
-    let has_finalizer =
-        !meta.finalizers.is_empty() || matches!(&*options.propagation, "Foreground" | "Orphan");
-    if !has_finalizer && !DELETED_IN_TWO_STEPS.contains(&kind) {
+    // In Kubernetes, this finalizer keeps the object until the garbage collector has handled its dependents.
+    let finalizer = match options.propagation.as_str() {
+        "Foreground" => Some(object::FOREGROUND),
+        "Orphan" => Some("orphan"),
+        _ => None,
+    };
+    if let Some(finalizer) = finalizer.filter(|name| !meta.finalizers.iter().any(|own| own == name)) {
+        meta.finalizers.push(finalizer.to_owned());
+    }
+    if meta.finalizers.is_empty() && !DELETED_IN_TWO_STEPS.contains(&kind) {
         return RETURNED_WHEN_DELETED.contains(&kind).then_some(object);
     }
     if meta.deletion_timestamp.is_none() {
@@ -163,7 +192,8 @@ fn final_object(mut object: Object, options: &DeleteOptions, now: i64) -> Option
             nanos: 0,
         });
         meta.deletion_grace_period_seconds = Some(0);
-        meta.generation = meta.generation.saturating_add(i32::from(meta.generation > 0));
+        let rises = meta.generation > 0 && kind != Kind::CustomResourceDefinition;
+        meta.generation = meta.generation.saturating_add(i32::from(rises));
     }
     if let Some(Any::Namespace(namespace)) = &mut object.object {
         "Terminating".clone_into(&mut namespace.status.get_or_insert_default().phase);
@@ -247,6 +277,7 @@ pub(crate) async fn delete_collection(
     if target.kind.namespaced() && target.namespace.is_empty() {
         return Err(failure::method_not_allowed(&http::Method::DELETE)); // as in Kubernetes, the path must name a namespace
     }
+    let options = &options.with_default_policy(call, target.kind, None);
     let limit = call.query.number("limit")?.unwrap_or_default();
     let mut request = ListRequest {
         limit: u32::try_from(limit).unwrap_or(u32::MAX),

@@ -90,7 +90,7 @@ fn changed_event(
             }
             // The only lists of an Event are in its metadata, which has the same names in both groups.
             let patched = patch::apply_to_json(document, Some(Kind::Event), patch, *patch_type);
-            patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?
+            patched.map_err(|cause| failure::bad_patch(patch, *patch_type, &cause))?
         }
     };
     if target.is_older_version {

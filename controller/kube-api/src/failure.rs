@@ -5,6 +5,7 @@ mod cause;
 use http::header::RETRY_AFTER;
 use http::{HeaderValue, Method, Response, StatusCode};
 use model::managed_fields::Conflict;
+use model::patch::{PatchError, PatchType};
 use model::validate::FieldError;
 use model::{Kind, read};
 use proto::Message;
@@ -124,6 +125,28 @@ pub(crate) fn invalid(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message)
 }
 
+/// The validation errors of an object that is not stored, such as the options of a request, a Scale or a review.
+pub(crate) fn invalid_object(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Failure {
+    let refusals = errors.iter().map(|error| Refusal {
+        path: error.path.clone(),
+        message: error.message.clone(),
+        cause: error.cause.as_str().to_owned(),
+        ..Refusal::default()
+    });
+    let failure = invalid("").with_field_causes(&Vec::from_iter(refusals));
+    failure.about_invalid(group, kind, name)
+}
+
+/// A patch that cannot be applied. Only the failed operation of a well-formed JSON patch is not a bad request (apiserver,
+/// pkg/endpoints/handlers/patch.go, `applyJSPatch`).
+pub(crate) fn bad_patch(patch: &Value, patch_type: PatchType, cause: &PatchError) -> Failure {
+    let message = format!("the patch: {cause}");
+    match (patch_type, patch) {
+        (PatchType::Json, Value::Array(_)) => invalid(message),
+        _ => bad_request(message),
+    }
+}
+
 pub(crate) fn conflict(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::CONFLICT, "Conflict", message)
 }
@@ -233,6 +256,17 @@ impl Failure {
             false => self.with_detail("causes", causes),
         }
     }
+
+    /// Names the object that has failed validation.
+    fn about_invalid(mut self, group: &str, kind: &str, name: &str) -> Self {
+        let dot = if group.is_empty() { "" } else { "." };
+        self.0.message = format!("{kind}{dot}{group} {name:?} is invalid: {}", self.0.message);
+        // Unlike in other errors, the detail `kind` is the kind and not the plural resource name: kubectl prints `The Deployment "web" is
+        // invalid`.
+        self.with_detail("name", name)
+            .with_detail("group", group)
+            .with_detail("kind", kind)
+    }
 }
 
 impl Subject<'_> {
@@ -327,28 +361,22 @@ impl Subject<'_> {
         self.with_details(conflict(message))
     }
 
-    /// The error for an object with these validation errors.
-    pub(crate) fn invalid_fields(&self, errors: &[FieldError]) -> Failure {
-        let refusals = errors.iter().map(|error| Refusal {
-            path: error.path.clone(),
-            message: error.message.clone(),
-            cause: error.cause.as_str().to_owned(),
-            ..Refusal::default()
-        });
-        self.invalid(invalid("").with_field_causes(&Vec::from_iter(refusals)))
+    /// The conflict of a PUT whose `uid` belongs to a deleted object. Kubernetes checks that precondition before the existence of the object
+    /// (apiserver/pkg/storage/etcd3/store.go, `GuaranteedUpdate`).
+    pub(crate) fn deleted_conflict(&self, uid: &str) -> Failure {
+        let what = self.describe();
+        self.with_details(conflict(format!(
+            "Operation cannot be fulfilled on {what}: Precondition failed: UID in precondition: {uid}, but the object has been deleted"
+        )))
     }
 
-    fn invalid(&self, mut failure: Failure) -> Failure {
-        let detail = &failure.0.message;
-        let group = self.group();
-        let dot = if group.is_empty() { "" } else { "." };
-        failure.0.message = format!("{}{dot}{group} {:?} is invalid: {detail}", self.kind(), self.name);
-        // Unlike in other errors, the detail `kind` is the kind and not the plural resource name: kubectl prints `The Deployment "web" is
-        // invalid`.
-        failure
-            .with_detail("name", self.name)
-            .with_detail("group", group)
-            .with_detail("kind", self.kind())
+    /// The error for an object with these validation errors.
+    pub(crate) fn invalid_fields(&self, errors: &[FieldError]) -> Failure {
+        invalid_object(self.group(), self.kind(), self.name, errors)
+    }
+
+    fn invalid(&self, failure: Failure) -> Failure {
+        failure.about_invalid(self.group(), self.kind(), self.name)
     }
 
     /// Translates the errors from parsing and validating a request body.

@@ -1,6 +1,7 @@
 //! Authentication and authorization reviews. Clients POST these objects, and they are never stored.
 
 use http::{Response, StatusCode};
+use model::validate::FieldError;
 use proto::v1::PolicyRule;
 use rpc::v1::{ReviewAccessRequest, ReviewRulesRequest, ReviewTokenRequest, WhoAmIResponse};
 use serde_json::{Value, json};
@@ -19,6 +20,13 @@ pub(crate) struct Review {
     /// Whether the review is posted to a namespace and limited to it.
     pub(crate) namespaced: bool,
     review_type: ReviewType,
+}
+
+impl Review {
+    fn invalid(&self, path: &str, message: &str) -> Failure {
+        let (group, _) = crate::versions::split(self.api_version);
+        failure::invalid_object(group, self.kind, "", &[FieldError::new(path, message)])
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -158,7 +166,7 @@ pub(crate) async fn serve(
     let spec = &body["spec"];
     let status = match review.review_type {
         ReviewType::SelfSubject => json!({ "userInfo": { "username": who.name, "groups": who.groups } }),
-        ReviewType::SelfAccess => review_access(call, spec, ("", Vec::new())).await?,
+        ReviewType::SelfAccess => review_access(call, review, spec, ("", Vec::new())).await?,
         ReviewType::SubjectAccess => {
             let requested = spec["resourceAttributes"]["namespace"]
                 .as_str()
@@ -173,9 +181,9 @@ pub(crate) async fn serve(
             let user = spec["user"].as_str().unwrap_or_default();
             let subject = (user, Vec::from_iter(groups));
             if subject.0.is_empty() && subject.1.is_empty() {
-                return Err(failure::invalid("spec: user or groups are required"));
+                return Err(review.invalid("spec.user", "user or groups are required"));
             }
-            review_access(call, spec, subject).await?
+            review_access(call, review, spec, subject).await?
         }
         ReviewType::Rules => review_rules(call, spec).await?,
         ReviewType::Token => review_token(call, spec).await?,
@@ -185,13 +193,14 @@ pub(crate) async fn serve(
         .filter(|version| LEGACY_VERSIONS.contains(version));
     let answered = json!({
         "kind": review.kind, "apiVersion": requested_version.unwrap_or(review.api_version), "metadata": { "creationTimestamp": null },
-        "spec": if review.review_type == ReviewType::Token { &Value::Null } else { spec }, "status": status,
+        "spec": spec, "status": status,
     });
     Ok(response::json(StatusCode::CREATED, &answered))
 }
 
 async fn review_access(
     call: &RequestContext,
+    review: &Review,
     spec: &Value,
     (user, groups): (&str, Vec<String>),
 ) -> Result<Value, Failure> {
@@ -199,8 +208,9 @@ async fn review_access(
     if !requested.is_object() {
         let path = &spec["nonResourceAttributes"];
         if !path.is_object() {
-            return Err(failure::invalid(
-                "spec: resourceAttributes or nonResourceAttributes are required",
+            return Err(review.invalid(
+                "spec.resourceAttributes",
+                "resourceAttributes or nonResourceAttributes are required",
             ));
         }
         return review_non_resource_access(call, path, user, groups).await;
@@ -340,7 +350,7 @@ async fn review_token(call: &RequestContext, spec: &Value) -> Result<Value, Fail
         .await?
         .into_inner();
     if !response.refused.is_empty() {
-        return Ok(json!({ "authenticated": false, "user": {}, "error": response.refused }));
+        return Ok(json!({ "user": {}, "error": response.refused }));
     }
     let mut user = json!({ "username": response.name, "uid": response.uid, "groups": response.groups });
     for (key, value) in response.extra {

@@ -7,6 +7,8 @@ use std::sync::LazyLock;
 
 use model::display::age;
 use model::kinds::event;
+use model::kinds::ingress::NO_CONTROLLER;
+use model::kinds::job::CONTROLLER_UID;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Event, Object};
@@ -78,7 +80,7 @@ pub(crate) fn cells(object: &Object, now: i64) -> Value {
         };
         match (column.cell_type, text.parse::<i64>()) {
             ("integer" | "count", Ok(number)) => number.into(),
-            _ if matches!(text.as_str(), "" | "-" | NONE) => column.placeholder.into(),
+            _ if matches!(text.as_str(), "" | "-" | NONE | NO_CONTROLLER) => column.placeholder.into(),
             // Unlike the other boolean columns, `Suspend` has the strings `True` and `False`.
             _ if matches!(column.name.as_str(), "Global-Default" | "AllowVolumeExpansion") => {
                 Value::from(text == "true")
@@ -157,8 +159,10 @@ fn kubernetes_only_cell(object: &Object, column: &str, now: i64) -> String {
         (_, "VolumeMode") => "Filesystem".to_owned(),
         (Some(Any::ServiceAccount(account)), "Secrets") => account.secrets.len().to_string(),
         (Some(Any::Job(job)), "Selector") => {
-            let selector = job.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-            let labels = selector.iter().flat_map(|selector| &selector.match_labels);
+            let Some(selector) = job.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else {
+                return format!("{CONTROLLER_UID}={}", meta.uid); // the generated selector is not stored
+            };
+            let labels = selector.match_labels.iter();
             labels
                 .map(|(key, value)| format!("{key}={value}"))
                 .collect::<Vec<_>>()

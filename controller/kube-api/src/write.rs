@@ -7,6 +7,7 @@ use http::header::WARNING;
 use http::{HeaderValue, Method, Response, StatusCode};
 use model::client_view::{self, Parse, UnknownFields, Validation};
 use model::read::{Manifest, ManifestErrors};
+use model::validate::FieldError;
 use model::{Kind, object, patch};
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
@@ -32,6 +33,19 @@ const SET_BY_CLUSTER: [&str; 5] = [
     "deletionTimestamp",
     "generation",
     "selfLink",
+];
+/// The kinds that a PUT creates if the object does not exist (`AllowCreateOnUpdate` in Kubernetes' pkg/registry). Events are among them
+/// too, but have their own handler.
+const CREATED_BY_PUT: [Kind; 9] = [
+    Kind::ClusterRole,
+    Kind::ClusterRoleBinding,
+    Kind::Endpoints,
+    Kind::Lease,
+    Kind::LimitRange,
+    Kind::Role,
+    Kind::RoleBinding,
+    Kind::RuntimeClass,
+    Kind::Service,
 ];
 /// Maximum number of warnings in a response, and of unknown fields in a message. Further ones are omitted.
 pub(crate) const WARNINGS_MAX: usize = 64;
@@ -68,16 +82,31 @@ pub(crate) async fn replace(
     mode: ApplyMode,
 ) -> Result<Response<Body>, Failure> {
     let (object, warnings) = parse_body(call, target, body, mode)?;
-    let mut result = apply(
+    let uid = object::meta(&object).uid.clone();
+    let may_create = mode == ApplyMode::Replace && uid.is_empty() && CREATED_BY_PUT.contains(&target.kind);
+    let creation = may_create.then(|| apply_item(object.clone(), ApplyMode::Create));
+    let replaced = apply(
         call,
         target,
         apply_item(object, mode),
         "",
         history_verb(mode, "replace"),
     )
-    .await?;
+    .await;
+    let is_missing = replaced
+        .as_ref()
+        .is_err_and(|failure| failure.code() == StatusCode::NOT_FOUND);
+    let (mut result, code) = match creation {
+        // The first attempt has checked the permission to update. As in Kubernetes, the client also needs the permission to create.
+        Some(item) if is_missing => (
+            apply(&call.with_verb("create"), target, item, "", "create").await?,
+            StatusCode::CREATED,
+        ),
+        None if is_missing && !uid.is_empty() => return Err(target.subject().deleted_conflict(&uid)),
+        _ => (replaced?, StatusCode::OK),
+    };
     result.warnings.extend(warnings);
-    write_response(call, target, result, StatusCode::OK)
+    write_response(call, target, result, code)
 }
 
 /// Serves a PATCH, as an apply with the given `mode`.
@@ -125,7 +154,16 @@ pub(crate) async fn patch_with_retry(
     for _ in 0..ATTEMPTS_MAX {
         let live = list::get(call, target, false).await?;
         let version = object::meta(&live).resource_version.clone();
+        let uid = object::meta(&live).uid.clone();
         let (object, warnings) = patch(live)?;
+        // Controllers put the uid into a patch so that it fails on a recreated object.
+        if !["", uid.as_str()].contains(&object::meta(&object).uid.as_str()) {
+            let error = FieldError::new(
+                "metadata.uid",
+                format!("field is immutable: the object has the uid {uid}"),
+            );
+            return Err(target.subject().invalid_fields(&[error]));
+        }
         // Do not retry if the patch sets its own resourceVersion, or if the object is unchanged and the conflict has another cause.
         let is_final = object::meta(&object).resource_version != version || previous_version == version;
         match apply(call, target, apply_item(object, mode), "", verb).await {
@@ -158,7 +196,7 @@ fn patch_document(
     };
     let cluster_ips = (target.kind == Kind::Service).then(|| document["spec"]["clusterIPs"].clone());
     let patched = patch::apply_to_json(document, kind, patch, how);
-    let mut patched = patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
+    let mut patched = patched.map_err(|cause| failure::bad_patch(patch, how, &cause))?;
     // `clusterIPs` is only a copy of `clusterIP`, which the patch may have removed.
     if let (Some(before), Some(Value::Object(spec))) = (cluster_ips, patched.get_mut("spec")) {
         spec.retain(|name, value| name != "clusterIPs" || *value != before);
@@ -346,14 +384,7 @@ pub(crate) async fn apply(
     manager: &str,
     verb: &str,
 ) -> Result<ApplyResponse, Failure> {
-    match call.query.text("fieldValidation") {
-        "" | "Strict" | "Warn" | "Ignore" => {}
-        other => {
-            return Err(failure::bad_request(format!(
-                "fieldValidation must be Ignore, Warn or Strict, is `{other}`"
-            )));
-        }
-    }
+    options::check_field_validation(call)?;
     let dry_run = call.dry_run(std::iter::empty())?;
     let given = item.object.as_ref().filter(|_| dry_run);
     let given_version = given.map(|object| object::meta(object).resource_version.clone());

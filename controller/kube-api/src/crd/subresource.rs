@@ -13,7 +13,7 @@ use crate::context::RequestContext;
 use crate::failure::{self, Failure};
 use crate::path::Target;
 use crate::write::{self, ATTEMPTS_MAX, apply, apply_item};
-use crate::{ByteCharge, list, response};
+use crate::{ByteCharge, list, response, scale};
 
 /// The body of a PUT or PATCH.
 enum WriteBody {
@@ -50,7 +50,7 @@ fn apply_change(live: &Value, change: &WriteBody) -> Result<Value, Failure> {
         PatchType::Patch(how) => how,
     };
     let patched = patch::apply_to_json(live.clone(), None, &change.value, how);
-    patched.map_err(|cause| failure::invalid(format!("the patch: {cause}")))
+    patched.map_err(|cause| failure::bad_patch(&change.value, how, &cause))
 }
 
 /// The error for a strategic merge patch of a custom resource, with Kubernetes' message.
@@ -89,19 +89,12 @@ fn scale_object(custom: &CrdVersion, object: &Value) -> Value {
         "" => &Value::Null,
         path => value_at(object, path),
     };
-    let mut status = json!({ "replicas": replicas(&paths.status_replicas_path) });
-    if let Some(selector) = selector.as_str().filter(|selector| !selector.is_empty()) {
-        status["selector"] = selector.into();
-    }
-    json!({
-        "kind": "Scale", "apiVersion": "autoscaling/v1",
-        "metadata": {
-            "name": metadata["name"], "namespace": metadata["namespace"], "uid": metadata["uid"],
-            "resourceVersion": metadata["resourceVersion"], "creationTimestamp": metadata["creationTimestamp"],
-        },
-        "spec": { "replicas": replicas(&paths.spec_replicas_path) },
-        "status": status,
-    })
+    scale::document(
+        metadata,
+        replicas(&paths.spec_replicas_path),
+        replicas(&paths.status_replicas_path),
+        selector.as_str().unwrap_or_default(),
+    )
 }
 
 pub(crate) async fn read_scale(
@@ -145,13 +138,7 @@ pub(crate) async fn write_scale(
         if is_named && *named != before["metadata"]["resourceVersion"] {
             return Err(target.subject().modified_conflict());
         }
-        let replicas = match &wanted["spec"]["replicas"] {
-            Value::Null => 0, // typed clients omit a zero
-            value => value
-                .as_i64()
-                .filter(|replicas| *replicas >= 0)
-                .ok_or_else(|| failure::invalid("spec.replicas: must be a non-negative integer"))?,
-        };
+        let replicas = scale::desired_replicas(&wanted)?;
         let mut place = &mut live;
         for step in path.trim_start_matches('.').split('.') {
             if !place.is_object() {

@@ -1,7 +1,9 @@
-//! The query parameters `fieldManager` and `force` (apimachinery, pkg/apis/meta/v1/validation, `ValidatePatchOptions`).
+//! The query parameters `fieldManager`, `fieldValidation` and `force` (apimachinery, pkg/apis/meta/v1/validation, `ValidatePatchOptions`).
+
+use model::validate::Cause;
 
 use crate::context::RequestContext;
-use crate::failure::{self, Failure};
+use crate::failure::Failure;
 
 /// Kubernetes' limit for the name of a field manager.
 const MANAGER_BYTES_MAX: usize = 128;
@@ -18,21 +20,22 @@ pub(crate) struct ApplyOptions {
 pub(crate) fn field_manager(call: &RequestContext) -> Result<String, Failure> {
     match call.query.text("fieldManager") {
         "" => Ok(product_name(call.user_agent())),
-        name if name.len() > MANAGER_BYTES_MAX => Err(invalid_option(format!(
-            "fieldManager: Too long: may not be more than {MANAGER_BYTES_MAX} bytes"
-        ))),
-        name if name.contains(char::is_control) => Err(invalid_option(format!(
-            "fieldManager: Invalid value: {name:?}: must contain only printable characters"
-        ))),
+        name if name.len() > MANAGER_BYTES_MAX => {
+            let message = format!("may not be more than {MANAGER_BYTES_MAX} bytes");
+            Err(call.invalid_option("fieldManager", Cause::TooLong, message))
+        }
+        name if name.contains(char::is_control) => Err(call.invalid_option(
+            "fieldManager",
+            Cause::Invalid,
+            "must contain only printable characters",
+        )),
         name => Ok(name.to_owned()),
     }
 }
 
 pub(crate) fn apply_options(call: &RequestContext) -> Result<ApplyOptions, Failure> {
     if call.query.text("fieldManager").is_empty() {
-        return Err(invalid_option(
-            "fieldManager: Required value: is required for apply patch",
-        ));
+        return Err(call.invalid_option("fieldManager", Cause::Required, "is required for apply patch"));
     }
     Ok(ApplyOptions {
         manager: field_manager(call)?,
@@ -44,9 +47,21 @@ pub(crate) fn apply_options(call: &RequestContext) -> Result<ApplyOptions, Failu
 pub(super) fn reject_force(call: &RequestContext) -> Result<(), Failure> {
     match call.query.text("force") {
         "" => Ok(()),
-        _ => Err(invalid_option(
-            "force: Forbidden: may not be specified for non-apply patch",
+        _ => Err(call.invalid_option(
+            "force",
+            Cause::Forbidden,
+            "may not be specified for non-apply patch",
         )),
+    }
+}
+
+pub(super) fn check_field_validation(call: &RequestContext) -> Result<(), Failure> {
+    match call.query.text("fieldValidation") {
+        "" | "Strict" | "Warn" | "Ignore" => Ok(()),
+        other => {
+            let message = format!("must be Ignore, Warn or Strict, is `{other}`");
+            Err(call.invalid_option("fieldValidation", Cause::NotSupported, message))
+        }
     }
 }
 
@@ -59,13 +74,6 @@ fn product_name(user_agent: &str) -> String {
     } else {
         name
     }
-}
-
-fn invalid_option(message: impl AsRef<str>) -> Failure {
-    failure::invalid(format!(
-        "the options of the request are invalid: {}",
-        message.as_ref()
-    ))
 }
 
 #[cfg(test)]
