@@ -16,7 +16,7 @@
   cases:
   - {path: '\.resources\[nodes\]\.verbs$', apart_from: '"create",'}
   - {path: '^\.code$', request: '(POST|PUT) /api/v1/nodes', bulkhead: '^4.*joins', stops: true}
-- manual: Namespaces can be deleted as a collection
+- manual: the deletion of namespaces as a collection
   cases:
   - {path: '\.resources\[namespaces\]\.verbs$', apart_from: '"deletecollection",'}
 
@@ -56,18 +56,12 @@
 - manual: A change of a StatefulSet to `OnDelete` that leaves the default `rollingUpdate` in place
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^422 StatefulSet.*invalid: spec\.updateStrategy\.rollingUpdate: Invalid value: \{"Partition":0'}
-- manual: A PUT that would create the object, except for an Event
+- manual: An apply that removes the last key of a map in a custom resource leaves the empty map
   cases:
-  - {path: '^\.code$', request: '"PUT ', except: /events/, bulkhead: '^404', kubernetes: '^201'}
+  - {path: '^\.code$', request: '"APPLY .*/widgets/', except: '":null', bulkhead: '^200', kubernetes: 'in body must be of type object: "null"'}
 - manual: A list with `resourceVersionMatch=Exact` and an earlier `resourceVersion`
   cases:
   - {path: '^\.code$', request: Exact, bulkhead: '^410', kubernetes: '^200'}
-- manual: An Event or a PodDisruptionBudget whose name is not a DNS subdomain, and a LimitRange without a name or without limits
-  cases:
-  - {path: '^\.code$', bulkhead: '^422 (Event|PodDisruptionBudget|LimitRange)\S* \S+ is invalid: (metadata\.name|spec\.limits: Required)', kubernetes: '^20'}
-- manual: A PodDisruptionBudget with neither `minAvailable` nor `maxUnavailable`, a `namespace` in the User or Group subject of a binding, and an EndpointSlice of the type `FQDN`
-  cases:
-  - {path: '^\.code$', bulkhead: '^422 .*(must set minAvailable|is not namespaced|FQDN)|^422 PodDisruptionBudget.*spec: Required', kubernetes: '^20'}
 - manual: A watch of Endpoints or EndpointSlices from a `resourceVersion` before the latest update or deletion of a Service
   cases:
   - {path: '^\.events\[', request: '/endpoints\?.*metadata\.name=a"'}
@@ -97,34 +91,16 @@
 - manual: For uncommon mistakes, such as the removal of an immutable field, the type of a cause can differ too
   cases:
   - {path: '^\.causes(\[.*\]\.reason)?$', request: 'fieldManager=(alpha|beta|gamma)', both: FieldValue}
-- manual: The message of a failed apply can list the conflicting fields in another order
-  cases:
-  - {path: '^\.body\.message$', both: '^"Apply failed with \d+ conflicts', apart_from: '\\n- \.(\\"|[^\\])*'}
-- manual: An error about a query parameter, a patch, a review or the `scale` subresource has no causes
-  cases:
-  - {path: '^\.causes$|^\.body\.(message|details)', request: '/scale|subjectaccessreviews"', except: 'impersonate', kubernetes: 'is invalid|FieldValue|autoscaling|Scale|\{'}
-  - {path: '^\.causes$', bulkhead: '^\[\]$', kubernetes: '"field":"(force|resourceVersionMatch|propagationPolicy|fieldManager)"'}
-  - {path: '^\.body\.(message|details)$', kubernetes: 'Options'}
-  - {path: '^\.body\.details$', bulkhead: '^absent$', kubernetes: '^\{\}$'}
-- manual: those of a failed precondition or a denied creation, name the requested object
+- manual: The `details` of a failed precondition or a denied creation name the requested object
   cases:
   - {path: '^\.body\.details\.kind$', request: preconditions}
   - {path: '^\.body\.(message|details\.name)$', request: '"POST .*impersonate', apart_from: '^absent$|^"a"$| \\"a\\"'}
 - manual: An unknown API group returns a `Status` instead of plain text
   cases:
   - {path: '^\.body$', kubernetes: 404 page not found}
-- manual: an invalid `dryRun` or `fieldValidation`, or a negative user ID | 400 | 422
+- manual: A malformed strategic merge patch gets the status 400 where Kubernetes returns 500
   cases:
-  - {path: '^\.code$', bulkhead: '^400 (dryRun|fieldValidation|.*runAsUser)', kubernetes: '^422'}
-- manual: a malformed JSON patch or strategic merge patch | 422 | 400 or 500
-  cases:
-  - {path: '^\.code$', bulkhead: '^422', kubernetes: '^400 error decoding patch|^500 .*(declared merge key|unable to find api field)'}
-- manual: a patch that changes `metadata.uid` | 409 | 422
-  cases:
-  - {path: '^\.code$', bulkhead: '^409', kubernetes: '^422 .*metadata\.uid'}
-- manual: a new finalizer on a terminating object | 403 | 422
-  cases:
-  - {path: '^\.code$', bulkhead: '^403', kubernetes: '^422 .*no new finalizers'}
+  - {path: '^\.code$', bulkhead: '^400', kubernetes: '^500 .*(declared merge key|unable to find api field)'}
 
 # Tables
 - manual: Table columns have no description
@@ -138,9 +114,6 @@
 - manual: tables always have the version `meta.k8s.io/v1`
   cases:
   - {path: '\.apiVersion$', kubernetes: '^"meta\.k8s\.io/v1beta1"$'}
-- manual: The address of an Ingress that no controller serves is `<nobody>`
-  cases:
-  - {path: '\.cells\.Address$', bulkhead: '<nobody>'}
 
 # Objects
 - manual: The items of a list have `kind` and `apiVersion`
@@ -149,10 +122,6 @@
 - manual: The cluster's own controllers record no `managedFields`
   cases:
   - {path: '\.managedFields\.\(kube-apiserver,Update,status,', bulkhead: '^absent$'}
-- manual: Deleting a Job or a ReplicationController without a `propagationPolicy` deletes its pods
-  cases:
-  # Kubernetes returns the object with the finalizer `orphan`, and Bulkhead a `Status`.
-  - {path: '^\.body\.', request: 'DELETE \S*/(jobs|replicationcontrollers)/', except: preconditions}
 - manual: PersistentVolumeClaims, PersistentVolumes and CRDs have no protection finalizer
   cases:
   - {path: '\.metadata\.finalizers$', bulkhead: '^absent$', kubernetes: '^\["(kubernetes\.io/pvc?-protection|customresourcecleanup[^"]*)"\]$'}
@@ -165,34 +134,20 @@
 - manual: does not show the token's `kube-api-access` volume
   cases:
   - {path: '\.(volumes|volumeMounts)$', request: /pods, bulkhead: '^absent$', kubernetes: '^\[\{"name":"kube-api-access', diverges: true}
-- manual: A DaemonSet has no annotation `deprecated.daemonset.template.generation`, and a Job's table has no `Selector`
+- manual: A DaemonSet has no annotation `deprecated.daemonset.template.generation`
   cases:
   - {path: 'deprecated\.daemonset\.template\.generation$', bulkhead: '^absent$'}
   - {path: '(annotations|f:metadata)$', bulkhead: '^absent$', kubernetes: '^(\{"f:annotations":)?\{("\.":\{\},)?"(f:)?deprecated\.daemonset[^,]*$'}
   - {path: '\.f:annotations\.\.$', request: /daemonsets}
   - {path: '\.fieldsV1\.f:metadata(\.f:annotations)?$', request: /daemonsets, bulkhead: '^absent$', kubernetes: '^(\{"f:annotations":)?\{\}\}?$'}
-  - {path: '\.cells\.Selector$', request: /jobs}
-- manual: A Job without labels gets those of its template, but not the generated `job-name` and `controller-uid`
-  cases:
-  - {path: '\.metadata\.labels(\.(batch\.kubernetes\.io/)?(job-name|controller-uid))?$', request: /jobs, bulkhead: '^absent$', diverges: true}
-- manual: A change of a Deployment's annotations does not raise its `metadata.generation`
-  cases:
-  - {path: '\.metadata\.generation$', request: '/deployments', except: 'fieldManager=(alpha|beta|gamma)', both: '^\d'}
+  # A PUT that omits the annotation makes its manager the owner, also if it changes no other field.
+  - {path: '\.managedFields\.\([^)]*\)$', bulkhead: '^absent$', kubernetes: '"fieldsV1":\{"f:metadata":\{"f:annotations":\{"f:deprecated\.daemonset\.template\.generation":\{\}\}\}\}'}
 - manual: A headless Service without a selector is `SingleStack`
   cases:
   - {path: '\.(f:)?ipFamil(ies|yPolicy)$', request: '"clusterIP":"None"'}
-- manual: 'A terminating namespace has `deletionGracePeriodSeconds: 0`, `kubernetes` comes first in `spec.finalizers`, and the deletion of a CRD raises its `generation`'
-  cases:
-  - {path: '\.deletionGracePeriodSeconds$', request: 'DELETE /api/v1/namespaces/[^/]*"|DELETE \S*/customresourcedefinitions', bulkhead: '^0$'}
-  - {path: '\.spec\.finalizers$', apart_from: '"kubernetes",|,"kubernetes"'}
-  - {path: '\.metadata\.generation$', request: 'DELETE \S*/customresourcedefinitions'}
-- manual: A PersistentVolume has no `lastPhaseTransitionTime`, and a dry run of a pod with scheduling gates has no `lastTransitionTime`
+- manual: A PersistentVolume has no `lastPhaseTransitionTime`
   cases:
   - {path: '\.lastPhaseTransitionTime$', bulkhead: '^absent$'}
-  - {path: '\[PodScheduled\]\.lastTransitionTime$', request: dryRun, bulkhead: '^absent$'}
-- manual: A Scale, a TokenReview and a list of custom resources can include or omit a zero value
-  cases:
-  - {path: '^\.body\.(spec\.replicas|status\.(selector|authenticated)|metadata\.continue)$', request: '/scale|tokenreviews|/widgets', both: '^(absent|0|""|false)$'}
 - manual: A review has no `managedFields` and no `creationTimestamp`, and has Bulkhead's own `reason` or `error`
   cases:
   - {path: '^\.body\.(metadata\.(managedFields|creationTimestamp)|status\.(reason|error))$', request: 'reviews"'}
@@ -207,9 +162,6 @@
 - manual: The response to a patch that removes the last finalizer has the `resourceVersion` of the deletion
   cases:
   - {path: '^\.hasNewVersion$', request: finalizers, bulkhead: 'true'}
-- manual: A TokenReview does not return the token
-  cases:
-  - {path: '^\.body\.spec$', request: tokenreviews, bulkhead: '^absent$'}
 - manual: A `generation` in a request is ignored
   cases:
   - {path: '\.metadata\.generation$', request: '"generation":7', bulkhead: '^absent$'}
@@ -217,9 +169,8 @@
   cases:
   - {path: '\.fieldsV1\.f:spec\.f:serviceAccount(Name)?$', request: '/pods.*"serviceAccount(Name)?":"default"', bulkhead: '^absent$'}
   - {path: '\.managedFields\.\(reporter,Update,status,(batch/v1\)\.fieldsV1\.f:status\.f:conditions\.k:|certificates)', kubernetes: '^absent$'}
-- manual: 'A write that only spells out a default or an empty map, such as `partition: 0`, does not raise `generation`'
+- manual: 'Adding an empty `matchLabels: {}` to a NetworkPolicy does not raise its `generation`'
   cases:
-  - {path: '\.metadata\.generation$', request: '/statefulsets/.*updateStrategy', both: '^\d', diverges: true}
   - {path: '\.metadata\.generation$|^\.hasNewVersion$', request: '/networkpolicies/.*podSelector', diverges: true}
 - manual: A change of a Service to `ExternalName` leaves no owner of `internalTrafficPolicy`
   cases:

@@ -5,7 +5,7 @@
 - {send: GET $path}
 - {send: MERGE $path, body: $change}
 - {send: DELETE $path}
-- {send: PUT $path, body: $object, unless: [createdByPut]}
+- {send: 'PUT $path?dryRun=All', body: $object}
 - {send: 'GET $collection?fieldSelector=metadata.name=$name'}
 - {send: 'POST $collection?dryRun=All', body: $object}
 - {send: 'POST $collection?dryRun=All', body: $object, with: {metadata: {name: null}}}
@@ -25,6 +25,7 @@
 - {send: 'GET $collection?fieldSelector=spec.surplus=1'}
 
 # Update
+- {send: 'EDIT $path?fieldManager=idle', body: {}}
 - {send: 'EDIT $path?fieldManager=editor', body: $change}
 - {send: 'EDIT $path?fieldManager=idle', body: {}}
 - {send: PUT $path, body: $object, with: {metadata: {resourceVersion: $firstVersion}}}

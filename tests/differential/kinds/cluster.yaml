@@ -1,6 +1,5 @@
 - collection: /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/roles
   object: {apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: one}, rules: [{apiGroups: [''], resources: [services], verbs: [get]}]}
-  features: [createdByPut]
   changes: &rules
   - {rules: [{apiGroups: [''], resources: [pods], verbs: [get]}]}
   - {rules: [{apiGroups: [apps], resources: ['*'], resourceNames: [web], verbs: ['*']}]}
@@ -10,7 +9,6 @@
 
 - collection: /apis/rbac.authorization.k8s.io/v1/clusterroles
   object: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: $ns}, rules: [{apiGroups: [''], resources: [services], verbs: [get]}]}
-  features: [createdByPut]
   changes: *rules
   creates:
   - {rules: null, aggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}}
@@ -18,7 +16,6 @@
 
 - collection: /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/rolebindings
   object: {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: one}, roleRef: {kind: Role, name: one}}
-  features: [createdByPut]
   changes: &subjects
   - {subjects: [{kind: User, name: nobody}]}
   - {subjects: [{kind: ServiceAccount, name: robot, namespace: $ns}]}
@@ -31,14 +28,13 @@
 
 - collection: /apis/rbac.authorization.k8s.io/v1/clusterrolebindings
   object: {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRoleBinding, metadata: {name: $ns}, roleRef: {kind: ClusterRole, name: one}}
-  features: [createdByPut]
   changes: *subjects
   creates:
   - {roleRef: {kind: Role}}
 
 - collection: /apis/coordination.k8s.io/v1/namespaces/$ns/leases
   object: {apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: one}}
-  features: [needsVersion, createdByPut]
+  features: [needsVersion]
   changes:
   - {spec: {holderIdentity: a, leaseDurationSeconds: 15}}
   - {spec: {holderIdentity: '', leaseTransitions: 0}}
@@ -69,7 +65,7 @@
 
 - collection: /apis/node.k8s.io/v1/runtimeclasses
   object: {apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: $ns}, handler: runc}
-  features: [needsVersion, createdByPut]
+  features: [needsVersion]
   changes:
   - {overhead: {podFixed: {cpu: 10m}}}
   - {scheduling: {nodeSelector: {a: b}}}

@@ -98,7 +98,6 @@
 
 - collection: /api/v1/namespaces/$ns/services
   object: {apiVersion: v1, kind: Service, metadata: {name: one}, spec: {ports: [{name: http, port: 80}]}}
-  features: [createdByPut]
   include: {metadata.yaml: /metadata}
   status: {status: {conditions: [{type: Checked, status: 'True', reason: Test, message: '', lastTransitionTime: '2020-01-01T00:00:00Z'}]}}
   changes:
@@ -134,7 +133,7 @@
 
 - collection: /api/v1/namespaces/$ns/endpoints
   object: {apiVersion: v1, kind: Endpoints, metadata: {name: one}}
-  features: [createdByPut, generated]
+  features: [generated]
   changes:
   - {subsets: [{addresses: [{ip: 192.0.2.1}], ports: [{port: 80}]}]}
   - {subsets: [{notReadyAddresses: [{ip: 192.0.2.2, hostname: b}], ports: [{name: a, port: 81}]}]}
@@ -177,7 +176,6 @@
 
 - collection: /api/v1/namespaces/$ns/limitranges
   object: {apiVersion: v1, kind: LimitRange, metadata: {name: one}, spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 1Gi}}]}}
-  features: [createdByPut]
   changes:
   - {spec: {limits: [{type: Container, max: {cpu: '2'}, min: {memory: 1Mi}}]}}
   - {spec: {limits: [{type: Pod, max: {cpu: '4'}}]}}
@@ -214,7 +212,6 @@
 
 - collection: /api/v1/namespaces/$ns/events
   object: {apiVersion: v1, kind: Event, metadata: {name: one}, involvedObject: {kind: Pod, namespace: $ns, name: web}}
-  features: [createdByPut]
   changes:
   - {message: first, reason: Tested, type: Normal}
   - {count: 2, lastTimestamp: '2020-01-01T00:00:00Z'}
@@ -237,7 +234,6 @@
     reason: Tested
     type: Normal
     note: first
-  features: [createdByPut]
   changes:
   - {series: {count: 2, lastObservedTime: '2020-01-01T00:00:01.000001Z'}}
   - {series: {count: 3, lastObservedTime: '2020-01-01T00:00:02.000001Z'}}

@@ -76,6 +76,19 @@
     body: {metadata: {name: recorder}, roleRef: {kind: Role, name: recorder}, subjects: [{kind: User, name: recorder}]}
   - {send: POST /api/v1/namespaces/$ns/events, headers: {impersonate-user: recorder}, body: {metadata: {name: a}, involvedObject: {namespace: $ns}}}
 
+- name: a put that creates needs both permissions
+  steps:
+  - send: POST /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/roles
+    body: {metadata: {name: a}, rules: [{apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list, update]}]}
+  - {send: POST /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/rolebindings, body: {metadata: {name: a}, roleRef: {kind: Role, name: a}, subjects: [{kind: User, name: a}]}}
+  - {send: GET /apis/coordination.k8s.io/v1/namespaces/$ns/leases, headers: &user {impersonate-user: a}, until: 200}
+  - {send: PUT /apis/coordination.k8s.io/v1/namespaces/$ns/leases/a, headers: *user, body: {metadata: {name: a}}}
+  - {send: JSONPATCH /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/roles/a, body: [{op: replace, path: /rules/0/verbs, value: [get, create]}]}
+  - {send: GET /apis/coordination.k8s.io/v1/namespaces/$ns/leases/a, headers: *user, until: 404}
+  - {send: PUT /apis/coordination.k8s.io/v1/namespaces/$ns/leases/a, headers: *user, body: {metadata: {name: a}}}
+  - {send: JSONPATCH /apis/rbac.authorization.k8s.io/v1/namespaces/$ns/roles/a, body: [{op: add, path: /rules/0/verbs/0, value: update}]}
+  - {send: PUT /apis/coordination.k8s.io/v1/namespaces/$ns/leases/a, headers: *user, body: {metadata: {name: a}}, until: 201}
+
 - name: reviews
   steps:
   - send: POST /apis/authorization.k8s.io/v1/selfsubjectaccessreviews

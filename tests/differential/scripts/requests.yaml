@@ -57,7 +57,8 @@
   - {send: DELETE /api/v1/namespaces/$ns/configmaps/a, body: {propagationPolicy: Some}}
   - {send: DELETE /api/v1/namespaces/$ns/configmaps/a, body: {preconditions: {resourceVersion: '1'}}}
   - {send: DELETE /api/v1/namespaces/default}
-  - {send: 'PUT /apis/coordination.k8s.io/v1/namespaces/$ns/leases/new?dryRun=All', body: {metadata: {name: new}}}
+  - {send: PUT /api/v1/namespaces/$ns/configmaps/b, body: {metadata: {name: b, uid: 00000000-0000-0000-0000-000000000000}}}
+  - {send: PUT /apis/coordination.k8s.io/v1/namespaces/$ns/leases/b, body: {metadata: {name: b, uid: 00000000-0000-0000-0000-000000000000}}}
   - {send: MERGE /api/v1/namespaces/$ns/configmaps/a, body: {immutable: true}}
   - {send: MERGE /api/v1/namespaces/$ns/configmaps/a, body: {data: {a: b}}}
 
@@ -72,6 +73,17 @@
   - {send: 'MERGE /api/v1/namespaces/$ns/configmaps/a?dryRun=All', body: {data: {a: b}}}
   - {send: MERGE /api/v1/namespaces/$ns/configmaps/a, body: {metadata: {finalizers: null}}}
   - {send: GET /api/v1/namespaces/$ns/configmaps/a}
+
+- name: propagation policies
+  steps:
+  - {send: POST /api/v1/namespaces/$ns/configmaps, body: {metadata: {name: a}}}
+  - {send: 'DELETE /api/v1/namespaces/$ns/configmaps/a?dryRun=All&propagationPolicy=Foreground'}
+  - {send: 'DELETE /api/v1/namespaces/$ns/configmaps/a?dryRun=All&propagationPolicy=Orphan'}
+  - {send: DELETE /api/v1/namespaces/$ns/configmaps/a, body: {propagationPolicy: Orphan, orphanDependents: true}}
+  - send: POST /apis/batch/v1/namespaces/$ns/jobs
+    body: {metadata: {name: a}, spec: {suspend: true, template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}
+  - {send: 'DELETE /apis/batch/v1/namespaces/$ns/jobs/a?dryRun=All', phrase: set propagationPolicy=Background}
+  - {send: 'DELETE /apis/batch/v1/namespaces/$ns/jobs/a?propagationPolicy=Background', phrase: set propagationPolicy=Background}
 
 - name: terminating namespace
   steps:
@@ -101,27 +113,6 @@
   - {send: 'GET /apis/events.k8s.io/v1/namespaces/$ns/events?fieldSelector=reportingController=example.com/tester'}
   - {send: 'GET /apis/events.k8s.io/v1/namespaces/$ns/events?fieldSelector=regarding.name=b'}
   - {send: PUT /api/v1/namespaces/$ns/events/put, body: {metadata: {name: put}, involvedObject: {kind: Pod, namespace: $ns, name: a}}}
-
-# Differences that random sequences have found.
-- name: field managers
-  steps:
-  - send: POST /apis/apps/v1/namespaces/$ns/statefulsets?fieldManager=alpha
-    body:
-      metadata: {name: a}
-      spec:
-        replicas: 0
-        updateStrategy: {type: RollingUpdate}
-        selector: {matchLabels: {a: b}}
-        template: {metadata: {labels: {a: b}}, spec: {containers: [{name: a, image: a}]}}
-  - send: APPLY /apis/apps/v1/namespaces/$ns/statefulsets/a?fieldManager=beta
-    body: {apiVersion: apps/v1, kind: StatefulSet, spec: {template: {spec: {terminationGracePeriodSeconds: 0, containers: [{name: a, image: b}]}}}}
-  - {send: 'MERGE /apis/apps/v1/namespaces/$ns/statefulsets/a?fieldManager=beta', body: {spec: {updateStrategy: {rollingUpdate: {partition: 0}}}}}
-  - {send: POST /api/v1/namespaces/$ns/services, body: {metadata: {name: a}, spec: {ports: [{name: a, port: 80}]}}}
-  - {send: 'JSONPATCH /api/v1/namespaces/$ns/services/a?fieldManager=beta', body: [{op: add, path: /spec/ports/0, value: {name: b, port: 80}}]}
-  - send: POST /apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicybindings?fieldManager=alpha
-    body: {metadata: {name: $ns}, spec: {policyName: none, matchResources: &resources {namespaceSelector: {matchLabels: {a: b}}}}}
-  - send: APPLY /apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicybindings/$ns?fieldManager=beta
-    body: {apiVersion: admissionregistration.k8s.io/v1beta1, kind: MutatingAdmissionPolicyBinding, metadata: {name: $ns}, spec: {matchResources: *resources}}
 
 # A script runs alone, so no other sequence changes a Service.
 - name: watch of endpoints
