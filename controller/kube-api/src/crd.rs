@@ -212,7 +212,11 @@ impl CrdVersion {
     }
 
     /// Returns the text before the items of a list, like [`ResponseFormat::list_prefix`].
-    pub(crate) fn list_prefix(&self, form: ResponseFormat, metadata: Value) -> String {
+    pub(crate) fn list_prefix(&self, form: ResponseFormat, mut metadata: Value) -> String {
+        // kube-apiserver serializes this list without a Go type, so it does not omit an empty token.
+        if form == ResponseFormat::Full && metadata["continue"].is_null() {
+            metadata["continue"] = "".into();
+        }
         let names = self.definition.names();
         let kind = (crd::list_kind(names), self.api_version());
         form.list_prefix_for(kind, metadata, || table::columns(&self.version()))

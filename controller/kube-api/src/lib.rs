@@ -30,6 +30,7 @@ mod query;
 pub mod request_info;
 mod response;
 mod review;
+mod scale;
 mod spdy;
 mod streaming;
 mod strict;

@@ -10,6 +10,7 @@ use futures_util::stream;
 use http::{Extensions, Response, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use model::validate::{Cause, FieldError};
 use proto::Message;
 use proto::v1::Object;
 use rpc::load::{self, BlockingPool, COST_PER_STORED_BYTE};
@@ -53,6 +54,10 @@ enum RequestedVersion {
 
 impl RequestedVersion {
     fn parse(query: &Query) -> Result<Self, Failure> {
+        let invalid = |cause, message: &str| {
+            let error = FieldError::with_cause(cause, "resourceVersionMatch", message);
+            failure::invalid_object("meta.k8s.io", "ListOptions", "", &[error])
+        };
         let revision = query.number("resourceVersion")?;
         let exactly = match (query.text("resourceVersionMatch"), revision) {
             // Without `resourceVersionMatch`, Kubernetes' legacy rule applies: a list with a limit requests exactly this revision.
@@ -60,12 +65,11 @@ impl RequestedVersion {
             ("NotOlderThan", Some(_)) => false,
             ("Exact", Some(1..)) => true,
             ("NotOlderThan" | "Exact", _) => {
-                return Err(failure::invalid("resourceVersionMatch needs a resourceVersion"));
+                return Err(invalid(Cause::Forbidden, "needs a resourceVersion"));
             }
             (other, _) => {
-                return Err(failure::invalid(format!(
-                    "resourceVersionMatch must be Exact or NotOlderThan, is `{other}`"
-                )));
+                let message = format!("must be Exact or NotOlderThan, is `{other}`");
+                return Err(invalid(Cause::NotSupported, &message));
             }
         };
         Ok(match revision {

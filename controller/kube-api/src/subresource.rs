@@ -28,7 +28,7 @@ use crate::path::Target;
 use crate::response::ResponseFormat;
 use crate::review::audiences;
 use crate::streaming::{exec, port_forward};
-use crate::{ByteCharge, crd, list, response, write};
+use crate::{ByteCharge, crd, list, response, scale, write};
 
 /// The response for a followed log begins after this time, even if the container has written nothing.
 const FIRST_LOG_CHUNK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -314,18 +314,15 @@ async fn start_stream(
 
 /// Builds the `Scale` object: the desired and current replicas, and the pod selector as a string.
 fn scale_object(object: &Object) -> Value {
-    let meta = object::meta(object);
     let whole = response::object(object.clone());
     let replicas = |subresource: &str| whole[subresource]["replicas"].as_i64().unwrap_or_default();
-    json!({
-        "kind": "Scale", "apiVersion": "autoscaling/v1",
-        "metadata": {
-            "name": meta.name, "namespace": meta.namespace, "uid": meta.uid, "resourceVersion": meta.resource_version,
-            "creationTimestamp": whole["metadata"]["creationTimestamp"],
-        },
-        "spec": { "replicas": replicas("spec") },
-        "status": { "replicas": replicas("status"), "selector": format_selector(&whole["spec"]["selector"]) },
-    })
+    let selector = format_selector(&whole["spec"]["selector"]);
+    scale::document(
+        &whole["metadata"],
+        replicas("spec"),
+        replicas("status"),
+        &selector,
+    )
 }
 
 fn creation_time(object: &Object) -> Option<&Timestamp> {
@@ -340,7 +337,7 @@ fn scale_table(scale: &Value, age: &str) -> Value {
     });
     let cells = [
         &scale["metadata"]["name"],
-        &scale["spec"]["replicas"],
+        &scale["spec"]["replicas"].as_i64().unwrap_or_default().into(),
         &scale["status"]["replicas"],
         &age.into(),
     ];
@@ -396,7 +393,7 @@ async fn write_scale(
     let live = list::get(call, target, false).await?;
     let before = scale_object(&live);
     let wanted = patch::apply_to_json(before.clone(), None, &change.value, how);
-    let mut wanted = wanted.map_err(|cause| failure::invalid(format!("the patch: {cause}")))?;
+    let mut wanted = wanted.map_err(|cause| failure::bad_patch(&change.value, how, &cause))?;
     if !is_patch {
         // A PUT replaces the spec, so omitted replicas mean zero.
         wanted["spec"] = change.value["spec"].clone();
@@ -406,19 +403,10 @@ async fn write_scale(
     if named && *version != before["metadata"]["resourceVersion"] {
         return Err(target.subject().modified_conflict());
     }
-    let number = |scale: &Value| {
-        let replicas = match &scale["spec"]["replicas"] {
-            Value::Null => Some(0), // typed clients omit a zero
-            value => value.as_i64(),
-        };
-        replicas.and_then(|replicas| i32::try_from(replicas).ok())
-    };
-    let replicas =
-        number(&wanted).ok_or_else(|| failure::invalid("spec.replicas: must be a number of pods"))?;
     let request = ScaleRequest {
         key: Some(target.key()),
-        replicas,
-        current_replicas: number(&before).filter(|_| named && !is_patch),
+        replicas: scale::desired_replicas(&wanted)?,
+        current_replicas: Some(scale::desired_replicas(&before)?).filter(|_| named && !is_patch),
         manager: write::field_manager(call)?,
         mode: mode.to_owned(),
         dry_run: call.dry_run(std::iter::empty())?,

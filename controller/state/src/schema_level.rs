@@ -132,6 +132,9 @@ pub const BLOCK_OWNER_DELETION: u32 = 18;
 pub const KUBELET_METRICS: u32 = 18;
 /// The level of isolation findings, learned seccomp profiles, and the pod annotations for the pids limit and the seccomp listener.
 pub const ISOLATION_DIAGNOSIS: u32 = 18;
+/// From this level on, `metadata.generation` also rises with the spellings of a spec and with the annotations of a Deployment, and no longer
+/// with the deletion of a CRD.
+pub(crate) const GENERATION_AS_IN_KUBERNETES: u32 = 18;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

@@ -2,6 +2,7 @@
 //! fails later, so the warning is the user's only notice.
 
 mod ingress;
+mod misleading;
 mod other_controllers;
 mod pod_spec;
 mod policy;
@@ -208,6 +209,7 @@ impl WarningContext<'_> {
         warnings.extend(service::warning(self.state, object));
         warnings.extend(other_controllers::warnings(self.state, object));
         warnings.extend(runtime_class::class_warning(object));
+        warnings.extend(misleading::warning(object));
         warnings.extend(self.rbac_and_priority_warnings(object));
         warnings
     }

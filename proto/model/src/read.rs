@@ -128,9 +128,12 @@ pub struct ManifestError {
 }
 
 impl ManifestError {
-    /// Whether the parser has rejected a value that fits the types of Kubernetes: an unsupported field, or a second case of a union.
+    /// Whether the parser has rejected a value that fits the types of Kubernetes: an unsupported field, a second case of a union, or a
+    /// negative number in a field that is unsigned only in the schema.
     pub fn is_decodable(&self) -> bool {
-        self.message.starts_with(unsupported::NOT_SUPPORTED) || self.message.ends_with(walk::EXCLUSIVE)
+        self.message.starts_with(unsupported::NOT_SUPPORTED)
+            || self.message.ends_with(walk::EXCLUSIVE)
+            || self.message.starts_with('-') && self.message.contains(" is out of range: from 0 ")
     }
 }
 

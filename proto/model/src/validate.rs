@@ -384,9 +384,8 @@ fn validate_finalizers(errors: &mut Errors, path: &str, meta: &ObjectMeta, kind:
     }
     for (index, finalizer) in meta.finalizers.iter().enumerate() {
         let path = format!("{path}.finalizers[{index}]");
-        if meta.finalizers[..index].contains(finalizer) {
-            errors.add(path, format!("`{}` appears twice", excerpt(finalizer)));
-        } else if finalizer.contains('/') || kind.is_custom() {
+        // Kubernetes accepts duplicates, which a JSON patch creates when it is retried.
+        if finalizer.contains('/') || kind.is_custom() {
             errors.check(path, name::validate_label_key(finalizer));
         } else if finalizer != object::FOREGROUND {
             let text = excerpt(finalizer);

@@ -143,7 +143,13 @@ impl ApplyContext {
         let meta = object::meta_mut(&mut object);
         if meta.deletion_timestamp.is_none() {
             meta.deletion_timestamp = Some(self.time);
-            meta.generation = self.generation_when_deleted(meta.generation);
+            // Kubernetes deletes CRDs with code of their own, which keeps the generation (apiextensions-apiserver,
+            // pkg/registry/customresourcedefinition/etcd.go).
+            if key.kind != Kind::CustomResourceDefinition
+                || self.state.level() < schema_level::GENERATION_AS_IN_KUBERNETES
+            {
+                meta.generation = self.generation_when_deleted(meta.generation);
+            }
         }
         meta.deletion_grace_period_seconds = Some(0);
         meta.finalizers = finalizers;

@@ -224,7 +224,7 @@ impl State {
                 Some(Value::Number(least)) => (there, least),
                 _ => (replicas, resolve_count(Some(least), replicas, true)),
             },
-            (None, None) => (there, there), // validation rejects this
+            (None, None) => (there, there), // as in Kubernetes, such a budget allows no disruption
         };
         let announced = budget
             .status

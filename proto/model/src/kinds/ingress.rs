@@ -41,7 +41,7 @@ pub const TLS_SECRET: &str = "kubernetes.io/tls";
 /// The number of hosts that a table shows, as in kubectl.
 const HOSTS_SHOWN: usize = 3;
 /// The ADDRESS cell of an Ingress that no controller serves.
-const NO_CONTROLLER: &str = "<nobody>";
+pub const NO_CONTROLLER: &str = "<nobody>";
 /// Forbidden substrings and suffixes of a path (Kubernetes, invalidPathSequences and invalidPathSuffixes).
 const FORBIDDEN_PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
 const FORBIDDEN_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];

@@ -19,7 +19,7 @@ impl KindRules for PodDisruptionBudget {
         short_names: &["pdb"],
         categories: &[],
         scope: Scope::Namespaced,
-        validate_name: name::validate_dns1123_subdomain,
+        validate_name: name::validate_path_segment,
         created_by: CreatedBy::Users,
         pruned: true,
         read_by: BuiltinRole::View,
@@ -38,11 +38,8 @@ impl KindRules for PodDisruptionBudget {
         if let Some(selector) = &spec.selector {
             workload::validate_label_selector(errors, "spec.selector", selector);
         }
-        match (&spec.min_available, &spec.max_unavailable) {
-            (Some(_), Some(_)) => errors.add("spec.maxUnavailable", "cannot be combined with minAvailable"),
-            // Deviation: Kubernetes accepts such a budget and then blocks every eviction.
-            (None, None) => errors.add("spec", "must set minAvailable or maxUnavailable"),
-            _ => {}
+        if spec.min_available.is_some() && spec.max_unavailable.is_some() {
+            errors.add("spec.maxUnavailable", "cannot be combined with minAvailable");
         }
         for (field, value) in [
             ("minAvailable", &spec.min_available),

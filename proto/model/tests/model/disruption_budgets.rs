@@ -13,13 +13,13 @@ fn read(spec: &str) -> Result<PodDisruptionBudget, String> {
 }
 
 #[test]
-fn budget_needs_exactly_one_count_or_percentage() {
+fn budget_has_at_most_one_count_or_percentage() {
     for (spec, path) in [
         ("minAvailable: 1", ""),
         ("maxUnavailable: 50%, selector: {matchLabels: {a: b}}", ""),
         ("maxUnavailable: 0, unhealthyPodEvictionPolicy: AlwaysAllow", ""),
         ("minAvailable: 1, maxUnavailable: 1", "spec.maxUnavailable"),
-        ("selector: {}", "spec: must set minAvailable"),
+        ("selector: {}", ""),
         ("minAvailable: 101%", "spec.minAvailable"),
         ("maxUnavailable: -1", "spec.maxUnavailable"),
         ("maxUnavailable: many", "spec.maxUnavailable"),

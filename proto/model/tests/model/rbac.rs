@@ -111,11 +111,6 @@ fn invalid_rules_and_bindings_are_rejected() {
             "is required",
         ),
         (
-            of_user("RoleBinding", "{kind: User, name: a, namespace: b}"),
-            "subjects[0].namespace",
-            "a User is not namespaced",
-        ),
-        (
             of_user("ClusterRoleBinding", "{kind: ServiceAccount, name: a}"),
             "subjects[0].namespace",
             "is required",

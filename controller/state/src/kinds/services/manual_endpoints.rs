@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use imbl::OrdSet;
-use model::kinds::endpoint_slice::{SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port};
+use model::kinds::endpoint_slice::{FQDN, SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port};
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, Endpoints, Object, Service};
@@ -54,8 +54,11 @@ impl ManualEndpoints {
     }
 }
 
-/// Returns the Service that an EndpointSlice or an Endpoints object belongs to.
+/// Returns the Service that an EndpointSlice or an Endpoints object provides IP addresses for.
 pub fn service_of(object: &Object) -> Option<ObjectKey> {
+    if matches!(&object.object, Some(Any::EndpointSlice(slice)) if slice.address_type == FQDN) {
+        return None;
+    }
     let meta = object::meta(object);
     let name = match object::try_kind(object)? {
         Kind::EndpointSlice => meta.labels.get(SERVICE_NAME_LABEL)?,
