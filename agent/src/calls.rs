@@ -1,4 +1,4 @@
-//! Client calls that this node executes: logs, exec, port-forward, tunnel connections, inspect, describe and images.
+//! Client calls that this node executes: logs, exec, port-forward, tunnel connections, inspect, describe, metrics and images.
 //!
 //! The controller requests a call with `Open`. The agent opens a `Carry` stream and sends the call's id first. Frames flow both ways
 //! over bounded channels. A failure is sent as a final `CallError` frame. When the client disconnects, the call stops silently.
@@ -7,6 +7,7 @@ mod exec;
 mod images;
 mod logs;
 mod port_forward;
+mod scrape;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use tonic::{Status, Streaming};
 
 use crate::auth::controller_link::ControllerLink;
 use crate::health::Health;
+use crate::kubelet::Collector;
 use crate::pod::{NodeContext, PodHandle};
 use crate::pod_manager::PodManager;
 
@@ -49,6 +51,7 @@ pub(crate) struct CallHandler {
     node: Arc<NodeContext>,
     pods: Arc<PodManager>,
     health: Arc<Health>,
+    collector: Collector,
     call_permits: Arc<Semaphore>,
     connection_permits: Arc<Semaphore>,
     dial_permits: Arc<Semaphore>,
@@ -127,11 +130,17 @@ impl FromClient {
 
 impl CallHandler {
     /// Creates the handler. Its calls run on the current Tokio runtime.
-    pub(crate) fn new(node: Arc<NodeContext>, pods: Arc<PodManager>, health: Arc<Health>) -> Self {
+    pub(crate) fn new(
+        node: Arc<NodeContext>,
+        pods: Arc<PodManager>,
+        health: Arc<Health>,
+        collector: Collector,
+    ) -> Self {
         Self {
             node,
             pods,
             health,
+            collector,
             call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
             connection_permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             dial_permits: Arc::new(Semaphore::new(DIALS_MAX)),
@@ -277,8 +286,12 @@ impl CallHandler {
                 };
                 up.send(carry_up::Frame::Describe(answer)).await
             }
-            open::Call::Scrape(_) | open::Call::UsageHistory(_) => {
-                Err(Status::unimplemented("this agent does not support the call; upgrade the node").into())
+            open::Call::Scrape(request) => {
+                cancel_on_disconnect(scrape::respond(&self.collector, &request.path, up), up, down).await
+            }
+            open::Call::UsageHistory(_) => {
+                let history = self.collector.usage_history(uid).await;
+                up.send(carry_up::Frame::UsageHistory(history)).await
             }
             open::Call::ImportImage(start) => images::import(&self.node, start, up, down).await,
             open::Call::ListImages(_) => images::list(&self.node, up).await,

@@ -27,6 +27,8 @@ use crate::events::Events;
 use crate::health::{Health, log_notify_failure, notify};
 use crate::host::{address, idmap};
 use crate::items::ItemTable;
+use crate::kubelet::Collector;
+use crate::kubelet::port::KubeletPort;
 use crate::ledger::{Ledger, LedgerError};
 use crate::metrics::MetricsSource;
 use crate::network::policy::LocalPod;
@@ -120,6 +122,8 @@ pub struct RunOptions {
     pub settings: Settings,
     /// Whether `settings.node_address` was given.
     pub address_given: bool,
+    /// The port of the kubelet's metrics. 0: none.
+    pub kubelet_port: u16,
 }
 
 /// Runs the agent until `stop` resolves.
@@ -258,6 +262,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         policy_inputs: guarding,
     };
     let health = Arc::new(Health::default());
+    let collector = Collector::new(shared.clone(), pods.clone(), health.clone());
+    let kubelet_port = KubeletPort::new(shared.clone(), link.clone(), peers.subscribe(), collector.clone());
     let targets = UpdateTargets {
         ledger: node.ledger.clone(),
         pods: pods.clone(),
@@ -267,7 +273,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         objects: objects.clone(),
         lease: lease_sender,
     };
-    let calls = CallHandler::new(node.clone(), pods.clone(), health.clone());
+    let calls = CallHandler::new(node.clone(), pods.clone(), health.clone(), collector);
     let statuses = NodeStatusBuilder::new(&node.name, settings, info);
     let session = Session::new(
         shared.clone(),
@@ -303,6 +309,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
         () = crate::kubelet_logs::maintain(node.clone(), pods.clone()) => {}
         () = gc::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
+        () = shared.usage.run(&node) => {}
+        () = kubelet_port.run(options.kubelet_port) => {}
         () = daemon::metrics::serve(metrics_listener, metrics_source) => {}
         never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_trim_failure) => match never {},
         never = daemon::systemd::watchdog(log_notify_failure) => match never {},

@@ -3,13 +3,12 @@
 
 use http::header::CACHE_CONTROL;
 use http::{HeaderValue, Response, StatusCode};
-use rpc::v1::ReviewAccessRequest;
 use serde_json::{Value, json};
 use tonic::body::Body;
 
 use crate::context::RequestContext;
 use crate::failure::{self, Failure};
-use crate::response;
+use crate::{non_resource, response};
 
 /// The issuer of ServiceAccount tokens.
 #[derive(Clone, Debug)]
@@ -47,17 +46,13 @@ pub(crate) async fn serve(
     issuer: Option<TokenIssuer>,
     user: &str,
 ) -> Result<Response<Body>, Failure> {
-    let path = document.path();
-    let review = call.grpc_request(ReviewAccessRequest {
-        verb: "get".to_owned(),
-        resource: path.to_owned(),
-        ..ReviewAccessRequest::default()
-    });
-    if !call.api().review_access(review).await?.into_inner().allowed {
-        return Err(failure::forbidden(format!(
-            "forbidden: User \"{user}\" cannot get path \"{path}\": bind the ClusterRole system:service-account-issuer-discovery"
-        )));
-    }
+    non_resource::authorize(
+        call,
+        user,
+        document.path(),
+        "system:service-account-issuer-discovery",
+    )
+    .await?;
     let issuer = issuer.ok_or_else(failure::path_not_found)?;
     let (media_type, content) = match document {
         Document::Configuration => (

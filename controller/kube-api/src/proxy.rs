@@ -1,4 +1,4 @@
-//! The `proxy` subresources of pods and Services: `/api/v1/namespaces/NAMESPACE/RESOURCE/[SCHEME:]NAME[:PORT]/proxy/PATH`.
+//! The `proxy` subresources of pods, Services and nodes: `/api/v1/[namespaces/NAMESPACE/]RESOURCE/[SCHEME:]NAME[:PORT]/proxy/PATH`.
 //!
 //! The gRPC API authorizes, audits and sends the request. This module adapts the exchange to a server that does not know its URL prefix.
 
@@ -41,14 +41,20 @@ pub(crate) struct ProxyPath {
 impl ProxyPath {
     /// Returns `None` for all other paths.
     pub(crate) fn parse(path: &str) -> Option<Self> {
-        let mut segments = path.strip_prefix("/api/v1/namespaces/")?.splitn(5, '/');
-        let (namespace, resource, name) = (segments.next()?, segments.next()?, segments.next()?);
+        let rest = path.strip_prefix("/api/v1/")?;
+        let (namespace, rest, kinds) = match rest.strip_prefix("namespaces/") {
+            Some(rest) => {
+                let (namespace, rest) = rest.split_once('/')?;
+                (namespace, rest, &[Kind::Pod, Kind::Service][..])
+            }
+            None => ("", rest, &[Kind::Node][..]),
+        };
+        let mut segments = rest.splitn(4, '/');
+        let (resource, name) = (segments.next()?, segments.next()?);
         if segments.next()? != "proxy" {
             return None;
         }
-        let kind = [Kind::Pod, Kind::Service]
-            .into_iter()
-            .find(|kind| kind.plural() == resource)?;
+        let kind = *kinds.iter().find(|kind| kind.plural() == resource)?;
         Some(Self {
             kind,
             namespace: percent_decode(namespace),
@@ -203,6 +209,7 @@ mod tests {
             "pods/web/proxyx",
             "secrets/web/proxy",
             "pods/web/log",
+            "nodes/n1/proxy",
         ] {
             assert_eq!(
                 ProxyPath::parse(&format!("/api/v1/namespaces/shop/{other}")),

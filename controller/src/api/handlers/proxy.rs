@@ -1,7 +1,8 @@
-//! Proxies HTTP requests to pods, Services and aggregated APIs.
+//! Proxies HTTP requests to pods, Services, nodes and aggregated APIs.
 //!
 //! The call carries one HTTP request and not a byte stream, so that RBAC decides on the method and the path that the server receives.
 
+mod node;
 mod target;
 
 use std::time::Duration;
@@ -68,6 +69,14 @@ impl Service {
             .authorize(call, requester, |_| Ok(Vec::from_iter(needs)))
             .await?;
 
+        if let ProxyTarget::Node { name, port } = &target {
+            let scraping = async {
+                self.review_proxy(&authorized, &start, name).await?;
+                self.scrape_node(&authorized.who, (name, *port), &start).await
+            };
+            let outputs = scraping.await;
+            return authorized.finish(outputs).await;
+        }
         let is_upgrade = headers::is_upgrade(request.headers());
         let (body, upgraded_input) = match (is_upgrade, start.has_body) {
             (true, _) => (Body::empty(), Some(input_chunks(input))),
@@ -169,6 +178,7 @@ impl Service {
                 let response = self.tunnel.send(route, tls.as_ref(), request).await;
                 Ok((response.map_err(to_status)?, permit))
             }
+            ProxyTarget::Node { .. } => Err(Status::internal("a node is not reached through the tunnel")),
             ProxyTarget::Aggregated { group, version } => {
                 let api = aggregator::find_remote(&self.node.local_state(), group, version).cloned();
                 let api =

@@ -18,6 +18,11 @@ pub(super) enum ProxyTarget {
         name: String,
         is_https: bool,
     },
+    /// The `proxy` subresource of a node.
+    Node {
+        name: String,
+        port: Option<u16>,
+    },
     Aggregated {
         group: String,
         version: String,
@@ -28,24 +33,26 @@ impl ProxyTarget {
     /// Returns no permission for the discovery document of an aggregated API, which every user may read.
     pub(super) fn parse(start: &ProxyStart, request: &Request<()>) -> Result<(Self, Option<Access>), Status> {
         match Kind::from_name(&start.kind) {
-            Some(kind @ (Kind::Pod | Kind::Service)) => parse_workload(kind, start, request.method()),
+            Some(kind @ (Kind::Pod | Kind::Service | Kind::Node)) => {
+                parse_subresource(kind, start, request.method())
+            }
             Some(Kind::ApiService) => parse_aggregated(request),
             _ => Err(Status::invalid_argument(
-                "the kind of a proxy call must be Pod, Service or APIService",
+                "the kind of a proxy call must be Pod, Service, Node or APIService",
             )),
         }
     }
 
     /// Whether the request only reads, and so is not audited. Any request to a pod may have an effect there.
     pub(super) fn is_read_only(&self, request: &Request<()>) -> bool {
-        matches!(self, Self::Aggregated { .. })
+        matches!(self, Self::Aggregated { .. } | Self::Node { .. })
             && matches!(*request.method(), Method::GET | Method::HEAD)
             && !headers::is_upgrade(request.headers())
     }
 }
 
 /// Parses the name as Kubernetes does (apimachinery, pkg/util/net/port_split.go).
-fn parse_workload(
+fn parse_subresource(
     kind: Kind,
     start: &ProxyStart,
     method: &Method,
@@ -77,7 +84,16 @@ fn parse_workload(
     };
     // As in Kubernetes, `resourceNames` match the whole segment, so a rule can allow a single port.
     let access = Access::for_object(&request_info::verb_of(method), kind, &key.namespace, &start.name);
+    let access = Some(access.subresource("proxy"));
     let (namespace, name) = (key.namespace, key.name);
+    if kind == Kind::Node {
+        let port = match port {
+            Port::Number(number) => Some(number),
+            Port::Name(name) if name.is_empty() => None,
+            Port::Name(_) => return Err(Status::invalid_argument("the ports of a node have no names")),
+        };
+        return Ok((ProxyTarget::Node { name, port }, access));
+    }
     let target = ProxyTarget::Workload {
         name: name.clone(),
         is_https: scheme == "https",
@@ -94,7 +110,7 @@ fn parse_workload(
             },
         },
     };
-    Ok((target, Some(access.subresource("proxy"))))
+    Ok((target, access))
 }
 
 fn parse_aggregated(request: &Request<()>) -> Result<(ProxyTarget, Option<Access>), Status> {

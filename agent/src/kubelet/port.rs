@@ -1,0 +1,269 @@
+//! The kubelet's port. The agent accepts a connection and checks its source address, but reads nothing from it. It passes the connection
+//! to the unprivileged server (`agent_metrics::server`), which it starts for the first client and stops when no client is left.
+
+use std::fs::DirBuilder;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Shutdown, TcpStream};
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::net::UnixStream as StdUnixStream;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use agent_metrics::protocol::{self, REQUEST_BYTES_MAX, Request, Response};
+use agent_metrics::render::{Endpoint, NOT_FOUND};
+use daemon::connection_pool::{Limits, Pool, Slot, raise_backlog};
+use http::StatusCode;
+use rpc::v1::Peer;
+use tokio::net::{TcpListener, UnixStream};
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::Collector;
+use super::access::AccessControl;
+use crate::auth::controller_link::ControllerLink;
+use crate::network::dns;
+use crate::node::Node;
+
+/// Open connections; Prometheus has one for each endpoint. At a limit, the oldest connection of the busiest source is closed.
+const CONNECTIONS_MAX: Limits = Limits {
+    total: 64,
+    per_source: 16,
+};
+/// The server is stopped after this time without a connection. It is longer than any usual scrape interval.
+const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The minimum time between two starts of the server, in case a client can make it crash.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before another attempt to listen on a port that is in use.
+const LISTEN_RETRY: Duration = Duration::from_secs(10);
+/// The pause after a failed accept.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// The environment variables that the server inherits. They configure logging.
+const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
+
+/// The state of the port.
+pub(crate) struct KubeletPort {
+    node: Arc<Node>,
+    peers: watch::Receiver<Vec<Peer>>,
+    collector: Collector,
+    access: Arc<AccessControl>,
+    pool: Pool,
+    connections: JoinSet<()>,
+    server: Option<ServerProcess>,
+    /// The earliest time at which a server may be started.
+    next_start: Instant,
+}
+
+/// The unprivileged server. Dropping it kills the process.
+struct ServerProcess {
+    child: Child,
+    control: StdUnixStream,
+}
+
+impl KubeletPort {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        link: Arc<ControllerLink>,
+        peers: watch::Receiver<Vec<Peer>>,
+        collector: Collector,
+    ) -> Self {
+        Self {
+            node,
+            peers,
+            collector,
+            access: Arc::new(AccessControl::new(link)),
+            pool: Pool::new(CONNECTIONS_MAX),
+            connections: JoinSet::new(),
+            server: None,
+            next_start: Instant::now(),
+        }
+    }
+
+    /// Serves the port until the future is dropped. The port 0 disables it.
+    pub(crate) async fn run(mut self, port: u16) {
+        if port == 0 {
+            return std::future::pending().await;
+        }
+        let listener = listen(port).await;
+        self.node.kubelet_port.send_replace(port);
+        loop {
+            let is_idle = self.server.is_some() && self.connections.is_empty();
+            tokio::select! {
+                accepted = listener.accept() => match accepted {
+                    Ok((client, source)) => {
+                        if let Err(cause) = self.admit(client, source.ip()) {
+                            tracing::warn!(%cause, "failed to pass a connection to the metrics server");
+                        }
+                        // Lets evicted connections close before more are accepted.
+                        tokio::task::yield_now().await;
+                    }
+                    Err(cause) => {
+                        tracing::warn!(%cause, port, "failed to accept a connection");
+                        sleep(ACCEPT_PAUSE).await;
+                    }
+                },
+                Some(ended) = self.connections.join_next() => if let Err(cause) = ended {
+                    tracing::error!(%cause, "the task of a connection to the kubelet's port failed");
+                },
+                Some(status) = async { Some(self.server.as_mut()?.child.wait().await) } => {
+                    tracing::warn!(?status, "the metrics server exited; the next connection restarts it");
+                    self.server = None;
+                }
+                () = sleep(SERVER_IDLE_TIMEOUT), if is_idle => self.server = None,
+            }
+        }
+    }
+
+    /// Passes a connection from a pod or a node to the server, and closes any other connection.
+    fn admit(&mut self, client: tokio::net::TcpStream, source: IpAddr) -> io::Result<()> {
+        if !self.is_in_cluster(source) && source != client.local_addr()?.ip() {
+            tracing::debug!(%source, "closed a connection to the kubelet's port from outside the cluster");
+            return Ok(());
+        }
+        if self.server.is_none() && self.next_start <= Instant::now() {
+            self.next_start = Instant::now() + RESTART_INTERVAL;
+            self.server = Some(ServerProcess::start(
+                &self.node.context.settings.run_dir.join("metrics"),
+            )?);
+        }
+        let Some(server) = &self.server else {
+            return Ok(());
+        };
+        let (client, (channel, servers_end)) = (client.into_std()?, UnixStream::pair()?);
+        match sys::socket::send_fds(
+            server.control.as_fd(),
+            b"c",
+            &[client.as_fd(), servers_end.as_fd()],
+        ) {
+            // The server is behind by hundreds of connections, which only a flood causes.
+            Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+            sent => sent?,
+        }
+        let connection = Connection {
+            client,
+            channel,
+            collector: self.collector.clone(),
+            access: self.access.clone(),
+        };
+        self.connections.spawn(connection.run(self.pool.enter(source)));
+        Ok(())
+    }
+
+    /// A pod on another node has that node's address, because its traffic to a node is masqueraded.
+    fn is_in_cluster(&self, source: IpAddr) -> bool {
+        let IpAddr::V4(source) = source else {
+            return false;
+        };
+        let context = &self.node.context;
+        let pods = context
+            .cluster
+            .borrow()
+            .as_ref()
+            .map(|cluster| cluster.cluster_range);
+        source.is_loopback()
+            || source == context.address()
+            || pods.is_some_and(|pods| pods.contains(&source))
+            || self
+                .peers
+                .borrow()
+                .iter()
+                .any(|peer| peer.address.parse() == Ok(source))
+    }
+}
+
+/// Waits until the port is free. The node works without it, and meanwhile reports the port 0.
+async fn listen(port: u16) -> TcpListener {
+    let mut is_logged = false;
+    loop {
+        match TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await {
+            Ok(listener) => {
+                raise_backlog(&listener);
+                return listener;
+            }
+            Err(cause) if !std::mem::replace(&mut is_logged, true) => tracing::warn!(
+                %cause,
+                port,
+                in_use_by = dns::tcp_port_owners(port).join(", "),
+                "cannot serve the kubelet's metrics on this port; free it, or choose another with --kubelet-port"
+            ),
+            Err(_) => {}
+        }
+        sleep(LISTEN_RETRY).await;
+    }
+}
+
+impl ServerProcess {
+    /// Starts a server whose root directory is `directory`. It exits when the agent does, because its control socket closes.
+    fn start(directory: &Path) -> io::Result<Self> {
+        DirBuilder::new().recursive(true).mode(0o555).create(directory)?;
+        let (control, servers_end) = StdUnixStream::pair()?;
+        control.set_nonblocking(true)?;
+        let child = Command::new("/proc/self/exe") // works even if the path was replaced
+            .arg0("bulkhead-agent")
+            .arg("metrics")
+            .arg(directory)
+            .env_clear()
+            .envs(
+                ENVIRONMENT
+                    .iter()
+                    .filter_map(|name| Some((name, std::env::var_os(name)?))),
+            )
+            .stdin(Stdio::from(OwnedFd::from(servers_end)))
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()?;
+        tracing::info!(pid = child.id(), "started the metrics server");
+        Ok(Self { child, control })
+    }
+}
+
+/// The agent's side of one client's connection.
+struct Connection {
+    /// A duplicate of the server's socket, with which the agent can close the connection.
+    client: TcpStream,
+    channel: UnixStream,
+    collector: Collector,
+    access: Arc<AccessControl>,
+}
+
+impl Connection {
+    async fn run(mut self, slot: Slot) {
+        tokio::select! {
+            Err(cause) = self.answer_requests() => {
+                if cause.kind() != io::ErrorKind::UnexpectedEof {
+                    tracing::debug!(%cause, "a connection to the kubelet's port failed");
+                }
+            }
+            () = slot.evicted() => tracing::debug!("closed the oldest connection to the kubelet's port"),
+        }
+        if let Err(cause) = self.client.shutdown(Shutdown::Both) {
+            tracing::trace!(%cause, "the client had already closed its connection");
+        }
+    }
+
+    async fn answer_requests(&mut self) -> io::Result<std::convert::Infallible> {
+        let credentials = self.access.credentials().await.map_err(|status| {
+            tracing::warn!(
+                cause = status.message(),
+                "failed to get the serving certificate of the kubelet's port"
+            );
+            io::Error::other(status)
+        })?;
+        protocol::send(&mut self.channel, credentials).await?;
+        loop {
+            let request: Request = protocol::receive(&mut self.channel, REQUEST_BYTES_MAX).await?;
+            let response = match Endpoint::parse(&request.target) {
+                None => Response::error(StatusCode::NOT_FOUND, NOT_FOUND),
+                Some(endpoint) => match self.access.authorize(request, endpoint.subresource()).await {
+                    Ok(()) => self.collector.respond(endpoint).await,
+                    Err(refusal) => refusal,
+                },
+            };
+            protocol::send(&mut self.channel, response).await?;
+        }
+    }
+}
