@@ -23,6 +23,7 @@ mod host;
 mod ingress;
 pub mod items;
 mod kubelet_logs;
+mod kubelet;
 pub mod ledger;
 mod metrics;
 pub mod network;
@@ -38,6 +39,7 @@ mod session;
 pub mod settings;
 mod shutdown;
 mod subsystems;
+mod usage;
 mod util;
 pub mod volumes;
 

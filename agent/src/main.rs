@@ -51,6 +51,12 @@ enum AgentCommand {
         /// Directory of its control socket
         directory: PathBuf,
     },
+    /// Run the server of the kubelet's port (started by the agent)
+    #[command(hide = true)]
+    Metrics {
+        /// Empty directory that becomes the server's root directory
+        directory: PathBuf,
+    },
     /// Mount an NFS export (started by the agent)
     #[command(hide = true)]
     Share {
@@ -134,6 +140,9 @@ struct RunArgs {
     /// Listen address for metrics and health checks
     #[arg(long, env = "BULKHEAD_METRICS_ADDRESS", default_value = "127.0.0.1:7481")]
     metrics_address: SocketAddr,
+    /// Port of the kubelet's metrics endpoints, for the cluster's pods and nodes; 0 disables it
+    #[arg(long, env = "BULKHEAD_KUBELET_PORT", value_name = "PORT", default_value_t = agent_metrics::PORT)]
+    kubelet_port: u16,
     /// Extended resource that this node offers, such as example.com/gpu=2; can be repeated
     #[arg(long, env = "BULKHEAD_RESOURCE", value_name = "NAME=COUNT", value_parser = parse_resource, value_delimiter = ',')]
     resource: Vec<(String, u32)>,
@@ -288,6 +297,9 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
         AgentCommand::Run(args) => run_agent(args, log).await,
         AgentCommand::Ingress { directory } => Ok(agent_ingress::serve(&directory).await?),
         AgentCommand::Dns { directory } => Ok(agent::network::dns::serve(&directory).await?),
+        AgentCommand::Metrics { directory } => agent_metrics::server::serve(&directory)
+            .await
+            .context("failed to serve the kubelet's port"),
         AgentCommand::Share {
             target,
             server,
@@ -343,6 +355,7 @@ async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
     let options = RunOptions {
         settings,
         address_given: address.is_some(),
+        kubelet_port: args.kubelet_port,
     };
     tokio::select! {
         done = run(options, stop) => Ok(done?),

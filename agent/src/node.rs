@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use crate::host::thresholds::Pressure;
 use crate::network::encryption::PodTransport;
 use crate::pod::NodeContext;
+use crate::usage::UsageRecorder;
 
 /// The handles of the pods, and the parts of the node's status that other tasks report.
 #[derive(Debug)]
@@ -19,6 +20,10 @@ pub(crate) struct Node {
     pub(crate) pod_transport: watch::Sender<PodTransport>,
     /// The node's memory and disk pressure.
     pub(crate) pressure: watch::Sender<Pressure>,
+    /// The port on which the kubelet's metrics are served, or 0.
+    pub(crate) kubelet_port: watch::Sender<u16>,
+    /// The measured usage of the node and its pods.
+    pub(crate) usage: UsageRecorder,
 }
 
 impl Node {
@@ -28,6 +33,8 @@ impl Node {
             ingress_condition: watch::Sender::new(None),
             pod_transport: watch::Sender::default(),
             pressure: watch::Sender::new(pressure),
+            kubelet_port: watch::Sender::new(0),
+            usage: UsageRecorder::default(),
         }
     }
 }

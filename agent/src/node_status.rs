@@ -70,7 +70,7 @@ fn disk_bytes(directory: &Path) -> u64 {
     rustix::fs::statvfs(directory).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
-fn cpus() -> u64 {
+pub(crate) fn cpus() -> u64 {
     std::thread::available_parallelism().map_or(1, |count| count.get() as u64)
 }
 
@@ -246,16 +246,21 @@ fn build_conditions(
         .collect()
 }
 
-fn sample_machine(data_dir: &Path) -> MachineSample {
+/// Returns the number of the machine's threads.
+pub(crate) fn task_count() -> u64 {
     // proc_loadavg(5), fourth field: RUNNABLE/ALL.
     let tasks = read_or_empty("/proc/loadavg");
     let tasks = tasks
         .split_whitespace()
         .nth(3)
         .and_then(|field| field.split_once('/')?.1.parse().ok());
+    tasks.unwrap_or_default()
+}
+
+fn sample_machine(data_dir: &Path) -> MachineSample {
     MachineSample {
         disk_bytes: disk_bytes(data_dir),
-        tasks: tasks.unwrap_or_default(),
+        tasks: task_count(),
         tasks_max: read_or_empty("/proc/sys/kernel/pid_max")
             .trim()
             .parse()

@@ -16,6 +16,7 @@ mod files;
 mod image;
 mod isolation;
 mod lifecycle;
+pub(crate) mod measurements;
 pub mod monitor;
 mod oci;
 mod plan;

@@ -8,7 +8,6 @@
 //! node its pods. A heartbeat asserts that the agent is responsive, so none is sent while the agent is stalled (`health`).
 
 mod updates;
-mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +27,6 @@ use tonic::{Status, Streaming};
 
 pub(crate) use self::updates::UpdateTargets;
 use self::updates::{Update, UpdateKind, UpdateQueue};
-use self::usage::UsageMeter;
 use crate::auth::controller_link::{ControllerLink, random};
 use crate::auth::join::causes;
 use crate::calls::CallHandler;
@@ -128,7 +126,6 @@ pub(crate) struct Session {
     status_builder: NodeStatusBuilder,
     health: Arc<Health>,
     updates: UpdateQueue,
-    meter: UsageMeter,
     /// The revision of the items that this node has fully applied.
     reached: watch::Receiver<u64>,
     /// The revision that all nodes have applied.
@@ -157,7 +154,6 @@ impl Session {
         Self {
             reached,
             settled,
-            meter: UsageMeter::new(node.context.clone()),
             node,
             pods: targets.pods.clone(),
             link: targets.link.clone(),
@@ -271,12 +267,14 @@ impl Session {
         let mut reported = (reported, Instant::now());
         let mut travel = self.node.pod_transport.subscribe();
         let mut pressure = self.node.pressure.subscribe();
+        let mut kubelet_port = self.node.kubelet_port.subscribe();
+        let mut usage = self.node.usage.latest.subscribe();
         let mut sequence = 0;
         let mut beat_due = false;
         let mut node_due: Option<NodeStatus> = None;
         let mut events_due = true;
         let mut reached_due = accepts_reached;
-        let mut usage_due = self.meter.last().filter(|_| accepts_usage);
+        let mut usage_due = usage.borrow().clone().filter(|_| accepts_usage);
         loop {
             let reports_due = self.pods.has_reports();
             let status_or_usage_due = node_due.is_some() || usage_due.is_some();
@@ -350,8 +348,9 @@ impl Session {
                 // Other nodes are waiting for this node's WireGuard keys.
                 Ok(()) = travel.changed() => status_checks.reset_immediately(),
                 Ok(()) = pressure.changed() => status_checks.reset_immediately(),
+                Ok(()) = kubelet_port.changed() => status_checks.reset_immediately(),
                 _ = pod_reports.tick() => self.pods.report_active(),
-                usage = self.meter.next(), if accepts_usage => usage_due = Some(usage),
+                Ok(()) = usage.changed(), if accepts_usage => usage_due = usage.borrow_and_update().clone(),
                 _ = status_checks.tick() => {
                     let status = self.node_status().await;
                     if reported.0.as_ref() != Some(&status) || reported.1.elapsed() >= NODE_REPORT_INTERVAL {
@@ -376,6 +375,7 @@ impl Session {
             .build(&pressure, &self.node.context.images)
             .await;
         status.volumes = self.node.context.volumes.statuses();
+        status.kubelet_port = (*self.node.kubelet_port.borrow()).into();
         status
             .conditions
             .extend(self.node.ingress_condition.borrow().clone());

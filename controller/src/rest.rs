@@ -79,6 +79,7 @@ pub(crate) struct RestServer {
     pub(crate) subject: Subject,
     /// The gRPC API, including its authentication and authorization.
     pub(crate) api: Channel,
+    pub(crate) metrics: crate::metrics::Sources,
 }
 
 struct Process {
@@ -171,7 +172,9 @@ impl RestServer {
             .server_tls(self.authorities.trust(), ClientAuth::Optional)?;
         let revoked = RevocationList::new(self.node.revocations());
         let mut incoming = listen::accept(listener, tls.with_http1(), CONNECTIONS_MAX, revoked);
-        let endpoint = new_endpoint(self.node.clone(), self.authorities.clone(), self.api.clone());
+        let sources = self.metrics.clone();
+        let endpoint = new_endpoint(self.node.clone(), self.authorities.clone(), self.api.clone())
+            .with_metrics(move || sources.for_kubernetes_endpoint());
         let mut connections = JoinSet::new();
         let mut renewal_check = tokio::time::interval(RENEWAL_CHECK_INTERVAL);
         loop {

@@ -211,8 +211,9 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         process_metrics: components.metrics.clone(),
         audit,
     };
-    loops.spawn(daemon::metrics::serve(metrics_listener, sources));
+    loops.spawn(daemon::metrics::serve(metrics_listener, sources.clone()));
     let rest = RestServer {
+        metrics: sources,
         node: node.clone(),
         authorities: authorities.clone(),
         subject: named,

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use attempt::ProbeOutcome;
 pub(super) use attempt::{Target, call_http_hook};
 
+use super::measurements::ProbeCounts;
 use crate::events::Events;
 
 /// The first retry delay of a probe that fails right after the start, because a program opens its port a few milliseconds late. The
@@ -99,6 +100,7 @@ pub(super) struct Prober {
     pub(super) container: Container,
     pub(super) target: Target,
     pub(super) results: watch::Sender<ProbeResults>,
+    pub(super) counts: ProbeCounts,
     pub(super) wake: Arc<Notify>,
     /// How long ago the run began.
     pub(super) age: Duration,
@@ -173,6 +175,12 @@ impl Prober {
             }
             retry_delay = period;
             self.record_event(kind, &answer);
+            let result = match answer {
+                ProbeOutcome::Success | ProbeOutcome::Warning(_) => "successful",
+                ProbeOutcome::Failed(_) => "failed",
+                ProbeOutcome::Unknown(_) => "unknown",
+            };
+            self.counts.add(&self.container.name, kind, result);
             let counted = !matches!(answer, ProbeOutcome::Unknown(_));
             if let Some(verdict) = counted.then(|| tally.count(probe, success)).flatten() {
                 let ends = !verdict && kind != "Readiness";

@@ -20,6 +20,7 @@ mod event;
 mod failure;
 mod list;
 mod metrics;
+mod non_resource;
 mod oidc;
 mod openapi;
 mod path;
@@ -28,6 +29,7 @@ mod protobuf;
 pub mod proxy;
 mod query;
 pub mod request_info;
+mod request_metrics;
 mod response;
 mod review;
 mod scale;
@@ -61,6 +63,7 @@ pub use failure::{CONTINUE_EXPIRED, PERMISSION_DENIED};
 pub use oidc::TokenIssuer;
 use path::{Route, Target};
 pub use permission::RequestPermission;
+use request_metrics::{MetricsSource, RequestMetrics, RequestTimer};
 
 pub use admission_report::AdmissionReport;
 pub use crd::RequestedVersion;
@@ -89,6 +92,8 @@ pub struct KubeEndpoint {
     openapi: openapi::Cache,
     process: Arc<dyn Process>,
     line_cache: Arc<watch::line_cache::LineCache>,
+    request_metrics: Arc<RequestMetrics>,
+    process_metrics: Option<MetricsSource>,
 }
 
 /// Information from the controller process that no gRPC call provides.
@@ -120,6 +125,16 @@ impl KubeEndpoint {
             openapi: openapi::Cache::default(),
             process: Arc::new(process),
             line_cache: Arc::default(),
+            request_metrics: Arc::default(),
+            process_metrics: None,
+        }
+    }
+
+    /// Adds metrics in Prometheus' text format to `/metrics`.
+    pub fn with_metrics(self, source: impl Fn() -> std::io::Result<String> + Send + Sync + 'static) -> Self {
+        Self {
+            process_metrics: Some(Arc::new(source)),
+            ..self
         }
     }
 
@@ -144,16 +159,26 @@ impl KubeEndpoint {
 
     async fn translate_or_refuse(&self, request: Request<Body>) -> Response<Body> {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-        match self.translate(request).await {
+        let mut timer = None;
+        let response = match self.translate(request, &mut timer).await {
             Ok(response) => response,
             Err(failure) => {
                 tracing::debug!(target: LOG_TARGET, %method, path, code = failure.code().as_u16(), "refused");
                 failure.into_response()
             }
+        };
+        if let Some(timer) = timer {
+            self.request_metrics.record(timer, response.status());
         }
+        response
     }
 
-    async fn translate(&self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
+    /// Starts `timer` if the request is for objects.
+    async fn translate(
+        &self,
+        mut request: Request<Body>,
+        timer: &mut Option<RequestTimer>,
+    ) -> Result<Response<Body>, Failure> {
         if let Some(target) = proxy::ProxyPath::parse(request.uri().path()) {
             let call = RequestContext::for_proxy(self, &request);
             return Box::pin(proxy::serve(&call, target, request)).await;
@@ -180,6 +205,9 @@ impl KubeEndpoint {
         if let Route::Objects(Target { crd: Some(crd), .. }) = &place {
             request.extensions_mut().insert(crd.requested_version());
         }
+        if let Route::Objects(target) = &place {
+            *timer = Some(RequestTimer::start(target, &request));
+        }
         RequestPermission::attach(&place, &mut request);
         let older = matches!(&place, Route::Objects(target) if target.is_older_version);
         let (call, request) = RequestContext::new(self, request, older)?;
@@ -200,6 +228,11 @@ impl KubeEndpoint {
                     Route::Oidc(document) => {
                         require_method(&Method::GET, request.method())?;
                         oidc::serve(&call, *document, self.process.token_issuer(), &who.name).await
+                    }
+                    Route::Prometheus => {
+                        require_method(&Method::GET, request.method())?;
+                        let process = self.process_metrics.as_ref();
+                        self.request_metrics.serve(&call, process, &who.name).await
                     }
                     Route::Review { review, namespace } => {
                         require_method(&Method::POST, request.method())?;

@@ -22,6 +22,8 @@ pub(crate) enum Route {
     Version,
     Liveness,
     Readiness,
+    /// `/metrics`: the metrics of this controller.
+    Prometheus,
     /// `/api`: the versions of the core group.
     Core,
     /// `/apis`: all other groups.
@@ -110,6 +112,7 @@ impl Route {
             ["version"] => Self::Version,
             ["healthz" | "livez", ..] => Self::Liveness,
             ["readyz", ..] => Self::Readiness,
+            ["metrics"] => Self::Prometheus,
             ["api"] => Self::Core,
             ["apis"] => Self::Groups,
             [".well-known", "openid-configuration"] => Self::Oidc(crate::oidc::Document::Configuration),

@@ -165,6 +165,13 @@ pub(crate) const SUBRESOURCES: &[Subresource] = &[
         verbs: &["create", "delete", "get", "patch", "update"],
         handler: Handler::Proxy,
     },
+    Subresource {
+        name: "proxy",
+        applies_to: |kind| kind == Kind::Node,
+        content_type: Some(("", "v1", "NodeProxyOptions")),
+        verbs: &["get"],
+        handler: Handler::Proxy,
+    },
     // Without this group and version in discovery, `kubectl drain` deletes pods instead of evicting them.
     Subresource {
         name: "eviction",

@@ -11,5 +11,6 @@ pub mod markdown;
 pub mod metrics;
 pub mod open_files;
 pub mod owner;
+pub mod process_metrics;
 pub mod runtime_thread;
 pub mod systemd;

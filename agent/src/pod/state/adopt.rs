@@ -238,6 +238,7 @@ impl Actor {
                         run: run.to_owned(),
                     },
                     results: sender,
+                    counts: self.view.probe_counts.clone(),
                     wake: Arc::clone(&self.view.wake),
                     age: std::time::Duration::from_millis(age),
                 };

@@ -84,6 +84,7 @@ pub(crate) struct View {
     state: Mutex<ViewState>,
     /// Wakes the actor.
     pub(crate) wake: Arc<Notify>,
+    pub(crate) probe_counts: crate::pod::measurements::ProbeCounts,
     /// The pod has terminated, and its files are removed.
     pub(crate) cleared: watch::Sender<bool>,
     /// The pod has finished, and its actor has no work left.

@@ -19,6 +19,7 @@ use tonic::{Request, Response};
 
 use crate::auth::identity::Identity;
 use crate::items::ItemTable;
+use crate::kubelet::Collector;
 use crate::pod_manager::Inventory;
 use crate::session::*;
 use crate::tests::stub_node::StubNode;
@@ -209,7 +210,8 @@ impl Fixture {
             objects: Arc::new(ItemTable::load(&node.ledger).unwrap()),
             lease: light.lease.clone(),
         };
-        let calls = CallHandler::new(node.clone(), pods.clone(), health.clone());
+        let collector = Collector::new(light.full_node(), pods.clone(), health.clone());
+        let calls = CallHandler::new(node.clone(), pods.clone(), health.clone(), collector);
         let statuses = NodeStatusBuilder::new("n1", node.settings.clone(), NodeSystemInfo::default());
         Self {
             session: Session::new(
