@@ -22,6 +22,14 @@ pub(crate) struct Sources {
     pub(crate) audit: Audit,
 }
 
+impl Sources {
+    /// Returns the metrics together with those that every Kubernetes component has.
+    pub(crate) fn for_kubernetes_endpoint(&self) -> std::io::Result<String> {
+        let standard = daemon::process_metrics::render(model::client_view::KUBERNETES_VERSION)?;
+        Ok(standard + &metrics(self).map_err(std::io::Error::other)?)
+    }
+}
+
 impl Source for Sources {
     fn ready(&self) -> Result<String, String> {
         match self.node.leadership().borrow().leader {

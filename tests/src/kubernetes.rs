@@ -10,9 +10,11 @@ use rpc::tls::CONTROLLER_NAME;
 use serde_json::json;
 
 use crate::rest::{KubeClient, PORT_OFFSET};
-use crate::tools::download_or_skip;
-use crate::{Access, Cluster, machine, wait_for};
+use crate::tools::{conda_prefix, install_conda_packages};
+use crate::{Access, Cluster, wait_for};
 
+/// The directory of the programs in the cache of downloads.
+const INSTALLATION: &str = "kubernetes-1.34";
 /// The ports are fixed, because each cluster has its own network namespace.
 const API_PORT: u16 = 16_443;
 const ETCD_CLIENT_URL: &str = "http://127.0.0.1:22379";
@@ -35,8 +37,7 @@ impl Kubernetes {
     /// Downloads the programs if necessary, and returns whether they are available. If not, `test` is recorded as skipped. Call it before
     /// the cluster starts: its network namespace has no route to a registry.
     pub fn ensure_downloaded(test: &str) -> bool {
-        let mut script = Command::new(machine::root().join("tests/clients/kubernetes"));
-        download_or_skip(test, "kube-apiserver 1.34", script.arg(installation()))
+        install_conda_packages(test, INSTALLATION, &["kubernetes-server=1.34", "etcd"])
     }
 
     /// Starts etcd and kube-apiserver, with additional arguments for kube-apiserver, and waits until it is ready.
@@ -130,7 +131,7 @@ impl Kubernetes {
 
     fn spawn(&mut self, program: &'static str, arguments: &[&str]) {
         let log = File::create(self.directory.join(format!("{program}.log"))).expect("a log file");
-        let child = Command::new(installation().join("bin").join(program))
+        let child = Command::new(conda_prefix(INSTALLATION).join("bin").join(program))
             .args(arguments)
             .current_dir(&self.directory)
             .stdin(Stdio::null())
@@ -166,11 +167,6 @@ impl Drop for Kubernetes {
 }
 
 /// Returns the directory of the downloaded packages. It is outside the clone, so that a clean clone does not download 600 MB again.
-fn installation() -> PathBuf {
-    let cache = std::env::var_os("BULKHEAD_CACHE").unwrap_or_else(|| "/var/cache/bulkhead-tests".into());
-    PathBuf::from(cache).join("kubernetes-1.34")
-}
-
 /// Writes a CA, the server's certificate, the key for tokens and a kubeconfig. The server has the same TLS name as a Bulkhead controller,
 /// so that the same clients reach both.
 fn write_credentials(directory: &std::path::Path) -> anyhow::Result<Access> {

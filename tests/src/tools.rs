@@ -41,6 +41,19 @@ impl Release {
     }
 }
 
+/// Returns the directory in the cache of downloads for programs from conda-forge.
+pub fn conda_prefix(name: &str) -> PathBuf {
+    let cache = std::env::var_os("BULKHEAD_CACHE").unwrap_or_else(|| "/var/cache/bulkhead-tests".into());
+    PathBuf::from(cache).join(name)
+}
+
+/// Installs packages from conda-forge in [`conda_prefix`] if necessary, and returns whether they are available. If not, `test` is recorded
+/// as skipped. Call it before the cluster starts: its network namespace has no route to a registry.
+pub fn install_conda_packages(test: &str, name: &str, packages: &[&str]) -> bool {
+    let mut script = Command::new(machine::root().join("tests/clients/conda"));
+    download_or_skip(test, name, script.arg(conda_prefix(name)).args(packages))
+}
+
 /// Runs a download script, and returns whether it succeeded. If not, `test` is recorded as skipped.
 pub fn download_or_skip(test: &str, what: &str, script: &mut Command) -> bool {
     let fetched = run(script);

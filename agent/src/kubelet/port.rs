@@ -39,7 +39,7 @@ const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The minimum time between two starts of the server, in case a client can make it crash.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before another attempt to listen on a port that is in use.
-const LISTEN_RETRY: Duration = Duration::from_secs(10);
+const LISTEN_RETRY: Duration = Duration::from_secs(5);
 /// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The environment variables that the server inherits. They configure logging.
