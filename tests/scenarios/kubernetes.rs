@@ -8,6 +8,7 @@ mod controllers;
 mod crd_conversion;
 mod events;
 mod field_ownership;
+mod kubelet_metrics;
 mod permissions;
 mod protobuf;
 mod runtime_class;
