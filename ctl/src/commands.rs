@@ -39,6 +39,7 @@ pub(crate) mod set;
 pub(crate) mod taint;
 pub(crate) mod token;
 pub(crate) mod top;
+pub(crate) mod ui;
 pub(crate) mod version;
 pub(crate) mod wait;
 pub(crate) mod why;

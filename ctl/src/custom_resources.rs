@@ -2,13 +2,13 @@
 
 use std::sync::OnceLock;
 
-use model::crd::{self, Definition, Definitions, Version};
+use client::custom;
+use model::crd::{self, Definitions, Version};
 use model::{Kind, object, write};
 use proto::v1::Object;
 use serde_json::Value;
 
-use crate::age;
-use crate::cluster::{Cluster, Query};
+use crate::cluster::Cluster;
 use crate::error::CtlError;
 
 /// The fetched CRDs. One cache is enough, because a command uses one cluster.
@@ -27,7 +27,7 @@ pub(crate) fn remember_crds(definitions: Definitions) {
     MANIFEST_CRDS.get_or_init(|| definitions);
 }
 
-/// Returns the CRD version in which to show a custom resource: the preferred one, unless only a webhook can convert the object to it.
+/// Returns the CRD version in which to show a custom resource, if its CRD is known.
 fn displayed_version(object: &Object) -> Option<Version<'static>> {
     let meta = object::meta(object);
     let stored_name = if meta.name.is_empty() {
@@ -40,10 +40,7 @@ fn displayed_version(object: &Object) -> Option<Version<'static>> {
         .then(|| crd::split_name(stored_name).0)?;
     let mut known = MANIFEST_CRDS.get().into_iter().chain(CRD_CACHE.get());
     let definition = known.find_map(|definitions| definitions.get(name))?;
-    match definition.conversion_webhook() {
-        Some(_) => definition.declared_version(definition.content_version(object)),
-        None => definition.versions().into_iter().next(),
-    }
+    custom::displayed_version(definition, object)
 }
 
 /// Fetches the CRDs if an argument names a kind that is not built in.
@@ -69,20 +66,7 @@ pub(crate) async fn fetch_crds(cluster: &Cluster) -> Result<(), CtlError> {
     if CRD_CACHE.get().is_some() {
         return Ok(());
     }
-    let query = Query {
-        kind: Kind::CustomResourceDefinition.as_str().to_owned(),
-        ..Query::default()
-    };
-    let list = match cluster.list(&query).await {
-        Ok(list) => list.items,
-        Err(CtlError::Rejected(_)) => Vec::new(),
-        Err(failed) => return Err(failed),
-    };
-    let mut known = Definitions::default();
-    for object in list {
-        let name = object::meta(&object).name.clone();
-        known.put(&name, Definition::new(object.into()));
-    }
+    let known = custom::list_definitions(cluster).await?;
     CRD_CACHE.get_or_init(|| known);
     Ok(())
 }
@@ -99,19 +83,10 @@ pub(crate) fn to_yaml(object: &Object) -> String {
 
 /// Returns the column headings and cells of a custom resource; `None` for a built-in kind.
 pub(crate) fn table_row(object: &Object, wide: bool) -> Option<Vec<(String, String)>> {
-    let version = displayed_version(object)?;
-    let shown = version.to_client_json(object);
-    let text = |value: &Value| match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        value => value.to_string(),
-    };
-    let mut row = vec![("NAME".to_owned(), text(&shown["metadata"]["name"]))];
-    let cells = version.cells(&shown, age::now());
-    for (column, cell) in version.columns().iter().zip(&cells) {
-        if wide || column.priority == 0 {
-            row.push((column.name.to_uppercase(), text(cell)));
-        }
-    }
-    Some(row)
+    let row = custom::table_row(&displayed_version(object)?, object).into_iter();
+    Some(
+        row.filter(|cell| wide || !cell.is_wide)
+            .map(|cell| (cell.column, cell.text))
+            .collect(),
+    )
 }

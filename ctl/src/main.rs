@@ -127,6 +127,8 @@ commands! {
     Events(commands::events::EventsArgs),
     /// Diagnose why an object is not ready, and suggest a fix
     Why(commands::why::WhyArgs),
+    /// Open the web console
+    Ui(commands::ui::UiArgs),
     /// Mark nodes as unschedulable
     Cordon(commands::cordon::CordonArgs),
     /// Mark nodes as schedulable
@@ -245,6 +247,7 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Wait(args) => commands::wait::run(args, &open()?, out).await,
         CtlCommand::Events(args) => commands::events::run(args, &open()?, out).await,
         CtlCommand::Why(args) => commands::why::run(args, &open()?, out).await,
+        CtlCommand::Ui(args) => commands::ui::run(args, open()?, global.namespace.as_deref(), out).await,
         CtlCommand::Cordon(args) => commands::cordon::cordon(args, &open()?, out).await,
         CtlCommand::Uncordon(args) => commands::cordon::uncordon(args, &open()?, out).await,
         CtlCommand::Taint(args) => commands::taint::run(args, &open()?, out).await,

@@ -45,7 +45,8 @@ const SERVER_CERT_TIME_ERRORS: [&str; 2] = ["certificate expired", "certificate 
 /// The API client. It adds the context's bearer token, if any, to each call.
 pub type Api = ApiClient<InterceptedService<Channel, BearerInterceptor>>;
 
-/// A cluster and the default namespace for this command.
+/// A cluster and the default namespace for this command. A clone shares the current connection.
+#[derive(Clone)]
 pub struct Cluster {
     controllers: Controllers,
     bearer: BearerInterceptor,
@@ -179,7 +180,8 @@ impl Cluster {
             .map_err(|status| self.convert_status(status))
     }
 
-    async fn fetch(&self, key: Key) -> Result<Object, Status> {
+    /// As [`Self::get`], for callers that distinguish errors by their code.
+    pub async fn fetch(&self, key: Key) -> Result<Object, Status> {
         let request = GetRequest {
             key: Some(key),
             stale: false,
@@ -229,6 +231,12 @@ impl Cluster {
 
     /// Watches the changes after a revision. With revision 0 the watch begins with the existing objects.
     pub async fn watch(&self, query: &Query, revision: u64) -> Result<WatchStream<'_>, CtlError> {
+        let opened = self.open_watch(query, revision).await;
+        opened.map_err(|status| self.convert_status(status))
+    }
+
+    /// As [`Self::watch`], for callers that distinguish errors by their code.
+    pub async fn open_watch(&self, query: &Query, revision: u64) -> Result<WatchStream<'_>, Status> {
         let request = WatchRequest {
             kind: query.kind.clone(),
             namespace: query.namespace.clone(),
@@ -238,8 +246,7 @@ impl Cluster {
         };
         let stream = self
             .call(request, async |mut api, request| api.watch(request).await)
-            .await
-            .map_err(|status| self.convert_status(status))?;
+            .await?;
         Ok(WatchStream::new(self, stream))
     }
 

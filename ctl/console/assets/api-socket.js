@@ -7,6 +7,8 @@
 const TOKEN_KEY = 'bulkhead.token';
 const PROTOCOL = 'bulkhead.v1';
 const RECONNECT_MS = 1000;
+/** The server closes the socket after a larger message. */
+const MESSAGE_BYTES_MAX = 8 << 20;
 
 export class ApiError extends Error {
   /**
@@ -68,17 +70,30 @@ export function openStream(method, params, observer, onReconnect) {
     streams.delete(id);
     observer.signal.removeEventListener('abort', cancel);
   };
-  if (!socket && onReconnect === 'fail' && connection.state !== 'connecting') {
+  const request = JSON.stringify({ open: { id, method, params } });
+  if (isTooLarge(request)) {
+    queueMicrotask(() => observer.error(tooLarge()));
+  } else if (!socket && onReconnect === 'fail' && connection.state !== 'connecting') {
     queueMicrotask(() => observer.error(disconnected()));
   } else if (!observer.signal.aborted) {
-    const request = JSON.stringify({ open: { id, method, params } });
     streams.set(id, { request, observer, onReconnect, close });
     observer.signal.addEventListener('abort', cancel);
     socket?.send(request);
   }
   return (input) => {
-    if (streams.has(id)) socket?.send(JSON.stringify({ input: { id, input } }));
+    const message = JSON.stringify({ input: { id, input } });
+    if (isTooLarge(message)) throw tooLarge();
+    if (streams.has(id)) socket?.send(message);
   };
+}
+
+/** @param {string} message */
+function isTooLarge(message) {
+  return new TextEncoder().encode(message).length > MESSAGE_BYTES_MAX;
+}
+
+function tooLarge() {
+  return new ApiError('limit', `The text is larger than ${MESSAGE_BYTES_MAX >> 20} MiB.`);
 }
 
 function disconnected() {

@@ -95,8 +95,12 @@
  * @typedef {object} Finding Evidence that an isolation layer stopped a program.
  * @property {string} container
  * @property {string} layer
- * @property {string} evidence
- * @property {string} change The manifest change that would allow the operation.
+ * @property {'error' | 'info'} severity `error` if the container's run failed.
+ * @property {string} reason Such as `SyscallDenied`.
+ * @property {string} summary
+ * @property {string[]} evidence The observations, which may contain a program's output.
+ * @property {string} fix
+ * @property {string} patch The fix as YAML to merge into the pod or its template. It may be empty.
  *
  * @typedef {object} Reason One result of `ctl why`.
  * @property {'error' | 'waiting' | 'info'} severity
@@ -173,10 +177,11 @@
 
 /**
  * @typedef {{namespace: string, name: string, cpu: number, memory: number}} Usage
- * @typedef {{namespace: string, claim: string, used: number, capacity: number}} VolumeUsage
  *
  * @typedef {[time: number, value: number][]} Series
  * @typedef {object} UsageHistory
+ * @property {number} interval The usual seconds between samples. A larger gap has no data.
+ * @property {{name: string, claim: string, used: number, capacity: number}[]} volumes
  * @property {{name: string, cpu: Series, throttled: Series, memory: Series}[]} containers `throttled` is a fraction of the CFS periods.
  * @property {Series} received Bytes per second.
  * @property {Series} sent Bytes per second.

@@ -105,9 +105,6 @@ export const getMembers = () => read('members');
 /** @type {(query: {resource: 'pods' | 'nodes', namespace?: string, labels?: string}) => Promise<T.Usage[]>} */
 export const getUsage = (query) => read('usage', query);
 
-/** @type {(namespace?: string) => Promise<T.VolumeUsage[]>} Only mounted claims are measured. */
-export const getVolumeUsage = (namespace = '') => read('volumeUsage', { namespace });
-
 /** @type {(ref: T.Ref, options?: {reveal?: boolean}) => Promise<string>} `reveal` includes the values of a Secret. */
 export const getYaml = (ref, options) => read('yaml', { ref, ...options });
 

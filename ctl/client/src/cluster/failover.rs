@@ -61,6 +61,13 @@ impl Cluster {
         self.next_connection().api
     }
 
+    /// As [`Self::dedicated_api`], with failover.
+    pub fn with_own_connection(&self) -> Self {
+        let cluster = self.clone();
+        cluster.switch_controller();
+        cluster
+    }
+
     /// Opens a new connection, to another controller if one is reachable.
     fn next_connection(&self) -> Connection {
         let number = self.connections_opened.get() + 1;
