@@ -30,7 +30,7 @@ pub(crate) struct Backend {
     cluster: Rc<Cluster>,
     /// From `ctl ui -n`.
     namespace: String,
-    caches: Caches,
+    pub(crate) caches: Caches,
     /// The reason why the cluster cannot serve requests.
     pub(crate) unreachable: watch::Sender<Option<String>>,
 }

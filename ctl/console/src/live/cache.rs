@@ -10,6 +10,7 @@ use client::error::is_connection_lost;
 use model::object;
 use rpc::v1::WatchEvent;
 use tokio::sync::watch;
+use tokio::task::AbortHandle;
 use tonic::Code;
 
 use super::Subscription;
@@ -17,8 +18,8 @@ use super::entry::Entry;
 use crate::error::{ApiError, ErrorCode};
 use crate::resource::{self, Resource};
 
-/// Concurrent watches of all tabs.
-const CACHES_MAX: usize = 512;
+/// Concurrent watches of all tabs. They share one connection, on which a controller allows 256 calls.
+const CACHES_MAX: usize = 192;
 /// The estimated memory limit of one cache, which is enough for 200,000 pods. At the limit, its streams fail.
 const CACHE_BYTES_MAX: usize = 1 << 30;
 /// How long an unused cache is kept. A new sort order, filter or window then needs no new list.
@@ -34,7 +35,12 @@ type CacheKey = [String; 5];
 
 pub(crate) struct Caches {
     cluster: Rc<Cluster>,
-    open: Rc<RefCell<HashMap<CacheKey, watch::Sender<State>>>>,
+    open: Rc<RefCell<HashMap<CacheKey, Cache>>>,
+}
+
+struct Cache {
+    state: watch::Sender<State>,
+    task: AbortHandle,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -85,8 +91,12 @@ impl Caches {
         ]
         .map(str::to_owned);
         let mut open = self.open.borrow_mut();
-        if let Some(state) = open.get(&key) {
-            return Ok((resource, Reader(state.subscribe())));
+        if let Some(cache) = open.get(&key) {
+            return Ok((resource, Reader(cache.state.subscribe())));
+        }
+        if open.len() >= CACHES_MAX {
+            let unused = open.extract_if(|_, cache| cache.state.is_closed());
+            unused.for_each(|(_, cache)| cache.task.abort());
         }
         if open.len() >= CACHES_MAX {
             let message =
@@ -94,15 +104,17 @@ impl Caches {
             return Err(ApiError::new(ErrorCode::Limit, message));
         }
         let (state, reader) = watch::channel(State::default());
-        open.insert(key.clone(), state.clone());
-        let (cluster, open, watched) = (self.cluster.clone(), self.open.clone(), resource.clone());
-        tokio::task::spawn_local(async move {
+        let (cluster, all) = (self.cluster.clone(), self.open.clone());
+        let (own_key, own_state, watched) = (key.clone(), state.clone(), resource.clone());
+        let task = tokio::task::spawn_local(async move {
             tokio::select! {
-                failure = follow(&cluster, &watched, &query, &state) => state.send_modify(|state| state.failure = Some(failure)),
-                () = wait_until_unused(&state) => {}
+                failure = follow(&cluster, &watched, &query, &own_state) => own_state.send_modify(|state| state.failure = Some(failure)),
+                () = wait_until_unused(&own_state) => {}
             }
-            open.borrow_mut().remove(&key);
+            all.borrow_mut().remove(&own_key);
         });
+        let task = task.abort_handle();
+        open.insert(key, Cache { state, task });
         Ok((resource, Reader(reader)))
     }
 }
@@ -285,6 +297,30 @@ pub(super) mod tests {
         assert!(send(&mut state, "BOOKMARK", 9, None));
         assert_eq!(state.entries.keys().map(|key| &*key.1).collect::<Vec<_>>(), ["b"]);
         assert_eq!(state.bytes, listed([pod("b")]).bytes);
+    }
+
+    #[tokio::test]
+    async fn watch_over_the_limit_needs_an_unused_one_to_replace() {
+        let caches = crate::methods::Backend::unconnected().caches;
+        // The tasks of this set never run, so nothing connects.
+        let tasks = tokio::task::LocalSet::new();
+        let _entered = tasks.enter();
+        let subscribe = async |number: usize| {
+            let request = Subscription {
+                resource: "pods".to_owned(),
+                namespace: number.to_string(),
+                ..Subscription::default()
+            };
+            caches.subscribe(&request).await.map_err(|error| error.code)
+        };
+        let mut readers = Vec::new();
+        for number in 0..CACHES_MAX {
+            readers.push(subscribe(number).await.unwrap());
+        }
+        assert!(subscribe(0).await.is_ok(), "an equal query shares the watch");
+        assert_eq!(subscribe(CACHES_MAX).await.err(), Some(ErrorCode::Limit));
+        readers.pop();
+        assert!(subscribe(CACHES_MAX).await.is_ok());
     }
 
     #[test]
