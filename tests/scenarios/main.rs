@@ -4,6 +4,7 @@ mod api;
 mod architecture;
 mod chaos;
 mod clients;
+mod console;
 mod control_plane;
 mod databases;
 mod differential;

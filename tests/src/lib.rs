@@ -4,6 +4,7 @@
 //! after a panic, and any leaked resource fails the test. Clusters have unique names, so several tests can run concurrently on one machine.
 
 pub mod access;
+pub mod browser;
 pub mod cluster;
 pub mod disk;
 pub mod image;
