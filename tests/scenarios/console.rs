@@ -18,7 +18,9 @@ fn every_page_works_in_chromium() {
     let cluster = Cluster::up(3, 3);
     let entries = std::fs::read_dir(browser::directory()).expect("the tests");
     let names = entries.map(|entry| entry.expect("a test").file_name().to_string_lossy().into_owned());
-    let mut files: Vec<String> = names.filter(|name| name.ends_with(".test.js") && !DISRUPTIVE.contains(&&**name)).collect();
+    let mut files: Vec<String> = names
+        .filter(|name| name.ends_with(".test.js") && !DISRUPTIVE.contains(&&**name))
+        .collect();
     // The charts of a pod wait for their first sample, so that file starts first.
     files.sort_by_key(|name| (name != "pod.test.js", name.clone()));
     let (queue, failed) = (Mutex::new(files.iter()), Mutex::new(Vec::new()));

@@ -1,8 +1,6 @@
 //! Emulates an xterm with `avt`, and renders its rows as spans of text. It does no I/O.
 
-use avt::parser::Parser;
-use avt::terminal::{BufferType, Terminal};
-use avt::{Cell, Color, Line, Pen};
+use avt::{Cell, Color, Pen, Row, ScreenKind, Terminal};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -13,8 +11,8 @@ const SCROLLBACK_LINES_MAX: usize = 5000;
 /// The bounds of the number of columns and of rows. A wide character needs two columns.
 const SIDE_MIN: u16 = 2;
 const SIDE_MAX: u16 = 500;
-/// No escape sequence that [`Screen::handle_sequence`] recognizes is longer.
-const SEQUENCE_BYTES_MAX: usize = 8;
+/// No sequence that [`Screen::respond_to_query`] recognizes is longer.
+const QUERY_BYTES_MAX: usize = 4;
 const ESCAPE: char = '\x1b';
 
 #[derive(Clone, Copy, Deserialize)]
@@ -34,11 +32,9 @@ impl Size {
 
 pub(super) struct Screen {
     decoder: Decoder,
-    parser: Parser,
     terminal: Terminal,
     /// The start of the latest escape sequence.
     sequence: String,
-    has_bracketed_paste: bool,
     /// How many lines the view is scrolled back.
     scrolled: usize,
     /// The rows that the browser has.
@@ -47,12 +43,12 @@ pub(super) struct Screen {
 
 impl Screen {
     pub(super) fn new(size: Size) -> Self {
+        let (columns, rows) = size.clamp();
         Self {
             decoder: Decoder::default(),
-            parser: Parser::new(),
-            terminal: Terminal::new(size.clamp(), Some(SCROLLBACK_LINES_MAX)),
+            terminal: Terminal::with_scrollback(columns, rows, Some(SCROLLBACK_LINES_MAX))
+                .expect("a clamped size is not zero"),
             sequence: String::new(),
-            has_bracketed_paste: false,
             scrolled: 0,
             sent: Vec::new(),
         }
@@ -83,20 +79,18 @@ impl Screen {
     /// Processes a program's output, and returns the responses to its queries.
     pub(super) fn write(&mut self, bytes: &[u8]) -> String {
         let mut responses = String::new();
-        for character in self.decoder.decode(bytes).chars() {
-            if let Some(function) = self.parser.feed(character) {
-                self.terminal.execute(function);
-            }
-            if character == ESCAPE {
+        let text = self.decoder.decode(bytes);
+        // Each piece ends where a query may end, so a response describes the screen at that point.
+        for piece in text.split_inclusive(['c', 'n']) {
+            self.terminal.feed(piece);
+            if let Some(start) = piece.rfind(ESCAPE) {
                 self.sequence.clear();
+                self.sequence.push_str(&piece[start..]);
+            } else if self.sequence.len() <= QUERY_BYTES_MAX {
+                self.sequence.push_str(piece);
             }
-            if self.sequence.len() <= SEQUENCE_BYTES_MAX {
-                self.sequence.push(character);
-                self.handle_sequence(&mut responses);
-            }
+            self.respond_to_query(&mut responses);
         }
-        // Dropping the result discards the lines beyond the scrollback limit.
-        drop(self.terminal.gc());
         responses
     }
 
@@ -104,7 +98,7 @@ impl Screen {
     pub(super) fn encode_paste(&self, text: &str) -> String {
         let mut text = text.replace("\r\n", "\r").replace('\n', "\r");
         text.retain(|character| !character.is_control() || matches!(character, '\r' | '\t'));
-        match self.has_bracketed_paste {
+        match self.terminal.bracketed_paste_mode() {
             true => format!("\x1b[200~{text}\x1b[201~"),
             false => text,
         }
@@ -117,7 +111,8 @@ impl Screen {
         let cursor_row = (cursor.visible && exit_code.is_none()).then_some(cursor.row + self.scrolled);
         let lines = self
             .terminal
-            .lines()
+            .screen()
+            .all_rows()
             .skip(self.scrollback_lines() - self.scrolled)
             .take(height);
         let render = |(row, line)| render_line(line, (cursor_row == Some(row)).then_some(cursor.col));
@@ -130,19 +125,17 @@ impl Screen {
             "rows": height,
             "changed": changed.collect::<Vec<_>>(),
             "scrolled": self.scrolled,
-            "applicationCursor": self.terminal.cursor_keys_app_mode(),
-            "alternate": self.terminal.active_buffer_type() == BufferType::Alternate,
+            "applicationCursor": self.terminal.cursor_key_app_mode(),
+            "alternate": self.terminal.active_screen_kind() == ScreenKind::Alternate,
             "exitCode": exit_code,
         });
         self.sent = rows;
         update
     }
 
-    /// Handles the sequences of xterm's ctlseqs that concern input. `avt` was written for recordings, and ignores them.
-    fn handle_sequence(&mut self, responses: &mut String) {
+    /// Responds to the queries of xterm's ctlseqs for which programs wait. `avt` was written for recordings, and ignores them.
+    fn respond_to_query(&self, responses: &mut String) {
         match self.sequence.as_str() {
-            "\x1b[?2004h" => self.has_bracketed_paste = true,
-            "\x1b[?2004l" | "\x1bc" => self.has_bracketed_paste = false,
             // Primary Device Attributes: a VT100 with Advanced Video.
             "\x1b[c" | "\x1b[0c" => responses.push_str("\x1b[?1;2c"),
             // Cursor Position Report.
@@ -160,16 +153,17 @@ impl Screen {
 
     fn scrollback_lines(&self) -> usize {
         self.terminal
-            .lines()
+            .screen()
+            .all_rows()
             .count()
             .saturating_sub(self.terminal.size().1)
     }
 }
 
-fn render_line(line: &Line, cursor: Option<usize>) -> Value {
+fn render_line(line: &Row, cursor: Option<usize>) -> Value {
     // After a character in the last column, the cursor is beyond it until the next character wraps.
     let cursor = cursor.map(|column| column.min(line.len() - 1));
-    let is_blank = |&(column, cell): &(usize, &Cell)| cell.is_default() && cursor != Some(column);
+    let is_blank = |&(column, cell): &(usize, &Cell)| *cell == Cell::default() && cursor != Some(column);
     let mut cells: Vec<(usize, &Cell)> = line
         .cells()
         .iter()
