@@ -19,8 +19,8 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const CONTAINER: &str =
     r#"{job="kubernetes-cadvisor",namespace="default",pod="web",container!="",image!=""}"#;
 const POD: &str = r#"{job="kubernetes-cadvisor",namespace="default",pod="web"}"#;
-/// The manual's jobs: one for the API server and two for each node. The test adds three for each node.
-const TARGETS: usize = 1 + 2 * 5;
+/// The manual's jobs: one for the API server and two for each node. The test adds four for each node.
+const TARGETS: usize = 1 + 2 * 6;
 
 #[test]
 fn prometheus_reports_the_values_of_the_kernel() {
@@ -30,6 +30,7 @@ fn prometheus_reports_the_values_of_the_kernel() {
     }
     let (cluster, pod) = cluster_with_workload(1);
     let api = KubeClient::admin(&cluster);
+    create_kubelet_service(&api);
     start_prometheus(
         &cluster,
         &api,
@@ -103,7 +104,7 @@ fn from_manual(start: &str) -> Value {
     serde_saphyr::from_str(block).expect("YAML")
 }
 
-/// Returns the manual's configuration, with jobs for the remaining endpoints and for `nodes/proxy`.
+/// Returns the manual's configuration, with jobs for the remaining endpoints, for `nodes/proxy`, and for Prometheus Operator's Service.
 fn configuration() -> Value {
     let mut config = from_manual("scrape_configs:");
     config["global"] = json!({ "scrape_interval": "2s" });
@@ -130,7 +131,28 @@ fn configuration() -> Value {
         (job["job_name"], job[field]) = (name.into(), value);
         jobs.push(job);
     }
+    let mut for_operator = jobs[0].clone();
+    for_operator["job_name"] = "kubelet".into();
+    for_operator["relabel_configs"][0]["regex"] = "kube-system;kubelet;https-metrics".into();
+    jobs.push(for_operator);
     config
+}
+
+/// Creates the objects through which Prometheus Operator's ServiceMonitors find the kubelets (prometheus-operator, pkg/kubelet/controller.go).
+fn create_kubelet_service(api: &KubeClient) {
+    let nodes = api.get("/api/v1/nodes").ok()["items"].take();
+    let addresses = nodes.as_array().expect("nodes").iter().map(|node| {
+        let (name, uid) = (&node["metadata"]["name"], &node["metadata"]["uid"]);
+        let target = json!({ "kind": "Node", "name": name, "uid": uid });
+        json!({ "ip": node["status"]["addresses"][0]["address"], "nodeName": name, "targetRef": target })
+    });
+    let ports = json!([{ "name": "https-metrics", "port": 10_250 }, { "name": "cadvisor", "port": 4_194 }]);
+    let metadata = json!({ "name": "kubelet", "labels": { "k8s-app": "kubelet" } });
+    let service = json!({ "metadata": metadata, "spec": { "clusterIP": "None", "ports": ports } });
+    api.post("/api/v1/namespaces/kube-system/services", &service).ok();
+    let endpoints = json!({ "metadata": metadata, "subsets": [{ "addresses": Vec::from_iter(addresses), "ports": ports }] });
+    api.post("/api/v1/namespaces/kube-system/endpoints", &endpoints)
+        .ok();
 }
 
 fn start_prometheus(cluster: &Cluster, api: &KubeClient, program: &str) {
