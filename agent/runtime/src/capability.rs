@@ -84,7 +84,7 @@ pub fn mask(set: &Capabilities) -> u64 {
 }
 
 /// Returns the bounding set of a process, sorted by capability number.
-pub(crate) fn bounding(process: &oci_spec::runtime::Process) -> Vec<Capability> {
+pub fn bounding(process: &oci_spec::runtime::Process) -> Vec<Capability> {
     let set = process
         .capabilities()
         .as_ref()

@@ -55,6 +55,7 @@ pub(crate) use scheduling::exec_cpus;
 
 use crate::cgroup::Cgroup;
 use crate::sandbox::Sandbox;
+use crate::seccomp::{Reporting, ReportingFilter};
 use crate::spec::{ContainerSpec, Rootfs};
 
 /// A directory that exists on every host. It is a temporary mount point in the container's own mount namespace.
@@ -109,6 +110,8 @@ pub struct Options<'a> {
     pub seccomp_cache: Option<&'a Path>,
     /// For an exec process: [`ContainerSpec::default_seccomp`].
     pub default_seccomp: bool,
+    /// The system calls that the seccomp filter should report to the caller, through [`RunningProcess::listener`]. Not for `create`.
+    pub seccomp_reporting: Option<Reporting>,
     /// Number of descriptors, starting at 3, to pass to the program. Descriptors with close-on-exec are not passed.
     pub preserve_fds: u32,
     /// Stay in the caller's session keyring.
@@ -146,6 +149,15 @@ pub struct RunningProcess {
     pub pid: i32,
     /// Identifies the process even after it exits, and becomes readable at exit. `sys::process::wait` reaps the process.
     pub pidfd: OwnedFd,
+    /// Set if [`Options::seccomp_reporting`] was requested and possible. Reported calls block until the caller responds or drops this.
+    pub listener: Option<SeccompListener>,
+}
+
+/// The source of a process's seccomp notifications.
+#[derive(Debug)]
+pub struct SeccompListener {
+    pub(crate) fd: OwnedFd,
+    pub(crate) filter: ReportingFilter,
 }
 
 /// A container that is built and waits for `release`.

@@ -18,6 +18,7 @@ pub mod cleanup;
 pub mod client;
 mod connection;
 mod container;
+mod evidence;
 mod exec;
 mod fence;
 pub mod frame;
@@ -32,6 +33,7 @@ mod request;
 mod server;
 pub mod spare;
 mod streams;
+mod syscall_counts;
 pub mod tail;
 
 use std::fs::{File, OpenOptions};

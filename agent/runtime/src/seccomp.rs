@@ -1,4 +1,4 @@
-//! The default seccomp profile, and compilation of OCI profiles to BPF filters.
+//! The default seccomp profile, compilation of OCI profiles to BPF filters, and filters that report calls to a pod's monitor.
 //!
 //! libseccomp takes tens of milliseconds to compile a profile for three architectures, so compiled filters are cached in a
 //! directory, keyed by a hash of all inputs.
@@ -7,9 +7,11 @@ mod cache;
 mod compile;
 mod docs;
 mod enosys;
+mod learned;
 mod opcodes;
 mod optimize;
 mod profile;
+mod report;
 mod syscalls;
 
 use std::path::Path;
@@ -18,7 +20,10 @@ use oci_spec::runtime::{Capability, LinuxSeccomp};
 use sys::seccomp::Instruction;
 
 pub use docs::render_docs;
+pub use learned::{Unlisted, allowed_by_default, restricted_profile, unlocking_capability};
 pub use profile::{DEFAULT_EDITION, default_profile};
+pub(crate) use report::syscall_name;
+pub use report::{Reporting, ReportingFilter};
 
 /// An error from validating or compiling a profile.
 #[derive(Debug, thiserror::Error)]

@@ -151,6 +151,9 @@ pub const NESTING_ANNOTATION: &str = "io.bulkhead.nesting";
 /// container that lost a worker could otherwise look healthy while doing nothing.
 pub const OOM_GROUP_ANNOTATION: &str = "io.bulkhead.oom-group";
 
+/// A container annotation with a [`seccomp::Reporting`] value: the pod's monitor counts these system calls. Older monitors ignore it.
+pub const SECCOMP_REPORTING_ANNOTATION: &str = "io.bulkhead.seccomp-reporting";
+
 /// A container's root file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]

@@ -12,7 +12,7 @@ use super::failure_context::{FailureContext, ProcessNames};
 use super::plan_types::Plan;
 use super::seccomp_agent::SeccompAgent;
 use super::status_record::{self, StatusRecord};
-use super::{HookCallback, RunningProcess, StartError, child, host_error, net_devices};
+use super::{HookCallback, RunningProcess, SeccompListener, StartError, child, host_error, net_devices};
 
 /// A record from the container's process that arrived before the helper (the intermediate child) reported the PID.
 type EarlyRecord = (StatusRecord, Option<OwnedFd>);
@@ -58,6 +58,7 @@ pub(crate) fn launch(
         }
     }
     let (notify, interfaces) = (plan.seccomp_agent.take(), std::mem::take(&mut plan.interfaces));
+    let filter = plan.process.reporting_filter.take();
     let timeout = plan
         .process
         .die_with_parent
@@ -73,7 +74,11 @@ pub(crate) fn launch(
     drop(layers); // the helper has closed its copies by now
     // The process is an unreaped child, so its PID cannot have been reused.
     let running = match process::pidfd_open(pid) {
-        Ok(pidfd) => RunningProcess { pid, pidfd },
+        Ok(pidfd) => RunningProcess {
+            pid,
+            pidfd,
+            listener: None,
+        },
         Err(error) => {
             drop(ours);
             process::kill(pid, libc::SIGKILL).map_err(host_error("kill a process"))?;
@@ -86,7 +91,12 @@ pub(crate) fn launch(
         hooks(pid).map_err(StartError::Hook)
     };
     match handle_records(&ours, early, &running, &explain, notify, timeout, &mut before) {
-        Ok(()) => Ok(running),
+        Ok(listener) => Ok(RunningProcess {
+            listener: listener
+                .zip(filter)
+                .map(|(fd, filter)| SeccompListener { fd, filter }),
+            ..running
+        }),
         Err(error) => {
             match process::pidfd_send_signal(running.pidfd.as_fd(), libc::SIGKILL) {
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
@@ -131,7 +141,8 @@ fn receive_pid(
     })
 }
 
-/// Handles the child's records until it is ready or has executed the program.
+/// Handles the child's records until it is ready or has executed the program. Returns the seccomp listener, unless `notify` has
+/// received it.
 fn handle_records(
     ours: &OwnedFd,
     mut early: VecDeque<EarlyRecord>,
@@ -140,8 +151,8 @@ fn handle_records(
     mut notify: Option<SeccompAgent>,
     timeout: Option<Duration>,
     hooks: &mut dyn FnMut(i32) -> Result<(), StartError>,
-) -> Result<(), StartError> {
-    let mut at_exec = false;
+) -> Result<Option<OwnedFd>, StartError> {
+    let (mut at_exec, mut own_listener) = (false, None);
     loop {
         let received = match early.pop_front() {
             Some(record) => Some(record),
@@ -156,13 +167,14 @@ fn handle_records(
             }
             Some(StatusRecord::Listener) => match (notify.take(), listener) {
                 (Some(notify), Some(listener)) => notify.send_listener(running.pid, listener.as_fd())?,
-                _ => return Err(StartError::Died { code: 0 }),
+                (None, Some(listener)) => own_listener = Some(listener),
+                (_, None) => return Err(StartError::Died { code: 0 }),
             },
-            Some(StatusRecord::Ready) => return Ok(()),
+            Some(StatusRecord::Ready) => return Ok(own_listener),
             Some(StatusRecord::Exec) => at_exec = true,
             Some(StatusRecord::Failed(failure)) => return Err(explain.to_error(failure)),
             // The exec closed the socket. If the process died instead, that counts as the program's exit.
-            None if at_exec => return Ok(()),
+            None if at_exec => return Ok(own_listener),
             Some(StatusRecord::Pid(_)) | None => return Err(StartError::Died { code: 0 }),
         }
     }

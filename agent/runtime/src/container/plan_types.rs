@@ -14,6 +14,7 @@ use super::net_devices::Interface;
 use super::seccomp_agent::SeccompAgent;
 use crate::cgroup::EntryFds;
 use crate::sandbox::IdMaps;
+use crate::seccomp::ReportingFilter;
 
 /// A path in the container's root, split into components so that missing ones can be created.
 #[derive(Debug)]
@@ -151,6 +152,8 @@ pub(crate) struct ProcessPlan {
     pub(crate) seccomp: Option<(Vec<sys::seccomp::Instruction>, u32)>,
     /// The filter uses notifications, so its listener is sent to the parent.
     pub(crate) listener: bool,
+    /// Loaded instead of `seccomp` if the kernel grants a listener, which is sent to the parent.
+    pub(crate) reporting_filter: Option<ReportingFilter>,
     /// Pairs of a file below /proc/thread-self and a value, which set the labels of the next exec.
     pub(crate) labels: Vec<(CString, CString)>,
     pub(crate) stdio: StdioPlan,

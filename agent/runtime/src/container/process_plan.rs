@@ -214,6 +214,9 @@ pub(crate) fn plan_process(
         .transpose()?
         .flatten();
     let listener = notify.is_some();
+    let reporting = seccomp.as_ref().zip(options.seccomp_reporting);
+    let reporting_filter =
+        reporting.and_then(|((program, _), calls)| seccomp::ReportingFilter::new(program, calls));
     let file = options.exec_runtime_binary.then(binary::sealed_copy).transpose();
     Ok(Plan {
         cgroup_fds: cgroup.open_entry_fds()?,
@@ -258,6 +261,7 @@ pub(crate) fn plan_process(
             no_new_privs: process.no_new_privileges().unwrap_or(false),
             seccomp,
             listener,
+            reporting_filter,
             labels: security_labels(process)?,
             stdio,
             preserve_fds: options.preserve_fds,

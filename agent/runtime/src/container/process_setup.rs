@@ -5,7 +5,7 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use nix::libc::{EACCES, ENOENT, ENOTDIR, O_PATH};
+use nix::libc::{EACCES, EBUSY, EINVAL, ENOENT, ENOTDIR, O_PATH};
 use sys::path::Resolve;
 use sys::{cred, fd, path, process, schedule};
 
@@ -13,6 +13,7 @@ use super::child::write_file;
 use super::plan_types::{Plan, ProcessPlan};
 use super::status_record::{StatusRecord, Step, StepFailure, in_step};
 use super::streams::connect_stdio;
+use crate::seccomp::ReportingFilter;
 
 /// Applies the process settings and executes the program.
 pub(super) fn exec_program(
@@ -165,12 +166,16 @@ fn load_filter(plan: &ProcessPlan, status: BorrowedFd<'_>) -> Result<(), StepFai
         sets.effective |= SYS_ADMIN;
         in_step(Step::Capabilities, 103, cred::capset(sets))?;
     }
-    if plan.listener {
-        let listener = in_step(
+    let listener = match &plan.reporting_filter {
+        Some(filter) => in_step(Step::Seccomp, 3, load_reporting_filter(filter, *flags))?,
+        None if plan.listener => Some(in_step(
             Step::Seccomp,
             0,
             sys::seccomp::load_with_listener(program, *flags),
-        )?;
+        )?),
+        None => None,
+    };
+    if let Some(listener) = listener {
         in_step(
             Step::Seccomp,
             1,
@@ -183,6 +188,21 @@ fn load_filter(plan: &ProcessPlan, status: BorrowedFd<'_>) -> Result<(), StepFai
         in_step(Step::Capabilities, 104, cred::capset(plan.capabilities))?;
     }
     Ok(())
+}
+
+/// Returns the listener, or `None` if the runtime itself runs under a filter with a listener, as in some system containers.
+fn load_reporting_filter(filter: &ReportingFilter, flags: u32) -> io::Result<Option<OwnedFd>> {
+    // Once the monitor has received a call, only a fatal signal interrupts it. Kernels before 5.19 reject the flag.
+    const WAIT_KILLABLE_RECV: u32 = 32;
+    let load = |flags| sys::seccomp::load_with_listener(filter.instructions(), flags);
+    let loaded = match load(flags | WAIT_KILLABLE_RECV) {
+        Err(error) if error.raw_os_error() == Some(EINVAL) => load(flags),
+        loaded => loaded,
+    };
+    match loaded {
+        Err(error) if error.raw_os_error() == Some(EBUSY) => Ok(None),
+        loaded => loaded.map(Some),
+    }
 }
 
 fn write_labels(full_plan: &Plan) -> Result<(), StepFailure> {

@@ -13,11 +13,12 @@ use oci_spec::runtime::{LinuxSeccomp, Process};
 use serde::{Deserialize, Serialize};
 use sys::process::Termination;
 
+use super::evidence::EvidenceCollector;
 use super::hold::NOT_RELEASED;
 use super::log::{LogError, LogWriter, Output};
 use super::oom::{self, OomGroupEmulator};
 use super::poller::{FdOwner, InputBuffer, OutputSource, Poller, ReadOutcome};
-use super::protocol::{ContainerState, Exit, Hook, OomKill};
+use super::protocol::{ContainerState, Evidence, Exit, Hook, OomKill};
 use super::streams::{MonitorStreams, create_pipes, receive_master};
 use super::tail::{self, Tail};
 use crate::cgroup::{Cgroup, CgroupError, PrecreatedCgroup};
@@ -113,6 +114,7 @@ pub(super) struct ManagedContainer {
     /// Keys of the attached connections.
     pub(super) attached_clients: Vec<u64>,
     pub(super) hooks: Vec<Hook>,
+    pub(super) evidence: EvidenceCollector,
     stop_signal: i32,
     /// On cgroup v1, kills all processes of the container after an OOM kill.
     oom_group: Option<OomGroupEmulator>,
@@ -204,9 +206,13 @@ impl ManagedContainer {
         let terminal = process.is_some_and(|process| process.terminal().unwrap_or(false));
         let user = process.map_or((0, 0), |process| (process.user().uid(), process.user().gid()));
         let host_user = host_ids(sandbox, user);
-        let start = |stdio| {
-            container::start_with_hooks(&spec, Some(sandbox), &cgroup, stdio, &start_options(), released)
+        let evidence = EvidenceCollector::new(&spec);
+        let options = Options {
+            seccomp_reporting: evidence.reporting(),
+            ..start_options()
         };
+        let start =
+            |stdio| container::start_with_hooks(&spec, Some(sandbox), &cgroup, stdio, &options, released);
         let (running, ends) = if terminal {
             let (ours, theirs) =
                 sys::socket::seqpacket_pair().map_err(stream_error("create a socket pair"))?;
@@ -254,6 +260,7 @@ impl ManagedContainer {
             stderr_tail: Tail::new(tail::STDERR_BYTES_MAX),
             attached_clients: Vec::new(),
             hooks: Vec::new(),
+            evidence,
             stop_signal: spec.stop_signal.unwrap_or(libc::SIGTERM),
             oom_group: None,
             fenced: false,
@@ -278,6 +285,9 @@ impl ManagedContainer {
     }
 
     fn connect(&mut self, ends: MonitorStreams, watch: &mut Poller) -> io::Result<()> {
+        self.evidence
+            .syscalls
+            .add(self.running.listener.take(), self.key, watch)?;
         self.stdout = Some(OutputSource::new(
             ends.stdout,
             FdOwner::Output(self.key, Output::Stdout),
@@ -363,7 +373,12 @@ impl ManagedContainer {
     }
 
     /// Runs an exec process in the container.
-    pub(super) fn exec(&self, args: Vec<String>, stdio: Stdio) -> Result<RunningProcess, StartError> {
+    pub(super) fn exec(
+        &mut self,
+        args: Vec<String>,
+        stdio: Stdio,
+        watch: &mut Poller,
+    ) -> Result<RunningProcess, StartError> {
         let invalid = |reason: String| StartError::Invalid {
             field: "process".to_owned(),
             reason,
@@ -378,6 +393,7 @@ impl ManagedContainer {
         let options = Options {
             exec_runtime_binary: args.first().is_some_and(|program| program == binary::COPY_HELPER),
             default_seccomp: program.default_seccomp,
+            seccomp_reporting: self.evidence.reporting(),
             ..start_options()
         };
         process.set_args(Some(args));
@@ -389,14 +405,9 @@ impl ManagedContainer {
             }
         }
         let target = ExecTarget::new(&self.running);
-        exec::exec(
-            target,
-            &process,
-            program.seccomp.as_deref(),
-            &self.cgroup,
-            stdio,
-            &options,
-        )
+        let profile = program.seccomp.as_deref();
+        let started = exec::exec(target, &process, profile, &self.cgroup, stdio, &options);
+        self.evidence.record_exec(started, self.key, watch)
     }
 
     /// Returns the host UID and GID of the container's user.
@@ -484,6 +495,7 @@ impl ManagedContainer {
             Termination::Signaled(signal) => Some(signal),
             Termination::Exited(_) => None,
         };
+        let evidence = self.evidence.collect(&self.cgroup);
         let exit = Exit {
             code: ended.code(),
             signal,
@@ -497,6 +509,7 @@ impl ManagedContainer {
                 .unwrap_or_default(),
             stderr_tail: self.stderr_tail.text(),
             fenced: self.fenced,
+            evidence: (evidence != Evidence::default()).then(|| Box::new(evidence)),
         };
         self.stdout_tail = Tail::new(tail::STDOUT_BYTES_MAX);
         self.stderr_tail = Tail::new(tail::STDERR_BYTES_MAX);
@@ -518,8 +531,9 @@ impl ManagedContainer {
         }))
     }
 
-    /// Closes the container's streams.
+    /// Closes the container's streams and seccomp listeners.
     fn close(&mut self, watch: &mut Poller) {
+        self.evidence.syscalls.close(watch);
         for source in [self.stdout.take(), self.stderr.take()].into_iter().flatten() {
             source.close(watch);
         }
@@ -566,7 +580,7 @@ impl ManagedContainer {
 }
 
 /// Logs an error and returns `None`, so that an unavailable value is omitted instead of guessed.
-fn ok_or_log<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T> {
+pub(super) fn ok_or_log<T, E: std::fmt::Display>(action: &str, result: Result<T, E>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
         Err(error) => {

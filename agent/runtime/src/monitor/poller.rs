@@ -26,6 +26,8 @@ pub(super) enum FdOwner {
     InputBuffer(u64),
     /// OOM events of a container.
     OomEvent(u64),
+    /// A seccomp listener of a container or of one of its exec processes.
+    SeccompListener(u64),
     /// Output of an exec'd process.
     ExecOutput(u64, Output),
     /// Input of an exec'd process.

@@ -6,18 +6,23 @@
 //! The protocol is level-triggered: `State` returns the complete state, immediately or once it differs from `seen`, so a
 //! restarted agent misses nothing.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
+use crate::cgroup::{CpuThrottling, PidsLimitHits};
 use crate::spec::ContainerSpec;
 
 /// Maximum frame size in both directions. A larger frame closes the connection.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Version of this protocol; a monitor outlives upgrades of its agent.
-pub const VERSION: u32 = HOLD_MIN_VERSION;
+pub const VERSION: u32 = EVIDENCE_MIN_VERSION;
 /// The first version that supports `Request::Hook`. Older monitors close the connection on that request.
 pub const HOOKS_MIN_VERSION: u32 = 2;
 /// The first version that supports `Request::Hold`.
 pub const HOLD_MIN_VERSION: u32 = 3;
+/// The first version that supports `Request::Evidence`.
+pub const EVIDENCE_MIN_VERSION: u32 = 4;
 
 /// A request from an agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -93,6 +98,11 @@ pub enum Request {
         /// The container's id.
         id: String,
     },
+    /// Return the evidence about a container so far. It is not part of the state, because a container can change it at any rate.
+    Evidence {
+        /// The container's id.
+        id: String,
+    },
     /// Allow the containers of a fenced pod to run until this time. An earlier time than the current deadline is ignored. A
     /// termination that has already begun continues.
     Renew {
@@ -123,6 +133,8 @@ pub enum Reply {
     State(PodState),
     /// The response to `Exec` and `Attach`. Stream frames follow.
     Streaming,
+    /// The response to `Evidence`.
+    Evidence(Box<Evidence>),
     /// The request failed and left no resources behind.
     Failed {
         /// A CamelCase reason for conditions and events, such as `StartError` or `NoSuchContainer`.
@@ -217,6 +229,39 @@ pub struct Exit {
     /// The container was terminated because the pod's fence was not renewed in time.
     #[serde(default)]
     pub fenced: bool,
+    /// The final evidence; `None` if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evidence: Option<Box<Evidence>>,
+}
+
+/// The kernel's evidence that isolation layers restricted a container, including its exec processes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Evidence {
+    /// The system calls that the seccomp filter denied, in the order of their first denial.
+    pub denied: Vec<DeniedSyscall>,
+    /// In audit mode: the counts of the system calls that the profile does not list.
+    pub audited: Option<BTreeMap<String, u64>>,
+    /// Set if the pids limit was reached.
+    pub pids: Option<PidsLimitHits>,
+    /// Set if the container was throttled.
+    pub cpu: Option<CpuThrottling>,
+    /// The error of the last exec process, probe or hook whose program could not be executed.
+    pub exec_error: Option<String>,
+}
+
+/// A system call that a seccomp filter denied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeniedSyscall {
+    /// The name, or the number if libseccomp does not know it.
+    pub name: String,
+    /// The error that the first denied call returned.
+    pub errno: i32,
+    /// The number of denied calls.
+    pub count: u64,
+    /// The first argument of the first denied call, such as the address family of `socket`.
+    pub first_argument: u64,
 }
 
 /// Details of an OOM kill.

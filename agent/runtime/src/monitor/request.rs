@@ -239,6 +239,10 @@ impl Server {
                 self.set_mode(key, Mode::Attach(container));
                 Some(Reply::Streaming)
             }
+            Request::Evidence { id } => Some(match self.container(&id) {
+                Err(reply) => reply,
+                Ok(container) => Reply::Evidence(Box::new(container.evidence.collect(&container.cgroup))),
+            }),
             Request::Renew { until_ms } => Some(self.renew(until_ms)),
             Request::Shutdown => {
                 self.set_mode(key, Mode::Shutdown);
@@ -321,7 +325,8 @@ impl Server {
         timeout: Option<Duration>,
     ) -> Result<u64, Reply> {
         let StreamOptions { stdin, tty, size } = streams;
-        let container = self.container(id)?;
+        let container = self.containers.iter_mut().find(|one| one.id == id);
+        let container = container.ok_or_else(|| no_such_container(id))?;
         if !container.is_running() {
             return Err(failure_reply(
                 "ContainerNotRunning",
@@ -354,6 +359,7 @@ impl Server {
                         }),
                         bare_newlines: false,
                     },
+                    &mut self.poller,
                 )
                 .map_err(|error| refuse(&error))?;
             let master = streams::receive_master(&ours);
@@ -367,7 +373,9 @@ impl Server {
         } else {
             let (stdio, input, stdout, stderr) =
                 streams::exec_pipes(container.host_user(), stdin).map_err(io)?;
-            let running = container.exec(args, stdio).map_err(|error| refuse(&error))?;
+            let running = container
+                .exec(args, stdio, &mut self.poller)
+                .map_err(|error| refuse(&error))?;
             (running, input, stdout, stderr)
         };
         let key = self.poller.next_key();

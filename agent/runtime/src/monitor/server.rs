@@ -219,6 +219,16 @@ impl Server {
                     container.handle_oom_event(Instant::now());
                 }
             }
+            FdOwner::SeccompListener(key) => {
+                if let Some(container) = self.containers.iter_mut().find(|one| one.key == key)
+                    && let Err(error) = container
+                        .evidence
+                        .syscalls
+                        .handle_event(event.token, &mut self.poller)
+                {
+                    eprintln!("failed to serve a seccomp notification: {error}");
+                }
+            }
             FdOwner::ExecOutput(key, output) => {
                 self.forward_exec_output(key, output);
             }

@@ -12,9 +12,13 @@ use super::opcodes::{ARCH, IF_ABOVE, IF_AT_LEAST, IF_EQUAL, LOAD, NUMBER, RETURN
 /// and -1, which a tracer sets to skip a syscall.
 const TABLE_END: u32 = 0xf_0000;
 
+/// The architectures that `audit_arch` covers.
+pub(super) const ARCHITECTURES: [ScmpArch; 4] =
+    [ScmpArch::X8664, ScmpArch::X86, ScmpArch::Aarch64, ScmpArch::Arm];
+
 /// Returns an architecture's AUDIT_ARCH_* value (linux/audit.h) and a lower bound for its last syscall number. Covers the
 /// architectures that the supported kernels can run. x32 is x86-64 with an extra bit.
-fn audit_arch(arch: ScmpArch) -> Option<(u32, u32)> {
+pub(super) fn audit_arch(arch: ScmpArch) -> Option<(u32, u32)> {
     match arch {
         ScmpArch::X8664 => Some((0xc000_003e, 0)),
         // 402 is msgctl. libseccomp does not report the numbers of syscalls that are also multiplexed through socketcall and
@@ -53,7 +57,7 @@ pub(super) fn enosys_prefix(
 }
 
 /// Returns a syscall's number, if the architecture has it and the library knows it.
-fn syscall_number(name: &str, arch: ScmpArch) -> Option<u32> {
+pub(super) fn syscall_number(name: &str, arch: ScmpArch) -> Option<u32> {
     let number = ScmpSyscall::from_name_by_arch(name, arch).ok()?;
     u32::try_from(number.as_raw_syscall())
         .ok()

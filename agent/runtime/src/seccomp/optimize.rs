@@ -16,6 +16,9 @@ use super::opcodes::{AND, ARCH, IF_ABOVE, IF_AT_LEAST, IF_EQUAL, JUMP, LOAD, NUM
 /// two ranges with the same action also needs one comparison in a list, but usually two in a tree.
 const LINEAR_SEARCH_MAX: usize = 20;
 
+/// `SECCOMP_RET_KILL_THREAD`, libseccomp's result for an architecture that a profile does not list.
+const KILL_THREAD: u32 = 0;
+
 /// The filter's outcome for a syscall.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
@@ -34,6 +37,32 @@ pub(super) fn optimize(program: Vec<Instruction>) -> Vec<Instruction> {
     optimized
         .filter(|optimized| optimized.len() < program.len())
         .unwrap_or(program)
+}
+
+/// Overrides a filter's result for one syscall if a flag is set in an argument.
+#[derive(Clone, Copy)]
+pub(super) struct FlagGuard {
+    pub(super) arch: u32,
+    pub(super) number: u32,
+    /// The offset of the argument's word in `struct seccomp_data`.
+    pub(super) word: u32,
+    pub(super) flag: u32,
+    pub(super) result: u32,
+}
+
+/// Returns the filter with guards, or `None` if it cannot be analysed. A guard follows the search for the syscall's range, so it lengthens
+/// only the paths of that range.
+pub(super) fn with_guards(program: &[Instruction], guards: &[FlagGuard]) -> Option<Vec<Instruction>> {
+    let writer = Writer {
+        guards: guards.to_vec(),
+        ..Writer::default()
+    };
+    writer.emit_program(program, &outcomes(program)?)
+}
+
+/// Returns the index of the range that contains `value`.
+fn range_of<T>(ranges: &[(u32, T)], value: u32) -> usize {
+    ranges.partition_point(|(first, _)| *first <= value) - 1 // the first range starts at 0
 }
 
 /// Returns the outcomes by architecture and syscall number.
@@ -119,6 +148,7 @@ struct Writer {
     positions: BTreeMap<Outcome, Position>,
     /// For each target that is out of a comparison's jump range, the latest unconditional jump to it.
     trampolines: BTreeMap<Position, Position>,
+    guards: Vec<FlagGuard>,
 }
 
 impl Writer {
@@ -128,17 +158,33 @@ impl Writer {
         fates: &Ranges<Ranges<Outcome>>,
     ) -> Option<Vec<Instruction>> {
         let mut by_arch = Ranges::new();
-        for (arch, calls) in fates {
+        let guards = std::mem::take(&mut self.guards);
+        for (index, (arch, calls)) in fates.iter().enumerate() {
             let placed = calls
                 .iter()
                 .map(|(first, fate)| Some((*first, self.emit_outcome(program, *fate)?)));
-            let placed = placed.collect::<Option<Ranges<Position>>>()?;
+            let mut placed = placed.collect::<Option<Ranges<Position>>>()?;
+            for guard in guards.iter().filter(|guard| range_of(fates, guard.arch) == index) {
+                let range = range_of(calls, guard.number);
+                if calls[range].1 != Outcome::Return(KILL_THREAD) {
+                    placed[range].1 = self.emit_guard(guard, placed[range].1);
+                }
+            }
             by_arch.push((*arch, self.emit_dispatch(NUMBER, &placed)));
         }
         let begin = self.emit_dispatch(ARCH, &by_arch);
         self.continue_at(begin);
         self.reversed.reverse();
         Some(self.reversed)
+    }
+
+    fn emit_guard(&mut self, guard: &FlagGuard, otherwise: Position) -> Position {
+        let denied = self.push(RETURN, [0, 0], guard.result);
+        self.emit_comparison(IF_EQUAL, 0, [otherwise, denied]);
+        self.push(AND, [0, 0], guard.flag);
+        let check = self.push(LOAD, [0, 0], guard.word);
+        self.emit_comparison(IF_EQUAL, guard.number, [check, otherwise]);
+        self.push(LOAD, [0, 0], NUMBER)
     }
 
     fn emit_outcome(&mut self, program: &[Instruction], fate: Outcome) -> Option<Position> {

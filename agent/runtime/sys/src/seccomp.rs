@@ -1,7 +1,7 @@
 //! Seccomp filters in the kernel's format: arrays of classic BPF instructions.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use crate::{cvt, into_owned_fd};
 
@@ -116,4 +116,62 @@ pub fn ptrace_interrupt(pid: i32) -> io::Result<()> {
 pub fn ptrace_detach(pid: i32) -> io::Result<()> {
     // SAFETY: the arguments are integers.
     cvt(unsafe { libc::syscall(libc::SYS_ptrace, libc::PTRACE_DETACH as libc::c_long, pid, 0, 0) }).map(drop)
+}
+
+/// A system call that waits for the response of a filter's supervisor (seccomp_unotify(2)).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Notification {
+    /// Identifies the call in the response.
+    pub id: u64,
+    /// The `AUDIT_ARCH_*` value of the calling convention.
+    pub arch: u32,
+    /// The number of the system call.
+    pub number: u32,
+    /// The argument registers.
+    pub arguments: [u64; 6],
+}
+
+/// A supervisor's response to a notification.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// The call fails with this error number.
+    Fail(i32),
+    /// The kernel executes the call.
+    Execute,
+}
+
+/// Receives a notification. Blocks unless the listener has polled readable since the last call. Fails with ENOENT if a signal has
+/// interrupted the caller meanwhile.
+pub fn receive_notification(listener: BorrowedFd<'_>) -> io::Result<Notification> {
+    const RECEIVE: libc::c_ulong = 0xc050_2100; // SECCOMP_IOCTL_NOTIF_RECV
+    const _: () = assert!(size_of::<libc::seccomp_notif>() == 0x50);
+    // SAFETY: seccomp_notif is plain data, for which zero is valid. The kernel requires a zeroed buffer.
+    let mut raw: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    // SAFETY: `raw` is valid for writes, and has the size that the request number encodes (asserted above).
+    cvt(unsafe { libc::syscall(libc::SYS_ioctl, listener.as_raw_fd(), RECEIVE, &raw mut raw) })?;
+    Ok(Notification {
+        id: raw.id,
+        arch: raw.data.arch,
+        number: raw.data.nr.cast_unsigned(),
+        arguments: raw.data.args,
+    })
+}
+
+/// Responds to a notification. Fails with ENOENT if a signal has interrupted the caller meanwhile.
+pub fn respond(listener: BorrowedFd<'_>, id: u64, response: Response) -> io::Result<()> {
+    const SEND: libc::c_ulong = 0xc018_2101; // SECCOMP_IOCTL_NOTIF_SEND
+    const CONTINUE: u32 = 1; // SECCOMP_USER_NOTIF_FLAG_CONTINUE
+    const _: () = assert!(size_of::<libc::seccomp_notif_resp>() == 0x18);
+    let (error, flags) = match response {
+        Response::Fail(errno) => (-errno, 0),
+        Response::Execute => (0, CONTINUE),
+    };
+    let raw = libc::seccomp_notif_resp {
+        id,
+        val: 0,
+        error,
+        flags,
+    };
+    // SAFETY: `raw` outlives the call, which only reads it, and has the size that the request number encodes (asserted above).
+    cvt(unsafe { libc::syscall(libc::SYS_ioctl, listener.as_raw_fd(), SEND, &raw const raw) }).map(drop)
 }
