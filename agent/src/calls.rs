@@ -3,6 +3,7 @@
 //! The controller requests a call with `Open`. The agent opens a `Carry` stream and sends the call's id first. Frames flow both ways
 //! over bounded channels. A failure is sent as a final `CallError` frame. When the client disconnects, the call stops silently.
 
+mod diagnose;
 mod exec;
 mod images;
 mod logs;
@@ -271,7 +272,9 @@ impl CallHandler {
                 };
                 cancel_on_disconnect(reading, up, down).await
             }
-            open::Call::Diagnose(_) => Err(Status::unimplemented("this agent collects no evidence").into()),
+            open::Call::Diagnose(request) => {
+                cancel_on_disconnect(diagnose::send(self.pod(uid)?, request, up), up, down).await
+            }
             open::Call::Describe(target) => {
                 let answer = DescribeResponse {
                     ends: filter_by_container(self.pod(uid)?.terminations(), &target.container, |end| {

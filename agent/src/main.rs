@@ -157,6 +157,15 @@ struct RunArgs {
         default_value_t = 60
     )]
     pressure_seconds: u32,
+    /// Highest limit of processes and threads per container that a pod may set with the annotation bulkhead.io/pids-limit
+    #[arg(
+        long,
+        env = "BULKHEAD_PIDS_LIMIT_MAX",
+        value_name = "COUNT",
+        default_value_t = 16_384,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
+    pids_limit_max: u32,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -340,6 +349,7 @@ async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
         },
         metrics_address: args.metrics_address,
         resources: validate_resources(args.resource)?,
+        pids_limit_max: args.pids_limit_max,
         thresholds: args
             .eviction_hard
             .with_transition_period(Duration::from_secs(args.pressure_seconds.into())),

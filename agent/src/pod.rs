@@ -3,7 +3,8 @@
 //! `actor` observes the pod, gets the next step from `plan`, which is pure, executes it (`lifecycle`), and records and reports the
 //! result (`state`). `oci` converts a pod to the runtime's input, and `volume`, `files` and `image` prepare its files. `monitor` is the
 //! client of the process that owns the pod's containers, which survives the agent and is adopted by the next one. `resize` changes the
-//! CPU and memory of running containers. `context` holds the node-wide handles that all actors share.
+//! CPU and memory of running containers. `diagnosis` explains which isolation layer restricted a container. `context` holds the node-wide
+//! handles that all actors share.
 //!
 //! Invariants: no step assumes that the previous one completed; the remains of a crash are adopted or removed; a pod is reported gone
 //! only when its logs are all that is left on the node.
@@ -11,6 +12,7 @@
 mod actor;
 mod allocation;
 mod context;
+mod diagnosis;
 mod ephemeral_storage;
 mod files;
 mod image;
@@ -32,7 +34,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use proto::v1::{Pod, PodSpec};
-use rpc::v1::{ContainerEnd, InspectResponse, PodReport};
+use rpc::v1::{ContainerEnd, Diagnosis, InspectResponse, PodReport};
 use tokio::sync::watch;
 
 use crate::configs::Configs;
@@ -135,6 +137,15 @@ impl PodHandle {
     /// Reads the isolation of the running containers from the kernel, and updates the pod's `Isolated` condition.
     pub async fn inspect(&self) -> Result<InspectResponse, IsolationError> {
         isolation::inspect(&self.node, &self.view).await
+    }
+
+    /// Returns the evidence that the isolation restricted the containers. Findings that quote their logs need `with_output`.
+    pub(crate) async fn diagnose(&self, with_output: bool) -> Result<Diagnosis, IsolationError> {
+        diagnosis::diagnose(&self.view, with_output).await
+    }
+
+    pub(crate) fn has_running_containers(&self) -> bool {
+        !self.view.lock().running.is_empty()
     }
 
     /// The final stderr output of terminated containers, the oldest first.

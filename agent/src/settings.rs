@@ -36,6 +36,8 @@ pub struct Settings {
     pub resources: BTreeMap<String, u32>,
     /// The eviction thresholds.
     pub thresholds: Thresholds,
+    /// The highest pids limit of a container.
+    pub pids_limit_max: u32,
 }
 
 impl Settings {

@@ -35,6 +35,9 @@ pub enum IsolationError {
     /// The bandwidth limits could not be read.
     #[error("failed to inspect the pod's network")]
     Network(#[from] NetworkError),
+    /// The pod's monitor did not provide its evidence.
+    #[error(transparent)]
+    Monitor(#[from] super::monitor::MonitorError),
     /// The reading task panicked or was cancelled.
     #[error("the isolation check was interrupted")]
     Interrupted,

@@ -2,6 +2,7 @@
 
 pub(crate) mod backoff;
 mod desired;
+mod diagnose;
 pub(crate) mod early_files;
 pub(crate) mod evict;
 pub(crate) mod execute;
@@ -14,7 +15,7 @@ mod runs;
 pub(crate) mod start_gate;
 mod stop;
 pub(crate) mod stop_gate;
-mod termination_message;
+pub(crate) mod termination_message;
 
 #[cfg(test)]
 pub(crate) mod tests;

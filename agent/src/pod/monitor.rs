@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use runtime::monitor::frame::{self, Decoder, FrameError, HEADER_BYTES, StreamFrame};
-use runtime::monitor::protocol::{PodState, Reply, Request};
+use runtime::monitor::protocol::{Evidence, PodState, Reply, Request};
 use runtime::monitor::{ALLOCATOR_ENV, LOG_FILE, READY, SECCOMP_CACHE_ENV, SOCKET, SPEC_FILE};
 use runtime::spec::{ContainerSpec, SandboxSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -234,6 +234,14 @@ impl Client {
             timeout_ms,
         };
         self.call_expecting_state(&request).await
+    }
+
+    /// Returns the evidence about a container so far.
+    pub async fn evidence(&mut self, id: &str) -> Result<Evidence, MonitorError> {
+        match self.call(&Request::Evidence { id: id.to_owned() }).await? {
+            Reply::Evidence(evidence) => Ok(*evidence),
+            reply => Err(reply_to_error(reply)),
+        }
     }
 
     /// Removes a terminated container.

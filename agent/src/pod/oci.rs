@@ -7,6 +7,7 @@ pub(crate) mod hostname_dns;
 pub(crate) mod resources;
 pub(crate) mod rlimits;
 pub(crate) mod sandbox_spec;
+mod seccomp;
 pub(crate) mod security;
 pub(crate) mod selinux;
 mod service_links;

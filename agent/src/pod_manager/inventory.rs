@@ -124,6 +124,7 @@ mod tests {
             metrics_address: ([127, 0, 0, 1], 0).into(),
             resources: Default::default(),
             thresholds: Default::default(),
+            pids_limit_max: 4_096,
         };
         let layout = Layout::V2 {
             mount: top.path().join("cgroup"),

@@ -40,6 +40,7 @@ fn settings(top: &Path) -> Settings {
         metrics_address: ([127, 0, 0, 1], 0).into(),
         resources: Default::default(),
         thresholds: Default::default(),
+        pids_limit_max: 4_096,
     }
 }
 

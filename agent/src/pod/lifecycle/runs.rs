@@ -6,7 +6,7 @@ use std::sync::Arc;
 use model::pod_spec::sidecar;
 use proto::v1::Container;
 use runtime::monitor::NEEDS_COPY;
-use runtime::monitor::protocol::{ContainerState, Exit, PodState};
+use runtime::monitor::protocol::{ContainerState, Evidence, Exit, PodState};
 use runtime::seccomp::DEFAULT_EDITION;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -158,8 +158,14 @@ impl Actor {
                 Ok(())
             }
             Err(MonitorError::Failed { reason, message }) => {
-                self.on_start_failure(&container, &image, number, begun, &reason, message)
-                    .await
+                // The diagnosis of a program that cannot be executed needs the specification.
+                let name = container.name.clone();
+                self.live.entry(name.clone()).or_default().spec = Some(spec);
+                let handled = self
+                    .on_start_failure(&container, &image, number, begun, &reason, message)
+                    .await;
+                self.live.entry(name).or_default().spec = None;
+                handled
             }
             Err(error) if error.has_monitor_exited() => {
                 self.monitor = Monitor::Dead;
@@ -252,8 +258,11 @@ impl Actor {
         }
         // The program could not be executed, which counts as a run that exited at once.
         self.record_event("Warning", "Failed", format!("Error: {message}"));
-        reset_runtime_state(runtime_state_of(self, container));
-        let end = Termination {
+        let evidence = Evidence {
+            exec_error: Some(message.clone()),
+            ..Evidence::default()
+        };
+        let mut end = Termination {
             number,
             code: START_ERROR_CODE,
             reason: "StartError".to_owned(),
@@ -263,6 +272,9 @@ impl Actor {
             image_id: image::id(image),
             ..Termination::default()
         };
+        self.diagnose_termination(&container.name, &mut end, Some(evidence))
+            .await?;
+        reset_runtime_state(runtime_state_of(self, container));
         self.record
             .container(&container.name)
             .record_termination(end, now());
@@ -355,6 +367,10 @@ impl Actor {
         if let Some(reason) = run.post_start_failure() {
             end.message = reason;
         }
+        let evidence = self
+            .run_state(&id)
+            .and_then(|run| run.exit.as_ref()?.evidence.as_deref().cloned());
+        self.diagnose_termination(&name, &mut end, evidence).await?;
         self.record.container(&name).record_termination(end, now());
         // Reset the runtime state before saving, because this step is not repeated if saving the record fails.
         reset_runtime_state(runtime_state_of(self, &container));
@@ -494,6 +510,7 @@ fn build_termination(run: &Run, exit: &Exit, termination_message: Option<String>
         memory_peak: exit.memory_peak,
         stderr_tail: exit.stderr_tail.clone(),
         image_id: run.image_id.clone(),
+        diagnosis: None,
     }
 }
 

@@ -23,6 +23,11 @@ pub(crate) fn read_message(path: &Path) -> io::Result<Option<String>> {
 
 /// Returns the last lines of both streams, or `None` if the log is empty or was just rotated.
 pub(crate) fn read_log_tail(log: &Path) -> io::Result<Option<String>> {
+    read_last_lines(log, LOG_LINES_MAX, LOG_BYTES_MAX)
+}
+
+/// Like `read_log_tail`, with other limits.
+pub(crate) fn read_last_lines(log: &Path, lines_max: usize, bytes_max: usize) -> io::Result<Option<String>> {
     let mut file = match File::open(log) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
@@ -44,9 +49,9 @@ pub(crate) fn read_log_tail(log: &Path) -> io::Result<Option<String>> {
         }
     }
     let begun = lines.last().is_some_and(Vec::is_empty);
-    let most = LOG_LINES_MAX + usize::from(begun);
+    let most = lines_max + usize::from(begun);
     let lines = lines.split_off(lines.len().saturating_sub(most)).join(&b'\n');
-    let end = lines.get(lines.len().saturating_sub(LOG_BYTES_MAX)..);
+    let end = lines.get(lines.len().saturating_sub(bytes_max)..);
     Ok(non_empty_text(end.unwrap_or_default()))
 }
 

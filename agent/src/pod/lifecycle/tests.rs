@@ -84,6 +84,7 @@ impl TestNode {
             metrics_address: ([127, 0, 0, 1], 0).into(),
             resources: Default::default(),
             thresholds: Default::default(),
+            pids_limit_max: 4_096,
         };
         fs::create_dir_all(&settings.data_dir).unwrap();
         fs::set_permissions(&settings.data_dir, fs::Permissions::from_mode(0o711)).unwrap();

@@ -10,8 +10,10 @@ use oci_spec::runtime::{
     LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType, LinuxNamespaceType, Mount, Root, Spec, User,
 };
 use proto::v1::{Container, Pod, PodSpec};
+use runtime::seccomp::Reporting;
 use runtime::spec::{
-    ContainerSpec, LogSpec, NESTING_ANNOTATION, OOM_GROUP_ANNOTATION, Rootfs, WRITABLE_ANNOTATION,
+    ContainerSpec, LogSpec, NESTING_ANNOTATION, OOM_GROUP_ANNOTATION, Rootfs, SECCOMP_REPORTING_ANNOTATION,
+    WRITABLE_ANNOTATION,
 };
 use runtime::{capability, defaults, signal, transient};
 
@@ -20,6 +22,7 @@ use super::hostname_dns::PodHostname;
 use super::resources::{self, ResourceError};
 use super::rlimits;
 use super::sandbox_spec;
+use super::seccomp;
 use super::security::{self, Ids, SeccompFilter, SecurityError};
 use super::selinux::{self, Labels};
 use super::service_links::ServiceLinks;
@@ -205,7 +208,11 @@ impl RunBuilder<'_> {
         {
             create_working_dir(&self.lowers, &upper, cwd, &own)?;
         }
-        let (mut config, default_seccomp) = self.base_config(pod_spec)?;
+        let profiles = self.settings.data_dir.join("seccomp");
+        let (filter, reporting) =
+            seccomp::choose(self.pod, pod_spec, self.container, self.configs, &profiles)?;
+        let default_seccomp = filter == SeccompFilter::Default;
+        let mut config = defaults::spec_with_seccomp(filter.into_profile());
         let mut lines = environment.lines();
         if self.container.tty && !lines.iter().any(|line| line.starts_with("TERM=")) {
             lines.push("TERM=xterm".to_owned()); // as container engines do
@@ -217,7 +224,7 @@ impl RunBuilder<'_> {
             config.mounts().clone().unwrap_or_default(),
             mounts,
         )));
-        config.set_annotations(Some(self.annotations(&config, &volumes)));
+        config.set_annotations(Some(self.annotations(&config, &volumes, reporting)));
         let lifecycle = self.container.lifecycle.as_ref();
         let own = lifecycle.map(|lifecycle| lifecycle.stop_signal.as_str());
         let own = own.filter(|signal| !signal.is_empty());
@@ -249,7 +256,12 @@ impl RunBuilder<'_> {
     }
 
     /// The annotations that pass settings to the runtime for which OCI has no field.
-    fn annotations(&self, config: &Spec, volumes: &PodVolumes<'_>) -> HashMap<String, String> {
+    fn annotations(
+        &self,
+        config: &Spec,
+        volumes: &PodVolumes<'_>,
+        reporting: Option<Reporting>,
+    ) -> HashMap<String, String> {
         let lists = [
             (WRITABLE_ANNOTATION, self.writable_image_volumes(config)),
             (NESTING_ANNOTATION, volumes.nestable_mounts(self.container)),
@@ -258,6 +270,9 @@ impl RunBuilder<'_> {
         let mut all: HashMap<String, String> = lists
             .map(|(name, list)| (name.to_owned(), list.join("\n")))
             .collect();
+        all.extend(
+            reporting.map(|calls| (SECCOMP_REPORTING_ANNOTATION.to_owned(), calls.as_str().to_owned())),
+        );
         let meta = self.pod.metadata.as_ref();
         if !meta.is_some_and(|meta| model::annotations::oom_kill::kills_only_process(&meta.annotations)) {
             all.insert(OOM_GROUP_ANNOTATION.to_owned(), "true".to_owned());
@@ -334,20 +349,12 @@ impl RunBuilder<'_> {
         Ok(())
     }
 
-    /// Returns the initial OCI configuration, and whether the default seccomp filter applies.
-    fn base_config(&self, pod_spec: &PodSpec) -> Result<(Spec, bool), SecurityError> {
-        let profiles = self.settings.data_dir.join("seccomp");
-        Ok(match security::seccomp(pod_spec, self.container, &profiles)? {
-            SeccompFilter::None => (defaults::spec_with_seccomp(None), false),
-            SeccompFilter::Default => (defaults::spec_with_seccomp(None), true),
-            SeccompFilter::Localhost(profile) => (defaults::spec_with_seccomp(Some(profile)), false),
-        })
-    }
-
     fn configure_isolation(&self, config: &mut Spec, pod_spec: &PodSpec, id: &str) -> Result<(), BuildError> {
         let privileged = security::is_privileged(self.container);
-        let mut resources =
-            resources::container_resources(self.container, || resources::device_of(&self.settings.data_dir))?;
+        let pids_limit = resources::container_pids_limit(self.pod, self.settings.pids_limit_max)?;
+        let mut resources = resources::container_resources(self.container, pids_limit, || {
+            resources::device_of(&self.settings.data_dir)
+        })?;
         let mut linux = config.linux_mut().take().unwrap_or_default();
         if privileged {
             let mut all = LinuxDeviceCgroup::default();

@@ -6,15 +6,17 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use model::annotations::isolation;
 use model::pod_spec::sidecar;
 use model::quantity::Amount;
 use oci_spec::runtime::{
     LinuxBlockIo, LinuxCpu, LinuxMemory, LinuxPids, LinuxResources, LinuxThrottleDevice,
     LinuxThrottleDeviceBuilder,
 };
-use proto::v1::{Container, PodSpec, Quantity, ResourceRequirements};
+use proto::v1::{Container, Pod, PodSpec, Quantity, ResourceRequirements};
 use runtime::cgroup::{EffectiveLimits, shares_to_weight};
 
+use super::security::SecurityError;
 use crate::host::huge_pages;
 
 /// The CFS period in microseconds; the default of the kernel and of Kubernetes.
@@ -28,8 +30,8 @@ const SHARES_MIN: i64 = 2;
 const SHARES_MAX: i64 = 262_144;
 /// The kernel counts memory in pages.
 const PAGE_BYTES: i64 = 4_096;
-/// The maximum number of processes in a container. It stops a fork bomb and is far above the needs of ordinary programs.
-pub(crate) const PIDS_MAX: i64 = 4_096;
+/// The default limit of processes and threads in a container. It stops a fork bomb and is far above the needs of ordinary programs.
+const PIDS_DEFAULT: u32 = 4_096;
 
 /// The reason why limits cannot be computed.
 #[derive(Debug, thiserror::Error)]
@@ -125,19 +127,32 @@ impl Requirements {
     }
 }
 
-fn pids(limit: i64) -> LinuxPids {
+fn pids(limit: u32) -> LinuxPids {
     let mut pids = LinuxPids::default();
-    pids.set_limit(limit);
+    pids.set_limit(limit.min(isolation::PIDS_LIMIT_MAX).into());
     pids
+}
+
+fn annotated_pids_limit(pod: &Pod) -> Option<u32> {
+    isolation::pids_limit(&pod.metadata.as_ref()?.annotations)
+}
+
+/// Returns the pids limit of each of a pod's containers. `most` is the highest limit that the node's operator allows.
+pub(crate) fn container_pids_limit(pod: &Pod, most: u32) -> Result<u32, SecurityError> {
+    match annotated_pids_limit(pod) {
+        Some(requested) if requested > most => Err(SecurityError::PidsLimit { requested, most }),
+        requested => Ok(requested.unwrap_or(PIDS_DEFAULT).min(most)),
+    }
 }
 
 /// Returns a container's cgroup settings. `device` returns the disk of its writable layer, and is called only for I/O limits.
 pub(crate) fn container_resources(
     container: &Container,
+    pids_limit: u32,
     device: impl FnOnce() -> Result<Device, ResourceError>,
 ) -> Result<LinuxResources, ResourceError> {
     let mut resources = cpu_and_memory(container)?;
-    resources.set_pids(Some(pids(PIDS_MAX)));
+    resources.set_pids(Some(pids(pids_limit)));
     resources.set_hugepage_limits(huge_pages::limits(&huge_pages::allocatable(), |size| {
         size.container_limit(container)
     }));
@@ -255,8 +270,8 @@ fn block_io(
     Ok(Some(block))
 }
 
-/// Returns the settings of the pod's cgroup: the sum of its containers, and at least the sum of each init container and the sidecars before
-/// it.
+/// Returns the CPU and memory of the pod's cgroup: the sum of its containers, and at least the sum of each init container and the sidecars
+/// before it.
 pub(crate) fn pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
     let mut all: Option<Requirements> = None;
     let together = sidecar::concurrent_sets(spec);
@@ -271,11 +286,7 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceEr
     }
     let all = all.unwrap_or_default();
     let mut resources = LinuxResources::default();
-    let most = together.iter().map(Vec::len).max().unwrap_or(1).max(1);
-    let count = i64::try_from(most).unwrap_or(i64::MAX);
-    resources
-        .set_cpu(Some(all.cpu()))
-        .set_pids(Some(pids(PIDS_MAX.saturating_mul(count))));
+    resources.set_cpu(Some(all.cpu()));
     if let Some(limit) = all.memory_limit {
         let mut memory = LinuxMemory::default();
         memory.set_limit(Some(limit));
@@ -286,8 +297,18 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceEr
 
 /// Returns the settings for a new pod cgroup. They also limit huge pages, because files in a volume keep their pages after the writing
 /// container has exited.
-pub(crate) fn initial_pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
+pub(crate) fn initial_pod_resources(pod: &Pod, spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
     let mut resources = pod_resources(spec)?;
+    let containers = sidecar::concurrent_sets(spec)
+        .iter()
+        .map(Vec::len)
+        .max()
+        .unwrap_or(1)
+        .max(1);
+    let each = annotated_pids_limit(pod).unwrap_or(PIDS_DEFAULT);
+    resources.set_pids(Some(pids(
+        each.saturating_mul(u32::try_from(containers).unwrap_or(u32::MAX)),
+    )));
     resources.set_hugepage_limits(huge_pages::limits(&huge_pages::allocatable(), |size| {
         size.pod_limit(spec)
     }));
@@ -411,6 +432,7 @@ mod tests {
                 &[("cpu", "500m"), ("memory", "1Gi")],
                 &[("cpu", "50m"), ("memory", "500Mi")],
             ),
+            100,
             no_device,
         )
         .unwrap();
@@ -424,7 +446,7 @@ mod tests {
             (memory.limit(), memory.reservation()),
             (Some(1 << 30), Some(500 << 20))
         );
-        assert_eq!(resources.pids().unwrap().limit(), PIDS_MAX);
+        assert_eq!(resources.pids().unwrap().limit(), 100);
         assert!(resources.block_io().is_none());
     }
 
@@ -467,10 +489,21 @@ mod tests {
 
     #[test]
     fn container_without_limits_has_a_pids_limit() {
-        let resources = container_resources(&Container::default(), no_device).unwrap();
-        assert_eq!(resources.pids().unwrap().limit(), PIDS_MAX);
+        let resources = container_resources(&Container::default(), 100, no_device).unwrap();
+        assert_eq!(resources.pids().unwrap().limit(), 100);
         assert_eq!(resources.cpu().clone().unwrap().shares(), Some(2));
         assert!(resources.memory().is_none());
+    }
+
+    #[test]
+    fn operator_bounds_the_pids_limit() {
+        let mut pod = Pod::default();
+        assert_eq!(container_pids_limit(&pod, 16_384).unwrap(), PIDS_DEFAULT);
+        assert_eq!(container_pids_limit(&pod, 100).unwrap(), 100);
+        let annotations = &mut pod.metadata.get_or_insert_default().annotations;
+        annotations.insert(isolation::PIDS_LIMIT.to_owned(), "8192".to_owned());
+        assert_eq!(container_pids_limit(&pod, 8_192).unwrap(), 8_192);
+        assert!(container_pids_limit(&pod, 8_191).is_err());
     }
 
     #[test]
@@ -479,7 +512,7 @@ mod tests {
             ("bulkhead.io/write-bps", "10Mi"),
             ("bulkhead.io/read-iops", "100"),
         ];
-        let resources = container_resources(&container_with(&limits, &[]), || Ok((254, 16))).unwrap();
+        let resources = container_resources(&container_with(&limits, &[]), 100, || Ok((254, 16))).unwrap();
         let block = resources.block_io().clone().unwrap();
         let write = block.throttle_write_bps_device().clone().unwrap();
         assert_eq!(
@@ -501,7 +534,8 @@ mod tests {
         let resources = pod_resources(&spec).unwrap();
         assert_eq!(resources.cpu().clone().unwrap().quota(), Some(200_000));
         assert_eq!(resources.memory().unwrap().limit(), Some(1 << 30));
-        assert_eq!(resources.pids().unwrap().limit(), 2 * PIDS_MAX);
+        let initial = initial_pod_resources(&Pod::default(), &spec).unwrap();
+        assert_eq!(initial.pids().unwrap().limit(), 2 * i64::from(PIDS_DEFAULT));
         // If one container has no limit, the pod has none.
         let spec = PodSpec {
             containers: vec![limited, Container::default()],

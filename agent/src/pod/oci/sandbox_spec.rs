@@ -106,7 +106,7 @@ pub(crate) fn sandbox(
         },
         cgroup: CgroupSpec {
             path: cgroup,
-            resources: resources::initial_pod_resources(&spec)?,
+            resources: resources::initial_pod_resources(pod, &spec)?,
         },
         sysctls: sysctls(&spec, users.map_or(GROUPS_MAX, |range| range.count)),
         fence: fence::is_at_most_once(pod).then(|| FenceSpec {

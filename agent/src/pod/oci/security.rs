@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use model::annotations::isolation::PIDS_LIMIT;
+use model::pod_spec::seccomp::effective_profile;
 use oci_spec::runtime::{Capability, LinuxSeccomp};
 use proto::v1::{Container, PodSpec, SeccompProfile};
 use runtime::capability;
 
+use super::seccomp::LearnedProfileError;
 use agent_image::{User, UserError};
 
 /// The maximum size of a seccomp profile file.
@@ -31,6 +34,13 @@ pub(crate) enum SecurityError {
         path: PathBuf,
         source: serde_json::Error,
     },
+    #[error(transparent)]
+    Learned(#[from] LearnedProfileError),
+    #[error(
+        "the annotation {PIDS_LIMIT} requests {requested} processes and threads, and this node allows {most}: lower it, or raise the \
+         agent's --pids-limit-max"
+    )]
+    PidsLimit { requested: u32, most: u32 },
     #[error("`{name}` is not a capability of Linux")]
     Capability { name: String },
     #[error("this node has no AppArmor")]
@@ -158,22 +168,24 @@ pub(crate) enum SeccompFilter {
     Localhost(LinuxSeccomp),
 }
 
-/// Chooses the seccomp filter. `directory` contains the Localhost profiles.
+impl SeccompFilter {
+    /// Returns the profile for the OCI configuration. The default profile is not written out.
+    pub(crate) fn into_profile(self) -> Option<LinuxSeccomp> {
+        match self {
+            Self::Localhost(profile) => Some(profile),
+            Self::None | Self::Default => None,
+        }
+    }
+}
+
+/// Chooses the seccomp filter of a container without a learned profile. `directory` contains the Localhost profiles.
 pub(crate) fn seccomp(
     spec: &PodSpec,
     container: &Container,
     directory: &Path,
 ) -> Result<SeccompFilter, SecurityError> {
-    let own = container
-        .security_context
-        .as_ref()
-        .and_then(|context| context.seccomp_profile.as_ref());
-    let pod = spec
-        .security_context
-        .as_ref()
-        .and_then(|context| context.seccomp_profile.as_ref());
     let default = SeccompProfile::default();
-    let profile = own.or(pod).unwrap_or(&default);
+    let profile = effective_profile(spec, container).unwrap_or(&default);
     match profile.r#type.as_str() {
         "Unconfined" => Ok(SeccompFilter::None),
         "Localhost" => {

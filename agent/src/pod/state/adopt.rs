@@ -550,6 +550,8 @@ impl Actor {
             seen.verdict = None; // it described containers that have exited
         }
         seen.terminations = self.record.terminations_of(&handles);
+        seen.histories = crate::pod::diagnosis::histories(&self.record);
+        seen.pod.clone_from(&self.pod);
         seen.containers = handles;
         seen.running = running;
         seen.bandwidth_limits = limited;

@@ -17,7 +17,7 @@ use crate::pod::actor::{Actor, now};
 use crate::pod::context::NodeContext;
 use crate::pod::files::Paths;
 use crate::pod::plan::{self, DesiredState, ObservedState, Sandbox};
-use crate::pod::{DesiredPod, PodHandle};
+use crate::pod::{DesiredPod, PodHandle, diagnosis};
 
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "agent::pod::finished";
@@ -120,6 +120,7 @@ impl FinishedPod {
         {
             let mut seen = view.lock();
             seen.containers = self.containers.to_vec();
+            seen.histories = record.as_ref().map(diagnosis::histories).unwrap_or_default();
             seen.terminations = record
                 .map(|record| record.terminations_of(&self.containers))
                 .unwrap_or_default();

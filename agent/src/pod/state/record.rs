@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::view::ContainerHandle;
 use crate::pod::allocation::Sizes;
+use crate::pod::diagnosis::RunDiagnosis;
 use crate::pod::lifecycle::backoff::Backoff;
 use crate::pod::lifecycle::fence;
 use crate::pod::lifecycle::hook::HookProgress;
@@ -91,6 +92,9 @@ pub(crate) struct ContainerRecord {
     pub(crate) has_started: bool,
     /// The delay before the next start.
     pub(crate) backoff: Backoff,
+    /// In seccomp audit mode: the counts of the unlisted system calls of all terminated runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) audited: Option<BTreeMap<String, u64>>,
 }
 
 /// One run of a container.
@@ -144,6 +148,9 @@ pub(crate) struct Termination {
     pub(crate) memory_peak: Option<u64>,
     pub(crate) stderr_tail: String,
     pub(crate) image_id: String,
+    /// The ways in which the isolation restricted the run, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) diagnosis: Option<Box<RunDiagnosis>>,
 }
 
 impl PodRecord {

@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use proto::v1::Pod;
 use rpc::v1::ContainerEnd;
 use runtime::cgroup::Layout;
 use runtime::spec::{ContainerSpec, SandboxSpec};
 use tokio::sync::{Notify, watch};
 
 use crate::network::Bandwidth;
+use crate::pod::diagnosis::ContainerHistory;
 
 /// A container, as `logs` and `exec` need it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +68,9 @@ pub(crate) struct IsolationVerdict {
 pub(crate) struct ViewState {
     pub(crate) containers: Vec<ContainerHandle>,
     pub(crate) terminations: Vec<ContainerEnd>,
+    pub(crate) histories: Vec<ContainerHistory>,
+    /// The last desired pod.
+    pub(crate) pod: Option<Arc<Pod>>,
     pub(crate) layout: Option<Arc<Layout>>,
     pub(crate) sandbox: Option<Arc<SandboxSpec>>,
     pub(crate) running: Vec<RunningContainer>,

@@ -298,6 +298,7 @@ fn config_mounts_are_read_only_and_host_paths_are_idmapped() {
         metrics_address: ([127, 0, 0, 1], 0).into(),
         resources: Default::default(),
         thresholds: Default::default(),
+        pids_limit_max: 4_096,
     };
     let paths = Paths::new(&settings, "u1");
     let owner = current_user();

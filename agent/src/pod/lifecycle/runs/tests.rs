@@ -13,6 +13,7 @@ fn exit(code: i32) -> Exit {
         last_line: "the disk is on fire".into(),
         stderr_tail: "all of it".into(),
         fenced: false,
+        evidence: None,
     }
 }
 

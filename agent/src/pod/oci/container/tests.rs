@@ -28,6 +28,7 @@ impl Fixture {
             metrics_address: ([127, 0, 0, 1], 0).into(),
             resources: Default::default(),
             thresholds: Default::default(),
+            pids_limit_max: 4_096,
         };
         fs::create_dir_all(settings.monitor_dir("u1")).unwrap();
         let message = Paths::new(&settings, "u1").termination("web-3");
@@ -119,7 +120,12 @@ fn plain_container_has_the_defaults_and_a_cgroup_per_run() {
     let annotations = built.spec.config.annotations().clone().unwrap();
     assert_eq!(
         annotations,
-        [(OOM_GROUP_ANNOTATION.to_owned(), "true".to_owned())].into()
+        [
+            (OOM_GROUP_ANNOTATION, "true"),
+            (SECCOMP_REPORTING_ANNOTATION, "denied")
+        ]
+        .map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .into()
     );
     let places = destinations(&built);
     for place in [
