@@ -23,6 +23,7 @@ import { yamlTab } from './yaml.js';
 /** @import { Child } from '../lib/dom.js' */
 /** @import { Live } from '../lib/live.js' */
 /** @import { PageContext } from '../lib/router.js' */
+/** @import { Tone } from '../ui/badge.js' */
 /** @import { Tab } from '../ui/tabs.js' */
 
 /**
@@ -38,6 +39,7 @@ import { yamlTab } from './yaml.js';
  * @property {string} resource
  * @property {(subject: Subject) => Tab[]} tabs
  * @property {(subject: Subject, signal: AbortSignal) => Node} [actions] Called once. The buttons precede Delete.
+ * @property {(item: Item) => { label: string, tone: Tone }} [state] The badge beside the title. Default: the status or the health.
  * @property {(item: Item) => Child} [summary] The line under the title.
  */
 
@@ -89,7 +91,7 @@ function content(subject, options, signal) {
   const header = pageHeader({
     title: ref.name,
     crumbs: crumbs(resource, ref.namespace),
-    badges: region([changes], signal, () => (changes.value ? healthBadge(subject) : badge('Deleted'))),
+    badges: region([changes], signal, () => (changes.value ? stateBadge(subject.item, options) : badge('Deleted'))),
     summary: region([changes], signal, () => options.summary?.(subject.item)),
     actions: [options.actions?.(subject, signal), resource.writable && deleteButton(subject, signal)],
   });
@@ -114,10 +116,14 @@ function crumbs(resource, namespace) {
   return namespace ? [list, { label: namespace, href: listUrl(resource.resource, { ns: namespace }) }] : [list];
 }
 
-/** @param {Subject} subject */
-function healthBadge({ item: { health, status }, resource }) {
-  const hasState = status || health !== 'ok' || resource.rollsOut;
-  return hasState && badge(status || HEALTH[health].label, HEALTH[health].tone);
+/**
+ * @param {Item} item
+ * @param {ObjectPageOptions} options
+ */
+function stateBadge(item, { state }) {
+  if (!state && !item.status && item.health === 'ok') return null;
+  const { label, tone } = state?.(item) ?? { ...HEALTH[item.health], label: item.status || HEALTH[item.health].label };
+  return badge(label, tone);
 }
 
 /**

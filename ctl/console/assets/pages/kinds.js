@@ -2,6 +2,7 @@
 
 import { loadCatalog, pluralName, resources } from '../lib/catalog.js';
 import { h } from '../lib/dom.js';
+import { groupBy } from '../lib/group-by.js';
 import { Live, region } from '../lib/live.js';
 import { getQuery, setQuery } from '../lib/router.js';
 import { listUrl } from '../lib/urls.js';
@@ -35,7 +36,7 @@ function groups(all) {
     .filter(({ plural, group, shortNames }) => [plural, group, ...shortNames].some((name) => name.includes(text)))
     .sort((a, b) => Number(b.custom) - Number(a.custom) || a.group.localeCompare(b.group) || a.kind.localeCompare(b.kind));
   if (matching.length === 0) return card({}, noMatches());
-  return h('div', { class: 'kind-groups' }, [...Map.groupBy(matching, ({ group }) => group)].map(([group, kinds]) =>
+  return h('div', { class: 'kind-groups' }, [...groupBy(matching, ({ group }) => group)].map(([group, kinds]) =>
     card({ title: group || 'core', actions: kinds[0].custom && badge('custom', 'info'), flush: true }, kinds.map((kind) =>
       h('a', { class: 'row-link', href: listUrl(kind.resource) }, pluralName(kind), h('code', { class: 'muted' }, kind.shortNames.join(', ')))))));
 }

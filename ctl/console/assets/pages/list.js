@@ -39,7 +39,7 @@ export default function listPage({ params, signal }) {
     pageHeader({
       title: pluralName(resource),
       crumbs: resource.custom ? [{ label: 'All kinds', href: listUrl('kinds') }, { label: resource.group }] : undefined,
-      badges: bind(h('span', { class: 'muted row-count' }), [table], signal, () => rowCount(resource, table.value)),
+      badges: bind(h('span', { class: 'muted row-count' }), [table], signal, () => rowCount(table.value)),
     }),
     toolbar(
       searchField('Filter by name, label or value', getQuery('q'), (q) => filter({ q })),

@@ -2,7 +2,7 @@
 
 import { getUsage, watchTable } from '../api.js';
 import { h } from '../lib/dom.js';
-import { countOf } from '../lib/format.js';
+import { countOf, formatCount } from '../lib/format.js';
 import { adjustable, polled, region } from '../lib/live.js';
 import { getQuery, setQuery } from '../lib/router.js';
 import { rowLink } from '../lib/urls.js';
@@ -33,7 +33,7 @@ export default function nodesPage({ signal }) {
   return h('div', { class: 'page' },
     pageHeader({
       title: 'Nodes',
-      badges: region([nodes], signal, () => nodes.value && h('span', { class: 'muted' }, countOf(nodes.value.total, 'node'))),
+      badges: region([nodes], signal, () => nodes.value && h('span', { class: 'muted' }, formatCount(nodes.value.total))),
     }),
     toolbar(searchField('Filter by name, label or value', getQuery('q'), filter)),
     card({ flush: true }, region([nodes, usage, denied.cordon, denied.drain], signal, () =>

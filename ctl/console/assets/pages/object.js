@@ -8,7 +8,7 @@ import { configMapData, secretData } from '../object/data.js';
 import { objectPage } from '../object/page.js';
 import { stack } from '../ui/layout.js';
 import { tableCard } from '../ui/table-card.js';
-import { columnLabel } from '../ui/table-columns.js';
+import { columnLabel, isEmptyCell } from '../ui/table-columns.js';
 
 /** @import { Table } from '../api-types.js' */
 /** @import { PageContext } from '../lib/router.js' */
@@ -46,8 +46,8 @@ function overview(subject, signal) {
  */
 function columnFacts({ columns, rows: [row] }) {
   return columns.flatMap(({ name }, index) => {
-    const cell = row?.cells[index];
-    return name === 'NAME' || name === 'AGE' || cell === '<none>' ? [] : [[columnLabel(name), cell]];
+    const cell = row?.cells[index] ?? '';
+    return name === 'NAME' || name === 'AGE' || isEmptyCell(cell) ? [] : [[columnLabel(name), cell]];
   });
 }
 

@@ -40,7 +40,5 @@ export default function overviewPage({ signal }) {
   return h('div', { class: 'page' },
     pageHeader({ title: 'Overview' }),
     totals(cluster, signal),
-    h('div', { class: 'overview' },
-      problemsCard(cluster, signal),
-      h('div', { class: 'stack' }, mapCard(cluster, signal), controllersCard(signal))));
+    h('div', { class: 'overview' }, problemsCard(cluster, signal), mapCard(cluster, signal), controllersCard(signal)));
 }

@@ -37,7 +37,7 @@ export default function storagePage({ signal }) {
       return card({ title: 'PersistentVolumeClaims', note, flush: true },
         whenLoaded(claims, (items) => (items.length > 0 ? claimTable(items, usage) : noClaims(namespace))));
     }),
-    tableCard('PersistentVolumes', 'persistentvolumes', {}, signal),
+    tableCard('PersistentVolumes', 'persistentvolumes', { omit: ['VOLUMEATTRIBUTESCLASS', 'VOLUMEMODE', 'REASON', 'PATH'] }, signal),
     tableCard('StorageClasses', 'storageclasses', {}, signal));
 }
 
@@ -90,7 +90,7 @@ function claimTable(claims, usage) {
         { label: 'Requested', className: 'optional', cell: ({ object }) => object.spec.resources?.requests?.storage },
         { label: 'Class', className: 'optional', cell: ({ object }) => object.spec.storageClassName },
         { label: 'Volume', className: 'optional', cell: ({ object: { spec } }) => spec.volumeName && objectLink({ resource: 'persistentvolumes', name: spec.volumeName }) },
-        { label: 'Age', className: 'number', cell: (claim) => age(claim.time * 1000) },
+        { label: 'Age', className: 'number optional', cell: (claim) => age(claim.time * 1000) },
       ],
     }),
     truncationNote(rows.length, claims.length, 'claims', listUrl(CLAIMS)),

@@ -12,7 +12,7 @@ import { searchField, segmented } from '../ui/controls.js';
 import { card, pageHeader, toolbar } from '../ui/layout.js';
 import { emptyState, errorState, loadingState, noMatches } from '../ui/states.js';
 import { table, truncationNote } from '../ui/table.js';
-import { containersOf, replicaCounts } from './workloads/replicas.js';
+import { containersOf, replicaCounts, workloadState } from './workloads/replicas.js';
 
 /** @import { Row, Table } from '../api-types.js' */
 /** @import { PageContext } from '../lib/router.js' */
@@ -33,7 +33,7 @@ const COLUMNS = [
   { label: 'Name', cell: rowLink },
   { label: 'Kind', className: 'optional muted', cell: (row) => row.kind },
   { label: 'Namespace', className: 'optional muted', cell: (row) => row.namespace },
-  { label: 'Status', cell: (row) => h('span', { title: row.message }, workloadStatus(row)) },
+  { label: 'Status', cell: statusCell },
   { label: 'Pods', cell: progress },
   { label: 'Images', className: 'optional', cell: ({ object }) => h('code', null, containersOf(object).map(({ image }) => image).join(', ')) },
   { label: 'Age', className: 'number optional', cell: (row) => age(row.time * 1000) },
@@ -87,11 +87,9 @@ function noWorkloads() {
 }
 
 /** @param {Workload} workload */
-function workloadStatus({ resource, health, object: { spec = {}, status: { completionTime } = {} } }) {
-  if (spec.paused || spec.suspend) return status(spec.paused ? 'Paused' : 'Suspended', 'neutral');
-  if (completionTime) return status('Completed', 'neutral');
-  if (resource === 'jobs' && health === 'waiting') return status('Running', 'info');
-  return status(HEALTH[health].label, HEALTH[health].tone);
+function statusCell(workload) {
+  const { label, tone } = workloadState(workload.resource, workload);
+  return h('span', { title: workload.message }, status(label, tone));
 }
 
 /** @param {Workload} workload */
@@ -101,6 +99,6 @@ function progress({ resource, name, health, object }) {
   const [done, total] = counts ? [counts.ready, counts.desired] : [object.status?.succeeded ?? 0, object.spec?.completions ?? 1];
   const missing = Math.max(0, total - done);
   return h('span', { class: 'meter' },
-    progressBar(`Pods of ${name}`, [{ value: done, tone: counts ? 'ok' : 'neutral' }, { value: counts ? missing : 0, tone: HEALTH[health].tone }], total),
+    progressBar(`Pods of ${name}`, [{ value: done, tone: counts ? 'ok' : 'neutral' }, { value: counts ? missing : 0, tone: HEALTH[health].tone, pending: true }], total),
     h('span', { class: 'meter-text' }, `${done}/${total}`));
 }

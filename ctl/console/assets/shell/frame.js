@@ -23,7 +23,7 @@ const { signal } = new AbortController();
 export function createFrame(session) {
   const path = new Live(location.pathname);
   const menuOpen = new Live(false);
-  const main = h('main', { tabindex: -1 }, h('div', { class: 'page' }, loadingState()));
+  const main = h('main', { tabindex: -1, onfocusin: () => menuOpen.value && menuOpen.set(false) }, h('div', { class: 'page' }, loadingState()));
   const frame = h('div', { class: 'frame' },
     h('button', { type: 'button', class: 'button skip-link', onclick: () => main.focus() }, 'Skip to the content'),
     topBar(menuOpen),

@@ -8,7 +8,7 @@ import { listUrl, objectUrl } from '../lib/urls.js';
 import { openPicker } from './picker.js';
 import { sectionOf, SECTIONS } from './sections.js';
 
-/** @import { Row } from '../api-types.js' */
+/** @import { Resource, Row } from '../api-types.js' */
 /** @import { Option } from './picker.js' */
 
 /** Each kind costs a watch. Secrets are excluded, so that typing a search does not read them. */
@@ -53,13 +53,29 @@ export function openNamespacePicker() {
  * @returns {Option[]}
  */
 function matchingPages(text) {
-  const pages = SECTIONS.filter(({ label }) => label.toLowerCase().includes(text))
+  const pages = SECTIONS.filter(({ label }) => label.toLowerCase().startsWith(text))
     .map(({ page, label, icon }) => ({ label, icon, choose: () => navigate(listUrl(page)) }));
   const kinds = resources
     .filter(({ resource }) => text && !SECTIONS.some(({ page }) => page === resource))
-    .filter(({ plural, kind, shortNames }) => plural.includes(text) || kind.toLowerCase() === text || shortNames.includes(text))
+    .filter((kind) => matchRank(kind, text) >= 0)
+    .sort((a, b) => matchRank(a, text) - matchRank(b, text))
     .map((kind) => ({ label: pluralName(kind), detail: kind.group, icon: iconOf(kind.resource), choose: () => navigate(listUrl(kind.resource)) }));
   return [...pages, ...kinds];
+}
+
+/**
+ * Returns 0 for an exact name, 1 for a prefix, 2 for a match at a later word of the kind, and -1 for none.
+ * @param {Resource} resource
+ * @param {string} text
+ */
+function matchRank(resource, text) {
+  const { plural, kind, shortNames } = resource;
+  const words = pluralName(resource).split(/(?=[A-Z])/);
+  return [
+    shortNames.includes(text) || kind.toLowerCase() === text,
+    plural.startsWith(text),
+    words.some((_, index) => words.slice(index).join('').toLowerCase().startsWith(text)),
+  ].indexOf(true);
 }
 
 /**

@@ -1,6 +1,6 @@
 // Small indicators: status, labels, usage bars and ages.
 
-import { h } from '../lib/dom.js';
+import { classes, h } from '../lib/dom.js';
 import { formatDuration, formatPercent } from '../lib/format.js';
 
 /** @import { Child } from '../lib/dom.js' */
@@ -67,13 +67,13 @@ export function meter(fraction, label, text = formatPercent(fraction)) {
 /**
  * A bar of consecutive parts. The first part is the progress.
  * @param {string} label The accessible name.
- * @param {{ value: number, tone: Tone }[]} parts
+ * @param {{ value: number, tone: Tone, pending?: boolean }[]} parts A pending part is hatched.
  * @param {number} total
  */
 export function progressBar(label, parts, total) {
   const scale = Math.max(total, parts.reduce((sum, { value }) => sum + value, 0), 1);
   return h('span', { class: 'progress', role: 'progressbar', 'aria-label': label, 'aria-valuenow': parts[0].value, 'aria-valuemax': scale },
-    parts.map(({ value, tone }) => h('span', { class: `tone-${tone}`, style: { width: `${(value / scale) * 100}%` } })));
+    parts.map(({ value, tone, pending }) => h('span', { class: classes(`tone-${tone}`, pending && 'pending'), style: { width: `${(value / scale) * 100}%`, 'min-width': value > 0 ? '3px' : 0 } })));
 }
 
 /**

@@ -15,15 +15,14 @@ import { table } from './table.js';
 /** Messages wrap, so the rows differ in height and cannot be windowed. A filter finds the older events. */
 const MAX_EVENTS = 200;
 
-/** @type {Column<Row>} */
-const OBJECT_COLUMN = {
-  label: 'Object',
-  cell: ({ namespace, object: { involvedObject: { kind = '', name = '', apiVersion } = {} } }) =>
-    [subjectLink(`${kind}/${name}`, namespace, apiVersion), h('span', { class: 'subtitle' }, namespace)],
-};
+/** @type {Column<Row>[]} */
+const OBJECT_COLUMNS = [
+  { label: 'Object', cell: ({ owner, namespace, object }) => subjectLink(owner, namespace, object.involvedObject?.apiVersion) },
+  { label: 'Namespace', className: 'optional muted', cell: ({ object }) => object.involvedObject?.namespace },
+];
 
 /**
- * @param {Omit<Query, 'resource'>} query With `fields`, the list is about one object and omits the Object column.
+ * @param {Omit<Query, 'resource'>} query With `fields`, the list is about one object and does not name it in each row.
  * @param {TableView} view
  * @param {AbortSignal} signal
  */
@@ -45,13 +44,13 @@ function render({ rows, matched, total, complete }, showObject) {
   /** @type {Column<Row>[]} */
   const columns = [
     { label: 'Reason', cell: (row) => status(row.object.reason, row.health === 'error' ? 'warning' : 'neutral') },
-    ...(showObject ? [OBJECT_COLUMN] : []),
+    ...(showObject ? OBJECT_COLUMNS : []),
     { label: 'Message', className: 'wrap', cell: (row) => row.object.message },
     { label: 'Count', className: 'number optional', cell: (row) => formatCount(row.object.count ?? 1) },
     { label: 'Last seen', className: 'number', cell: (row) => age(row.time * 1000) },
   ];
   return [
-    table({ label: 'Events', columns, rows, key: (row) => `${row.namespace}/${row.name}` }),
+    table({ label: 'Events', className: 'events', columns, rows, key: (row) => `${row.namespace}/${row.name}` }),
     matched > rows.length && h('p', { class: 'card-note' }, `These are the newest ${rows.length} of ${formatCount(matched)} events.`),
   ];
 }

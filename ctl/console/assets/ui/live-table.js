@@ -3,7 +3,7 @@
 import { watchTable } from '../api.js';
 import { pluralName } from '../lib/catalog.js';
 import { h } from '../lib/dom.js';
-import { countOf, formatCount } from '../lib/format.js';
+import { formatCount } from '../lib/format.js';
 import { adjustable, bind } from '../lib/live.js';
 import { inNamespace } from '../lib/namespace.js';
 import { icon } from './icons.js';
@@ -84,13 +84,12 @@ export function liveTable({ resource, query = {}, view = {}, omit = [], emptyTex
 }
 
 /**
- * Returns `12 pods`, or `3 of 12 pods` with a filter.
- * @param {Resource} resource
+ * Returns `12`, or `3 of 12` with a filter.
  * @param {Table | undefined} table
  */
-export function rowCount(resource, table) {
-  if (!table) return '';
-  const total = countOf(table.total, resource.kind.toLowerCase(), resource.plural);
+export function rowCount(table) {
+  if (!table?.total) return '';
+  const total = formatCount(table.total);
   return `${table.matched < table.total ? `${formatCount(table.matched)} of ` : ''}${total}${table.complete ? '' : ' so far'}`;
 }
 

@@ -1,6 +1,7 @@
 // The results of `ctl why`.
 
 import { h } from '../lib/dom.js';
+import { groupBy } from '../lib/group-by.js';
 import { subjectLink } from '../lib/urls.js';
 import { inlineCode } from './states.js';
 
@@ -13,11 +14,27 @@ const TONES = { error: 'error', waiting: 'warning', info: 'neutral' };
  * @param {string} namespace The namespace of their subjects.
  */
 export function reasonList(reasons, namespace) {
-  return h('ul', { class: 'reasons' }, reasons.map(({ severity, subject, reason, message, hint, finding }) =>
-    h('li', { class: `tone-${TONES[severity]}` },
-      h('p', { class: 'reason-title' }, h('strong', null, reason), subjectLink(subject, namespace)),
-      h('p', { class: 'reason-message' }, inlineCode(finding?.summary ?? message)),
-      finding ? findingDetails(finding) : hint && h('p', { class: 'reason-hint' }, inlineCode(hint)))));
+  // Replicas fail alike, so a reason that repeats for other subjects is collapsed.
+  const groups = groupBy(reasons, ({ severity, reason }) => `${severity} ${reason}`);
+  return h('ul', { class: 'reasons' }, [...groups].map(([key, group]) => {
+    const { subject, severity } = group[0];
+    const others = group.filter((reason) => reason.subject !== subject);
+    return h('li', { key, class: `tone-${TONES[severity]}` },
+      group.filter((reason) => reason.subject === subject).map((reason) => describeReason(reason, namespace)),
+      others.length > 0 && h('details', null,
+        h('summary', null, `${others.length} more with this reason`), others.map((reason) => describeReason(reason, namespace))));
+  }));
+}
+
+/**
+ * @param {Reason} reason
+ * @param {string} namespace
+ */
+function describeReason({ subject, reason, message, hint, finding }, namespace) {
+  return h('div', { class: 'reason' },
+    h('p', { class: 'reason-title' }, h('strong', null, reason), subjectLink(subject, namespace)),
+    h('p', { class: 'reason-message' }, inlineCode(finding?.summary ?? message)),
+    finding ? findingDetails(finding) : hint && h('p', { class: 'reason-hint' }, inlineCode(hint)));
 }
 
 /**

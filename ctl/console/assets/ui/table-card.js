@@ -17,5 +17,5 @@ export function tableCard(title, id, options, signal) {
   const resource = findResource(id);
   if (!resource) return null;
   const { element, table } = liveTable({ resource, view: { sort: 'HEALTH' }, ...options }, signal);
-  return card({ title, note: region([table], signal, () => table.value?.total !== 0 && rowCount(resource, table.value)), flush: true }, element);
+  return card({ title, note: region([table], signal, () => rowCount(table.value)), flush: true }, element);
 }

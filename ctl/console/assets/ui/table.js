@@ -1,6 +1,6 @@
 // A table for a few rows. Long lists use `live-table.js`.
 
-import { h } from '../lib/dom.js';
+import { classes, h } from '../lib/dom.js';
 import { formatCount } from '../lib/format.js';
 
 /** @import { Child } from '../lib/dom.js' */
@@ -15,11 +15,11 @@ import { formatCount } from '../lib/format.js';
 
 /**
  * @template Row
- * @param {{ label: string, columns: Column<Row>[], rows: Row[], key?: (row: Row) => string }} options
+ * @param {{ label: string, columns: Column<Row>[], rows: Row[], key?: (row: Row) => string, className?: string }} options
  */
-export function table({ label, columns, rows, key }) {
+export function table({ label, columns, rows, key, className }) {
   return h('div', { class: 'table-scroll' },
-    h('table', { class: 'table', 'aria-label': label },
+    h('table', { class: classes('table', className), 'aria-label': label },
       h('thead', null, h('tr', null, columns.map((column) => h('th', { scope: 'col', class: column.className }, column.label)))),
       h('tbody', null, rows.map((row) =>
         h('tr', { key: key?.(row) }, columns.map((column) => h('td', { class: column.className }, column.cell(row))))))));

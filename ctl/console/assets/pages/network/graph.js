@@ -135,11 +135,11 @@ function serviceBox({ name, service, groups }, namespace) {
  */
 function policyBox(policies, known) {
   if (!known) return { icon: 'lock', title: 'Unknown', detail: 'Policies cannot be listed', className: 'open' };
-  if (policies.length === 0) return { icon: 'arrow', title: 'No policy', detail: 'All traffic is allowed', className: 'open' };
+  if (policies.length === 0) return { icon: 'arrow', title: 'No policy', detail: 'Accepts all traffic', className: 'open' };
   // Policies are additive: traffic is allowed if any of them allows it.
   const allowed = policies.filter(({ object }) => object.spec?.ingress?.length).flatMap((policy) => describeRules(policy, 'Ingress'));
   const title = policies.map((policy, index) => [index > 0 && ', ', objectLink({ resource: 'networkpolicies', ...policy })]);
-  return { icon: 'shield', title, detail: allowed.length > 0 ? `From ${allowed.join('; ')}` : 'No traffic is allowed', className: 'policy' };
+  return { icon: 'shield', title, detail: allowed.length > 0 ? `From ${allowed.join('; ')}` : 'Accepts no traffic', className: 'policy' };
 }
 
 /**

@@ -1,5 +1,6 @@
 // Derives the paths from Ingresses to Services to pods in one namespace, with the NetworkPolicies that guard the pods.
 
+import { groupBy } from '../../lib/group-by.js';
 import { byName } from '../../lib/health.js';
 import { workloadOf } from '../../lib/owners.js';
 import { matchesSelector } from '../../lib/selector.js';
@@ -66,7 +67,7 @@ function groupPods({ pods, services, policies }, deployments) {
   const selecting = services.filter(({ object }) => Object.keys(object.spec?.selector ?? {}).length > 0);
   const guarding = policies.filter(({ object }) => policyTypes(object).includes('Ingress')).sort(byName);
   // Replicas have equal labels, so the selectors are evaluated once per set of labels instead of once per pod.
-  const alike = Map.groupBy(pods.filter(({ health }) => health !== 'done'), (pod) =>
+  const alike = groupBy(pods.filter(({ health }) => health !== 'done'), (pod) =>
     JSON.stringify([pod.owner || pod.name, pod.object?.metadata?.labels]));
   /** @type {Map<string, PodGroup>} */
   const groups = new Map();

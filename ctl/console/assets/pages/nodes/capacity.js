@@ -8,8 +8,8 @@ import { meter, status } from '../../ui/badge.js';
 /** @import { Item, Usage } from '../../api-types.js' */
 
 export const MEASURES = {
-  cpu: { label: 'CPU', format: formatCores },
-  memory: { label: 'Memory', format: formatBytes },
+  cpu: { label: 'CPU', format: formatCores, unit: ' cores' },
+  memory: { label: 'Memory', format: formatBytes, unit: '' },
 };
 
 /**
@@ -28,9 +28,9 @@ export function allocatable({ object }, measure) {
 export function usageMeter(node, usage, measure) {
   const used = usage?.find(({ name }) => name === node.name)?.[measure];
   if (used === undefined) return h('span', { class: 'muted' }, '–');
-  const { label, format } = MEASURES[measure];
+  const { label, format, unit } = MEASURES[measure];
   const total = allocatable(node, measure);
-  return meter(total && used / total, `${label} of ${node.name}`, `${format(used)} of ${format(total)}`);
+  return meter(total && used / total, `${label} of ${node.name}`, `${format(used)} of ${format(total)}${unit}`);
 }
 
 /** @param {Item} node */

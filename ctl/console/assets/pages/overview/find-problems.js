@@ -26,7 +26,8 @@ export function findProblems({ nodes, pods, claims, workloads }) {
   }
   const deployments = new Set(workloads.Deployment?.map(qualifiedName));
   const others = claims.map((claim) => toProblem('PersistentVolumeClaim', claim));
-  for (const pod of pods.filter(needsAttention)) {
+  for (const unhealthy of pods.filter(needsAttention)) {
+    const pod = unhealthy.status === 'Running' ? { ...unhealthy, status: 'NotReady' } : unhealthy;
     const owner = owners.get(`${pod.namespace}/${workloadOf(pod, deployments)}`);
     if (owner) addPod(owner, pod);
     else others.push(toProblem('Pod', pod));

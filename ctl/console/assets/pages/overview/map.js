@@ -1,8 +1,9 @@
 // The map of nodes and their pods, coloured by health, CPU or memory.
 
 import { getUsage, poll } from '../../api.js';
-import { h } from '../../lib/dom.js';
+import { classes, h } from '../../lib/dom.js';
 import { countOf } from '../../lib/format.js';
+import { groupBy } from '../../lib/group-by.js';
 import { HEALTH, worstFirst } from '../../lib/health.js';
 import { Live, POLL_INTERVAL_MS, region } from '../../lib/live.js';
 import { qualifiedName } from '../../lib/owners.js';
@@ -30,6 +31,7 @@ const MODES = [{ value: '', label: 'Health' }, { value: 'cpu', label: 'CPU' }, {
 const STEPS = { cpu: [0.01, 0.05, 0.25, 1], memory: [2 ** 24, 2 ** 26, 2 ** 28, 2 ** 30] };
 /** Unhealthy nodes and the nodes of unhealthy pods come first. */
 const MAX_NODES = 120;
+const MAX_LARGE_TILES = 8;
 
 /** @type {Colouring} */
 const BY_HEALTH = {
@@ -98,7 +100,7 @@ function byUsage(measure, usage) {
  * @param {Colouring} colouring
  */
 function map(nodes, pods, colouring) {
-  const podsByNode = Map.groupBy(pods.toSorted(worstFirst), ({ node }) => node);
+  const podsByNode = groupBy(pods.toSorted(worstFirst), ({ node }) => node);
   const nodesByName = new Map(nodes.map((node) => [node.name, node]));
   const tiles = [...new Set([...nodesByName.keys(), ...podsByNode.keys()])]
     .map((name) => ({ name, node: nodesByName.get(name), pods: podsByNode.get(name) ?? [] }));
@@ -106,9 +108,9 @@ function map(nodes, pods, colouring) {
   const isFailing = (/** @type {typeof tiles[0]} */ tile) => !tile.name || tile.node?.health === 'error' || tile.pods[0]?.health === 'error';
   const shown = tiles.sort((a, b) => Number(isFailing(b)) - Number(isFailing(a))).slice(0, MAX_NODES)
     .sort((a, b) => Number(!a.name) - Number(!b.name) || a.name.localeCompare(b.name, 'en', { numeric: true }));
-  const most = Math.max(...shown.map((tile) => tile.pods.length));
+  const most = Math.max(0, ...shown.filter(({ name }) => name).map((tile) => tile.pods.length));
   return [
-    h('div', { class: 'node-map' }, shown.map((tile) => nodeTile(tile, most, colouring))),
+    h('div', { class: classes('node-map', shown.length > MAX_LARGE_TILES && 'dense') }, shown.map((tile) => nodeTile(tile, most, colouring))),
     h('ul', { class: 'legend', 'aria-label': 'Legend' }, colouring.legend.map(({ className, label }) => h('li', { class: className }, label))),
     truncationNote(shown.length, tiles.length, 'nodes', listUrl('nodes')),
   ];
@@ -124,6 +126,6 @@ function nodeTile({ name, node, pods }, most, colouring) {
   const count = `${countOf(pods.length, 'pod')}${failing ? `, ${failing} failing` : ''}`;
   return h('section', { key: name, class: name ? 'node-tile' : 'node-tile unscheduled', 'aria-label': name || 'Unscheduled' },
     h('header', null, name ? objectLink({ resource: 'nodes', name }) : h('span', null, 'Unscheduled'), node && nodeStatus(node)),
-    podGrid(pods, most, colouring),
+    podGrid(pods, name ? most : pods.length, colouring),
     h('p', { class: 'muted' }, count));
 }

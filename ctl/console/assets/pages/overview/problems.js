@@ -4,6 +4,7 @@ import { why } from '../../api.js';
 import { findKind } from '../../lib/catalog.js';
 import { h } from '../../lib/dom.js';
 import { countOf, formatCount } from '../../lib/format.js';
+import { groupBy } from '../../lib/group-by.js';
 import { HEALTH } from '../../lib/health.js';
 import { Live, polled, region } from '../../lib/live.js';
 import { inNamespace } from '../../lib/namespace.js';
@@ -93,6 +94,15 @@ class Explanations {
   }
 }
 
+/**
+ * Keeps one reason of each type, since replicas fail alike. `Unavailable` is only the effect of the others.
+ * @param {Reason[]} reasons
+ */
+function mainCauses(reasons) {
+  const relevant = reasons.filter(({ severity, reason, finding }) => (severity !== 'info' || finding) && reason !== 'Unavailable');
+  return [...groupBy(relevant, ({ reason }) => reason).values()].map(([first]) => first).slice(0, REASONS_PER_PROBLEM);
+}
+
 /** @param {Problem} problem */
 function refOf({ kind, namespace, name }) {
   return { resource: findKind(kind)?.resource ?? '', namespace, name };
@@ -104,7 +114,7 @@ function refOf({ kind, namespace, name }) {
  */
 function problemItem(problem, explanation) {
   const { tone, label } = HEALTH[problem.health];
-  const reasons = (explanation?.value ?? []).filter(({ severity, finding }) => severity !== 'info' || finding).slice(0, REASONS_PER_PROBLEM);
+  const reasons = mainCauses(explanation?.value ?? []);
   const place = [problem.kind, problem.namespace, problem.pods > 0 && countOf(problem.pods, 'pod')].filter(Boolean).join(' · ');
   return h('li', { key: problem.key, class: `tone-${tone}` },
     icon(problem.health === 'error' ? 'error' : 'clock'),

@@ -48,12 +48,12 @@ function healthTotal(label, page, sources) {
  * @param {keyof typeof MEASURES} measure
  */
 function usageTotal({ nodes, nodeUsage }, measure) {
-  const { label, format } = MEASURES[measure];
+  const { label, format, unit } = MEASURES[measure];
   if (!nodes.value || !nodeUsage.value?.length) return unknownTotal(label, 'nodes', [nodes, nodeUsage]);
   const used = nodeUsage.value.reduce((sum, usage) => sum + usage[measure], 0);
   const capacity = nodes.value.reduce((sum, node) => sum + allocatable(node, measure), 0);
   const fraction = capacity && used / capacity;
-  return total(label, 'nodes', formatPercent(fraction), `of ${format(capacity)}${measure === 'cpu' ? ' cores' : ''}`,
+  return total(label, 'nodes', formatPercent(fraction), `of ${format(capacity)}${unit}`,
     progressBar(label, [{ value: Math.round(fraction * 100), tone: usageTone(fraction) }], 100));
 }
 

@@ -1,8 +1,10 @@
-// The replica counts and pod templates of the workload kinds, in one shape.
+// The states, replica counts and pod templates of the workload kinds, in one shape.
 
+import { HEALTH } from '../../lib/health.js';
 import { formatSelector } from '../../lib/selector.js';
 
-/** @import { KubeObject } from '../../api-types.js' */
+/** @import { Item, KubeObject } from '../../api-types.js' */
+/** @import { Tone } from '../../ui/badge.js' */
 /** @typedef {{ desired: number, current: number, updated: number, ready: number, available: number }} Replicas */
 /** @typedef {{ name: string, image: string, resources?: Record<'requests' | 'limits', Record<string, string> | undefined> }} Container */
 
@@ -31,6 +33,22 @@ export function replicaCounts(resource, { spec = {}, status = {} }) {
     ready: status.readyReplicas ?? 0,
     available: status.availableReplicas ?? 0,
   };
+}
+
+/**
+ * @param {string} resource
+ * @param {Item} workload
+ * @returns {{ label: string, tone: Tone }}
+ */
+export function workloadState(resource, { health, object }) {
+  const counts = replicaCounts(resource, object);
+  if (health === 'error' || health === 'terminating') return HEALTH[health];
+  if (object.spec?.paused) return { label: 'Paused', tone: 'neutral' };
+  if (object.spec?.suspend) return { label: 'Suspended', tone: 'neutral' };
+  if (resource === 'cronjobs') return { label: 'Scheduled', tone: 'ok' };
+  if (!counts) return object.status?.completionTime ? HEALTH.done : { label: 'Running', tone: 'info' };
+  if (health === 'waiting') return { label: counts.desired > 0 && counts.available === 0 ? 'Unavailable' : 'Progressing', tone: 'warning' };
+  return counts.desired === 0 ? { label: 'No replicas', tone: 'neutral' } : HEALTH.ok;
 }
 
 /**

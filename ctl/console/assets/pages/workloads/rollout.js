@@ -71,7 +71,7 @@ function replicaSetRow(set, desired) {
  * @param {number} total
  */
 function podBar(name, { ready, current }, total) {
-  return progressBar(`Ready pods of ${name}`, [{ value: ready, tone: 'ok' }, { value: Math.max(0, current - ready), tone: 'warning' }], total);
+  return progressBar(`Ready pods of ${name}`, [{ value: ready, tone: 'ok' }, { value: Math.max(0, current - ready), tone: 'warning', pending: true }], total);
 }
 
 /** @param {Item} set */

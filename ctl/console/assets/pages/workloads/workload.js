@@ -13,7 +13,7 @@ import { emptyState, whenLoaded } from '../../ui/states.js';
 import { tableCard } from '../../ui/table-card.js';
 import { table } from '../../ui/table.js';
 import { workloadActions } from './actions.js';
-import { containersOf, podSelector } from './replicas.js';
+import { containersOf, podSelector, workloadState } from './replicas.js';
 import { revisionsTab } from './revisions.js';
 import { rolloutCard } from './rollout.js';
 
@@ -30,6 +30,7 @@ export default function workloadPage(context) {
   return objectPage(context, {
     resource: context.params.resource,
     actions: workloadActions,
+    state: (item) => workloadState(context.params.resource, item),
     tabs: (subject) => [
       { id: 'overview', label: 'Overview', render: (signal) => overview(subject, signal) },
       ...(subject.resource.rollsOut
