@@ -1,0 +1,66 @@
+// Manifests and locators that the tests of several pages share.
+
+import { ctl, shellPod } from './harness.js';
+
+export const SLEEP = 'exec sleep 3600';
+
+/**
+ * Returns a Deployment whose pods have the label `app=NAME` and run a shell script.
+ * @param {string} name
+ * @param {number} replicas
+ * @param {string} [script]
+ * @param {object} [podSpec] Further fields of the pods.
+ */
+export function deployment(name, replicas, script = SLEEP, podSpec = {}) {
+  const labels = { app: name };
+  const template = { metadata: { labels }, spec: { ...shellPod(name, script).spec, ...podSpec } };
+  return { apiVersion: 'apps/v1', kind: 'Deployment', metadata: { name }, spec: { replicas, selector: { matchLabels: labels }, template } };
+}
+
+/**
+ * @param {string} name
+ * @param {Record<string, string>} [data]
+ * @param {object} [metadata]
+ */
+export function configMap(name, data = {}, metadata = {}) {
+  return { apiVersion: 'v1', kind: 'ConfigMap', metadata: { name, ...metadata }, data };
+}
+
+/**
+ * Reads an object with `ctl`, to check the effect of an action independently of the page.
+ * @param {string} namespace
+ * @param {string} object Such as `deployment/web`.
+ */
+export function read(namespace, object) {
+  return JSON.parse(ctl(`get -n ${namespace} ${object} -o json`));
+}
+
+/** @param {import('playwright-core').Page | import('playwright-core').Locator} scope */
+export const button = (scope, name) => scope.getByRole('button', { name, exact: true });
+/** @param {import('playwright-core').Page | import('playwright-core').Locator} scope */
+export const link = (scope, name) => scope.getByRole('link', { name, exact: true });
+/** @param {import('playwright-core').Page} page */
+export const section = (page, name) => page.getByRole('region', { name, exact: true });
+/** @param {import('playwright-core').Page} page */
+export const row = (page, name) => page.getByRole('row').filter({ has: link(page, name) });
+
+/**
+ * Clicks a button of the open dialog, and waits until the dialog has closed.
+ * @param {import('playwright-core').Page} page
+ * @param {string} label
+ */
+export async function confirm(page, label) {
+  await button(page.getByRole('dialog'), label).click();
+  await page.getByRole('dialog').waitFor({ state: 'detached' });
+}
+
+/**
+ * Opens another page as a link does, which is much cheaper than loading the console again.
+ * @param {import('playwright-core').Page} page
+ * @param {string} url
+ */
+export async function visit(page, url) {
+  const previous = await page.locator('main > .page:has(h1)').elementHandle();
+  await page.evaluate(async (url) => (await import('/assets/lib/router.js')).navigate(url), url);
+  await previous.waitForElementState('hidden');
+}

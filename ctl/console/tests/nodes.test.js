@@ -1,0 +1,47 @@
+// Cordon and drain. A drain evicts the pods of all namespaces, so this file must not run beside another one.
+
+import assert from 'node:assert/strict';
+import { after, test } from 'node:test';
+import { button, confirm, deployment, link, read, row, section, SLEEP } from './fixtures.js';
+import { apply, ctl, setUp, shellPod } from './harness.js';
+
+const NODE = 'node-3';
+const onNode = { nodeSelector: { 'kubernetes.io/hostname': NODE } };
+
+const { namespace, open } = setUp('nodes', (namespace) => {
+  const bare = shellPod('bare', SLEEP);
+  apply(namespace, deployment('pinned', 1, SLEEP, onNode), { ...bare, spec: { ...bare.spec, ...onNode } });
+  ctl(`rollout status -n ${namespace} deployment/pinned`);
+});
+after(() => ctl(`uncordon ${NODE}`));
+
+const isCordoned = () => read(namespace, `node/${NODE}`).spec.unschedulable === true;
+
+test('a node is cordoned and uncordoned from the list', async (t) => {
+  const page = await open(t, '/nodes');
+  await row(page, NODE).getByRole('meter', { name: 'Memory' }).waitFor();
+  await button(row(page, NODE), 'Cordon').click();
+  await confirm(page, 'Cordon');
+  await row(page, NODE).getByText('cordoned').waitFor();
+  assert.ok(isCordoned());
+  await button(row(page, NODE), 'Uncordon').click();
+  await button(row(page, NODE), 'Cordon').waitFor();
+  assert.ok(!isCordoned());
+});
+
+test('a drain refuses a pod without a controller until the user allows it', async (t) => {
+  const page = await open(t, `/nodes/${NODE}`);
+  await link(section(page, 'Pods'), 'bare').waitFor();
+  await button(page, 'Drain').click();
+  const dialog = page.getByRole('dialog');
+  await button(dialog, 'Drain').click();
+  await dialog.getByRole('alert').getByText('bare').waitFor();
+  assert.equal(read(namespace, 'pod/bare').metadata.deletionTimestamp, undefined);
+
+  for (const option of await dialog.getByRole('checkbox').all()) await option.check();
+  await confirm(page, 'Drain');
+  assert.ok(isCordoned());
+  assert.equal(ctl(`get pods -n ${namespace} --field-selector spec.nodeName=${NODE} -o name`), '');
+  await link(page, 'Overview').click();
+  await section(page, 'Unscheduled').waitFor();
+});
