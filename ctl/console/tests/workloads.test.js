@@ -112,6 +112,8 @@ test('the network graph shows routes, policies and broken references, and follow
   await box('NetworkPolicy', 'Accepts all traffic').waitFor();
   await link(box('Service', 'web'), 'web').click();
   await section(page, 'Pods').getByRole('link', { name: /^web-/ }).first().waitFor();
+  ctl(['patch', '-n', namespace, 'service/web', '-p', '{"spec": {"selector": {"app": "other"}}}']);
+  await page.getByText('No pod matches app=other.').waitFor();
 });
 
 test('a viewer sees the application, and each disabled action names the missing permission', async (t) => {

@@ -1,7 +1,9 @@
 // The page of an object whose kind has no page of its own, including custom resources.
 
 import { watchTable } from '../api.js';
+import { h } from '../lib/dom.js';
 import { region, watched } from '../lib/live.js';
+import { childController } from '../lib/router.js';
 import { formatSelector } from '../lib/selector.js';
 import { conditionsCard, metadataCard, whyCard } from '../object/cards.js';
 import { configMapData, secretData } from '../object/data.js';
@@ -14,7 +16,7 @@ import { columnLabel, isEmptyCell } from '../ui/table-columns.js';
 /** @import { PageContext } from '../lib/router.js' */
 /** @import { Subject } from '../object/page.js' */
 
-/** @type {Record<string, ((subject: Subject, signal: AbortSignal) => Node | null) | undefined>} */
+/** @type {Record<string, ((subject: Subject, signal: AbortSignal) => Node) | undefined>} */
 const EXTRA_SECTIONS = { configmaps: configMapData, secrets: secretData, services: servicePods };
 
 /** @param {PageContext} context */
@@ -55,7 +57,20 @@ function columnFacts({ columns, rows: [row] }) {
  * @param {Subject} subject
  * @param {AbortSignal} signal
  */
-function servicePods({ ref: { namespace }, item }, signal) {
-  const labels = formatSelector({ matchLabels: item.object.spec?.selector });
-  return labels ? tableCard('Pods', 'pods', { query: { namespace, labels }, emptyText: `No pod matches ${labels}.` }, signal) : null;
+function servicePods(subject, signal) {
+  const element = h('div', { class: 'region' });
+  let shown = { labels: '', watch: childController(signal) };
+
+  function followSelector() {
+    const labels = formatSelector({ matchLabels: subject.item.object.spec?.selector });
+    if (labels === shown.labels) return;
+    shown.watch.abort();
+    shown = { labels, watch: childController(signal) };
+    const options = { query: { namespace: subject.ref.namespace, labels }, emptyText: `No pod matches ${labels}.` };
+    element.replaceChildren((labels && tableCard('Pods', 'pods', options, shown.watch.signal)) ?? '');
+  }
+
+  subject.changes.subscribe(followSelector, signal);
+  followSelector();
+  return element;
 }

@@ -47,6 +47,8 @@ export function preloadPage() {
  */
 export async function showPage(main) {
   current.abort();
+  // The browser's Back button works while a dialog is open.
+  for (const dialog of document.querySelectorAll('dialog')) dialog.close();
   const { signal } = (current = new AbortController());
   const route = findRoute();
   if (!route?.params.name) rememberNamespace(getQuery('ns'));
