@@ -75,16 +75,16 @@ fn dashboard_and_alerts_use_only_exported_series_and_labels() {
     ) {
         return;
     }
-    let cluster = Cluster::up_with(1, 1, &[]);
-    // The histogram of pod starts has no series until a pod is scheduled.
+    let cluster = Cluster::up(1, 1);
+    // The histogram of pod starts has no series until a pod runs.
     cluster.apply(
         "{apiVersion: v1, kind: Pod, metadata: {name: one}, spec: {terminationGracePeriodSeconds: 0, \
-         containers: [{name: main, image: absent, imagePullPolicy: Never}]}}",
+         containers: [{name: main, image: 'hello:1', command: [sleep, '600']}]}}",
     );
-    let mut samples = wait_for("a scheduled pod", Duration::from_secs(60), || {
+    let mut samples = wait_for("a started pod", Duration::from_secs(60), || {
         let samples = scrape(&cluster, "controller-1");
-        let is_scheduled = samples.keys().any(|name| name.starts_with("bulkhead_pod_start"));
-        is_scheduled.then_some(samples)
+        let has_started = samples.keys().any(|name| name.starts_with("bulkhead_pod_start"));
+        has_started.then_some(samples)
     });
     samples.extend(scrape(&cluster, "node-1"));
     let word = Regex::new(r"\w+").expect("a pattern");
