@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use tests::kubernetes::Kubernetes;
 use tests::rest::KubeClient;
-use tests::{Cluster, Output, can_run};
+use tests::{Cluster, Output, can_run, wait_for};
 
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// More ConfigMaps than fit on one page.
 const CONFIG_MAPS: usize = 130;
 /// The value of the Secret, and the same in base64.
@@ -16,12 +18,10 @@ const AUDIT_POLICY: &str = "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [
 
 /// The paths and the objects to create.
 const OBJECTS: &str = r#"
-- [/api/v1/namespaces, {metadata: {name: shop}}]
 - - /api/v1/namespaces/shop/secrets
   - metadata: {name: password, annotations: {kubectl.kubernetes.io/last-applied-configuration: hunter2hunter2}}
     stringData: {password: hunter2hunter2}
-- [/api/v1/namespaces/shop/services, {metadata: {name: web}, spec: {type: NodePort, ports: [{port: 80}]}}]
-- [/api/v1/namespaces/shop/serviceaccounts, {metadata: {name: default}}]
+- [/api/v1/namespaces/shop/services, {metadata: {name: web}, spec: {type: NodePort, selector: {a: b}, ports: [{port: 80}]}}]
 - [/api/v1/namespaces/shop/pods, {metadata: {name: bare}, spec: {nodeName: old, containers: [{name: c, image: i}]}}]
 - - /api/v1/namespaces/shop/pods
   - metadata: {name: iscsi}
@@ -48,6 +48,12 @@ const OBJECTS: &str = r#"
 "#;
 
 fn create_objects(client: &KubeClient) {
+    client
+        .post("/api/v1/namespaces", &json!({"metadata": {"name": "shop"}}))
+        .ok();
+    wait_for("the default ServiceAccount", TIMEOUT, || {
+        (client.get("/api/v1/namespaces/shop/serviceaccounts/default").code == 200).then_some(())
+    });
     let objects: Vec<(String, Value)> = serde_saphyr::from_str(OBJECTS).expect("YAML");
     for (path, object) in objects {
         client.post(&path, &object).ok();
@@ -58,7 +64,7 @@ fn create_objects(client: &KubeClient) {
     }
     let widgets = "/apis/example.com/v1/namespaces/shop/widgets";
     let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "widget"}});
-    tests::wait_for("the CRD in discovery", std::time::Duration::from_secs(60), || {
+    wait_for("the CRD in discovery", TIMEOUT, || {
         let is_listed = client.get("/apis").text().contains("example.com/v1");
         (is_listed && client.post(widgets, &widget).code == 201).then_some(())
     });
@@ -104,8 +110,14 @@ fn check_reads_a_kubernetes_cluster_with_get_requests_only() {
         flag("audit-policy-file", AUDIT_POLICY),
         flag("audit-log-path", ""),
     ];
-    let kubernetes = Kubernetes::up(&cluster, &flags.each_ref().map(String::as_str));
+    let mut kubernetes = Kubernetes::up(&cluster, &flags.each_ref().map(String::as_str));
+    kubernetes.start_controllers();
     create_objects(&kubernetes.client());
+    kubernetes
+        .client()
+        .wait_until("/apis/apps/v1/namespaces/shop/deployments/app", |it| {
+            it["status"]["replicas"] == 1
+        });
 
     let full = check(&cluster, &kubernetes, None);
     let mut found = verdicts(&full);
@@ -127,6 +139,7 @@ fn check_reads_a_kubernetes_cluster_with_get_requests_only() {
             full.stdout
         );
     }
+    assert!(!found.keys().any(|name| name.starts_with("app-")), "{found:?}");
     found.retain(|_, verdict| verdict != "accepted");
     let expected = json!({"iscsi": "refused", "script": "affected"});
     assert_eq!((full.code, json!(found)), (1, expected), "{}", full.stdout);

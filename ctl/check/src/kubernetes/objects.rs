@@ -36,6 +36,11 @@ const CONTROL_PLANE_MANAGERS: [&str; 6] = [
     "kube-scheduler",
     "kubelet",
 ];
+/// The labels of the API server's default roles and APIServices. Not all of these objects have a field manager.
+const DEFAULT_OBJECT_LABELS: [&str; 2] = [
+    "kubernetes.io/bootstrapping",
+    "kube-aggregator.kubernetes.io/automanaged",
+];
 /// The API versions of owners that also create their dependents in Bulkhead. The objects of an operator are checked.
 const BUILT_IN_OWNERS: [&str; 3] = ["v1", "apps/v1", "batch/v1"];
 /// The fields of the metadata that a manifest has.
@@ -101,9 +106,11 @@ fn is_generated(meta: &Value) -> bool {
     let is_control_plane = |entry| CONTROL_PLANE_MANAGERS.contains(&text(entry, "manager"));
     let is_from_control_plane = managers.peek().is_some() && managers.all(is_control_plane);
     let is_provisioned = meta["annotations"]["pv.kubernetes.io/provisioned-by"].is_string();
-    // The API server registers its own groups without a field manager.
-    let is_local_api = meta["labels"]["kube-aggregator.kubernetes.io/automanaged"].is_string();
-    has_built_in_owner || is_from_control_plane || is_provisioned || is_local_api
+    let is_default = DEFAULT_OBJECT_LABELS
+        .iter()
+        .any(|label| meta["labels"][label].is_string());
+    let is_api_service = meta["namespace"] == "default" && meta["labels"]["provider"] == "kubernetes";
+    has_built_in_owner || is_from_control_plane || is_provisioned || is_default || is_api_service
 }
 
 /// Returns the fields of a core kind's spec whose values are valid only in the old cluster.
