@@ -17,7 +17,11 @@ async function countingProxy(origin) {
   const proxy = createServer((browser) => {
     const server = connect(Number(new URL(origin).port), '127.0.0.1');
     server.on('data', (data) => (counter.bytes += data.length));
-    for (const [from, to] of [[browser, server], [server, browser]]) from.on('error', () => to.destroy()).pipe(to);
+    for (const [from, to] of [
+      [browser, server],
+      [server, browser],
+    ])
+      from.on('error', () => to.destroy()).pipe(to);
   }).listen(0, '127.0.0.1');
   await once(proxy.unref(), 'listening');
   return { origin: `http://127.0.0.1:${proxy.address().port}`, counter };
@@ -25,7 +29,8 @@ async function countingProxy(origin) {
 
 /** Returns the milliseconds from the start of the navigation until the page has rows and this text. */
 async function shownAt(page, text) {
-  const check = (text) => document.querySelector('.row-link') && document.body.textContent.includes(text) && performance.now();
+  const check = (text) =>
+    document.querySelector('.row-link') && document.body.textContent.includes(text) && performance.now();
   return (await page.waitForFunction(check, text)).jsonValue();
 }
 
@@ -61,7 +66,8 @@ function timeKubectl() {
 }
 
 const median = (values) => [...values].sort((a, b) => a - b)[Math.floor(values.length / 2)];
-const describe = (values) => `${median(values).toFixed(0)} (${Math.min(...values).toFixed(0)} to ${Math.max(...values).toFixed(0)}) ms`;
+const describe = (values) =>
+  `${median(values).toFixed(0)} (${Math.min(...values).toFixed(0)} to ${Math.max(...values).toFixed(0)}) ms`;
 
 const browser = await launchBrowser();
 const rounds = [];
@@ -70,12 +76,18 @@ timeKubectl();
 while (rounds.length < ROUNDS) rounds.push({ peer: timeKubectl(), ...(await timeList(browser)) });
 const [peer, first, complete] = ['peer', 'first', 'complete'].map((name) => rounds.map((round) => round[name]));
 const list = await measureTransfer(browser, '/pods', (page) => shownAt(page, `${total} pods`));
-const overview = await measureTransfer(browser, '/', (page) => page.waitForFunction(() => !document.querySelector('.skeleton') && document.querySelector('.card')));
+const overview = await measureTransfer(browser, '/', (page) =>
+  page.waitForFunction(() => !document.querySelector('.skeleton') && document.querySelector('.card')),
+);
 await browser.close();
 
 const ratio = (values) => (median(values) / median(peer)).toFixed(2);
-console.log(`console_${pods}_pods_vs_kubectl    first rows ${describe(first)} against ${describe(peer)}: ${ratio(first)} (budget 1); `
-  + `all pods searchable ${describe(complete)}: ${ratio(complete)}`);
-console.log(`console_first_load                pod list ${list.toFixed(0)} KB, overview ${overview.toFixed(0)} KB (budget ${FIRST_LOAD_KB_MAX})`);
+console.log(
+  `console_${pods}_pods_vs_kubectl    first rows ${describe(first)} against ${describe(peer)}: ${ratio(first)} (budget 1); ` +
+    `all pods searchable ${describe(complete)}: ${ratio(complete)}`,
+);
+console.log(
+  `console_first_load                pod list ${list.toFixed(0)} KB, overview ${overview.toFixed(0)} KB (budget ${FIRST_LOAD_KB_MAX})`,
+);
 assert.ok(median(first) < median(peer), 'the pod list is slower than kubectl');
 assert.ok(Math.max(list, overview) < FIRST_LOAD_KB_MAX, 'the first load is too large');

@@ -11,7 +11,8 @@ const { namespace, open } = setUp('failover', (namespace) => {
   ctl(`wait -n ${namespace} pod/counter --for condition=Ready --timeout 60s`);
 });
 
-const controllers = () => JSON.parse(ctl(`dev status --name ${CLUSTER} -o json`)).processes.filter(({ role }) => role === 'controller');
+const controllers = () =>
+  JSON.parse(ctl(`dev status --name ${CLUSTER} -o json`)).processes.filter(({ role }) => role === 'controller');
 const restartControllers = () => ctl(`dev up --name ${CLUSTER} --controllers 3 --nodes 3`);
 
 /** @param {string} name */
@@ -42,8 +43,15 @@ test('a table and a log continue without a gap while each controller crashes in 
     restartControllers();
   }
   const lines = await numbers();
-  assert.deepEqual(lines, lines.map((_, index) => index + 1));
-  assert.equal(page.received.filter((message) => message.includes('"text":"","reset":true')).length, 1, 'the log did not start over');
+  assert.deepEqual(
+    lines,
+    lines.map((_, index) => index + 1),
+  );
+  assert.equal(
+    page.received.filter((message) => message.includes('"text":"","reset":true')).length,
+    1,
+    'the log did not start over',
+  );
 });
 
 test('an outage is shown, closes a terminal, and ends without a reload', async (t) => {

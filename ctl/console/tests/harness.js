@@ -22,7 +22,12 @@ import { chromium } from 'playwright-core';
 /** The limit of every wait. It is long because the machine may be busy. */
 export const TIMEOUT_MS = 60_000;
 const POLL_MS = 50;
-const CHROMIUM_FLAGS = ['--disable-gpu', '--disable-quic', '--disable-background-networking', '--disable-component-update'];
+const CHROMIUM_FLAGS = [
+  '--disable-gpu',
+  '--disable-quic',
+  '--disable-background-networking',
+  '--disable-component-update',
+];
 
 /** Markup that fails the test if a page ever parses it: the policy blocks it, and Chromium reports that. */
 export const HOSTILE = `<img src=x onerror="alert(1)"><script>alert(2)</script>`;
@@ -34,7 +39,13 @@ export const HOSTILE = `<img src=x onerror="alert(1)"><script>alert(2)</script>`
  */
 export function ctl(args, input = '') {
   const words = typeof args === 'string' ? args.split(' ') : args;
-  return execFileSync('ctl', words, { input, encoding: 'utf8', stdio: 'pipe', timeout: 2 * TIMEOUT_MS, maxBuffer: Infinity });
+  return execFileSync('ctl', words, {
+    input,
+    encoding: 'utf8',
+    stdio: 'pipe',
+    timeout: 2 * TIMEOUT_MS,
+    maxBuffer: Infinity,
+  });
 }
 
 /**
@@ -80,7 +91,10 @@ export async function waitFor(what, check) {
  * @param {Record<string, string>} [env]
  */
 export function spawnConsole(args = ['--no-browser'], env = {}) {
-  const child = spawn('ctl', ['ui', '--port=0', ...args], { env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'pipe'] });
+  const child = spawn('ctl', ['ui', '--port=0', ...args], {
+    env: { ...process.env, ...env },
+    stdio: ['ignore', 'pipe', 'pipe'],
+  });
   const closed = once(child, 'close');
   const lines = on(createInterface(child.stdout), 'line');
   let errors = '';
@@ -107,7 +121,10 @@ export function spawnConsole(args = ['--no-browser'], env = {}) {
 export async function startConsole(args = []) {
   const { nextLink, stop } = spawnConsole(['--no-browser', ...args]);
   const { origin, hash } = await nextLink();
-  const response = await fetch(`${origin}/api/session`, { method: 'POST', headers: { origin, authorization: `Bearer ${hash.slice(6)}` } });
+  const response = await fetch(`${origin}/api/session`, {
+    method: 'POST',
+    headers: { origin, authorization: `Bearer ${hash.slice(6)}` },
+  });
   assert.equal(response.status, 200);
   return { origin, token: await response.text(), nextLink, stop };
 }
@@ -126,8 +143,16 @@ export function launchBrowser() {
  * @param {import('playwright-core').BrowserContextOptions} [options]
  */
 export async function newContext(browser, { origin, token }, options = {}) {
-  const storageState = { cookies: [], origins: token ? [{ origin, localStorage: [{ name: 'bulkhead.token', value: token }] }] : [] };
-  const context = await browser.newContext({ baseURL: origin, viewport: { width: 1280, height: 800 }, storageState, ...options });
+  const storageState = {
+    cookies: [],
+    origins: token ? [{ origin, localStorage: [{ name: 'bulkhead.token', value: token }] }] : [],
+  };
+  const context = await browser.newContext({
+    baseURL: origin,
+    viewport: { width: 1280, height: 800 },
+    storageState,
+    ...options,
+  });
   context.setDefaultTimeout(TIMEOUT_MS);
   if (process.env.BULKHEAD_ASSETS) await overrideAssets(context, origin, process.env.BULKHEAD_ASSETS.split(':'));
   return context;
@@ -220,7 +245,10 @@ function collectProblems(page) {
 function recordMessages(page) {
   const messages = [];
   page.on('websocket', (socket) =>
-    socket.on('framereceived', ({ payload }) => messages.push(typeof payload === 'string' ? payload : gunzipSync(payload).toString())));
+    socket.on('framereceived', ({ payload }) =>
+      messages.push(typeof payload === 'string' ? payload : gunzipSync(payload).toString()),
+    ),
+  );
   return messages;
 }
 
@@ -234,9 +262,12 @@ async function overrideAssets(context, origin, directories) {
   const policy = (await fetch(origin)).headers.get('content-security-policy');
   // Chromium treats a replaced document as a public site, which needs a permission to connect to loopback.
   await context.grantPermissions(['local-network-access']);
-  await context.route((url) => url.origin === origin && !url.pathname.startsWith('/api/'), (route) => {
-    const file = /^\/assets\/(.+)/.exec(new URL(route.request().url()).pathname)?.[1] ?? 'index.html';
-    const path = directories.map((directory) => join(directory, file)).find((candidate) => existsSync(candidate));
-    return path ? route.fulfill({ path, headers: { 'content-security-policy': policy } }) : route.continue();
-  });
+  await context.route(
+    (url) => url.origin === origin && !url.pathname.startsWith('/api/'),
+    (route) => {
+      const file = /^\/assets\/(.+)/.exec(new URL(route.request().url()).pathname)?.[1] ?? 'index.html';
+      const path = directories.map((directory) => join(directory, file)).find((candidate) => existsSync(candidate));
+      return path ? route.fulfill({ path, headers: { 'content-security-policy': policy } }) : route.continue();
+    },
+  );
 }

@@ -8,10 +8,17 @@ import { HOSTILE, apply, ctl, setUp, shellPod } from './harness.js';
 const { namespace, open } = setUp('pod', (namespace) => {
   const limits = { cpu: '20m', memory: '64Mi' };
   const greeting = `echo "$TEXT"; printf '\\033[31mred\\033[0m\\n'`;
-  const app = shellPod('app', `${greeting}; while :; do :; done`, { env: [{ name: 'TEXT', value: HOSTILE }], resources: { limits } });
+  const app = shellPod('app', `${greeting}; while :; do :; done`, {
+    env: [{ name: 'TEXT', value: HOSTILE }],
+    resources: { limits },
+  });
   app.spec.containers.push({ name: 'flood', image: 'hello:1', command: ['sh', '-c', 'seq 1 20000; exec sleep 3600'] });
   const mount = { volumeMounts: [{ name: 'state', mountPath: '/state' }] };
-  const once = shellPod('once', 'test -e /state/ran && echo second run && exec sleep 3600; touch /state/ran; echo first run; exit 3', mount);
+  const once = shellPod(
+    'once',
+    'test -e /state/ran && echo second run && exec sleep 3600; touch /state/ran; echo first run; exit 3',
+    mount,
+  );
   once.spec.volumes = [{ name: 'state', emptyDir: {} }];
   const denied = shellPod('denied', 'unshare --mount true');
   denied.spec.restartPolicy = 'Never';
@@ -41,7 +48,10 @@ test('the log is text that can be followed, searched and downloaded', async (t) 
   await page.reload();
   await log.locator('mark', { hasText: '(line' }).waitFor();
 
-  const [download] = await Promise.all([page.waitForEvent('download'), page.getByRole('button', { name: 'Download' }).click()]);
+  const [download] = await Promise.all([
+    page.waitForEvent('download'),
+    page.getByRole('button', { name: 'Download' }).click(),
+  ]);
   assert.ok(readFileSync(await download.path(), 'utf8').includes(HOSTILE));
 });
 
@@ -84,5 +94,8 @@ test('the charts show a container that is throttled at its limit', async (t) => 
   await page.getByRole('region', { name: 'CPU', exact: true }).getByText('of 20m').waitFor();
   await page.getByRole('img', { name: /^Memory: peak [\d.]+ [KM]iB/ }).waitFor();
   await page.getByRole('img', { name: /^Network/ }).press('ArrowLeft');
-  await page.getByRole('region', { name: 'Memory' }).getByText(/^at \d/).waitFor();
+  await page
+    .getByRole('region', { name: 'Memory' })
+    .getByText(/^at \d/)
+    .waitFor();
 });

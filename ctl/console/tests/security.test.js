@@ -60,17 +60,22 @@ test('a page on another port of localhost cannot use or frame the console, even 
   const { origin, token } = fixture.server;
   const page = await (await open(t, '/')).context().newPage();
   await page.goto(`http://127.0.0.1:${site.address().port}/`);
-  const results = await page.evaluate(async ({ origin, token }) => {
-    const socket = new WebSocket(`${origin.replace('http', 'ws')}/api/socket`, ['bulkhead.v1', `token.${token}`]);
-    const frame = Object.assign(document.createElement('iframe'), { src: origin });
-    document.body.append(frame);
-    const [event] = await Promise.all([
-      new Promise((resolve) => (socket.onopen = socket.onerror = resolve)),
-      new Promise((resolve) => (frame.onload = resolve)),
-    ]);
-    const call = await fetch(`${origin}/api/session`, { headers: { authorization: `Bearer ${token}` } }).catch(() => 'blocked');
-    return [event.type, call, localStorage.length];
-  }, { origin, token });
+  const results = await page.evaluate(
+    async ({ origin, token }) => {
+      const socket = new WebSocket(`${origin.replace('http', 'ws')}/api/socket`, ['bulkhead.v1', `token.${token}`]);
+      const frame = Object.assign(document.createElement('iframe'), { src: origin });
+      document.body.append(frame);
+      const [event] = await Promise.all([
+        new Promise((resolve) => (socket.onopen = socket.onerror = resolve)),
+        new Promise((resolve) => (frame.onload = resolve)),
+      ]);
+      const call = await fetch(`${origin}/api/session`, { headers: { authorization: `Bearer ${token}` } }).catch(
+        () => 'blocked',
+      );
+      return [event.type, call, localStorage.length];
+    },
+    { origin, token },
+  );
   assert.deepEqual(results, ['error', 'blocked', 0]);
   assert.equal(page.frames()[1].url(), 'chrome-error://chromewebdata/');
 });
@@ -78,8 +83,14 @@ test('a page on another port of localhost cannot use or frame the console, even 
 test('the policy keeps strings from becoming markup', async (t) => {
   const page = await (await open(t, '/')).context().newPage();
   await page.goto('/');
-  await assert.rejects(page.evaluate(() => (document.body.innerHTML = '<b>')), /TrustedHTML/);
-  await assert.rejects(page.evaluate(() => window.trustedTypes.createPolicy('default', {})), /disallowed/);
+  await assert.rejects(
+    page.evaluate(() => (document.body.innerHTML = '<b>')),
+    /TrustedHTML/,
+  );
+  await assert.rejects(
+    page.evaluate(() => window.trustedTypes.createPolicy('default', {})),
+    /disallowed/,
+  );
 });
 
 test("a Secret's values reach the browser only on request", async (t) => {
@@ -95,7 +106,9 @@ test("a Secret's values reach the browser only on request", async (t) => {
       api.diffHistory(ref, 0, first.revision),
       api.diffHistory(ref, first.revision, second.revision),
       api.preview({ namespace: ref.namespace, yaml }),
-      new Promise((next, error) => api.watchTable({ ...ref, select: ['*'] }, { next, error, signal: new AbortController().signal })),
+      new Promise((next, error) =>
+        api.watchTable({ ...ref, select: ['*'] }, { next, error, signal: new AbortController().signal }),
+      ),
     ]);
   }, ref);
   const forms = PASSWORDS.flatMap((password) => [password, btoa(password)]);

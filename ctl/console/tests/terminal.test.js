@@ -66,7 +66,10 @@ test('vi edits a file, and top redraws the screen', async (t) => {
   assert.equal(exec('cat', '/tmp/note'), 'hellXo\n');
 
   await run('top');
-  await row(/PID +PPID/).locator('.terminal-inverse').first().waitFor();
+  await row(/PID +PPID/)
+    .locator('.terminal-inverse')
+    .first()
+    .waitFor();
 });
 
 test('a session follows the window, scrolls back, survives other tabs, and closes with the page', async (t) => {

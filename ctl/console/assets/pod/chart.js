@@ -46,22 +46,54 @@ export function lineChart(chart, timeline) {
   const y = (value) => 100 - (100 * value) / top;
   const fractions = Array.from({ length: GRID_STEPS + 1 }, (_, index) => index / GRID_STEPS);
 
-  const plot = svg('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
+  const plot = svg(
+    'svg',
+    { viewBox: '0 0 100 100', preserveAspectRatio: 'none', 'aria-hidden': 'true' },
     svg('path', { class: 'chart-grid', d: fractions.map((fraction) => `M0 ${100 * fraction}H100`).join('') }),
-    chart.lines.map((line, index) => svg('g', { style: colourOf(index) },
-      splitAtGaps(line.points, timeline.interval).map((run) => {
-        const d = `M${run.map(([time, value]) => `${x(time).toFixed(2)} ${y(value).toFixed(2)}`).join('L')}h0`;
-        return [svg('path', { class: 'chart-area', d: `${d}V100H${x(run[0][0])}Z` }), svg('path', { class: 'chart-line', d })];
-      }),
-      visibleLimit(line) > 0 && svg('path', { class: 'chart-limit', d: `M0 ${y(visibleLimit(line))}H100` }))),
-    timeline.pointer !== null && svg('path', { class: 'chart-pointer', d: `M${x(timeline.pointer)} 0V100` }));
+    chart.lines.map((line, index) =>
+      svg(
+        'g',
+        { style: colourOf(index) },
+        splitAtGaps(line.points, timeline.interval).map((run) => {
+          const d = `M${run.map(([time, value]) => `${x(time).toFixed(2)} ${y(value).toFixed(2)}`).join('L')}h0`;
+          return [
+            svg('path', { class: 'chart-area', d: `${d}V100H${x(run[0][0])}Z` }),
+            svg('path', { class: 'chart-line', d }),
+          ];
+        }),
+        visibleLimit(line) > 0 && svg('path', { class: 'chart-limit', d: `M0 ${y(visibleLimit(line))}H100` }),
+      ),
+    ),
+    timeline.pointer !== null && svg('path', { class: 'chart-pointer', d: `M${x(timeline.pointer)} 0V100` }),
+  );
 
-  return h('figure', { class: 'chart' },
-    h('div', { class: 'chart-values', 'aria-hidden': 'true' }, fractions.map((fraction) => h('span', null, chart.format(top * fraction)))),
-    h('div', { class: 'chart-plot', role: 'img', 'aria-label': `${chart.title}: peak ${chart.format(peak)}`, ...pointing(timeline) }, plot),
-    h('div', { class: 'chart-times', 'aria-hidden': 'true' }, fractions.map((fraction) =>
-      h('span', null, CLOCK.format(1000 * (timeline.start + fraction * (timeline.end - timeline.start)))))),
-    legend(chart, timeline));
+  return h(
+    'figure',
+    { class: 'chart' },
+    h(
+      'div',
+      { class: 'chart-values', 'aria-hidden': 'true' },
+      fractions.map((fraction) => h('span', null, chart.format(top * fraction))),
+    ),
+    h(
+      'div',
+      {
+        class: 'chart-plot',
+        role: 'img',
+        'aria-label': `${chart.title}: peak ${chart.format(peak)}`,
+        ...pointing(timeline),
+      },
+      plot,
+    ),
+    h(
+      'div',
+      { class: 'chart-times', 'aria-hidden': 'true' },
+      fractions.map((fraction) =>
+        h('span', null, CLOCK.format(1000 * (timeline.start + fraction * (timeline.end - timeline.start)))),
+      ),
+    ),
+    legend(chart, timeline),
+  );
 }
 
 /**
@@ -76,10 +108,20 @@ function legend({ lines, format }, { pointer, end, interval }) {
     const sample = points.findLast(([sampled]) => sampled <= time + interval / 2);
     return sample && time - sample[0] <= 2 * interval ? format(sample[1]) : '–';
   };
-  return h('figcaption', null,
-    lines.map(({ label, points, limit }, index) => h('span', { class: 'chart-key', style: colourOf(index) },
-      label, h('strong', null, valueAt(points)), limit ? h('span', { class: 'muted' }, `of ${format(limit)}`) : null)),
-    pointer !== null && h('span', { class: 'muted' }, `at ${new Date(pointer * 1000).toLocaleTimeString('en-GB')}`));
+  return h(
+    'figcaption',
+    null,
+    lines.map(({ label, points, limit }, index) =>
+      h(
+        'span',
+        { class: 'chart-key', style: colourOf(index) },
+        label,
+        h('strong', null, valueAt(points)),
+        limit ? h('span', { class: 'muted' }, `of ${format(limit)}`) : null,
+      ),
+    ),
+    pointer !== null && h('span', { class: 'muted' }, `at ${new Date(pointer * 1000).toLocaleTimeString('en-GB')}`),
+  );
 }
 
 /**

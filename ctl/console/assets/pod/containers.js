@@ -24,12 +24,13 @@ const DEFAULT_CONTAINER = 'kubectl.kubernetes.io/default-container';
  */
 export function listContainers({ spec, status }) {
   /** @type {(role: Container['role'], specs?: KubeObject[], statuses?: KubeObject[]) => Container[]} */
-  const join = (role, specs = [], statuses = []) => specs.map((container) => ({
-    name: container.name,
-    role: role === 'init' && container.restartPolicy === 'Always' ? 'sidecar' : role,
-    spec: container,
-    status: statuses.find(({ name }) => name === container.name) ?? {},
-  }));
+  const join = (role, specs = [], statuses = []) =>
+    specs.map((container) => ({
+      name: container.name,
+      role: role === 'init' && container.restartPolicy === 'Always' ? 'sidecar' : role,
+      spec: container,
+      status: statuses.find(({ name }) => name === container.name) ?? {},
+    }));
   return [
     ...join('', spec.containers, status?.containerStatuses),
     ...join('init', spec.initContainers, status?.initContainerStatuses),
@@ -46,7 +47,8 @@ export function containerPicker(subject, signal) {
   const all = () => listContainers(subject.item.object);
   /** @param {string | undefined} name */
   const find = (name) => all().find((container) => container.name === name);
-  const initial = find(getQuery('container')) ?? find(subject.item.object.metadata.annotations?.[DEFAULT_CONTAINER]) ?? all()[0];
+  const initial =
+    find(getQuery('container')) ?? find(subject.item.object.metadata.annotations?.[DEFAULT_CONTAINER]) ?? all()[0];
   const selected = new Live(initial.name);
   const current = () => find(selected.value) ?? all()[0];
   /** @param {string} name */

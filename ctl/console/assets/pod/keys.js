@@ -4,13 +4,24 @@ const ESCAPE = '\x1b';
 
 const PLAIN_KEYS = new Map(Object.entries({ Enter: '\r', Backspace: '\x7f', Tab: '\t', Escape: ESCAPE }));
 /** The final characters of CSI or SS3 sequences. */
-const LETTER_KEYS = new Map(Object.entries({
-  ArrowUp: 'A', ArrowDown: 'B', ArrowRight: 'C', ArrowLeft: 'D', Home: 'H', End: 'F', F1: 'P', F2: 'Q', F3: 'R', F4: 'S',
-}));
+const LETTER_KEYS = new Map(
+  Object.entries({
+    ArrowUp: 'A',
+    ArrowDown: 'B',
+    ArrowRight: 'C',
+    ArrowLeft: 'D',
+    Home: 'H',
+    End: 'F',
+    F1: 'P',
+    F2: 'Q',
+    F3: 'R',
+    F4: 'S',
+  }),
+);
 /** The parameters of sequences that end with a tilde. F11 and F12 stay with the browser. */
-const NUMBER_KEYS = new Map(Object.entries({
-  Insert: 2, Delete: 3, PageUp: 5, PageDown: 6, F5: 15, F6: 17, F7: 18, F8: 19, F9: 20, F10: 21,
-}));
+const NUMBER_KEYS = new Map(
+  Object.entries({ Insert: 2, Delete: 3, PageUp: 5, PageDown: 6, F5: 15, F6: 17, F7: 18, F8: 19, F9: 20, F10: 21 }),
+);
 
 /**
  * Returns the input for a key, or nothing if the browser handles the key. Printable characters arrive as `input` events instead, which

@@ -15,12 +15,24 @@ const FOLLOW_MARGIN_PX = 8;
 // eslint-disable-next-line no-control-regex
 const UNPRINTABLE = /\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g;
 
-const TIME_FORMAT = new Intl.DateTimeFormat('en-GB', { hour: '2-digit', minute: '2-digit', second: '2-digit', fractionalSecondDigits: 3 });
+const TIME_FORMAT = new Intl.DateTimeFormat('en-GB', {
+  hour: '2-digit',
+  minute: '2-digit',
+  second: '2-digit',
+  fractionalSecondDigits: 3,
+});
 
 /** @typedef {{ time: string, text: string, element?: HTMLElement }} Line */
 
 export class LogView {
-  element = h('div', { class: 'log', role: 'log', 'aria-label': 'Log', 'aria-live': 'off', tabindex: 0, onscroll: () => this.#scrolled() });
+  element = h('div', {
+    class: 'log',
+    role: 'log',
+    'aria-label': 'Log',
+    'aria-live': 'off',
+    tabindex: 0,
+    onscroll: () => this.#scrolled(),
+  });
   isFollowing = true;
   /** @type {Line[]} */
   #lines = [];
@@ -76,7 +88,7 @@ export class LogView {
     this.#lines.push(...added);
     for (const line of this.#lines.splice(0, Math.max(0, this.total - LINES_MAX))) line.element?.remove();
     this.#undrawn = Math.min(this.#undrawn + added.length, this.total);
-    this.#frame ||= requestAnimationFrame(() => this.#draw());
+    if (!this.#frame) this.#frame = requestAnimationFrame(() => this.#draw());
   }
 
   /** @param {string} search Shows only the lines that contain this text. Case is ignored. */
@@ -138,7 +150,10 @@ function renderLine({ time, text }, pattern) {
   const parts = pattern ? text.split(pattern, 2 * MARKS_MAX) : [];
   const marked = parts.map((part, index) => (index % 2 ? h('mark', null, part) : part));
   const date = Date.parse(time);
-  return h('div', null,
+  return h(
+    'div',
+    null,
     h('time', { title: time }, !Number.isNaN(date) && TIME_FORMAT.format(date)),
-    h('span', null, marked, text.slice(parts.join('').length)));
+    h('span', null, marked, text.slice(parts.join('').length)),
+  );
 }

@@ -40,31 +40,41 @@ export function logsTab(subject, signal) {
     if (!run) return phase.set(previous.value ? 'no-previous' : 'not-started');
     phase.set('loading');
     const { signal: streamSignal } = stream;
-    followLog({ pod: { ...subject.ref, container: container.name }, previous: Boolean(previous.value), tail: LINES_MAX }, {
-      signal: streamSignal,
-      next({ text, reset }) {
-        if (reset) view.clear();
-        view.append(text);
-        phase.set('following');
+    followLog(
+      { pod: { ...subject.ref, container: container.name }, previous: Boolean(previous.value), tail: LINES_MAX },
+      {
+        signal: streamSignal,
+        next({ text, reset }) {
+          if (reset) view.clear();
+          view.append(text);
+          phase.set('following');
+        },
+        done: () => phase.set('ended'),
+        error(error) {
+          phase.set(error);
+          if (error.code === 'unavailable') setTimeout(() => streamSignal.aborted || open(), RETRY_MS);
+        },
       },
-      done: () => phase.set('ended'),
-      error(error) {
-        phase.set(error);
-        if (error.code === 'unavailable') setTimeout(() => streamSignal.aborted || open(), RETRY_MS);
-      },
-    });
+    );
   }
 
   function openIfChanged() {
     const container = picker.current();
-    const run = [subject.item.object.metadata.uid, container.name, previous.value, findRun(container, Boolean(previous.value))].join();
+    const run = [
+      subject.item.object.metadata.uid,
+      container.name,
+      previous.value,
+      findRun(container, Boolean(previous.value)),
+    ].join();
     if (run !== openedRun) open();
     openedRun = run;
   }
   for (const source of [subject.changes, picker.selected, previous]) source.subscribe(openIfChanged, signal);
   openIfChanged();
 
-  const controls = h('div', { class: 'toolbar pod-toolbar' },
+  const controls = h(
+    'div',
+    { class: 'toolbar pod-toolbar' },
     picker.element,
     searchField('Search the log', getQuery('search'), (search) => {
       setQuery({ search });
@@ -76,12 +86,32 @@ export function logsTab(subject, signal) {
     }),
     checkbox('Timestamps', true, (checked) => view.element.classList.toggle('no-times', !checked)),
     checkbox('Wrap', true, (checked) => view.element.classList.toggle('no-wrap', !checked)),
-    h('span', { class: 'pod-toolbar-end' },
+    h(
+      'span',
+      { class: 'pod-toolbar-end' },
       region([phase], signal, () =>
-        button('Follow', { icon: 'down', pressed: view.isFollowing, onClick: () => view.setFollowing(!view.isFollowing) })),
-      button('Download', { icon: 'download', onClick: () => download(`${subject.ref.name}-${picker.current().name}.log`, view.text()) })));
-  const placeholder = h('div', { class: 'pod-overlay' }, region([phase], signal, () => describeEmpty(phase.value, view)));
-  const footer = h('p', { class: 'card-note' }, region([phase], signal, () => describeStatus(phase.value, view)));
+        button('Follow', {
+          icon: 'down',
+          pressed: view.isFollowing,
+          onClick: () => view.setFollowing(!view.isFollowing),
+        }),
+      ),
+      button('Download', {
+        icon: 'download',
+        onClick: () => download(`${subject.ref.name}-${picker.current().name}.log`, view.text()),
+      }),
+    ),
+  );
+  const placeholder = h(
+    'div',
+    { class: 'pod-overlay' },
+    region([phase], signal, () => describeEmpty(phase.value, view)),
+  );
+  const footer = h(
+    'p',
+    { class: 'card-note' },
+    region([phase], signal, () => describeStatus(phase.value, view)),
+  );
   return card({ flush: true }, controls, h('div', { class: 'pod-viewport' }, view.element, placeholder), footer);
 }
 
@@ -92,7 +122,7 @@ export function logsTab(subject, signal) {
  * @returns {string | undefined}
  */
 function findRun({ status: { state = {}, lastState = {}, restartCount = 0 } }, previous) {
-  const run = previous ? lastState.terminated : state.running ?? state.terminated ?? lastState.terminated;
+  const run = previous ? lastState.terminated : (state.running ?? state.terminated ?? lastState.terminated);
   return run && `${restartCount} ${run.startedAt}`;
 }
 
@@ -105,8 +135,10 @@ function describeEmpty(phase, view) {
   if (typeof phase === 'object') return errorState(phase);
   if (view.total > 0) return emptyState({ icon: 'search', title: 'No matching lines' });
   if (phase === 'loading') return loadingState();
-  if (phase === 'no-previous') return emptyState({ icon: 'clock', title: 'No previous container', text: 'It has not restarted.' });
-  if (phase === 'not-started') return emptyState({ icon: 'clock', title: 'Not started', text: 'The log appears when the container starts.' });
+  if (phase === 'no-previous')
+    return emptyState({ icon: 'clock', title: 'No previous container', text: 'It has not restarted.' });
+  if (phase === 'not-started')
+    return emptyState({ icon: 'clock', title: 'Not started', text: 'The log appears when the container starts.' });
   return emptyState({ icon: 'file', title: 'No output', text: phase === 'following' && 'New lines appear here.' });
 }
 

@@ -28,36 +28,44 @@ const VOLUME_REFERENCES = new Map([
  * @param {AbortSignal} signal
  */
 export function overviewTab(subject, signal) {
-  return stack(whyCard(subject, signal), region([subject.changes], signal, () => [
-    containersCard(subject),
-    columns(detailsCard(subject.item), stack(conditionsCard(subject.item), volumesCard(subject.item))),
-  ]));
+  return stack(
+    whyCard(subject, signal),
+    region([subject.changes], signal, () => [
+      containersCard(subject),
+      columns(detailsCard(subject.item), stack(conditionsCard(subject.item), volumesCard(subject.item))),
+    ]),
+  );
 }
 
 /** @param {Subject} subject */
 function containersCard({ ref, item }) {
   /** @param {Container} container */
-  const logLink = ({ name }) => h('a', { href: objectUrl(ref, { tab: 'logs', container: name }), title: 'Show the log' }, name);
-  return card({ title: 'Containers', flush: true }, table({
-    label: 'Containers',
-    rows: listContainers(item.object),
-    key: (row) => row.name,
-    columns: [
-      { label: 'Name', cell: (row) => [logLink(row), row.role && h('span', { class: 'subtitle' }, row.role)] },
-      { label: 'State', className: 'wrap', cell: (row) => describeState(row.status) },
-      { label: 'Image', className: 'wrap', cell: (row) => row.spec.image },
-      { label: 'Ports', className: 'optional', cell: (row) => describePorts(row.spec.ports) },
-      { label: 'CPU request / limit', className: 'optional', cell: (row) => describeResource(row.spec, 'cpu') },
-      { label: 'Memory request / limit', className: 'optional', cell: (row) => describeResource(row.spec, 'memory') },
-      { label: 'Restarts', className: 'number', cell: (row) => row.status.restartCount ?? 0 },
-    ],
-  }));
+  const logLink = ({ name }) =>
+    h('a', { href: objectUrl(ref, { tab: 'logs', container: name }), title: 'Show the log' }, name);
+  return card(
+    { title: 'Containers', flush: true },
+    table({
+      label: 'Containers',
+      rows: listContainers(item.object),
+      key: (row) => row.name,
+      columns: [
+        { label: 'Name', cell: (row) => [logLink(row), row.role && h('span', { class: 'subtitle' }, row.role)] },
+        { label: 'State', className: 'wrap', cell: (row) => describeState(row.status) },
+        { label: 'Image', className: 'wrap', cell: (row) => row.spec.image },
+        { label: 'Ports', className: 'optional', cell: (row) => describePorts(row.spec.ports) },
+        { label: 'CPU request / limit', className: 'optional', cell: (row) => describeResource(row.spec, 'cpu') },
+        { label: 'Memory request / limit', className: 'optional', cell: (row) => describeResource(row.spec, 'memory') },
+        { label: 'Restarts', className: 'number', cell: (row) => row.status.restartCount ?? 0 },
+      ],
+    }),
+  );
 }
 
 /** @param {KubeObject} containerStatus */
 function describeState({ state = {}, lastState = {}, ready }) {
   const last = lastState.terminated;
-  const history = last && h('span', { class: 'subtitle' }, `Last run: ${describeExit(last)}, `, age(last.finishedAt), ' ago');
+  const history =
+    last && h('span', { class: 'subtitle' }, `Last run: ${describeExit(last)}, `, age(last.finishedAt), ' ago');
   if (state.running) return [ready ? status('Running', 'ok') : status('Running, not ready', 'warning'), history];
   if (state.terminated) return status(describeExit(state.terminated), state.terminated.exitCode ? 'error' : 'neutral');
   const reason = state.waiting?.reason;
@@ -89,7 +97,10 @@ function detailsCard(item) {
   return metadataCard(item, [
     ['Node', item.node && objectLink({ resource: 'nodes', name: item.node })],
     ['IP address', podStatus?.podIP],
-    ['Service account', account && objectLink({ resource: 'serviceaccounts', namespace: item.namespace, name: account })],
+    [
+      'Service account',
+      account && objectLink({ resource: 'serviceaccounts', namespace: item.namespace, name: account }),
+    ],
     ['QoS class', podStatus?.qosClass],
     ['Priority class', spec.priorityClassName],
     ['Restart policy', spec.restartPolicy],
@@ -109,14 +120,22 @@ function volumesCard({ namespace, object }) {
     return [type, ' ', resource ? objectLink({ resource, namespace, name: volume[type][field] }) : volume[type]?.path];
   };
   /** @param {KubeObject} volume */
-  const listPaths = (volume) => [...new Set(mounts.filter(({ name }) => name === volume.name).map(({ mountPath }) => mountPath))];
-  return rows.length > 0 && card({ title: 'Volumes', flush: true }, table({
-    label: 'Volumes',
-    rows,
-    columns: [
-      { label: 'Name', cell: (row) => row.name },
-      { label: 'Source', className: 'wrap', cell: describeSource },
-      { label: 'Mounted at', className: 'wrap', cell: (row) => listPaths(row).join(', ') },
-    ],
-  }));
+  const listPaths = (volume) => [
+    ...new Set(mounts.filter(({ name }) => name === volume.name).map(({ mountPath }) => mountPath)),
+  ];
+  return (
+    rows.length > 0 &&
+    card(
+      { title: 'Volumes', flush: true },
+      table({
+        label: 'Volumes',
+        rows,
+        columns: [
+          { label: 'Name', cell: (row) => row.name },
+          { label: 'Source', className: 'wrap', cell: describeSource },
+          { label: 'Mounted at', className: 'wrap', cell: (row) => listPaths(row).join(', ') },
+        ],
+      }),
+    )
+  );
 }

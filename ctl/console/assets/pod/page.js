@@ -34,8 +34,13 @@ export default function podPage(context) {
 /** @param {Item} item */
 function summary({ node, time, object }) {
   const address = object.status?.podIP;
-  return h('span', null,
+  return h(
+    'span',
+    null,
     node ? ['On ', objectLink({ resource: 'nodes', name: node })] : 'Not scheduled',
     address && ` · ${address}`,
-    ' · created ', age(time * 1000), ' ago');
+    ' · created ',
+    age(time * 1000),
+    ' ago',
+  );
 }

@@ -15,9 +15,20 @@ export class ScreenView {
   #ruler = h('div', { class: 'terminal-ruler', 'aria-hidden': 'true' }, RULER);
   /** Receives the keys. Unlike a plain element, a text area supports paste, input methods and virtual keyboards. */
   #input = h('textarea', {
-    class: 'terminal-input', 'aria-label': 'Terminal input', autocapitalize: 'off', autocomplete: 'off', spellcheck: 'false', disabled: true,
+    class: 'terminal-input',
+    'aria-label': 'Terminal input',
+    autocapitalize: 'off',
+    autocomplete: 'off',
+    spellcheck: 'false',
+    disabled: true,
   });
-  element = h('div', { class: 'terminal', role: 'group', 'aria-label': 'Terminal', tabindex: -1 }, this.#ruler, this.#rows, this.#input);
+  element = h(
+    'div',
+    { class: 'terminal', role: 'group', 'aria-label': 'Terminal', tabindex: -1 },
+    this.#ruler,
+    this.#rows,
+    this.#input,
+  );
   /** @type {((input: TerminalInput) => void) | undefined} */
   #send;
   #modes = { applicationCursor: false, alternate: false };
@@ -34,7 +45,10 @@ export class ScreenView {
     });
     // Moving the focus would clear a selection before the user has copied it.
     this.element.addEventListener('click', () => getSelection()?.isCollapsed && this.#input.focus());
-    this.#input.addEventListener('input', (event) => (event instanceof InputEvent && event.isComposing) || this.#flushInput());
+    this.#input.addEventListener(
+      'input',
+      (event) => (event instanceof InputEvent && event.isComposing) || this.#flushInput(),
+    );
     this.#input.addEventListener('compositionend', () => this.#flushInput());
 
     let timer = 0;
@@ -98,7 +112,8 @@ export class ScreenView {
   #wheel(event) {
     if (!this.#send || event.ctrlKey) return;
     event.preventDefault();
-    this.#wheelLines += event.deltaMode === WheelEvent.DOM_DELTA_PIXEL ? event.deltaY / this.#ruler.offsetHeight : event.deltaY;
+    this.#wheelLines +=
+      event.deltaMode === WheelEvent.DOM_DELTA_PIXEL ? event.deltaY / this.#ruler.offsetHeight : event.deltaY;
     const lines = Math.trunc(this.#wheelLines);
     this.#wheelLines -= lines;
     if (!lines) return;
@@ -126,6 +141,7 @@ function toCssColour(colour) {
   if (colour < 16) return `var(--ansi-${colour})`;
   /** @param {number} step */
   const level = (step) => (Math.floor((colour - 16) / step) % 6) * 40;
-  const channels = colour < 232 ? [36, 6, 1].map((step) => level(step) && level(step) + 55) : Array(3).fill(8 + (colour - 232) * 10);
+  const channels =
+    colour < 232 ? [36, 6, 1].map((step) => level(step) && level(step) + 55) : Array(3).fill(8 + (colour - 232) * 10);
   return `rgb(${channels.join(' ')})`;
 }

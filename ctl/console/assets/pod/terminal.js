@@ -34,7 +34,11 @@ export function terminalTab(subject, signal) {
   const session = new Live(/** @type {Session} */ ({ phase: 'idle' }));
   const screen = new ScreenView(signal);
   const commandField = h('input', {
-    type: 'text', class: 'terminal-command', 'aria-label': 'Command', placeholder: 'bash, or else sh', spellcheck: 'false',
+    type: 'text',
+    class: 'terminal-command',
+    'aria-label': 'Command',
+    placeholder: 'bash, or else sh',
+    spellcheck: 'false',
     onkeydown: (/** @type {KeyboardEvent} */ event) => {
       if (event.key !== 'Enter' || obstacle() || session.value?.phase === 'running') return;
       event.preventDefault();
@@ -59,7 +63,11 @@ export function terminalTab(subject, signal) {
     stream = childController(signal);
     const container = picker.current().name;
     const command = splitWords(commandField.value);
-    const options = { pod: { ...subject.ref, container }, command: command.length ? command : DEFAULT_SHELL, size: screen.size() };
+    const options = {
+      pod: { ...subject.ref, container },
+      command: command.length ? command : DEFAULT_SHELL,
+      size: screen.size(),
+    };
     const send = openTerminal(options, {
       signal: stream.signal,
       next(update) {
@@ -82,16 +90,31 @@ export function terminalTab(subject, signal) {
   }
 
   const sources = [session, denied, subject.changes, picker.selected];
-  const action = region(sources, signal, () => (session.value?.phase === 'running'
-    ? button('Disconnect', { icon: 'close', onClick: () => close('Disconnected') })
-    : button('Connect', { icon: 'terminal', variant: 'primary', onClick: connect, disabledReason: obstacle() })));
-  const placeholder = region(sources, signal, () => session.value?.phase === 'idle' && describeIdle(subject, denied.value));
-  return card({ flush: true },
+  const action = region(sources, signal, () =>
+    session.value?.phase === 'running'
+      ? button('Disconnect', { icon: 'close', onClick: () => close('Disconnected') })
+      : button('Connect', { icon: 'terminal', variant: 'primary', onClick: connect, disabledReason: obstacle() }),
+  );
+  const placeholder = region(
+    sources,
+    signal,
+    () => session.value?.phase === 'idle' && describeIdle(subject, denied.value),
+  );
+  return card(
+    { flush: true },
     h('div', { class: 'toolbar pod-toolbar' }, picker.element, commandField, action),
     h('div', { class: 'pod-viewport' }, screen.element, h('div', { class: 'pod-overlay' }, placeholder)),
-    h('p', { class: 'card-note terminal-status' },
-      h('span', { role: 'status' }, region([session], signal, () => session.value && describeSession(session.value))),
-      h('span', null, 'Ctrl+Shift+V pastes · Shift+PageUp scrolls · Shift+Tab leaves the terminal')));
+    h(
+      'p',
+      { class: 'card-note terminal-status' },
+      h(
+        'span',
+        { role: 'status' },
+        region([session], signal, () => session.value && describeSession(session.value)),
+      ),
+      h('span', null, 'Ctrl+Shift+V pastes · Shift+PageUp scrolls · Shift+Tab leaves the terminal'),
+    ),
+  );
 }
 
 /**
