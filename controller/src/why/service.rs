@@ -3,6 +3,7 @@
 use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
 use model::kinds::service::{EXTERNAL_NAME, format_selector, pod_port};
 use proto::v1::{Pod, Service, ServiceSpec};
+use state::kinds::services::{PortHolder, waits_for_ports};
 use state::node_view::selected_pods;
 
 use super::{Cause, Diagnoser, Severity, cause, condition, is_condition_true};
@@ -15,8 +16,27 @@ impl Diagnoser<'_> {
     pub(super) fn diagnose_service(&self, service: &Service) -> Vec<Cause> {
         let mut causes = self.diagnose_endpoints(service);
         causes.extend(self.blocked_ports(service));
+        causes.extend(self.waits_for_node_port(service));
         causes.extend(super::other_controllers::pending_load_balancer(service));
         causes
+    }
+
+    /// Explains why the built-in load balancer does not serve a Service yet.
+    fn waits_for_node_port(&self, service: &Service) -> Option<Cause> {
+        let blocked = waits_for_ports(service).then(|| self.state.blocked_port(service))??;
+        let subject = format!("service/{}", service.metadata.as_ref()?.name);
+        let (severity, hint) = match blocked.holder {
+            PortHolder::Object(_) => (
+                Severity::Waiting,
+                "free the port, choose another one, or use the Service's node ports",
+            ),
+            PortHolder::Reserved(_) => (
+                Severity::Error,
+                "choose another port, or use the Service's node ports",
+            ),
+        };
+        let message = format!("it has no external address, because {blocked}");
+        Some(cause(severity, &subject, "PortInUse", message).hint(hint))
     }
 
     /// Explains why a Service lacks endpoints.

@@ -207,6 +207,7 @@ impl WarningContext<'_> {
         warnings.extend(policy::warning(self.state, object));
         warnings.extend(ingress::warnings(self.state, object));
         warnings.extend(service::warning(self.state, object));
+        warnings.extend(self.blocked_port_warning(object));
         warnings.extend(other_controllers::warnings(self.state, object));
         warnings.extend(runtime_class::class_warning(object));
         warnings.extend(misleading::warning(object));
@@ -415,8 +416,10 @@ fn unknown_resources(rule: &PolicyRule) -> Vec<String> {
     let is_here = |group: &str, resource: &str| {
         let mut kinds = Kind::ALL.iter().filter(|kind| kind.group() == group).peekable();
         let is_signer = (group, resource) == (Kind::CertificateSigningRequest.group(), "signers");
+        let is_impersonated = group.is_empty() && ["users", "groups"].contains(&resource);
         resource == "*"
             || is_signer
+            || is_impersonated
             || group == BULKHEAD_GROUP
             || kinds.peek().is_none()
             || kinds.any(|kind| kind.plural() == resource)

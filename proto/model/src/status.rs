@@ -96,6 +96,7 @@ fn protect_fields(errors: &mut Errors, new: &mut Object, live: &Object) {
             let (new, old) = statuses!(new, old);
             new.endpoint_slice_deletions = old.endpoint_slice_deletions;
             new.endpoints_deletions = old.endpoints_deletions;
+            new.waits_for_ports = old.waits_for_ports;
             errors.list.extend(check_addresses(new.load_balancer.as_ref()));
         }
         (Any::Ingress(new), _) => {

@@ -41,5 +41,8 @@ pub(super) fn allocate(
         carry_over_allocations(service, before);
     }
     let seed = random.iter().fold(0, |seed, byte| seed << 8 | u64::from(*byte));
-    services.allocate(settings, service, before, seed)
+    let may_wait = state.may_wait_for_ports(service);
+    let mut conflicts = services.allocate(settings, service, before, seed);
+    conflicts.retain(|conflict| !(conflict.is_balancer_port && may_wait));
+    conflicts
 }

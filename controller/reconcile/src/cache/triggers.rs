@@ -23,6 +23,7 @@
 //! | a lease begins or expires | the node; all lost nodes if the verdict on mass node loss changes |
 //! | a node's WireGuard support or keys | the namespace that records the progress of encryption |
 //! | a node's capacity, labels or readiness | unschedulable pods |
+//! | a Service or Ingress changes, or a pod finishes or is deleted | LoadBalancer Services that wait for ports |
 //! | a ready node's address, or an IngressClass | Services and Ingresses |
 
 use std::collections::{BTreeSet, HashMap};
@@ -457,6 +458,12 @@ impl Reconciler {
         }
         if triggers.has_daemon_nodes_changed {
             self.pending.topology_changed();
+        }
+        let pending = state.services().pending_balancers();
+        let may_hold_ports = |key: &ObjectKey| matches!(key.kind, Kind::Service | Kind::Ingress);
+        if !pending.is_empty() && (triggers.has_ownership_changed || triggers.keys.iter().any(may_hold_ports))
+        {
+            pending.iter().for_each(|key| self.enqueue(key.clone(), false));
         }
         for key in triggers.take_due(state) {
             self.queue.add(key, self.now);

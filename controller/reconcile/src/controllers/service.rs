@@ -1,13 +1,13 @@
 //! Writes the addresses of a LoadBalancer Service to its status: all ready nodes, or with `externalTrafficPolicy: Local` only
-//! the nodes that have an endpoint, because the other nodes drop its external traffic.
+//! the nodes that have an endpoint, because the other nodes drop its external traffic. It also starts a pending Service when its
+//! ports are free.
 
-use model::kinds::service::uses_built_in_balancer;
 use model::object;
 use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
 use state::State;
 use state::key::ObjectKey;
 use state::kinds::nodes::load_balancer_address;
-use state::kinds::services::is_local_balancer;
+use state::kinds::services::{holds_balancer_ports, is_local_balancer, waits_for_ports};
 use state::node_view::endpoints::{as_service, serving_nodes};
 
 use super::{ReconcileContext, ReconcileResult, set_status};
@@ -29,6 +29,15 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         .is_some_and(|spec| !spec.load_balancer_class.is_empty())
     {
         return result; // another load balancer writes the status
+    }
+    if waits_for_ports(service) && view.state.blocked_port(service).is_none() {
+        // Write the Service back unchanged: the state machine gives it the ports, unless another Service has just taken them.
+        let seen = service
+            .metadata
+            .as_ref()
+            .map_or("", |meta| &meta.resource_version);
+        result.put(key, seen, object::from(service.clone()));
+        return result;
     }
     let none = ServiceStatus::default();
     let there = service.status.as_ref().unwrap_or(&none);
@@ -59,7 +68,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
 }
 
 fn load_balancer_addresses(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
-    let Some(spec) = service.spec.as_ref().filter(|spec| uses_built_in_balancer(spec)) else {
+    let Some(spec) = service.spec.as_ref().filter(|_| holds_balancer_ports(service)) else {
         return Vec::new();
     };
     let serving = is_local_balancer(service).then(|| serving_nodes(state, key, spec));

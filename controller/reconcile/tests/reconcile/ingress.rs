@@ -243,10 +243,10 @@ fn ingress_ports_conflict_with_services_and_host_ports() {
         1,
         vec![put(ingress("shop", "")), put(ingress("more", ""))],
     );
-    for other in [web(), with_port()] {
-        let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![other])));
-        assert!(message.contains("taken by ingress default/more"), "{message}");
-    }
+    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![with_port()])));
+    assert!(message.contains("taken by ingress default/more"), "{message}");
+    run(&mut state, 1, vec![web()]);
+    assert_eq!(state.services().pending_balancers().len(), 1);
 }
 
 #[test]

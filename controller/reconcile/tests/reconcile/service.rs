@@ -1,12 +1,14 @@
-//! The status of LoadBalancer Services, and port conflicts with pods.
+//! The status of LoadBalancer Services, and conflicts over their ports.
 
 use model::object::{self, from};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, NodeStatusUpdate, StatusBatch};
 use proto::v1::object::Object as Any;
 use proto::v1::{ContainerPort, NodeAddress, NodeStatus, Service, ServicePort, ServiceSpec};
+use state::schema_level::PENDING_LOAD_BALANCERS;
 use state::{SCHEMA_LEVEL, State};
 
+use crate::incremental::Leader;
 use crate::support::*;
 
 fn report_address(name: &str, address: &str) -> Command {
@@ -111,8 +113,13 @@ fn host_port_and_service_port_conflict() {
         1,
         vec![with_port("near", "127.0.0.1"), with_port("a", "")],
     );
-    let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![web()])));
+    let mut earlier = cluster();
+    raise_level(&mut earlier, PENDING_LOAD_BALANCERS - 1);
+    run(&mut earlier, 1, vec![with_port("a", "")]);
+    let (_, message) = expect_rejection(&earlier.apply(&transaction(1, vec![web()])));
     assert!(message.contains("taken by pod default/a"), "{message}");
+    run(&mut state, 1, vec![web()]);
+    assert_eq!(pending(&state), ["web"]);
     run(&mut state, 1, vec![delete("Pod", "a"), web()]);
     let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![with_port("b", "")])));
     assert!(message.contains("taken by service default/web"), "{message}");
@@ -121,4 +128,61 @@ fn host_port_and_service_port_conflict() {
     let (_, message) = expect_rejection(&state.apply(&transaction(1, vec![put(from(outside))])));
     assert!(message.contains("the address of node n1"), "{message}");
     state::invariant::check(&state).unwrap();
+}
+
+fn pending(state: &State) -> Vec<&str> {
+    state
+        .services()
+        .pending_balancers()
+        .iter()
+        .map(|key| key.name())
+        .collect()
+}
+
+#[test]
+fn freed_port_goes_to_exactly_one_pending_load_balancer() {
+    let mut leader = Leader::with_nodes(&["n1"]);
+    let balancer = |name: &str, host: u8| {
+        put(from(service_of_type(
+            name,
+            "LoadBalancer",
+            &format!("10.96.1.{host}"),
+        )))
+    };
+    assert!(leader.run(vec![balancer("c", 3), balancer("a", 1), balancer("b", 2)]));
+    leader.converge();
+    assert_eq!(pending(&leader.state), ["a", "b"]);
+    // A snapshot restores the services in the order of their names, and must not give the port to `a`.
+    state::invariant::check(&leader.state).unwrap();
+    assert!(leader.run(vec![delete("Service", "c")]));
+    leader.converge();
+    assert_eq!(pending(&leader.state), ["b"]);
+    assert!(leader.run(vec![put(from(service_of_type("a", "ClusterIP", "10.96.1.1")))]));
+    leader.converge();
+    assert_eq!(pending(&leader.state), [""; 0]);
+}
+
+#[test]
+fn serving_load_balancer_never_becomes_pending() {
+    let mut state = cluster();
+    raise_level(&mut state, SCHEMA_LEVEL);
+    let on_port = |name: &str, address: &str, port| {
+        let mut service = service_of_type(name, "LoadBalancer", address);
+        service.spec.as_mut().unwrap().ports[0].port = port;
+        put(from(service))
+    };
+    run(
+        &mut state,
+        1,
+        vec![
+            on_port("a", "10.96.1.1", 80),
+            on_port("b", "10.96.1.2", 81),
+            on_port("git", "10.96.1.3", 22),
+        ],
+    );
+    let (_, message) = expect_rejection(&state.apply(&transaction(2, vec![on_port("b", "10.96.1.2", 80)])));
+    assert!(message.contains("taken by service default/a"), "{message}");
+    assert_eq!(pending(&state), ["git"]);
+    run(&mut state, 3, vec![on_port("git", "10.96.1.3", 2222)]);
+    assert_eq!(pending(&state), [""; 0]);
 }

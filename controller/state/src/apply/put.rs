@@ -145,12 +145,9 @@ impl ApplyContext {
         let (Some(Any::Service(service)), Some(settings)) = (&object.object, self.state.settings()) else {
             return Ok(());
         };
-        let taken = self
-            .state
-            .services()
-            .conflicts(settings, service)
-            .into_iter()
-            .next();
+        let may_wait = self.state.may_wait_for_ports(service);
+        let mut conflicts = self.state.services().conflicts(settings, service).into_iter();
+        let taken = conflicts.find(|conflict| !(conflict.is_balancer_port && may_wait));
         taken.map_or(Ok(()), |taken| {
             reject(
                 RejectionReason::Conflict,
@@ -220,6 +217,7 @@ impl ApplyContext {
         meta.deletion_timestamp = None;
         meta.deletion_grace_period_seconds = None;
         object::init_status(&mut object);
+        self.state.decide_port_wait(&mut object);
         storage::mark_provisioned(&mut object);
         crds::accept_names(&self.state, &mut object, &self.time);
         self.store(key.clone(), object);
@@ -290,6 +288,7 @@ impl ApplyContext {
             new.data.clone_from(&old.data);
         }
         crds::accept_names(&self.state, &mut new, &self.time);
+        self.state.decide_port_wait(&mut new);
         self.keep_binding(&mut new, old)?;
         set_taint_times(&mut new, old, self.time);
         let spec_changed = keep_immutable_fields(key, &mut new, old)?;

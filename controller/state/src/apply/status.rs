@@ -114,6 +114,7 @@ impl State {
                 if let (Some(new), Some(old)) = (&mut new.status, &old.status) {
                     new.endpoint_slice_deletions = old.endpoint_slice_deletions;
                     new.endpoints_deletions = old.endpoints_deletions;
+                    new.waits_for_ports = old.waits_for_ports;
                 }
             }
             _ => {}

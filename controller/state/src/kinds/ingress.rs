@@ -95,7 +95,11 @@ impl State {
                     "Ingresses are reached at the ports 80 and 443 of the nodes, and {holder}"
                 ))
             }
-            Some(Any::Service(service)) if uses_ingress_ports(service) => self.ingress_ports_in_use(),
+            Some(Any::Service(service))
+                if uses_ingress_ports(service) && !self.may_wait_for_ports(service) =>
+            {
+                self.ingress_ports_in_use()
+            }
             _ => None,
         }
     }
@@ -108,12 +112,18 @@ impl State {
         }
     }
 
-    fn ingress_ports_in_use(&self) -> Option<String> {
+    /// Returns an Ingress for which the nodes listen on the ingress ports.
+    pub(crate) fn first_built_in_ingress(&self) -> Option<&ObjectKey> {
         let mut all = self.entries(Kind::Ingress, None, None);
         let (key, _) = all.find(|(_, record)| {
             let ingress = record.typed::<Ingress>();
             ingress.is_some_and(|ingress| self.has_built_in_class(ingress))
         })?;
+        Some(key)
+    }
+
+    fn ingress_ports_in_use(&self) -> Option<String> {
+        let key = self.first_built_in_ingress()?;
         Some(format!(
             "the ports 80 and 443 of the nodes are taken by ingress {}/{}, and shared by all Ingresses",
             key.namespace(),

@@ -7,6 +7,7 @@
 mod host_usage;
 mod ingress_ports;
 pub mod manual_endpoints;
+mod pending;
 
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
@@ -28,6 +29,7 @@ use crate::record::Record;
 use crate::store::State;
 use host_usage::{HostUsage, is_external};
 use manual_endpoints::ManualEndpoints;
+pub use pending::{BlockedPort, PortHolder, holds_balancer_ports, waits_for_ports};
 
 /// The Service through which pods reach the API, as in Kubernetes.
 pub const KUBERNETES: &str = "kubernetes";
@@ -67,6 +69,8 @@ pub struct ServiceConflict {
     pub path: String,
     /// The reason, which names the current holder.
     pub message: String,
+    /// The value is a port of the built-in load balancer, for which a Service [may wait](State::may_wait_for_ports).
+    pub is_balancer_port: bool,
 }
 
 /// Indices over all Services. A clone shares everything with the original.
@@ -78,6 +82,8 @@ pub struct ServiceIndex {
     manual_endpoints: ManualEndpoints,
     /// LoadBalancer Services with `externalTrafficPolicy: Local`.
     local_balancers: OrdSet<ObjectKey>,
+    /// LoadBalancer Services that wait for their ports.
+    pending_balancers: OrdSet<ObjectKey>,
 }
 
 impl ServiceIndex {
@@ -97,10 +103,19 @@ impl ServiceIndex {
         rest.take_while(move |key| key.namespace() == namespace)
     }
 
+    /// Returns the LoadBalancer Services that wait for their ports.
+    pub fn pending_balancers(&self) -> &OrdSet<ObjectKey> {
+        &self.pending_balancers
+    }
+
     fn update_service(&mut self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
         match new.is_some_and(is_local_balancer) {
             true => self.local_balancers.insert(key.clone()),
             false => self.local_balancers.remove(key),
+        };
+        match new.is_some_and(waits_for_ports) {
+            true => self.pending_balancers.insert(key.clone()),
+            false => self.pending_balancers.remove(key),
         };
         self.selectors.update(key, old, new);
         let claimed = |service: Option<&Service>| service.map_or_else(Vec::new, allocations_of);
@@ -138,7 +153,8 @@ impl ServiceIndex {
             return vec![taken];
         }
         let refusals = self.conflicts(settings, service);
-        if let Some(key) = service_key(service).filter(|_| refusals.is_empty()) {
+        let is_allocated = refusals.iter().all(|refusal| refusal.is_balancer_port);
+        if let Some(key) = service_key(service).filter(|_| is_allocated) {
             self.update_service(&key, before, Some(service));
         }
         refusals
@@ -218,19 +234,14 @@ impl ServiceIndex {
         } else if has_cluster_ip(spec) {
             all.extend(cluster_ip_error(settings, &spec.cluster_ip));
         }
-        for (path, claim) in allocations_of(service) {
-            match self.allocations.get(&claim) {
-                Some(holder) if *holder != key => {
-                    let (namespace, name) = (holder.namespace(), holder.name());
-                    all.push(conflict(
-                        &path,
-                        format!("{claim} is taken by service {namespace}/{name}"),
-                    ));
-                }
-                _ => all.extend(
-                    reserved_port_conflict(&path, &claim).or_else(|| self.pod_conflict(&path, &claim)),
-                ),
-            }
+        let fixed = fixed_allocations(spec).into_iter().map(|claim| (claim, false));
+        let of_balancer = balancer_allocations(spec).into_iter().map(|claim| (claim, true));
+        for ((path, claim), is_balancer_port) in fixed.chain(of_balancer) {
+            let taken = self.allocation_conflict(&key, &path, &claim);
+            all.extend(taken.map(|taken| ServiceConflict {
+                is_balancer_port,
+                ..taken
+            }));
         }
         for (index, text) in spec.external_i_ps.iter().enumerate() {
             if let Some(node) = text
@@ -246,6 +257,22 @@ impl ServiceIndex {
             }
         }
         all
+    }
+
+    fn allocation_conflict(
+        &self,
+        service: &ObjectKey,
+        path: &str,
+        claim: &Allocation,
+    ) -> Option<ServiceConflict> {
+        let Some(holder) = self.allocations.get(claim).filter(|holder| *holder != service) else {
+            return reserved_port_conflict(path, claim).or_else(|| self.pod_conflict(path, claim));
+        };
+        let (namespace, name) = (holder.namespace(), holder.name());
+        Some(conflict(
+            path,
+            format!("{claim} is taken by service {namespace}/{name}"),
+        ))
     }
 
     fn pod_conflict(&self, path: &str, claim: &Allocation) -> Option<ServiceConflict> {
@@ -273,11 +300,16 @@ impl ServiceIndex {
     }
 }
 
+fn reserved_purpose(port: u16) -> Option<&'static str> {
+    let reserved = RESERVED_NODE_PORTS.iter().find(|(own, _)| *own == port);
+    reserved.map(|(_, purpose)| *purpose)
+}
+
 fn reserved_port_conflict(path: &str, claim: &Allocation) -> Option<ServiceConflict> {
     let (Allocation::NodePort(port, _) | Allocation::ExternalPort(_, port, _)) = claim else {
         return None;
     };
-    let (_, what) = RESERVED_NODE_PORTS.iter().find(|(own, _)| own == port)?;
+    let what = reserved_purpose(*port)?;
     let message =
         format!("{port} is reserved on the nodes for {what}: choose another port, or set type: NodePort");
     Some(conflict(path, message))
@@ -310,6 +342,7 @@ fn conflict(path: &str, message: impl Into<String>) -> ServiceConflict {
     ServiceConflict {
         path: path.to_owned(),
         message: message.into(),
+        is_balancer_port: false,
     }
 }
 
@@ -323,6 +356,29 @@ fn allocations_of(service: &Service) -> Vec<(String, Allocation)> {
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
+    let mut all = fixed_allocations(spec);
+    if !waits_for_ports(service) {
+        all.extend(balancer_allocations(spec));
+    }
+    all
+}
+
+/// Returns the Service's own ports, if the built-in load balancer serves them on the nodes.
+fn balancer_allocations(spec: &ServiceSpec) -> Vec<(String, Allocation)> {
+    let ports = spec
+        .ports
+        .iter()
+        .enumerate()
+        .filter(|_| uses_built_in_balancer(spec));
+    let claims = ports.map(|(index, port)| {
+        let claim = Allocation::NodePort(u16::try_from(port.port).unwrap_or(0), port.protocol.clone());
+        (format!("spec.ports[{index}].port"), claim)
+    });
+    claims.collect()
+}
+
+/// Returns the addresses and ports that a Service holds even while it is pending.
+fn fixed_allocations(spec: &ServiceSpec) -> Vec<(String, Allocation)> {
     if matches!(spec.cluster_ip.as_str(), HEADLESS) || spec.r#type == EXTERNAL_NAME {
         return Vec::new();
     }
@@ -343,12 +399,6 @@ fn port_allocations(spec: &ServiceSpec, index: usize, port: &ServicePort) -> Vec
     if port.node_port != 0 {
         let claim = Allocation::NodePort(number(port.node_port), port.protocol.clone());
         all.push((path("nodePort"), claim));
-    }
-    if uses_built_in_balancer(spec) {
-        all.push((
-            path("port"),
-            Allocation::NodePort(number(port.port), port.protocol.clone()),
-        ));
     }
     for address in spec.external_i_ps.iter().filter_map(|text| text.parse().ok()) {
         all.push((

@@ -154,7 +154,9 @@ impl EndpointTracker {
         let pods = pods
             .iter()
             .filter_map(|key| Some((key, state.records.get(key)?.pod()?.as_ref())));
-        Some(service_view(key, spec, pods, &state.manual_endpoints(key)))
+        let mut view = service_view(key, spec, pods, &state.manual_endpoints(key));
+        view.at_nodes &= !crate::kinds::services::waits_for_ports(service);
+        Some(view)
     }
 
     fn kubernetes_view(&self, state: &State, key: &ObjectKey) -> Option<ServiceView> {
