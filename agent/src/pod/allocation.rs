@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use model::pod_spec::resize::RESOURCES;
-use model::pod_spec::sidecar;
+use model::pod_spec::{pod_resources, sidecar};
 use model::quantity::{self, Amount};
 use proto::v1::{Container, PodSpec, Quantity};
 use serde::{Deserialize, Serialize};
@@ -77,7 +77,8 @@ pub(crate) fn requested(spec: &PodSpec, name: &str) -> Amount {
     });
     let overhead = spec.overhead.get(name);
     let overhead = overhead.and_then(|written| quantity::from_proto(written).ok());
-    sums.max().unwrap_or_default() + overhead.unwrap_or_default()
+    let pod_level = pod_resources::request(spec, name).and_then(|request| quantity::from_proto(request).ok());
+    pod_level.or_else(|| sums.max()).unwrap_or_default() + overhead.unwrap_or_default()
 }
 
 /// The CPU and memory that a pod requests from its node.

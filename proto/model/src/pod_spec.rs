@@ -5,6 +5,7 @@ pub mod capabilities;
 pub mod extended_resources;
 pub mod huge_pages;
 pub mod image;
+pub mod pod_resources;
 pub mod references;
 pub mod resize;
 pub mod scheduler;

@@ -37,7 +37,7 @@ impl ClusterDns {
 /// A pod's host name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PodHostname {
-    /// A single label, unless it is the node's host name.
+    /// A single label, unless it is the node's host name or the pod's `hostnameOverride`.
     pub(crate) host: String,
     /// The fully qualified name, if the pod has a `subdomain`.
     pub(crate) fqdn: Option<String>,
@@ -58,6 +58,13 @@ impl PodHostname {
         }
         let (default, none) = (PodSpec::default(), Default::default());
         let (spec, meta) = (spec.unwrap_or(&default), pod.metadata.as_ref().unwrap_or(&none));
+        if !spec.hostname_override.is_empty() {
+            return Self {
+                host: spec.hostname_override.clone(),
+                fqdn: None,
+                hostname_as_fqdn: false,
+            };
+        }
         let host = truncate_to_label(match spec.hostname.as_str() {
             "" => &meta.name,
             given => given,

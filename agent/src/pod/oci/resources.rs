@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use model::annotations::isolation;
-use model::pod_spec::sidecar;
+use model::pod_spec::{pod_resources, sidecar};
 use model::quantity::Amount;
 use oci_spec::runtime::{
     LinuxBlockIo, LinuxCpu, LinuxMemory, LinuxPids, LinuxResources, LinuxThrottleDevice,
@@ -77,7 +77,10 @@ struct Requirements {
 
 impl Requirements {
     fn from_container(container: &Container) -> Result<Self, ResourceError> {
-        let resources = container.resources.as_ref();
+        Self::parse(container.resources.as_ref())
+    }
+
+    fn parse(resources: Option<&ResourceRequirements>) -> Result<Self, ResourceError> {
         let limits = resources.map(|resources| &resources.limits);
         let requests = resources.map(|resources| &resources.requests);
         let cpu_limit_m = amount(limits, "cpu")?.map(|amount| amount.cpu_millis());
@@ -115,6 +118,21 @@ impl Requirements {
         }
     }
 
+    /// Replaces the totals of the containers with the amounts that the pod sets itself.
+    fn with_pod_level(self, spec: &PodSpec) -> Result<Self, ResourceError> {
+        let own = Self::parse(spec.resources.as_ref())?;
+        Ok(Self {
+            cpu_request_m: if own.cpu_request_m > 0 {
+                own.cpu_request_m
+            } else {
+                self.cpu_request_m
+            },
+            cpu_limit_m: own.cpu_limit_m.or(self.cpu_limit_m),
+            memory_request: own.memory_request.or(self.memory_request),
+            memory_limit: own.memory_limit.or(self.memory_limit),
+        })
+    }
+
     fn cpu(self) -> LinuxCpu {
         let shares = self.cpu_request_m.saturating_mul(SHARES_PER_CPU) / 1_000;
         let mut cpu = LinuxCpu::default();
@@ -125,6 +143,10 @@ impl Requirements {
         }
         cpu
     }
+}
+
+fn has_swap_accounting() -> bool {
+    Path::new("/proc/swaps").exists()
 }
 
 fn pids(limit: u32) -> LinuxPids {
@@ -173,7 +195,7 @@ pub(crate) fn cpu_and_memory(container: &Container) -> Result<LinuxResources, Re
             .set_limit(requirements.memory_limit)
             .set_reservation(requirements.memory_request);
         // Set the combined limit too, so that swap cannot extend the memory limit (if the kernel accounts for swap).
-        if requirements.memory_limit.is_some() && Path::new("/proc/swaps").exists() {
+        if requirements.memory_limit.is_some() && has_swap_accounting() {
             memory.set_swap(requirements.memory_limit);
         }
         resources.set_memory(Some(memory));
@@ -270,8 +292,8 @@ fn block_io(
     Ok(Some(block))
 }
 
-/// Returns the CPU and memory of the pod's cgroup: the sum of its containers, and at least the sum of each init container and the sidecars
-/// before it.
+/// Returns the CPU and memory of the pod's cgroup: its pod-level resources, or else the sum of its containers, and at least the sum of each
+/// init container and the sidecars before it.
 pub(crate) fn pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceError> {
     let mut all: Option<Requirements> = None;
     let together = sidecar::concurrent_sets(spec);
@@ -284,12 +306,16 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> Result<LinuxResources, ResourceEr
         let sum = sum.unwrap_or_default();
         all = Some(all.map_or(sum, |most| most.max_with(sum)));
     }
-    let all = all.unwrap_or_default();
+    let all = all.unwrap_or_default().with_pod_level(spec)?;
     let mut resources = LinuxResources::default();
     resources.set_cpu(Some(all.cpu()));
     if let Some(limit) = all.memory_limit {
         let mut memory = LinuxMemory::default();
         memory.set_limit(Some(limit));
+        // The containers' own swap limits add up to more than a pod-level limit.
+        if pod_resources::limit(spec, "memory").is_some() && has_swap_accounting() {
+            memory.set_swap(Some(limit));
+        }
         resources.set_memory(Some(memory));
     }
     Ok(resources)
@@ -332,7 +358,8 @@ pub(crate) fn protected_memory(spec: &PodSpec) -> Result<u64, ResourceError> {
         }
         most = most.max(sum);
     }
-    Ok(most)
+    let pod_level = Requirements::parse(spec.resources.as_ref())?.memory_request;
+    Ok(most.max(pod_level.map_or(0, i64::unsigned_abs)))
 }
 
 /// Returns the whole disk that contains a directory, because partitions cannot be throttled.
@@ -374,7 +401,8 @@ pub(crate) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes
             && requirements.memory_request.is_none()
             && requirements.memory_limit.is_none()
     };
-    if requirements.iter().all(nothing) {
+    let pod_level = pod_resources::qos_class(spec);
+    if pod_level.is_none() && requirements.iter().all(nothing) {
         return 1_000;
     }
     let guaranteed = requirements.iter().all(|requirements| {
@@ -383,7 +411,7 @@ pub(crate) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes
             && requirements.memory_request.unwrap_or_default()
                 == requirements.memory_limit.unwrap_or_default()
     });
-    if guaranteed {
+    if pod_level.map_or(guaranteed, |class| class == "Guaranteed") {
         return own.max(-997);
     }
     let request = Requirements::from_container(container)

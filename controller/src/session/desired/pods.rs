@@ -80,6 +80,9 @@ impl SentPods {
                     uid: uid.to_owned(),
                     revision,
                 });
+                pod.spec
+                    .iter_mut()
+                    .for_each(model::pod_spec::pod_resources::resolve_for_node);
                 let pod = state.resolve_runtime_handler(pod);
                 outdated.push((
                     service_account::resolve_automount(state, state.resolve_volumes(pod)),

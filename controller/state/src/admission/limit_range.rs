@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use model::kinds::limit_range::{CLAIM, CONTAINER, POD};
 use model::pod_spec::huge_pages::{PageSize, SIZES};
-use model::pod_spec::sidecar;
+use model::pod_spec::{pod_resources, resize, sidecar};
 use model::quantity::{self, Amount};
 use model::{Kind, object};
 use proto::v1::volume::Source;
@@ -65,6 +65,8 @@ impl State {
         for container in spec.init_containers.iter().chain(&spec.containers) {
             errors.extend(request_above_limit(container));
         }
+        let excesses = pod_resources::excesses(spec).into_iter();
+        errors.extend(excesses.map(|excess| format!("with the LimitRange defaults, {excess}")));
         if gives_pages {
             errors.extend(huge_page_errors(spec));
         }
@@ -197,7 +199,7 @@ fn huge_page_errors(spec: &PodSpec) -> Vec<String> {
     errors
 }
 
-/// Returns the pod's effective requests or limits: the largest sum over containers that run at the same time.
+/// Returns the pod's effective requests or limits: the pod-level amount, or else the largest sum over containers that run at the same time.
 fn pod_totals(spec: &PodSpec, is_limit: bool) -> Amounts {
     let mut most: BTreeMap<String, Amount> = BTreeMap::new();
     for containers in sidecar::concurrent_sets(spec) {
@@ -220,6 +222,14 @@ fn pod_totals(spec: &PodSpec, is_limit: bool) -> Amounts {
             let there = most.entry(name.clone()).or_default();
             *there = (*there).max(sum);
         }
+    }
+    let pod_level = if is_limit {
+        pod_resources::limit
+    } else {
+        pod_resources::request
+    };
+    for name in resize::RESOURCES {
+        most.extend(pod_level(spec, name).map(|quantity| (name.to_owned(), amount(quantity))));
     }
     let shown = |name: &str, sum: Amount| match name {
         "cpu" => sum.to_decimal(),

@@ -1,5 +1,6 @@
 //! A pod's QoS class, derived from its requests and limits.
 
+use model::pod_spec::pod_resources;
 use proto::v1::{Container, PodSpec};
 
 use crate::fields::quantity::{bytes, cpu};
@@ -10,6 +11,9 @@ type ParseAmount = fn(&str) -> i64;
 /// Kubernetes' rule: Guaranteed when every container has limits for CPU and memory and its requests equal them, BestEffort
 /// when none has any, Burstable otherwise.
 pub(crate) fn compute_qos_class(spec: &PodSpec) -> &'static str {
+    if let Some(class) = pod_resources::qos_class(spec) {
+        return class;
+    }
     let all = || spec.containers.iter().chain(&spec.init_containers);
     let amount = |container: &Container, name: &str, read: ParseAmount| {
         let resources = container.resources.as_ref();

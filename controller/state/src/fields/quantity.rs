@@ -1,6 +1,6 @@
 //! Resource requests and host ports, as the scheduler counts them.
 
-use model::pod_spec::{extended_resources, sidecar};
+use model::pod_spec::{extended_resources, pod_resources, sidecar};
 use proto::v1::{PodSpec, Quantity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -93,8 +93,8 @@ impl fmt::Display for HostPort {
 
 impl Requests {
     /// Computes a pod's effective requests, as Kubernetes does: the sum over containers and sidecars, or over an init container and the
-    /// sidecars before it if that is larger, plus the overhead. A missing request defaults to the limit. During a resize, the larger of the
-    /// old and new requests counts.
+    /// sidecars before it if that is larger, plus the overhead. A pod-level request replaces that sum. A missing request defaults to the
+    /// limit. During a resize, the larger of the old and new requests counts.
     pub(crate) fn from_spec(spec: &PodSpec) -> Requests {
         let one = |container: &proto::v1::Container, name: &str, read: fn(&str) -> i64| {
             let resources = container.resources.as_ref();
@@ -108,7 +108,11 @@ impl Requests {
                 amounts.fold(0, i64::saturating_add)
             });
             let overhead = parse_entry(&spec.overhead, name, read).unwrap_or(0);
-            sums.max().unwrap_or(0).saturating_add(overhead)
+            let pod_level = pod_resources::request(spec, name).map(|request| read(&request.text));
+            pod_level
+                .or_else(|| sums.max())
+                .unwrap_or(0)
+                .saturating_add(overhead)
         };
         let held =
             |name: &str, read: fn(&str) -> i64| parse_entry(&spec.held_requests, name, read).unwrap_or(0);

@@ -36,6 +36,10 @@ pub fn differs(before: &PodSpec, after: &PodSpec) -> bool {
 /// Returns `before` with the CPU and memory amounts and the resize policies of `wanted`. Fails for changes that a resize cannot
 /// make.
 pub fn apply_resize(before: &PodSpec, wanted: &PodSpec) -> Result<PodSpec, Vec<FieldError>> {
+    if before.resources.is_some() {
+        let message = "a pod with pod-level resources cannot be resized: replace the pod";
+        return Err(vec![FieldError::new("spec.resources", message)]);
+    }
     let mut errors = Vec::new();
     let mut after = before.clone();
     let lists = [

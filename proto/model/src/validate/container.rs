@@ -241,7 +241,7 @@ pub(super) fn validate_field_path(errors: &mut Errors, path: String, text: &str,
     }
 }
 
-fn validate_resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) {
+pub(crate) fn validate_resources(errors: &mut Errors, path: &str, resources: &ResourceRequirements) {
     validate_quantities(errors, &format!("{path}.limits"), &resources.limits, &IO_LIMITS);
     let memory = resources
         .limits

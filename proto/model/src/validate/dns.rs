@@ -13,8 +13,13 @@ const NAMESERVERS_MAX: usize = 3;
 /// Kubernetes' limits on the number and total length of search domains.
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_BYTES_MAX: usize = 2_048;
+/// The kernel's limit on the length of a host name.
+const HOSTNAME_BYTES_MAX: usize = 64;
 
 pub(super) fn validate_hostname_and_dns(errors: &mut Errors, path: &str, spec: &PodSpec) {
+    if !spec.hostname_override.is_empty() {
+        validate_hostname_override(errors, &format!("{path}.hostnameOverride"), spec);
+    }
     for (field, label) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
         if !label.is_empty() {
             errors.check(format!("{path}.{field}"), name::validate_dns1123_label(label));
@@ -39,6 +44,26 @@ pub(super) fn validate_hostname_and_dns(errors: &mut Errors, path: &str, spec: &
     }
     if let Some(config) = config {
         validate_dns_config(errors, &format!("{path}.dnsConfig"), config);
+    }
+}
+
+/// The rules are those of KEP-4762.
+fn validate_hostname_override(errors: &mut Errors, path: &str, spec: &PodSpec) {
+    errors.check(path, name::validate_dns1123_subdomain(&spec.hostname_override));
+    limits::report_excess(
+        errors,
+        path,
+        spec.hostname_override.len(),
+        HOSTNAME_BYTES_MAX,
+        "characters",
+    );
+    for (field, is_set) in [
+        ("hostNetwork", spec.host_network),
+        ("setHostnameAsFQDN", spec.set_hostname_as_fqdn),
+    ] {
+        if is_set {
+            errors.add_forbidden(path, format!("cannot be combined with {field}: true"));
+        }
     }
 }
 

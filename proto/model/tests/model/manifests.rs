@@ -103,12 +103,6 @@ fn errors_suggest_an_equivalent_replacement() {
             "containers[0].lifecycle.preStop.tcpSocket",
             "not supported yet: write exec, httpGet or sleep",
         ),
-        (
-            "",
-            ", resources: {limits: {cpu: 1}}",
-            "resources",
-            "not supported yet: write them in each container",
-        ),
     ] {
         assert_single_error(&pod(container, spec), &format!("spec.{path}"), message);
     }

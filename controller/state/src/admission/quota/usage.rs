@@ -9,7 +9,7 @@ use model::kinds::resource_quota::{
     BEST_EFFORT, CROSS_NAMESPACE, NOT_BEST_EFFORT, NOT_TERMINATING, PRIORITY_CLASS, QuotaResource,
     TERMINATING,
 };
-use model::pod_spec::sidecar;
+use model::pod_spec::{pod_resources, sidecar};
 use proto::v1::{
     Container, PersistentVolumeClaim, PodAffinityTerm, PodSpec, Quantity, ScopedResourceSelectorRequirement,
     Service,
@@ -64,14 +64,27 @@ pub(super) fn for_new_pod(measure: &QuotaResource, spec: &PodSpec) -> i128 {
         QuotaResource::Pods | QuotaResource::Objects(Kind::Pod) => ONE,
         QuotaResource::Requests(name) => {
             let held = spec.held_requests.get(name).map_or(0, to_thousandths);
-            (sum(spec, |container| amount(container, name, false)) + overhead(spec, name)).max(held)
+            (pod_amount(spec, name, false) + overhead(spec, name)).max(held)
         }
         // As in Kubernetes' `PodLimits`, the overhead does not limit an otherwise unlimited pod.
-        QuotaResource::Limits(name) => match sum(spec, |container| amount(container, name, true)) {
+        QuotaResource::Limits(name) => match pod_amount(spec, name, true) {
             0 => 0,
             limit => limit + overhead(spec, name),
         },
         _ => 0,
+    }
+}
+
+/// Returns the pod-level request or limit, or else the sum over the containers.
+fn pod_amount(spec: &PodSpec, name: &str, is_limit: bool) -> i128 {
+    let of_containers = || sum(spec, |container| amount(container, name, is_limit));
+    pod_level(spec, name, is_limit).map_or_else(of_containers, to_thousandths)
+}
+
+fn pod_level<'a>(spec: &'a PodSpec, name: &str, is_limit: bool) -> Option<&'a Quantity> {
+    match is_limit {
+        true => pod_resources::limit(spec, name),
+        false => pod_resources::request(spec, name),
     }
 }
 
@@ -108,7 +121,11 @@ pub(super) fn missing_resources(name: &str, measure: &QuotaResource, spec: &PodS
         QuotaResource::Limits(resource) => (resource, true),
         _ => return None,
     };
-    if !["cpu", "memory"].contains(&resource.as_str()) {
+    // With a pod-level limit, the pod's request always has a default.
+    let is_shared = pod_level(spec, resource, is_limit)
+        .or(pod_resources::limit(spec, resource))
+        .is_some();
+    if is_shared || !["cpu", "memory"].contains(&resource.as_str()) {
         return None;
     }
     let all = spec.init_containers.iter().chain(&spec.containers);
