@@ -153,6 +153,10 @@ fn needs_tree(object: &Object) -> bool {
 /// Returns the object with the typed values of its view. Defaults are filled in whichever release stored the object, because clients
 /// dereference them.
 fn to_shown(mut object: Object, aliases: Aliases) -> Object {
+    // Field sets are computed from the view without aliases.
+    if aliases == Aliases::Shown {
+        crate::managed_fields::add_creator_entry(&mut object);
+    }
     apply_defaults(&mut object);
     implied::remove_implied(&mut object);
     kubernetes_defaults::add(&mut object, aliases);

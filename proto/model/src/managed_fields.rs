@@ -4,8 +4,9 @@
 //! that Kubernetes clients see. The entry point is [`Write`]: an update owns the fields that it changes, and an apply owns the fields of its
 //! manifest and removes those that it no longer contains.
 //!
-//! The cluster's own controllers record no ownership, except for the replica count. A field without an owner causes no conflict.
+//! `cluster` has the entries of the cluster's own controllers. A field without an owner causes no conflict.
 
+mod cluster;
 mod compare;
 mod config_map;
 mod document;
@@ -22,6 +23,8 @@ use proto::Message;
 use proto::v1::object::Object as Any;
 use proto::v1::{ManagedFieldsEntry, Object, ObjectMeta};
 
+pub(crate) use self::cluster::add_creator_entry;
+pub use self::cluster::record_custom_scale;
 use self::entries::{Entries, Manager, Operation};
 use self::field_set::FieldSet;
 use crate::validate::limits::OBJECT_BYTES_MAX;
@@ -74,13 +77,8 @@ fn applies(entries: &[ManagedFieldsEntry]) -> impl Iterator<Item = &ManagedField
 ///
 /// Raft's apply calls this function, so a change of its result needs a schema level.
 pub fn record_scale(meta: &mut ObjectMeta, kind: Kind, manager: &str) {
-    let Some(mut entries) = Entries::parse(&meta.managed_fields).filter(|entries| !entries.is_empty()) else {
-        return;
-    };
     let manager = Manager::new(manager, Operation::Update, kind.api_version(), Subresource::Scale);
-    let replicas = FieldSet::from_path("spec.replicas");
-    entries.record_update(manager, replicas, &FieldSet::default(), None);
-    meta.managed_fields = entries.encode();
+    cluster::record_replicas(meta, manager, "spec.replicas");
 }
 
 /// Removes the field at this path, such as `spec.finalizers`, from all entries.

@@ -8,9 +8,9 @@ use super::document::{ObjectType, Subresource};
 use super::entries::{Entries, Entry, Manager, Operation};
 use super::field_set::FieldSet;
 use super::handover::{CLIENT_SIDE_APPLY, HELM, LAST_APPLIED};
-use super::{CONTROLLERS, Write};
+use super::{Write, cluster};
 use crate::apply::merge::to_last_applied;
-use crate::{Kind, default, object};
+use crate::{default, object};
 
 /// The owner of all existing fields at the first apply to an object without entries (skipnonapplied.go).
 const BEFORE_FIRST_APPLY: &str = "before-first-apply";
@@ -27,9 +27,8 @@ impl Write<'_> {
         if let Some(entries) = stored.filter(|entries| !entries.is_empty()) {
             return Some(entries);
         }
-        if let Some(creator) = built_in_creator(live) {
+        if let Some(mut entry) = cluster::creator_entry(self.object_type, live) {
             let mut entries = self.migrate(live, self.last_applied);
-            let mut entry = self.owner_of_everything(live, creator);
             entry.fields.remove_with_ancestors(&entries.union(|_| true));
             entries.insert(entry);
             return Some(entries);
@@ -100,23 +99,6 @@ impl Write<'_> {
             &self.object_type.api_version(),
             Subresource::None,
         )
-    }
-}
-
-/// Returns the manager that would have created the object in Kubernetes, if the cluster created it.
-fn built_in_creator(live: &Object) -> Option<&'static str> {
-    let meta = object::meta(live);
-    let mut controllers = meta
-        .owner_references
-        .iter()
-        .filter(|owner| owner.controller == Some(true));
-    let is_workload = |kind: &str| Kind::parse(kind).is_ok_and(Kind::creates_pods);
-    match object::kind(live) {
-        Kind::Node => Some("kubelet"),
-        Kind::Namespace | Kind::ServiceAccount if meta.name == "default" => Some(CONTROLLERS),
-        _ => controllers
-            .any(|owner| is_workload(&owner.kind))
-            .then_some(CONTROLLERS),
     }
 }
 

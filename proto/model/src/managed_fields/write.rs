@@ -90,7 +90,13 @@ impl Write<'_> {
         let stored = self
             .live
             .map_or(&[][..], |live| &object::meta(live).managed_fields);
-        if self.subresource != Subresource::None || requested == stored {
+        let is_derived = || {
+            stored.is_empty()
+                && self
+                    .live
+                    .is_some_and(|live| requested == super::cluster::creator_entries(live))
+        };
+        if self.subresource != Subresource::None || requested == stored || is_derived() {
             requested.clear();
         }
         let shortcut = requested
