@@ -9,7 +9,9 @@
 
 use model::annotations::{compatibility, isolation};
 use model::encoding::level;
+use model::kinds::horizontal_pod_autoscaler::scales_custom_resource;
 use model::kinds::ingress::pattern::has_patterns;
+use model::kinds::pod_disruption_budget::has_no_bounds;
 use model::{Kind, crd};
 use proto::Message;
 use proto::state::v1::Command;
@@ -135,6 +137,10 @@ pub const ISOLATION_DIAGNOSIS: u32 = 18;
 /// From this level on, `metadata.generation` also rises with the spellings of a spec and with the annotations of a Deployment, and no longer
 /// with the deletion of a CRD.
 pub(crate) const GENERATION_AS_IN_KUBERNETES: u32 = 18;
+/// From this level on, the StorageClass `local-path` is implied instead of stored.
+pub const IMPLIED_STORAGE_CLASS: u32 = 18;
+/// From this level on, the deletion of a namespace can have a grace period.
+pub(crate) const NAMESPACE_GRACE_PERIOD: u32 = 18;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 
@@ -178,6 +184,8 @@ pub fn for_object(object: &Object) -> u32 {
         Some(Any::StorageClass(class)) if model::kinds::storage_class::is_external(class) => {
             OTHER_CONTROLLERS
         }
+        Some(Any::PodDisruptionBudget(budget)) if has_no_bounds(budget) => RELAXED_POLICY_KINDS,
+        Some(Any::HorizontalPodAutoscaler(it)) if scales_custom_resource(it) => RELAXED_POLICY_KINDS,
         Some(Any::ReplicaSet(_) | Any::ControllerRevision(_)) => OTHER_CONTROLLERS,
         _ => SCHEMA_LEVEL_MIN,
     };

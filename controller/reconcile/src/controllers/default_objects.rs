@@ -1,5 +1,6 @@
 //! Creates and updates the objects that every cluster has: namespaces, roles and classes. It also refreshes aggregated ClusterRoles.
 
+use model::kinds::storage_class;
 use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put};
@@ -13,7 +14,7 @@ use state::rbac::aggregate::{aggregated_rules, is_outdated};
 use state::rbac::defaults::{self, AUTOUPDATE};
 use state::rbac::rules;
 use state::record::Record;
-use state::schema_level::{self, AGGREGATED_ROLES};
+use state::schema_level::{self, AGGREGATED_ROLES, IMPLIED_STORAGE_CLASS};
 
 use super::{ReconcileContext, ReconcileResult, Step, expect_absent, expect_version};
 
@@ -37,7 +38,12 @@ fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
     objects
         .iter()
         .filter(move |object| defaults::exists_at_level(&object::meta(object).name, level))
+        .filter(move |object| level < IMPLIED_STORAGE_CLASS || !is_implied_class(object))
         .filter(move |object| schema_level::for_object(object) <= level)
+}
+
+fn is_implied_class(object: &Object) -> bool {
+    object::kind(object) == Kind::StorageClass && object::meta(object).name == storage_class::IMPLIED_NAME
 }
 
 pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {

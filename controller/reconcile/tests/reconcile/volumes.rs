@@ -392,7 +392,8 @@ fn pending_claim_reports_a_missing_storage_class() {
         vec![put(from(odd)), put(from(pod_with_claims("a", &["db"])))],
     );
     let result = schedule_all(&mut state);
-    let wanted = "pvc/db: there is no StorageClass fast, only local, local-path, standard: `ctl create storageclass fast`";
+    let wanted =
+        "pvc/db: there is no StorageClass fast, only local, standard: `ctl create storageclass fast`";
     assert!(result[0].starts_with(wanted), "{result:?}");
     run(&mut state, 2, vec![put(storage_class("fast", |_| {}))]);
     assert_eq!(schedule_all(&mut state), [""; 0]);

@@ -224,7 +224,8 @@ impl State {
                 Some(Value::Number(least)) => (there, least),
                 _ => (replicas, resolve_count(Some(least), replicas, true)),
             },
-            (None, None) => (there, there), // as in Kubernetes, such a budget allows no disruption
+            // Kubernetes allows no disruption, because it expects no pods (pkg/controller/disruption, `updatePdbStatus`).
+            (None, None) => (there, there.max(replicas)),
         };
         let announced = budget
             .status
@@ -357,12 +358,10 @@ impl State {
 }
 
 fn blocked_message(spec: &PodDisruptionBudgetSpec, standing: BudgetStatus, is_ready: bool) -> String {
-    let field = match &spec.max_unavailable {
-        Some(most) => format!("maxUnavailable: {}", format_int_or_percent(Some(most))),
-        None => format!(
-            "minAvailable: {}",
-            format_int_or_percent(spec.min_available.as_ref())
-        ),
+    let field = match (&spec.max_unavailable, &spec.min_available) {
+        (Some(most), _) => format!("maxUnavailable: {}", format_int_or_percent(Some(most))),
+        (None, Some(least)) => format!("minAvailable: {}", format_int_or_percent(Some(least))),
+        (None, None) => "neither minAvailable nor maxUnavailable is set".to_owned(),
     };
     let BudgetStatus {
         healthy,

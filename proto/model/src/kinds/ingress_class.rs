@@ -1,13 +1,13 @@
 //! IngressClass: selects the controller that serves an Ingress (Kubernetes, pkg/apis/networking/validation).
 
-use proto::v1::{IngressClass, IngressClassSpec, ObjectMeta};
+use proto::v1::{IngressClass, IngressClassParametersReference, IngressClassSpec, ObjectMeta};
 
-use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell,
 };
 use crate::validate::Errors;
+use crate::{default, name};
 
 /// The annotation that marks the default class, which applies to Ingresses that name no class.
 pub const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
@@ -38,9 +38,21 @@ impl KindRules for IngressClass {
         inactive_reason: None,
     };
 
-    fn apply_defaults(&mut self) {}
+    fn apply_defaults(&mut self) {
+        if let Some(parameters) = self.spec.as_mut().and_then(|spec| spec.parameters.as_mut()) {
+            default::set_if_empty(&mut parameters.scope, "Cluster");
+        }
+    }
 
     fn validate(&self, errors: &mut Errors) {
+        match parameters(self) {
+            Some(_) if is_served(self) => errors.add_forbidden(
+                "spec.parameters",
+                "the built-in controller has no parameters: remove it",
+            ),
+            Some(parameters) => validate_parameters(errors, parameters),
+            None => {}
+        }
         let controller = controller(self);
         if controller.len() > CONTROLLER_BYTES_MAX {
             let message = format!(
@@ -78,9 +90,45 @@ impl KindRules for IngressClass {
         vec![
             rules::name_cell(self),
             cell("CONTROLLER", controller(self)),
-            cell("PARAMETERS", "<none>"),
+            cell(
+                "PARAMETERS",
+                parameters(self).map_or_else(|| "<none>".to_owned(), format_parameters),
+            ),
             rules::age_cell(self, now),
         ]
+    }
+}
+
+fn parameters(class: &IngressClass) -> Option<&IngressClassParametersReference> {
+    class.spec.as_ref()?.parameters.as_ref()
+}
+
+fn validate_parameters(errors: &mut Errors, parameters: &IngressClassParametersReference) {
+    let path = |field: &str| format!("spec.parameters.{field}");
+    if !parameters.api_group.is_empty() {
+        errors.check(
+            path("apiGroup"),
+            name::validate_dns1123_subdomain(&parameters.api_group),
+        );
+    }
+    for (field, text) in [("kind", &parameters.kind), ("name", &parameters.name)] {
+        if errors.required(path(field), text) {
+            errors.check(path(field), name::validate_path_segment(text));
+        }
+    }
+    match (parameters.scope == "Namespace", parameters.namespace.as_str()) {
+        (true, "") => errors.add_required(path("namespace"), "is required with scope: Namespace"),
+        (true, namespace) => errors.check(path("namespace"), name::validate_dns1123_label(namespace)),
+        (false, "") => {}
+        (false, _) => errors.add_forbidden(path("namespace"), "needs scope: Namespace"),
+    }
+}
+
+/// Formats a reference as kubectl does: `Kind.example.com/name`.
+fn format_parameters(parameters: &IngressClassParametersReference) -> String {
+    match parameters.api_group.as_str() {
+        "" => format!("{}/{}", parameters.kind, parameters.name),
+        group => format!("{}.{group}/{}", parameters.kind, parameters.name),
     }
 }
 

@@ -95,6 +95,12 @@ impl Status for PodDisruptionBudgetStatus {
     }
 }
 
+/// Whether a budget sets neither `minAvailable` nor `maxUnavailable`. As in Kubernetes, it then allows no eviction of a ready pod.
+pub fn has_no_bounds(budget: &PodDisruptionBudget) -> bool {
+    let spec = budget.spec.as_ref();
+    spec.is_some_and(|spec| spec.min_available.is_none() && spec.max_unavailable.is_none())
+}
+
 /// Formats a number or percentage as it was written.
 pub fn format_int_or_percent(value: Option<&IntOrString>) -> String {
     match value.and_then(|value| value.value.as_ref()) {

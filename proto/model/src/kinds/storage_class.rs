@@ -1,6 +1,7 @@
 //! StorageClass: parameters for provisioning volumes (Kubernetes, pkg/apis/storage/validation).
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use proto::v1::{ObjectMeta, StorageClass};
 
@@ -31,7 +32,9 @@ const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 const WAIT_FOR_FIRST_CONSUMER: &str = "WaitForFirstConsumer";
 /// The names of the built-in classes. Third-party manifests use the last two without defining them, because single-node
 /// distributions provide them.
-const BUILTIN_NAMES: [&str; 3] = ["local", "local-path", "standard"];
+const BUILTIN_NAMES: [&str; 3] = ["local", IMPLIED_NAME, "standard"];
+/// The name of [`implied_class`].
+pub const IMPLIED_NAME: &str = "local-path";
 
 /// Maximum number of parameters, as in Kubernetes (`maxProvisionerParameterLen`).
 const PARAMETERS_MAX: usize = 512;
@@ -235,6 +238,13 @@ pub fn builtin_classes() -> [StorageClass; 3] {
         }
         class
     })
+}
+
+/// Returns the class `local-path`, which claims can name although it is not stored. The Helm chart of local-path-provisioner creates a
+/// class of this name, and Helm refuses to install over an existing object.
+pub fn implied_class() -> &'static StorageClass {
+    static CLASS: LazyLock<StorageClass> = LazyLock::new(|| local_class(IMPLIED_NAME));
+    &CLASS
 }
 
 /// Returns a class that provisions a directory on the node of a claim's first pod.

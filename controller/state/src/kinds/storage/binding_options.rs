@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use model::kinds::persistent_volume_claim::{STORAGE, requested_bytes};
-use model::kinds::storage_class::{is_default, is_external, is_immediate, provisions_volumes};
+use model::kinds::storage_class::{
+    IMPLIED_NAME, implied_class, is_default, is_external, is_immediate, provisions_volumes,
+};
 use model::selector::Labels;
 use model::{Kind, quantity};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
@@ -13,6 +15,7 @@ use super::is_bound;
 use super::reattach::OrphanedVolume;
 use crate::key::ObjectKey;
 use crate::record::millis;
+use crate::schema_level::IMPLIED_STORAGE_CLASS;
 use crate::store::State;
 
 /// Most StorageClasses that a message lists.
@@ -143,9 +146,10 @@ impl State {
     }
 
     fn storage_class(&self, name: &str) -> Option<&StorageClass> {
-        self.records
-            .get(&ObjectKey::new(Kind::StorageClass, "", name))?
-            .typed()
+        match self.records.get(&ObjectKey::new(Kind::StorageClass, "", name)) {
+            Some(record) => record.typed(),
+            None => (name == IMPLIED_NAME && self.level() >= IMPLIED_STORAGE_CLASS).then(implied_class),
+        }
     }
 
     fn storage_classes(&self) -> impl Iterator<Item = &StorageClass> {
