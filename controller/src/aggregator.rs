@@ -87,7 +87,7 @@ impl Aggregator {
     }
 
     /// Sends one of the controller's own requests. `path` follows `/apis/GROUP/VERSION`.
-    async fn request(
+    pub(crate) async fn request(
         &self,
         api: &ApiService,
         method: Method,

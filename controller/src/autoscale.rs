@@ -1,13 +1,19 @@
-//! The leader's HorizontalPodAutoscaler loop. Every 15 seconds it queries the usage of the target pods and proposes the scaling decisions.
-//! It sends no query if there are no autoscalers.
+//! The leader's HorizontalPodAutoscaler loop. Every 15 seconds it queries the nodes and the metrics adapters, and proposes the scaling
+//! decisions. It sends no query if there are no autoscalers.
+
+mod adapters;
 
 use std::time::Duration;
 
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{Command, CommandReply, command};
-use reconcile::autoscaler::{self, Autoscalers, ContainerUsage, Decision, PodUsages};
+use reconcile::autoscaler::{
+    self, Autoscalers, ContainerUsage, Decision, Measurements, MetricsApi, PodUsages,
+};
 use state::State;
 
+use self::adapters::AdapterClient;
+use crate::aggregator::Aggregator;
 use crate::clock;
 use crate::events::Events;
 use crate::node_calls::NodeCalls;
@@ -22,7 +28,7 @@ const ATTEMPTS_MAX: u32 = 4;
 const BACKOFF: Duration = Duration::from_millis(10);
 
 /// Runs the loop in every term that this member leads, until Raft stops.
-pub(crate) async fn run(node: Node, calls: NodeCalls, events: Events) {
+pub(crate) async fn run(node: Node, calls: NodeCalls, aggregator: Aggregator, events: Events) {
     let mut leadership = node.leadership();
     loop {
         let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) else {
@@ -32,7 +38,7 @@ pub(crate) async fn run(node: Node, calls: NodeCalls, events: Events) {
         let ended = tokio::select! {
             biased;
             ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
-            () = run_as_leader(&node, &calls, &events) => false,
+            () = run_as_leader(&node, &calls, &aggregator, &events) => false,
         };
         if ended {
             return;
@@ -40,36 +46,46 @@ pub(crate) async fn run(node: Node, calls: NodeCalls, events: Events) {
     }
 }
 
-async fn run_as_leader(node: &Node, calls: &NodeCalls, events: &Events) {
+async fn run_as_leader(node: &Node, calls: &NodeCalls, aggregator: &Aggregator, events: &Events) {
     let mut autoscalers = Autoscalers::default();
+    let [mut custom, mut external] = [MetricsApi::Custom, MetricsApi::External].map(AdapterClient::new);
     loop {
         tokio::time::sleep(INTERVAL).await;
-        match node.read().await {
-            Ok(state) => reconcile(node, calls, events, &mut autoscalers, state).await,
-            Err(cause) => tracing::info!(%cause, "autoscaling is paused until there is a quorum"),
-        }
+        let state = match node.read().await {
+            Ok(state) if has_autoscalers(&state) => state,
+            Ok(_) => continue,
+            Err(cause) => {
+                tracing::info!(%cause, "autoscaling is paused until there is a quorum");
+                continue;
+            }
+        };
+        let needed = autoscaler::needed_metrics(&state);
+        let (usages, mut responses, mut more) = tokio::join!(
+            fetch_pod_usage(calls, needed.pods),
+            custom.fetch(aggregator, &state, &needed.queries),
+            external.fetch(aggregator, &state, &needed.queries),
+        );
+        responses.append(&mut more);
+        reconcile(
+            node,
+            events,
+            &mut autoscalers,
+            &Measurements { usages, responses },
+        )
+        .await;
     }
 }
 
-async fn reconcile(
-    node: &Node,
-    calls: &NodeCalls,
-    events: &Events,
-    autoscalers: &mut Autoscalers,
-    state: State,
-) {
-    if state
-        .list(model::Kind::HorizontalPodAutoscaler, None, None)
-        .next()
-        .is_none()
-    {
-        return;
-    }
-    let figures = fetch_pod_usage(calls, autoscaler::pods_to_measure(&state)).await;
+fn has_autoscalers(state: &State) -> bool {
+    let mut all = state.entries(model::Kind::HorizontalPodAutoscaler, None, None);
+    all.next().is_some()
+}
+
+async fn reconcile(node: &Node, events: &Events, autoscalers: &mut Autoscalers, measurements: &Measurements) {
     for attempt in 0..ATTEMPTS_MAX {
         let Ok(state) = node.read().await else { return };
         let now = clock::now_ms();
-        let decisions = autoscalers.decide(&state, &figures, now);
+        let decisions = autoscalers.decide(&state, measurements, now);
         let mut is_done = true;
         for decision in decisions {
             match propose(node, &decision).await {

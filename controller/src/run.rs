@@ -363,6 +363,7 @@ impl Components {
         loops.spawn(autoscale::run(
             node.clone(),
             self.calls.clone(),
+            Aggregator::new(node.clone(), self.calls.tunnel(), authorities.clone()),
             self.events.clone(),
         ));
         loops.spawn(self.metrics.clone().observe_pod_starts(node.clone()));

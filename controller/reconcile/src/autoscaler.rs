@@ -1,28 +1,35 @@
-//! The HorizontalPodAutoscaler: computes replica counts from pods' resource usage.
+//! The HorizontalPodAutoscaler: computes replica counts from resource usage, custom metrics and external metrics.
 //!
-//! Usage is not replicated. The leader queries it every 15 seconds, and decides as a pure function of the state, the usage and its earlier
-//! recommendations. Those are kept only in its memory; a new leader starts from the current replica count.
+//! Metrics are not replicated. The leader queries them every 15 seconds, and decides as a pure function of the state, the metrics and its
+//! earlier recommendations. Those are kept only in its memory; a new leader starts from the current replica count.
 
+mod adapter;
 mod behavior;
 mod metric;
+mod status;
+mod target;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::kinds::horizontal_pod_autoscaler::{CONTAINER_RESOURCE, RESOURCE, metric_source, target_kind};
-use model::{Kind, quantity};
-use proto::state::v1::{Operation, Precondition, Scale, Transaction, operation::Operation as Op};
+use model::Kind;
+use model::kinds::horizontal_pod_autoscaler::{MetricSource, TargetValue};
+use model::selector::Labels;
+use proto::state::v1::{Operation, Precondition, Transaction, operation::Operation as Op};
 use proto::v1::{
-    Condition, Event, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec, HorizontalPodAutoscalerStatus,
-    MetricSpec, MetricStatus, MetricValueStatus, ObjectMeta, ResourceMetricStatus,
+    Condition, CrossVersionObjectReference, Event, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec,
+    HorizontalPodAutoscalerStatus, MetricStatus, ObjectMeta,
 };
 use state::State;
 use state::event::EventSubject;
 use state::fields::conditions;
 use state::key::ObjectKey;
-use state::record::{Record, timestamp};
+use state::record::timestamp;
 
+pub use self::adapter::{MetricQuery, MetricValues, MetricsApi};
 use self::behavior::{History, LimitedScale};
-use self::metric::MeasuredPod;
+use self::metric::{Calculator, MeasuredPod, MetricResult, Tolerance};
+use self::status::needs_status_update;
+use self::target::Target;
 use crate::controllers::{expect_version, set_status};
 
 /// The shortest interval between status updates that change only the metrics.
@@ -41,6 +48,27 @@ pub struct ContainerUsage {
 
 /// The usage of each pod's containers, by pod uid.
 pub type PodUsages = BTreeMap<String, Vec<ContainerUsage>>;
+
+/// The result of each query to an adapter. An error is the message for the `ScalingActive` condition.
+pub type MetricResponses = BTreeMap<MetricQuery, Result<MetricValues, String>>;
+
+/// The metrics that one evaluation of all autoscalers needs.
+#[derive(Clone, Debug, Default)]
+pub struct NeededMetrics {
+    /// The uids of the pods whose CPU and memory usage is needed.
+    pub pods: Vec<String>,
+    /// The custom and external metrics.
+    pub queries: Vec<MetricQuery>,
+}
+
+/// The values of the [`NeededMetrics`].
+#[derive(Clone, Debug, Default)]
+pub struct Measurements {
+    /// The usage that the nodes have reported.
+    pub usages: PodUsages,
+    /// The responses of the adapters.
+    pub responses: MetricResponses,
+}
 
 /// The in-memory state that the leader keeps for all autoscalers between evaluations.
 #[derive(Clone, Debug, Default)]
@@ -85,7 +113,8 @@ struct AutoscalerSync<'a> {
     state: &'a State,
     meta: &'a ObjectMeta,
     spec: &'a HorizontalPodAutoscalerSpec,
-    usages: &'a PodUsages,
+    reference: &'a CrossVersionObjectReference,
+    measurements: &'a Measurements,
     now: i64,
 }
 
@@ -96,58 +125,49 @@ fn active_autoscalers(state: &State) -> impl Iterator<Item = (&ObjectKey, &Horiz
         .filter_map(|(key, record)| Some((key, record.typed()?)))
 }
 
-/// Resolves an autoscaler's `scaleTargetRef`.
-fn resolve_target<'a>(
-    state: &'a State,
-    namespace: &str,
-    spec: &HorizontalPodAutoscalerSpec,
-) -> Result<(ObjectKey, &'a Record), String> {
-    let target = spec.scale_target_ref.clone().unwrap_or_default();
-    let key = ObjectKey::new(target_kind(&target)?, namespace, &target.name);
-    match state.records().get(&key) {
-        Some(record) if !record.is_terminating() => Ok((key, record)),
-        _ => Err(format!("there is no {}/{}", key.kind.singular(), key.name())),
-    }
+/// Returns the spec and the target of each autoscaler whose target exists.
+fn resolved_targets(state: &State) -> impl Iterator<Item = (&HorizontalPodAutoscalerSpec, Target<'_>)> {
+    active_autoscalers(state).filter_map(|(key, autoscaler)| {
+        let spec = autoscaler.spec.as_ref()?;
+        let target = Target::resolve(state, key.namespace(), spec.scale_target_ref.as_ref()?).ok()?;
+        Some((spec, target))
+    })
 }
 
-/// Returns the active pods of a workload, including those of its ReplicaSets.
-fn target_pods<'a>(state: &'a State, uid: &str) -> Vec<(&'a ObjectKey, &'a Record)> {
-    let mut found = Vec::new();
-    for (key, record) in state.owned(uid) {
-        match record {
-            Record::Pod(_) => found.push((key, record)),
-            Record::Whole(_) if key.kind == Kind::ReplicaSet => found.extend(state.owned(record.uid())),
-            Record::Whole(_) => {}
+/// Returns the metrics to fetch for [`Autoscalers::decide`].
+pub fn needed_metrics(state: &State) -> NeededMetrics {
+    let (mut pods, mut queries) = (BTreeSet::new(), BTreeSet::new());
+    for (spec, target) in resolved_targets(state).filter(|(_, target)| target.replicas > 0) {
+        let Some(selector) = &target.selector else {
+            continue;
+        };
+        let sources = spec.metrics.iter().filter_map(MetricSource::from_spec);
+        let (resources, others): (Vec<_>, Vec<_>) =
+            sources.partition(|it| matches!(it, MetricSource::Resource(_)));
+        if !resources.is_empty() {
+            pods.extend(
+                target
+                    .pods(state)
+                    .into_iter()
+                    .map(|(_, pod)| pod.uid.as_ref().to_owned()),
+            );
         }
+        // The evaluation reports a query that cannot be built.
+        let query = |source| MetricQuery::new(state, target.key.namespace(), source, selector).ok();
+        queries.extend(others.into_iter().filter_map(query));
     }
-    found.retain(|(_, record)| record.pod().is_some_and(|pod| pod.is_active()));
-    found
-}
-
-/// Returns the uids of the pods whose usage the autoscalers need.
-pub fn pods_to_measure(state: &State) -> Vec<String> {
-    let mut uids = Vec::new();
-    for (key, autoscaler) in active_autoscalers(state) {
-        let spec = autoscaler.spec.as_ref();
-        let target = spec.and_then(|spec| resolve_target(state, key.namespace(), spec).ok());
-        let pods = target.map(|(_, record)| target_pods(state, record.uid()));
-        let pods = pods.into_iter().flatten();
-        uids.extend(pods.map(|(_, record)| record.uid().to_owned()));
+    NeededMetrics {
+        pods: pods.into_iter().collect(),
+        queries: queries.into_iter().collect(),
     }
-    uids.sort_unstable();
-    uids.dedup();
-    uids
 }
 
 impl Autoscalers {
     /// Returns a decision for each autoscaler that needs to scale or to update its status.
-    pub fn decide(&mut self, state: &State, figures: &PodUsages, now: i64) -> Vec<Decision> {
+    pub fn decide(&mut self, state: &State, measurements: &Measurements, now: i64) -> Vec<Decision> {
         let mut sharing: BTreeMap<ObjectKey, u32> = BTreeMap::new();
-        for (key, autoscaler) in active_autoscalers(state) {
-            let spec = autoscaler.spec.as_ref();
-            if let Some(Ok((target, _))) = spec.map(|spec| resolve_target(state, key.namespace(), spec)) {
-                *sharing.entry(target).or_default() += 1;
-            }
+        for (_, target) in resolved_targets(state) {
+            *sharing.entry(target.key.clone()).or_default() += 1;
         }
         self.by_key.retain(|key, _| state.records().contains_key(key));
         let looked = active_autoscalers(state).filter_map(|(key, autoscaler)| {
@@ -155,7 +175,8 @@ impl Autoscalers {
                 state,
                 meta: autoscaler.metadata.as_ref()?,
                 spec: autoscaler.spec.as_ref()?,
-                usages: figures,
+                reference: autoscaler.spec.as_ref()?.scale_target_ref.as_ref()?,
+                measurements,
                 now,
             };
             let memory = self.by_key.entry(key.clone()).or_default();
@@ -189,21 +210,20 @@ impl AutoscalerSync<'_> {
     ) -> Option<Decision> {
         let none = HorizontalPodAutoscalerStatus::default();
         let stored = stored.unwrap_or(&none);
-        let target = resolve_target(self.state, key.namespace(), self.spec);
+        let target = Target::resolve(self.state, key.namespace(), self.reference);
         let outcome = match &target {
             Err(why) => self.keep_replicas(stored, condition("AbleToScale", false, "FailedGetScale", why)),
-            Ok((target, _)) if sharing.get(target).is_some_and(|count| *count > 1) => {
+            Ok(target) if sharing.get(target.key).is_some_and(|count| *count > 1) => {
                 let why = format!(
-                    "{}/{} has several autoscalers, and none scales it",
-                    target.kind.singular(),
-                    target.name()
+                    "{} has several autoscalers, and none scales it",
+                    target::display(self.reference)
                 );
                 self.keep_replicas(
                     stored,
                     condition("ScalingActive", false, "AmbiguousSelector", &why),
                 )
             }
-            Ok((_, record)) => self.evaluate(record, &mut memory.history),
+            Ok(target) => self.evaluate(target, &mut memory.history),
         };
         if outcome.recommendation.is_some() {
             memory.history.record(self.now, outcome.recommendation, 0);
@@ -223,13 +243,12 @@ impl AutoscalerSync<'_> {
         let mut preconditions = vec![expect_version(key, &self.meta.resource_version)];
         let mut operations = Vec::new();
         if change != 0 {
-            let (target, record) = target.ok()?;
-            preconditions.push(expect_version(&target, &record.resource_version().to_string()));
-            operations.push(Op::Scale(Scale {
-                key: Some(target.to_proto()),
-                uid: record.uid().to_owned(),
-                replicas: outcome.replicas,
-            }));
+            let target = target.ok()?;
+            preconditions.push(expect_version(
+                target.key,
+                &target.record.resource_version().to_string(),
+            ));
+            operations.push(target.scale_to(outcome.replicas));
         }
         let events = self.events(key, stored, &status, &outcome);
         let object = HorizontalPodAutoscaler {
@@ -263,8 +282,8 @@ impl AutoscalerSync<'_> {
         }
     }
 
-    fn evaluate(&self, record: &Record, history: &mut History) -> Evaluation {
-        let current = record.replicas().unwrap_or(1);
+    fn evaluate(&self, target: &Target<'_>, history: &mut History) -> Evaluation {
+        let current = target.replicas;
         let (least, most) = (self.spec.min_replicas.unwrap_or(1), self.spec.max_replicas);
         history.initialize(current, self.now);
         let able = condition(
@@ -295,55 +314,20 @@ impl AutoscalerSync<'_> {
         if current < least {
             return outcome(least, "Current number of replicas below Spec.MinReplicas");
         }
-        self.evaluate_metrics(record, current, history, outcome(current, ""))
+        self.evaluate_metrics(target, history, outcome(current, ""))
     }
 
     fn evaluate_metrics(
         &self,
-        record: &Record,
-        current: i32,
+        target: &Target<'_>,
         history: &History,
         mut outcome: Evaluation,
     ) -> Evaluation {
-        let found = target_pods(self.state, record.uid());
-        let found = found.iter().filter_map(|(key, record)| {
-            Some(MeasuredPod {
-                key,
-                record: record.pod()?,
-                usage: self.usages.get(record.uid()).map(Vec::as_slice),
-            })
-        });
-        let pods: Vec<MeasuredPod> = found.collect();
-        let (mut recommendation, mut failed) = (None::<(i32, String)>, None);
-        for spec in &self.spec.metrics {
-            let Some(source) = metric_source(spec) else {
-                continue;
-            };
-            match metric::evaluate_metric(source, &pods, current, self.now) {
-                Ok(measured) => {
-                    if recommendation
-                        .as_ref()
-                        .is_none_or(|(most, _)| measured.recommendation > *most)
-                    {
-                        recommendation = Some((measured.recommendation, describe_metric(spec)));
-                    }
-                    outcome.metrics.push(metric_status(spec, measured.value));
-                }
-                Err(why) => {
-                    failed.get_or_insert((format!("FailedGet{}Metric", spec.r#type), why));
-                }
-            }
-        }
-        let (recommendation, by) = match (recommendation, failed) {
-            // A failed metric might recommend more than the others, so it prevents scaling down.
-            (Some((recommendation, by)), Some(_)) if recommendation >= current => (recommendation, by),
-            (Some(wished), None) => wished,
-            (_, failed) => {
-                let (reason, why) = failed.unwrap_or_default();
-                let message = format!("the HPA was unable to compute the replica count: {why}");
-                outcome
-                    .conditions
-                    .push(condition("ScalingActive", false, &reason, &message));
+        let current = target.replicas;
+        let (recommendation, by) = match self.recommend(target, &mut outcome.metrics) {
+            Ok(recommendation) => recommendation,
+            Err(inactive) => {
+                outcome.conditions.push(*inactive);
                 return outcome;
             }
         };
@@ -369,6 +353,102 @@ impl AutoscalerSync<'_> {
             false => "All metrics below target".to_owned(),
         };
         outcome
+    }
+
+    /// Returns the highest recommendation and its metric, or the `ScalingActive` condition with the failure. Clients match `measured` with
+    /// the spec's metrics by position, so a failed metric gets an entry without a value if a measured one follows it.
+    fn recommend(
+        &self,
+        target: &Target<'_>,
+        measured: &mut Vec<MetricStatus>,
+    ) -> Result<(i32, String), Box<Condition>> {
+        let inactive = |reason: &str, cause: &str| {
+            let message = format!("the HPA was unable to compute the replica count: {cause}");
+            Box::new(condition("ScalingActive", false, reason, &message))
+        };
+        let Some(selector) = &target.selector else {
+            let cause = "the target reports no pod selector at the labelSelectorPath of its CRD";
+            return Err(inactive("InvalidSelector", cause));
+        };
+        let calculator = self.calculator(target);
+        let (mut highest, mut failure, mut skipped) = (None::<(i32, String)>, None, Vec::new());
+        for spec in &self.spec.metrics {
+            let Some(source) = MetricSource::from_spec(spec) else {
+                continue;
+            };
+            match self.evaluate_metric(&calculator, source, selector) {
+                Ok(MetricResult {
+                    recommendation,
+                    value,
+                }) => {
+                    if highest.as_ref().is_none_or(|(most, _)| recommendation > *most) {
+                        highest = Some((recommendation, describe_metric(source)));
+                    }
+                    measured.append(&mut skipped);
+                    measured.push(source.to_status(Some(value)));
+                }
+                Err(cause) => {
+                    skipped.push(source.to_status(None));
+                    failure
+                        .get_or_insert_with(|| inactive(&format!("FailedGet{}Metric", spec.r#type), &cause));
+                }
+            }
+        }
+        match (highest, failure) {
+            // A failed metric might recommend more than the others, so it prevents scaling down.
+            (Some(highest), failure) if failure.is_none() || highest.0 >= target.replicas => Ok(highest),
+            (_, failure) => {
+                Err(failure.unwrap_or_else(|| inactive("InvalidMetricSourceType", "it has no metrics")))
+            }
+        }
+    }
+
+    fn calculator<'t>(&'t self, target: &Target<'t>) -> Calculator<'t> {
+        let pods = target
+            .pods(self.state)
+            .into_iter()
+            .map(|(key, record)| MeasuredPod {
+                key,
+                record,
+                usage: self
+                    .measurements
+                    .usages
+                    .get(record.uid.as_ref())
+                    .map(Vec::as_slice),
+            });
+        Calculator {
+            pods: pods.collect(),
+            current: target.replicas,
+            tolerance: Tolerance::new(self.spec.behavior.as_ref()),
+            now: self.now,
+        }
+    }
+
+    fn evaluate_metric(
+        &self,
+        calculator: &Calculator<'_>,
+        source: MetricSource<'_>,
+        pods: &Labels,
+    ) -> Result<MetricResult, String> {
+        let no_target = || format!("{} has no target", describe_metric(source));
+        let values = || {
+            let query = MetricQuery::new(self.state, &self.meta.namespace, source, pods)?;
+            match self.measurements.responses.get(&query) {
+                Some(response) => response.as_ref().map_err(String::clone),
+                None => {
+                    Err("the autoscaler has just changed, and its metric is fetched within 15 s".to_owned())
+                }
+            }
+        };
+        let values =
+            || values().map_err(|cause| format!("unable to get {}: {cause}", describe_metric(source)));
+        match (source, source.target().ok_or_else(no_target)?) {
+            (MetricSource::Resource(source), target) => calculator.resource(source, target),
+            (MetricSource::Pods(_), TargetValue::Average(target)) => calculator.per_pod(values()?, target),
+            (_, TargetValue::Average(target)) => Ok(calculator.shared(values()?, target)),
+            (_, TargetValue::Total(target)) => calculator.total(values()?, target),
+            (_, TargetValue::Utilization(_)) => Err(no_target()),
+        }
     }
 
     fn status(
@@ -469,100 +549,28 @@ fn condition(kind: &str, holds: bool, reason: &str, message: &str) -> Condition 
 }
 
 /// Describes a metric in Kubernetes' wording.
-fn describe_metric(spec: &MetricSpec) -> String {
-    let Some(source) = metric_source(spec) else {
-        return String::new();
-    };
-    let is_share = source
-        .target
-        .as_ref()
-        .is_some_and(|target| target.average_value.is_none());
-    let what = match is_share {
-        true => "resource utilization (percentage of request)",
-        false => "resource",
-    };
-    match spec.r#type.as_str() {
-        CONTAINER_RESOURCE => format!("{} container {what}", source.name),
-        _ => format!("{} {what}", source.name),
+fn describe_metric(source: MetricSource<'_>) -> String {
+    let name = source.identifier().map_or("", |metric| &metric.name);
+    match source {
+        MetricSource::Resource(resource) => {
+            let scope = if resource.container.is_empty() {
+                ""
+            } else {
+                " container"
+            };
+            let unit = match source.target() {
+                Some(TargetValue::Utilization(_)) => " utilization (percentage of request)",
+                _ => "",
+            };
+            format!("{}{scope} resource{unit}", resource.name)
+        }
+        MetricSource::Pods(_) => format!("pods metric {name}"),
+        MetricSource::Object(object) => {
+            let kind = object.described_object.as_ref().map_or("", |it| &it.kind);
+            format!("{kind} metric {name}")
+        }
+        MetricSource::External(_) => format!("external metric {name}"),
     }
-}
-
-fn metric_status(spec: &MetricSpec, value: MetricValueStatus) -> MetricStatus {
-    let source = metric_source(spec).cloned().unwrap_or_default();
-    let status = Some(ResourceMetricStatus {
-        name: source.name,
-        container: source.container,
-        current: Some(value),
-    });
-    let is_whole = spec.r#type == RESOURCE;
-    MetricStatus {
-        r#type: spec.r#type.clone(),
-        resource: status.clone().filter(|_| is_whole),
-        container_resource: status.filter(|_| !is_whole),
-        ..MetricStatus::default()
-    }
-}
-
-/// Whether a new status is worth a Raft log entry. If only the metrics differ, it is written only when `is_due` and a metric has moved by
-/// more than 5 % of its target.
-fn needs_status_update(
-    stored: &HorizontalPodAutoscalerStatus,
-    new: &HorizontalPodAutoscalerStatus,
-    spec: &HorizontalPodAutoscalerSpec,
-    is_due: bool,
-) -> bool {
-    // Ignore messages, which may contain changing numbers.
-    let conditions = |status: &HorizontalPodAutoscalerStatus| -> Vec<_> {
-        let all = status.conditions.iter();
-        all.map(|it| (it.r#type.clone(), it.status.clone(), it.reason.clone()))
-            .collect()
-    };
-    let without = |status: &HorizontalPodAutoscalerStatus| HorizontalPodAutoscalerStatus {
-        current_metrics: Vec::new(),
-        conditions: Vec::new(),
-        ..status.clone()
-    };
-    if without(stored) != without(new) || conditions(stored) != conditions(new) {
-        return true;
-    }
-    let usages = |status: &HorizontalPodAutoscalerStatus| -> Vec<Option<i64>> {
-        let all = status.current_metrics.iter();
-        all.map(|metric| {
-            let of_container = metric.container_resource.as_ref();
-            metric_value(metric.resource.as_ref().or(of_container)?.current.as_ref()?)
-        })
-        .collect()
-    };
-    let (old, now) = (usages(stored), usages(new));
-    if old.len() != now.len() {
-        return true;
-    }
-    let wanted = spec.metrics.iter().map(|metric| {
-        let target = metric_source(metric).and_then(|source| source.target.clone());
-        let target = target.unwrap_or_default();
-        let value = target.average_value.map(|value| quantity::from_proto(&value));
-        value
-            .and_then(Result::ok)
-            .map_or(i64::from(target.average_utilization), |value| value.cpu_millis())
-    });
-    let mut pairs = old.into_iter().zip(now).zip(wanted);
-    is_due
-        && pairs.any(|((old, now), wanted)| match (old, now) {
-            (Some(old), Some(now)) => old.abs_diff(now).saturating_mul(20) > wanted.unsigned_abs(),
-            (old, now) => old != now,
-        })
-}
-
-/// Returns the utilization in percent, or else the average value in thousandths.
-fn metric_value(value: &MetricValueStatus) -> Option<i64> {
-    let amount = || {
-        Some(
-            quantity::from_proto(value.average_value.as_ref()?)
-                .ok()?
-                .cpu_millis(),
-        )
-    };
-    value.average_utilization.map(i64::from).or_else(amount)
 }
 
 fn transaction(preconditions: Vec<Precondition>, operations: Vec<Op>) -> Transaction {

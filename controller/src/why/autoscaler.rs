@@ -29,6 +29,9 @@ impl Diagnoser<'_> {
                 "FailedGetResourceMetric" | "FailedGetContainerResourceMetric" => finding.hint(
                     "`ctl top pods` shows the measured usage; percentages are relative to resources.requests",
                 ),
+                "FailedGetPodsMetric" | "FailedGetObjectMetric" | "FailedGetExternalMetric" => finding.hint(
+                    "an adapter such as KEDA or prometheus-adapter must serve the metric: check `ctl get apiservices` and the adapter's log",
+                ),
                 _ => finding,
             });
         }

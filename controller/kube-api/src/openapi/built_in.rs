@@ -31,7 +31,7 @@ const SHARED: [(&str, &[&str]); 4] = [
 
 /// The fields whose type has another name in Kubernetes: the containing type, the field, and that name. It may include the package.
 #[rustfmt::skip]
-const RENAMED_TYPES: [(&str, &str, &str); 15] = [
+const RENAMED_TYPES: [(&str, &str, &str); 19] = [
     ("APIServiceSpec", "service", "ServiceReference"),
     ("ControllerRevision", "data", "io.k8s.apimachinery.pkg.runtime.RawExtension"),
     ("CustomResourceValidation", "openAPIV3Schema", "JSONSchemaProps"),
@@ -40,7 +40,11 @@ const RENAMED_TYPES: [(&str, &str, &str); 15] = [
     ("IngressStatus", "loadBalancer", "IngressLoadBalancerStatus"),
     ("ManagedFieldsEntry", "fieldsV1", "FieldsV1"),
     ("MetricSpec", "containerResource", "ContainerResourceMetricSource"),
+    ("MetricSpec", "external", "ExternalMetricSource"),
+    ("MetricSpec", "pods", "PodsMetricSource"),
     ("MetricStatus", "containerResource", "ContainerResourceMetricStatus"),
+    ("MetricStatus", "external", "ExternalMetricStatus"),
+    ("MetricStatus", "pods", "PodsMetricStatus"),
     ("PersistentVolumeClaimSpec", "resources", "VolumeResourceRequirements"),
     ("PodDisruptionBudgetStatus", "conditions", "io.k8s.apimachinery.pkg.apis.meta.v1.Condition"),
     ("PodSpec", "ephemeralContainers", "EphemeralContainer"),

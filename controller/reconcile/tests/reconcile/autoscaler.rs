@@ -1,5 +1,7 @@
 //! HorizontalPodAutoscalers in a simulated cluster under changing load.
 
+mod adapters;
+
 use model::kinds::horizontal_pod_autoscaler::cpu_metric;
 use model::{Kind, object};
 use proptest::prelude::*;
@@ -10,7 +12,7 @@ use proto::v1::{
     Condition, CrossVersionObjectReference, Deployment, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec,
     HorizontalPodAutoscalerStatus, Pod,
 };
-use reconcile::autoscaler::{self, Autoscalers, ContainerUsage, PodUsages};
+use reconcile::autoscaler::{self, Autoscalers, ContainerUsage, Measurements, PodUsages};
 use state::rbac::RbacUser;
 use state::{SCHEMA_LEVEL, warnings};
 
@@ -68,7 +70,7 @@ impl Fixture {
     /// Advances 15 seconds in which the running pods share this load. Returns the resulting replica count.
     fn run_period(&mut self, load: u64) -> i32 {
         self.leader.now += 15_000;
-        let wanted = autoscaler::pods_to_measure(&self.leader.state);
+        let wanted = autoscaler::needed_metrics(&self.leader.state).pods;
         let pods = self.leader.state.list(Kind::Pod, None, None);
         let pods: Vec<String> = pods
             .filter_map(object::into::<Pod>)
@@ -93,8 +95,15 @@ impl Fixture {
     }
 
     fn decide(&mut self, usages: &PodUsages) {
+        self.decide_with(&Measurements {
+            usages: usages.clone(),
+            ..Measurements::default()
+        });
+    }
+
+    fn decide_with(&mut self, measurements: &Measurements) {
         let now = self.leader.now;
-        for decision in self.autoscalers.decide(&self.leader.state, usages, now) {
+        for decision in self.autoscalers.decide(&self.leader.state, measurements, now) {
             let command = Command {
                 level: SCHEMA_LEVEL,
                 ..command(now, Body::Transaction(decision.transaction.clone()))

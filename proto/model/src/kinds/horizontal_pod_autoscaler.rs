@@ -1,12 +1,15 @@
-//! HorizontalPodAutoscaler: scales a workload by the resource usage of its pods (Kubernetes, pkg/apis/autoscaling/validation).
+//! HorizontalPodAutoscaler: scales a workload by resource usage, custom metrics or external metrics (Kubernetes,
+//! pkg/apis/autoscaling/validation).
+
+mod metric;
 
 use proto::v1::object::Object as Any;
 use proto::v1::{
     Condition, CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec,
-    HorizontalPodAutoscalerStatus, HpaScalingRules, MetricSpec, MetricStatus, MetricTarget,
-    MetricValueStatus, Object, Quantity, ResourceMetricSource,
+    HorizontalPodAutoscalerStatus, HpaScalingRules, MetricSpec, MetricTarget, Object, ResourceMetricSource,
 };
 
+pub use self::metric::{MetricSource, TargetValue};
 use crate::kind::KindError;
 use crate::kinds::Kind;
 use crate::rules::{
@@ -23,7 +26,7 @@ pub const UTILIZATION: &str = "Utilization";
 /// The metric type for whole pods.
 pub const RESOURCE: &str = "Resource";
 /// The metric type for one container of each pod.
-pub const CONTAINER_RESOURCE: &str = "ContainerResource";
+const CONTAINER_RESOURCE: &str = "ContainerResource";
 /// The default target, in percent of the CPU requests.
 const CPU_PERCENT: i32 = 80;
 /// Kubernetes' limits on the stabilization window and on the period of a scaling policy.
@@ -65,7 +68,7 @@ impl KindRules for HorizontalPodAutoscaler {
             Some(target) => check_target(errors, target),
         }
         let min_replicas = spec.min_replicas.unwrap_or(1);
-        // Kubernetes allows 0 only with metric sources that are not supported here.
+        // Kubernetes allows 0 only with the alpha feature HPAScaleToZero.
         errors.range("spec.minReplicas".to_owned(), min_replicas, 1, i32::MAX);
         if spec.max_replicas < min_replicas.max(1) {
             let message = format!(
@@ -75,9 +78,7 @@ impl KindRules for HorizontalPodAutoscaler {
             );
             errors.add("spec.maxReplicas", message);
         }
-        for (index, metric) in spec.metrics.iter().enumerate() {
-            check_metric(errors, &format!("spec.metrics[{index}]"), metric);
-        }
+        metric::validate_all(errors, &spec.metrics);
         let behavior = spec.behavior.clone().unwrap_or_default();
         for (field, rules) in [("scaleUp", behavior.scale_up), ("scaleDown", behavior.scale_down)] {
             validate_scaling_rules(
@@ -105,7 +106,7 @@ impl KindRules for HorizontalPodAutoscaler {
         let targets: Vec<String> = spec
             .metrics
             .iter()
-            .map(|metric| format_metric(metric, &status.current_metrics))
+            .filter_map(|spec| metric::format(spec, &status.current_metrics))
             .collect();
         vec![
             rules::name_cell(self),
@@ -166,18 +167,28 @@ pub fn cpu_metric(percent: i32) -> MetricSpec {
     }
 }
 
-/// Returns the resource source of a metric of either type.
-pub fn metric_source(metric: &MetricSpec) -> Option<&ResourceMetricSource> {
-    match metric.r#type.as_str() {
-        CONTAINER_RESOURCE => metric.container_resource.as_ref(),
-        _ => metric.resource.as_ref(),
-    }
+/// Whether the scale target is a custom resource. Its CRD need not exist yet.
+pub fn is_custom_target(target: &CrossVersionObjectReference) -> bool {
+    let (group, _) = target.api_version.split_once('/').unwrap_or_default();
+    group.contains('.') && Kind::ALL.into_iter().all(|kind| kind.group() != group)
 }
 
-/// Returns the kind of the scale target.
+/// Whether the scale target of an autoscaler is a custom resource.
+pub fn scales_custom_resource(autoscaler: &HorizontalPodAutoscaler) -> bool {
+    let target = autoscaler
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.scale_target_ref.as_ref());
+    target.is_some_and(is_custom_target)
+}
+
+/// Returns the kind of a built-in scale target.
 pub fn target_kind(target: &CrossVersionObjectReference) -> Result<Kind, String> {
     let kind = Kind::from_name(&target.kind).filter(|kind| kind.has_replicas());
-    let kind = kind.ok_or_else(|| format!("must be {}", Kind::list_matching(Kind::has_replicas)))?;
+    let kind = kind.ok_or_else(|| {
+        let built_in = Kind::list_matching(Kind::has_replicas);
+        format!("must be {built_in}, unless apiVersion names a custom resource")
+    })?;
     match target.api_version.as_str() {
         "" => Ok(kind),
         version if version == kind.api_version() => Ok(kind),
@@ -192,7 +203,7 @@ pub fn target_kind(target: &CrossVersionObjectReference) -> Result<Kind, String>
 
 fn check_target(errors: &mut Errors, target: &CrossVersionObjectReference) {
     let path = |field: &str| format!("spec.scaleTargetRef.{field}");
-    if errors.required(path("kind"), &target.kind) {
+    if errors.required(path("kind"), &target.kind) && !is_custom_target(target) {
         errors.check(path("kind"), target_kind(target).map(|_| ()));
     }
     if errors.required(path("name"), &target.name) {
@@ -200,67 +211,18 @@ fn check_target(errors: &mut Errors, target: &CrossVersionObjectReference) {
     }
 }
 
-fn check_metric(errors: &mut Errors, path: &str, metric: &MetricSpec) {
-    let fields = [
-        (RESOURCE, "resource", &metric.resource),
-        (
-            CONTAINER_RESOURCE,
-            "containerResource",
-            &metric.container_resource,
-        ),
-    ];
-    for (kind, field, source) in fields {
-        let path = format!("{path}.{field}");
-        match (source, metric.r#type == kind) {
-            (None, true) => errors.add_required(path, format!("is required with type {kind}")),
-            (Some(_), false) => errors.add_forbidden(path, format!("needs type {kind}")),
-            (Some(source), true) => validate_metric_source(errors, &path, source, kind == CONTAINER_RESOURCE),
-            (None, false) => {}
-        }
-    }
-}
-
-fn validate_metric_source(
-    errors: &mut Errors,
-    path: &str,
-    source: &ResourceMetricSource,
-    is_of_container: bool,
-) {
-    errors.required(format!("{path}.name"), &source.name);
-    match (is_of_container, source.container.is_empty()) {
-        (true, true) => errors.missing(format!("{path}.container")),
-        (false, false) => errors.add_forbidden(format!("{path}.container"), "needs type ContainerResource"),
-        _ => {}
-    }
-    let Some(target) = &source.target else {
-        return errors.missing(format!("{path}.target"));
-    };
-    let path = format!("{path}.target");
-    let is_utilization = target.r#type == UTILIZATION;
-    match (is_utilization, target.average_utilization, &target.average_value) {
-        (true, _, Some(_)) => errors.add_forbidden(format!("{path}.averageValue"), "needs type AverageValue"),
-        (false, 1.., _) => {
-            errors.add_forbidden(format!("{path}.averageUtilization"), "needs type Utilization")
-        }
-        (true, percent, None) => {
-            errors.range(format!("{path}.averageUtilization"), percent, 1, i32::MAX);
-        }
-        (false, _, value) => {
-            let amount = value.as_ref().map(quantity::from_proto);
-            if !matches!(amount, Some(Ok(amount)) if !amount.is_zero() && !amount.is_negative()) {
-                errors.add(
-                    format!("{path}.averageValue"),
-                    "must be an amount above 0, as 500m",
-                );
-            }
-        }
-    }
-}
-
 fn validate_scaling_rules(errors: &mut Errors, path: &str, rules: &HpaScalingRules) {
     let window = rules.stabilization_window_seconds.unwrap_or(0);
     let field = format!("{path}.stabilizationWindowSeconds");
     errors.range(field, window, 0, WINDOW_SECONDS_MAX);
+    if let Some(tolerance) = &rules.tolerance
+        && !quantity::from_proto(tolerance).is_ok_and(|amount| !amount.is_negative())
+    {
+        errors.add(
+            format!("{path}.tolerance"),
+            "must be a ratio of at least 0, as 0.05",
+        );
+    }
     for (index, policy) in rules.policies.iter().enumerate() {
         let path = format!("{path}.policies[{index}]");
         errors.required(format!("{path}.type"), &policy.r#type);
@@ -268,31 +230,4 @@ fn validate_scaling_rules(errors: &mut Errors, path: &str, rules: &HpaScalingRul
         let field = format!("{path}.periodSeconds");
         errors.range(field, policy.period_seconds, 1, PERIOD_SECONDS_MAX);
     }
-}
-
-/// Formats the current and target values as `cpu: 12%/80%`. A missing measurement appears as `<unknown>`.
-fn format_metric(metric: &MetricSpec, measured: &[MetricStatus]) -> String {
-    let Some(source) = metric_source(metric) else {
-        return String::new();
-    };
-    let target = source.target.clone().unwrap_or_default();
-    let found = measured.iter().find_map(|status| {
-        let of_container = status.container_resource.as_ref();
-        let status = status.resource.as_ref().or(of_container)?;
-        let same = status.name == source.name && status.container == source.container;
-        status.current.as_ref().filter(|_| same)
-    });
-    let is_utilization = target.r#type == UTILIZATION;
-    let shown = |value: &MetricValueStatus| match is_utilization {
-        true => value.average_utilization.map(|percent| format!("{percent}%")),
-        false => value.average_value.as_ref().map(|value| value.text.clone()),
-    };
-    let current = found.and_then(shown).unwrap_or_else(|| "<unknown>".to_owned());
-    let wanted = match is_utilization {
-        true => format!("{}%", target.average_utilization),
-        false => target
-            .average_value
-            .map_or_else(String::new, |Quantity { text }| text),
-    };
-    format!("{}: {current}/{wanted}", source.name)
 }

@@ -23,7 +23,30 @@ fn metrics_and_scaling_bounds_are_validated() {
             "type: Resource, resource: {{name: memory, target: {{{target}}}}}"
         ))
     };
+    let external = |name: &str, target: &str| {
+        metric(&format!(
+            "type: External, external: {{metric: {{name: '{name}'}}, target: {{{target}}}}}"
+        ))
+    };
+    let queue = "{type: External, external: {metric: {name: a}, target: {type: Value, value: 3}}},";
     for (spec, path) in [
+        (external("a", "type: Value, value: 3"), ""),
+        (external("a", "type: Value, value: 0"), "external.target.value"),
+        (external("a", "type: Value"), "external.target.averageValue"),
+        (
+            external("a", "type: Value, value: 3, averageValue: 3"),
+            "external.target.value",
+        ),
+        (external("..", "type: Value, value: 3"), "external.metric.name"),
+        (external("a/b", "type: Value, value: 3"), "external.metric.name"),
+        (
+            format!(", metrics: [{}]", queue.repeat(65)),
+            "custom and external metrics",
+        ),
+        (
+            ", behavior: {scaleUp: {tolerance: -1}}".to_owned(),
+            "scaleUp.tolerance",
+        ),
         (String::new(), ""),
         (resource("type: Utilization, averageUtilization: 60"), ""),
         (resource("type: AverageValue, averageValue: 1Gi"), ""),
@@ -92,6 +115,8 @@ fn scale_target_must_have_replicas() {
     };
     assert!(scaled("StatefulSet", "apps/v1"));
     assert!(scaled("ReplicationController", "v1"));
+    assert!(scaled("Rollout", "argoproj.io/v1alpha1"));
+    assert!(!scaled("Ingress", "networking.k8s.io/v1"));
     assert!(!scaled("DaemonSet", "apps/v1"));
     assert!(!scaled("Deployment", "extensions/v1beta1"));
 }
