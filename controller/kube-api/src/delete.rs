@@ -34,6 +34,9 @@ const RETURNED_WHEN_DELETED: [Kind; 5] = [
     Kind::ResourceQuota,
     Kind::StorageClass,
 ];
+/// The time for which a deleted namespace keeps its content. `kubectl delete -f` deletes a manifest's Namespace first, and reports the
+/// other objects as errors if they are already removed. Kubernetes waits 5 seconds.
+const NAMESPACE_GRACE_SECONDS: i32 = 2;
 
 /// Kubernetes' `DeleteOptions`.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -128,11 +131,12 @@ impl DeleteOptions {
     }
 
     fn operation(&self, key: proto::state::v1::Key, uid: &str) -> DeleteOp {
+        let default_grace = (key.kind == Kind::Namespace.as_str()).then_some(NAMESPACE_GRACE_SECONDS);
         DeleteOp {
             key: Some(key),
             uid: uid.to_owned(),
             propagation: self.propagation.clone(),
-            grace_period_seconds: self.grace_seconds,
+            grace_period_seconds: self.grace_seconds.or(default_grace),
         }
     }
 }

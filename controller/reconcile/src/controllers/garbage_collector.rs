@@ -12,6 +12,7 @@ use state::State;
 use state::key::ObjectKey;
 use state::kinds::namespaces;
 use state::record::Record;
+use state::schema_level::BLOCK_OWNER_DELETION;
 
 use super::{OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete};
 
@@ -68,7 +69,7 @@ fn is_foreground(record: &Record) -> bool {
     finalizers.is_empty() || finalizers.iter().any(|finalizer| finalizer == FOREGROUND)
 }
 
-/// Foreground deletion: deletes the dependents, then removes the object.
+/// Foreground deletion: deletes the dependents, and removes the object when those with `blockOwnerDeletion` are removed.
 fn delete_dependents_first(result: &mut ReconcileResult, state: &State, key: &ObjectKey, record: &Record) {
     let dependents = state
         .owned(record.uid())
@@ -76,12 +77,18 @@ fn delete_dependents_first(result: &mut ReconcileResult, state: &State, key: &Ob
     let (terminating, staying): (Vec<_>, Vec<_>) = dependents.partition(|(_, owned)| owned.is_terminating());
     // Owners in a cycle would wait for each other.
     let above = LazyCell::new(|| transitive_owners(state, record));
+    let blocks = |owned: &Record| {
+        let mut references = owned.owners().iter().filter(|owner| owner.uid == record.uid());
+        let is_blocking = state.level() < BLOCK_OWNER_DELETION
+            || references.any(|owner| owner.block_owner_deletion == Some(true));
+        is_blocking && !above.contains(owned.uid())
+    };
     if !staying.is_empty() {
         for (key, owned) in staying.into_iter().take(OPERATIONS_MAX) {
             result.changed.push(key.clone());
             result.add_operation(delete(key, owned.uid(), "Foreground"), Vec::new());
         }
-    } else if terminating.iter().all(|(_, owned)| above.contains(owned.uid())) {
+    } else if !terminating.iter().any(|(_, owned)| blocks(owned)) {
         let remove = Remove {
             key: Some(key.to_proto()),
             uid: record.uid().to_owned(),

@@ -2,6 +2,8 @@
 //!
 //! Pods are deleted first, and other objects only after the last pod is removed (KEP-5080, OrderedNamespaceDeletion). A pod thus
 //! keeps its NetworkPolicies, Secrets and permissions until it has stopped.
+//!
+//! The content stays for the namespace's `deletionGracePeriodSeconds`, in which `kubectl delete -f` can still delete it one by one.
 
 use model::kinds::namespace::foreign_finalizers;
 use model::{Kind, default, object};
@@ -11,7 +13,7 @@ use proto::v1::{Namespace, NamespaceStatus, ObjectMeta, ServiceAccount};
 use state::State;
 use state::fields::conditions;
 use state::key::ObjectKey;
-use state::record::Record;
+use state::record::{Record, millis};
 
 use super::{OPERATIONS_MAX, ReconcileContext, ReconcileResult, default_objects, delete, set_status};
 
@@ -19,7 +21,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     let mut result = ReconcileResult::default();
     match view.state.records().get(key) {
         None => {}
-        Some(record) if record.is_terminating() => terminate(&mut result, view.state, key, record),
+        Some(record) if record.is_terminating() => terminate(&mut result, view, key, record),
         Some(record) => create_account(&mut result, view.state, key.name(), record),
     }
     result
@@ -40,10 +42,14 @@ fn create_account(result: &mut ReconcileResult, state: &State, name: &str, recor
     default_objects::create_object(result, state, object::from(account), record.uid());
 }
 
-fn terminate(result: &mut ReconcileResult, state: &State, key: &ObjectKey, record: &Record) {
+fn terminate(result: &mut ReconcileResult, view: &ReconcileContext, key: &ObjectKey, record: &Record) {
+    let state = view.state;
     let (name, Some(namespace)) = (key.name(), record.namespace()) else {
         return;
     };
+    if let Some(end) = grace_period_end(namespace, view.now) {
+        return result.requeue(Some(end));
+    }
     let has_finalizers = !record.finalizers().is_empty() || foreign_finalizers(namespace).next().is_some();
     if !has_finalizers && state.namespace_content(name).next().is_none() {
         let remove = Remove {
@@ -61,6 +67,14 @@ fn terminate(result: &mut ReconcileResult, state: &State, key: &ObjectKey, recor
         result.changed.push(key.clone());
         result.add_operation(delete(key, record.uid(), "Background"), Vec::new());
     }
+}
+
+/// Returns the end of the grace period while it lasts. A deletion time far in the future comes from a wrong clock, and is not waited for.
+fn grace_period_end(namespace: &Namespace, now: i64) -> Option<i64> {
+    let meta = namespace.metadata.as_ref()?;
+    let grace = i64::from(meta.deletion_grace_period_seconds?) * 1000;
+    let start = millis(meta.deletion_timestamp.as_ref());
+    (start.abs_diff(now) < grace.unsigned_abs()).then(|| start.saturating_add(grace))
 }
 
 /// Updates the conditions that list the remaining objects and finalizers.

@@ -139,6 +139,18 @@ fn foreground_deletion_waits_for_dependents_and_finalizers() {
     assert!(!exists(&state, "ConfigMap", "a"));
 }
 
+#[test]
+fn foreground_deletion_waits_only_for_blocking_dependents() {
+    let mut state = cluster_at_newest_level();
+    let mut child = with_finalizers(owned_config_map("b", "a"), &["example.com/b"]);
+    model::object::meta_mut(&mut child).owner_references[0].block_owner_deletion = None;
+    run(&mut state, 1, vec![put(config_map("a", "1")), put(child)]);
+    run(&mut state, 2, vec![foreground("ConfigMap", "a")]);
+    reconcile_until_idle(&mut state);
+    assert!(!exists(&state, "ConfigMap", "a"));
+    assert!(meta(&get(&state, "ConfigMap", "b")).deletion_timestamp.is_some());
+}
+
 /// As in Kubernetes, a second deletion in the background stops waiting for dependents.
 #[test]
 fn background_deletion_overrides_foreground_deletion() {

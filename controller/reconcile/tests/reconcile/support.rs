@@ -443,6 +443,7 @@ pub(crate) fn owned_config_map(name: &str, owner: &str) -> Object {
         kind: "ConfigMap".to_owned(),
         name: owner.to_owned(),
         uid: uid(owner),
+        block_owner_deletion: Some(true),
         ..Default::default()
     }];
     object

@@ -16,6 +16,8 @@ use model::object::{self, FOREGROUND};
 
 /// The grace period if neither the pod nor the request sets one.
 const GRACE_SECONDS: i32 = 30;
+/// The longest grace period of a namespace. Kubernetes always waits this long (pkg/controller/namespace, `namespaceDeletionGracePeriod`).
+const NAMESPACE_GRACE_SECONDS_MAX: i32 = 5;
 
 /// The propagation policy for a deleted object's dependents.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,7 +58,7 @@ impl ApplyContext {
                 }
                 self.delete_pod(&key, pod, delete.grace_period_seconds);
             }
-            (_, Kind::Namespace) => return self.delete_namespace(&key, &record),
+            (_, Kind::Namespace) => return self.delete_namespace(&key, &record, delete.grace_period_seconds),
             (_, Kind::CustomResourceDefinition) if self.has_custom_resources(&key) => {
                 self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
@@ -122,12 +124,19 @@ impl ApplyContext {
         self.store_pod(key.clone(), terminating);
     }
 
-    fn delete_namespace(&mut self, key: &ObjectKey, record: &Record) -> Result<(), Rejection> {
+    fn delete_namespace(
+        &mut self,
+        key: &ObjectKey,
+        record: &Record,
+        grace: Option<i32>,
+    ) -> Result<(), Rejection> {
         if namespaces::is_immortal(self.state.level(), key.name()) {
             return reject_protected_namespace(key);
         }
         if self.is_namespace_in_use(key.name()) {
-            self.mark_terminating(key, record, record.finalizers().to_vec());
+            let grace = grace.filter(|_| self.state.level() >= schema_level::NAMESPACE_GRACE_PERIOD);
+            let grace = grace.unwrap_or(0).min(NAMESPACE_GRACE_SECONDS_MAX);
+            self.mark_terminating_with_grace(key, record, record.finalizers().to_vec(), grace);
         } else {
             self.erase_or_mark(key, record, false);
         }
@@ -136,6 +145,16 @@ impl ApplyContext {
 
     /// Marks an object as terminating. Reconcilers then clean up and remove it.
     fn mark_terminating(&mut self, key: &ObjectKey, record: &Record, finalizers: Vec<String>) {
+        self.mark_terminating_with_grace(key, record, finalizers, 0);
+    }
+
+    fn mark_terminating_with_grace(
+        &mut self,
+        key: &ObjectKey,
+        record: &Record,
+        finalizers: Vec<String>,
+        grace: i32,
+    ) {
         if record.is_terminating() && record.finalizers() == finalizers {
             return;
         }
@@ -151,7 +170,7 @@ impl ApplyContext {
                 meta.generation = self.generation_when_deleted(meta.generation);
             }
         }
-        meta.deletion_grace_period_seconds = Some(0);
+        meta.deletion_grace_period_seconds = Some(grace);
         meta.finalizers = finalizers;
         if let Some(Any::Namespace(namespace)) = &mut object.object {
             "Terminating".clone_into(&mut namespace.status.get_or_insert_default().phase);
