@@ -90,6 +90,8 @@ pub(crate) struct Entry {
 #[derive(Debug, Serialize)]
 struct Impersonated {
     username: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    uid: String,
     groups: Vec<String>,
 }
 
@@ -148,10 +150,11 @@ impl Entry {
     }
 
     /// Records that the caller impersonated `user`.
-    pub(crate) fn set_impersonated_user(&mut self, user: &str, groups: &[String]) {
+    pub(crate) fn set_impersonated_user(&mut self, user: &state::rbac::RbacUser) {
         self.impersonated_user = Some(Impersonated {
-            username: truncate(user),
-            groups: truncate_groups(groups),
+            username: truncate(&user.name),
+            uid: truncate(&user.uid),
+            groups: truncate_groups(&user.groups),
         });
     }
 

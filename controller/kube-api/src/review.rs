@@ -165,7 +165,14 @@ pub(crate) async fn serve(
     }
     let spec = &body["spec"];
     let status = match review.review_type {
-        ReviewType::SelfSubject => json!({ "userInfo": { "username": who.name, "groups": who.groups } }),
+        ReviewType::SelfSubject => {
+            let mut user = json!({ "username": who.name, "groups": who.groups });
+            // The call that returned `who` has authorized this header.
+            if let Some(Ok(uid)) = call.headers().get("impersonate-uid").map(|uid| uid.to_str()) {
+                user["uid"] = uid.into();
+            }
+            json!({ "userInfo": user })
+        }
         ReviewType::SelfAccess => review_access(call, review, spec, ("", Vec::new())).await?,
         ReviewType::SubjectAccess => {
             let requested = spec["resourceAttributes"]["namespace"]

@@ -532,6 +532,18 @@ fn review_access(group: &str, resource: &str, namespace: &str) -> Access {
     }
 }
 
+/// The requirement for giving an impersonated user this uid.
+pub(crate) fn for_impersonated_uid(uid: &str) -> Requirement {
+    let access = Access {
+        verb: "impersonate".to_owned(),
+        group: "authentication.k8s.io".to_owned(),
+        resource: "uids".to_owned(),
+        namespace: String::new(),
+        name: uid.to_owned(),
+    };
+    require(0, access)
+}
+
 /// The requirements for impersonating a user and groups. As in Kubernetes, users and groups are resources whose only verb is `impersonate`.
 pub(crate) fn for_impersonation(user: &str, groups: &[String]) -> Vec<Requirement> {
     let to = |resource: &str, namespace: &str, name: &str| {

@@ -44,6 +44,7 @@ impl Origin<'_> {
     fn complete(&self, request: &mut Attributes) {
         request.user = UserInfo {
             username: self.user.name.clone(),
+            uid: self.user.uid.clone(),
             groups: self.user.groups.clone(),
         };
         request.dry_run = self.dry_run;

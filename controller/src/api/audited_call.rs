@@ -35,13 +35,17 @@ pub(crate) struct Requester {
 impl Requester {
     /// Reads the caller from the request extensions that the guard and the listener set.
     pub(super) fn from_extensions(extensions: &Extensions) -> Result<Self, Status> {
+        let impersonator = extensions.get::<Impersonator>();
         match extensions.get::<Identity>() {
             Some(Identity::User { name, groups }) => Ok(Self {
-                who: RbacUser::authenticated(name.as_str(), groups),
+                who: RbacUser {
+                    uid: impersonator
+                        .map(|it| it.impersonated_uid.clone())
+                        .unwrap_or_default(),
+                    ..RbacUser::authenticated(name.as_str(), groups)
+                },
                 address: extensions.get::<Caller>().map(|caller| caller.address),
-                impersonator: extensions
-                    .get::<Impersonator>()
-                    .map(|Impersonator(who)| who.clone()),
+                impersonator: impersonator.map(|it| it.user.clone()),
                 kubernetes: extensions.get().cloned(),
                 report: extensions.get::<AdmissionReport>().cloned(),
             }),
@@ -193,7 +197,7 @@ impl Service {
         // An impersonated call is audited even if it only reads.
         entry.noted = (call.effect == Effect::Writes && !access::only_renews_leases(needs)) || real.is_some();
         if real.is_some() {
-            entry.set_impersonated_user(&who.name, &who.groups);
+            entry.set_impersonated_user(&who);
         }
         entry.add_objects(needs.iter().filter_map(audited_object));
         let audit = self.audit.clone();

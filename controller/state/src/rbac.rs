@@ -35,6 +35,8 @@ pub struct RbacUser {
     pub name: String,
     /// Groups, with [`AUTHENTICATED`].
     pub groups: Vec<String>,
+    /// The uid of an impersonated user, or empty. Only admission and the audit log use it.
+    pub uid: String,
 }
 
 impl RbacUser {
@@ -47,6 +49,7 @@ impl RbacUser {
         RbacUser {
             name: name.into(),
             groups,
+            uid: String::new(),
         }
     }
 

@@ -84,6 +84,8 @@ pub struct GroupVersionResource {
 pub struct UserInfo {
     /// The user name.
     pub username: String,
+    /// The uid of an impersonated user, or empty.
+    pub uid: String,
     /// The groups.
     pub groups: Vec<String>,
 }
@@ -158,6 +160,9 @@ impl Attributes {
             "dryRun": self.dry_run,
             "options": self.options,
         });
+        if !self.user.uid.is_empty() {
+            request["userInfo"]["uid"] = self.user.uid.as_str().into();
+        }
         let optional = [
             ("subResource", &self.subresource),
             ("requestSubResource", &self.subresource),

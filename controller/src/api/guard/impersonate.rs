@@ -1,5 +1,5 @@
-//! Impersonation through Kubernetes' `Impersonate-User` and `Impersonate-Group` headers. A caller with the `impersonate` permission acts
-//! with the permissions of another user. Handlers behind the guard see that user as the caller, and the audit log records both.
+//! Impersonation through Kubernetes' `Impersonate-User`, `Impersonate-Group` and `Impersonate-Uid` headers. A caller with the `impersonate`
+//! permission acts with the permissions of another user. Handlers behind the guard see that user as the caller, and the audit log records both.
 
 use http::{HeaderMap, HeaderValue};
 use state::rbac::{self, RbacUser};
@@ -13,7 +13,8 @@ use crate::security::identity::Identity;
 
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
-/// The prefix of both headers, and of the unsupported ones for uids and extra fields.
+const UID: &str = "impersonate-uid";
+/// The prefix of these headers, and of the unsupported ones for extra fields.
 const PREFIX: &str = "impersonate-";
 /// Kubernetes' name for an anonymous caller.
 const ANONYMOUS: &str = "system:anonymous";
@@ -21,10 +22,16 @@ const ANONYMOUS: &str = "system:anonymous";
 const RENEW_METHOD: &str = "/RenewCertificate";
 /// Maximum number of impersonated groups, the same as in a certificate.
 const GROUPS_MAX: usize = 64;
+/// Maximum length of a uid, which the audit log records.
+const UID_BYTES_MAX: usize = 256;
 
 /// The real caller of an impersonated call.
 #[derive(Clone, Debug)]
-pub(crate) struct Impersonator(pub(crate) RbacUser);
+pub(crate) struct Impersonator {
+    pub(crate) user: RbacUser,
+    /// The uid that the caller has given the impersonated user, or empty.
+    pub(crate) impersonated_uid: String,
+}
 
 /// Returns the user to impersonate, if any.
 fn parse_headers(headers: &HeaderMap<HeaderValue>) -> Result<Option<RbacUser>, Status> {
@@ -37,17 +44,24 @@ fn parse_headers(headers: &HeaderMap<HeaderValue>) -> Result<Option<RbacUser>, S
         values.collect::<Result<Vec<String>, _>>()
     };
     let mut names = headers.keys().map(|name| name.as_str());
-    if let Some(name) = names.find(|name| name.starts_with(PREFIX) && ![USER, GROUP].contains(name)) {
-        let message = format!("{name}: only users and groups can be impersonated");
+    if let Some(name) = names.find(|name| name.starts_with(PREFIX) && ![USER, GROUP, UID].contains(name)) {
+        let message = format!("{name}: only users, groups and uids can be impersonated");
         return Err(reject(Reason::Forbidden, message));
     }
-    let (Ok(users), Ok(groups)) = (values(USER), values(GROUP)) else {
+    let (Ok(users), Ok(groups), Ok(mut uids)) = (values(USER), values(GROUP), values(UID)) else {
         return refuse("impersonation headers must be ASCII".to_owned());
     };
+    let uid = uids.pop().unwrap_or_default();
+    if !uids.is_empty() || uid.len() > UID_BYTES_MAX {
+        return refuse(format!(
+            "impersonation allows one {UID} header of at most {UID_BYTES_MAX} bytes"
+        ));
+    }
     match users.as_slice() {
-        [] if groups.is_empty() => Ok(None),
+        [] if groups.is_empty() && uid.is_empty() => Ok(None),
         [user] if !user.is_empty() && groups.len() <= GROUPS_MAX => {
-            Ok(Some(review::impersonated_user(user, &groups)))
+            let user = review::impersonated_user(user, &groups);
+            Ok(Some(RbacUser { uid, ..user }))
         }
         [_] if groups.len() > GROUPS_MAX => refuse(format!(
             "the request has {} groups, the limit is {GROUPS_MAX}",
@@ -94,12 +108,19 @@ pub(crate) async fn resolve_identity(
         let requested_groups = impersonated.groups.iter().filter(|group| {
             *group != rbac::AUTHENTICATED && !own.as_ref().is_some_and(|own| own.contains(group))
         });
-        let needs =
+        let mut needs =
             access::for_impersonation(&impersonated.name, &requested_groups.cloned().collect::<Vec<_>>());
+        if !impersonated.uid.is_empty() {
+            needs.push(access::for_impersonated_uid(&impersonated.uid));
+        }
         authorization::check(&state, &real, &needs)?;
     }
-    let RbacUser { name, groups } = impersonated;
-    Ok((Identity::User { name, groups }, Some(Impersonator(real))))
+    let RbacUser { name, groups, uid } = impersonated;
+    let impersonator = Impersonator {
+        user: real,
+        impersonated_uid: uid,
+    };
+    Ok((Identity::User { name, groups }, Some(impersonator)))
 }
 
 #[cfg(test)]
@@ -130,10 +151,16 @@ mod tests {
             .unwrap()
             .unwrap();
         assert!(account.groups.contains(&"system:serviceaccounts:shop".to_owned()));
-        for wrong in [&[(GROUP, "a")][..], &[(USER, "")], &[(USER, "a"), (USER, "b")]] {
+        for wrong in [
+            &[(GROUP, "a")][..],
+            &[(UID, "1")],
+            &[(USER, "")],
+            &[(USER, "a"), (USER, "b")],
+        ] {
             assert_eq!(parse(wrong), Err(tonic::Code::InvalidArgument), "{wrong:?}");
         }
-        let uid = parse(&[(USER, "a"), ("impersonate-uid", "1")]);
-        assert_eq!(uid, Err(tonic::Code::PermissionDenied));
+        assert_eq!(parse(&[(USER, "a"), (UID, "1")]).unwrap().unwrap().uid, "1");
+        let extra = parse(&[(USER, "a"), ("impersonate-extra-scopes", "1")]);
+        assert_eq!(extra, Err(tonic::Code::PermissionDenied));
     }
 }

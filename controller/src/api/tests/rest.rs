@@ -567,7 +567,7 @@ async fn impersonation_uses_only_the_impersonated_permissions() {
         (code, &body_json["status"]["userInfo"]["username"]),
         (201, &json!(account[0].1))
     );
-    assert_eq!(read(root(), &[("impersonate-uid", "1")], maps).await, 403);
+    assert_eq!(read(root(), &[("impersonate-uid", "1")], maps).await, 400);
     assert_eq!(read(root(), &[("impersonate-group", "a")], maps).await, 400);
 
     // The audit log records both users, even for a read.
