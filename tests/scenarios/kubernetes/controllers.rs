@@ -1,6 +1,7 @@
 //! The API through which other controllers take part: status writes, ReplicaSets and ControllerRevisions, schedulers, load balancers and
 //! provisioners. The tests play these controllers.
 
+mod charts;
 mod external;
 mod status;
 mod workloads;
@@ -33,6 +34,11 @@ fn replica_sets_revisions_and_slices_are_ordinary_objects() {
 #[test]
 fn external_controllers_take_part() {
     run_checks("external_controllers_take_part", 2, external::CHECKS);
+}
+
+#[test]
+fn manifests_of_charts_behave_as_in_kubernetes() {
+    run_checks("manifests_of_charts_behave_as_in_kubernetes", 1, charts::CHECKS);
 }
 
 /// Runs all checks in one cluster, and reports the failures together.

@@ -1,6 +1,8 @@
 //! Requests that reach pods through the agents' sessions: the `proxy` subresources and aggregated APIs.
 
 mod aggregation;
+mod autoscaling;
+mod conversion;
 mod proxy;
 mod server;
 mod websockets;
@@ -26,6 +28,18 @@ fn every_controller_proxies_to_pods_and_services() {
 #[test]
 fn aggregated_apis_are_served() {
     run_checks("aggregated_apis_are_served", 1, 1, aggregation::CHECKS);
+}
+
+#[test]
+fn controller_calls_adapters_and_converters_in_pods() {
+    let checks: [Check; 2] = [
+        (
+            "conversion",
+            conversion::webhook_behind_a_service_converts_objects,
+        ),
+        ("autoscaling", autoscaling::adapter_metrics_drive_scaling),
+    ];
+    run_checks("controller_calls_adapters_and_converters_in_pods", 1, 1, &checks);
 }
 
 /// Runs all checks in one cluster, and reports the failures together.

@@ -57,7 +57,7 @@ fn start_server(cluster: &Cluster, api: &KubeClient, pod: &Value, service: &str)
 }
 
 /// Registers a Service as the server of `GROUP/VERSION`, without verifying its certificate. Returns the APIService's path.
-fn register(api: &KubeClient, group: &str, version: &str, service: &str) -> String {
+pub(super) fn register(api: &KubeClient, group: &str, version: &str, service: &str) -> String {
     let spec = json!({
         "group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 10, "insecureSkipTLSVerify": true,
         "service": { "namespace": "default", "name": service },
