@@ -10,8 +10,15 @@ use super::{CORE, create_service, start_pod};
 /// The field `size` of v1 is named `count` in v2.
 fn convert(request: &Received) -> Vec<u8> {
     let review: Value = serde_json::from_slice(&request.body).expect("a ConversionReview");
-    let (mut objects, version) = (review["request"]["objects"].clone(), &review["request"]["desiredAPIVersion"]);
-    let (from, to) = if version == "example.com/v2" { ("size", "count") } else { ("count", "size") };
+    let (mut objects, version) = (
+        review["request"]["objects"].clone(),
+        &review["request"]["desiredAPIVersion"],
+    );
+    let (from, to) = if version == "example.com/v2" {
+        ("size", "count")
+    } else {
+        ("count", "size")
+    };
     for object in objects.as_array_mut().expect("a list of objects") {
         object["apiVersion"] = version.clone();
         object["spec"] = json!({ to: object["spec"][from] });
@@ -28,8 +35,10 @@ pub(super) fn webhook_behind_a_service_converts_objects(cluster: &Cluster, api: 
     let pod = start_pod(cluster, api, "converter", "converter");
     let (tls, certificate) = tls_config("converter.default.svc", None);
     let server = PodServer::start(cluster, &pod, "0.0.0.0:8080", Some(tls), convert);
-    let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
-    let versions = ["v1", "v2"].map(|name| json!({ "name": name, "served": true, "storage": name == "v1", "schema": schema }));
+    let schema =
+        json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
+    let versions = ["v1", "v2"]
+        .map(|name| json!({ "name": name, "served": true, "storage": name == "v1", "schema": schema }));
     let client = json!({
         "service": { "namespace": "default", "name": "converter", "path": "/convert" },
         "caBundle": tests::webhook::base64(certificate.as_bytes()),
@@ -39,9 +48,11 @@ pub(super) fn webhook_behind_a_service_converts_objects(cluster: &Cluster, api: 
         "conversion": { "strategy": "Webhook", "webhook": { "clientConfig": client, "conversionReviewVersions": ["v1"] } },
     });
     let crd = json!({ "metadata": { "name": "pools.example.com" }, "spec": spec });
-    api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &crd).ok();
+    api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &crd)
+        .ok();
 
-    let pools = |version: &str, rest: &str| format!("/apis/example.com/{version}/namespaces/default/pools{rest}");
+    let pools =
+        |version: &str, rest: &str| format!("/apis/example.com/{version}/namespaces/default/pools{rest}");
     let pool = json!({ "apiVersion": "example.com/v2", "kind": "Pool", "metadata": { "name": "a" }, "spec": { "count": 3 } });
     assert_eq!(api.post(&pools("v2", ""), &pool).ok()["spec"], pool["spec"]);
     assert_eq!(api.get(&pools("v1", "/a")).ok()["spec"], json!({ "size": 3 }));
@@ -51,6 +62,7 @@ pub(super) fn webhook_behind_a_service_converts_objects(cluster: &Cluster, api: 
 
     api.delete(&format!("{CORE}/pods/converter")).ok();
     api.wait_deleted(&format!("{CORE}/pods/converter"));
-    api.get(&pools("v2", "/a")).fails(500, "no endpoints available for service");
+    api.get(&pools("v2", "/a"))
+        .fails(500, "no endpoints available for service");
     api.get(&pools("v1", "/a")).ok();
 }
