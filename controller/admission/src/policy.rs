@@ -1,9 +1,9 @@
-//! Rules that depend on other objects and apply to every writer: Pod Security, Ingress features and the tunnels' ports.
+//! Rules that depend on other objects and apply to every writer: Pod Security, Ingress features and the nodes' own ports.
 //!
 //! The rules read the state after the request, so a namespace or an IngressClass in the same request counts.
 
 use model::annotations::encryption;
-use model::kinds::service::LOAD_BALANCER;
+use model::kinds::service::{LOAD_BALANCER, uses_built_in_balancer};
 use model::pod_security::{ENFORCE, Level, Policy, SETTINGS_NAMESPACE, Standard};
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
@@ -17,6 +17,8 @@ use super::refusal::{Reason, invalid, refusal};
 
 /// The UDP port of the VXLAN tunnels between nodes (RFC 7348).
 const VXLAN_PORT: u16 = 4789;
+/// The TCP port at which each agent serves the kubelet's metrics.
+const KUBELET_PORT: i32 = 10_250;
 /// Maximum number of warnings, and of audit violations, for one request. Each can have several KiB.
 const FINDINGS_MAX: usize = 100;
 
@@ -50,7 +52,10 @@ pub(super) fn check_policies(
             Some(Any::Pod(pod)) => review.check_pod(one, pod.spec.as_ref()),
             Some(Any::Namespace(_)) => review.check_namespace(one),
             Some(Any::Ingress(_)) => review.check_ingress(one),
-            Some(Any::Service(service)) => review.check_service(one, service),
+            Some(Any::Service(service)) => {
+                review.check_tunnel_ports(one, service);
+                review.check_kubelet_port(one, service);
+            }
             _ => review.check_workload(one),
         }
     }
@@ -203,7 +208,23 @@ impl PolicyCheck<'_> {
     }
 
     /// Rejects a Service on the UDP port of a tunnel, because it would receive the pod traffic between nodes.
-    fn check_service(&mut self, one: &AdmittedItem, service: &Service) {
+    /// A load balancer on this port would receive the scrapes of every node, including the scraper's token.
+    fn check_kubelet_port(&mut self, one: &AdmittedItem, service: &Service) {
+        let live = one.live.as_ref().and_then(object::of::<Service>);
+        if let Some(index) = kubelet_port_index(service)
+            && live.and_then(kubelet_port_index).is_none()
+            && self.after.level() >= schema_level::KUBELET_METRICS
+        {
+            let message = format!(
+                "port {KUBELET_PORT}/TCP serves the metrics of the nodes: choose another port, or use type: NodePort"
+            );
+            let path = format!("spec.ports[{index}].port");
+            self.refusals
+                .push(refusal(one.item, &path, Reason::Invalid, message));
+        }
+    }
+
+    fn check_tunnel_ports(&mut self, one: &AdmittedItem, service: &Service) {
         let wanted = udp_ports(service);
         if wanted.is_empty() {
             return;
@@ -227,6 +248,16 @@ fn images(spec: &PodSpec) -> impl Iterator<Item = (&str, &str)> {
     let regular = spec.init_containers.iter().chain(&spec.containers);
     let all = regular.chain(&spec.ephemeral_containers);
     all.map(|container| (container.name.as_str(), container.image.as_str()))
+}
+
+fn kubelet_port_index(service: &Service) -> Option<usize> {
+    let spec = service
+        .spec
+        .as_ref()
+        .filter(|spec| uses_built_in_balancer(spec))?;
+    spec.ports
+        .iter()
+        .position(|port| port.port == KUBELET_PORT && port.protocol == "TCP")
 }
 
 /// The UDP ports at which nodes intercept traffic for a Service, each with its field.

@@ -14,13 +14,20 @@ pub(super) fn warning(object: &Object) -> Option<FieldWarning> {
             "no traffic is routed to the endpoints of a slice of the type FQDN: use IPv4 addresses, or a Service of the type ExternalName",
         ),
         Any::PodDisruptionBudget(budget)
-            if budget.spec.as_ref().is_some_and(|spec| spec.min_available.is_none() && spec.max_unavailable.is_none()) =>
+            if budget
+                .spec
+                .as_ref()
+                .is_some_and(|spec| spec.min_available.is_none() && spec.max_unavailable.is_none()) =>
         {
-            ("spec".to_owned(), "blocks every eviction of its pods: set minAvailable or maxUnavailable")
+            (
+                "spec".to_owned(),
+                "blocks every eviction of its pods: set minAvailable or maxUnavailable",
+            )
         }
         _ => {
             let mut subjects = rbac::binding_parts(object)?.1.iter();
-            let index = subjects.position(|subject| subject.kind != "ServiceAccount" && !subject.namespace.is_empty())?;
+            let index = subjects
+                .position(|subject| subject.kind != "ServiceAccount" && !subject.namespace.is_empty())?;
             (
                 format!("subjects[{index}].namespace"),
                 "is ignored, because users and groups are not namespaced: it does not restrict the binding",

@@ -35,6 +35,7 @@ fn load_balancer_waits_for_its_port(cluster: &Cluster, api: &KubeClient) {
     )
     .ok();
     assert_eq!(create_balancer(api, "first", 7080).warnings(), [""; 0]);
+    create_balancer(api, "kubelet", 10_250).fails(422, "serves the metrics of the nodes");
     let created = create_balancer(api, "second", 7080);
     assert!(
         created
