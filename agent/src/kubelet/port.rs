@@ -1,6 +1,7 @@
 //! The kubelet's port. The agent accepts a connection and checks its source address, but reads nothing from it. It passes the connection
 //! to the unprivileged server (`agent_metrics::server`), which it starts for the first client and stops when no client is left.
 
+use std::convert::Infallible;
 use std::fs::DirBuilder;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Shutdown, TcpStream};
@@ -29,7 +30,7 @@ use crate::auth::controller_link::ControllerLink;
 use crate::network::dns;
 use crate::node::Node;
 
-/// Open connections; Prometheus has one for each endpoint. At a limit, the oldest connection of the busiest source is closed.
+/// The connections in each pool; Prometheus has one for each endpoint. At a limit, the oldest connection of the busiest source is closed.
 const CONNECTIONS_MAX: Limits = Limits {
     total: 64,
     per_source: 16,
@@ -51,7 +52,9 @@ pub(crate) struct KubeletPort {
     peers: watch::Receiver<Vec<Peer>>,
     collector: Collector,
     access: Arc<AccessControl>,
-    pool: Pool,
+    /// The connections before their first successful request, and after it.
+    anonymous: Pool,
+    authorized: Pool,
     connections: JoinSet<()>,
     server: Option<ServerProcess>,
     /// The earliest time at which a server may be started.
@@ -76,7 +79,8 @@ impl KubeletPort {
             peers,
             collector,
             access: Arc::new(AccessControl::new(link)),
-            pool: Pool::new(CONNECTIONS_MAX),
+            anonymous: Pool::new(CONNECTIONS_MAX),
+            authorized: Pool::new(CONNECTIONS_MAX),
             connections: JoinSet::new(),
             server: None,
             next_start: Instant::now(),
@@ -145,11 +149,14 @@ impl KubeletPort {
         }
         let connection = Connection {
             client,
+            source,
             channel,
             collector: self.collector.clone(),
             access: self.access.clone(),
         };
-        self.connections.spawn(connection.run(self.pool.enter(source)));
+        let slot = self.anonymous.enter(source);
+        self.connections
+            .spawn(connection.run(slot, self.authorized.clone()));
         Ok(())
     }
 
@@ -225,27 +232,35 @@ impl ServerProcess {
 struct Connection {
     /// A duplicate of the server's socket, with which the agent can close the connection.
     client: TcpStream,
+    source: IpAddr,
     channel: UnixStream,
     collector: Collector,
     access: Arc<AccessControl>,
 }
 
 impl Connection {
-    async fn run(mut self, slot: Slot) {
-        tokio::select! {
-            Err(cause) = self.answer_requests() => {
-                if cause.kind() != io::ErrorKind::UnexpectedEof {
-                    tracing::debug!(%cause, "a connection to the kubelet's port failed");
-                }
-            }
-            () = slot.evicted() => tracing::debug!("closed the oldest connection to the kubelet's port"),
+    async fn run(mut self, slot: Slot, authorized: Pool) {
+        let Err(cause) = self.serve(slot, authorized).await;
+        if cause.kind() != io::ErrorKind::UnexpectedEof {
+            tracing::debug!(%cause, source = %self.source, "closed a connection to the kubelet's port");
         }
         if let Err(cause) = self.client.shutdown(Shutdown::Both) {
             tracing::trace!(%cause, "the client had already closed its connection");
         }
     }
 
-    async fn answer_requests(&mut self) -> io::Result<std::convert::Infallible> {
+    /// Moves the connection to the pool `authorized` after its first successful request. All pods of another node share one source address,
+    /// so any of them could otherwise evict Prometheus' connections.
+    async fn serve(&mut self, mut slot: Slot, authorized: Pool) -> io::Result<Infallible> {
+        unless_evicted(&slot, self.send_credentials()).await?;
+        while !unless_evicted(&slot, self.answer_request()).await? {}
+        slot = authorized.enter(self.source);
+        loop {
+            unless_evicted(&slot, self.answer_request()).await?;
+        }
+    }
+
+    async fn send_credentials(&mut self) -> io::Result<()> {
         let credentials = self.access.credentials().await.map_err(|status| {
             tracing::warn!(
                 cause = status.message(),
@@ -253,17 +268,28 @@ impl Connection {
             );
             io::Error::other(status)
         })?;
-        protocol::send(&mut self.channel, credentials).await?;
-        loop {
-            let request: Request = protocol::receive(&mut self.channel, REQUEST_BYTES_MAX).await?;
-            let response = match Endpoint::parse(&request.target) {
-                None => Response::error(StatusCode::NOT_FOUND, NOT_FOUND),
-                Some(endpoint) => match self.access.authorize(request, endpoint.subresource()).await {
-                    Ok(()) => self.collector.respond(endpoint).await,
-                    Err(refusal) => refusal,
-                },
-            };
-            protocol::send(&mut self.channel, response).await?;
-        }
+        protocol::send(&mut self.channel, credentials).await
+    }
+
+    /// Returns whether the request was successful.
+    async fn answer_request(&mut self) -> io::Result<bool> {
+        let request: Request = protocol::receive(&mut self.channel, REQUEST_BYTES_MAX).await?;
+        let response = match Endpoint::parse(&request.target) {
+            None => Response::error(StatusCode::NOT_FOUND, NOT_FOUND),
+            Some(endpoint) => match self.access.authorize(request, endpoint.subresource()).await {
+                Ok(()) => self.collector.respond(endpoint).await,
+                Err(refusal) => refusal,
+            },
+        };
+        let is_successful = response.status == u32::from(StatusCode::OK.as_u16());
+        protocol::send(&mut self.channel, response).await?;
+        Ok(is_successful)
+    }
+}
+
+async fn unless_evicted<T>(slot: &Slot, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::select! {
+        done = work => done,
+        () = slot.evicted() => Err(io::Error::other("it was the oldest one at the limit of connections")),
     }
 }

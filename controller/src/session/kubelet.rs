@@ -16,7 +16,7 @@ use crate::security::{revocations, unix_now};
 /// Signs the serving certificate of a node that calls from the address `source`.
 ///
 /// A node reports its own address, and a certificate for a controller's address would let the node impersonate the Kubernetes endpoint. So
-/// the certificate has the address only if the node calls from it, or from this controller's own machine.
+/// the certificate has the address only if the node calls from it.
 pub(super) fn sign_serving_certificate(
     state: &State,
     authorities: &Authorities,
@@ -26,8 +26,7 @@ pub(super) fn sign_serving_certificate(
     let node = state.node(name);
     let node = node.ok_or_else(|| dispatch::node_deleted_error(name))?;
     let address = desired::peer(node).and_then(|peer| peer.address.parse::<IpAddr>().ok());
-    let source = source.to_canonical();
-    let address = address.filter(|address| *address == source || source.is_loopback());
+    let address = address.filter(|address| *address == source.to_canonical());
     // During a rotation the newest CA is cross-signed, so clients that trust either CA accept the certificate.
     let signed = authorities.newest().sign_kubelet(csr, name, address, unix_now());
     signed.map_err(|cause| Status::invalid_argument(crate::error_chain(&cause)))

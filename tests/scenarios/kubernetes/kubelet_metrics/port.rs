@@ -1,9 +1,11 @@
 //! Access to the kubelet's endpoints, the process that serves them, and the usage history.
 
 use std::fs::File;
-use std::net::TcpListener;
+use std::io::Read;
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
 use nix::sched::CloneFlags;
 use rpc::v1::PodRef;
@@ -43,6 +45,7 @@ fn only_authorized_clients_in_the_cluster_get_metrics() {
     });
     port_authorizes_as_the_kubelet_does(&cluster, &api, &token);
     server_has_no_privileges(&cluster);
+    oldest_connection_is_closed_at_the_limit(&cluster);
     history_has_the_usage_of_the_pod(&cluster);
 }
 
@@ -52,14 +55,11 @@ fn kubelet_port(api: &KubeClient) -> Value {
 
 /// Restarts the agent of node-2 while this test listens on its port.
 fn node_works_while_its_port_is_taken(cluster: &Cluster, api: &KubeClient) {
-    let namespace =
-        File::open(format!("/proc/{}/ns/net", cluster.process("node-2").pid)).expect("a namespace");
+    let namespace = network_namespace(cluster);
     cluster.stop("node-2");
-    let listening = thread::spawn(move || {
-        nix::sched::setns(namespace, CloneFlags::CLONE_NEWNET).expect("root");
-        TcpListener::bind("0.0.0.0:10250").expect("the port of a stopped agent")
+    let _listener = in_namespace(namespace, || {
+        TcpListener::bind("0.0.0.0:10250").expect("a free port")
     });
-    let _listener = listening.join().expect("it does not panic");
     cluster.bring_up();
     wait_for("the node to report no port", TIMEOUT, || {
         (kubelet_port(api) == 0).then_some(())
@@ -184,6 +184,29 @@ fn server_has_no_privileges(cluster: &Cluster) {
         let root = std::fs::read_dir(format!("/proc/{pid}/root")).expect("its root directory");
         assert_eq!(root.count(), 0);
     }
+}
+
+fn oldest_connection_is_closed_at_the_limit(cluster: &Cluster) {
+    let connect = || TcpStream::connect("127.0.0.1:10250").expect("the port");
+    let mut connections = in_namespace(network_namespace(cluster), move || [(); 17].map(|()| connect()));
+    // The timeout of the handshake is longer.
+    connections[0]
+        .set_read_timeout(Some(Duration::from_secs(9)))
+        .expect("a socket");
+    assert_eq!(connections[0].read(&mut [0]).expect("the end of the stream"), 0);
+}
+
+/// Opens the network namespace of node-2.
+fn network_namespace(cluster: &Cluster) -> File {
+    File::open(format!("/proc/{}/ns/net", cluster.process("node-2").pid)).expect("a namespace")
+}
+
+fn in_namespace<T: Send + 'static>(namespace: File, work: impl FnOnce() -> T + Send + 'static) -> T {
+    let entered = thread::spawn(move || {
+        nix::sched::setns(namespace, CloneFlags::CLONE_NEWNET).expect("root");
+        work()
+    });
+    entered.join().expect("it does not panic")
 }
 
 /// The restarted agent has taken its second sample after five seconds.

@@ -317,7 +317,7 @@ fn volume_matches(cluster: &Cluster, api: &KubeClient) {
     let stat = |name: &str| {
         query_one(
             api,
-            &format!(r#"kubelet_volume_stats_{name}{{persistentvolumeclaim="data"}}"#),
+            &format!(r#"kubelet_volume_stats_{name}{{job="kubelet",persistentvolumeclaim="data"}}"#),
         )
     };
     let size = (64 * MIB) as f64;
