@@ -35,6 +35,7 @@ pub(crate) mod port_forward;
 pub(crate) mod rollout;
 pub(crate) mod run;
 pub(crate) mod scale;
+pub(crate) mod seccomp;
 pub(crate) mod set;
 pub(crate) mod taint;
 pub(crate) mod token;

@@ -139,6 +139,8 @@ commands! {
     Drain(commands::drain::DrainArgs),
     /// Verify a pod's isolation against the state of the kernel
     Inspect(commands::inspect::InspectArgs),
+    /// Learn, audit and enforce a least-privilege seccomp profile
+    Seccomp(commands::seccomp::SeccompArgs),
     /// Import images to nodes without a registry, and list them
     Image(commands::image::ImageArgs),
     /// Create objects from manifests or from arguments
@@ -253,6 +255,7 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Taint(args) => commands::taint::run(args, &open()?, out).await,
         CtlCommand::Drain(args) => commands::drain::run(args, &open()?, out).await,
         CtlCommand::Inspect(args) => commands::inspect::run(args, &open()?, out).await,
+        CtlCommand::Seccomp(args) => commands::seccomp::run(args, &open()?, out).await,
         CtlCommand::Image(args) => commands::image::run(args, &open()?, out).await,
         CtlCommand::Create(args) => commands::create::run(args, open, global.namespace.as_deref(), out).await,
         CtlCommand::Token(args) => commands::token::run(args, &open()?, out).await,

@@ -75,7 +75,8 @@ fn default_container_notice(pod: &Pod) -> Option<String> {
         .then(|| format!("Defaulted container \"{name}\" out of: {}", all.join(", ")))
 }
 
-async fn workload_pods(cluster: &Cluster, workload: &Object) -> Result<Vec<Pod>, CtlError> {
+/// Returns the pods of a workload or a Service.
+pub(crate) async fn workload_pods(cluster: &Cluster, workload: &Object) -> Result<Vec<Pod>, CtlError> {
     if let Some(Any::Service(service)) = &workload.object {
         return service_pods(cluster, service).await;
     }
@@ -122,7 +123,7 @@ fn is_owned(object: &Object, owners: &[String]) -> bool {
         .any(|reference| reference.controller == Some(true) && owners.contains(&reference.uid))
 }
 
-fn creation_time(pod: &Pod) -> Option<(i64, i32)> {
+pub(crate) fn creation_time(pod: &Pod) -> Option<(i64, i32)> {
     let time = pod.metadata.as_ref()?.creation_timestamp.as_ref()?;
     Some((time.seconds, time.nanos))
 }

@@ -17,7 +17,8 @@ pub(crate) struct InspectArgs {
     container: Option<String>,
 }
 
-/// Queries the pod's node and prints a table for each container. Exits with 1 if a layer is weaker than the spec requires.
+/// Queries the pod's node and prints a table for each container, followed by the evidence that a layer has restricted one. Exits with 1 if
+/// a layer is weaker than the spec requires.
 pub(crate) async fn run(args: InspectArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let request = PodRef {
         namespace: cluster.namespace.clone(),
@@ -54,6 +55,13 @@ pub(crate) async fn run(args: InspectArgs, cluster: &Cluster, out: &mut Output) 
             table.row(vec![row.layer, verdict.to_owned(), row.expected, row.observed]);
         }
         out.table(&table)?;
+    }
+    for finding in &response.findings {
+        out.line(format_args!(
+            "\n{}: container {}: {}",
+            finding.layer, finding.container, finding.summary
+        ))?;
+        super::why::print_details(finding, out)?;
     }
     if weak.is_empty() {
         Ok(())

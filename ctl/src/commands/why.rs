@@ -1,6 +1,6 @@
 //! `ctl why KIND/NAME`: prints the reasons why an object has not reached its desired state, the most important first.
 
-use rpc::v1::GetRequest;
+use rpc::v1::{GetRequest, IsolationFinding};
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
@@ -35,9 +35,23 @@ pub(crate) async fn run(args: WhyArgs, cluster: &Cluster, out: &mut Output) -> R
         };
         let rest = format!(": {}: {}: {}", reason.subject, reason.reason, reason.message);
         out.highlighted(colour, &reason.severity, rest)?;
-        if !reason.hint.is_empty() {
+        if let Some(finding) = &reason.finding {
+            print_details(finding, out)?;
+        } else if !reason.hint.is_empty() {
             out.line(format_args!("  -> {}", reason.hint))?;
         }
+    }
+    Ok(())
+}
+
+/// Prints a finding's evidence, its fix, and the YAML to merge into the pod or its template.
+pub(crate) fn print_details(finding: &IsolationFinding, out: &mut Output) -> Result<(), CtlError> {
+    for line in &finding.evidence {
+        out.line(format_args!("  * {line}"))?;
+    }
+    out.line(format_args!("  -> {}", finding.fix))?;
+    for line in finding.patch.lines() {
+        out.line(format_args!("       {line}"))?;
     }
     Ok(())
 }
