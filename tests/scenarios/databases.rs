@@ -3,7 +3,7 @@
 
 mod etcd;
 mod kills;
-mod postgres;
+pub(crate) mod postgres;
 mod power_cuts;
 mod replica;
 mod writer;
