@@ -68,11 +68,14 @@ pub(crate) fn link_run(settings: &Settings, pod: &Pod, uid: &str, container: &st
     });
 }
 
-/// Repairs the links now, and the mount and the links at every interval, until the task is dropped.
+/// Repairs the mount and the links now and at every interval, until the task is dropped.
 pub(crate) async fn maintain(node: Arc<NodeContext>, pods: Arc<PodManager>) {
     loop {
-        let (layout, known) = (Layout::new(&node.settings), pods.uids().into_iter().collect());
-        let repair = tokio::task::spawn_blocking(move || layout.reconcile_links(&known, SystemTime::now()));
+        let (node, known) = (Arc::clone(&node), pods.uids().into_iter().collect());
+        let repair = tokio::task::spawn_blocking(move || {
+            prepare(&node);
+            Layout::new(&node.settings).reconcile_links(&known, SystemTime::now())
+        });
         match repair.await.as_deref() {
             Ok([]) => {}
             Ok(failures @ [first, ..]) => {
@@ -82,7 +85,6 @@ pub(crate) async fn maintain(node: Arc<NodeContext>, pods: Arc<PodManager>) {
             Err(error) => tracing::error!(%error, "failed to update the links to containers' logs"),
         }
         tokio::time::sleep(INTERVAL).await;
-        prepare(&node);
     }
 }
 
