@@ -2,9 +2,10 @@
 //
 // `ctl` and `chromium` must be on PATH, and the cluster needs the image hello:1. tests/scenarios/console.rs provides all of that.
 //
-// BULKHEAD_CONFIG   the administrator's configuration of a `ctl dev` cluster with three controllers and three nodes
-// BULKHEAD_CLUSTER  the name of that cluster (default: dev)
-// BULKHEAD_ASSETS   optional directories, separated by colons, whose files replace the embedded assets without a build
+// BULKHEAD_CONFIG      the administrator's configuration of a `ctl dev` cluster with three controllers and three nodes
+// BULKHEAD_CLUSTER     the name of that cluster (default: dev)
+// BULKHEAD_ASSETS      optional directories, separated by colons, whose files replace the embedded assets without a build
+// BULKHEAD_TIMEOUT_MS  optional limit of each wait
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
@@ -19,8 +20,8 @@ import { setTimeout as delay } from 'node:timers/promises';
 import { gunzipSync } from 'node:zlib';
 import { chromium } from 'playwright-core';
 
-/** The limit of every wait. It is long because the machine may be busy. */
-export const TIMEOUT_MS = 60_000;
+/** The limit of every wait. The default is long because the machine may be busy. */
+export const TIMEOUT_MS = Number(process.env.BULKHEAD_TIMEOUT_MS ?? 60_000);
 const POLL_MS = 50;
 const CHROMIUM_FLAGS = [
   '--disable-gpu',
