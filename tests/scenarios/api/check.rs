@@ -29,7 +29,7 @@ const CASES: [(&str, &str); 7] = [
     ),
     (
         "refused",
-        "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: local-path}, provisioner: example.com/other}",
+        "{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: standard}, provisioner: example.com/other}",
     ),
     (
         "affected",
