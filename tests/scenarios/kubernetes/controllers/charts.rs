@@ -156,11 +156,12 @@ fn objects_of_workloads_show_their_creator(_: &Cluster, api: &KubeClient) {
     let (path, shown) = (format!("{CORE}/pods/{name}"), wait_ready(api, &name));
     assert_eq!(entry(&shown)["fieldsV1"], entry(&items(&pods)[1])["fieldsV1"]);
     assert_eq!(entry(&shown)["fieldsV1"]["f:spec"]["f:nodeName"], Value::Null);
-    assert_eq!(
-        api.put(&path, &shown).ok()["metadata"],
-        shown["metadata"],
-        "writing it back changes nothing"
-    );
+    let (read, written) = wait_for("a write between status updates", Duration::from_secs(60), || {
+        let read = api.get(&path).ok();
+        let written = api.put(&path, &read);
+        (written.code != 409).then(|| (read, written.ok()))
+    });
+    assert_eq!(written["metadata"], read["metadata"], "nothing changes");
 
     let labelled = |labels: Value| json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name, "labels": labels } });
     api.apply(&path, "mine", &labelled(json!({ "app": "other" })))
@@ -193,7 +194,9 @@ fn impersonating_a_uid_needs_its_own_permission(cluster: &Cluster, api: &KubeCli
 
     let role = "/apis/rbac.authorization.k8s.io/v1/clusterroles/actor";
     let grant = |rules: &[&Value]| {
-        let manifest = json!({ "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": { "name": "actor" }, "rules": rules });
+        let manifest = json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": { "name": "actor" }, "rules": rules,
+        });
         api.apply(role, "test", &manifest).ok();
     };
     let rule = |group: &str, resource: &str| json!({ "apiGroups": [group], "resources": [resource], "verbs": ["impersonate"] });
