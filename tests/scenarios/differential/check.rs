@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIG_MAPS: usize = 130;
 /// The value of the Secret, and the same in base64.
 const SECRET: [&str; 2] = ["hunter2hunter2", "aHVudGVyMmh1bnRlcjI"];
-const AUDIT_POLICY: &str = "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}";
+const AUDIT_POLICY: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: Metadata}]\n";
 
 /// The paths and the objects to create.
 const OBJECTS: &str = r#"
