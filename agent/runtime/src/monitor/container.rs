@@ -404,6 +404,7 @@ impl ManagedContainer {
                 env.push("TERM=xterm".to_owned());
             }
         }
+        self.evidence.check_exec_allowed()?;
         let target = ExecTarget::new(&self.running);
         let profile = program.seccomp.as_deref();
         let started = exec::exec(target, &process, profile, &self.cgroup, stdio, &options);

@@ -33,6 +33,18 @@ impl EvidenceCollector {
         self.reporting.filter(|_| self.syscalls.has_capacity())
     }
 
+    /// Refuses an exec process in audit mode if it cannot get a listener. Its filter would write every unlisted call to the node's audit log.
+    pub(super) fn check_exec_allowed(&self) -> Result<(), StartError> {
+        if self.reporting == Some(Reporting::DeniedAndLogged) && !self.syscalls.has_capacity() {
+            return Err(StartError::Host {
+                action: "audit another exec process, because too many earlier ones are still running",
+                path: None,
+                source: std::io::ErrorKind::QuotaExceeded.into(),
+            });
+        }
+        Ok(())
+    }
+
     /// Records the result of starting an exec process, and serves the process's listener. On error, no process is left behind.
     pub(super) fn record_exec(
         &mut self,

@@ -19,7 +19,7 @@ use crate::container::SeccompListener;
 use crate::seccomp::syscall_name;
 
 /// The most listeners of a container. Daemons that exec processes leave behind keep theirs open. At the limit, a new exec process gets a
-/// filter that reports nothing.
+/// filter that reports nothing, or is refused in audit mode.
 const LISTENERS_MAX: usize = 2 * EXECS_AND_PROBES_MAX;
 /// The most distinct denied calls that are counted. A program can try billions of numbers; further ones are denied without a count.
 const DENIED_SYSCALLS_MAX: usize = 32;
