@@ -97,6 +97,7 @@ export function spawnConsole(args = ['--no-browser'], env = {}) {
     stdio: ['ignore', 'pipe', 'pipe'],
   });
   const closed = once(child, 'close');
+  process.once('exit', () => child.kill());
   const lines = on(createInterface(child.stdout), 'line');
   let errors = '';
   child.stderr.on('data', (data) => (errors += data));
@@ -155,7 +156,7 @@ export async function newContext(browser, { origin, token }, options = {}) {
     ...options,
   });
   context.setDefaultTimeout(TIMEOUT_MS);
-  if (process.env.BULKHEAD_ASSETS) await overrideAssets(context, origin, process.env.BULKHEAD_ASSETS.split(':'));
+  if (process.env.BULKHEAD_ASSETS) await overrideAssets(context, process.env.BULKHEAD_ASSETS.split(':'));
   return context;
 }
 
@@ -169,12 +170,16 @@ export function setUp(prefix, populate) {
   const directory = mkdtempSync(join(tmpdir(), 'bulkhead-console-'));
   const servers = [];
   let browser;
+  let sharedContext;
 
   before(async () => {
     ctl(`create namespace ${namespace}`);
     await populate?.(namespace);
     servers.push(await startConsole());
     browser = await launchBrowser();
+    sharedContext = await newContext(browser, servers[0]);
+    // Chromium needs seconds of CPU time for a new window, so a blank tab keeps this one open.
+    await sharedContext.newPage();
   });
   after(async () => {
     await browser?.close();
@@ -205,19 +210,20 @@ export function setUp(prefix, populate) {
     },
 
     /**
-     * Opens a page in a new profile. An uncaught error, a violation of the policy or an `alert` fails the test.
+     * Opens a tab, in a new profile if there are options. An uncaught error, a violation of the policy or an `alert` fails the test.
      * `page.received` has the text of every WebSocket message from the server.
      * @param {import('node:test').TestContext} test
      * @param {string} path
      * @param {{ server?: { origin: string, token?: string } } & import('playwright-core').BrowserContextOptions} [options]
      */
-    async open(test, path, { server = servers[0], ...options } = {}) {
-      const context = await newContext(browser, server, options);
+    async open(test, path, options) {
+      const { server = servers[0], ...settings } = options ?? {};
+      const context = options ? await newContext(browser, server, settings) : sharedContext;
       const page = await context.newPage();
       const problems = collectProblems(page);
       const received = recordMessages(page);
       test.after(async () => {
-        await context.close();
+        await (options ? context : page).close();
         assert.deepEqual(problems, []);
       });
       await page.goto(path);
@@ -254,21 +260,14 @@ function recordMessages(page) {
 }
 
 /**
- * Replaces the bodies of assets, and keeps the server's headers.
+ * Replaces scripts and style sheets. The document stays, because Chromium would not let a replaced one connect to loopback.
  * @param {import('playwright-core').BrowserContext} context
- * @param {string} origin
  * @param {string[]} directories
  */
-async function overrideAssets(context, origin, directories) {
-  const policy = (await fetch(origin)).headers.get('content-security-policy');
-  // Chromium treats a replaced document as a public site, which needs a permission to connect to loopback.
-  await context.grantPermissions(['local-network-access']);
-  await context.route(
-    (url) => url.origin === origin && !url.pathname.startsWith('/api/'),
-    (route) => {
-      const file = /^\/assets\/(.+)/.exec(new URL(route.request().url()).pathname)?.[1] ?? 'index.html';
-      const path = directories.map((directory) => join(directory, file)).find((candidate) => existsSync(candidate));
-      return path ? route.fulfill({ path, headers: { 'content-security-policy': policy } }) : route.continue();
-    },
-  );
+function overrideAssets(context, directories) {
+  return context.route('/assets/**', (route) => {
+    const file = new URL(route.request().url()).pathname.slice('/assets/'.length);
+    const path = directories.map((directory) => join(directory, file)).find((candidate) => existsSync(candidate));
+    return path ? route.fulfill({ path }) : route.continue();
+  });
 }

@@ -84,7 +84,7 @@ test('the isolation view compares each layer with the kernel', async (t) => {
 
 test('the isolation view names the system call that stopped a program', async (t) => {
   const page = await open(t, `/pods/${namespace}/denied?tab=isolation`);
-  await page.getByRole('region', { name: 'Stopped by isolation' }).getByText('unshare').first().waitFor();
+  await page.getByRole('region', { name: 'Restricted by seccomp' }).getByText('unshare').first().waitFor();
 });
 
 // This test is last, because the first sample takes up to half a minute.

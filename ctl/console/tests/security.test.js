@@ -19,6 +19,16 @@ const fixture = setUp('security', (namespace) => {
 });
 const { namespace, open } = fixture;
 
+/**
+ * Opens a tab in which violations of the policy are expected.
+ * @param {import('node:test').TestContext} t
+ */
+async function openUnchecked(t) {
+  const page = await (await open(t, 'about:blank')).context().newPage();
+  t.after(() => page.close());
+  return page;
+}
+
 test('the printed link signs one browser in, for reloads and new tabs, without a cookie', async (t) => {
   const { origin, token, nextLink } = fixture.server;
   const link = await nextLink();
@@ -58,7 +68,7 @@ test('a page on another port of localhost cannot use or frame the console, even 
   t.after(() => site.close());
   await once(site, 'listening');
   const { origin, token } = fixture.server;
-  const page = await (await open(t, '/')).context().newPage();
+  const page = await openUnchecked(t);
   await page.goto(`http://127.0.0.1:${site.address().port}/`);
   const results = await page.evaluate(
     async ({ origin, token }) => {
@@ -81,7 +91,7 @@ test('a page on another port of localhost cannot use or frame the console, even 
 });
 
 test('the policy keeps strings from becoming markup', async (t) => {
-  const page = await (await open(t, '/')).context().newPage();
+  const page = await openUnchecked(t);
   await page.goto('/');
   await assert.rejects(
     page.evaluate(() => (document.body.innerHTML = '<b>')),

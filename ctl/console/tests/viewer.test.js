@@ -14,7 +14,8 @@ let server;
 before(async () => (server = await consoleWithRole('view')));
 
 test('a viewer reads pods and logs, and sees why the actions are disabled', async (t) => {
-  const page = await open(t, '/pods', { server });
+  const page = await open(t, '/', { server });
+  await page.getByRole('link', { name: 'Pods', exact: true }).click();
   await page.getByRole('link', { name: 'app', exact: true }).click();
   await page.getByRole('tab', { name: 'Logs' }).click();
   await page.getByRole('log').getByText('started').waitFor();
