@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use proto::Message;
+use bytes::Bytes;
 use proto::v1::Object;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
+
+use crate::PageItem;
 
 /// Objects of up to this encoded size are converted on the serving thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
@@ -13,6 +15,12 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 const CONVERSIONS_MAX: usize = 2;
 /// The most bytes that all protobuf lists together may buffer before their last page.
 const BUFFER_BYTES_MAX: usize = 128 << 20;
+/// The output for a page is split into chunks of about this size. One growing buffer would be copied several times, and none of it could be
+/// freed before all of it is sent.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// Appends the converted form of an object.
+pub(crate) type Append = Arc<dyn Fn(Object, &mut Vec<u8>) -> Result<(), Status> + Send + Sync>;
 
 /// Runs conversions and limits how many run concurrently. Clones share the limits.
 #[derive(Clone)]
@@ -47,22 +55,17 @@ impl Converter {
         converted.map(|(result, _permit)| result).map_err(failed)
     }
 
-    /// Concatenates the output of `append` for each object. The two halves of a large page are converted concurrently.
+    /// Returns the output of `append` for all items, in chunks that are not empty. The two halves of a large page are converted concurrently.
     pub(crate) async fn convert_all(
         &self,
-        mut objects: Vec<Object>,
-        append: impl Fn(Object, &mut Vec<u8>) -> Result<(), Status> + Clone + Send + 'static,
-    ) -> Result<Vec<u8>, Status> {
-        let bytes: usize = objects.iter().map(Message::encoded_len).sum();
-        let second_half = objects.split_off(objects.len() / 2);
-        let [first, second] = [objects, second_half].map(|half| {
+        mut items: Vec<PageItem>,
+        append: Append,
+    ) -> Result<Vec<Bytes>, Status> {
+        let bytes: usize = items.iter().map(|item| item.bytes).sum();
+        let second_half = items.split_off(items.len() / 2);
+        let [first, second] = [items, second_half].map(|half| {
             let append = append.clone();
-            self.run(bytes, move || {
-                let mut out = Vec::with_capacity(bytes / 2);
-                half.into_iter()
-                    .try_for_each(|object| append(object, &mut out))
-                    .map(|()| out)
-            })
+            self.run(bytes, move || convert_in_chunks(half, &append))
         });
         let (first, second) = tokio::try_join!(first, second)?;
         let mut all = first?;
@@ -77,6 +80,20 @@ impl Converter {
     }
 }
 
+fn convert_in_chunks(items: Vec<PageItem>, append: &Append) -> Result<Vec<Bytes>, Status> {
+    let (mut chunks, mut buffer) = (Vec::new(), Vec::new());
+    let mut items = items.into_iter().peekable();
+    while let Some(item) = items.next() {
+        append((item.load)(), &mut buffer)?;
+        if buffer.len() >= CHUNK_BYTES || items.peek().is_none() {
+            // A chunk stays in memory until the client reads it, so it gets no spare capacity.
+            chunks.push(Bytes::copy_from_slice(&buffer));
+            buffer.clear();
+        }
+    }
+    Ok(chunks)
+}
+
 #[cfg(test)]
 mod tests {
     use model::{Kind, object};
@@ -84,18 +101,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn halves_of_a_page_are_concatenated_in_order() {
+    async fn chunks_of_a_page_are_in_order() {
         for count in [0, 1, 2, 5001] {
-            let names = Vec::from_iter((0..count).map(|number| format!("name-{number}")));
-            let objects = names
+            let names = Vec::from_iter((0..count).map(|number| format!("{number:0200}")));
+            let items = names
                 .iter()
-                .map(|name| object::with_key(Kind::Pod, "default", name));
+                .map(|name| object::with_key(Kind::Pod, "default", name).into());
             let append = |object: Object, out: &mut Vec<u8>| {
                 out.extend(object::meta(&object).name.as_bytes());
                 Ok(())
             };
-            let converted = Converter::default().convert_all(objects.collect(), append).await;
-            assert!(converted.unwrap() == names.concat().as_bytes(), "{count}");
+            let converter = Converter::default();
+            let chunks = converter.convert_all(items.collect(), Arc::new(append));
+            let chunks = chunks.await.unwrap();
+            assert!(chunks.concat() == names.concat().as_bytes(), "{count}");
+            let sizes = 1..CHUNK_BYTES + 200;
+            assert!(chunks.iter().all(|chunk| sizes.contains(&chunk.len())));
         }
     }
 

@@ -1,12 +1,14 @@
 //! GET of one object or of a list, whole or in pages.
 
+pub(crate) mod page;
 mod protobuf;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use http::header::CONTENT_LENGTH;
 use http::{Extensions, Response, StatusCode};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -25,6 +27,7 @@ use crate::failure::{self, Failure};
 use crate::path::Target;
 use crate::query::Query;
 use crate::response::{self, IncludeObject, ResponseFormat};
+use page::{Page, PageItem, PageSlot, hold_until_all_sent, list_metadata};
 
 /// Maximum number of attempts to fetch a page in the middle of a response. An attempt fails while the caller has too many unread responses
 /// or the cluster has no leader.
@@ -33,6 +36,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 const TRANSIENT_CODES: [StatusCode; 2] = [StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE];
 /// The default of `kubectl get --chunk-size`.
 const KUBECTL_LIMIT: u64 = 500;
+/// Closes the items of a JSON list, and the list.
+const LIST_SUFFIX: &[u8] = b"]}";
 
 /// Keeps the extensions of a gRPC response, `count`, alive until `text` is sent. The response counts against its caller's limit for unread
 /// responses for as long as those extensions exist.
@@ -164,12 +169,8 @@ pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Res
         r#continue: continue_token.to_owned(),
         ..list_request(call, target)?
     };
-    let mut first = fetch_page(call, target, request.clone()).await?;
-    // Later pages always have the revision of the first page.
-    if continue_token.is_empty() {
-        wanted.check(first.get_ref().revision)?;
-    }
-    if limit > 0 || first.get_ref().r#continue.is_empty() {
+    let mut first = fetch_first_page(call, target, &request, wanted).await?;
+    if limit > 0 || first.position.r#continue.is_empty() {
         return page_response(call, target, first).await;
     }
     // A client that sets no limit expects all objects in one response.
@@ -177,87 +178,83 @@ pub(crate) async fn list_all(call: &Arc<RequestContext>, target: &Target) -> Res
         if let Some(response) = protobuf::whole_response(call, target, message, &request, first).await? {
             return Ok(response);
         }
-        first = fetch_page(call, target, request.clone()).await?;
-        if continue_token.is_empty() {
-            wanted.check(first.get_ref().revision)?;
-        }
+        first = fetch_first_page(call, target, &request, wanted).await?;
     }
-    let (_, first, count) = first.into_parts();
-    let rest = Some(first.r#continue).filter(|rest| !rest.is_empty());
-    let mut text = list_prefix(
-        call,
-        target,
-        json!({ "resourceVersion": first.revision.to_string() }),
-    );
-    text.extend(serialize_items(call, target, first.items, true).await?);
-    if rest.is_none() {
-        text.extend(b"]}");
-    }
-    // Further pages are fetched as the client reads the response.
-    let (call, target) = (call.clone(), target.clone());
-    let begun = stream::once(async move { Ok(Frame::data(charged_until_sent(text, count))) });
-    let more = stream::unfold(rest, move |rest| {
+    stream_json(call.clone(), target.clone(), request, first).await
+}
+
+/// Returns all pages as one JSON list. Further pages are fetched as the client reads the response.
+async fn stream_json(
+    call: Arc<RequestContext>,
+    target: Target,
+    request: ListRequest,
+    first: Page,
+) -> Result<Response<Body>, Failure> {
+    let metadata = json!({ "resourceVersion": first.position.revision.to_string() });
+    let prefix = list_prefix(&call, &target, metadata);
+    let (begun, rest) = serialize_part(&call, &target, Some(prefix), first).await?;
+    let more = stream::try_unfold(rest, move |rest| {
         let (call, target, request) = (call.clone(), target.clone(), request.clone());
         async move {
+            let Some(token) = rest else { return Ok(None) };
             let request = ListRequest {
-                r#continue: rest?,
+                r#continue: token,
                 ..request
             };
             // The body is polled outside the request's `load::run`. Without a run of its own, a page would be copied, encoded and decoded on
             // the serving thread, and delay all other requests.
-            let fetching = Box::pin(async move { next_page(&call, &target, request).await });
+            let fetching = Box::pin(async move {
+                let page = fetch_later_page(&call, &target, request).await?;
+                serialize_part(&call, &target, None, page).await
+            });
+            let (part, _) = load::run::<BlockingPool, _>(fetching).await?;
             // The status code is already sent, so an error can only abort the response.
-            Some(match load::run::<BlockingPool, _>(fetching).await {
-                Ok((Ok((text, rest)), _)) => (Ok(Frame::data(text)), rest),
-                Ok((Err(failure), _)) => (Err(Status::aborted(failure.status().to_string())), None),
-                Err(status) => (Err(status), None),
-            })
+            let (chunks, rest) = part.map_err(|failure| Status::aborted(failure.status().to_string()))?;
+            Ok::<_, Status>(Some((frames(chunks), rest)))
         }
     });
-    let body = Body::new(StreamBody::new(Box::pin(futures_util::StreamExt::chain(
-        begun, more,
-    ))));
-    Ok(response::with_body(StatusCode::OK, "application/json", body))
+    let body = StreamBody::new(Box::pin(frames(begun).chain(more.try_flatten())));
+    Ok(response::with_body(
+        StatusCode::OK,
+        "application/json",
+        Body::new(body),
+    ))
 }
 
 /// The response that consists of one page, with its `continue` token.
 pub(crate) async fn page_response(
     call: &RequestContext,
     target: &Target,
-    page: tonic::Response<ListResponse>,
+    page: Page,
 ) -> Result<Response<Body>, Failure> {
     if let Encoding::Protobuf(message) = Encoding::select(call, target) {
         return protobuf::page_response(call, message, page).await;
     }
-    let (_, page, count) = page.into_parts();
-    let mut text = list_prefix(call, target, list_metadata(&page));
-    text.extend(serialize_items(call, target, page.items, true).await?);
-    text.extend(b"]}");
-    Ok(response::with_content(
-        StatusCode::OK,
-        "application/json",
-        charged_until_sent(text, count),
-    ))
+    let prefix = list_prefix(call, target, list_metadata(&page.position));
+    let mut chunks = serialize_items(call, target, Some(prefix), page.items).await?;
+    chunks.push(LIST_SUFFIX.into());
+    hold_until_all_sent(&mut chunks, page.charge);
+    Ok(chunked_response("application/json", chunks))
 }
 
-/// Returns the `ListMeta` of a page.
-fn list_metadata(page: &ListResponse) -> Value {
-    let mut metadata = json!({ "resourceVersion": page.revision.to_string() });
-    if !page.r#continue.is_empty() {
-        metadata["continue"] = page.r#continue.as_str().into();
-    }
-    if let Some(remaining) = page.remaining {
-        metadata["remainingItemCount"] = remaining.into();
-    }
-    metadata
+fn chunked_response(media_type: &'static str, chunks: Vec<Bytes>) -> Response<Body> {
+    let length: usize = chunks.iter().map(Bytes::len).sum();
+    let body = Body::new(StreamBody::new(frames(chunks)));
+    let mut response = response::with_body(StatusCode::OK, media_type, body);
+    response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    response
 }
 
-fn list_prefix(call: &RequestContext, target: &Target, metadata: Value) -> Vec<u8> {
+fn frames(chunks: Vec<Bytes>) -> impl Stream<Item = Result<Frame<Bytes>, Status>> {
+    stream::iter(chunks.into_iter().map(|chunk| Ok(Frame::data(chunk))))
+}
+
+fn list_prefix(call: &RequestContext, target: &Target, metadata: Value) -> Bytes {
     let text = match &target.crd {
         Some(custom) => custom.list_prefix(call.format, metadata),
         None => call.format.list_prefix(target.kind, metadata),
     };
-    text.into_bytes()
+    text.into()
 }
 
 /// Differs from Kubernetes: with the default chunk size, the tables of `kubectl get` use the API's largest pages. kubectl requests at most
@@ -269,19 +266,34 @@ fn page_size(form: ResponseFormat, limit: u64) -> u32 {
     }
 }
 
-/// Fetches the next page of an unpaginated list, and returns its text and the next `continue` token.
-async fn next_page(
+/// Serializes one page of an unpaginated list, and returns its text and the next `continue` token.
+async fn serialize_part(
     call: &RequestContext,
     target: &Target,
-    request: ListRequest,
-) -> Result<(Bytes, Option<String>), Failure> {
-    let (_, next, count) = fetch_later_page(call, target, request).await?.into_parts();
-    let mut text = serialize_items(call, target, next.items, false).await?;
-    let rest = Some(next.r#continue).filter(|rest| !rest.is_empty());
+    prefix: Option<Bytes>,
+    page: Page,
+) -> Result<(Vec<Bytes>, Option<String>), Failure> {
+    let mut chunks = serialize_items(call, target, prefix, page.items).await?;
+    let rest = Some(page.position.r#continue).filter(|rest| !rest.is_empty());
     if rest.is_none() {
-        text.extend(b"]}");
+        chunks.push(LIST_SUFFIX.into());
     }
-    Ok((charged_until_sent(text, count), rest))
+    hold_until_all_sent(&mut chunks, page.charge);
+    Ok((chunks, rest))
+}
+
+async fn fetch_first_page(
+    call: &RequestContext,
+    target: &Target,
+    request: &ListRequest,
+    wanted: RequestedVersion,
+) -> Result<Page, Failure> {
+    let page = fetch_references(call, target, request.clone()).await?;
+    // Later pages always have the revision of the first page.
+    if request.r#continue.is_empty() {
+        wanted.check(page.position.revision)?;
+    }
+    Ok(page)
 }
 
 /// Fetches a page in the middle of a response. A client can retry a rejected request, but not the rest of a response.
@@ -289,15 +301,29 @@ async fn fetch_later_page(
     call: &RequestContext,
     target: &Target,
     request: ListRequest,
-) -> Result<tonic::Response<ListResponse>, Failure> {
+) -> Result<Page, Failure> {
     let mut tries = 1;
     loop {
-        match fetch_page(call, target, request.clone()).await {
+        match fetch_references(call, target, request.clone()).await {
             Err(failure) if TRANSIENT_CODES.contains(&failure.code()) && tries < TRIES_MAX => tries += 1,
             response => return response,
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Like [`fetch_page`], but lets the gRPC API return the objects by reference.
+async fn fetch_references(
+    call: &RequestContext,
+    target: &Target,
+    request: ListRequest,
+) -> Result<Page, Failure> {
+    let (mut request, slot) = (call.grpc_request(request), PageSlot::default());
+    request.extensions_mut().insert(slot.clone());
+    let response = call.api().list(request).await;
+    let mut page = Page::from(response.map_err(|status| target.subject().translate_error(status))?);
+    page.items.append(&mut slot.take());
+    Ok(page)
 }
 
 pub(crate) async fn fetch_page(
@@ -309,12 +335,13 @@ pub(crate) async fn fetch_page(
     response.map_err(|status| target.subject().translate_error(status))
 }
 
+/// Serializes the items as JSON. They follow `prefix` if they begin the list, and otherwise a comma.
 async fn serialize_items(
     call: &RequestContext,
     target: &Target,
-    objects: Vec<Object>,
-    first: bool,
-) -> Result<Vec<u8>, Failure> {
+    prefix: Option<Bytes>,
+    items: Vec<PageItem>,
+) -> Result<Vec<Bytes>, Failure> {
     let custom = target.crd.clone();
     let (form, now) = (call.format, call.now());
     let append = move |object: Object, text: &mut Vec<u8>| {
@@ -325,11 +352,14 @@ async fn serialize_items(
         }
         Ok(())
     };
-    let mut text = call.converter().convert_all(objects, append).await?;
-    if first && !text.is_empty() {
-        text.remove(0);
+    let mut chunks = call.converter().convert_all(items, Arc::new(append)).await?;
+    if let Some(prefix) = prefix {
+        if let Some(first) = chunks.first_mut() {
+            *first = first.slice(1..);
+        }
+        chunks.insert(0, prefix);
     }
-    Ok(text)
+    Ok(chunks)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::Response;
 use http_body_util::{BodyExt, Full};
+use kube_api::PageSlot;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
@@ -51,8 +52,14 @@ pub(crate) async fn charge_response(
     let whole = body.collect().await?;
     let trailers = whole.trailers().cloned();
     let bytes = whole.to_bytes();
-    charge.add(bytes.len()).map_err(quota_error)?;
-    let time = READ_TIMEOUT + Duration::from_secs((bytes.len() / LINK_BYTES_PER_SECOND) as u64);
+    // Objects that a list returns by reference count like those in its body.
+    let size = bytes.len()
+        + parts
+            .extensions
+            .remove::<PageSlot>()
+            .map_or(0, |slot| slot.bytes());
+    charge.add(size).map_err(quota_error)?;
+    let time = READ_TIMEOUT + Duration::from_secs((size / LINK_BYTES_PER_SECOND) as u64);
     let limit = tokio::spawn(async move {
         tokio::time::sleep(time).await;
         dismissed.notify_one();
@@ -94,7 +101,7 @@ impl AsRef<[u8]> for ChargedBytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::guard::buffer_quota::BufferQuota;
+    use crate::api::guard::buffer_quota::{BufferQuota, CALLER_BYTES_MAX};
 
     #[tokio::test]
     async fn response_is_charged_until_body_and_extensions_are_dropped() {
@@ -120,6 +127,19 @@ mod tests {
         assert_eq!(ask("ann").await.unwrap_err().code(), Code::ResourceExhausted);
         drop(parts);
         ask("ann").await.expect("the charge is released");
+    }
+
+    #[tokio::test]
+    async fn referenced_objects_are_charged() {
+        let (mut response, slot) = (Response::new(Body::empty()), PageSlot::default());
+        slot.put(vec![kube_api::PageItem {
+            bytes: CALLER_BYTES_MAX + 1,
+            load: Box::new(Default::default),
+        }]);
+        response.extensions_mut().insert(slot);
+        let charge = BufferQuota::default().start_charge("ann".to_owned());
+        let charged = charge_response(response, charge, Arc::default()).await;
+        assert_eq!(charged.unwrap_err().code(), Code::ResourceExhausted);
     }
 
     #[tokio::test(start_paused = true)]
