@@ -61,7 +61,7 @@ pub(crate) fn field_json(field: &'static Field, values: &[(u32, wire::Value<'_>)
     serde_json::to_string(&values).expect(WRITABLE)
 }
 
-/// A message that is ready to be serialized.
+/// A message that is ready to be serialized. Its `Serialize` passes embedded JSON as bytes, for [`VerbatimBytes`].
 pub(crate) struct Document<'a> {
     outline: &'static MessageInfo,
     bytes: Vec<u8>,
@@ -81,7 +81,7 @@ impl<'a> Document<'a> {
             style: Style {
                 audience,
                 kind,
-                embedded_json: EmbeddedJson::Parsed,
+                embedded_json: EmbeddedJson::Bytes,
                 pod_spec: Overlay::default(),
             },
             overlay: Overlay::default(),
@@ -94,12 +94,13 @@ impl<'a> Document<'a> {
         self
     }
 
-    pub(crate) fn to_value(&self) -> Value {
+    pub(crate) fn to_value(mut self) -> Value {
+        self.style.embedded_json = EmbeddedJson::Parsed;
         serde_json::to_value(self).expect(WRITABLE)
     }
 
     pub(crate) fn append_json(mut self, text: &mut Vec<u8>) {
-        self.style.embedded_json = EmbeddedJson::Bytes;
+        self.style.embedded_json = EmbeddedJson::CheckedBytes;
         let mut serializer = serde_json::Serializer::with_formatter(text, VerbatimBytes);
         self.serialize(&mut serializer).expect(WRITABLE);
     }
@@ -117,8 +118,10 @@ impl Serialize for Document<'_> {
     }
 }
 
-/// Writes compact JSON, and copies [`EmbeddedJson::Bytes`] into it.
-struct VerbatimBytes;
+/// Writes compact JSON, and copies bytes into it as they are. [`crate::client_view::serialize`] passes embedded JSON, such as `fieldsV1`, as
+/// bytes.
+#[derive(Debug)]
+pub struct VerbatimBytes;
 
 impl Formatter for VerbatimBytes {
     fn write_byte_array<W: ?Sized + io::Write>(&mut self, writer: &mut W, json: &[u8]) -> io::Result<()> {

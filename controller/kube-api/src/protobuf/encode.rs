@@ -6,6 +6,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::display::age;
+use model::write::VerbatimBytes;
 use serde::ser::{Error, Impossible, SerializeMap, SerializeSeq};
 use serde::{Serialize, Serializer};
 
@@ -84,7 +85,8 @@ fn write_value<T: Serialize + ?Sized>(field: Field, value: &T, out: &mut Vec<u8>
     }
     let outer = OpenField::begin(field.number, out);
     let text = OpenField::begin(1, out);
-    serde_json::to_writer(&mut *out, value).map_err(EncodeError::custom)?;
+    let mut json = serde_json::Serializer::with_formatter(&mut *out, VerbatimBytes);
+    value.serialize(&mut json).map_err(EncodeError::custom)?;
     text.end(out);
     outer.end(out);
     Ok(())
@@ -402,3 +404,31 @@ impl std::fmt::Display for EncodeError {
 }
 
 impl std::error::Error for EncodeError {}
+
+#[cfg(test)]
+mod tests {
+    use model::{Kind, client_view, object};
+    use proto::v1::{Json, ManagedFieldsContent};
+    use serde_json::json;
+
+    use super::ValueWriter;
+    use crate::protobuf::{KindMessage, to_json};
+
+    #[test]
+    fn stored_field_set_is_sent_as_json_text() {
+        let fields = json!({ "f:data": { "f:a\"b": {} } });
+        let entry = ManagedFieldsContent {
+            fields_v1: Some(Json {
+                text: fields.to_string(),
+            }),
+            ..ManagedFieldsContent::default()
+        };
+        let mut map = object::with_key(Kind::ConfigMap, "default", "settings");
+        object::meta_mut(&mut map).managed_fields.push(entry.into());
+        let (message, mut encoded) = (KindMessage::find("v1", "ConfigMap").unwrap(), Vec::new());
+        let content = |writer: ValueWriter<'_>| client_view::serialize(map, writer);
+        message.append_object(&mut encoded, content).unwrap();
+        let decoded = to_json(&encoded).unwrap();
+        assert_eq!(decoded["metadata"]["managedFields"][0]["fieldsV1"], fields);
+    }
+}

@@ -38,6 +38,8 @@ pub(super) enum EmbeddedJson {
     Parsed,
     /// As bytes, which the serializer copies. Building a tree for each `managedFields` entry would dominate the cost of a list.
     Bytes,
+    /// As bytes if the text is valid JSON on one line. Other text would damage the JSON around it, or split an event of a watch.
+    CheckedBytes,
 }
 
 /// The settings for a whole document.
@@ -84,42 +86,97 @@ enum Output<'a> {
     Spelling(&'a str),
 }
 
-impl Encoded<'_> {
-    fn fields<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut all: Vec<_> = Fields(self.bytes).collect();
-        all.sort_by_key(|(number, _)| *number); // prost writes any case of a `oneof` at the position of the first case
-        let (mut rest, style) = (all.as_slice(), self.style);
-        let rules = match style.audience {
-            Audience::Clients(_) => Rules::new(self.outline, style.kind),
-            Audience::Users | Audience::Merge => Rules::default(),
-        };
-        let is_spelled_pod = !style.pod_spec.is_empty() && self.outline.full_name == "bulkhead.v1.PodSpec";
-        let overlay = if is_spelled_pod {
-            style.pod_spec
-        } else {
-            self.overlay
-        };
-        let mut map = serializer.serialize_map(None)?;
-        for field in self.outline.fields {
-            let own = rest.iter().take_while(|(number, _)| *number == field.number);
+/// Iterates over the fields of a message that appear in the output. It is not generic, so it is compiled once, with its helpers inlined.
+struct ShownFields<'a> {
+    style: &'a Style<'a>,
+    fields: std::slice::Iter<'static, Field>,
+    /// The values of the remaining fields, sorted by field number.
+    values: &'a [(u32, Value<'a>)],
+    rules: Rules,
+    overlay: Overlay<'a>,
+}
+
+struct ShownField<'a> {
+    name: &'static str,
+    /// A second name for the same output.
+    alias: Option<&'static str>,
+    output: Output<'a>,
+}
+
+impl<'a> Iterator for ShownFields<'a> {
+    type Item = ShownField<'a>;
+
+    fn next(&mut self) -> Option<ShownField<'a>> {
+        for field in self.fields.by_ref() {
+            let own = self
+                .values
+                .iter()
+                .take_while(|(number, _)| *number == field.number);
             let values;
-            (values, rest) = rest.split_at(own.count());
+            (values, self.values) = self.values.split_at(own.count());
+            let rule = self.rules.find(field);
+            // Most fields of a message are unset.
+            if values.is_empty() && rule.is_none() && self.overlay.is_empty() && !field.options().always {
+                continue;
+            }
             let values = FieldValues {
-                style,
+                style: self.style,
                 field,
                 values,
-                overlay: overlay.enter(field.name),
+                overlay: self.overlay.enter(field.name),
             };
-            let rule = rules.find(field);
             let Some(output) = values.output(rule) else {
                 continue;
             };
-            if let (Some(Shape::Alias(alias)), Audience::Clients(Aliases::Shown)) =
-                (rule.map(|rule| rule.shape), style.audience)
-            {
+            let alias = match (rule.map(|rule| rule.shape), self.style.audience) {
+                (Some(Shape::Alias(alias)), Audience::Clients(Aliases::Shown)) => Some(alias),
+                _ => None,
+            };
+            let name = field.name;
+            return Some(ShownField { name, alias, output });
+        }
+        None
+    }
+}
+
+impl<'a> Encoded<'a> {
+    fn sorted_values(&self) -> Vec<(u32, Value<'a>)> {
+        let mut values = Vec::with_capacity(self.outline.fields.len());
+        values.extend(Fields(self.bytes));
+        values.sort_by_key(|(number, _)| *number); // prost writes any case of a `oneof` at the position of the first case
+        values
+    }
+
+    fn shown_fields(&self, values: &'a [(u32, Value<'a>)]) -> ShownFields<'a> {
+        let style = self.style;
+        let is_spelled_pod = !style.pod_spec.is_empty() && self.outline.full_name == "bulkhead.v1.PodSpec";
+        ShownFields {
+            style,
+            fields: self.outline.fields.iter(),
+            values,
+            rules: match style.audience {
+                Audience::Clients(_) => Rules::new(self.outline, style.kind),
+                Audience::Users | Audience::Merge => Rules::default(),
+            },
+            overlay: match is_spelled_pod {
+                true => style.pod_spec,
+                false => self.overlay,
+            },
+        }
+    }
+}
+
+impl Encoded<'_> {
+    fn fields<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let values = self.sorted_values();
+        let fields = self.shown_fields(&values);
+        let overlay = fields.overlay;
+        let mut map = serializer.serialize_map(None)?;
+        for ShownField { name, alias, output } in fields {
+            if let Some(alias) = alias {
                 map.serialize_entry(alias, &output)?;
             }
-            map.serialize_entry(field.name, &output)?;
+            map.serialize_entry(name, &output)?;
         }
         if !overlay.is_empty() {
             for name in self.outline.reserved {
@@ -200,9 +257,13 @@ impl Serialize for Encoded<'_> {
             }
             JSON => {
                 let text = part(1, Type::String).bytes();
-                let is_copied = self.style.embedded_json == EmbeddedJson::Bytes
-                    && !text.contains(&b'\n') // a watch has one event per line
-                    && serde_json::from_slice::<IgnoredAny>(text).is_ok();
+                let is_copied = match self.style.embedded_json {
+                    EmbeddedJson::Parsed => false,
+                    EmbeddedJson::Bytes => !text.is_empty(),
+                    EmbeddedJson::CheckedBytes => {
+                        !text.contains(&b'\n') && serde_json::from_slice::<IgnoredAny>(text).is_ok()
+                    }
+                };
                 match is_copied {
                     true => serializer.serialize_bytes(text),
                     false => parse_or_null(text).serialize(serializer),
