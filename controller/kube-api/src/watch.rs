@@ -3,7 +3,8 @@
 mod events;
 pub(crate) mod line_cache;
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -203,7 +204,7 @@ impl OpenWatch {
             let event = tokio::select! {
                 biased;
                 () = timeout => return None,
-                event = self.events.next() => event,
+                event = yield_after_waiting(self.events.next()) => event,
             };
             let converted = match event {
                 Ok(Some(event)) => self.convert(event).await,
@@ -278,6 +279,25 @@ impl EventWriter {
         let object = encoding.serialize(&self.call, &self.target, object)?;
         Ok(Some(format_line(encoding, &event.r#type, &object)))
     }
+}
+
+/// Lets other tasks run first if `future` had to wait.
+///
+/// A change wakes all its watches from another thread, and tokio runs a task that this thread woke ahead of those. Each event would thus
+/// wake its connection and be written alone. Tasks that yield resume together, so that their events share one write. Events that are
+/// already queued need no such pause.
+async fn yield_after_waiting<F: Future>(future: F) -> F::Output {
+    let (mut future, mut has_waited) = (pin!(future), false);
+    let polling = poll_fn(|context| {
+        let progress = future.as_mut().poll(context);
+        has_waited |= progress.is_pending();
+        progress
+    });
+    let output = polling.await;
+    if has_waited {
+        tokio::task::yield_now().await;
+    }
+    output
 }
 
 /// Formats an event. The buffer has no spare capacity, because the line stays in memory until the client reads it.
