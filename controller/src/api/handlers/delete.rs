@@ -1,5 +1,6 @@
 //! The `Delete` call. It deletes all targets or none.
 
+use proto::state::v1::DeleteOp;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
 use rpc::v1::{DeleteRequest, DeleteResponse};
@@ -69,7 +70,10 @@ impl Service {
                     false => std::mem::take(&mut request.targets),
                 };
                 let now = clock::timestamp(clock::now_ms());
-                blocking(move || admit_delete(&state, targets, &version, now)).await?
+                match is_cheap(&targets) {
+                    true => admit_delete(&state, targets, &version, now),
+                    false => blocking(move || admit_delete(&state, targets, &version, now)).await?,
+                }
             };
             let mut transaction = decided.map_err(rejection_status)?;
             let is_reviewed = self.review_transaction(&state, origin, &mut transaction).await?;
@@ -94,6 +98,11 @@ impl Service {
         }
         Err(too_many_conflicts("an object"))
     }
+}
+
+/// Whether admitting the deletion on the serving thread is faster than switching threads. Orphaning may change many dependents.
+fn is_cheap(targets: &[DeleteOp]) -> bool {
+    matches!(targets, [target] if target.propagation != "Orphan")
 }
 
 /// The error for a missing object.
