@@ -291,7 +291,7 @@ pub(crate) async fn delete_collection(
     let first = list::fetch_page(call, target, request.clone()).await?;
     delete_all(call, &first.get_ref().items, options).await?;
     if limit > 0 || first.get_ref().r#continue.is_empty() {
-        return list::page_response(call, target, first).await;
+        return list::page_response(call, target, first.into()).await;
     }
     request.r#continue = first.into_inner().r#continue;
     while !request.r#continue.is_empty() {

@@ -60,6 +60,7 @@ use tower::util::BoxCloneSyncService;
 use context::RequestContext;
 use failure::Failure;
 pub use failure::{CONTINUE_EXPIRED, PERMISSION_DENIED};
+pub use list::page::{PageItem, PageSlot};
 pub use oidc::TokenIssuer;
 use path::{Route, Target};
 pub use permission::RequestPermission;

@@ -53,6 +53,7 @@ grpc_service!(
         }
 
         async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+            let slot = request.extensions().get::<kube_api::PageSlot>().cloned();
             let version = ResponseVersion::from_request(&request);
             let requester = Requester::from_extensions(request.extensions())?;
             let request = request.into_inner();
@@ -61,10 +62,13 @@ grpc_service!(
             let authorized = self
                 .authorize(CallInfo::reads("List"), requester, |_| Ok(needs))
                 .await?;
-            authorized
-                .finish(self.list_converted(request, version).await)
-                .await
-                .map(Response::new)
+            let list = self.list_converted(request, version, slot.clone()).await;
+            let mut response = Response::new(authorized.finish(list).await?);
+            // The guard charges the objects in the slot to the caller.
+            if let Some(slot) = slot {
+                response.extensions_mut().insert(slot);
+            }
+            Ok(response)
         }
 
         type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;

@@ -72,7 +72,7 @@ pub fn append_json(object: Object, text: &mut Vec<u8>) {
     document(&to_shown(object, Aliases::Shown), Aliases::Shown).append_json(text);
 }
 
-/// Serializes the content of [`to_json`], without building a tree.
+/// Serializes the content of [`to_json`], without building a tree. Embedded JSON is passed as bytes; see [`crate::write::VerbatimBytes`].
 pub fn serialize<S: Serializer>(object: Object, serializer: S) -> Result<S::Ok, S::Error> {
     if needs_tree(&object) {
         return render(object, Aliases::Shown).serialize(serializer);

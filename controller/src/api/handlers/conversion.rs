@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, future};
-use kube_api::RequestedVersion;
+use kube_api::{PageSlot, RequestedVersion};
 use model::crd::{self, Definition};
 use model::selector::Fields;
 use model::{Kind, object};
@@ -65,11 +65,12 @@ impl Service {
         &self,
         mut request: ListRequest,
         version: ResponseVersion,
+        slot: Option<PageSlot>,
     ) -> Result<ListResponse, Status> {
         let definition = self.selected_definition(&request.kind, &request.field_selector);
         let is_custom = definition.is_some();
         let Some(definition) = definition.filter(|it| it.conversion_webhook().is_some()) else {
-            let mut list = self.do_list(request).await?;
+            let mut list = self.do_list(request, slot.filter(|_| !is_custom)).await?;
             if is_custom {
                 list.items.iter_mut().for_each(forget_version);
             }
@@ -78,7 +79,7 @@ impl Service {
         let content = take_content_selector(&mut request.field_selector)?;
         let _permit = self.converter.list_permit().await?;
         // The inner scope releases the scan permit, so that a slow webhook does not delay the lists of other kinds.
-        let mut list = Box::pin(with_scan_permit(self.do_list(request))).await?;
+        let mut list = Box::pin(with_scan_permit(self.do_list(request, None))).await?;
         Box::pin(
             self.converter
                 .convert(&definition, &mut list.items, version.resolve(&definition)),

@@ -6,6 +6,7 @@ use std::net::SocketAddrV4;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use kube_api::{PageItem, PageSlot};
 use model::{Kind, object};
 use proto::Message;
 use proto::state::v1::Key;
@@ -14,7 +15,7 @@ use rpc::load::{self, Quota, Share};
 use rpc::v1::{GetRequest, ListRequest, ListResponse, Refusal, Refusals, WhyResponse};
 use state::node_view::slices::{self, PodCache, SliceGenerator};
 use state::rbac::RbacUser;
-use state::{NameFilter, State};
+use state::{NameFilter, State, StoredObject};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -85,6 +86,28 @@ impl ListSnapshot {
         }
     }
 
+    /// Like [`ListSnapshot::page`], but copies no object. None: the kind's objects are not stored in the state.
+    fn referenced_page(
+        &self,
+        filter: &Filter,
+        after: Option<&Key>,
+        limit: usize,
+    ) -> Option<(Vec<PageItem>, Option<Key>)> {
+        let state = match self {
+            Self::State(state, _) if !slices::is_generated_kind(filter.kind) => state,
+            Self::State(..) | Self::Events(..) => return None,
+        };
+        let selected = state.select(filter.scope(), after);
+        let wanted = selected.filter(|stored| filter.matches_stored(stored));
+        let (page, has_more) = take_page(wanted, limit, StoredObject::encoded_bytes);
+        let last = page.last().filter(|_| has_more).map(StoredObject::key);
+        let items = page.into_iter().map(|stored| PageItem {
+            bytes: stored.encoded_bytes(),
+            load: Box::new(move || stored.object().into_owned()),
+        });
+        Some((items.collect(), last))
+    }
+
     /// Returns one page, and the key of its last object if more follow.
     fn page(
         &self,
@@ -128,19 +151,24 @@ fn events_after<'a>(events: &'a [Arc<Object>], after: Option<&Key>) -> &'a [Arc<
 }
 
 /// Takes as many objects as fit a page, and returns the key of the last one if more follow.
-fn page(mut objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>, Option<Key>) {
+fn page(objects: impl Iterator<Item = Object>, limit: usize) -> (Vec<Object>, Option<Key>) {
+    let (page, has_more) = take_page(objects, limit, Message::encoded_len);
+    let last = page.last().filter(|_| has_more).map(object::key);
+    (page, last)
+}
+
+/// Takes as many items as fit a page, and returns whether more follow.
+fn take_page<T>(items: impl Iterator<Item = T>, limit: usize, size: fn(&T) -> usize) -> (Vec<T>, bool) {
     let mut page = Vec::new();
     let mut bytes = 0;
-    for object in objects.by_ref() {
-        let size = object.encoded_len() + 8;
-        if !page.is_empty() && (page.len() >= limit || bytes + size > PAGE_BYTES_MAX) {
-            let last = page.last().map(object::key);
-            return (page, last);
+    for item in items {
+        bytes += size(&item) + 8;
+        if !page.is_empty() && (page.len() >= limit || bytes > PAGE_BYTES_MAX) {
+            return (page, true);
         }
-        bytes += size;
-        page.push(object);
+        page.push(item);
     }
-    (page, None)
+    (page, false)
 }
 
 /// The snapshots of paginated lists, and the limit on concurrent scans.
@@ -298,7 +326,12 @@ impl Service {
         found.ok_or_else(|| not_found_status(kind, &key))
     }
 
-    pub(crate) async fn do_list(&self, request: ListRequest) -> Result<ListResponse, Status> {
+    /// Returns one page. With a `slot`, stored objects are put there by reference, and not into the response.
+    pub(crate) async fn do_list(
+        &self,
+        request: ListRequest,
+        slot: Option<PageSlot>,
+    ) -> Result<ListResponse, Status> {
         let filter = Filter::parse(
             &request.kind,
             &request.namespace,
@@ -322,9 +355,17 @@ impl Service {
         let controllers = controllers(&self.node);
         let make = move || {
             let after = token.as_ref().map(|token| &token.after);
-            let (items, last) = read.page(&filter, after, limit, &controllers);
+            let referenced = slot.and_then(|slot| Some((slot, read.referenced_page(&filter, after, limit)?)));
+            let (referenced_count, (items, last)) = match referenced {
+                Some((slot, (references, last))) => {
+                    let count = references.len();
+                    slot.put(references);
+                    (count, (Vec::new(), last))
+                }
+                None => (0, read.page(&filter, after, limit, &controllers)),
+            };
             let bytes: usize = items.iter().map(Message::encoded_len).sum();
-            let known = token.and_then(|token| token.remaining?.checked_sub(items.len()));
+            let known = token.and_then(|token| token.remaining?.checked_sub(items.len() + referenced_count));
             let next = last.map(|after| ContinueToken {
                 revision: read.revision(),
                 remaining: counts
