@@ -81,7 +81,8 @@ pub(super) fn to_manifest(item: Value, api_version: &str, kind: &str) -> Option<
     fields.insert("kind".to_owned(), kind.into());
     fields.shift_remove("status");
     if let Some(meta) = fields.get_mut("metadata").and_then(Value::as_object_mut) {
-        meta.retain(|key, _| MANIFEST_METADATA.contains(&key.as_str()));
+        // The parser needs the uid of a Job to recognize its generated selector and labels.
+        meta.retain(|key, _| MANIFEST_METADATA.contains(&key.as_str()) || (key == "uid" && kind == "Job"));
         if let Some(annotations) = meta.get_mut("annotations").and_then(Value::as_object_mut) {
             annotations.retain(|key, _| !STATE_ANNOTATIONS.iter().any(|prefix| key.starts_with(prefix)));
         }
