@@ -44,8 +44,8 @@ test('a rollout is followed live through scale, restart, undo and a rollback fro
   await link(page, 'Revision 2').waitFor();
   await link(page, 'Revision 1').waitFor({ state: 'detached' });
 
-  ctl(['set', 'env', '-n', namespace, 'deployment/web', `NOTE=${HOSTILE}`]);
-  ctl(['annotate', '-n', namespace, 'deployment/web', `kubernetes.io/change-cause=${HOSTILE}`]);
+  const metadata = { annotations: { 'kubernetes.io/change-cause': HOSTILE } };
+  ctl(['patch', '-n', namespace, 'deployment/web', '-p', JSON.stringify({ metadata, spec: { template: { metadata } } })]);
   await link(page, 'Revision 3').waitFor();
   await page.getByRole('tab', { name: 'Revisions' }).click();
   await section(page, 'Revision 3').locator('ins', { hasText: 'alert(1)' }).waitFor();

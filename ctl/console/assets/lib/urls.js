@@ -22,7 +22,9 @@ export function listUrl(page, query) {
  * @param {Query} [query]
  */
 export function objectUrl({ resource, namespace = '', name }, query) {
-  return buildUrl([resource, findResource(resource)?.namespaced ? namespace : '', name], query);
+  // A new CRD may not be in the catalog yet.
+  const isClusterScoped = findResource(resource)?.namespaced === false;
+  return buildUrl([resource, isClusterScoped ? '' : namespace, name], query);
 }
 
 /**

@@ -30,7 +30,8 @@ export function whyCard({ ref, changes }, signal) {
   return region([reasons, changes], signal, () => {
     if (!changes.value) return null;
     if (reasons.error && !reasons.value) return notice('warning', `Problems cannot be diagnosed: ${reasons.error.message}`);
-    const list = reasons.value ?? [];
+    // `Fine` states that the object is ready, which would contradict a finding beside it.
+    const list = (reasons.value ?? []).filter(({ reason }) => reason !== 'Fine');
     return list.some(({ severity, finding }) => severity !== 'info' || finding)
       && card({ title: 'Diagnosis', note: h('code', null, 'ctl why') }, reasonList(list, ref.namespace));
   });

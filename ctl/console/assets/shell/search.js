@@ -53,10 +53,10 @@ export function openNamespacePicker() {
  * @returns {Option[]}
  */
 function matchingPages(text) {
-  const pages = SECTIONS.filter(({ label }) => label.toLowerCase().startsWith(text))
-    .map(({ page, label, icon }) => ({ label, icon, choose: () => navigate(listUrl(page)) }));
+  const sections = SECTIONS.filter(({ label }) => label.toLowerCase().startsWith(text));
+  const pages = sections.map(({ page, label, icon }) => ({ label, icon, choose: () => navigate(listUrl(page)) }));
   const kinds = resources
-    .filter(({ resource }) => text && !SECTIONS.some(({ page }) => page === resource))
+    .filter(({ resource }) => text && !sections.some(({ page }) => page === resource))
     .filter((kind) => matchRank(kind, text) >= 0)
     .sort((a, b) => matchRank(a, text) - matchRank(b, text))
     .map((kind) => ({ label: pluralName(kind), detail: kind.group, icon: iconOf(kind.resource), choose: () => navigate(listUrl(kind.resource)) }));

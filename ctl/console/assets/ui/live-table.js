@@ -58,7 +58,7 @@ export function liveTable({ resource, query = {}, view = {}, omit = [], emptyTex
   function header({ name, label, className }) {
     const sorted = view.sort === name;
     const onclick = () => {
-      setView({ sort: name, descending: sorted && !view.descending });
+      setView({ sort: name, descending: view.sort === name && !view.descending });
       onSort?.(view);
     };
     return h('th', { scope: 'col', class: className, 'aria-sort': sorted && (view.descending ? 'descending' : 'ascending') },

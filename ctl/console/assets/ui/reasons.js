@@ -32,7 +32,8 @@ export function reasonList(reasons, namespace) {
  */
 function describeReason({ subject, reason, message, hint, finding }, namespace) {
   return h('div', { class: 'reason' },
-    h('p', { class: 'reason-title' }, h('strong', null, reason), subjectLink(subject, namespace)),
+    h('p', { class: 'reason-title' }, h('strong', null, reason), subjectLink(subject, namespace),
+      finding && h('span', { class: 'muted' }, `container ${finding.container}`)),
     h('p', { class: 'reason-message' }, inlineCode(finding?.summary ?? message)),
     finding ? findingDetails(finding) : hint && h('p', { class: 'reason-hint' }, inlineCode(hint)));
 }
