@@ -33,7 +33,7 @@ impl EvidenceCollector {
         self.reporting.filter(|_| self.syscalls.has_capacity())
     }
 
-    /// Refuses an exec process in audit mode if it cannot get a listener. Its filter would write every unlisted call to the node's audit log.
+    /// Refuses an exec process in audit mode if it cannot get a listener. Its filter would flood the node's audit log.
     pub(super) fn check_exec_allowed(&self) -> Result<(), StartError> {
         if self.reporting == Some(Reporting::DeniedAndLogged) && !self.syscalls.has_capacity() {
             return Err(StartError::Host {

@@ -77,7 +77,7 @@ pub(crate) struct Decision {
 }
 
 impl ReportingFilter {
-    /// Rewrites a filter. Returns `None` if the filter has a supervisor already, may deny a call of the runtime's child, or becomes too long.
+    /// Rewrites a filter. Returns `None` if the filter already has a supervisor, may deny a startup call, or becomes too long.
     pub(crate) fn new(program: &[Instruction], reporting: Reporting) -> Option<Self> {
         let notifies = |one: &Instruction| one.code == RETURN && one.k & ACTION_MASK == NOTIFY;
         if program.iter().any(notifies) {

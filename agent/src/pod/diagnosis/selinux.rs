@@ -221,7 +221,8 @@ mod tests {
     const LABEL: &str = "system_u:system_r:container_t:s0:c7,c123";
     const ALWAYS: RangeInclusive<i64> = 0..=i64::MAX;
     const FROM_AUDITD: &str = "type=AVC msg=audit(1766999999.123:456): avc:  denied  { read } for  pid=4711 comm=\"cat\" name=\"shadow\" \
-        dev=\"vda1\" ino=133 scontext=system_u:system_r:container_t:s0:c7,c123 tcontext=system_u:object_r:shadow_t:s0 tclass=file permissive=0";
+        dev=\"vda1\" ino=133 scontext=system_u:system_r:container_t:s0:c7,c123 tcontext=system_u:object_r:shadow_t:s0 \
+        tclass=file permissive=0";
     const FROM_KERNEL: &str = "5,912,83712345,-;audit: type=1400 audit(1767000000.004:457): avc:  denied  { write open } for  pid=4712 \
         comm=6D7920617070 path=2F646174612F612062 dev=\"vda1\" ino=134 scontext=system_u:system_r:container_t:s0:c7,c123 \
         tcontext=system_u:object_r:container_file_t:s0:c1,c2 tclass=file permissive=0";

@@ -100,18 +100,16 @@ fn denied_finding(facts: &RunFacts<'_>, call: &DeniedSyscall, file: Option<&str>
         counted(call.count, "call"),
         name_with_argument(call)
     );
+    let mut change = remedy(facts, call, file);
     if is_usually_harmless {
         summary.push_str("; programs often try it and continue without it");
+        change
+            .fix
+            .insert_str(0, "change nothing unless the program needs it; ");
     }
     Finding {
         is_usually_harmless,
-        ..Finding::new(
-            "seccomp",
-            "SyscallDenied",
-            summary,
-            vec![describe(call)],
-            remedy(facts, call, file),
-        )
+        ..Finding::new("seccomp", "SyscallDenied", summary, vec![describe(call)], change)
     }
 }
 
