@@ -170,7 +170,7 @@ fn decide(
     let result = dry_run(state, &admitted, request, now, &mut refusals);
     let findings = policy::check_policies(state, &result.state, &admitted, &mut refusals);
     if !refusals.is_empty() {
-        refusals.sort_by(|a, b| (a.item, &a.path).cmp(&(b.item, &b.path)));
+        refusals.sort_by(|one, other| refusal::sort_key(one).cmp(&refusal::sort_key(other)));
         return Err(refusals);
     }
     let mut decision = Decision {

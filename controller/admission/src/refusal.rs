@@ -12,6 +12,9 @@ const REFUSALS_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a status message. It shares that trailer, in which each non-ASCII byte takes three.
 const MESSAGE_BYTES_MAX: usize = 1 << 10;
 
+/// The `cause` of a refusal for a field that another manager owns.
+const FIELD_MANAGER_CONFLICT: &str = "FieldManagerConflict";
+
 /// The reason for rejecting an item, named as in the schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
@@ -67,10 +70,18 @@ pub fn from_apply_error(item: usize, error: ApplyError) -> Vec<Refusal> {
         ApplyError::Conflicts(conflicts) => Vec::from_iter(conflicts.into_iter().map(|conflict| {
             let message = format!("conflict with {}", conflict.manager);
             Refusal {
-                cause: "FieldManagerConflict".to_owned(),
+                cause: FIELD_MANAGER_CONFLICT.to_owned(),
                 ..refusal(item, &conflict.path, Reason::Conflict, message)
             }
         })),
+    }
+}
+
+/// Orders refusals by item and path. The conflicts of an apply keep their order, which is that of Kubernetes.
+pub(crate) fn sort_key(refusal: &Refusal) -> (u32, &str) {
+    match refusal.cause.as_str() {
+        FIELD_MANAGER_CONFLICT => (refusal.item, ""),
+        _ => (refusal.item, &refusal.path),
     }
 }
 
