@@ -258,7 +258,9 @@ impl Client<'_> {
                 || !metadata["deletionTimestamp"].is_null()
                 || metadata["annotations"]["k8s.io/initial-events-end"] == "true";
             let is_repeat = events.last().is_some_and(|previous| {
-                let changes = compare::objects(&previous["object"], &event["object"]);
+                // The rules match the paths in a response.
+                let [before, after] = [previous, &event].map(|event| json!({ "body": event["object"] }));
+                let changes = compare::objects(&before, &after);
                 changes
                     .iter()
                     .all(|change| self.rules.is_controller_change(change))
