@@ -1,6 +1,7 @@
 //! Warnings for values that Kubernetes accepts, although they rarely have the effect that their author expects.
 
 use model::kinds::endpoint_slice::FQDN;
+use model::kinds::pod_disruption_budget::has_no_bounds;
 use proto::v1::Object;
 use proto::v1::object::Object as Any;
 
@@ -13,17 +14,10 @@ pub(super) fn warning(object: &Object) -> Option<FieldWarning> {
             "addressType".to_owned(),
             "no traffic is routed to the endpoints of a slice of the type FQDN: use IPv4 addresses, or a Service of the type ExternalName",
         ),
-        Any::PodDisruptionBudget(budget)
-            if budget
-                .spec
-                .as_ref()
-                .is_some_and(|spec| spec.min_available.is_none() && spec.max_unavailable.is_none()) =>
-        {
-            (
-                "spec".to_owned(),
-                "blocks every eviction of its pods: set minAvailable or maxUnavailable",
-            )
-        }
+        Any::PodDisruptionBudget(budget) if has_no_bounds(budget) => (
+            "spec".to_owned(),
+            "blocks every eviction of its ready pods: set minAvailable or maxUnavailable",
+        ),
         _ => {
             let mut subjects = rbac::binding_parts(object)?.1.iter();
             let index = subjects

@@ -103,7 +103,6 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("NodeSystemInfo", &["agentVersion", "cgroupMode", "selinux", "idmappedMounts", "schemaLevel", "certificateIssuer"], Hidden, All),
     ("NodeSystemInfo", &["wireguard", "wireguardKeys", "podTraffic", "certificateExpires"], Hidden, All),
     ("ObjectMeta", &["deletionGracePeriodSeconds"], Hidden, Only(&[Kind::CustomResourceDefinition, Kind::Namespace])),
-    ("ObjectMeta", &["deletionGracePeriodSeconds"], Hidden, Only(&[Kind::Namespace])),
     ("ObjectMeta", &["generation"], Hidden, Only(WITHOUT_GENERATION)),
     ("OwnerReference", &["apiVersion", "kind", "name", "uid"], Zero, All),
     ("PersistentVolumeClaimTemplate", &["metadata"], Zero, All),
