@@ -6,9 +6,9 @@
   - {path: '\.(groups|items)\[(flowcontrol\.apiserver|resource)\.k8s\.io\]$', bulkhead: '^absent$'}
   - path: '\.resources\[(bindings|componentstatuses|csi\w+|ipaddresses|servicecidrs|volumeattachments|volumeattributesclasses)(/status)?\]$'
     bulkhead: '^absent$'
-- manual: The `proxy` subresource of nodes
+- manual: The kubelet's API, except for its [metrics]
   cases:
-  - {path: '\.resources\[nodes(/proxy|\]\.subresources\[proxy)\]$', bulkhead: '^absent$'}
+  - {path: '\.resources\[nodes(/proxy|\]\.subresources\[proxy)\]\.verbs$', bulkhead: '^\["get"\]$'}
 - manual: '`metrics.k8s.io` is built in, and MutatingAdmissionPolicy and its binding are also served as `v1`'
   cases:
   - {path: '\[(metrics\.k8s\.io|mutatingadmissionpolic\w+)\]$', kubernetes: '^absent$'}
@@ -91,16 +91,17 @@
 - manual: For uncommon mistakes, such as the removal of an immutable field, the type of a cause can differ too
   cases:
   - {path: '^\.causes(\[.*\]\.reason)?$', request: 'fieldManager=(alpha|beta|gamma)', both: FieldValue}
-- manual: The `details` of a failed precondition or a denied creation name the requested object
+- manual: The `details` of a failed precondition, a denied creation or an invalid review name the requested object
   cases:
+  - {path: '^\.body\.(message|details\.kind)$', request: 'subjectaccessreviews"', apart_from: '^absent$|^"SubjectAccessReview"?|^"| is invalid: .*'}
   - {path: '^\.body\.details\.kind$', request: preconditions}
   - {path: '^\.body\.(message|details\.name)$', request: '"POST .*impersonate', apart_from: '^absent$|^"a"$| \\"a\\"'}
 - manual: An unknown API group returns a `Status` instead of plain text
   cases:
   - {path: '^\.body$', kubernetes: 404 page not found}
-- manual: A malformed strategic merge patch gets the status 400 where Kubernetes returns 500
+- manual: A malformed strategic merge patch gets the status 400 or 422 where Kubernetes returns 500
   cases:
-  - {path: '^\.code$', bulkhead: '^400', kubernetes: '^500 .*(declared merge key|unable to find api field)'}
+  - {path: '^\.code$', bulkhead: '^(400|422)', kubernetes: '^500 .*(declared merge key|unable to find api field)'}
 
 # Tables
 - manual: Table columns have no description

@@ -5,7 +5,8 @@ use model::kinds::event::validate_for_events_group;
 use model::managed_fields::{ApplyError, Manifest, ObjectType, OnConflict, Subresource, Write};
 use model::{Kind, object, patch};
 use proto::Timestamp;
-use proto::v1::{Event, Object};
+use proto::v1::object::Object as Any;
+use proto::v1::{Event, EventSource, Object};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::RecordEventRequest;
 use serde_json::Value;
@@ -109,6 +110,7 @@ fn changed_event(
             return Err(target.subject().modified_conflict());
         }
         version.clone_from(read);
+        keep_empty_source(&mut event, live);
     }
     let write = Write {
         manager: &write::field_manager(call)?,
@@ -138,6 +140,19 @@ fn changed_event(
         ApplyError::Invalid(errors) => target.subject().invalid_fields(&errors),
         ApplyError::Conflicts(conflicts) => failure::apply_conflicts(&conflicts),
     })
+}
+
+/// Clients read an unset `source` as `{}`. Writing that back must not create a new version.
+fn keep_empty_source(event: &mut Object, live: &Object) {
+    if let (Some(Any::Event(event)), Some(Any::Event(live))) = (&mut event.object, &live.object)
+        && event
+            .source
+            .iter()
+            .chain(&live.source)
+            .all(|source| *source == EventSource::default())
+    {
+        event.source.clone_from(&live.source);
+    }
 }
 
 async fn record(

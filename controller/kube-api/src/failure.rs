@@ -32,7 +32,7 @@ struct StatusFields {
     code: StatusCode,
     reason: &'static str,
     message: String,
-    details: Map<String, Value>,
+    details: Option<Map<String, Value>>,
     /// The token with which an expired list continues, or empty.
     continue_token: String,
 }
@@ -53,7 +53,7 @@ impl Failure {
             code,
             reason,
             message: message.into(),
-            details: Map::new(),
+            details: None,
             continue_token: String::new(),
         }))
     }
@@ -80,7 +80,7 @@ impl Failure {
         {
             fields.remove("reason");
         }
-        if !details.is_empty() {
+        if let Some(details) = details {
             status["details"] = Value::Object(details.clone());
         }
         if !continue_token.is_empty() {
@@ -97,17 +97,31 @@ impl Failure {
         );
         // With `Retry-After`, client-go silently retries ten times (rest/with_retry.go). A rejection by a PodDisruptionBudget must reach
         // the user at once, as in Kubernetes.
-        if is_busy && !self.0.details.contains_key("causes") {
+        let has_causes = self
+            .0
+            .details
+            .as_ref()
+            .is_some_and(|it| it.contains_key("causes"));
+        if is_busy && !has_causes {
             let second = HeaderValue::from_static("1");
             response.headers_mut().insert(RETRY_AFTER, second);
         }
         response
     }
 
+    /// Kubernetes' generic errors have empty details (apimachinery, pkg/api/errors, `NewGenericServerResponse`).
+    fn with_empty_details(mut self) -> Self {
+        self.0.details.get_or_insert_default();
+        self
+    }
+
     fn with_detail(mut self, name: &str, value: impl Into<Value>) -> Self {
         let value: Value = value.into();
         if value != "" {
-            self.0.details.insert(name.to_owned(), value);
+            self.0
+                .details
+                .get_or_insert_default()
+                .insert(name.to_owned(), value);
         }
         self
     }
@@ -142,7 +156,7 @@ pub(crate) fn invalid_object(group: &str, kind: &str, name: &str, errors: &[Fiel
 pub(crate) fn bad_patch(patch: &Value, patch_type: PatchType, cause: &PatchError) -> Failure {
     let message = format!("the patch: {cause}");
     match (patch_type, patch) {
-        (PatchType::Json, Value::Array(_)) => invalid(message),
+        (PatchType::Json, Value::Array(_)) => invalid(message).with_empty_details(),
         _ => bad_request(message),
     }
 }
@@ -183,12 +197,12 @@ pub(crate) fn eviction_blocked(why: &str) -> Failure {
 /// An unknown path.
 pub(crate) fn path_not_found() -> Failure {
     let message = "the server could not find the requested resource";
-    Failure::new(StatusCode::NOT_FOUND, "NotFound", message)
+    Failure::new(StatusCode::NOT_FOUND, "NotFound", message).with_empty_details()
 }
 
 pub(crate) fn method_not_allowed(method: &Method) -> Failure {
     let message = format!("the server does not allow this method on the requested resource: {method}");
-    Failure::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message)
+    Failure::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message).with_empty_details()
 }
 
 pub(crate) fn not_acceptable(message: impl Into<String>) -> Failure {
@@ -361,8 +375,8 @@ impl Subject<'_> {
         self.with_details(conflict(message))
     }
 
-    /// The conflict of a PUT whose `uid` belongs to a deleted object. Kubernetes checks that precondition before the existence of the object
-    /// (apiserver/pkg/storage/etcd3/store.go, `GuaranteedUpdate`).
+    /// The conflict of a PUT whose `uid` belongs to a deleted object. Kubernetes checks that precondition before it would create the
+    /// object (apiserver/pkg/storage/etcd3/store.go, `GuaranteedUpdate`).
     pub(crate) fn deleted_conflict(&self, uid: &str) -> Failure {
         let what = self.describe();
         self.with_details(conflict(format!(

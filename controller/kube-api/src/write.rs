@@ -83,8 +83,8 @@ pub(crate) async fn replace(
 ) -> Result<Response<Body>, Failure> {
     let (object, warnings) = parse_body(call, target, body, mode)?;
     let uid = object::meta(&object).uid.clone();
-    let may_create = mode == ApplyMode::Replace && uid.is_empty() && CREATED_BY_PUT.contains(&target.kind);
-    let creation = may_create.then(|| apply_item(object.clone(), ApplyMode::Create));
+    let may_create = mode == ApplyMode::Replace && CREATED_BY_PUT.contains(&target.kind);
+    let creation = (may_create && uid.is_empty()).then(|| apply_item(object.clone(), ApplyMode::Create));
     let replaced = apply(
         call,
         target,
@@ -102,7 +102,7 @@ pub(crate) async fn replace(
             apply(&call.with_verb("create"), target, item, "", "create").await?,
             StatusCode::CREATED,
         ),
-        None if is_missing && !uid.is_empty() => return Err(target.subject().deleted_conflict(&uid)),
+        None if is_missing && may_create => return Err(target.subject().deleted_conflict(&uid)),
         _ => (replaced?, StatusCode::OK),
     };
     result.warnings.extend(warnings);

@@ -2,6 +2,7 @@
 
 use http::{Method, Request, Response, StatusCode};
 use model::patch;
+use model::validate::FieldError;
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::ApplyItem;
 use serde_json::{Value, json};
@@ -138,7 +139,11 @@ pub(crate) async fn write_scale(
         if is_named && *named != before["metadata"]["resourceVersion"] {
             return Err(target.subject().modified_conflict());
         }
-        let replicas = scale::desired_replicas(&wanted)?;
+        // Kubernetes validates the custom resource here, not the Scale.
+        let replicas = scale::parse_replicas(&wanted).ok_or_else(|| {
+            let error = FieldError::new(path.as_str(), scale::INVALID_REPLICAS);
+            target.subject().invalid_fields(&[error])
+        })?;
         let mut place = &mut live;
         for step in path.trim_start_matches('.').split('.') {
             if !place.is_object() {
