@@ -6,14 +6,14 @@
 mod adapter;
 mod behavior;
 mod metric;
+mod recommendation;
 mod status;
 mod target;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
-use model::kinds::horizontal_pod_autoscaler::{MetricSource, TargetValue};
-use model::selector::Labels;
+use model::kinds::horizontal_pod_autoscaler::MetricSource;
 use proto::state::v1::{Operation, Precondition, Transaction, operation::Operation as Op};
 use proto::v1::{
     Condition, CrossVersionObjectReference, Event, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec,
@@ -27,11 +27,13 @@ use state::record::timestamp;
 
 pub use self::adapter::{MetricQuery, MetricValues, MetricsApi};
 use self::behavior::{History, LimitedScale};
-use self::metric::{Calculator, MeasuredPod, MetricResult, Tolerance};
+use self::recommendation::{MetricFailure, Recommendation};
 use self::status::needs_status_update;
 use self::target::Target;
 use crate::controllers::{expect_version, set_status};
 
+/// In the message of a true `ScalingActive` condition, this precedes the failure of a metric while others are available.
+pub const PARTIAL_FAILURE: &str = "; it does not scale down while a metric fails: ";
 /// The shortest interval between status updates that change only the metrics.
 const METRICS_UPDATE_MS: i64 = 60_000;
 
@@ -324,14 +326,23 @@ impl AutoscalerSync<'_> {
         mut outcome: Evaluation,
     ) -> Evaluation {
         let current = target.replicas;
-        let (recommendation, by) = match self.recommend(target, &mut outcome.metrics) {
-            Ok(recommendation) => recommendation,
-            Err(inactive) => {
-                outcome.conditions.push(*inactive);
+        let (recommendation, by, failure) = match self.recommend(target, &mut outcome.metrics) {
+            Ok(Recommendation {
+                replicas,
+                metric,
+                failure,
+            }) => (replicas, metric, failure),
+            Err(MetricFailure { reason, cause }) => {
+                let message = format!("the HPA was unable to compute the replica count: {cause}");
+                let inactive = condition("ScalingActive", false, &reason, &message);
+                outcome.conditions.push(inactive);
                 return outcome;
             }
         };
-        let message = format!("the HPA was able to successfully calculate a replica count from {by}");
+        let mut message = format!("the HPA was able to successfully calculate a replica count from {by}");
+        if let Some(failure) = failure {
+            message.extend([PARTIAL_FAILURE, &failure.cause]);
+        }
         outcome
             .conditions
             .push(condition("ScalingActive", true, "ValidMetricFound", &message));
@@ -353,102 +364,6 @@ impl AutoscalerSync<'_> {
             false => "All metrics below target".to_owned(),
         };
         outcome
-    }
-
-    /// Returns the highest recommendation and its metric, or the `ScalingActive` condition with the failure. Clients match `measured` with
-    /// the spec's metrics by position, so a failed metric gets an entry without a value if a measured one follows it.
-    fn recommend(
-        &self,
-        target: &Target<'_>,
-        measured: &mut Vec<MetricStatus>,
-    ) -> Result<(i32, String), Box<Condition>> {
-        let inactive = |reason: &str, cause: &str| {
-            let message = format!("the HPA was unable to compute the replica count: {cause}");
-            Box::new(condition("ScalingActive", false, reason, &message))
-        };
-        let Some(selector) = &target.selector else {
-            let cause = "the target reports no pod selector at the labelSelectorPath of its CRD";
-            return Err(inactive("InvalidSelector", cause));
-        };
-        let calculator = self.calculator(target);
-        let (mut highest, mut failure, mut skipped) = (None::<(i32, String)>, None, Vec::new());
-        for spec in &self.spec.metrics {
-            let Some(source) = MetricSource::from_spec(spec) else {
-                continue;
-            };
-            match self.evaluate_metric(&calculator, source, selector) {
-                Ok(MetricResult {
-                    recommendation,
-                    value,
-                }) => {
-                    if highest.as_ref().is_none_or(|(most, _)| recommendation > *most) {
-                        highest = Some((recommendation, describe_metric(source)));
-                    }
-                    measured.append(&mut skipped);
-                    measured.push(source.to_status(Some(value)));
-                }
-                Err(cause) => {
-                    skipped.push(source.to_status(None));
-                    failure
-                        .get_or_insert_with(|| inactive(&format!("FailedGet{}Metric", spec.r#type), &cause));
-                }
-            }
-        }
-        match (highest, failure) {
-            // A failed metric might recommend more than the others, so it prevents scaling down.
-            (Some(highest), failure) if failure.is_none() || highest.0 >= target.replicas => Ok(highest),
-            (_, failure) => {
-                Err(failure.unwrap_or_else(|| inactive("InvalidMetricSourceType", "it has no metrics")))
-            }
-        }
-    }
-
-    fn calculator<'t>(&'t self, target: &Target<'t>) -> Calculator<'t> {
-        let pods = target
-            .pods(self.state)
-            .into_iter()
-            .map(|(key, record)| MeasuredPod {
-                key,
-                record,
-                usage: self
-                    .measurements
-                    .usages
-                    .get(record.uid.as_ref())
-                    .map(Vec::as_slice),
-            });
-        Calculator {
-            pods: pods.collect(),
-            current: target.replicas,
-            tolerance: Tolerance::new(self.spec.behavior.as_ref()),
-            now: self.now,
-        }
-    }
-
-    fn evaluate_metric(
-        &self,
-        calculator: &Calculator<'_>,
-        source: MetricSource<'_>,
-        pods: &Labels,
-    ) -> Result<MetricResult, String> {
-        let no_target = || format!("{} has no target", describe_metric(source));
-        let values = || {
-            let query = MetricQuery::new(self.state, &self.meta.namespace, source, pods)?;
-            match self.measurements.responses.get(&query) {
-                Some(response) => response.as_ref().map_err(String::clone),
-                None => {
-                    Err("the autoscaler has just changed, and its metric is fetched within 15 s".to_owned())
-                }
-            }
-        };
-        let values =
-            || values().map_err(|cause| format!("unable to get {}: {cause}", describe_metric(source)));
-        match (source, source.target().ok_or_else(no_target)?) {
-            (MetricSource::Resource(source), target) => calculator.resource(source, target),
-            (MetricSource::Pods(_), TargetValue::Average(target)) => calculator.per_pod(values()?, target),
-            (_, TargetValue::Average(target)) => Ok(calculator.shared(values()?, target)),
-            (_, TargetValue::Total(target)) => calculator.total(values()?, target),
-            (_, TargetValue::Utilization(_)) => Err(no_target()),
-        }
     }
 
     fn status(
@@ -545,31 +460,6 @@ fn condition(kind: &str, holds: bool, reason: &str, message: &str) -> Condition 
         reason: reason.to_owned(),
         message: message.to_owned(),
         ..Condition::default()
-    }
-}
-
-/// Describes a metric in Kubernetes' wording.
-fn describe_metric(source: MetricSource<'_>) -> String {
-    let name = source.identifier().map_or("", |metric| &metric.name);
-    match source {
-        MetricSource::Resource(resource) => {
-            let scope = if resource.container.is_empty() {
-                ""
-            } else {
-                " container"
-            };
-            let unit = match source.target() {
-                Some(TargetValue::Utilization(_)) => " utilization (percentage of request)",
-                _ => "",
-            };
-            format!("{}{scope} resource{unit}", resource.name)
-        }
-        MetricSource::Pods(_) => format!("pods metric {name}"),
-        MetricSource::Object(object) => {
-            let kind = object.described_object.as_ref().map_or("", |it| &it.kind);
-            format!("{kind} metric {name}")
-        }
-        MetricSource::External(_) => format!("external metric {name}"),
     }
 }
 

@@ -95,7 +95,15 @@ fn tolerance_applies_to_its_own_direction() {
 #[test]
 fn failed_metric_prevents_only_scaling_down() {
     let metrics = format!("{}, {SHARED}", TOTAL.replace("load", "lost"));
-    assert_eq!(scale(&mut fixture(&metrics, ""), &["60"]), 6);
+    let mut busy = fixture(&metrics, "");
+    assert_eq!(scale(&mut busy, &["60"]), 6);
+    let message = find_condition(&busy.status("web"), "ScalingActive")
+        .message
+        .clone();
+    assert!(
+        message.contains("unable to get external metric lost"),
+        "{message}"
+    );
     let mut idle = fixture(&metrics, "");
     assert_eq!(scale(&mut idle, &["4"]), 4);
     let status = idle.status("web");
