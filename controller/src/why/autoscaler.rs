@@ -2,6 +2,7 @@
 
 use model::object;
 use proto::v1::HorizontalPodAutoscaler;
+use reconcile::autoscaler::PARTIAL_FAILURE;
 
 use super::{Cause, Diagnoser, Severity, cause, condition, non_empty_or};
 
@@ -34,6 +35,11 @@ impl Diagnoser<'_> {
                 ),
                 _ => finding,
             });
+        }
+        let active = condition(conditions, "ScalingActive").filter(|it| it.status == "True");
+        if let Some((_, failure)) = active.and_then(|it| it.message.split_once(PARTIAL_FAILURE)) {
+            let message = format!("it does not scale down: {failure}");
+            causes.push(cause(Severity::Error, &subject, "FailedGetMetric", message));
         }
         if let Some(limited) = condition(conditions, "ScalingLimited").filter(|it| it.status == "True") {
             let severity = match limited.reason.as_str() {
