@@ -143,7 +143,7 @@ fn foreground_deletion_waits_for_dependents_and_finalizers() {
 fn foreground_deletion_waits_only_for_blocking_dependents() {
     let mut state = cluster_at_newest_level();
     let mut child = with_finalizers(owned_config_map("b", "a"), &["example.com/b"]);
-    model::object::meta_mut(&mut child).owner_references[0].block_owner_deletion = None;
+    meta_mut(&mut child).owner_references[0].block_owner_deletion = None;
     run(&mut state, 1, vec![put(config_map("a", "1")), put(child)]);
     run(&mut state, 2, vec![foreground("ConfigMap", "a")]);
     reconcile_until_idle(&mut state);
