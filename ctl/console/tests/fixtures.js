@@ -18,6 +18,24 @@ export function deployment(name, replicas, script = SLEEP, podSpec = {}) {
 }
 
 /**
+ * Returns the claim `data` of 4 MiB, and a pod that is ready once it has written 1 MiB to it.
+ * @param {string} name
+ * @param {object} [podSpec] Further fields of the pod.
+ */
+export function podWithVolume(name, podSpec = {}) {
+  const pod = shellPod(name, `head -c 1048576 /dev/zero >/data/file; sync /data/file; touch /tmp/written; ${SLEEP}`, {
+    volumeMounts: [{ name: 'data', mountPath: '/data' }],
+    startupProbe: { exec: { command: ['test', '-e', '/tmp/written'] }, periodSeconds: 1, failureThreshold: 60 },
+  });
+  const volumes = [{ name: 'data', persistentVolumeClaim: { claimName: 'data' } }];
+  const spec = { accessModes: ['ReadWriteOnce'], resources: { requests: { storage: '4Mi' } } };
+  return [
+    { apiVersion: 'v1', kind: 'PersistentVolumeClaim', metadata: { name: 'data' }, spec },
+    { ...pod, spec: { ...pod.spec, volumes, ...podSpec } },
+  ];
+}
+
+/**
  * @param {string} name
  * @param {Record<string, string>} [data]
  * @param {object} [metadata]

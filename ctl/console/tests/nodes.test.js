@@ -1,21 +1,35 @@
-// Cordon and drain. A drain evicts the pods of all namespaces, so this file must not run beside another one.
+// Volume usage, cordon and drain. These tests restart an agent and evict the pods of all namespaces, so
+// this file must not run beside another one.
 
 import assert from 'node:assert/strict';
+import { existsSync } from 'node:fs';
 import { after, test } from 'node:test';
-import { button, confirm, deployment, link, read, row, section, SLEEP } from './fixtures.js';
-import { apply, ctl, setUp, shellPod } from './harness.js';
+import { button, confirm, deployment, link, podWithVolume, read, row, section, SLEEP } from './fixtures.js';
+import { apply, ctl, setUp, waitFor } from './harness.js';
 
+const CLUSTER = process.env.BULKHEAD_CLUSTER ?? 'dev';
 const NODE = 'node-3';
 const onNode = { nodeSelector: { 'kubernetes.io/hostname': NODE } };
 
 const { namespace, open } = setUp('nodes', (namespace) => {
-  const bare = shellPod('bare', SLEEP);
-  apply(namespace, deployment('pinned', 1, SLEEP, onNode), { ...bare, spec: { ...bare.spec, ...onNode } });
+  apply(namespace, deployment('pinned', 1, SLEEP, onNode), ...podWithVolume('bare', onNode));
+  ctl(`wait -n ${namespace} pod/bare --for condition=Ready --timeout 60s`);
   ctl(`rollout status -n ${namespace} deployment/pinned`);
 });
 after(() => ctl(`uncordon ${NODE}`));
 
 const isCordoned = () => read(namespace, `node/${NODE}`).spec.unschedulable === true;
+
+test('the storage page follows the usage that a node reports', async (t) => {
+  const page = await open(t, `/storage?ns=${namespace}`);
+  await link(section(page, 'PersistentVolumes'), read(namespace, 'pvc/data').spec.volumeName).waitFor();
+  // An agent measures its volumes when it starts, and then only once a minute.
+  const { pid } = JSON.parse(ctl(`dev status --name ${CLUSTER} -o json`)).processes.find(({ name }) => name === NODE);
+  process.kill(pid, 'SIGKILL');
+  await waitFor('the agent to exit', () => !existsSync(`/proc/${pid}/exe`));
+  ctl(`dev up --name ${CLUSTER} --controllers 3 --nodes 3`);
+  await row(page, 'data').getByText(/^1(\.\d)? MiB of 4 MiB$/).waitFor();
+});
 
 test('a node is cordoned and uncordoned from the list', async (t) => {
   const page = await open(t, '/nodes');

@@ -1,17 +1,15 @@
-// The pages that show an application: Overview, Workloads, Network, Storage and Events.
+// The pages that show an application: Overview, Workloads, Network and Events.
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { button, confirm, deployment, link, read, row, section, SLEEP, visit } from './fixtures.js';
-import { apply, ctl, HOSTILE, setUp, shellPod, waitFor } from './harness.js';
+import { button, confirm, deployment, link, podWithVolume, read, row, section, visit } from './fixtures.js';
+import { apply, ctl, HOSTILE, setUp, shellPod } from './harness.js';
 
 const networking = (kind, name, spec) => ({ apiVersion: 'networking.k8s.io/v1', kind, metadata: { name }, spec });
 const service = (name) => ({ apiVersion: 'v1', kind: 'Service', metadata: { name }, spec: { selector: { app: name }, ports: [{ port: 80 }] } });
 const route = (name) => ({ path: `/${name}`, pathType: 'Prefix', backend: { service: { name, port: { number: 80 } } } });
 
 const { namespace, open, consoleWithRole } = setUp('workloads', (namespace) => {
-  const writer = shellPod('writer', `head -c 1048576 /dev/zero >/data/file; ${SLEEP}`, { volumeMounts: [{ name: 'data', mountPath: '/data' }] });
-  writer.spec.volumes = [{ name: 'data', persistentVolumeClaim: { claimName: 'data' } }];
   const jobTemplate = { spec: { template: { spec: { ...shellPod('nightly', 'true').spec, restartPolicy: 'Never' } } } };
   apply(namespace,
     deployment('web', 1),
@@ -24,8 +22,7 @@ const { namespace, open, consoleWithRole } = setUp('workloads', (namespace) => {
       podSelector: { matchExpressions: [{ key: 'app', operator: 'In', values: ['web'] }] },
       ingress: [{ from: [{ podSelector: { matchLabels: { app: 'client' } } }], ports: [{ port: 80 }] }],
     }),
-    { apiVersion: 'v1', kind: 'PersistentVolumeClaim', metadata: { name: 'data' }, spec: { accessModes: ['ReadWriteOnce'], resources: { requests: { storage: '4Mi' } } } },
-    writer);
+    ...podWithVolume('writer'));
 });
 
 const rolloutIsComplete = (page, ready) => section(page, 'Rollout').filter({ hasText: 'Complete' }).getByText(ready).waitFor();
@@ -126,12 +123,4 @@ test('a viewer sees the application, and each disabled action names the missing 
   await visit(page, `/storage?ns=${namespace}`);
   await row(page, 'data').getByText('Bound').waitFor();
   await section(page, 'PersistentVolumes').getByText('Access denied').waitFor();
-});
-
-test('the storage page shows the usage that the node reports', async (t) => {
-  const page = await open(t, `/storage?ns=${namespace}`);
-  const claim = row(page, 'data');
-  await claim.getByText('Bound').waitFor();
-  await link(section(page, 'PersistentVolumes'), read(namespace, 'pvc/data').spec.volumeName).waitFor();
-  await waitFor('the first measurement', () => claim.getByText(/of 4 MiB$/).isVisible());
 });
