@@ -29,7 +29,7 @@ use crate::http::Server;
 use crate::methods::Backend;
 
 /// The preferred port. Bookmarks remain valid across runs while it is free.
-pub const DEFAULT_PORT: u16 = 7480;
+pub const DEFAULT_PORT: u16 = 7380;
 
 /// A console that is listening but not yet serving.
 pub struct Console {

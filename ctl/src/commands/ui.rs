@@ -12,7 +12,7 @@ use crate::output::Output;
 
 #[derive(clap::Args)]
 pub(crate) struct UiArgs {
-    /// Port on 127.0.0.1; 0 selects a free port [default: 7480, or a free port if that is in use]
+    /// Port on 127.0.0.1; 0 selects a free port [default: 7380, or a free port if that is in use]
     #[arg(short, long, value_name = "PORT")]
     port: Option<u16>,
     /// Only print the link; do not open a browser

@@ -3,11 +3,11 @@ use tokio::task::LocalSet;
 
 use super::*;
 
-const HOST: (&str, &str) = ("host", "127.0.0.1:7480");
-const ORIGIN: (&str, &str) = ("origin", "http://127.0.0.1:7480");
+const HOST: (&str, &str) = ("host", "127.0.0.1:7380");
+const ORIGIN: (&str, &str) = ("origin", "http://127.0.0.1:7380");
 
 fn server() -> Rc<Server> {
-    Rc::new(Server::new(7480, Backend::unconnected(), Box::new(drop)).unwrap())
+    Rc::new(Server::new(7380, Backend::unconnected(), Box::new(drop)).unwrap())
 }
 
 /// Sends a request such as `GET /`.
@@ -38,7 +38,7 @@ fn open_socket(server: &Rc<Server>, token: &str, origin: &[(&str, &str)]) -> u16
 #[tokio::test]
 async fn only_loopback_hosts_are_served() {
     let server = server();
-    for host in ["127.0.0.1:7480", "localhost:9000", "[::1]:7480", "localhost"] {
+    for host in ["127.0.0.1:7380", "localhost:9000", "[::1]:7380", "localhost"] {
         assert_eq!(
             status(&server, "GET /assets/api.js", &[("host", host)]),
             200,
@@ -46,9 +46,9 @@ async fn only_loopback_hosts_are_served() {
         );
     }
     for host in [
-        "example.com:7480",
+        "example.com:7380",
         "localhost.example.com",
-        "127.0.0.1.example.com:7480",
+        "127.0.0.1.example.com:7380",
         "localhost:1@example.com",
         "",
     ] {
