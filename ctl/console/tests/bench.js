@@ -9,7 +9,6 @@ import { launchBrowser, newContext, startConsole } from './harness.js';
 const ROUNDS = 5;
 const FIRST_LOAD_KB_MAX = 300;
 const [pods, kubectl] = [Number(process.argv[2]), process.argv[3]];
-const total = pods.toLocaleString('en-US');
 
 /** Forwards a port and counts the bytes from the server: headers, files and WebSocket frames. */
 async function countingProxy(origin) {
@@ -27,11 +26,15 @@ async function countingProxy(origin) {
   return { origin: `http://127.0.0.1:${proxy.address().port}`, counter };
 }
 
-/** Returns the milliseconds from the start of the navigation until the page has rows and this text. */
-async function shownAt(page, text) {
-  const check = (text) =>
-    document.querySelector('.row-link') && document.body.textContent.includes(text) && performance.now();
-  return (await page.waitForFunction(check, text)).jsonValue();
+const FIRST_ROWS = '.row-link';
+/** The count includes the heading. */
+const ALL_ROWS = `table[aria-rowcount="${pods + 1}"]`;
+const WHOLE_OVERVIEW = 'body:has(.node-map):not(:has(.skeleton))';
+
+/** Returns the milliseconds from the start of the navigation until an element exists. */
+async function shownAt(page, selector) {
+  const check = (selector) => document.querySelector(selector) && performance.now();
+  return (await page.waitForFunction(check, selector)).jsonValue();
 }
 
 /** Loads the list with a new server and a new profile, so neither has a cache. */
@@ -40,19 +43,19 @@ async function timeList(browser) {
   const context = await newContext(browser, server);
   const page = await context.newPage();
   await page.goto('/pods', { waitUntil: 'commit' });
-  const [first, complete] = await Promise.all([shownAt(page, ''), shownAt(page, `${total} pods`)]);
+  const [first, complete] = await Promise.all([shownAt(page, FIRST_ROWS), shownAt(page, ALL_ROWS)]);
   await context.close();
   await server.stop();
   return { first, complete };
 }
 
-async function measureTransfer(browser, path, isLoaded) {
+async function measureTransfer(browser, path, selector) {
   const server = await startConsole();
   const { origin, counter } = await countingProxy(server.origin);
   const context = await newContext(browser, { origin, token: server.token });
   const page = await context.newPage();
   await page.goto(path);
-  await isLoaded(page);
+  await shownAt(page, selector);
   const kilobytes = counter.bytes / 1000;
   await context.close();
   await server.stop();
@@ -75,10 +78,8 @@ const rounds = [];
 timeKubectl();
 while (rounds.length < ROUNDS) rounds.push({ peer: timeKubectl(), ...(await timeList(browser)) });
 const [peer, first, complete] = ['peer', 'first', 'complete'].map((name) => rounds.map((round) => round[name]));
-const list = await measureTransfer(browser, '/pods', (page) => shownAt(page, `${total} pods`));
-const overview = await measureTransfer(browser, '/', (page) =>
-  page.waitForFunction(() => !document.querySelector('.skeleton') && document.querySelector('.card')),
-);
+const list = await measureTransfer(browser, '/pods', ALL_ROWS);
+const overview = await measureTransfer(browser, '/', WHOLE_OVERVIEW);
 await browser.close();
 
 const ratio = (values) => (median(values) / median(peer)).toFixed(2);
