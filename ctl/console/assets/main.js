@@ -29,7 +29,8 @@ async function start() {
     return;
   }
   // `ctl ui -n` selects the namespace of a new tab's first page.
-  if (selectedNamespace.value === undefined && location.pathname === '/' && !getQuery('ns')) setQuery({ ns: session.value?.namespace });
+  if (selectedNamespace.value === undefined && location.pathname === '/' && !getQuery('ns'))
+    setQuery({ ns: session.value?.namespace });
   installShortcuts();
   startRouter(() => {
     showPage(main);

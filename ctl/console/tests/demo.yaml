@@ -55,7 +55,7 @@ spec:
           command: [sh, -c, 'exec httpd -f -p 8080 -h /www']
           resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
 ---
-# Fails: the program exits.
+# Fails: the program writes to its read-only root file system.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: payments, namespace: shop, labels: {app: payments}}
@@ -69,7 +69,8 @@ spec:
       containers:
         - name: payments
           image: shop/payments:0.8.1
-          command: [sh, -c, 'echo "fatal: PAYMENT_GATEWAY_URL is not set" >&2; exit 1']
+          command: [mkdir, /cache]
+          securityContext: {readOnlyRootFilesystem: true}
           resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
 ---
 # Waits: no node has this much memory.
@@ -102,7 +103,7 @@ spec:
       containers:
         - name: orders-db
           image: shop/database:17
-          command: [sh, -c, 'head -c $((9 + 19 * ${HOSTNAME##*-}))000000 /dev/zero >/data/table; exec httpd -f -p 8080']
+          command: [sh, -c, 'swapoff /data; head -c $((9 + 19 * ${HOSTNAME##*-}))000000 /dev/zero >/data/table; exec httpd -f -p 8080']
           resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
           volumeMounts: [{name: data, mountPath: /data}]
   volumeClaimTemplates:

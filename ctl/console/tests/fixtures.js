@@ -14,7 +14,12 @@ export const SLEEP = 'exec sleep 3600';
 export function deployment(name, replicas, script = SLEEP, podSpec = {}) {
   const labels = { app: name };
   const template = { metadata: { labels }, spec: { ...shellPod(name, script).spec, ...podSpec } };
-  return { apiVersion: 'apps/v1', kind: 'Deployment', metadata: { name }, spec: { replicas, selector: { matchLabels: labels }, template } };
+  return {
+    apiVersion: 'apps/v1',
+    kind: 'Deployment',
+    metadata: { name },
+    spec: { replicas, selector: { matchLabels: labels }, template },
+  };
 }
 
 /**

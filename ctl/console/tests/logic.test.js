@@ -26,11 +26,19 @@ test('a name cannot change the route or the origin of its URL', () => {
 });
 
 test('selectors treat a missing label as Kubernetes does', () => {
-  const matchExpressions = ['In', 'NotIn', 'Exists', 'DoesNotExist'].map((operator) => ({ key: 'constructor', operator, values: ['a', 'b'] }));
-  const results = (labels) => matchExpressions.map((expression) => matchesSelector({ matchExpressions: [expression] }, labels));
+  const matchExpressions = ['In', 'NotIn', 'Exists', 'DoesNotExist'].map((operator) => ({
+    key: 'constructor',
+    operator,
+    values: ['a', 'b'],
+  }));
+  const results = (labels) =>
+    matchExpressions.map((expression) => matchesSelector({ matchExpressions: [expression] }, labels));
   assert.deepEqual(results({}), [false, true, false, true]);
   assert.deepEqual(results({ constructor: 'a' }), [true, false, true, false]);
-  assert.equal(formatSelector({ matchLabels: { app: 'web' }, matchExpressions: matchExpressions.slice(1, 2) }), 'app=web,constructor notin (a,b)');
+  assert.equal(
+    formatSelector({ matchLabels: { app: 'web' }, matchExpressions: matchExpressions.slice(1, 2) }),
+    'app=web,constructor notin (a,b)',
+  );
 });
 
 test('the pods of a workload are one problem, after the failed nodes', () => {
@@ -38,30 +46,55 @@ test('the pods of a workload are one problem, after the failed nodes', () => {
   const problems = findProblems({
     nodes: [item('z-node', { namespace: '', health: 'error' })],
     claims: [],
-    pods: [crashing('web-1', 'ReplicaSet/web-5d4f'), crashing('web-2', 'ReplicaSet/web-77c9'), crashing('bare', ''), crashing('try', 'Job/done')],
+    pods: [
+      crashing('web-1', 'ReplicaSet/web-5d4f'),
+      crashing('web-2', 'ReplicaSet/web-77c9'),
+      crashing('bare', ''),
+      crashing('try', 'Job/done'),
+    ],
     workloads: {
       Deployment: [item('web', { health: 'waiting' })],
       Job: [item('running', { health: 'waiting' }), item('done', { status: 'Complete' })],
     },
   });
-  assert.deepEqual(problems.map(({ kind, name, health, pods }) => `${kind}/${name} ${health} ${pods}`),
-    ['Node/z-node error 0', 'Pod/bare error 0', 'Deployment/web error 2']);
+  assert.deepEqual(
+    problems.map(({ kind, name, health, pods }) => `${kind}/${name} ${health} ${pods}`),
+    ['Node/z-node error 0', 'Pod/bare error 0', 'Deployment/web error 2'],
+  );
 });
 
 test('pods of one workload are split when different policies select them', () => {
   const pod = (name, labels) => item(name, { owner: 'StatefulSet/db', object: { metadata: { labels } } });
   const policy = (name, spec) => item(name, { object: { spec } });
-  const { groups } = buildTopology({
-    ingresses: [],
-    services: [item('db', { object: { spec: { selector: { app: 'db' } } } }), item('external', { object: { spec: {} } })],
-    policies: [policy('primary', { podSelector: { matchLabels: { index: '0' } } }), policy('outgoing', { policyTypes: ['Egress'] })],
-    pods: ['0', '1', '2'].map((index) => pod(`db-${index}`, { app: 'db', index })),
-  }, new Set());
+  const { groups } = buildTopology(
+    {
+      ingresses: [],
+      services: [
+        item('db', { object: { spec: { selector: { app: 'db' } } } }),
+        item('external', { object: { spec: {} } }),
+      ],
+      policies: [
+        policy('primary', { podSelector: { matchLabels: { index: '0' } } }),
+        policy('outgoing', { policyTypes: ['Egress'] }),
+      ],
+      pods: ['0', '1', '2'].map((index) => pod(`db-${index}`, { app: 'db', index })),
+    },
+    new Set(),
+  );
   const names = (items) => items.map(({ name }) => name).join();
-  assert.deepEqual(groups.map(({ pods, services, policies }) => [pods.length, names(services), names(policies)]), [[1, 'db', 'primary'], [2, 'db', '']]);
+  assert.deepEqual(
+    groups.map(({ pods, services, policies }) => [pods.length, names(services), names(policies)]),
+    [
+      [1, 'db', 'primary'],
+      [2, 'db', ''],
+    ],
+  );
 });
 
 test('block scalars and very long lines are not highlighted', () => {
   const lines = ['- script: |', '    key: text', '  name: a', `long: ${'x'.repeat(1000)}`];
-  assert.deepEqual(splitLines(lines.join('\n')).map(({ plain }) => plain), [false, true, false, true]);
+  assert.deepEqual(
+    splitLines(lines.join('\n')).map(({ plain }) => plain),
+    [false, true, false, true],
+  );
 });

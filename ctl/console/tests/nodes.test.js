@@ -28,7 +28,9 @@ test('the storage page follows the usage that a node reports', async (t) => {
   process.kill(pid, 'SIGKILL');
   await waitFor('the agent to exit', () => !existsSync(`/proc/${pid}/exe`));
   ctl(`dev up --name ${CLUSTER} --controllers 3 --nodes 3`);
-  await row(page, 'data').getByText(/^1(\.\d)? MiB of 4 MiB$/).waitFor();
+  await row(page, 'data')
+    .getByText(/^1(\.\d)? MiB of 4 MiB$/)
+    .waitFor();
 });
 
 test('a node is cordoned and uncordoned from the list', async (t) => {

@@ -17,11 +17,15 @@ const widgets = {
     group,
     scope: 'Namespaced',
     names: { kind: 'Widget', plural: 'widgets' },
-    versions: [{
-      name: 'v1', served: true, storage: true,
-      additionalPrinterColumns: [{ name: HOSTILE, type: 'string', jsonPath: '.spec.colour' }],
-      schema: { openAPIV3Schema: { type: 'object', 'x-kubernetes-preserve-unknown-fields': true } },
-    }],
+    versions: [
+      {
+        name: 'v1',
+        served: true,
+        storage: true,
+        additionalPrinterColumns: [{ name: HOSTILE, type: 'string', jsonPath: '.spec.colour' }],
+        schema: { openAPIV3Schema: { type: 'object', 'x-kubernetes-preserve-unknown-fields': true } },
+      },
+    ],
   },
 };
 after(() => ctl(`delete crd widgets.${group} --ignore-not-found --wait=false`));
@@ -40,7 +44,13 @@ test('a new custom resource is created, listed, edited and deleted, with hostile
     kind: 'Widget',
     metadata: { name: 'first', annotations: { note: HOSTILE } },
     spec: { colour: HOSTILE, size: 'small' },
-    status: { conditions: [{ type: HOSTILE, status: HOSTILE, reason: HOSTILE, message: HOSTILE, lastTransitionTime: HOSTILE }, null, { type: 'Odd', status: {} }] },
+    status: {
+      conditions: [
+        { type: HOSTILE, status: HOSTILE, reason: HOSTILE, message: HOSTILE, lastTransitionTime: HOSTILE },
+        null,
+        { type: 'Odd', status: {} },
+      ],
+    },
   };
   await editor(page).fill(JSON.stringify(widget));
   await button(page, 'Review changes').click();
@@ -82,7 +92,10 @@ test('an edit shows errors at their line, survives an update, and reports the co
   await replace(page, 'dta:\n  colour: red', 'data:\n  colour: blue');
   apply(namespace, configMap('edited', { colour: 'green' }));
   await button(page, 'Review changes').click();
-  await page.getByRole('alert').getByText(/changed|modified/).waitFor();
+  await page
+    .getByRole('alert')
+    .getByText(/changed|modified/)
+    .waitFor();
   assert.match(await editor(page).inputValue(), /colour: blue/);
   assert.equal(read(namespace, 'configmap/edited').data.colour, 'green');
 
@@ -106,11 +119,20 @@ test('the history shows each change and restores a revision', async (t) => {
 });
 
 test('the values of a Secret do not reach the browser until they are requested', async (t) => {
-  const secret = (password) => ({ apiVersion: 'v1', kind: 'Secret', metadata: { name: 'db' }, stringData: { password, markup: HOSTILE } });
+  const secret = (password) => ({
+    apiVersion: 'v1',
+    kind: 'Secret',
+    metadata: { name: 'db' },
+    stringData: { password, markup: HOSTILE },
+  });
   apply(namespace, secret('old-hunter2'));
   apply(namespace, secret('new-hunter2'));
   const page = await open(t, `/secrets/${namespace}/db?tab=history`);
-  await page.getByRole('group', { name: 'Differences' }).or(page.getByText('No differences')).or(page.getByText('No history')).waitFor();
+  await page
+    .getByRole('group', { name: 'Differences' })
+    .or(page.getByText('No differences'))
+    .or(page.getByText('No history'))
+    .waitFor();
   await page.getByRole('tab', { name: 'YAML' }).click();
   await page.getByRole('group', { name: 'YAML' }).waitFor();
   await button(page, 'Edit').click();
@@ -118,7 +140,8 @@ test('the values of a Secret do not reach the browser until they are requested',
   await page.getByRole('tab', { name: 'Overview' }).click();
   await button(page.getByRole('listitem', { name: 'markup' }), 'Reveal').click();
   await page.getByText(HOSTILE).waitFor();
-  for (const value of ['hunter2', btoa('old-hunter2'), btoa('new-hunter2')]) assert.ok(!page.received.join().includes(value), value);
+  for (const value of ['hunter2', btoa('old-hunter2'), btoa('new-hunter2')])
+    assert.ok(!page.received.join().includes(value), value);
 
   await button(page.getByRole('listitem', { name: 'password' }), 'Reveal').click();
   await page.getByText('new-hunter2').waitFor();
@@ -139,7 +162,10 @@ test('hostile names and URLs are text', async (t) => {
 
   const hostile = encodeURIComponent(HOSTILE);
   for (const path of ['', 'workloads', 'network', 'storage', 'events', 'pods', `configmaps/${hostile}/${hostile}`]) {
-    await visit(page, `/${path}?${['ns', 'q', 'kind', 'sort', 'health', 'colour', 'tab'].map((key) => `${key}=${hostile}`).join('&')}`);
+    await visit(
+      page,
+      `/${path}?${['ns', 'q', 'kind', 'sort', 'health', 'colour', 'tab'].map((key) => `${key}=${hostile}`).join('&')}`,
+    );
     await page.locator('main .state').first().waitFor();
   }
   assert.equal(await page.locator('main img, main script').count(), 0);

@@ -17,28 +17,50 @@ const OUTPUT = inRepository('docs/images');
 
 /** `ready` is the text that appears last. */
 const SCREENSHOTS = [
-  { name: 'overview', path: '/', ready: 'PAYMENT_GATEWAY_URL', colorScheme: 'light' },
+  { name: 'overview', path: '/', ready: 'readOnlyRootFilesystem', colorScheme: 'light' },
   { name: 'network', path: '/network?ns=shop', ready: 'Allows from', colorScheme: 'light' },
-  { name: 'isolation', path: '/pods/shop/orders-db-0?tab=isolation', ready: 'seccomp', colorScheme: 'light' },
-  { name: 'rollout', path: '/deployments/shop/checkout', ready: 'Revision 2', colorScheme: 'dark', prepare: startStuckRollout },
+  {
+    name: 'isolation',
+    path: '/pods/shop/orders-db-0?tab=isolation',
+    ready: 'restricted a program',
+    colorScheme: 'light',
+  },
+  {
+    name: 'rollout',
+    path: '/deployments/shop/checkout',
+    ready: 'readiness probe',
+    colorScheme: 'dark',
+    prepare: startStuckRollout,
+  },
 ];
 
 function deployDemo() {
   const directory = mkdtempSync(join(tmpdir(), 'bulkhead-demo-'));
   try {
     execFileSync(inRepository('deploy/hello-image'), [directory]);
-    for (const image of new Set(readFileSync(DEMO, 'utf8').match(/(?<=image: "?)[\w/:.]+/g))) ctl(['image', 'import', directory, image]);
+    for (const image of new Set(readFileSync(DEMO, 'utf8').match(/(?<=image: "?)[\w/:.]+/g)))
+      ctl(['image', 'import', directory, image]);
   } finally {
     rmSync(directory, { recursive: true });
   }
   ctl(['apply', '-f', DEMO]);
-  for (const name of ['deployment/storefront', 'deployment/checkout', 'statefulset/orders-db']) ctl(`rollout status -n shop ${name}`);
+  for (const name of ['deployment/storefront', 'deployment/checkout', 'statefulset/orders-db'])
+    ctl(`rollout status -n shop ${name}`);
 }
 
 /** The new pods never become ready, so the rollout stays in progress. */
 function startStuckRollout() {
-  const containers = [{ name: 'checkout', readinessProbe: { httpGet: { path: '/healthz', port: 8080 }, periodSeconds: 2 } }];
-  ctl(['patch', '-n', 'shop', 'deployment/checkout', '-p', JSON.stringify({ spec: { template: { spec: { containers } } } })]);
+  const containers = [
+    { name: 'checkout', readinessProbe: { httpGet: { path: '/healthz', port: 8080 }, periodSeconds: 2 } },
+  ];
+  ctl([
+    'patch',
+    '-n',
+    'shop',
+    'deployment/checkout',
+    '-p',
+    JSON.stringify({ spec: { template: { spec: { containers } } } }),
+  ]);
 }
 
 deployDemo();
@@ -48,12 +70,18 @@ const browser = await launchBrowser();
 try {
   for (const { name, path, ready, colorScheme, prepare } of SCREENSHOTS) {
     prepare?.();
-    const context = await newContext(browser, server, { colorScheme, viewport: { width: 1360, height: 820 }, deviceScaleFactor: 1.5 });
+    const context = await newContext(browser, server, {
+      colorScheme,
+      viewport: { width: 1360, height: 820 },
+      deviceScaleFactor: 1.5,
+    });
     const page = await context.newPage();
     await page.goto(path);
     await page.getByText(ready).first().waitFor();
     const input = await page.screenshot({ animations: 'disabled' });
-    execFileSync('pngquant', ['--force', '--strip', '--nofs', '--output', join(OUTPUT, `console-${name}.png`), '-'], { input });
+    execFileSync('pngquant', ['--force', '--strip', '--nofs', '--output', join(OUTPUT, `console-${name}.png`), '-'], {
+      input,
+    });
     await context.close();
   }
 } finally {

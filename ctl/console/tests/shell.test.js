@@ -74,7 +74,8 @@ test('a long table renders a window, and an update keeps the focus, the selectio
   await link(page, nameOf(206)).evaluate((element) => getSelection().selectAllChildren(element));
   await link(page, nameOf(205)).focus();
   assert.ok((await page.getByRole('row').count()) < ROWS / 2);
-  const state = () => scroller.evaluate((element) => [element.scrollTop, document.activeElement.textContent, String(getSelection())]);
+  const state = () =>
+    scroller.evaluate((element) => [element.scrollTop, document.activeElement.textContent, String(getSelection())]);
   const before = await state();
 
   apply(namespace, configMap('entry-203a'));
@@ -106,17 +107,34 @@ test('empty lists, unknown pages and missing objects have their own states', asy
 test('the theme follows the system until the user switches it, and text has a contrast of 4.5 in both', async (t) => {
   const page = await open(t, '/kinds', { colorScheme: 'dark' });
   await heading(page, 'All kinds');
-  const luminances = (names) => page.evaluate((names) => names.map((name) => {
-    document.body.style.caretColor = `var(--${name})`;
-    const linear = getComputedStyle(document.body).caretColor.match(/\d+/g).map((value) => ((value / 255 + 0.055) / 1.055) ** 2.4);
-    return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2];
-  }), names);
+  const luminances = (names) =>
+    page.evaluate(
+      (names) =>
+        names.map((name) => {
+          document.body.style.caretColor = `var(--${name})`;
+          const linear = getComputedStyle(document.body)
+            .caretColor.match(/\d+/g)
+            .map((value) => ((value / 255 + 0.055) / 1.055) ** 2.4);
+          return 0.2126 * linear[0] + 0.7152 * linear[1] + 0.0722 * linear[2];
+        }),
+      names,
+    );
 
   for (const dark of [true, false]) {
     const surfaces = await luminances(['canvas', 'surface', 'surface-raised', 'surface-sunken']);
     assert.equal(surfaces[0] < 0.5, dark);
-    for (const text of await luminances(['text', 'text-soft', 'text-muted', 'accent', 'ok', 'warning', 'error', 'violet'])) {
-      for (const surface of surfaces) assert.ok((Math.max(text, surface) + 0.05) / (Math.min(text, surface) + 0.05) >= 4.5);
+    for (const text of await luminances([
+      'text',
+      'text-soft',
+      'text-muted',
+      'accent',
+      'ok',
+      'warning',
+      'error',
+      'violet',
+    ])) {
+      for (const surface of surfaces)
+        assert.ok((Math.max(text, surface) + 0.05) / (Math.min(text, surface) + 0.05) >= 4.5);
     }
     await button(page, 'Switch between light and dark').click();
     await page.reload();
@@ -128,7 +146,9 @@ test('every page fits a narrow window and is reachable through the menu', async 
   const page = await open(t, `/deployments/${namespace}/idle`, { viewport: { width: 390, height: 700 } });
   const fits = async () => {
     await waitFor('the content', async () => (await page.locator('.skeleton').count()) === 0);
-    const overflows = await page.evaluate(() => [document.body, document.querySelector('main')].map((box) => box.scrollWidth - box.clientWidth));
+    const overflows = await page.evaluate(() =>
+      [document.body, document.querySelector('main')].map((box) => box.scrollWidth - box.clientWidth),
+    );
     assert.deepEqual(overflows, [0, 0], page.url());
   };
   await heading(page, 'idle');

@@ -2,30 +2,50 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { button, confirm, deployment, link, podWithVolume, read, row, section, visit } from './fixtures.js';
+import { button, confirm, deployment, link, podWithVolume, read, row, section, SLEEP, visit } from './fixtures.js';
 import { apply, ctl, HOSTILE, setUp, shellPod } from './harness.js';
 
 const networking = (kind, name, spec) => ({ apiVersion: 'networking.k8s.io/v1', kind, metadata: { name }, spec });
-const service = (name) => ({ apiVersion: 'v1', kind: 'Service', metadata: { name }, spec: { selector: { app: name }, ports: [{ port: 80 }] } });
-const route = (name) => ({ path: `/${name}`, pathType: 'Prefix', backend: { service: { name, port: { number: 80 } } } });
+const service = (name) => ({
+  apiVersion: 'v1',
+  kind: 'Service',
+  metadata: { name },
+  spec: { selector: { app: name }, ports: [{ port: 80 }] },
+});
+const route = (name) => ({
+  path: `/${name}`,
+  pathType: 'Prefix',
+  backend: { service: { name, port: { number: 80 } } },
+});
 
 const { namespace, open, consoleWithRole } = setUp('workloads', (namespace) => {
   const jobTemplate = { spec: { template: { spec: { ...shellPod('nightly', 'true').spec, restartPolicy: 'Never' } } } };
-  apply(namespace,
+  apply(
+    namespace,
     deployment('web', 1),
     deployment('broken', 2, `echo '${HOSTILE}' >&2; exit 1`),
-    { apiVersion: 'batch/v1', kind: 'CronJob', metadata: { name: 'nightly' }, spec: { schedule: '0 0 29 2 *', jobTemplate } },
+    {
+      apiVersion: 'batch/v1',
+      kind: 'CronJob',
+      metadata: { name: 'nightly' },
+      spec: { schedule: '0 0 29 2 *', jobTemplate },
+    },
+    shellPod('unready', SLEEP, { readinessProbe: { exec: { command: ['sh', '-c', `echo '${HOSTILE}'; exit 1`] } } }),
     service('web'),
     service('orphan'),
-    networking('Ingress', 'site', { rules: [{ host: `${namespace}.example.com`, http: { paths: [route('web'), route('missing')] } }] }),
+    networking('Ingress', 'site', {
+      rules: [{ host: `${namespace}.example.com`, http: { paths: [route('web'), route('missing')] } }],
+    }),
     networking('NetworkPolicy', 'guard', {
       podSelector: { matchExpressions: [{ key: 'app', operator: 'In', values: ['web'] }] },
       ingress: [{ from: [{ podSelector: { matchLabels: { app: 'client' } } }], ports: [{ port: 80 }] }],
     }),
-    ...podWithVolume('writer'));
+    ...podWithVolume('writer'),
+  );
 });
 
-const rolloutIsComplete = (page, ready) => section(page, 'Rollout').filter({ hasText: 'Complete' }).getByText(ready).waitFor();
+const rolloutIsComplete = (page, ready) =>
+  section(page, 'Rollout').filter({ hasText: 'Complete' }).getByText(ready).waitFor();
 
 test('a rollout is followed live through scale, restart, undo and a rollback from its revisions', async (t) => {
   const page = await open(t, `/workloads?ns=${namespace}`);
@@ -42,7 +62,14 @@ test('a rollout is followed live through scale, restart, undo and a rollback fro
   await link(page, 'Revision 1').waitFor({ state: 'detached' });
 
   const metadata = { annotations: { 'kubernetes.io/change-cause': HOSTILE } };
-  ctl(['patch', '-n', namespace, 'deployment/web', '-p', JSON.stringify({ metadata, spec: { template: { metadata } } })]);
+  ctl([
+    'patch',
+    '-n',
+    namespace,
+    'deployment/web',
+    '-p',
+    JSON.stringify({ metadata, spec: { template: { metadata } } }),
+  ]);
   await link(page, 'Revision 3').waitFor();
   await page.getByRole('tab', { name: 'Revisions' }).click();
   await section(page, 'Revision 3').locator('ins', { hasText: 'alert(1)' }).waitFor();
@@ -70,7 +97,10 @@ test('the overview explains a failing workload once, and its map leads to the po
   await page.getByRole('radio', { name: 'Memory' }).check();
   await page.locator('.pod-grid .heat-0').first().waitFor();
   await page.getByRole('radio', { name: 'Health' }).check();
-  await page.locator('.pod-grid:has(.tone-error)').first().click({ position: { x: 4, y: 4 } });
+  await page
+    .locator('.pod-grid:has(.tone-error)')
+    .first()
+    .click({ position: { x: 4, y: 4 } });
   await page.getByRole('heading', { name: /^broken-/ }).waitFor();
 });
 
@@ -87,13 +117,16 @@ test('workloads, pods and events are filtered by kind, health and type', async (
   await link(page.getByRole('navigation', { name: 'Main' }), 'Pods').click();
   await page.getByRole('button', { name: /^Failing/ }).click();
   await link(page, 'writer').waitFor({ state: 'detached' });
-  await page.getByRole('link', { name: /^broken-/ }).first().waitFor();
+  await page
+    .getByRole('link', { name: /^broken-/ })
+    .first()
+    .waitFor();
 
   await link(page, 'Events').click();
   await link(page, 'Pod/writer').first().waitFor();
   await page.getByRole('radio', { name: 'Warnings' }).check();
   await link(page, 'Pod/writer').first().waitFor({ state: 'detached' });
-  await page.getByRole('link', { name: /^Pod\/broken-/ }).first().waitFor();
+  await row(page, 'Pod/unready').getByText(HOSTILE).first().waitFor();
 });
 
 test('the network graph shows routes, policies and broken references, and follows changes', async (t) => {
@@ -117,7 +150,9 @@ test('a viewer sees the application, and each disabled action names the missing 
   const page = await open(t, '/', { server: await consoleWithRole('view') });
   await link(section(page, 'Problems'), 'broken').click();
   for (const name of ['Scale', 'Restart', 'Undo', 'Delete']) {
-    await button(page, name).and(page.getByTitle(/^You need permission to \w+ deployments/)).click({ force: true });
+    await button(page, name)
+      .and(page.getByTitle(/^You need permission to \w+ deployments/))
+      .click({ force: true });
   }
   assert.equal(await page.getByRole('dialog').count(), 0);
   await visit(page, `/storage?ns=${namespace}`);

@@ -137,7 +137,8 @@ function decodeSegment(segment) {
 
 /** @param {MouseEvent} event */
 function followLink(event) {
-  if (event.defaultPrevented || event.button || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  if (event.defaultPrevented || event.button || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey)
+    return;
   const link = event.target instanceof Element ? event.target.closest('a[href^="/"]:not([download], [target])') : null;
   const url = link?.getAttribute('href');
   if (!url) return;

@@ -10,12 +10,14 @@
  * @param {Record<string, string>} labels
  */
 export function matchesSelector({ matchLabels = {}, matchExpressions = [] } = {}, labels) {
-  return Object.entries(matchLabels).every(([key, value]) => labels[key] === value)
-    && matchExpressions.every(({ key, operator, values = [] }) => {
+  return (
+    Object.entries(matchLabels).every(([key, value]) => labels[key] === value) &&
+    matchExpressions.every(({ key, operator, values = [] }) => {
       const exists = Object.hasOwn(labels, key);
       const listed = exists && values.includes(labels[key]);
       return { In: listed, NotIn: !listed, Exists: exists, DoesNotExist: !exists }[operator];
-    });
+    })
+  );
 }
 
 /**
@@ -23,7 +25,11 @@ export function matchesSelector({ matchLabels = {}, matchExpressions = [] } = {}
  * @param {Selector | undefined} selector
  */
 export function formatSelector({ matchLabels = {}, matchExpressions = [] } = {}) {
-  const expressions = matchExpressions.map(({ key, operator, values = [] }) =>
-    ({ In: `${key} in (${values})`, NotIn: `${key} notin (${values})`, Exists: key, DoesNotExist: `!${key}` })[operator]);
+  const expressions = matchExpressions.map(
+    ({ key, operator, values = [] }) =>
+      ({ In: `${key} in (${values})`, NotIn: `${key} notin (${values})`, Exists: key, DoesNotExist: `!${key}` })[
+        operator
+      ],
+  );
   return [...Object.entries(matchLabels).map(([key, value]) => `${key}=${value}`), ...expressions].join(',');
 }

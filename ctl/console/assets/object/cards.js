@@ -29,11 +29,14 @@ export function whyCard({ ref, changes }, signal) {
   const reasons = polled(() => why(ref), signal);
   return region([reasons, changes], signal, () => {
     if (!changes.value) return null;
-    if (reasons.error && !reasons.value) return notice('warning', `Problems cannot be diagnosed: ${reasons.error.message}`);
+    if (reasons.error && !reasons.value)
+      return notice('warning', `Problems cannot be diagnosed: ${reasons.error.message}`);
     // `Fine` states that the object is ready, which would contradict a finding beside it.
     const list = (reasons.value ?? []).filter(({ reason }) => reason !== 'Fine');
-    return list.some(({ severity, finding }) => severity !== 'info' || finding)
-      && card({ title: 'Diagnosis', note: h('code', null, 'ctl why') }, reasonList(list, ref.namespace));
+    return (
+      list.some(({ severity, finding }) => severity !== 'info' || finding) &&
+      card({ title: 'Diagnosis', note: h('code', null, 'ctl why') }, reasonList(list, ref.namespace))
+    );
   });
 }
 
@@ -44,14 +47,22 @@ export function whyCard({ ref, changes }, signal) {
 export function metadataCard({ namespace, time, object: { metadata } }, details = []) {
   /** @type {{ kind: string, name: string, apiVersion: string }[]} */
   const owners = metadata.ownerReferences ?? [];
-  return card({ title: 'Details' }, facts([
-    ...details,
-    ['Created', [age(time * 1000), ' ago']],
-    ['Owner', owners.map(({ kind, name, apiVersion }) => h('div', null, subjectLink(`${kind}/${name}`, namespace, apiVersion)))],
-    ['Labels', labelChips(metadata.labels)],
-    ['Annotations', Object.entries(metadata.annotations ?? {}).map(([key, value]) => annotation(key, value))],
-    ['Finalizers', metadata.finalizers?.join(', ')],
-  ]));
+  return card(
+    { title: 'Details' },
+    facts([
+      ...details,
+      ['Created', [age(time * 1000), ' ago']],
+      [
+        'Owner',
+        owners.map(({ kind, name, apiVersion }) =>
+          h('div', null, subjectLink(`${kind}/${name}`, namespace, apiVersion)),
+        ),
+      ],
+      ['Labels', labelChips(metadata.labels)],
+      ['Annotations', Object.entries(metadata.annotations ?? {}).map(([key, value]) => annotation(key, value))],
+      ['Finalizers', metadata.finalizers?.join(', ')],
+    ]),
+  );
 }
 
 /** @param {Item} item */
@@ -60,16 +71,26 @@ export function conditionsCard({ object }) {
   const listed = object.status?.conditions;
   /** @type {Condition[]} */
   const rows = Array.isArray(listed) ? listed.filter((condition) => typeof condition?.type === 'string') : [];
-  return rows.length > 0 && card({ title: 'Conditions', flush: true }, table({
-    label: 'Conditions',
-    rows,
-    columns: [
-      { label: 'Type', cell: (row) => row.type },
-      { label: 'Status', cell: (row) => status(row.status, conditionTone(row)) },
-      { label: 'Reason', className: 'wrap', cell: (row) => [row.reason, row.message && h('span', { class: 'subtitle' }, row.message)] },
-      { label: 'Since', className: 'number', cell: (row) => age(row.lastTransitionTime) },
-    ],
-  }));
+  return (
+    rows.length > 0 &&
+    card(
+      { title: 'Conditions', flush: true },
+      table({
+        label: 'Conditions',
+        rows,
+        columns: [
+          { label: 'Type', cell: (row) => row.type },
+          { label: 'Status', cell: (row) => status(row.status, conditionTone(row)) },
+          {
+            label: 'Reason',
+            className: 'wrap',
+            cell: (row) => [row.reason, row.message && h('span', { class: 'subtitle' }, row.message)],
+          },
+          { label: 'Since', className: 'number', cell: (row) => age(row.lastTransitionTime) },
+        ],
+      }),
+    )
+  );
 }
 
 /** @param {Condition} condition */
@@ -83,6 +104,12 @@ function conditionTone({ type, status }) {
  * @param {string} value
  */
 function annotation(key, value) {
-  if (value.length <= SHORT_ANNOTATION_LENGTH) return h('div', { key }, h('span', { class: 'muted' }, `${key}: `), value);
-  return h('details', { key }, h('summary', { class: 'muted' }, `${key} (${countOf(value.length, 'character')})`), h('pre', null, value));
+  if (value.length <= SHORT_ANNOTATION_LENGTH)
+    return h('div', { key }, h('span', { class: 'muted' }, `${key}: `), value);
+  return h(
+    'details',
+    { key },
+    h('summary', { class: 'muted' }, `${key} (${countOf(value.length, 'character')})`),
+    h('pre', null, value),
+  );
 }

@@ -19,7 +19,13 @@ export function configMapData(subject, signal) {
   return region([subject.changes], signal, () => {
     const { data = {}, binaryData = {} } = subject.item.object;
     return dataCard([
-      ...Object.entries(data).map(([key, value]) => entry(key, copyButton(`Copy ${key}`, () => value), value)),
+      ...Object.entries(data).map(([key, value]) =>
+        entry(
+          key,
+          copyButton(`Copy ${key}`, () => value),
+          value,
+        ),
+      ),
       ...Object.entries(binaryData).map(([key, value]) => entry(key, badge('base64'), value)),
     ]);
   });
@@ -42,20 +48,37 @@ export function secretData(subject, signal) {
     toggled.notify();
   }
 
-  return region([subject.changes, toggled], signal, () => dataCard(Object.keys(subject.item.object.data ?? {}).map((key) => {
-    const shown = revealed.get(key);
-    const actions = [
-      h('span', { class: 'toolbar' }, shown?.binary && badge('base64'), shown && copyButton(`Copy ${key}`, () => shown.value)),
-      button(shown ? 'Hide' : 'Reveal', { icon: 'eye', onClick: () => toggle(key) }),
-    ];
-    return entry(key, actions, shown ? shown.value : h('span', { class: 'muted', role: 'img', 'aria-label': 'Hidden' }, '••••••••••••'));
-  })));
+  return region([subject.changes, toggled], signal, () =>
+    dataCard(
+      Object.keys(subject.item.object.data ?? {}).map((key) => {
+        const shown = revealed.get(key);
+        const actions = [
+          h(
+            'span',
+            { class: 'toolbar' },
+            shown?.binary && badge('base64'),
+            shown && copyButton(`Copy ${key}`, () => shown.value),
+          ),
+          button(shown ? 'Hide' : 'Reveal', { icon: 'eye', onClick: () => toggle(key) }),
+        ];
+        return entry(
+          key,
+          actions,
+          shown ? shown.value : h('span', { class: 'muted', role: 'img', 'aria-label': 'Hidden' }, '••••••••••••'),
+        );
+      }),
+    ),
+  );
 }
 
 /** @param {Node[]} entries */
 function dataCard(entries) {
-  return card({ title: 'Data', flush: true },
-    entries.length > 0 ? h('ul', { class: 'data-entries' }, entries) : emptyState({ icon: 'file', title: 'No entries' }));
+  return card(
+    { title: 'Data', flush: true },
+    entries.length > 0
+      ? h('ul', { class: 'data-entries' }, entries)
+      : emptyState({ icon: 'file', title: 'No entries' }),
+  );
 }
 
 /**
@@ -64,5 +87,11 @@ function dataCard(entries) {
  * @param {Child} value
  */
 function entry(key, actions, value) {
-  return h('li', { key, 'aria-label': key }, h('h3', null, key), h('div', { class: 'card-actions' }, actions), h('pre', null, value));
+  return h(
+    'li',
+    { key, 'aria-label': key },
+    h('h3', null, key),
+    h('div', { class: 'card-actions' }, actions),
+    h('pre', null, value),
+  );
 }

@@ -47,22 +47,37 @@ export function historyTab({ ref, changes }, signal) {
     if (!newest) return noHistory();
     const entry = entries.find(({ revision }) => revision === selection.value) ?? newest;
     const previous = entries[entries.indexOf(entry) - 1]?.revision ?? 0;
-    const restore = entry !== newest && entry.what !== 'deleted' && button('Restore this revision', {
-      icon: 'undo', disabledReason: denied.value, onClick: () => confirmRestore(ref, newest.revision, entry.revision),
-    });
-    const detail = card({ title: `Revision ${entry.revision}`, note: describeAuthor(entry), actions: restore, flush: true },
-      whenLoaded(diffOf(previous, entry.revision), diffView));
-    const listed = entries.map((change) =>
-      ({ id: change.revision, time: change.time, title: describeAuthor(change), detail: change.paths.join(', ') || change.what }));
+    const restore =
+      entry !== newest &&
+      entry.what !== 'deleted' &&
+      button('Restore this revision', {
+        icon: 'undo',
+        disabledReason: denied.value,
+        onClick: () => confirmRestore(ref, newest.revision, entry.revision),
+      });
+    const detail = card(
+      { title: `Revision ${entry.revision}`, note: describeAuthor(entry), actions: restore, flush: true },
+      whenLoaded(diffOf(previous, entry.revision), diffView),
+    );
+    const listed = entries.map((change) => ({
+      id: change.revision,
+      time: change.time,
+      title: describeAuthor(change),
+      detail: change.paths.join(', ') || change.what,
+    }));
     return timeline(listed, entry.revision, selection, detail);
   }
 
   return region([history, selection, denied], signal, () =>
-    (history.error?.code === 'not-found' ? noHistory() : whenLoaded(history, render)));
+    history.error?.code === 'not-found' ? noHistory() : whenLoaded(history, render),
+  );
 }
 
 function noHistory() {
-  return card({}, emptyState({ icon: 'clock', title: 'No history', text: 'The cluster has no recorded changes of this object.' }));
+  return card(
+    {},
+    emptyState({ icon: 'clock', title: 'No history', text: 'The cluster has no recorded changes of this object.' }),
+  );
 }
 
 /** @param {Change} change */

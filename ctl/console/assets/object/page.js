@@ -61,10 +61,17 @@ export function objectPage({ params: { namespace = '', name }, signal }, options
   const ref = { resource: resource.resource, namespace, name };
   const changes = watched(watchObject, ref, signal);
   const placeholder = childController(signal);
-  const page = h('div', { class: 'page' }, region([changes], placeholder.signal, () => [
-    pageHeader({ title: name, crumbs: crumbs(resource, namespace) }),
-    card({}, whenLoaded(changes, () => notFound(resource, ref))),
-  ]));
+  const page = h(
+    'div',
+    { class: 'page' },
+    region([changes], placeholder.signal, () => [
+      pageHeader({ title: name, crumbs: crumbs(resource, namespace) }),
+      card(
+        {},
+        whenLoaded(changes, () => notFound(resource, ref)),
+      ),
+    ]),
+  );
 
   /** @type {Subject | undefined} */
   let subject;
@@ -99,12 +106,19 @@ function content(subject, options, signal) {
     if (changes.error) return notice('error', `This page no longer updates: ${changes.error.message}`);
     return !changes.value && notice('warning', `This ${resource.kind} was deleted. The page shows its last state.`);
   });
-  return [header, warning, tabs([
-    ...options.tabs(subject),
-    { id: 'events', label: 'Events', render: (tabSignal) => eventsTab(subject, tabSignal) },
-    { id: 'yaml', label: 'YAML', render: (tabSignal) => yamlTab(subject, tabSignal) },
-    { id: 'history', label: 'History', render: (tabSignal) => historyTab(subject, tabSignal) },
-  ], signal)];
+  return [
+    header,
+    warning,
+    tabs(
+      [
+        ...options.tabs(subject),
+        { id: 'events', label: 'Events', render: (tabSignal) => eventsTab(subject, tabSignal) },
+        { id: 'yaml', label: 'YAML', render: (tabSignal) => yamlTab(subject, tabSignal) },
+        { id: 'history', label: 'History', render: (tabSignal) => historyTab(subject, tabSignal) },
+      ],
+      signal,
+    ),
+  ];
 }
 
 /**
@@ -161,9 +175,12 @@ function deleteButton(subject, signal) {
     const { uid } = subject.item.object.metadata;
     const deleted = await confirmAction({
       title: `Delete ${resource.kind} ${ref.name}?`,
-      body: h('p', null,
+      body: h(
+        'p',
+        null,
         ref.namespace && `It is in the namespace ${ref.namespace}. `,
-        DELETE_WARNINGS[ref.resource] ?? 'The objects that it owns are deleted too.'),
+        DELETE_WARNINGS[ref.resource] ?? 'The objects that it owns are deleted too.',
+      ),
       confirmLabel: 'Delete',
       danger: true,
       action: () => deleteObject(ref, uid),
@@ -174,5 +191,11 @@ function deleteButton(subject, signal) {
   }
 
   return region([denied, changes], signal, () =>
-    button('Delete', { icon: 'trash', variant: 'danger', onClick, disabledReason: changes.value ? denied.value : 'It is already deleted.' }));
+    button('Delete', {
+      icon: 'trash',
+      variant: 'danger',
+      onClick,
+      disabledReason: changes.value ? denied.value : 'It is already deleted.',
+    }),
+  );
 }

@@ -25,10 +25,20 @@ export function timeline(entries, selected, selection, detail) {
     setQuery({ revision: String(id) });
     selection.set(id);
   };
-  const items = entries.toReversed().map(({ id, title, detail, time }) => h('li', { key: id },
-    h('button', { type: 'button', class: 'row-link', 'aria-current': id === selected && 'true', onclick: () => choose(id) },
-      h('span', { class: 'timeline-title' }, title),
-      age(time * 1000),
-      h('span', { class: 'subtitle', title: detail }, detail))));
+  const items = entries
+    .toReversed()
+    .map(({ id, title, detail, time }) =>
+      h(
+        'li',
+        { key: id },
+        h(
+          'button',
+          { type: 'button', class: 'row-link', 'aria-current': id === selected && 'true', onclick: () => choose(id) },
+          h('span', { class: 'timeline-title' }, title),
+          age(time * 1000),
+          h('span', { class: 'subtitle', title: detail }, detail),
+        ),
+      ),
+    );
   return h('div', { class: 'timeline' }, card({ flush: true }, h('ol', { 'aria-label': 'Revisions' }, items)), detail);
 }

@@ -36,17 +36,28 @@ export function yamlTab({ ref, resource, changes }, signal) {
     const yaml = reloaded(() => getYaml(ref), changes, viewSignal);
     const actions = [
       copyButton('Copy the YAML', () => yaml.value ?? ''),
-      resource.writable && region([denied], viewSignal, () => button('Edit', { icon: 'edit', onClick: edit, disabledReason: denied.value })),
+      resource.writable &&
+        region([denied], viewSignal, () =>
+          button('Edit', { icon: 'edit', onClick: edit, disabledReason: denied.value }),
+        ),
     ];
-    return card({ title: 'Manifest', note: isSecret && 'Values are hidden', actions, flush: true },
-      region([yaml], viewSignal, () => whenLoaded(yaml, yamlView)));
+    return card(
+      { title: 'Manifest', note: isSecret && 'Values are hidden', actions, flush: true },
+      region([yaml], viewSignal, () => whenLoaded(yaml, yamlView)),
+    );
   }
 
   async function edit() {
-    if (isSecret && !await confirmReveal()) return;
+    if (isSecret && !(await confirmReveal())) return;
     const base = await getEditableYaml(ref);
     const close = () => switchTo(view);
-    const options = { title: 'Manifest', note: 'Editing', draft: { yaml: base, ref, base }, onApplied: close, onCancel: close };
+    const options = {
+      title: 'Manifest',
+      note: 'Editing',
+      draft: { yaml: base, ref, base },
+      onApplied: close,
+      onCancel: close,
+    };
     if (!signal.aborted) switchTo((editSignal) => draftEditor(options, editSignal));
   }
 

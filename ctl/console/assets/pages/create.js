@@ -20,12 +20,18 @@ data:
 /** @param {PageContext} context */
 export default function createPage({ signal }) {
   const namespace = getQuery('ns') || 'default';
-  return h('div', { class: 'page' },
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({ title: 'Create' }),
-    draftEditor({
-      title: 'Manifest',
-      note: `Documents without a namespace are applied in ${namespace}`,
-      draft: { yaml: EXAMPLE, namespace },
-      onApplied: ({ results: [first] }) => navigate(objectUrl(first)),
-    }, signal));
+    draftEditor(
+      {
+        title: 'Manifest',
+        note: `Documents without a namespace are applied in ${namespace}`,
+        draft: { yaml: EXAMPLE, namespace },
+        onApplied: ({ results: [first] }) => navigate(objectUrl(first)),
+      },
+      signal,
+    ),
+  );
 }

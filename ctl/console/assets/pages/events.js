@@ -9,7 +9,10 @@ import { card, pageHeader, toolbar } from '../ui/layout.js';
 /** @import { TableView } from '../api-types.js' */
 /** @import { PageContext } from '../lib/router.js' */
 
-const TYPES = [{ value: '', label: 'All' }, { value: 'warning', label: 'Warnings' }];
+const TYPES = [
+  { value: '', label: 'All' },
+  { value: 'warning', label: 'Warnings' },
+];
 
 /** @param {PageContext} context */
 export default function eventsPage({ signal }) {
@@ -21,12 +24,16 @@ export default function eventsPage({ signal }) {
     setView(viewFromUrl());
   }
 
-  return h('div', { class: 'page' },
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({ title: 'Events' }),
     toolbar(
       searchField('Filter events', getQuery('q'), (q) => filter({ q })),
-      segmented('Type', TYPES, getQuery('type'), (type) => filter({ type }))),
-    card({ flush: true }, element));
+      segmented('Type', TYPES, getQuery('type'), (type) => filter({ type })),
+    ),
+    card({ flush: true }, element),
+  );
 }
 
 /** @returns {TableView} */

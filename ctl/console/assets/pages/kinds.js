@@ -23,10 +23,13 @@ export default function kindsPage({ signal }) {
     setQuery({ q });
     catalog.notify();
   };
-  return h('div', { class: 'page' },
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({ title: 'All kinds' }),
     toolbar(searchField('Filter kinds', getQuery('q'), filter)),
-    region([catalog], signal, () => whenLoaded(catalog, groups)));
+    region([catalog], signal, () => whenLoaded(catalog, groups)),
+  );
 }
 
 /** @param {Resource[]} all */
@@ -34,9 +37,25 @@ function groups(all) {
   const text = getQuery('q').toLowerCase();
   const matching = all
     .filter(({ plural, group, shortNames }) => [plural, group, ...shortNames].some((name) => name.includes(text)))
-    .sort((a, b) => Number(b.custom) - Number(a.custom) || a.group.localeCompare(b.group) || a.kind.localeCompare(b.kind));
+    .sort(
+      (a, b) => Number(b.custom) - Number(a.custom) || a.group.localeCompare(b.group) || a.kind.localeCompare(b.kind),
+    );
   if (matching.length === 0) return card({}, noMatches());
-  return h('div', { class: 'kind-groups' }, [...groupBy(matching, ({ group }) => group)].map(([group, kinds]) =>
-    card({ title: group || 'core', actions: kinds[0].custom && badge('custom', 'info'), flush: true }, kinds.map((kind) =>
-      h('a', { class: 'row-link', href: listUrl(kind.resource) }, pluralName(kind), h('code', { class: 'muted' }, kind.shortNames.join(', ')))))));
+  return h(
+    'div',
+    { class: 'kind-groups' },
+    [...groupBy(matching, ({ group }) => group)].map(([group, kinds]) =>
+      card(
+        { title: group || 'core', actions: kinds[0].custom && badge('custom', 'info'), flush: true },
+        kinds.map((kind) =>
+          h(
+            'a',
+            { class: 'row-link', href: listUrl(kind.resource) },
+            pluralName(kind),
+            h('code', { class: 'muted' }, kind.shortNames.join(', ')),
+          ),
+        ),
+      ),
+    ),
+  );
 }

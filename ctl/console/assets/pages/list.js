@@ -22,12 +22,15 @@ const HEALTH_STATES = /** @type {Health[]} */ (Object.keys(HEALTH));
 export default function listPage({ params, signal }) {
   const resource = findResource(params.resource);
   if (!resource) return errorState({ code: 'not-found', message: `This cluster has no kind ${params.resource}.` });
-  const { element, table, setView } = liveTable({
-    resource,
-    query: { namespace: resource.namespaced ? getQuery('ns') : '' },
-    view: viewFromUrl(),
-    onSort: ({ sort, descending }) => setQuery({ sort, order: descending ? 'descending' : '' }),
-  }, signal);
+  const { element, table, setView } = liveTable(
+    {
+      resource,
+      query: { namespace: resource.namespaced ? getQuery('ns') : '' },
+      view: viewFromUrl(),
+      onSort: ({ sort, descending }) => setQuery({ sort, order: descending ? 'descending' : '' }),
+    },
+    signal,
+  );
 
   /** @param {Record<string, string>} changes */
   function filter(changes) {
@@ -35,7 +38,9 @@ export default function listPage({ params, signal }) {
     setView(viewFromUrl());
   }
 
-  return h('div', { class: 'page fill' },
+  return h(
+    'div',
+    { class: 'page fill' },
     pageHeader({
       title: pluralName(resource),
       crumbs: resource.custom ? [{ label: 'All kinds', href: listUrl('kinds') }, { label: resource.group }] : undefined,
@@ -43,14 +48,21 @@ export default function listPage({ params, signal }) {
     }),
     toolbar(
       searchField('Filter by name, label or value', getQuery('q'), (q) => filter({ q })),
-      region([table], signal, () => table.value && healthFilter(table.value, (health) => filter({ health })))),
-    card({ flush: true }, element));
+      region([table], signal, () => table.value && healthFilter(table.value, (health) => filter({ health }))),
+    ),
+    card({ flush: true }, element),
+  );
 }
 
 /** @returns {TableView} */
 function viewFromUrl() {
   const health = HEALTH_STATES.find((state) => state === getQuery('health'));
-  return { search: getQuery('q'), health: health && [health], sort: getQuery('sort') || undefined, descending: getQuery('order') === 'descending' };
+  return {
+    search: getQuery('q'),
+    health: health && [health],
+    sort: getQuery('sort') || undefined,
+    descending: getQuery('order') === 'descending',
+  };
 }
 
 /**
@@ -62,8 +74,17 @@ function healthFilter({ counts, total }, onChange) {
   const selected = getQuery('health');
   if (counts.ok === total && !selected) return null;
   return HEALTH_STATES.filter((state) => counts[state] > 0 || state === selected).map((state) =>
-    h('button', {
-      key: state, type: 'button', class: 'button', 'aria-pressed': String(state === selected),
-      onclick: () => onChange(state === selected ? '' : state),
-    }, status(HEALTH[state].label, HEALTH[state].tone), h('span', { class: 'muted' }, formatCount(counts[state] ?? 0))));
+    h(
+      'button',
+      {
+        key: state,
+        type: 'button',
+        class: 'button',
+        'aria-pressed': String(state === selected),
+        onclick: () => onChange(state === selected ? '' : state),
+      },
+      status(HEALTH[state].label, HEALTH[state].tone),
+      h('span', { class: 'muted' }, formatCount(counts[state] ?? 0)),
+    ),
+  );
 }

@@ -29,7 +29,8 @@ const LISTS = { ingresses: 'Ingresses', services: 'Services', networkpolicies: '
 /** @param {PageContext} context */
 export default function networkPage({ signal }) {
   const namespace = getQuery('ns');
-  const watch = (/** @type {string} */ resource, /** @type {string[] | undefined} */ select) => watched(watchObjects, { resource, namespace, select }, signal);
+  const watch = (/** @type {string} */ resource, /** @type {string[] | undefined} */ select) =>
+    watched(watchObjects, { resource, namespace, select }, signal);
   const sources = {
     ingresses: watch('ingresses', ['spec']),
     services: watch('services', ['spec']),
@@ -37,10 +38,15 @@ export default function networkPage({ signal }) {
     pods: watch('pods', ['metadata.labels']),
     deployments: watch('deployments', undefined),
   };
-  const actions = Object.entries(LISTS).map(([resource, label]) => h('a', { class: 'button', href: listUrl(resource) }, label));
-  return h('div', { class: 'page' },
+  const actions = Object.entries(LISTS).map(([resource, label]) =>
+    h('a', { class: 'button', href: listUrl(resource) }, label),
+  );
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({ title: 'Network', actions }),
-    region(Object.values(sources), signal, () => render(sources, namespace)));
+    region(Object.values(sources), signal, () => render(sources, namespace)),
+  );
 }
 
 /**
@@ -53,7 +59,11 @@ function render(sources, selected) {
   const error = services.error ?? pods.error;
   if (error) return card({}, errorState(error));
   // Namespaces with an Ingress come first.
-  const namespaces = [...new Set([ingresses, services, policies].flatMap(({ value = [] }) => value.map(({ namespace }) => namespace).sort()))];
+  const namespaces = [
+    ...new Set(
+      [ingresses, services, policies].flatMap(({ value = [] }) => value.map(({ namespace }) => namespace).sort()),
+    ),
+  ];
   if (namespaces.length === 0) {
     const text = `There is no Service, Ingress or NetworkPolicy ${inNamespace(selected)}.`;
     return card({}, emptyState({ icon: 'network', title: 'No Services', text }));
@@ -62,7 +72,11 @@ function render(sources, selected) {
   return [
     ingresses.error && notice('warning', `Ingresses are not shown: ${ingresses.error.message}`),
     namespaces.slice(0, MAX_NAMESPACES).map((namespace) => namespaceCard(sources, namespace, deployments)),
-    namespaces.length > MAX_NAMESPACES && notice('info', `Showing ${MAX_NAMESPACES} of ${namespaces.length} namespaces. Select a namespace to see its graph.`),
+    namespaces.length > MAX_NAMESPACES &&
+      notice(
+        'info',
+        `Showing ${MAX_NAMESPACES} of ${namespaces.length} namespaces. Select a namespace to see its graph.`,
+      ),
   ];
 }
 
@@ -72,11 +86,21 @@ function render(sources, selected) {
  * @param {Set<string>} deployments
  */
 function namespaceCard(sources, namespace, deployments) {
-  const [ingresses, services, policies, pods] = [sources.ingresses, sources.services, sources.policies, sources.pods]
-    .map(({ value = [] }) => value.filter((item) => item.namespace === namespace));
-  const note = [countOf(ingresses.length, 'Ingress', 'Ingresses'), countOf(services.length, 'Service'), countOf(policies.length, 'policy', 'policies')];
-  return card({ title: namespace, note: note.join(' · '), flush: true },
+  const [ingresses, services, policies, pods] = [
+    sources.ingresses,
+    sources.services,
+    sources.policies,
+    sources.pods,
+  ].map(({ value = [] }) => value.filter((item) => item.namespace === namespace));
+  const note = [
+    countOf(ingresses.length, 'Ingress', 'Ingresses'),
+    countOf(services.length, 'Service'),
+    countOf(policies.length, 'policy', 'policies'),
+  ];
+  return card(
+    { title: namespace, note: note.join(' · '), flush: true },
     graph(buildTopology({ ingresses, services, policies, pods }, deployments), namespace, !sources.policies.error),
     policies.length > 0 && policyTable(policies.toSorted(byName).slice(0, MAX_POLICIES)),
-    truncationNote(MAX_POLICIES, policies.length, 'policies', listUrl('networkpolicies', { ns: namespace })));
+    truncationNote(MAX_POLICIES, policies.length, 'policies', listUrl('networkpolicies', { ns: namespace })),
+  );
 }

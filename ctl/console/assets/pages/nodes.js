@@ -23,21 +23,36 @@ const SELECT = ['spec.unschedulable', 'status.allocatable', 'status.addresses', 
 
 /** @param {PageContext} context */
 export default function nodesPage({ signal }) {
-  const { live: nodes, change } = adjustable(watchTable, { resource: 'nodes', sort: 'HEALTH', limit: MAX_NODES, select: SELECT, search: getQuery('q') }, signal);
+  const { live: nodes, change } = adjustable(
+    watchTable,
+    { resource: 'nodes', sort: 'HEALTH', limit: MAX_NODES, select: SELECT, search: getQuery('q') },
+    signal,
+  );
   const usage = polled(() => getUsage({ resource: 'nodes' }), signal);
   const denied = nodeDenials();
   const filter = (/** @type {string} */ q) => {
     setQuery({ q });
     change({ search: q });
   };
-  return h('div', { class: 'page' },
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({
       title: 'Nodes',
-      badges: region([nodes], signal, () => nodes.value && h('span', { class: 'muted' }, formatCount(nodes.value.total))),
+      badges: region(
+        [nodes],
+        signal,
+        () => nodes.value && h('span', { class: 'muted' }, formatCount(nodes.value.total)),
+      ),
     }),
     toolbar(searchField('Filter by name, label or value', getQuery('q'), filter)),
-    card({ flush: true }, region([nodes, usage, denied.cordon, denied.drain], signal, () =>
-      whenLoaded(nodes, (value) => nodeTable(value, usage.value, denied)))));
+    card(
+      { flush: true },
+      region([nodes, usage, denied.cordon, denied.drain], signal, () =>
+        whenLoaded(nodes, (value) => nodeTable(value, usage.value, denied)),
+      ),
+    ),
+  );
 }
 
 /**
@@ -64,6 +79,11 @@ function nodeTable({ rows, matched, total }, usage, denied) {
         { label: 'Actions', className: 'row-actions', cell: (node) => nodeButtons(node, denied) },
       ],
     }),
-    matched > rows.length && h('p', { class: 'card-note' }, `Showing ${rows.length} of ${countOf(matched, 'node')}. Use the filter to find others.`),
+    matched > rows.length &&
+      h(
+        'p',
+        { class: 'card-note' },
+        `Showing ${rows.length} of ${countOf(matched, 'node')}. Use the filter to find others.`,
+      ),
   ];
 }

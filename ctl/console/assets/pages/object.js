@@ -38,7 +38,8 @@ function overview(subject, signal) {
     whyCard(subject, signal),
     region([subject.changes, row], signal, () => metadataCard(subject.item, row.value && columnFacts(row.value))),
     EXTRA_SECTIONS[resource]?.(subject, signal),
-    region([subject.changes], signal, () => conditionsCard(subject.item)));
+    region([subject.changes], signal, () => conditionsCard(subject.item)),
+  );
 }
 
 /**

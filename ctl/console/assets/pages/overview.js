@@ -33,12 +33,20 @@ export default function overviewPage({ signal }) {
     namespace,
     nodes: watched(watchObjects, { resource: 'nodes', select: ['spec.unschedulable', 'status.allocatable'] }, signal),
     pods: watch('pods'),
-    workloads: { Deployment: watch('deployments'), StatefulSet: watch('statefulsets'), DaemonSet: watch('daemonsets'), Job: watch('jobs') },
+    workloads: {
+      Deployment: watch('deployments'),
+      StatefulSet: watch('statefulsets'),
+      DaemonSet: watch('daemonsets'),
+      Job: watch('jobs'),
+    },
     claims: watch('persistentvolumeclaims'),
     nodeUsage: polled(() => getUsage({ resource: 'nodes' }), signal),
   };
-  return h('div', { class: 'page' },
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({ title: 'Overview' }),
     totals(cluster, signal),
-    h('div', { class: 'overview' }, problemsCard(cluster, signal), mapCard(cluster, signal), controllersCard(signal)));
+    h('div', { class: 'overview' }, problemsCard(cluster, signal), mapCard(cluster, signal), controllersCard(signal)),
+  );
 }

@@ -27,18 +27,32 @@ const MAX_CLAIMS = 100;
 export default function storagePage({ signal }) {
   const namespace = getQuery('ns');
   const claims = watched(watchObjects, { resource: CLAIMS, namespace, select: ['spec'] }, signal);
-  const volumes = watched(watchObjects, { resource: 'persistentvolumes', select: ['metadata.uid', 'spec.capacity'] }, signal);
+  const volumes = watched(
+    watchObjects,
+    { resource: 'persistentvolumes', select: ['metadata.uid', 'spec.capacity'] },
+    signal,
+  );
   const nodes = watched(watchObjects, { resource: 'nodes', select: ['status.volumes'] }, signal);
-  return h('div', { class: 'page' },
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({ title: 'Storage' }),
     region([claims, volumes, nodes], signal, () => {
       const usage = measure(volumes.value ?? [], nodes.value ?? []);
       const note = (volumes.error || nodes.error) && 'Usage needs permission to list nodes and PersistentVolumes';
-      return card({ title: 'PersistentVolumeClaims', note, flush: true },
-        whenLoaded(claims, (items) => (items.length > 0 ? claimTable(items, usage) : noClaims(namespace))));
+      return card(
+        { title: 'PersistentVolumeClaims', note, flush: true },
+        whenLoaded(claims, (items) => (items.length > 0 ? claimTable(items, usage) : noClaims(namespace))),
+      );
     }),
-    tableCard('PersistentVolumes', 'persistentvolumes', { omit: ['VOLUMEATTRIBUTESCLASS', 'VOLUMEMODE', 'REASON', 'PATH'] }, signal),
-    tableCard('StorageClasses', 'storageclasses', {}, signal));
+    tableCard(
+      'PersistentVolumes',
+      'persistentvolumes',
+      { omit: ['VOLUMEATTRIBUTESCLASS', 'VOLUMEMODE', 'REASON', 'PATH'] },
+      signal,
+    ),
+    tableCard('StorageClasses', 'storageclasses', {}, signal),
+  );
 }
 
 /**
@@ -48,16 +62,24 @@ export default function storagePage({ signal }) {
  * @returns {UsageByVolume}
  */
 function measure(volumes, nodes) {
-  const reports = new Map(nodes.flatMap(({ object }) => object?.status?.volumes ?? []).map(({ uid, used }) => [uid, Number(used)]));
-  return new Map(volumes.flatMap(({ name, object: { metadata, spec } }) => {
-    const used = reports.get(metadata.uid);
-    return used ? [[name, { used, capacity: parseQuantity(spec?.capacity?.storage) }]] : [];
-  }));
+  const reports = new Map(
+    nodes.flatMap(({ object }) => object?.status?.volumes ?? []).map(({ uid, used }) => [uid, Number(used)]),
+  );
+  return new Map(
+    volumes.flatMap(({ name, object: { metadata, spec } }) => {
+      const used = reports.get(metadata.uid);
+      return used ? [[name, { used, capacity: parseQuantity(spec?.capacity?.storage) }]] : [];
+    }),
+  );
 }
 
 /** @param {string} namespace */
 function noClaims(namespace) {
-  return emptyState({ icon: 'storage', title: 'No claims', text: `No pod has requested a persistent volume ${inNamespace(namespace)}.` });
+  return emptyState({
+    icon: 'storage',
+    title: 'No claims',
+    text: `No pod has requested a persistent volume ${inNamespace(namespace)}.`,
+  });
 }
 
 /**
@@ -72,7 +94,11 @@ function claimTable(claims, usage) {
   const usageCell = (/** @type {Item} */ claim) => {
     const entry = usage.get(claim.object.spec.volumeName);
     if (!entry) return h('span', { class: 'muted' }, 'Not measured');
-    return meter(fullness(claim), `Usage of ${claim.name}`, `${formatBytes(entry.used)} of ${formatBytes(entry.capacity)}`);
+    return meter(
+      fullness(claim),
+      `Usage of ${claim.name}`,
+      `${formatBytes(entry.used)} of ${formatBytes(entry.capacity)}`,
+    );
   };
   const rows = claims
     .toSorted((a, b) => HEALTH[a.health].rank - HEALTH[b.health].rank || fullness(b) - fullness(a) || worstFirst(a, b))
@@ -89,7 +115,12 @@ function claimTable(claims, usage) {
         { label: 'Usage', cell: usageCell },
         { label: 'Requested', className: 'optional', cell: ({ object }) => object.spec.resources?.requests?.storage },
         { label: 'Class', className: 'optional', cell: ({ object }) => object.spec.storageClassName },
-        { label: 'Volume', className: 'optional', cell: ({ object: { spec } }) => spec.volumeName && objectLink({ resource: 'persistentvolumes', name: spec.volumeName }) },
+        {
+          label: 'Volume',
+          className: 'optional',
+          cell: ({ object: { spec } }) =>
+            spec.volumeName && objectLink({ resource: 'persistentvolumes', name: spec.volumeName }),
+        },
         { label: 'Age', className: 'number optional', cell: (claim) => age(claim.time * 1000) },
       ],
     }),

@@ -20,12 +20,21 @@ import { containersOf, replicaCounts, workloadState } from './workloads/replicas
 /** @typedef {Row & { resource: string, kind: string }} Workload */
 /** @typedef {{ resource: string, kind: string, live: Live<Table> }} Source */
 
-const KINDS = ['Deployment', 'StatefulSet', 'DaemonSet', 'Job', 'CronJob'].map((kind) => ({ kind, resource: `${kind.toLowerCase()}s` }));
+const KINDS = ['Deployment', 'StatefulSet', 'DaemonSet', 'Job', 'CronJob'].map((kind) => ({
+  kind,
+  resource: `${kind.toLowerCase()}s`,
+}));
 /** The list of each kind has the remaining rows. */
 const MAX_ROWS_PER_KIND = 100;
 const SELECT = [
-  'status', 'spec.replicas', 'spec.completions', 'spec.schedule', 'spec.suspend', 'spec.paused',
-  'spec.template.spec.containers.image', 'spec.jobTemplate.spec.template.spec.containers.image',
+  'status',
+  'spec.replicas',
+  'spec.completions',
+  'spec.schedule',
+  'spec.suspend',
+  'spec.paused',
+  'spec.template.spec.containers.image',
+  'spec.jobTemplate.spec.template.spec.containers.image',
 ];
 
 /** @type {Column<Workload>[]} */
@@ -35,14 +44,34 @@ const COLUMNS = [
   { label: 'Namespace', className: 'optional muted', cell: (row) => row.namespace },
   { label: 'Status', cell: statusCell },
   { label: 'Pods', cell: progress },
-  { label: 'Images', className: 'optional', cell: ({ object }) => h('code', null, containersOf(object).map(({ image }) => image).join(', ')) },
+  {
+    label: 'Images',
+    className: 'optional',
+    cell: ({ object }) =>
+      h(
+        'code',
+        null,
+        containersOf(object)
+          .map(({ image }) => image)
+          .join(', '),
+      ),
+  },
   { label: 'Age', className: 'number optional', cell: (row) => age(row.time * 1000) },
 ];
 
 /** @param {PageContext} context */
 export default function workloadsPage({ signal }) {
-  const query = { namespace: getQuery('ns'), search: getQuery('q'), sort: 'HEALTH', limit: MAX_ROWS_PER_KIND, select: SELECT };
-  const sources = KINDS.map((kind) => ({ ...kind, ...adjustable(watchTable, { resource: kind.resource, ...query }, signal) }));
+  const query = {
+    namespace: getQuery('ns'),
+    search: getQuery('q'),
+    sort: 'HEALTH',
+    limit: MAX_ROWS_PER_KIND,
+    select: SELECT,
+  };
+  const sources = KINDS.map((kind) => ({
+    ...kind,
+    ...adjustable(watchTable, { resource: kind.resource, ...query }, signal),
+  }));
   const selected = new Live(KINDS.find(({ resource }) => resource === getQuery('kind'))?.resource ?? '');
 
   /** @param {string} q */
@@ -57,12 +86,25 @@ export default function workloadsPage({ signal }) {
     selected.set(kind);
   }
 
-  const choices = [{ value: '', label: 'All' }, ...KINDS.map(({ kind, resource }) => ({ value: resource, label: `${kind}s` }))];
-  return h('div', { class: 'page' },
+  const choices = [
+    { value: '', label: 'All' },
+    ...KINDS.map(({ kind, resource }) => ({ value: resource, label: `${kind}s` })),
+  ];
+  return h(
+    'div',
+    { class: 'page' },
     pageHeader({ title: 'Workloads' }),
-    toolbar(searchField('Filter by name, label or image', getQuery('q'), filter), segmented('Kind', choices, selected.value ?? '', selectKind)),
-    card({ flush: true }, region([selected, ...sources.map(({ live }) => live)], signal, () =>
-      workloadTable(sources.filter(({ resource }) => !selected.value || resource === selected.value)))));
+    toolbar(
+      searchField('Filter by name, label or image', getQuery('q'), filter),
+      segmented('Kind', choices, selected.value ?? '', selectKind),
+    ),
+    card(
+      { flush: true },
+      region([selected, ...sources.map(({ live }) => live)], signal, () =>
+        workloadTable(sources.filter(({ resource }) => !selected.value || resource === selected.value)),
+      ),
+    ),
+  );
 }
 
 /** @param {Source[]} sources */
@@ -70,20 +112,36 @@ function workloadTable(sources) {
   if (sources.some(({ live }) => live.loading)) return loadingState();
   const failed = sources.flatMap(({ kind, live: { error } }) => (error ? [{ kind, error }] : []));
   if (failed.length === sources.length) return errorState(failed[0].error);
-  const rows = sources.flatMap(({ resource, kind, live }) => live.value?.rows.map((row) => ({ ...row, resource, kind })) ?? []).sort(worstFirst);
+  const rows = sources
+    .flatMap(({ resource, kind, live }) => live.value?.rows.map((row) => ({ ...row, resource, kind })) ?? [])
+    .sort(worstFirst);
   return [
     rows.length > 0
-      ? table({ label: 'Workloads', columns: COLUMNS, rows, key: (row) => `${row.resource}/${row.namespace}/${row.name}` })
-      : sources.some(({ live }) => live.value?.total) ? noMatches() : noWorkloads(),
-    sources.map(({ resource, kind, live: { value } }) =>
-      value && truncationNote(value.rows.length, value.matched, `${kind}s`, listUrl(resource, { q: getQuery('q') }))),
+      ? table({
+          label: 'Workloads',
+          columns: COLUMNS,
+          rows,
+          key: (row) => `${row.resource}/${row.namespace}/${row.name}`,
+        })
+      : sources.some(({ live }) => live.value?.total)
+        ? noMatches()
+        : noWorkloads(),
+    sources.map(
+      ({ resource, kind, live: { value } }) =>
+        value && truncationNote(value.rows.length, value.matched, `${kind}s`, listUrl(resource, { q: getQuery('q') })),
+    ),
     failed.map(({ kind, error }) => h('p', { class: 'card-note' }, `${kind}s are not shown: ${error.message}`)),
   ];
 }
 
 function noWorkloads() {
   const action = h('a', { class: 'button', href: listUrl('create') }, 'Create from a manifest');
-  return emptyState({ icon: 'workload', title: 'No workloads', text: `There are none ${inNamespace(getQuery('ns'))}.`, action });
+  return emptyState({
+    icon: 'workload',
+    title: 'No workloads',
+    text: `There are none ${inNamespace(getQuery('ns'))}.`,
+    action,
+  });
 }
 
 /** @param {Workload} workload */
@@ -96,9 +154,21 @@ function statusCell(workload) {
 function progress({ resource, name, health, object }) {
   if (resource === 'cronjobs') return h('code', { class: 'muted' }, object.spec?.schedule);
   const counts = replicaCounts(resource, object);
-  const [done, total] = counts ? [counts.ready, counts.desired] : [object.status?.succeeded ?? 0, object.spec?.completions ?? 1];
+  const [done, total] = counts
+    ? [counts.ready, counts.desired]
+    : [object.status?.succeeded ?? 0, object.spec?.completions ?? 1];
   const missing = Math.max(0, total - done);
-  return h('span', { class: 'meter' },
-    progressBar(`Pods of ${name}`, [{ value: done, tone: counts ? 'ok' : 'neutral' }, { value: counts ? missing : 0, tone: HEALTH[health].tone, pending: true }], total),
-    h('span', { class: 'meter-text' }, `${done}/${total}`));
+  return h(
+    'span',
+    { class: 'meter' },
+    progressBar(
+      `Pods of ${name}`,
+      [
+        { value: done, tone: counts ? 'ok' : 'neutral' },
+        { value: counts ? missing : 0, tone: HEALTH[health].tone, pending: true },
+      ],
+      total,
+    ),
+    h('span', { class: 'meter-text' }, `${done}/${total}`),
+  );
 }

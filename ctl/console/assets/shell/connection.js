@@ -14,22 +14,32 @@ watchConnection((value) => connection.set(value));
 
 export function connectionIndicator() {
   const state = connection.value?.state;
-  const indicator = state === 'connected' ? status('Live', 'ok')
-    : state === 'connecting' ? status('Connecting', 'neutral')
-    : status('Disconnected', 'error');
+  const indicator =
+    state === 'connected'
+      ? status('Live', 'ok')
+      : state === 'connecting'
+        ? status('Connecting', 'neutral')
+        : status('Disconnected', 'error');
   return h('span', { class: 'connection' }, indicator);
 }
 
 export function connectionBanner() {
   if (connection.value?.state === 'cluster-unreachable') {
-    return banner('The cluster is unreachable.', `The page shows the last known state and reconnects by itself. ${connection.value.message}`);
+    return banner(
+      'The cluster is unreachable.',
+      `The page shows the last known state and reconnects by itself. ${connection.value.message}`,
+    );
   }
-  return connection.value?.state === 'console-unreachable'
-    && banner('The console is not running.', 'The page shows the last known state. Run `ctl ui` again and open its link.');
+  return (
+    connection.value?.state === 'console-unreachable' &&
+    banner('The console is not running.', 'The page shows the last known state. Run `ctl ui` again and open its link.')
+  );
 }
 
 export function signedOutPage() {
-  const text = inlineCode('This browser has no token for this run of the console. Open the link that `ctl ui` printed in your terminal.');
+  const text = inlineCode(
+    'This browser has no token for this run of the console. Open the link that `ctl ui` printed in your terminal.',
+  );
   return h('div', { class: 'signed-out', role: 'alert' }, emptyState({ icon: 'lock', title: 'Not signed in', text }));
 }
 
@@ -38,5 +48,10 @@ export function signedOutPage() {
  * @param {string} text
  */
 function banner(title, text) {
-  return h('div', { class: 'banner tone-warning' }, icon('offline'), h('p', null, h('strong', null, title), ' ', inlineCode(text)));
+  return h(
+    'div',
+    { class: 'banner tone-warning' },
+    icon('offline'),
+    h('p', null, h('strong', null, title), ' ', inlineCode(text)),
+  );
 }

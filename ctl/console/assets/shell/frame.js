@@ -23,14 +23,21 @@ const { signal } = new AbortController();
 export function createFrame(session) {
   const path = new Live(location.pathname);
   const menuOpen = new Live(false);
-  const main = h('main', { tabindex: -1, onfocusin: () => menuOpen.value && menuOpen.set(false) }, h('div', { class: 'page' }, loadingState()));
-  const frame = h('div', { class: 'frame' },
+  const main = h(
+    'main',
+    { tabindex: -1, onfocusin: () => menuOpen.value && menuOpen.set(false) },
+    h('div', { class: 'page' }, loadingState()),
+  );
+  const frame = h(
+    'div',
+    { class: 'frame' },
     h('button', { type: 'button', class: 'button skip-link', onclick: () => main.focus() }, 'Skip to the content'),
     topBar(menuOpen),
     bind(h('aside', { class: 'sidebar' }), [session, path, selectedNamespace], signal, () => sidebar(session.value)),
     bind(h('div', { class: 'banner-slot', role: 'alert' }), [connection], signal, connectionBanner),
     main,
-    region([connection], signal, () => connection.value?.state === 'signed-out' && signedOutPage()));
+    region([connection], signal, () => connection.value?.state === 'signed-out' && signedOutPage()),
+  );
   menuOpen.subscribe(() => frame.classList.toggle('menu-open', menuOpen.value), signal);
   const onNavigate = () => {
     path.set(location.pathname);
@@ -42,16 +49,50 @@ export function createFrame(session) {
 /** @param {Live<boolean>} menuOpen */
 function topBar(menuOpen) {
   return bind(h('header', { class: 'top-bar' }), [selectedNamespace, connection, menuOpen], signal, () => [
-    h('button', {
-      type: 'button', class: 'button quiet icon-only menu-button', 'aria-label': 'Menu', 'aria-expanded': String(menuOpen.value),
-      onclick: () => menuOpen.set(!menuOpen.value),
-    }, icon('menu')),
-    h('button', { type: 'button', class: 'button namespace-button', 'aria-haspopup': 'dialog', title: 'Select a namespace', onclick: openNamespacePicker },
-      icon('folder'), h('span', null, selectedNamespace.value || 'All namespaces'), icon('down')),
-    h('button', { type: 'button', class: 'button search-button', 'aria-haspopup': 'dialog', 'aria-label': 'Search', onclick: openSearch },
-      icon('search'), h('span', null, 'Search'), h('kbd', null, navigator.userAgent.includes('Mac') ? '⌘ K' : 'Ctrl K')),
+    h(
+      'button',
+      {
+        type: 'button',
+        class: 'button quiet icon-only menu-button',
+        'aria-label': 'Menu',
+        'aria-expanded': String(menuOpen.value),
+        onclick: () => menuOpen.set(!menuOpen.value),
+      },
+      icon('menu'),
+    ),
+    h(
+      'button',
+      {
+        type: 'button',
+        class: 'button namespace-button',
+        'aria-haspopup': 'dialog',
+        title: 'Select a namespace',
+        onclick: openNamespacePicker,
+      },
+      icon('folder'),
+      h('span', null, selectedNamespace.value || 'All namespaces'),
+      icon('down'),
+    ),
+    h(
+      'button',
+      {
+        type: 'button',
+        class: 'button search-button',
+        'aria-haspopup': 'dialog',
+        'aria-label': 'Search',
+        onclick: openSearch,
+      },
+      icon('search'),
+      h('span', null, 'Search'),
+      h('kbd', null, navigator.userAgent.includes('Mac') ? '⌘ K' : 'Ctrl K'),
+    ),
     connectionIndicator(),
-    h('a', { class: 'button create-button', href: listUrl('create'), 'aria-label': 'Create' }, icon('plus'), h('span', null, 'Create')),
+    h(
+      'a',
+      { class: 'button create-button', href: listUrl('create'), 'aria-label': 'Create' },
+      icon('plus'),
+      h('span', null, 'Create'),
+    ),
   ]);
 }
 
@@ -60,18 +101,48 @@ function sidebar(session) {
   const segment = location.pathname.split('/')[1];
   const active = sectionOf(segment) ?? (findResource(segment) && sectionOf('kinds'));
   return [
-    h('a', { class: 'brand', href: listUrl('') },
+    h(
+      'a',
+      { class: 'brand', href: listUrl('') },
       h('img', { src: '/assets/logo.svg', alt: '' }),
       h('strong', null, 'Bulkhead'),
-      h('span', { class: 'subtitle', title: session && `Context ${session.context}, ctl ${session.version}` }, session?.context)),
-    h('nav', { 'aria-label': 'Main' }, NAVIGATION.map(({ title, sections }) => [
-      title && h('p', { class: 'nav-title' }, title),
-      sections.map((section) =>
-        h('a', { href: listUrl(section.page), 'aria-current': section === active && 'page' }, icon(section.icon), section.label)),
-    ])),
-    h('footer', null,
-      h('span', { class: 'user', title: session && `Groups: ${session.groups.join(', ')}` }, icon('user'), h('span', null, session?.user)),
-      button('Switch between light and dark', { icon: 'theme', variant: 'quiet', iconOnly: true, onClick: toggleTheme }),
-      button('Keyboard shortcuts', { icon: 'keyboard', variant: 'quiet', iconOnly: true, onClick: openHelp })),
+      h(
+        'span',
+        { class: 'subtitle', title: session && `Context ${session.context}, ctl ${session.version}` },
+        session?.context,
+      ),
+    ),
+    h(
+      'nav',
+      { 'aria-label': 'Main' },
+      NAVIGATION.map(({ title, sections }) => [
+        title && h('p', { class: 'nav-title' }, title),
+        sections.map((section) =>
+          h(
+            'a',
+            { href: listUrl(section.page), 'aria-current': section === active && 'page' },
+            icon(section.icon),
+            section.label,
+          ),
+        ),
+      ]),
+    ),
+    h(
+      'footer',
+      null,
+      h(
+        'span',
+        { class: 'user', title: session && `Groups: ${session.groups.join(', ')}` },
+        icon('user'),
+        h('span', null, session?.user),
+      ),
+      button('Switch between light and dark', {
+        icon: 'theme',
+        variant: 'quiet',
+        iconOnly: true,
+        onClick: toggleTheme,
+      }),
+      button('Keyboard shortcuts', { icon: 'keyboard', variant: 'quiet', iconOnly: true, onClick: openHelp }),
+    ),
   ];
 }

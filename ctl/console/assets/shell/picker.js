@@ -22,8 +22,15 @@ export function openPicker(label, search) {
   let selectedKey = '';
   const list = h('ul', { id: uniqueId(), role: 'listbox', 'aria-label': label });
   const input = h('input', {
-    role: 'combobox', 'aria-label': label, 'aria-expanded': 'true', 'aria-controls': list.id, placeholder: label,
-    spellcheck: 'false', autocomplete: 'off', oninput, onkeydown,
+    role: 'combobox',
+    'aria-label': label,
+    'aria-expanded': 'true',
+    'aria-controls': list.id,
+    placeholder: label,
+    spellcheck: 'false',
+    autocomplete: 'off',
+    oninput,
+    onkeydown,
   });
 
   const selectedIndex = () => Math.max(0, options.value?.findIndex((option) => keyOf(option) === selectedKey) ?? 0);
@@ -60,10 +67,25 @@ export function openPicker(label, search) {
     input.setAttribute('aria-activedescendant', `${list.id}-${selected}`);
     if (options.value?.length === 0) return h('li', { class: 'card-note', role: 'presentation' }, 'No matches');
     return options.value?.map((option, index) =>
-      h('li', { id: `${list.id}-${index}`, role: 'option', 'aria-selected': String(index === selected), onclick: () => choose(option) },
-        icon(option.icon), h('span', null, option.label), h('span', { class: 'muted' }, option.detail)));
+      h(
+        'li',
+        {
+          id: `${list.id}-${index}`,
+          role: 'option',
+          'aria-selected': String(index === selected),
+          onclick: () => choose(option),
+        },
+        icon(option.icon),
+        h('span', null, option.label),
+        h('span', { class: 'muted' }, option.detail),
+      ),
+    );
   });
-  const dialog = openDialog({ label, className: 'picker' }, h('header', null, icon('search'), input, h('kbd', null, 'Esc')), list);
+  const dialog = openDialog(
+    { label, className: 'picker' },
+    h('header', null, icon('search'), input, h('kbd', null, 'Esc')),
+    list,
+  );
   dialog.addEventListener('close', () => open.abort());
 }
 

@@ -11,7 +11,15 @@ import { emptyState } from '../ui/states.js';
 /** @import { Page } from '../lib/router.js' */
 /** @typedef {() => Promise<{ default: Page }>} PageLoader */
 
-const WORKLOADS = ['deployments', 'statefulsets', 'daemonsets', 'replicasets', 'replicationcontrollers', 'jobs', 'cronjobs'];
+const WORKLOADS = [
+  'deployments',
+  'statefulsets',
+  'daemonsets',
+  'replicasets',
+  'replicationcontrollers',
+  'jobs',
+  'cronjobs',
+];
 
 /**
  * The first match wins. `:resource` is the ID of a kind.
@@ -87,12 +95,23 @@ function isServed({ resource, namespace, name }) {
 /** @type {Page} */
 function notFound() {
   const action = h('a', { class: 'button', href: '/kinds' }, 'Show all kinds');
-  return h('div', { class: 'page' }, pageHeader({ title: 'Page not found' }),
-    card({}, emptyState({ icon: 'search', title: 'Not found', text: `No page or kind matches ${location.pathname}.`, action })));
+  return h(
+    'div',
+    { class: 'page' },
+    pageHeader({ title: 'Page not found' }),
+    card(
+      {},
+      emptyState({ icon: 'search', title: 'Not found', text: `No page or kind matches ${location.pathname}.`, action }),
+    ),
+  );
 }
 
 /** @param {Error} error */
 function loadFailure(error) {
   const action = button('Reload', { onClick: () => location.reload() });
-  return h('div', { class: 'page' }, card({}, emptyState({ icon: 'offline', title: 'This page did not load', text: error.message, action })));
+  return h(
+    'div',
+    { class: 'page' },
+    card({}, emptyState({ icon: 'offline', title: 'This page did not load', text: error.message, action })),
+  );
 }

@@ -12,7 +12,17 @@ import { sectionOf, SECTIONS } from './sections.js';
 /** @import { Option } from './picker.js' */
 
 /** Each kind costs a watch. Secrets are excluded, so that typing a search does not read them. */
-const SEARCHED_KINDS = ['deployments', 'statefulsets', 'daemonsets', 'cronjobs', 'services', 'ingresses', 'nodes', 'pods', 'configmaps'];
+const SEARCHED_KINDS = [
+  'deployments',
+  'statefulsets',
+  'daemonsets',
+  'cronjobs',
+  'services',
+  'ingresses',
+  'nodes',
+  'pods',
+  'configmaps',
+];
 const MIN_SEARCH_LENGTH = 2;
 const MAX_MATCHES_PER_KIND = 5;
 const MAX_NAMESPACES = 100;
@@ -29,8 +39,10 @@ export function openSearch() {
         show(groups.flat());
       };
       // A kind that the user may not list has no results.
-      watchTable({ resource, namespace: selectedNamespace.value, search: text, limit: MAX_MATCHES_PER_KIND },
-        { next: ({ rows }) => setRows(rows), error: () => setRows([]), signal });
+      watchTable(
+        { resource, namespace: selectedNamespace.value, search: text, limit: MAX_MATCHES_PER_KIND },
+        { next: ({ rows }) => setRows(rows), error: () => setRows([]), signal },
+      );
     }
   });
 }
@@ -43,8 +55,10 @@ export function openNamespacePicker() {
       show([...(text ? [] : ['']), ...names, ...typed].map(namespaceOption));
     };
     showNames([]);
-    watchTable({ resource: 'namespaces', search: text, limit: MAX_NAMESPACES },
-      { next: ({ rows }) => showNames(rows.map(({ name }) => name)), error: () => showNames([]), signal });
+    watchTable(
+      { resource: 'namespaces', search: text, limit: MAX_NAMESPACES },
+      { next: ({ rows }) => showNames(rows.map(({ name }) => name)), error: () => showNames([]), signal },
+    );
   });
 }
 
@@ -59,7 +73,12 @@ function matchingPages(text) {
     .filter(({ resource }) => text && !sections.some(({ page }) => page === resource))
     .filter((kind) => matchRank(kind, text) >= 0)
     .sort((a, b) => matchRank(a, text) - matchRank(b, text))
-    .map((kind) => ({ label: pluralName(kind), detail: kind.group, icon: iconOf(kind.resource), choose: () => navigate(listUrl(kind.resource)) }));
+    .map((kind) => ({
+      label: pluralName(kind),
+      detail: kind.group,
+      icon: iconOf(kind.resource),
+      choose: () => navigate(listUrl(kind.resource)),
+    }));
   return [...pages, ...kinds];
 }
 
@@ -85,7 +104,12 @@ function matchRank(resource, text) {
  */
 function objectOption(resource, { namespace, name }) {
   const detail = [findResource(resource)?.kind, namespace].filter(Boolean).join(' · ');
-  return { label: name, detail, icon: iconOf(resource), choose: () => navigate(objectUrl({ resource, namespace, name })) };
+  return {
+    label: name,
+    detail,
+    icon: iconOf(resource),
+    choose: () => navigate(objectUrl({ resource, namespace, name })),
+  };
 }
 
 /** @param {string} resource */

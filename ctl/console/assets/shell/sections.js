@@ -16,10 +16,28 @@ export const NAVIGATION = [
   {
     sections: [
       { page: '', label: 'Overview', icon: 'overview', key: 'o' },
-      { page: 'workloads', label: 'Workloads', icon: 'workload', key: 'w', includes: ['deployments', 'statefulsets', 'daemonsets', 'replicasets', 'jobs', 'cronjobs'] },
+      {
+        page: 'workloads',
+        label: 'Workloads',
+        icon: 'workload',
+        key: 'w',
+        includes: ['deployments', 'statefulsets', 'daemonsets', 'replicasets', 'jobs', 'cronjobs'],
+      },
       { page: 'pods', label: 'Pods', icon: 'pod', key: 'p' },
-      { page: 'network', label: 'Network', icon: 'network', key: 'r', includes: ['services', 'ingresses', 'networkpolicies'] },
-      { page: 'storage', label: 'Storage', icon: 'storage', key: 's', includes: ['persistentvolumeclaims', 'persistentvolumes', 'storageclasses'] },
+      {
+        page: 'network',
+        label: 'Network',
+        icon: 'network',
+        key: 'r',
+        includes: ['services', 'ingresses', 'networkpolicies'],
+      },
+      {
+        page: 'storage',
+        label: 'Storage',
+        icon: 'storage',
+        key: 's',
+        includes: ['persistentvolumeclaims', 'persistentvolumes', 'storageclasses'],
+      },
       { page: 'nodes', label: 'Nodes', icon: 'node', key: 'n' },
       { page: 'events', label: 'Events', icon: 'event', key: 'e' },
     ],

@@ -22,8 +22,11 @@ const ACTIONS = [
 ];
 
 /** @type {Shortcut[]} */
-const DESTINATIONS = SECTIONS.filter(({ key }) => key)
-  .map(({ key, label, page }) => ({ keys: `g ${key}`, label, run: () => navigate(listUrl(page)) }));
+const DESTINATIONS = SECTIONS.filter(({ key }) => key).map(({ key, label, page }) => ({
+  keys: `g ${key}`,
+  label,
+  run: () => navigate(listUrl(page)),
+}));
 
 export function installShortcuts() {
   let prefix = '';
@@ -39,13 +42,38 @@ export function installShortcuts() {
 
 export function openHelp() {
   const list = (/** @type {string} */ title, /** @type {{ keys: string, label: string }[]} */ shortcuts) =>
-    h('section', null, h('h3', null, title), h('dl', null, shortcuts.map(({ keys, label }) =>
-      h('div', null, h('dt', null, label), h('dd', null, keys.split(' ').map((key) => h('kbd', null, key)))))));
+    h(
+      'section',
+      null,
+      h('h3', null, title),
+      h(
+        'dl',
+        null,
+        shortcuts.map(({ keys, label }) =>
+          h(
+            'div',
+            null,
+            h('dt', null, label),
+            h(
+              'dd',
+              null,
+              keys.split(' ').map((key) => h('kbd', null, key)),
+            ),
+          ),
+        ),
+      ),
+    );
   const general = [{ keys: 'Ctrl+K', label: 'Search' }, ...ACTIONS, { keys: 'Ctrl+Enter', label: 'Review an edit' }];
-  const dialog = openDialog({ label: 'Keyboard shortcuts' }, h('form', null,
-    h('h2', null, 'Keyboard shortcuts'),
-    h('div', { class: 'dialog-body shortcuts' }, list('General', general), list('Go to', DESTINATIONS)),
-    h('footer', null, button('Close', { onClick: () => dialog.close() }))));
+  const dialog = openDialog(
+    { label: 'Keyboard shortcuts' },
+    h(
+      'form',
+      null,
+      h('h2', null, 'Keyboard shortcuts'),
+      h('div', { class: 'dialog-body shortcuts' }, list('General', general), list('Go to', DESTINATIONS)),
+      h('footer', null, button('Close', { onClick: () => dialog.close() })),
+    ),
+  );
 }
 
 /**
@@ -58,7 +86,9 @@ function findAction(event, prefix) {
     if (event.key === 'ArrowDown') return () => moveRowFocus(1);
     if (event.key === 'ArrowUp') return () => moveRowFocus(-1);
   }
-  return isTyping(event) ? undefined : [...ACTIONS, ...DESTINATIONS].find(({ keys }) => keys === prefix + event.key)?.run;
+  return isTyping(event)
+    ? undefined
+    : [...ACTIONS, ...DESTINATIONS].find(({ keys }) => keys === prefix + event.key)?.run;
 }
 
 /** @param {KeyboardEvent} event */

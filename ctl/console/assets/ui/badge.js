@@ -38,7 +38,8 @@ export function status(text, tone) {
  */
 export function labelChips(labels) {
   const chips = Object.entries(labels ?? {}).map(([key, value]) =>
-    h('span', { class: 'chip' }, h('span', { class: 'muted' }, `${key}=`), value));
+    h('span', { class: 'chip' }, h('span', { class: 'muted' }, `${key}=`), value),
+  );
   return chips.length > 0 && h('span', { class: 'chips' }, chips);
 }
 
@@ -58,10 +59,21 @@ export function usageTone(fraction) {
  */
 export function meter(fraction, label, text = formatPercent(fraction)) {
   const percent = Math.round(Math.min(fraction || 0, 1) * 100);
-  return h('span', { class: 'meter' },
-    h('span', { class: `meter-track tone-${usageTone(fraction)}`, role: 'meter', 'aria-label': label, 'aria-valuenow': percent },
-      h('span', { style: { width: `${percent}%` } })),
-    h('span', { class: 'meter-text' }, text));
+  return h(
+    'span',
+    { class: 'meter' },
+    h(
+      'span',
+      {
+        class: `meter-track tone-${usageTone(fraction)}`,
+        role: 'meter',
+        'aria-label': label,
+        'aria-valuenow': percent,
+      },
+      h('span', { style: { width: `${percent}%` } }),
+    ),
+    h('span', { class: 'meter-text' }, text),
+  );
 }
 
 /**
@@ -71,9 +83,27 @@ export function meter(fraction, label, text = formatPercent(fraction)) {
  * @param {number} total
  */
 export function progressBar(label, parts, total) {
-  const scale = Math.max(total, parts.reduce((sum, { value }) => sum + value, 0), 1);
-  return h('span', { class: 'progress', role: 'progressbar', 'aria-label': label, 'aria-valuenow': parts[0].value, 'aria-valuemax': scale },
-    parts.map(({ value, tone, pending }) => h('span', { class: classes(`tone-${tone}`, pending && 'pending'), style: { width: `${(value / scale) * 100}%`, 'min-width': value > 0 ? '3px' : 0 } })));
+  const scale = Math.max(
+    total,
+    parts.reduce((sum, { value }) => sum + value, 0),
+    1,
+  );
+  return h(
+    'span',
+    {
+      class: 'progress',
+      role: 'progressbar',
+      'aria-label': label,
+      'aria-valuenow': parts[0].value,
+      'aria-valuemax': scale,
+    },
+    parts.map(({ value, tone, pending }) =>
+      h('span', {
+        class: classes(`tone-${tone}`, pending && 'pending'),
+        style: { width: `${(value / scale) * 100}%`, 'min-width': value > 0 ? '3px' : 0 },
+      }),
+    ),
+  );
 }
 
 /**

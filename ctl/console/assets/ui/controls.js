@@ -29,15 +29,20 @@ export function button(label, { onClick, icon: iconName, variant, iconOnly, pres
       toast(error instanceof Error ? error.message : String(error), 'error');
     }
   };
-  return h('button', {
-    type: 'button',
-    class: classes('button', variant, iconOnly && 'icon-only'),
-    title: disabledReason || (iconOnly && label),
-    'aria-label': iconOnly && label,
-    'aria-disabled': Boolean(disabledReason) && 'true',
-    'aria-pressed': pressed?.toString(),
-    onclick,
-  }, iconName && icon(iconName), !iconOnly && label);
+  return h(
+    'button',
+    {
+      type: 'button',
+      class: classes('button', variant, iconOnly && 'icon-only'),
+      title: disabledReason || (iconOnly && label),
+      'aria-label': iconOnly && label,
+      'aria-disabled': Boolean(disabledReason) && 'true',
+      'aria-pressed': pressed?.toString(),
+      onclick,
+    },
+    iconName && icon(iconName),
+    !iconOnly && label,
+  );
 }
 
 /**
@@ -48,7 +53,12 @@ export function button(label, { onClick, icon: iconName, variant, iconOnly, pres
  */
 export function searchField(label, value, onInput) {
   const input = h('input', {
-    type: 'search', value, placeholder: label, 'aria-label': label, spellcheck: 'false', autocomplete: 'off',
+    type: 'search',
+    value,
+    placeholder: label,
+    'aria-label': label,
+    spellcheck: 'false',
+    autocomplete: 'off',
     oninput: () => onInput(input.value),
   });
   return h('label', { class: 'search-field' }, icon('search'), input, h('kbd', { 'aria-hidden': 'true' }, '/'));
@@ -64,8 +74,13 @@ export function searchField(label, value, onInput) {
  */
 export function select(label, choices, value, onChange) {
   const onchange = (/** @type {{ currentTarget: HTMLSelectElement }} */ event) => onChange(event.currentTarget.value);
-  return h('select', { class: 'select', 'aria-label': label, onchange }, choices.map((choice) =>
-    h('option', { key: choice.value, value: choice.value, selected: choice.value === value }, choice.label)));
+  return h(
+    'select',
+    { class: 'select', 'aria-label': label, onchange },
+    choices.map((choice) =>
+      h('option', { key: choice.value, value: choice.value, selected: choice.value === value }, choice.label),
+    ),
+  );
 }
 
 /**
@@ -76,10 +91,23 @@ export function select(label, choices, value, onChange) {
  * @param {(value: string) => void} onChange
  */
 export function segmented(label, choices, value, onChange) {
-  return h('div', { class: 'segmented', role: 'radiogroup', 'aria-label': label }, choices.map((choice) =>
-    h('label', null,
-      h('input', { type: 'radio', name: label, checked: choice.value === value, onchange: () => onChange(choice.value) }),
-      choice.label)));
+  return h(
+    'div',
+    { class: 'segmented', role: 'radiogroup', 'aria-label': label },
+    choices.map((choice) =>
+      h(
+        'label',
+        null,
+        h('input', {
+          type: 'radio',
+          name: label,
+          checked: choice.value === value,
+          onchange: () => onChange(choice.value),
+        }),
+        choice.label,
+      ),
+    ),
+  );
 }
 
 /**

@@ -11,13 +11,17 @@ import { notice } from './layout.js';
  * @param {Children} children
  */
 export function openDialog({ label, className }, ...children) {
-  const dialog = h('dialog', {
-    class: className,
-    'aria-label': label,
-    onclose: () => dialog.remove(),
-    // The content covers the dialog, so only the backdrop has the dialog itself as its target.
-    onmousedown: (/** @type {MouseEvent} */ event) => event.target === dialog && dialog.close(),
-  }, children);
+  const dialog = h(
+    'dialog',
+    {
+      class: className,
+      'aria-label': label,
+      onclose: () => dialog.remove(),
+      // The content covers the dialog, so only the backdrop has the dialog itself as its target.
+      onmousedown: (/** @type {MouseEvent} */ event) => event.target === dialog && dialog.close(),
+    },
+    children,
+  );
   document.body.append(dialog);
   dialog.showModal();
   return dialog;
@@ -41,7 +45,11 @@ export function openDialog({ label, className }, ...children) {
 export function confirmAction({ title, body, confirmLabel, action, danger, wide }) {
   const failure = h('div');
   const submit = h('button', { class: `button ${danger ? 'destructive' : 'primary'}` }, confirmLabel);
-  const cancel = h('button', { type: 'button', class: 'button', autofocus: danger, onclick: () => dialog.close() }, 'Cancel');
+  const cancel = h(
+    'button',
+    { type: 'button', class: 'button', autofocus: danger, onclick: () => dialog.close() },
+    'Cancel',
+  );
 
   /** @param {SubmitEvent} event */
   async function onsubmit(event) {
@@ -58,8 +66,10 @@ export function confirmAction({ title, body, confirmLabel, action, danger, wide 
   }
 
   const description = h('div', { id: uniqueId(), class: 'dialog-body' }, body, failure);
-  const dialog = openDialog({ label: title, className: wide ? 'wide' : undefined },
-    h('form', { onsubmit }, h('h2', null, title), description, h('footer', null, cancel, submit)));
+  const dialog = openDialog(
+    { label: title, className: wide ? 'wide' : undefined },
+    h('form', { onsubmit }, h('h2', null, title), description, h('footer', null, cancel, submit)),
+  );
   dialog.setAttribute('aria-describedby', description.id);
   return new Promise((resolve) => dialog.addEventListener('close', () => resolve(dialog.returnValue === 'done')));
 }

@@ -12,13 +12,21 @@ export function diffView(diff) {
   // The file headers precede the first hunk. Later lines that start with `---` are deletions.
   const lines = all.slice(all.findIndex((line) => line.startsWith('@@')) + 1);
   if (!diff.trim()) return h('p', { class: 'card-note' }, 'No differences.');
-  return h('div', { class: 'code diff', tabindex: 0, role: 'group', 'aria-label': 'Differences' },
+  return h(
+    'div',
+    { class: 'code diff', tabindex: 0, role: 'group', 'aria-label': 'Differences' },
     h('div', null, lines.slice(0, MAX_LINES).map(diffLine)),
-    lines.length > MAX_LINES && h('p', { class: 'card-note' }, `${countOf(lines.length - MAX_LINES, 'more line')} not shown.`));
+    lines.length > MAX_LINES &&
+      h('p', { class: 'card-note' }, `${countOf(lines.length - MAX_LINES, 'more line')} not shown.`),
+  );
 }
 
 /** @param {string} line */
 function diffLine(line) {
   if (line.startsWith('@@')) return h('div', { class: 'hunk' }, '⋯');
-  return h(line.startsWith('+') ? 'ins' : line.startsWith('-') ? 'del' : 'div', null, `${line.slice(0, 1)} ${line.slice(1)}`);
+  return h(
+    line.startsWith('+') ? 'ins' : line.startsWith('-') ? 'del' : 'div',
+    null,
+    `${line.slice(0, 1)} ${line.slice(1)}`,
+  );
 }

@@ -17,7 +17,10 @@ const MAX_EVENTS = 200;
 
 /** @type {Column<Row>[]} */
 const OBJECT_COLUMNS = [
-  { label: 'Object', cell: ({ owner, namespace, object }) => subjectLink(owner, namespace, object.involvedObject?.apiVersion) },
+  {
+    label: 'Object',
+    cell: ({ owner, namespace, object }) => subjectLink(owner, namespace, object.involvedObject?.apiVersion),
+  },
   { label: 'Namespace', className: 'optional muted', cell: ({ object }) => object.involvedObject?.namespace },
 ];
 
@@ -28,9 +31,15 @@ const OBJECT_COLUMNS = [
  */
 export function eventList(query, view, signal) {
   const select = ['involvedObject', 'reason', 'message', 'count'];
-  const { live: events, change: setView } =
-    adjustable(watchTable, { resource: 'events', ...query, ...view, sort: 'LAST SEEN', limit: MAX_EVENTS, select }, signal);
-  return { setView, element: region([events], signal, () => whenLoaded(events, (value) => render(value, !query.fields))) };
+  const { live: events, change: setView } = adjustable(
+    watchTable,
+    { resource: 'events', ...query, ...view, sort: 'LAST SEEN', limit: MAX_EVENTS, select },
+    signal,
+  );
+  return {
+    setView,
+    element: region([events], signal, () => whenLoaded(events, (value) => render(value, !query.fields))),
+  };
 }
 
 /**
@@ -51,6 +60,7 @@ function render({ rows, matched, total, complete }, showObject) {
   ];
   return [
     table({ label: 'Events', className: 'events', columns, rows, key: (row) => `${row.namespace}/${row.name}` }),
-    matched > rows.length && h('p', { class: 'card-note' }, `These are the newest ${rows.length} of ${formatCount(matched)} events.`),
+    matched > rows.length &&
+      h('p', { class: 'card-note' }, `These are the newest ${rows.length} of ${formatCount(matched)} events.`),
   ];
 }

@@ -17,12 +17,22 @@ import { icon } from './icons.js';
 /** @param {HeaderOptions} options */
 export function pageHeader({ title, crumbs, badges, summary, actions }) {
   document.title = `${title} · Bulkhead`;
-  return h('header', { class: 'page-header' },
-    crumbs && h('nav', { class: 'crumbs', 'aria-label': 'Breadcrumbs' }, crumbs.map(({ label, href }, index) =>
-      [index > 0 && icon('right'), href ? h('a', { href }, label) : h('span', null, label)])),
+  return h(
+    'header',
+    { class: 'page-header' },
+    crumbs &&
+      h(
+        'nav',
+        { class: 'crumbs', 'aria-label': 'Breadcrumbs' },
+        crumbs.map(({ label, href }, index) => [
+          index > 0 && icon('right'),
+          href ? h('a', { href }, label) : h('span', null, label),
+        ]),
+      ),
     h('div', { class: 'page-title' }, h('h1', null, title), badges),
     h('div', { class: 'page-actions' }, actions),
-    summary && h('p', { class: 'page-summary' }, summary));
+    summary && h('p', { class: 'page-summary' }, summary),
+  );
 }
 
 /**
@@ -31,12 +41,19 @@ export function pageHeader({ title, crumbs, badges, summary, actions }) {
  * @param {Children} children
  */
 export function card({ title, note, actions, flush }, ...children) {
-  return h('section', { key: title, class: 'card', 'aria-label': title },
-    title && h('header', null,
-      h('h2', null, title),
-      note && h('span', { class: 'muted' }, note),
-      actions && h('div', { class: 'card-actions' }, actions)),
-    h('div', { class: classes('card-body', flush && 'flush') }, children));
+  return h(
+    'section',
+    { key: title, class: 'card', 'aria-label': title },
+    title &&
+      h(
+        'header',
+        null,
+        h('h2', null, title),
+        note && h('span', { class: 'muted' }, note),
+        actions && h('div', { class: 'card-actions' }, actions),
+      ),
+    h('div', { class: classes('card-body', flush && 'flush') }, children),
+  );
 }
 
 /**
@@ -44,9 +61,13 @@ export function card({ title, note, actions, flush }, ...children) {
  * @param {[string, Child][]} entries
  */
 export function facts(entries) {
-  return h('dl', { class: 'facts' }, entries
-    .filter(([, value]) => value === 0 || (Array.isArray(value) ? value.length > 0 : value))
-    .map(([name, value]) => h('div', { key: name }, h('dt', null, name), h('dd', null, value))));
+  return h(
+    'dl',
+    { class: 'facts' },
+    entries
+      .filter(([, value]) => value === 0 || (Array.isArray(value) ? value.length > 0 : value))
+      .map(([name, value]) => h('div', { key: name }, h('dt', null, name), h('dd', null, value))),
+  );
 }
 
 /**
@@ -79,5 +100,10 @@ export function toolbar(...children) {
  * @param {Children} children
  */
 export function notice(tone, ...children) {
-  return h('div', { class: `notice tone-${tone}`, role: tone === 'error' && 'alert' }, icon(tone), h('div', null, children));
+  return h(
+    'div',
+    { class: `notice tone-${tone}`, role: tone === 'error' && 'alert' },
+    icon(tone),
+    h('div', null, children),
+  );
 }

@@ -36,7 +36,11 @@ const MAX_WINDOW = 500;
  */
 export function liveTable({ resource, query = {}, view = {}, omit = [], emptyText, onSort }, signal) {
   const limit = Math.min(Math.ceil(screen.height / ROW_HEIGHT) + 3 * WINDOW_STEP, MAX_WINDOW);
-  const { live: table, change } = adjustable(watchTable, { resource: resource.resource, ...query, ...view, limit }, signal);
+  const { live: table, change } = adjustable(
+    watchTable,
+    { resource: resource.resource, ...query, ...view, limit },
+    signal,
+  );
   const element = h('div', { class: 'table-scroll virtual', onscroll: followScroll });
   let offset = 0;
 
@@ -61,22 +65,40 @@ export function liveTable({ resource, query = {}, view = {}, omit = [], emptyTex
       setView({ sort: name, descending: view.sort === name && !view.descending });
       onSort?.(view);
     };
-    return h('th', { scope: 'col', class: className, 'aria-sort': sorted && (view.descending ? 'descending' : 'ascending') },
-      h('button', { type: 'button', onclick }, label, icon(sorted && view.descending ? 'down' : 'up')));
+    return h(
+      'th',
+      { scope: 'col', class: className, 'aria-sort': sorted && (view.descending ? 'descending' : 'ascending') },
+      h('button', { type: 'button', onclick }, label, icon(sorted && view.descending ? 'down' : 'up')),
+    );
   }
 
   /** @param {Table} current */
   function render(current) {
     if (current.matched === 0) {
-      return current.complete ? noRows(resource, current, emptyText ?? defaultEmptyText(resource, query)) : loadingState();
+      return current.complete
+        ? noRows(resource, current, emptyText ?? defaultEmptyText(resource, query))
+        : loadingState();
     }
     const columns = tableColumns(resource, current, !query.namespace).filter(({ name }) => !omit.includes(name));
     const rows = current.rows.map((row, index) =>
-      h('tr', { key: `${row.namespace}/${row.name}`, 'aria-rowindex': current.offset + index + 2 },
-        columns.map((column) => h('td', { class: column.className }, column.cell(row)))));
-    return h('table', { class: 'table', 'aria-label': pluralName(resource), 'aria-rowcount': current.matched + 1 },
+      h(
+        'tr',
+        { key: `${row.namespace}/${row.name}`, 'aria-rowindex': current.offset + index + 2 },
+        columns.map((column) => h('td', { class: column.className }, column.cell(row))),
+      ),
+    );
+    return h(
+      'table',
+      { class: 'table', 'aria-label': pluralName(resource), 'aria-rowcount': current.matched + 1 },
       h('thead', null, h('tr', { 'aria-rowindex': 1 }, columns.map(header))),
-      h('tbody', null, spacer('above', current.offset), rows, spacer('below', current.matched - current.offset - rows.length)));
+      h(
+        'tbody',
+        null,
+        spacer('above', current.offset),
+        rows,
+        spacer('below', current.matched - current.offset - rows.length),
+      ),
+    );
   }
 
   bind(element, [table], signal, () => whenLoaded(table, render));
@@ -99,7 +121,9 @@ export function rowCount(table) {
  * @param {number} rows
  */
 function spacer(key, rows) {
-  return rows > 0 && h('tr', { key, class: 'spacer', 'aria-hidden': 'true', style: { height: `${rows * ROW_HEIGHT}px` } });
+  return (
+    rows > 0 && h('tr', { key, class: 'spacer', 'aria-hidden': 'true', style: { height: `${rows * ROW_HEIGHT}px` } })
+  );
 }
 
 /**
@@ -108,7 +132,9 @@ function spacer(key, rows) {
  * @param {string} emptyText
  */
 function noRows(resource, table, emptyText) {
-  return table.total > 0 ? noMatches() : emptyState({ icon: 'list', title: `No ${pluralName(resource)}`, text: emptyText });
+  return table.total > 0
+    ? noMatches()
+    : emptyState({ icon: 'list', title: `No ${pluralName(resource)}`, text: emptyText });
 }
 
 /**

@@ -11,11 +11,14 @@ import { icon } from './icons.js';
  * @param {{ icon: IconName, title: string, text?: Child, action?: Child, tone?: 'ok' | 'warning' | 'error' }} options
  */
 export function emptyState({ icon: iconName, title, text, action, tone }) {
-  return h('div', { key: 'state', class: `state tone-${tone ?? 'neutral'}` },
+  return h(
+    'div',
+    { key: 'state', class: `state tone-${tone ?? 'neutral'}` },
     h('span', { class: 'state-icon' }, icon(iconName)),
     h('p', { class: 'state-title' }, title),
     text && h('p', { class: 'state-text' }, text),
-    action);
+    action,
+  );
 }
 
 export function noMatches() {
@@ -24,7 +27,13 @@ export function noMatches() {
 
 /** Placeholder lines. They fade in after a delay, so a fast response causes no flicker. */
 export function loadingState() {
-  return h('div', { key: 'loading', class: 'skeleton', role: 'status', 'aria-label': 'Loading' }, h('span'), h('span'), h('span'));
+  return h(
+    'div',
+    { key: 'loading', class: 'skeleton', role: 'status', 'aria-label': 'Loading' },
+    h('span'),
+    h('span'),
+    h('span'),
+  );
 }
 
 /**

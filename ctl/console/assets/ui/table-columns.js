@@ -39,7 +39,12 @@ export function tableColumns(resource, table, allNamespaces) {
     cell: (row) => renderCell(resource, name, row.cells[index], row),
   }));
   if (resource.namespaced && allNamespaces) {
-    columns.splice(1, 0, { name: 'NAMESPACE', label: 'Namespace', className: 'optional muted', cell: (row) => row.namespace });
+    columns.splice(1, 0, {
+      name: 'NAMESPACE',
+      label: 'Namespace',
+      className: 'optional muted',
+      cell: (row) => row.namespace,
+    });
   }
   return columns.sort((a, b) => Number(a.name === 'AGE') - Number(b.name === 'AGE'));
 }

@@ -18,11 +18,34 @@ import { formatCount } from '../lib/format.js';
  * @param {{ label: string, columns: Column<Row>[], rows: Row[], key?: (row: Row) => string, className?: string }} options
  */
 export function table({ label, columns, rows, key, className }) {
-  return h('div', { class: 'table-scroll' },
-    h('table', { class: classes('table', className), 'aria-label': label },
-      h('thead', null, h('tr', null, columns.map((column) => h('th', { scope: 'col', class: column.className }, column.label)))),
-      h('tbody', null, rows.map((row) =>
-        h('tr', { key: key?.(row) }, columns.map((column) => h('td', { class: column.className }, column.cell(row))))))));
+  return h(
+    'div',
+    { class: 'table-scroll' },
+    h(
+      'table',
+      { class: classes('table', className), 'aria-label': label },
+      h(
+        'thead',
+        null,
+        h(
+          'tr',
+          null,
+          columns.map((column) => h('th', { scope: 'col', class: column.className }, column.label)),
+        ),
+      ),
+      h(
+        'tbody',
+        null,
+        rows.map((row) =>
+          h(
+            'tr',
+            { key: key?.(row) },
+            columns.map((column) => h('td', { class: column.className }, column.cell(row))),
+          ),
+        ),
+      ),
+    ),
+  );
 }
 
 /**
@@ -33,6 +56,13 @@ export function table({ label, columns, rows, key, className }) {
  * @param {string} url
  */
 export function truncationNote(shown, total, noun, url) {
-  return total > shown
-    && h('p', { class: 'card-note' }, `Showing ${formatCount(shown)} of ${formatCount(total)} ${noun}. `, h('a', { href: url }, 'Show all'));
+  return (
+    total > shown &&
+    h(
+      'p',
+      { class: 'card-note' },
+      `Showing ${formatCount(shown)} of ${formatCount(total)} ${noun}. `,
+      h('a', { href: url }, 'Show all'),
+    )
+  );
 }

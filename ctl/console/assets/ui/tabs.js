@@ -18,8 +18,16 @@ import { childController, getQuery, mayLeave, setQuery } from '../lib/router.js'
 export function tabs(list, signal) {
   const panel = h('div', { id: uniqueId(), class: 'tab-panel', role: 'tabpanel' });
   const buttons = list.map((tab, index) =>
-    h('button', { id: uniqueId(), type: 'button', role: 'tab', 'aria-controls': panel.id, onclick: () => choose(index) }, tab.label));
-  let selected = Math.max(0, list.findIndex((tab) => tab.id === getQuery('tab')));
+    h(
+      'button',
+      { id: uniqueId(), type: 'button', role: 'tab', 'aria-controls': panel.id, onclick: () => choose(index) },
+      tab.label,
+    ),
+  );
+  let selected = Math.max(
+    0,
+    list.findIndex((tab) => tab.id === getQuery('tab')),
+  );
   /** @type {AbortController | undefined} */
   let current;
 

@@ -15,7 +15,12 @@ const MAX_TOASTS = 3;
  */
 export function toast(message, tone = 'ok') {
   const region = document.getElementById('toasts');
-  const element = h('div', { class: `toast tone-${tone}` }, icon(tone === 'neutral' ? 'info' : tone), h('span', null, message));
+  const element = h(
+    'div',
+    { class: `toast tone-${tone}` },
+    icon(tone === 'neutral' ? 'info' : tone),
+    h('span', null, message),
+  );
   if (region?.childElementCount === MAX_TOASTS) region.firstElementChild?.remove();
   region?.append(element);
   setTimeout(() => element.remove(), tone === 'ok' ? VISIBLE_MS : ERROR_VISIBLE_MS);

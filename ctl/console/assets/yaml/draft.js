@@ -39,15 +39,27 @@ export function draftEditor({ title, note, draft, onApplied, onCancel }, signal)
       const planned = await preview(edited);
       editor.showProblems([]);
       if (signal.aborted) return;
-      if (planned.results.every(({ outcome }) => outcome === 'unchanged')) return toast('There are no changes to apply.', 'neutral');
+      if (planned.results.every(({ outcome }) => outcome === 'unchanged'))
+        return toast('There are no changes to apply.', 'neutral');
       const body = describePlan(planned);
-      if (!await confirmAction({ title: 'Apply these changes?', body, confirmLabel: 'Apply', wide: true, action: () => apply(edited) })) return;
+      if (
+        !(await confirmAction({
+          title: 'Apply these changes?',
+          body,
+          confirmLabel: 'Apply',
+          wide: true,
+          action: () => apply(edited),
+        }))
+      )
+        return;
       saved = editor.input.value;
       toast('Applied the changes');
       onApplied(planned);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      editor.showProblems(error.problems.length > 0 ? error.problems : [{ line: 0, column: 0, path: '', message: error.message }]);
+      editor.showProblems(
+        error.problems.length > 0 ? error.problems : [{ line: 0, column: 0, path: '', message: error.message }],
+      );
     } finally {
       reviewing = false;
     }
@@ -68,11 +80,16 @@ export function draftEditor({ title, note, draft, onApplied, onCancel }, signal)
 function describePlan({ results, warnings }) {
   return [
     warnings.map(({ line, message }) => notice('warning', line > 0 && `Line ${line}: `, message)),
-    results.map(({ resource, namespace, name, outcome, diff }) => card({
-      title: `${resource}/${name}`,
-      note: namespace,
-      actions: badge(outcome, outcome === 'unchanged' ? 'neutral' : 'info'),
-      flush: true,
-    }, diffView(diff))),
+    results.map(({ resource, namespace, name, outcome, diff }) =>
+      card(
+        {
+          title: `${resource}/${name}`,
+          note: namespace,
+          actions: badge(outcome, outcome === 'unchanged' ? 'neutral' : 'info'),
+          flush: true,
+        },
+        diffView(diff),
+      ),
+    ),
   ];
 }

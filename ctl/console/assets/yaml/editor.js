@@ -10,7 +10,13 @@ import { highlightLine, splitLines } from './highlight.js';
 export function yamlEditor(text) {
   const backdrop = h('div', { 'aria-hidden': 'true' });
   const input = h('textarea', {
-    'aria-label': 'YAML', wrap: 'off', spellcheck: 'false', autocapitalize: 'off', autocomplete: 'off', oninput: highlight, onkeydown: keepIndent,
+    'aria-label': 'YAML',
+    wrap: 'off',
+    spellcheck: 'false',
+    autocapitalize: 'off',
+    autocomplete: 'off',
+    oninput: highlight,
+    onkeydown: keepIndent,
   });
   const problemList = h('ul', { class: 'problem-list', role: 'alert' });
   /** @type {Line[]} */
@@ -56,16 +62,29 @@ export function yamlEditor(text) {
   function showProblems(problems) {
     for (const element of backdrop.querySelectorAll('[data-problem]')) element.removeAttribute('data-problem');
     for (const { line, message } of problems) backdrop.children[line - 1]?.setAttribute('data-problem', message);
-    update(problemList, problems.map((problem) => h('li', null,
-      problem.line > 0 && h('button', { type: 'button', onclick: () => moveTo(problem) }, `Line ${problem.line}`),
-      h('span', null, problem.path && [h('code', null, problem.path), ' '], problem.message))));
+    update(
+      problemList,
+      problems.map((problem) =>
+        h(
+          'li',
+          null,
+          problem.line > 0 && h('button', { type: 'button', onclick: () => moveTo(problem) }, `Line ${problem.line}`),
+          h('span', null, problem.path && [h('code', null, problem.path), ' '], problem.message),
+        ),
+      ),
+    );
     if (problems[0]?.line > 0) moveTo(problems[0]);
   }
 
   input.value = text;
   input.setSelectionRange(0, 0);
   highlight();
-  const element = h('div', null, problemList, h('div', { class: 'code numbered editor' }, h('div', null, backdrop, input)));
+  const element = h(
+    'div',
+    null,
+    problemList,
+    h('div', { class: 'code numbered editor' }, h('div', null, backdrop, input)),
+  );
   return { element, input, showProblems };
 }
 

@@ -35,12 +35,15 @@ export function splitLines(yaml) {
 export function highlightLine({ text, plain }) {
   if (plain) return h('div', { class: 'line' }, text);
   const { prefix, key, colon, value, comment } = parseLine(text);
-  return h('div', { class: 'line' },
+  return h(
+    'div',
+    { class: 'line' },
     prefix,
     key && h('span', { class: 'yaml-key' }, key),
     colon,
     CONSTANT.test(value) ? h('span', { class: 'yaml-constant' }, value) : value,
-    comment && h('span', { class: 'muted' }, comment));
+    comment && h('span', { class: 'muted' }, comment),
+  );
 }
 
 /**
@@ -48,8 +51,11 @@ export function highlightLine({ text, plain }) {
  * @param {string} yaml
  */
 export function yamlView(yaml) {
-  return h('div', { class: 'code numbered', tabindex: 0, role: 'group', 'aria-label': 'YAML' },
-    h('div', null, splitLines(yaml.trimEnd()).map(highlightLine)));
+  return h(
+    'div',
+    { class: 'code numbered', tabindex: 0, role: 'group', 'aria-label': 'YAML' },
+    h('div', null, splitLines(yaml.trimEnd()).map(highlightLine)),
+  );
 }
 
 /** @param {string} text */

@@ -32,7 +32,12 @@ export function graph(topology, namespace, policiesKnown) {
   const boxes = [];
   /** @type {Node[]} */
   const edges = [];
-  const add = (/** @type {object} */ node, /** @type {number} */ column, /** @type {Box} */ content, /** @type {object[]} */ targets) => {
+  const add = (
+    /** @type {object} */ node,
+    /** @type {number} */ column,
+    /** @type {Box} */ content,
+    /** @type {object[]} */ targets,
+  ) => {
     const row = rowOf.get(node);
     if (row === undefined) return;
     boxes.push(box(content, column, row));
@@ -45,10 +50,21 @@ export function graph(topology, namespace, policiesKnown) {
     add(group, 3, podBox(group, namespace), []);
   }
   return [
-    h('div', { class: 'graph-scroll' },
-      h('div', { class: 'graph-headings', 'aria-hidden': 'true' }, HEADINGS.map((heading) => h('span', null, heading))),
-      h('div', { class: 'graph', style: { '--rows': rows } },
-        svg('svg', { viewBox: `0 0 100 ${rows}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, edges), boxes)),
+    h(
+      'div',
+      { class: 'graph-scroll' },
+      h(
+        'div',
+        { class: 'graph-headings', 'aria-hidden': 'true' },
+        HEADINGS.map((heading) => h('span', null, heading)),
+      ),
+      h(
+        'div',
+        { class: 'graph', style: { '--rows': rows } },
+        svg('svg', { viewBox: `0 0 100 ${rows}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' }, edges),
+        boxes,
+      ),
+    ),
     truncated && h('p', { class: 'card-note' }, `The graph shows its first ${MAX_ROWS} rows.`),
   ];
 }
@@ -75,7 +91,11 @@ function assignRows({ ingresses, services, groups }) {
     free = row + 1;
   }
   rows = Math.max(rows, free);
-  return { rowOf: new Map([...rowOf].filter(([, row]) => row < MAX_ROWS)), rows: Math.min(rows, MAX_ROWS), truncated: rows > MAX_ROWS };
+  return {
+    rowOf: new Map([...rowOf].filter(([, row]) => row < MAX_ROWS)),
+    rows: Math.min(rows, MAX_ROWS),
+    truncated: rows > MAX_ROWS,
+  };
 }
 
 /**
@@ -84,10 +104,19 @@ function assignRows({ ingresses, services, groups }) {
  * @param {number} row
  */
 function box({ icon: iconName, title, detail, tone = 'neutral', className }, column, row) {
-  return h('div', {
-    key: `${column} ${row}`, class: classes('graph-box', `tone-${tone}`, className), role: 'group', 'aria-label': HEADINGS[column],
-    style: { 'grid-area': `${row + 1} / ${column + 1}` },
-  }, icon(iconName), h('span', { class: 'graph-title' }, title), h('span', { class: 'subtitle', title: detail }, detail));
+  return h(
+    'div',
+    {
+      key: `${column} ${row}`,
+      class: classes('graph-box', `tone-${tone}`, className),
+      role: 'group',
+      'aria-label': HEADINGS[column],
+      style: { 'grid-area': `${row + 1} / ${column + 1}` },
+    },
+    icon(iconName),
+    h('span', { class: 'graph-title' }, title),
+    h('span', { class: 'subtitle', title: detail }, detail),
+  );
 }
 
 /**
@@ -118,14 +147,20 @@ function ingressBox(ingress) {
  * @returns {Box}
  */
 function serviceBox({ name, service, groups }, namespace) {
-  if (!service) return { icon: 'error', title: name, detail: 'The Service does not exist', tone: 'error', className: 'broken' };
+  if (!service)
+    return { icon: 'error', title: name, detail: 'The Service does not exist', tone: 'error', className: 'broken' };
   const { type = 'ClusterIP', clusterIP, externalName, selector, ports = [] } = service.object.spec ?? {};
   const title = objectLink({ resource: 'services', namespace, name });
   if (selector && !externalName && groups.length === 0) {
     return { icon: 'warning', title, detail: 'No pod matches its selector', tone: 'warning', className: 'broken' };
   }
   const target = externalName ?? ports.map((/** @type {KubeObject} */ { port }) => port).join(', ');
-  return { icon: 'service', title, detail: [clusterIP === 'None' ? 'Headless' : type, target].filter(Boolean).join(' · '), tone: 'info' };
+  return {
+    icon: 'service',
+    title,
+    detail: [clusterIP === 'None' ? 'Headless' : type, target].filter(Boolean).join(' · '),
+    tone: 'info',
+  };
 }
 
 /**
@@ -135,11 +170,22 @@ function serviceBox({ name, service, groups }, namespace) {
  */
 function policyBox(policies, known) {
   if (!known) return { icon: 'lock', title: 'Unknown', detail: 'Policies cannot be listed', className: 'open' };
-  if (policies.length === 0) return { icon: 'arrow', title: 'No policy', detail: 'Accepts all traffic', className: 'open' };
+  if (policies.length === 0)
+    return { icon: 'arrow', title: 'No policy', detail: 'Accepts all traffic', className: 'open' };
   // Policies are additive: traffic is allowed if any of them allows it.
-  const allowed = policies.filter(({ object }) => object.spec?.ingress?.length).flatMap((policy) => describeRules(policy, 'Ingress'));
-  const title = policies.map((policy, index) => [index > 0 && ', ', objectLink({ resource: 'networkpolicies', ...policy })]);
-  return { icon: 'shield', title, detail: allowed.length > 0 ? `From ${allowed.join('; ')}` : 'Accepts no traffic', className: 'policy' };
+  const allowed = policies
+    .filter(({ object }) => object.spec?.ingress?.length)
+    .flatMap((policy) => describeRules(policy, 'Ingress'));
+  const title = policies.map((policy, index) => [
+    index > 0 && ', ',
+    objectLink({ resource: 'networkpolicies', ...policy }),
+  ]);
+  return {
+    icon: 'shield',
+    title,
+    detail: allowed.length > 0 ? `From ${allowed.join('; ')}` : 'Accepts no traffic',
+    className: 'policy',
+  };
 }
 
 /**

@@ -11,9 +11,9 @@ import { policyTypes } from './topology.js';
 /** @param {Item[]} policies */
 export function policyTable(policies) {
   const rules = (/** @type {Item} */ policy, /** @type {'Ingress' | 'Egress'} */ type) =>
-    (policyTypes(policy.object).includes(type)
+    policyTypes(policy.object).includes(type)
       ? describeRules(policy, type).map((rule) => h('div', null, rule))
-      : h('span', { class: 'muted' }, 'not restricted'));
+      : h('span', { class: 'muted' }, 'not restricted');
   return table({
     label: 'NetworkPolicies',
     rows: policies,

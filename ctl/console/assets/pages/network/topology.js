@@ -29,11 +29,17 @@ export function buildTopology(objects, deployments) {
   const nodes = new Map();
   const serviceNode = (/** @type {string} */ name) => {
     const service = byServiceName.get(name);
-    const node = nodes.get(name) ?? { name, service, groups: groups.filter(({ services }) => service && services.includes(service)) };
+    const node = nodes.get(name) ?? {
+      name,
+      service,
+      groups: groups.filter(({ services }) => service && services.includes(service)),
+    };
     nodes.set(name, node);
     return node;
   };
-  const ingresses = objects.ingresses.toSorted(byName).map((ingress) => ({ ingress, services: backendNames(ingress.object).map(serviceNode) }));
+  const ingresses = objects.ingresses
+    .toSorted(byName)
+    .map((ingress) => ({ ingress, services: backendNames(ingress.object).map(serviceNode) }));
   for (const { name } of objects.services.toSorted(byName)) serviceNode(name);
   const services = [...nodes.values()];
   const guarded = groups.filter(({ policies }) => policies.length > 0);
@@ -56,7 +62,11 @@ export function policyTypes({ spec = {} }) {
 function backendNames({ spec = {} }) {
   /** @type {KubeObject[]} */
   const paths = (spec.rules ?? []).flatMap((/** @type {KubeObject} */ rule) => rule.http?.paths ?? []);
-  return [...new Set([...paths.map(({ backend }) => backend), spec.defaultBackend].flatMap((backend) => backend?.service?.name ?? []))];
+  return [
+    ...new Set(
+      [...paths.map(({ backend }) => backend), spec.defaultBackend].flatMap((backend) => backend?.service?.name ?? []),
+    ),
+  ];
 }
 
 /**
@@ -67,8 +77,10 @@ function groupPods({ pods, services, policies }, deployments) {
   const selecting = services.filter(({ object }) => Object.keys(object.spec?.selector ?? {}).length > 0);
   const guarding = policies.filter(({ object }) => policyTypes(object).includes('Ingress')).sort(byName);
   // Replicas have equal labels, so the selectors are evaluated once per set of labels instead of once per pod.
-  const alike = groupBy(pods.filter(({ health }) => health !== 'done'), (pod) =>
-    JSON.stringify([pod.owner || pod.name, pod.object?.metadata?.labels]));
+  const alike = groupBy(
+    pods.filter(({ health }) => health !== 'done'),
+    (pod) => JSON.stringify([pod.owner || pod.name, pod.object?.metadata?.labels]),
+  );
   /** @type {Map<string, PodGroup>} */
   const groups = new Map();
   for (const members of alike.values()) {
@@ -79,7 +91,10 @@ function groupPods({ pods, services, policies }, deployments) {
       services: selecting.filter(({ object }) => matchesSelector({ matchLabels: object.spec.selector }, labels)),
       policies: guarding.filter(({ object }) => matchesSelector(object.spec?.podSelector, labels)),
     };
-    const key = JSON.stringify([group.workload, ...[group.services, group.policies].map((items) => items.map(({ name }) => name))]);
+    const key = JSON.stringify([
+      group.workload,
+      ...[group.services, group.policies].map((items) => items.map(({ name }) => name)),
+    ]);
     groups.set(key, { ...group, pods: members.concat(groups.get(key)?.pods ?? []) });
   }
   return [...groups.values()].sort((a, b) => a.workload.localeCompare(b.workload));

@@ -38,7 +38,8 @@ async function uncordon(name) {
 /** @param {string} name */
 async function confirmCordon(name) {
   const body = h('p', null, 'No new pods are scheduled on the node. Its current pods keep running.');
-  if (await confirmAction({ title: `Cordon ${name}?`, body, confirmLabel: 'Cordon', action: () => cordon(name, true) })) toast(`Cordoned ${name}`);
+  if (await confirmAction({ title: `Cordon ${name}?`, body, confirmLabel: 'Cordon', action: () => cordon(name, true) }))
+    toast(`Cordoned ${name}`);
 }
 
 /** @param {string} node */
@@ -48,20 +49,39 @@ async function confirmDrain(node) {
   const progress = h('div', { class: 'drain-progress', role: 'status' });
   const running = new AbortController();
   let started = false;
-  const action = () => new Promise((resolve, error) => {
-    started = true;
-    drain(options, { next: (value) => update(progress, describeProgress(value)), done: () => resolve(undefined), error, signal: running.signal });
-  });
+  const action = () =>
+    new Promise((resolve, error) => {
+      started = true;
+      drain(options, {
+        next: (value) => update(progress, describeProgress(value)),
+        done: () => resolve(undefined),
+        error,
+        signal: running.signal,
+      });
+    });
   const body = [
-    h('p', null, 'The node is cordoned and its pods are evicted, as far as their PodDisruptionBudgets allow. DaemonSet pods keep running.'),
-    checkbox('Also evict pods without a controller. They are not recreated.', false, (checked) => (options.force = checked)),
-    checkbox('Also evict pods with emptyDir volumes. Their data is lost.', false, (checked) => (options.deleteEmptyDirData = checked)),
+    h(
+      'p',
+      null,
+      'The node is cordoned and its pods are evicted, as far as their PodDisruptionBudgets allow. DaemonSet pods keep running.',
+    ),
+    checkbox(
+      'Also evict pods without a controller. They are not recreated.',
+      false,
+      (checked) => (options.force = checked),
+    ),
+    checkbox(
+      'Also evict pods with emptyDir volumes. Their data is lost.',
+      false,
+      (checked) => (options.deleteEmptyDirData = checked),
+    ),
     progress,
   ];
   const drained = await confirmAction({ title: `Drain ${node}?`, body, confirmLabel: 'Drain', danger: true, action });
   running.abort();
   if (drained) toast(`Drained ${node}`);
-  else if (started) toast(`The drain of ${node} is incomplete. Uncordon the node if it should receive pods again.`, 'warning');
+  else if (started)
+    toast(`The drain of ${node} is incomplete. Uncordon the node if it should receive pods again.`, 'warning');
 }
 
 /** @param {DrainProgress} progress */

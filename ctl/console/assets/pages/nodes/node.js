@@ -33,11 +33,18 @@ export default function nodePage(context) {
  */
 function overview(subject, signal) {
   const usage = polled(() => getUsage({ resource: 'nodes' }), signal);
-  const pods = { query: { fields: `spec.nodeName=${subject.ref.name}` }, omit: ['NODE'], emptyText: 'No pod runs on this node.' };
+  const pods = {
+    query: { fields: `spec.nodeName=${subject.ref.name}` },
+    omit: ['NODE'],
+    emptyText: 'No pod runs on this node.',
+  };
   return stack(
     whyCard(subject, signal),
-    region([subject.changes, usage], signal, () => columns(metadataCard(subject.item, details(subject.item, usage.value)), conditionsCard(subject.item))),
-    tableCard('Pods', 'pods', pods, signal));
+    region([subject.changes, usage], signal, () =>
+      columns(metadataCard(subject.item, details(subject.item, usage.value)), conditionsCard(subject.item)),
+    ),
+    tableCard('Pods', 'pods', pods, signal),
+  );
 }
 
 /**
@@ -56,6 +63,11 @@ function details(node, usage) {
     ['Pod CIDR', spec.podCIDR],
     ['Version', nodeInfo.agentVersion],
     ['System', [nodeInfo.osImage, nodeInfo.kernelVersion, nodeInfo.architecture].filter(Boolean).join(' · ')],
-    ['Taints', taints.map(({ key, value, effect }) => h('div', null, h('code', null, `${key}${value ? `=${value}` : ''}:${effect}`)))],
+    [
+      'Taints',
+      taints.map(({ key, value, effect }) =>
+        h('div', null, h('code', null, `${key}${value ? `=${value}` : ''}:${effect}`)),
+      ),
+    ],
   ];
 }

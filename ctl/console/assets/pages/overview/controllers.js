@@ -19,16 +19,33 @@ const COLUMNS = [
   { label: 'Name', cell: ({ name, nearlyFull }) => [name, nearlyFull && [' ', badge('disk nearly full', 'error')]] },
   { label: 'Role', cell: ({ role }) => status(role === 'leader' ? h('strong', null, role) : role, ROLE_TONES[role]) },
   { label: 'Address', className: 'optional muted', cell: ({ address }) => address },
-  { label: 'Applied', className: 'number optional', cell: ({ role, appliedIndex }) => (role === 'unreachable' ? '–' : formatCount(appliedIndex)) },
-  { label: 'Lag', className: 'number', cell: ({ role, lag }) => (lag === null || role === 'leader' ? '–' : countOf(lag, 'entry', 'entries')) },
+  {
+    label: 'Applied',
+    className: 'number optional',
+    cell: ({ role, appliedIndex }) => (role === 'unreachable' ? '–' : formatCount(appliedIndex)),
+  },
+  {
+    label: 'Lag',
+    className: 'number',
+    cell: ({ role, lag }) => (lag === null || role === 'leader' ? '–' : countOf(lag, 'entry', 'entries')),
+  },
 ];
 
 /** @param {AbortSignal} signal */
 export function controllersCard(signal) {
   const cluster = polled(getMembers, signal);
   return region([cluster], signal, () =>
-    card({ title: 'Controllers', note: cluster.value && (cluster.error ? 'Last known state' : describeQuorum(cluster.value.members)), flush: true },
-      whenLoaded(cluster, ({ members }) => table({ label: 'Controllers', columns: COLUMNS, rows: members, key: ({ name }) => name }))));
+    card(
+      {
+        title: 'Controllers',
+        note: cluster.value && (cluster.error ? 'Last known state' : describeQuorum(cluster.value.members)),
+        flush: true,
+      },
+      whenLoaded(cluster, ({ members }) =>
+        table({ label: 'Controllers', columns: COLUMNS, rows: members, key: ({ name }) => name }),
+      ),
+    ),
+  );
 }
 
 /** @param {Member[]} members */

@@ -33,7 +33,9 @@ export function findProblems({ nodes, pods, claims, workloads }) {
     else others.push(toProblem('Pod', pod));
   }
   const failedNodes = nodes.map((node) => toProblem('Node', node));
-  return [failedNodes, [...owners.values(), ...others]].flatMap((group) => group.filter(needsAttention).sort(worstFirst));
+  return [failedNodes, [...owners.values(), ...others]].flatMap((group) =>
+    group.filter(needsAttention).sort(worstFirst),
+  );
 }
 
 /**

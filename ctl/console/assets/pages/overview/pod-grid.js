@@ -35,7 +35,9 @@ export function podGrid(pods, most, { classOf, describe }) {
   /** @param {GridEvent} event */
   function podAt({ currentTarget, clientX, clientY }) {
     const { left, top, width } = currentTarget.getBoundingClientRect();
-    const [column, row] = [clientX - left, clientY - top].map((pixels) => Math.max(0, Math.floor((pixels / width) * columns)));
+    const [column, row] = [clientX - left, clientY - top].map((pixels) =>
+      Math.max(0, Math.floor((pixels / width) * columns)),
+    );
     return pods.at(row * columns + Math.min(column, columns - 1));
   }
 
@@ -53,10 +55,19 @@ export function podGrid(pods, most, { classOf, describe }) {
     if (pod) navigate(objectUrl({ resource: 'pods', ...pod }));
   }
 
-  return svg('svg', {
-    class: 'pod-grid', viewBox: `0 0 ${columns * PITCH} ${rows * PITCH}`, role: 'img', 'aria-label': countOf(pods.length, 'pod'),
-    onmousemove, onclick, onmouseleave: () => tooltip.remove(),
-  }, [...paths].map(([className, d]) => svg('path', { key: className, class: className, d })));
+  return svg(
+    'svg',
+    {
+      class: 'pod-grid',
+      viewBox: `0 0 ${columns * PITCH} ${rows * PITCH}`,
+      role: 'img',
+      'aria-label': countOf(pods.length, 'pod'),
+      onmousemove,
+      onclick,
+      onmouseleave: () => tooltip.remove(),
+    },
+    [...paths].map(([className, d]) => svg('path', { key: className, class: className, d })),
+  );
 }
 
 const tooltip = h('div', { class: 'tooltip', role: 'tooltip' });

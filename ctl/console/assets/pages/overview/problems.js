@@ -49,15 +49,33 @@ export function problemsCard({ namespace, nodes, pods, claims, workloads }, sign
     });
     const shown = problems.slice(0, limit.value);
     explanations.follow(shown);
-    const unchecked = Object.entries(sources).filter(([, { error }]) => error).map(([kind]) => `${kind}s`);
-    return card({ title: 'Problems', note: problems.length > 0 && formatCount(problems.length), flush: true },
+    const unchecked = Object.entries(sources)
+      .filter(([, { error }]) => error)
+      .map(([kind]) => `${kind}s`);
+    return card(
+      { title: 'Problems', note: problems.length > 0 && formatCount(problems.length), flush: true },
       problems.length === 0
-        ? emptyState({ icon: 'ok', tone: 'ok', title: 'No problems', text: `Nothing is failing or waiting ${inNamespace(namespace)}.` })
-        : h('ul', { class: 'problems' }, shown.map((problem) => problemItem(problem, explanations.get(problem)))),
+        ? emptyState({
+            icon: 'ok',
+            tone: 'ok',
+            title: 'No problems',
+            text: `Nothing is failing or waiting ${inNamespace(namespace)}.`,
+          })
+        : h(
+            'ul',
+            { class: 'problems' },
+            shown.map((problem) => problemItem(problem, explanations.get(problem))),
+          ),
       problems.length > shown.length && limit.value === FIRST_PROBLEMS
-        ? h('p', { class: 'card-note' }, button('Show more', { icon: 'down', variant: 'quiet', onClick: () => limit.set(MAX_PROBLEMS) }))
+        ? h(
+            'p',
+            { class: 'card-note' },
+            button('Show more', { icon: 'down', variant: 'quiet', onClick: () => limit.set(MAX_PROBLEMS) }),
+          )
         : truncationNote(shown.length, problems.length, 'problems', listUrl('pods', { sort: 'HEALTH' })),
-      unchecked.length > 0 && h('p', { class: 'card-note' }, `Not checked, because they cannot be listed: ${unchecked.join(', ')}.`));
+      unchecked.length > 0 &&
+        h('p', { class: 'card-note' }, `Not checked, because they cannot be listed: ${unchecked.join(', ')}.`),
+    );
   });
 }
 
@@ -99,7 +117,9 @@ class Explanations {
  * @param {Reason[]} reasons
  */
 function mainCauses(reasons) {
-  const relevant = reasons.filter(({ severity, reason, finding }) => (severity !== 'info' || finding) && reason !== 'Unavailable');
+  const relevant = reasons.filter(
+    ({ severity, reason, finding }) => (severity !== 'info' || finding) && reason !== 'Unavailable',
+  );
   return [...groupBy(relevant, ({ reason }) => reason).values()].map(([first]) => first).slice(0, REASONS_PER_PROBLEM);
 }
 
@@ -115,11 +135,22 @@ function refOf({ kind, namespace, name }) {
 function problemItem(problem, explanation) {
   const { tone, label } = HEALTH[problem.health];
   const reasons = mainCauses(explanation?.value ?? []);
-  const place = [problem.kind, problem.namespace, problem.pods > 0 && countOf(problem.pods, 'pod')].filter(Boolean).join(' · ');
-  return h('li', { key: problem.key, class: `tone-${tone}` },
+  const place = [problem.kind, problem.namespace, problem.pods > 0 && countOf(problem.pods, 'pod')]
+    .filter(Boolean)
+    .join(' · ');
+  return h(
+    'li',
+    { key: problem.key, class: `tone-${tone}` },
     icon(problem.health === 'error' ? 'error' : 'clock'),
-    h('p', { class: 'problem-title' }, rowLink(refOf(problem)), h('span', { class: 'muted' }, place), badge(problem.status || label, tone)),
+    h(
+      'p',
+      { class: 'problem-title' },
+      rowLink(refOf(problem)),
+      h('span', { class: 'muted' }, place),
+      badge(problem.status || label, tone),
+    ),
     reasons.length > 0
       ? reasonList(reasons, problem.namespace)
-      : h('p', { class: 'muted' }, explanation?.error?.message ?? problem.message));
+      : h('p', { class: 'muted' }, explanation?.error?.message ?? problem.message),
+  );
 }

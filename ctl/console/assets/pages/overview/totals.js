@@ -21,14 +21,24 @@ const BAR_ORDER = ['ok', 'terminating', 'waiting', 'error'];
  * @param {AbortSignal} signal
  */
 export function totals(cluster, signal) {
-  const { nodes, pods, nodeUsage, workloads: { Deployment, StatefulSet, DaemonSet } } = cluster;
-  return bind(h('div', { class: 'card totals' }), [nodes, pods, nodeUsage, Deployment, StatefulSet, DaemonSet], signal, () => [
-    healthTotal('Nodes', 'nodes', [nodes]),
-    healthTotal('Workloads', 'workloads', [Deployment, StatefulSet, DaemonSet]),
-    healthTotal('Pods', 'pods', [pods]),
-    usageTotal(cluster, 'cpu'),
-    usageTotal(cluster, 'memory'),
-  ]);
+  const {
+    nodes,
+    pods,
+    nodeUsage,
+    workloads: { Deployment, StatefulSet, DaemonSet },
+  } = cluster;
+  return bind(
+    h('div', { class: 'card totals' }),
+    [nodes, pods, nodeUsage, Deployment, StatefulSet, DaemonSet],
+    signal,
+    () => [
+      healthTotal('Nodes', 'nodes', [nodes]),
+      healthTotal('Workloads', 'workloads', [Deployment, StatefulSet, DaemonSet]),
+      healthTotal('Pods', 'pods', [pods]),
+      usageTotal(cluster, 'cpu'),
+      usageTotal(cluster, 'memory'),
+    ],
+  );
 }
 
 /**
@@ -39,8 +49,17 @@ export function totals(cluster, signal) {
 function healthTotal(label, page, sources) {
   if (sources.some(({ value }) => !value)) return unknownTotal(label, page, sources);
   const items = sources.flatMap(({ value = [] }) => value).filter(({ health }) => health !== 'done');
-  const parts = BAR_ORDER.map((state) => ({ value: items.filter(({ health }) => health === state).length, tone: HEALTH[state].tone }));
-  return total(label, page, formatCount(parts[0].value), `of ${formatCount(items.length)} ready`, progressBar(label, parts, items.length));
+  const parts = BAR_ORDER.map((state) => ({
+    value: items.filter(({ health }) => health === state).length,
+    tone: HEALTH[state].tone,
+  }));
+  return total(
+    label,
+    page,
+    formatCount(parts[0].value),
+    `of ${formatCount(items.length)} ready`,
+    progressBar(label, parts, items.length),
+  );
 }
 
 /**
@@ -53,8 +72,13 @@ function usageTotal({ nodes, nodeUsage }, measure) {
   const used = nodeUsage.value.reduce((sum, usage) => sum + usage[measure], 0);
   const capacity = nodes.value.reduce((sum, node) => sum + allocatable(node, measure), 0);
   const fraction = capacity && used / capacity;
-  return total(label, 'nodes', formatPercent(fraction), `of ${format(capacity)}${unit}`,
-    progressBar(label, [{ value: Math.round(fraction * 100), tone: usageTone(fraction) }], 100));
+  return total(
+    label,
+    'nodes',
+    formatPercent(fraction),
+    `of ${format(capacity)}${unit}`,
+    progressBar(label, [{ value: Math.round(fraction * 100), tone: usageTone(fraction) }], 100),
+  );
 }
 
 /**
@@ -64,7 +88,13 @@ function usageTotal({ nodes, nodeUsage }, measure) {
  */
 function unknownTotal(label, page, sources) {
   const code = sources.find(({ error }) => error)?.error?.code;
-  return total(label, page, '–', code && (code === 'forbidden' ? 'no access' : 'unavailable'), h('span', { class: 'progress' }));
+  return total(
+    label,
+    page,
+    '–',
+    code && (code === 'forbidden' ? 'no access' : 'unavailable'),
+    h('span', { class: 'progress' }),
+  );
 }
 
 /**
@@ -75,6 +105,11 @@ function unknownTotal(label, page, sources) {
  * @param {Child} bar
  */
 function total(label, page, value, detail, bar) {
-  return h('a', { href: listUrl(page) },
-    h('span', { class: 'total-label' }, label), h('span', { class: 'muted' }, h('strong', null, value), ' ', detail), bar);
+  return h(
+    'a',
+    { href: listUrl(page) },
+    h('span', { class: 'total-label' }, label),
+    h('span', { class: 'muted' }, h('strong', null, value), ' ', detail),
+    bar,
+  );
 }

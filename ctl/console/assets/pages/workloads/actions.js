@@ -22,7 +22,8 @@ export function workloadActions(subject, signal) {
   const scaleDenied = denial({ ...ref, verb: 'patch', resource: `${ref.resource}/scale` });
   const patchDenied = denial({ ...ref, verb: 'patch' });
   return region([scaleDenied, patchDenied], signal, () => [
-    resource.scalable && button('Scale', { icon: 'scale', disabledReason: scaleDenied.value, onClick: () => confirmScale(subject) }),
+    resource.scalable &&
+      button('Scale', { icon: 'scale', disabledReason: scaleDenied.value, onClick: () => confirmScale(subject) }),
     resource.rollsOut && [
       button('Restart', { icon: 'restart', disabledReason: patchDenied.value, onClick: () => confirmRestart(ref) }),
       button('Undo', { icon: 'undo', disabledReason: patchDenied.value, onClick: () => undoLastRollout(ref) }),
@@ -39,7 +40,10 @@ export async function confirmRollback(ref, { number, images, cause }) {
     title: `Roll ${ref.name} back to revision ${number}?`,
     body: [
       h('p', null, 'The pods are replaced with pods from the template of that revision.'),
-      facts([['Images', h('code', null, images.join(', '))], ['Change cause', cause]]),
+      facts([
+        ['Images', h('code', null, images.join(', '))],
+        ['Change cause', cause],
+      ]),
     ],
     confirmLabel: 'Roll back',
     action: () => rollback(ref, number),
@@ -57,10 +61,21 @@ async function undoLastRollout(ref) {
 /** @param {Subject} subject */
 async function confirmScale({ ref, item }) {
   const current = item.object.spec?.replicas ?? 0;
-  const input = h('input', { class: 'input', type: 'number', min: 0, required: true, autofocus: true, value: current, onfocus: () => input.select() });
+  const input = h('input', {
+    class: 'input',
+    type: 'number',
+    min: 0,
+    required: true,
+    autofocus: true,
+    value: current,
+    onfocus: () => input.select(),
+  });
   const confirmed = await confirmAction({
     title: `Scale ${ref.name}`,
-    body: [h('p', null, `It is set to ${countOf(current, 'replica')}. A lower number deletes pods.`), h('label', { class: 'field' }, 'Replicas', input)],
+    body: [
+      h('p', null, `It is set to ${countOf(current, 'replica')}. A lower number deletes pods.`),
+      h('label', { class: 'field' }, 'Replicas', input),
+    ],
     confirmLabel: 'Scale',
     action: () => scale(ref, input.valueAsNumber),
   });
@@ -70,6 +85,11 @@ async function confirmScale({ ref, item }) {
 /** @param {Ref} ref */
 async function confirmRestart(ref) {
   const body = h('p', null, 'Every pod is replaced, following the update strategy.');
-  const confirmed = await confirmAction({ title: `Restart ${ref.name}?`, body, confirmLabel: 'Restart', action: () => restart(ref) });
+  const confirmed = await confirmAction({
+    title: `Restart ${ref.name}?`,
+    body,
+    confirmLabel: 'Restart',
+    action: () => restart(ref),
+  });
   if (confirmed) toast(`Restarting ${ref.name}`);
 }

@@ -47,7 +47,8 @@ export function workloadState(resource, { health, object }) {
   if (object.spec?.suspend) return { label: 'Suspended', tone: 'neutral' };
   if (resource === 'cronjobs') return { label: 'Scheduled', tone: 'ok' };
   if (!counts) return object.status?.completionTime ? HEALTH.done : { label: 'Running', tone: 'info' };
-  if (health === 'waiting') return { label: counts.desired > 0 && counts.available === 0 ? 'Unavailable' : 'Progressing', tone: 'warning' };
+  if (health === 'waiting')
+    return { label: counts.desired > 0 && counts.available === 0 ? 'Unavailable' : 'Progressing', tone: 'warning' };
   return counts.desired === 0 ? { label: 'No replicas', tone: 'neutral' } : HEALTH.ok;
 }
 

@@ -21,15 +21,37 @@ export function revisionsTab({ ref, changes }, signal) {
   const revisions = reloaded(() => getRevisions(ref), changes, signal);
   const selection = revisionSelection();
   const denied = denial({ ...ref, verb: 'patch' });
-  return region([revisions, selection, denied], signal, () => whenLoaded(revisions, (all) => {
-    const newest = all.at(-1);
-    if (!newest) return card({}, emptyState({ icon: 'clock', title: 'No revisions', text: 'The first rollout has not started.' }));
-    const selected = all.find(({ number }) => number === selection.value) ?? newest;
-    const actions = selected !== newest
-      && button('Roll back to this revision', { icon: 'undo', disabledReason: denied.value, onClick: () => confirmRollback(ref, selected) });
-    const entries = all.map(({ number, time, cause, images }) =>
-      ({ id: number, time, title: [`Revision ${number} `, number === newest.number && badge('current', 'info')], detail: cause || images.join(', ') }));
-    return timeline(entries, selected.number, selection,
-      card({ title: `Revision ${selected.number}`, note: 'Changes to the pod template', actions, flush: true }, diffView(selected.diff)));
-  }));
+  return region([revisions, selection, denied], signal, () =>
+    whenLoaded(revisions, (all) => {
+      const newest = all.at(-1);
+      if (!newest)
+        return card(
+          {},
+          emptyState({ icon: 'clock', title: 'No revisions', text: 'The first rollout has not started.' }),
+        );
+      const selected = all.find(({ number }) => number === selection.value) ?? newest;
+      const actions =
+        selected !== newest &&
+        button('Roll back to this revision', {
+          icon: 'undo',
+          disabledReason: denied.value,
+          onClick: () => confirmRollback(ref, selected),
+        });
+      const entries = all.map(({ number, time, cause, images }) => ({
+        id: number,
+        time,
+        title: [`Revision ${number} `, number === newest.number && badge('current', 'info')],
+        detail: cause || images.join(', '),
+      }));
+      return timeline(
+        entries,
+        selected.number,
+        selection,
+        card(
+          { title: `Revision ${selected.number}`, note: 'Changes to the pod template', actions, flush: true },
+          diffView(selected.diff),
+        ),
+      );
+    }),
+  );
 }

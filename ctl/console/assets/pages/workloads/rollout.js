@@ -23,32 +23,60 @@ const REVISION = 'deployment.kubernetes.io/revision';
 export function rolloutCard(subject, signal) {
   const { resource, namespace, name } = subject.ref;
   const select = ['metadata.annotations', 'spec.replicas', 'spec.template.spec.containers.image', 'status'];
-  const replicaSets = resource === 'deployments'
-    ? watched(watchObjects, { resource: 'replicasets', namespace, labels: podSelector(subject.item.object), select }, signal)
-    : new Live(/** @type {Item[]} */ ([]));
+  const replicaSets =
+    resource === 'deployments'
+      ? watched(
+          watchObjects,
+          { resource: 'replicasets', namespace, labels: podSelector(subject.item.object), select },
+          signal,
+        )
+      : new Live(/** @type {Item[]} */ ([]));
   return region([subject.changes, replicaSets], signal, () => {
     const counts = replicaCounts(resource, subject.item.object);
     if (!counts) return null;
     const active = (replicaSets.value ?? [])
-      .filter(({ owner, object }) => owner === `Deployment/${name}` && (object.spec?.replicas || object.status?.replicas))
+      .filter(
+        ({ owner, object }) => owner === `Deployment/${name}` && (object.spec?.replicas || object.status?.replicas),
+      )
       .sort((a, b) => revisionOf(b) - revisionOf(a));
-    return card({ title: 'Rollout', actions: rolloutStatus(subject.item) },
-      h('div', { class: 'rollout' },
+    return card(
+      { title: 'Rollout', actions: rolloutStatus(subject.item) },
+      h(
+        'div',
+        { class: 'rollout' },
         counters(counts),
-        active.length > 0 ? active.map((set) => replicaSetRow(set, counts.desired)) : podBar(name, counts, counts.desired)));
+        active.length > 0
+          ? active.map((set) => replicaSetRow(set, counts.desired))
+          : podBar(name, counts, counts.desired),
+      ),
+    );
   });
 }
 
 /** @param {Item} workload */
 function rolloutStatus({ health, message, object }) {
   if (object.spec?.paused) return status('Paused', 'neutral');
-  return status(message || (health === 'ok' ? 'Complete' : HEALTH[health].label), HEALTH[health].tone);
+  // The message starts with the workload's name, which the page already shows.
+  return status(
+    message.replace(/^\S+\/\S+: /, '') || (health === 'ok' ? 'Complete' : HEALTH[health].label),
+    HEALTH[health].tone,
+  );
 }
 
 /** @param {Replicas} counts */
 function counters({ desired, current, updated, ready, available }) {
-  const values = { Desired: desired, 'Up to date': updated, Outdated: Math.max(0, current - updated), Ready: ready, Available: available };
-  return h('dl', { class: 'counters' }, Object.entries(values).map(([label, value]) => h('div', null, h('dt', null, label), h('dd', null, value))));
+  const values = {
+    Desired: desired,
+    'Up to date': updated,
+    Outdated: Math.max(0, current - updated),
+    Ready: ready,
+    Available: available,
+  };
+  return h(
+    'dl',
+    { class: 'counters' },
+    Object.entries(values).map(([label, value]) => h('div', null, h('dt', null, label), h('dd', null, value))),
+  );
 }
 
 /**
@@ -57,12 +85,27 @@ function counters({ desired, current, updated, ready, available }) {
  */
 function replicaSetRow(set, desired) {
   const counts = replicaCounts('replicasets', set.object);
-  return counts && h('div', { key: set.name, class: 'rollout-revision' },
-    h('div', null,
-      objectLink({ resource: 'replicasets', ...set }, revisionOf(set) ? `Revision ${revisionOf(set)}` : set.name),
-      h('code', { class: 'subtitle' }, containersOf(set.object).map(({ image }) => image).join(', '))),
-    podBar(set.name, counts, desired),
-    h('span', { class: 'muted' }, `${counts.ready} of ${countOf(counts.current, 'pod')} ready`));
+  return (
+    counts &&
+    h(
+      'div',
+      { key: set.name, class: 'rollout-revision' },
+      h(
+        'div',
+        null,
+        objectLink({ resource: 'replicasets', ...set }, revisionOf(set) ? `Revision ${revisionOf(set)}` : set.name),
+        h(
+          'code',
+          { class: 'subtitle' },
+          containersOf(set.object)
+            .map(({ image }) => image)
+            .join(', '),
+        ),
+      ),
+      podBar(set.name, counts, desired),
+      h('span', { class: 'muted' }, `${counts.ready} of ${countOf(counts.current, 'pod')} ready`),
+    )
+  );
 }
 
 /**
@@ -71,7 +114,14 @@ function replicaSetRow(set, desired) {
  * @param {number} total
  */
 function podBar(name, { ready, current }, total) {
-  return progressBar(`Ready pods of ${name}`, [{ value: ready, tone: 'ok' }, { value: Math.max(0, current - ready), tone: 'warning', pending: true }], total);
+  return progressBar(
+    `Ready pods of ${name}`,
+    [
+      { value: ready, tone: 'ok' },
+      { value: Math.max(0, current - ready), tone: 'warning', pending: true },
+    ],
+    total,
+  );
 }
 
 /** @param {Item} set */

@@ -34,7 +34,13 @@ export default function workloadPage(context) {
     tabs: (subject) => [
       { id: 'overview', label: 'Overview', render: (signal) => overview(subject, signal) },
       ...(subject.resource.rollsOut
-        ? [{ id: 'revisions', label: 'Revisions', render: (/** @type {AbortSignal} */ signal) => revisionsTab(subject, signal) }]
+        ? [
+            {
+              id: 'revisions',
+              label: 'Revisions',
+              render: (/** @type {AbortSignal} */ signal) => revisionsTab(subject, signal),
+            },
+          ]
         : []),
     ],
   });
@@ -46,13 +52,21 @@ export default function workloadPage(context) {
  */
 function overview(subject, signal) {
   const { resource, namespace } = subject.ref;
-  const pods = { query: { namespace, labels: podSelector(subject.item.object) }, emptyText: 'The workload has no pods at the moment.' };
+  const pods = {
+    query: { namespace, labels: podSelector(subject.item.object) },
+    emptyText: 'The workload has no pods at the moment.',
+  };
   return stack(
     rolloutCard(subject, signal),
     whyCard(subject, signal),
     resource === 'cronjobs' ? jobsCard(subject, signal) : tableCard('Pods', 'pods', pods, signal),
     region([subject.changes], signal, () =>
-      columns(metadataCard(subject.item, details(subject.item.object)), stack(containersCard(subject.item), conditionsCard(subject.item)))));
+      columns(
+        metadataCard(subject.item, details(subject.item.object)),
+        stack(containersCard(subject.item), conditionsCard(subject.item)),
+      ),
+    ),
+  );
 }
 
 /**
@@ -64,26 +78,40 @@ function details(object) {
   const selector = podSelector(object);
   return [
     ['Strategy', (spec.strategy ?? spec.updateStrategy)?.type],
-    ['Schedule', spec.schedule && [h('code', null, spec.schedule), spec.timeZone && ` ${spec.timeZone}`, spec.suspend && ' (suspended)']],
+    [
+      'Schedule',
+      spec.schedule && [
+        h('code', null, spec.schedule),
+        spec.timeZone && ` ${spec.timeZone}`,
+        spec.suspend && ' (suspended)',
+      ],
+    ],
     ['Last run', lastScheduleTime && [age(lastScheduleTime), ' ago']],
-    ['Completions', object.kind === 'Job' && `${succeeded} of ${spec.completions ?? 1}${failed ? `, ${failed} failed` : ''}`],
+    [
+      'Completions',
+      object.kind === 'Job' && `${succeeded} of ${spec.completions ?? 1}${failed ? `, ${failed} failed` : ''}`,
+    ],
     ['Selector', selector && h('code', null, selector)],
   ];
 }
 
 /** @param {Item} workload */
 function containersCard({ object }) {
-  const amounts = (/** @type {Record<string, string>} */ resources = {}) => [resources.cpu, resources.memory].filter(Boolean).join(', ') || '–';
-  return card({ title: 'Containers', flush: true }, table({
-    label: 'Containers',
-    rows: containersOf(object),
-    columns: [
-      { label: 'Name', cell: ({ name }) => name },
-      { label: 'Image', className: 'wrap', cell: ({ image }) => h('code', null, image) },
-      { label: 'Requests', className: 'optional', cell: ({ resources }) => amounts(resources?.requests) },
-      { label: 'Limits', className: 'optional', cell: ({ resources }) => amounts(resources?.limits) },
-    ],
-  }));
+  const amounts = (/** @type {Record<string, string>} */ resources = {}) =>
+    [resources.cpu, resources.memory].filter(Boolean).join(', ') || '–';
+  return card(
+    { title: 'Containers', flush: true },
+    table({
+      label: 'Containers',
+      rows: containersOf(object),
+      columns: [
+        { label: 'Name', cell: ({ name }) => name },
+        { label: 'Image', className: 'wrap', cell: ({ image }) => h('code', null, image) },
+        { label: 'Requests', className: 'optional', cell: ({ resources }) => amounts(resources?.requests) },
+        { label: 'Limits', className: 'optional', cell: ({ resources }) => amounts(resources?.limits) },
+      ],
+    }),
+  );
 }
 
 /**
@@ -92,18 +120,27 @@ function containersCard({ object }) {
  */
 function jobsCard({ ref }, signal) {
   const jobs = watched(watchObjects, { resource: 'jobs', namespace: ref.namespace }, signal);
-  return card({ title: 'Jobs', flush: true }, region([jobs], signal, () => whenLoaded(jobs, (all) => {
-    const rows = all.filter(({ owner }) => owner === `CronJob/${ref.name}`).sort((a, b) => b.time - a.time).slice(0, MAX_JOBS);
-    if (rows.length === 0) return emptyState({ icon: 'clock', title: 'No Jobs', text: 'The next scheduled run appears here.' });
-    return table({
-      label: 'Jobs',
-      rows,
-      key: (job) => job.name,
-      columns: [
-        { label: 'Name', cell: (job) => rowLink({ resource: 'jobs', ...job }) },
-        { label: 'Status', cell: (job) => status(job.status || HEALTH[job.health].label, HEALTH[job.health].tone) },
-        { label: 'Age', className: 'number', cell: (job) => age(job.time * 1000) },
-      ],
-    });
-  })));
+  return card(
+    { title: 'Jobs', flush: true },
+    region([jobs], signal, () =>
+      whenLoaded(jobs, (all) => {
+        const rows = all
+          .filter(({ owner }) => owner === `CronJob/${ref.name}`)
+          .sort((a, b) => b.time - a.time)
+          .slice(0, MAX_JOBS);
+        if (rows.length === 0)
+          return emptyState({ icon: 'clock', title: 'No Jobs', text: 'The next scheduled run appears here.' });
+        return table({
+          label: 'Jobs',
+          rows,
+          key: (job) => job.name,
+          columns: [
+            { label: 'Name', cell: (job) => rowLink({ resource: 'jobs', ...job }) },
+            { label: 'Status', cell: (job) => status(job.status || HEALTH[job.health].label, HEALTH[job.health].tone) },
+            { label: 'Age', className: 'number', cell: (job) => age(job.time * 1000) },
+          ],
+        });
+      }),
+    ),
+  );
 }
