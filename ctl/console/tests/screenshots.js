@@ -17,7 +17,7 @@ const OUTPUT = inRepository('docs/images');
 
 /** `ready` is the text that appears last. */
 const SCREENSHOTS = [
-  { name: 'overview', path: '/', ready: 'readOnlyRootFilesystem', colorScheme: 'light' },
+  { name: 'overview', path: '/', ready: 'ReadOnlyRoot', colorScheme: 'light' },
   { name: 'network', path: '/network?ns=shop', ready: 'Allows from', colorScheme: 'light' },
   {
     name: 'isolation',

@@ -114,13 +114,17 @@ class Explanations {
 
 /**
  * Keeps one reason of each type, since replicas fail alike. `Unavailable` is only the effect of the others.
+ * If isolation made a container fail, that finding is the whole explanation.
  * @param {Reason[]} reasons
  */
 function mainCauses(reasons) {
   const relevant = reasons.filter(
     ({ severity, reason, finding }) => (severity !== 'info' || finding) && reason !== 'Unavailable',
   );
-  return [...groupBy(relevant, ({ reason }) => reason).values()].map(([first]) => first).slice(0, REASONS_PER_PROBLEM);
+  const fatal = relevant.filter(({ finding }) => finding?.severity === 'error');
+  return [...groupBy(fatal.length > 0 ? fatal : relevant, ({ reason }) => reason).values()]
+    .map(([first]) => first)
+    .slice(0, REASONS_PER_PROBLEM);
 }
 
 /** @param {Problem} problem */
