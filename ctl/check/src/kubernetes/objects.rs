@@ -117,7 +117,9 @@ fn is_generated(meta: &Value) -> bool {
 /// Returns the fields of a core kind's spec whose values are valid only in the old cluster.
 fn assigned_fields(kind: &str, spec: &Map<String, Value>) -> &'static [&'static str] {
     match kind {
-        "Service" if spec.get("clusterIP").is_none_or(|ip| ip != "None") => &["clusterIP", "clusterIPs"],
+        "Service" if spec.get("clusterIP").is_none_or(|ip| ip != "None") => {
+            &["clusterIP", "clusterIPs", "healthCheckNodePort"]
+        }
         "Pod" => &["nodeName", "priority", "preemptionPolicy", "ephemeralContainers"],
         "PersistentVolumeClaim" => &["volumeName"],
         "PersistentVolume" => &["claimRef"],
