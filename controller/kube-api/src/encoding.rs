@@ -111,7 +111,7 @@ pub(crate) fn require_acceptable(call: &RequestContext) -> Result<(), Failure> {
         .peekable();
     match listed.peek().is_none() || listed.any(|media_type| known.contains(&media_type)) {
         true => Ok(()),
-        false => Err(failure::not_acceptable(format!(
+        false => Err(failure::no_acceptable_media_type(format!(
             "only the following media types are accepted: application/json, application/yaml, {}",
             protobuf::MEDIA_TYPE
         ))),

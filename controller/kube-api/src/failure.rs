@@ -205,6 +205,11 @@ pub(crate) fn method_not_allowed(method: &Method) -> Failure {
     Failure::new(StatusCode::METHOD_NOT_ALLOWED, "MethodNotAllowed", message).with_empty_details()
 }
 
+/// An `Accept` header without a supported media type.
+pub(crate) fn no_acceptable_media_type(message: impl Into<String>) -> Failure {
+    not_acceptable(message).with_empty_details()
+}
+
 pub(crate) fn not_acceptable(message: impl Into<String>) -> Failure {
     Failure::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message)
 }
