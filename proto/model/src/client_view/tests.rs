@@ -416,7 +416,7 @@ fn forged_spellings_cannot_change_the_view() {
         ),
         ("spec.template.spec.hostNetwork", "true", false),
         ("spec.template.spec.os", "7", false),
-        ("spec.template.spec.resources", "{}", false),
+        ("spec.template.spec.resources", r#"{"limits":{"cpu":"1"}}"#, false),
     ];
     let forged = forged.map(|(path, json, replaces)| Spelling {
         path: path.to_owned(),
