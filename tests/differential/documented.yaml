@@ -120,7 +120,7 @@
 - manual: The items of a list have `kind` and `apiVersion`
   cases:
   - {path: '\.items\[[^\]]*\]\.(kind|apiVersion)$', kubernetes: '^absent$'}
-- manual: The cluster's own controllers record no `managedFields`
+- manual: A status that the cluster has written has no entry in `managedFields`
   cases:
   - {path: '\.managedFields\.\(kube-apiserver,Update,status,', bulkhead: '^absent$'}
 - manual: PersistentVolumeClaims, PersistentVolumes and CRDs have no protection finalizer

@@ -84,6 +84,7 @@ impl Servers {
             api,
             rules,
             variables: [("$ns", namespace.clone())].into(),
+            first_object: Value::Null,
         });
         let mut outcome = Outcome::default();
         for (index, step) in sequence.steps.iter().enumerate() {
@@ -134,6 +135,8 @@ struct Client<'a> {
     /// `$ns`, and values from this server's latest responses: `$uid` and `$version` of an object, `$firstVersion` of the first object,
     /// `$listVersion` and `$continue` of a list.
     variables: BTreeMap<&'static str, String>,
+    /// The object with `$firstVersion`.
+    first_object: Value,
 }
 
 impl Client<'_> {
@@ -231,7 +234,10 @@ impl Client<'_> {
             self.variables.insert("$listVersion", version);
             return;
         };
-        self.variables.entry("$firstVersion").or_insert(version.clone());
+        if self.first_object.is_null() {
+            self.first_object = body.clone();
+            self.variables.insert("$firstVersion", version.clone());
+        }
         let is_same_object = self.variables.insert("$uid", uid.clone()) == Some(uid);
         let is_new = self.variables.insert("$version", version.clone()) != Some(version);
         if is_same_object && body["status"].is_null() && body["kind"] != "Scale" {
@@ -257,14 +263,13 @@ impl Client<'_> {
                 || event["type"] == "ERROR"
                 || !metadata["deletionTimestamp"].is_null()
                 || metadata["annotations"]["k8s.io/initial-events-end"] == "true";
-            let is_repeat = events.last().is_some_and(|previous| {
-                // The rules match the paths in a response.
-                let [before, after] = [previous, &event].map(|event| json!({ "body": event["object"] }));
-                let changes = compare::objects(&before, &after);
-                changes
-                    .iter()
-                    .all(|change| self.rules.is_controller_change(change))
-            });
+            let previous = events.last().map_or(&self.first_object, |last| &last["object"]);
+            // The rules match the paths in a response.
+            let [before, after] = [previous, &event["object"]].map(|object| json!({ "body": object }));
+            let changes = compare::objects(&before, &after);
+            let is_repeat = changes
+                .iter()
+                .all(|change| self.rules.is_controller_change(change));
             if is_last || !(event["type"] == "BOOKMARK" || event["type"] == "MODIFIED" && is_repeat) {
                 events.push(event);
             }
