@@ -361,6 +361,7 @@ async fn every_path_is_allowed_for_exactly_the_expected_roles() {
                 rule.unwrap_or_else(|| panic!("no expected permission for {name}"));
             let least = match part {
                 "status" => about.read_by.into(),
+                "proxy" if kind == Kind::Node => TestUser::ClusterAdmin,
                 _ => *least,
             };
             paths.push((method, format!("{all}/gone/{asked}"), body, least));
