@@ -15,20 +15,20 @@ const inRepository = (path) => fileURLToPath(new URL(`../../../${path}`, import.
 const DEMO = inRepository('ctl/console/tests/demo.yaml');
 const OUTPUT = inRepository('docs/images');
 
-/** `ready` is the text that appears last. */
+/** A page is complete once it shows all strings in `ready`. */
 const SCREENSHOTS = [
-  { name: 'overview', path: '/', ready: 'ReadOnlyRoot', colorScheme: 'light' },
-  { name: 'network', path: '/network?ns=shop', ready: 'Allows from', colorScheme: 'light' },
+  { name: 'overview', path: '/', ready: ['ReadOnlyRoot', 'NodesDoNotFit', 'cores'], colorScheme: 'light' },
+  { name: 'network', path: '/network?ns=shop', ready: ['Allows from'], colorScheme: 'light' },
   {
     name: 'isolation',
     path: '/pods/shop/orders-db-0?tab=isolation',
-    ready: 'restricted a program',
+    ready: ['restricted a program'],
     colorScheme: 'light',
   },
   {
     name: 'rollout',
     path: '/deployments/shop/checkout',
-    ready: 'readiness probe',
+    ready: ['readiness probe'],
     colorScheme: 'dark',
     prepare: startStuckRollout,
   },
@@ -77,7 +77,8 @@ try {
     });
     const page = await context.newPage();
     await page.goto(path);
-    await page.getByText(ready).first().waitFor();
+    for (const text of ready) await page.getByText(text).first().waitFor();
+    await page.locator('.skeleton').first().waitFor({ state: 'detached' });
     const input = await page.screenshot({ animations: 'disabled' });
     execFileSync('pngquant', ['--force', '--strip', '--nofs', '--output', join(OUTPUT, `console-${name}.png`), '-'], {
       input,

@@ -61,7 +61,9 @@ export function yamlEditor(text) {
    */
   function showProblems(problems) {
     for (const element of backdrop.querySelectorAll('[data-problem]')) element.removeAttribute('data-problem');
-    for (const { line, message } of problems) backdrop.children[line - 1]?.setAttribute('data-problem', message);
+    for (const { line, path, message } of problems) {
+      backdrop.children[line - 1]?.setAttribute('data-problem', path ? `${path}: ${message}` : message);
+    }
     update(
       problemList,
       problems.map((problem) =>
