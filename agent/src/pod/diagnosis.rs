@@ -25,6 +25,7 @@ use runtime::cgroup::Layout;
 use runtime::monitor::protocol::{EVIDENCE_MIN_VERSION, Evidence};
 use runtime::spec::{ContainerSpec, SandboxSpec};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 
 use super::actor::{find_container, now};
 use super::isolation::IsolationError;
@@ -40,6 +41,9 @@ const OUTPUT_LINES_MAX: usize = 200;
 const OUTPUT_BYTES_MAX: usize = 16 << 10;
 /// After a container has run this long, the findings about its previous run are only informational.
 const RECOVERED_AFTER_MS: i64 = 120_000;
+
+/// Limits concurrent diagnoses. They read logs on the blocking threads, which the steps of all pods need too.
+static DIAGNOSES: Semaphore = Semaphore::const_new(2);
 
 /// The stored diagnosis of a run that has exited.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,10 +222,17 @@ pub(super) async fn diagnose(view: &View, with_output: bool) -> Result<Diagnosis
             started_ms,
         });
     }
-    let combined = tokio::task::spawn_blocking(move || Diagnosis {
-        audited: audited_syscalls(&histories, &current),
-        findings: all_findings(histories, &current, layout.as_deref(), with_output),
-        is_final: false,
+    let permit = DIAGNOSES
+        .acquire()
+        .await
+        .map_err(|_| IsolationError::Interrupted)?;
+    let combined = tokio::task::spawn_blocking(move || {
+        let _permit = permit; // the task keeps running if the client disconnects
+        Diagnosis {
+            audited: audited_syscalls(&histories, &current),
+            findings: all_findings(histories, &current, layout.as_deref(), with_output),
+            is_final: false,
+        }
     });
     combined.await.map_err(|_| IsolationError::Interrupted)
 }

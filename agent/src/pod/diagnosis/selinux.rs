@@ -1,4 +1,4 @@
-//! Findings from the node's AVC records. A pod's MCS categories are unique on its node, so the label in a record identifies the pod.
+//! Findings from the node's AVC records. A record's label identifies the pod, unless several pods set the same `seLinuxOptions.level`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
