@@ -254,7 +254,8 @@ fn internals_pages_mention_only_existing_paths() {
             .iter()
             .any(|end| span.ends_with(end));
         let is_path = span.contains('/') && !span.contains(' ') && root().join(first).is_dir();
-        if !is_path && !ends_as_path {
+        // An absolute path refers to a node, not to the repository.
+        if span.starts_with('/') || !is_path && !ends_as_path {
             continue;
         }
         count += 1;
