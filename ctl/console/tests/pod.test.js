@@ -61,7 +61,7 @@ test('a long log keeps its last lines, and scrolling up stops following', async 
   const log = page.getByRole('log');
   await log.getByText('20000', { exact: true }).waitFor();
   assert.equal(await log.locator('div').count(), 5000);
-  await log.press('Home');
+  await log.evaluate((element) => (element.scrollTop = 0));
   await page.getByRole('button', { name: 'Follow', pressed: false }).click();
   await page.getByRole('button', { name: 'Follow', pressed: true }).waitFor();
 });

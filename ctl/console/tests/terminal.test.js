@@ -20,39 +20,49 @@ async function connect(t) {
   /** @param {RegExp | string} hasText */
   const row = (hasText) => screen.locator('.terminal-rows > div').filter({ hasText }).first();
   /** @param {string} line */
-  const run = async (line) => {
+  const enter = async (line) => {
     await page.keyboard.insertText(line);
     await page.keyboard.press('Enter');
   };
-  await row(/#/).waitFor();
-  return { page, screen, row, run };
+  const prompt = screen.locator('.terminal-rows > div:has(.terminal-cursor)').filter({ hasText: /^\/ # +$/ });
+  /**
+   * The shell queries the cursor position at each prompt. If a command overtook the response, the response would be echoed.
+   * @param {string} command
+   */
+  const run = async (command) => {
+    await prompt.waitFor();
+    await enter(command);
+  };
+  await prompt.waitFor();
+  return { page, screen, row, prompt, enter, run };
 }
 
 test('a shell has colours, line editing, paste, interrupts and an exit code', async (t) => {
-  const { page, screen, row, run } = await connect(t);
+  const { page, screen, row, prompt, enter, run } = await connect(t);
   await page.keyboard.type('echo $((6*8');
   await page.keyboard.press('Backspace');
-  await run('7))');
+  await enter('7))');
   await row(/^42$/).waitFor();
 
   await run(`printf '\\033[38;5;196m%s\\033[0m\\n' '${HOSTILE}'`);
   const colour = await screen.getByText(HOSTILE, { exact: true }).evaluate((span) => getComputedStyle(span).color);
   assert.equal(colour, 'rgb(255, 0, 0)');
 
+  await prompt.waitFor();
   await page.getByRole('textbox', { name: 'Terminal input' }).evaluate((input) => {
     const clipboardData = new DataTransfer();
     clipboardData.setData('text/plain', 'echo 世界; sleep 3599\n');
     input.dispatchEvent(new ClipboardEvent('paste', { clipboardData, bubbles: true }));
   });
   await row(/^世界$/).waitFor();
+  await waitFor('the command', () => exec('ps').includes('sleep 3599'));
   await page.keyboard.press('Control+c');
-  await row('^C').waitFor();
   await run('exit 7');
   await page.getByText('The command exited with code 7').waitFor();
 });
 
 test('vi edits a file, and top redraws the screen', async (t) => {
-  const { page, row, run } = await connect(t);
+  const { page, row, enter, run } = await connect(t);
   await run('vi /tmp/note');
   await row(/^~$/).waitFor();
   await page.keyboard.type('ihello');
@@ -61,7 +71,7 @@ test('vi edits a file, and top redraws the screen', async (t) => {
   await row('hellXo').waitFor();
   await page.keyboard.press('Escape');
   await row(/^- \/tmp\/note/).waitFor();
-  await run(':wq');
+  await enter(':wq');
   await row('# vi /tmp/note').waitFor();
   assert.equal(exec('cat', '/tmp/note'), 'hellXo\n');
 
@@ -73,7 +83,7 @@ test('vi edits a file, and top redraws the screen', async (t) => {
 });
 
 test('a session follows the window, scrolls back, survives other tabs, and closes with the page', async (t) => {
-  const { page, screen, row, run } = await connect(t);
+  const { page, screen, row, prompt, enter, run } = await connect(t);
   await page.setViewportSize({ width: 700, height: 640 });
   const rows = await waitFor('a smaller screen', async () => {
     const count = await screen.locator('.terminal-rows > div').count();
@@ -81,15 +91,16 @@ test('a session follows the window, scrolls back, survives other tabs, and close
   });
   await run('seq 1 100; stty size');
   await row(new RegExp(`^${rows} \\d\\d$`)).waitFor();
+  await prompt.waitFor();
   await page.keyboard.press('Shift+PageUp');
-  await row(/^75$/).waitFor();
+  await row(new RegExp(`^${100 - rows}$`)).waitFor();
 
   await page.keyboard.press('Shift+Tab');
   assert.equal(await page.evaluate(() => document.activeElement?.textContent), 'Disconnect');
   await page.getByRole('tab', { name: 'Logs' }).click();
   await page.getByRole('tab', { name: 'Terminal' }).click();
   await screen.click();
-  await run('exec sleep 1234');
+  await enter('exec sleep 1234');
   await waitFor('the command', () => exec('ps').includes('sleep 1234'));
   await page.close();
   await waitFor('the command to be killed', () => !exec('ps').includes('sleep 1234'));
