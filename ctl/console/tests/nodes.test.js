@@ -20,19 +20,6 @@ after(() => ctl(`uncordon ${NODE}`));
 
 const isCordoned = () => read(namespace, `node/${NODE}`).spec.unschedulable === true;
 
-test('the storage page follows the usage that a node reports', async (t) => {
-  const page = await open(t, `/storage?ns=${namespace}`);
-  await link(section(page, 'PersistentVolumes'), read(namespace, 'pvc/data').spec.volumeName).waitFor();
-  // An agent measures its volumes when it starts, and then only once a minute.
-  const { pid } = JSON.parse(ctl(`dev status --name ${CLUSTER} -o json`)).processes.find(({ name }) => name === NODE);
-  process.kill(pid, 'SIGKILL');
-  await waitFor('the agent to exit', () => !existsSync(`/proc/${pid}/exe`));
-  ctl(`dev up --name ${CLUSTER} --controllers 3 --nodes 3`);
-  await row(page, 'data')
-    .getByText(/^1(\.\d)? MiB of 4 MiB$/)
-    .waitFor();
-});
-
 test('a node is cordoned and uncordoned from the list', async (t) => {
   const page = await open(t, '/nodes');
   await row(page, NODE).getByRole('meter', { name: 'Memory' }).waitFor();
@@ -60,4 +47,19 @@ test('a drain refuses a pod without a controller until the user allows it', asyn
   assert.equal(ctl(`get pods -n ${namespace} --field-selector spec.nodeName=${NODE} -o name`), '');
   await link(page, 'Overview').click();
   await section(page, 'Unscheduled').waitFor();
+});
+
+// This test is last, because a slow restart of the agent would evict the pods that the other tests need.
+test('the storage page follows the usage that a node reports', async (t) => {
+  ctl(`uncordon ${NODE}`);
+  const page = await open(t, `/storage?ns=${namespace}`);
+  await link(section(page, 'PersistentVolumes'), read(namespace, 'pvc/data').spec.volumeName).waitFor();
+  // An agent measures its volumes when it starts, and then only once a minute.
+  const { pid } = JSON.parse(ctl(`dev status --name ${CLUSTER} -o json`)).processes.find(({ name }) => name === NODE);
+  process.kill(pid, 'SIGKILL');
+  await waitFor('the agent to exit', () => !existsSync(`/proc/${pid}/exe`));
+  ctl(`dev up --name ${CLUSTER} --controllers 3 --nodes 3`);
+  await row(page, 'data')
+    .getByText(/^1(\.\d)? MiB of 4 MiB$/)
+    .waitFor();
 });

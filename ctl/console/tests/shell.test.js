@@ -67,7 +67,8 @@ test('the URL restores the filter, the order and the tab', async (t) => {
 
 test('a long table renders a window, and an update keeps the focus, the selection and the scroll position', async (t) => {
   const page = await open(t, `/configmaps?ns=${namespace}&q=entry`);
-  await link(page, nameOf(0)).waitFor();
+  // The first rows can arrive before the complete list, while the table is too short to scroll.
+  await page.locator('.row-count', { hasText: new RegExp(`^${ROWS}( of \\d+)?$`) }).waitFor();
   const scroller = page.locator('.virtual');
   await scroller.evaluate((element) => (element.scrollTop = 36 * 200));
   await link(page, nameOf(205)).focus();

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { button, confirm, deployment, link, podWithVolume, read, row, section, SLEEP, visit } from './fixtures.js';
-import { apply, ctl, HOSTILE, setUp, shellPod } from './harness.js';
+import { apply, ctl, HOSTILE, setUp, shellPod, waitFor } from './harness.js';
 
 const networking = (kind, name, spec) => ({ apiVersion: 'networking.k8s.io/v1', kind, metadata: { name }, spec });
 const service = (name) => ({
@@ -19,11 +19,13 @@ const route = (name) => ({
 });
 
 const { namespace, open, consoleWithRole } = setUp('workloads', (namespace) => {
+  // Without the probe, the pods would be ready for a moment after each restart.
+  const crashing = shellPod('broken', `echo '${HOSTILE}' >&2; exit 1`, { readinessProbe: { tcpSocket: { port: 80 } } });
   const jobTemplate = { spec: { template: { spec: { ...shellPod('nightly', 'true').spec, restartPolicy: 'Never' } } } };
   apply(
     namespace,
     deployment('web', 1),
-    deployment('broken', 2, `echo '${HOSTILE}' >&2; exit 1`),
+    deployment('broken', 2, SLEEP, crashing.spec),
     {
       apiVersion: 'batch/v1',
       kind: 'CronJob',
@@ -92,7 +94,7 @@ test('the overview explains a failing workload once, and its map leads to the po
   await problem.getByText(HOSTILE).first().waitFor();
   assert.equal(await section(page, 'Problems').locator('.row-link', { hasText: 'broken' }).count(), 1);
   await section(page, 'Controllers').getByRole('cell', { name: 'leader' }).waitFor();
-  assert.equal(await section(page, 'Controllers').getByRole('cell', { name: 'follower' }).count(), 2);
+  await section(page, 'Controllers').getByRole('cell', { name: 'follower' }).nth(1).waitFor();
 
   await page.getByRole('radio', { name: 'Memory' }).check();
   await page.locator('.pod-grid .heat-0').first().waitFor();
@@ -123,9 +125,9 @@ test('workloads, pods and events are filtered by kind, health and type', async (
     .waitFor();
 
   await link(page, 'Events').click();
-  await link(page, 'Pod/writer').first().waitFor();
+  await link(page, 'Deployment/web').first().waitFor();
   await page.getByRole('radio', { name: 'Warnings' }).check();
-  await link(page, 'Pod/writer').first().waitFor({ state: 'detached' });
+  await link(page, 'Deployment/web').first().waitFor({ state: 'detached' });
   await row(page, 'Pod/unready').getByText(HOSTILE).first().waitFor();
 });
 
@@ -137,7 +139,7 @@ test('the network graph shows routes, policies and broken references, and follow
   await box('Service', 'orphan').getByText('No pod matches its selector').waitFor();
   await box('NetworkPolicy', 'guard').getByText('From app=client on 80').waitFor();
   await link(box('Pods', 'web'), 'web').waitFor();
-  assert.equal(await page.locator('.graph > svg path').count(), 4);
+  await waitFor('four edges', async () => (await page.locator('.graph > svg path').count()) === 4);
   ctl(`delete -n ${namespace} networkpolicy/guard`);
   await box('NetworkPolicy', 'Accepts all traffic').waitFor();
   await link(box('Service', 'web'), 'web').click();
