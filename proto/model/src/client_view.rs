@@ -84,7 +84,7 @@ pub fn serialize<S: Serializer>(object: Object, serializer: S) -> Result<S::Ok, 
 pub fn written_json(object: &Object) -> Value {
     Document::new(object, Audience::Merge)
         .with_spellings(&object::meta(object).spellings, &[])
-        .to_value()
+        .into_value()
 }
 
 /// Parses JSON into a written object. It rejects unknown fields, but does not validate the object.
@@ -138,7 +138,7 @@ fn reparse(original: &Object, mut view: Value) -> Option<Object> {
 
 fn render(object: Object, aliases: Aliases) -> Value {
     let is_revision = needs_tree(&object);
-    let mut json = document(&to_shown(object, aliases), aliases).to_value();
+    let mut json = document(&to_shown(object, aliases), aliases).into_value();
     if is_revision {
         controller_revision::data_to_client(&mut json);
     }

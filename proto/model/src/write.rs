@@ -26,13 +26,13 @@ const WRITABLE: &str = "strings of a typed message are UTF-8, and so are the key
 
 /// Returns the object as JSON, or null for an empty `Object`.
 pub fn json(object: &Object) -> Value {
-    Document::new(object, Audience::Users).to_value()
+    Document::new(object, Audience::Users).into_value()
 }
 
 /// Returns the effective values of an object in the notation of the Kubernetes API. [`crate::client_view::to_json`] returns what clients
 /// see of a built-in object.
 pub fn client_json(object: &Object) -> Value {
-    Document::new(object, Audience::Clients(Aliases::Shown)).to_value()
+    Document::new(object, Audience::Clients(Aliases::Shown)).into_value()
 }
 
 /// Appends only the client JSON of an object's `metadata` to `text`.
@@ -94,7 +94,7 @@ impl<'a> Document<'a> {
         self
     }
 
-    pub(crate) fn to_value(mut self) -> Value {
+    pub(crate) fn into_value(mut self) -> Value {
         self.style.embedded_json = EmbeddedJson::Parsed;
         serde_json::to_value(self).expect(WRITABLE)
     }
