@@ -160,9 +160,9 @@
 - manual: Errors about Events name the core group too
   cases:
   - {path: '^\.body\.(message|details\.group)$', request: /events\.k8s\.io/, apart_from: '^absent$|^"events\.k8s\.io"$|\.events\.k8s\.io'}
-- manual: The response to a patch that removes the last finalizer has the `resourceVersion` of the deletion
+- manual: The response to a write that removes the last finalizer has the `resourceVersion` of the deletion
   cases:
-  - {path: '^\.hasNewVersion$', request: finalizers, bulkhead: 'true'}
+  - {path: '^\.isRemovedWithNewVersion$', bulkhead: 'true'}
 - manual: A `generation` in a request is ignored
   cases:
   - {path: '\.metadata\.generation$', request: '"generation":7', bulkhead: '^absent$'}
@@ -176,3 +176,13 @@
 - manual: A change of a Service to `ExternalName` leaves no owner of `internalTrafficPolicy`
   cases:
   - {path: '\.f:internalTrafficPolicy$', request: ExternalName, bulkhead: '^absent$'}
+- manual: A write that removes the `limits` of a LimitRange does not become their owner
+  cases:
+  - path: '\.managedFields\.\([^)]*,Update,[^)]*\)(\.fieldsV1\.f:spec(\.f:limits)?)?$'
+    request: '/limitranges/.*("limits":null|"op":"remove")'
+    bulkhead: '^absent$'
+    kubernetes: '^\{\}$|^\{"f:limits":\{\}\}$|"fieldsV1":\{"f:spec":\{"f:limits":\{\}\}\}'
+    diverges: true
+- manual: The first server-side apply to an Event without a `source` gives it a new `resourceVersion`
+  cases:
+  - {path: '^\.hasNewVersion$', request: '"APPLY \S*/events/', except: '"(deprecatedS|s)ource"', bulkhead: '^true$'}

@@ -8,6 +8,9 @@
   - {path: '\.cells\.(Age|Last Seen|First Seen|Duration)$', both: '^"\d+s"$'}
   - {path: '\.metadata\.continue$', both: '^".+"$'}
   - {path: '.', request: generateName, apart_from: 'new-[a-z0-9]{5}'}
+  # A repeated apply of an atomic list with defaults renews the time of its entry. If a new second has begun, that reorders the entries, and
+  # kube-apiserver stores them (apiserver, pkg/endpoints/handlers/fieldmanager/equality.go compares them by index).
+  - {path: '^\.hasNewVersion$', request: '"APPLY \S*webhookconfigurations/.*"rules"', bulkhead: '^false$'}
 
 # Allocated addresses and ports.
 - cases:

@@ -111,3 +111,13 @@
     body: &widget {apiVersion: $ns.example.com/v1, kind: Widget, metadata: {name: a}, options: {}}
     with: {options: {a: b}}
   - {send: 'APPLY /apis/$ns.example.com/v1/widgets/a?fieldManager=alpha', body: *widget}
+
+- name: a patch removes the limits of a LimitRange
+  steps:
+  - {send: 'POST /api/v1/namespaces/$ns/limitranges?fieldManager=alpha', body: {metadata: {name: a}, spec: {limits: [{type: Pod, max: {cpu: '1'}}]}}}
+  - {send: 'MERGE /api/v1/namespaces/$ns/limitranges/a?fieldManager=beta', body: {spec: {limits: null}}}
+
+- name: an empty apply to an event
+  steps:
+  - {send: POST /api/v1/namespaces/$ns/events, body: {metadata: {name: a}, involvedObject: {kind: Pod, namespace: $ns, name: a}}}
+  - {send: 'APPLY /api/v1/namespaces/$ns/events/a?fieldManager=beta', body: {apiVersion: v1, kind: Event, metadata: {name: a}}}

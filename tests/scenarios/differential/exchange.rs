@@ -241,7 +241,14 @@ impl Client<'_> {
         let is_same_object = self.variables.insert("$uid", uid.clone()) == Some(uid);
         let is_new = self.variables.insert("$version", version.clone()) != Some(version);
         if is_same_object && body["status"].is_null() && body["kind"] != "Scale" {
-            response["hasNewVersion"] = is_new.into();
+            let metadata = &body["metadata"];
+            let is_removed = !metadata["deletionTimestamp"].is_null() && metadata["finalizers"].is_null();
+            let name = if is_removed {
+                "isRemovedWithNewVersion"
+            } else {
+                "hasNewVersion"
+            };
+            response[name] = is_new.into();
         }
     }
 
