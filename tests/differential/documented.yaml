@@ -96,6 +96,9 @@
   - {path: '^\.body\.(message|details\.kind)$', request: 'subjectaccessreviews"', apart_from: '^absent$|^"SubjectAccessReview"?|^"| is invalid: .*'}
   - {path: '^\.body\.details\.kind$', request: preconditions}
   - {path: '^\.body\.(message|details\.name)$', request: '"POST .*impersonate', apart_from: '^absent$|^"a"$| \\"a\\"'}
+- manual: Some errors omit an empty `details` object
+  cases:
+  - {path: '^\.body\.details$', bulkhead: '^absent$', kubernetes: '^\{\}$'}
 - manual: An unknown API group returns a `Status` instead of plain text
   cases:
   - {path: '^\.body$', kubernetes: 404 page not found}
