@@ -201,14 +201,16 @@ pub(super) fn check_converged(state: &State, nodes: usize) -> Result<(), String>
                 "the StatefulSet is to have {wanted} replicas: {status:?}"
             ));
         }
-        let (claims, volumes) = (
-            state.count(Kind::PersistentVolumeClaim),
-            state.count(Kind::PersistentVolume),
-        );
-        // As in Kubernetes, a claim remains if its pod was missing during the scale-down.
+        // As in Kubernetes, a claim remains if its pod was missing during the scale-down. It has no volume if that pod was never scheduled.
+        let claims = all(Kind::PersistentVolumeClaim)
+            .filter_map(object::into::<proto::v1::PersistentVolumeClaim>)
+            .filter_map(|claim| claim.spec)
+            .filter(|spec| !spec.volume_name.is_empty())
+            .count();
+        let volumes = state.count(Kind::PersistentVolume);
         if claims != volumes || claims < wanted.unsigned_abs() as usize {
             return Err(format!(
-                "{wanted} replicas have {claims} claims and {volumes} volumes"
+                "{wanted} replicas have {claims} bound claims and {volumes} volumes"
             ));
         }
     }
