@@ -149,6 +149,8 @@ fn freed_port_goes_to_exactly_one_pending_load_balancer() {
             &format!("10.96.1.{host}"),
         )))
     };
+    // The fixture's own load balancer holds port 80.
+    assert!(leader.run(vec![delete("Service", "entrance")]));
     assert!(leader.run(vec![balancer("c", 3), balancer("a", 1), balancer("b", 2)]));
     leader.converge();
     assert_eq!(pending(&leader.state), ["a", "b"]);
