@@ -260,6 +260,7 @@ fn is_used_by_agent(item: &Item) -> bool {
         Some(item::Item::Policy(_) | item::Item::Selection(_) | item::Item::Selected(_)) => true,
         Some(item::Item::Gone(_) | item::Item::Zone(_)) => true,
         Some(item::Item::Encryption(_) | item::Item::Tunnel(_)) => true,
+        Some(item::Item::Gateway(_) | item::Item::Route(_)) => false,
         // Pods and the objects that they reference arrive in separate fields. Secrets must never be written to the ledger.
         Some(item::Item::Object(ref object)) => {
             matches!(object.object, Some(Any::Ingress(_) | Any::Node(_)))
@@ -298,6 +299,7 @@ fn insert_item(services: &mut ClusterItems, item: Item) {
                 tracing::warn!(target: LOG_TARGET, %error, pod.address, "a deleted pod has an invalid address")
             }
         },
+        Some(item::Item::Gateway(_) | item::Item::Route(_)) => {}
         Some(item::Item::Zone(place)) => {
             Arc::make_mut(&mut services.zones).insert(item.key, place.zone);
         }

@@ -12,8 +12,9 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("cel", &["proto"]),
     ("model", &["cel", "proto"]),
     ("daemon", &[]),
-    ("state", &["model", "proto"]),
-    ("reconcile", &["model", "proto", "state"]),
+    ("gateway", &["model", "proto"]),
+    ("state", &["gateway", "model", "proto"]),
+    ("reconcile", &["gateway", "model", "proto", "state"]),
     ("admission", &["model", "proto", "rpc", "state"]),
     (
         "check",

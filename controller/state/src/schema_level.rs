@@ -141,6 +141,8 @@ pub(crate) const GENERATION_AS_IN_KUBERNETES: u32 = 18;
 pub const IMPLIED_STORAGE_CLASS: u32 = 18;
 /// From this level on, the deletion of a namespace can have a grace period.
 pub(crate) const NAMESPACE_GRACE_PERIOD: u32 = 18;
+/// The level of the Gateway API: older agents serve no Gateway.
+pub const GATEWAY_API: u32 = 19;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 
