@@ -258,6 +258,7 @@ fn is_used_by_agent(item: &Item) -> bool {
     match item.item {
         Some(item::Item::Service(_) | item::Item::Removal(_) | item::Item::Ending(_)) => true,
         Some(item::Item::Policy(_) | item::Item::Selection(_) | item::Item::Selected(_)) => true,
+        Some(item::Item::Challenges(_)) => false,
         Some(item::Item::Gone(_) | item::Item::Zone(_)) => true,
         Some(item::Item::Encryption(_) | item::Item::Tunnel(_)) => true,
         Some(item::Item::Gateway(_) | item::Item::Route(_)) => false,
@@ -287,6 +288,7 @@ fn insert_item(services: &mut ClusterItems, item: Item) {
             let policies = Arc::make_mut(&mut services.policies);
             policies.selected.insert(item.key, Arc::new(pods));
         }
+        Some(item::Item::Challenges(_)) => {}
         Some(item::Item::Ending(pod)) => match pod.address.parse() {
             Ok(address) => drop(services.terminating_pods.insert(item.key, address)),
             Err(error) => {

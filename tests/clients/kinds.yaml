@@ -203,6 +203,12 @@ kind: PodTemplate
 metadata: {name: idle}
 template: {spec: {containers: [{name: main, image: 'hello:1'}]}}
 ---
+# The Secret does not exist, so the cluster never contacts the directory.
+apiVersion: acme.bulkhead.io/v1
+kind: AcmeIssuer
+metadata: {name: idle}
+spec: {directory: 'https://ca.invalid/directory', agreeToTerms: true, externalAccountBinding: {keyID: idle, secretName: missing}}
+---
 apiVersion: node.k8s.io/v1
 kind: RuntimeClass
 metadata: {name: idle}

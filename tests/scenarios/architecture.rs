@@ -24,9 +24,11 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("seal", &[]),
     ("backup", &["proto", "rpc", "seal"]),
     ("base2histogram", &[]),
+    ("acme", &["gateway", "model", "proto", "rpc", "state"]),
     (
         "controller",
         &[
+            "acme",
             "admission",
             "backup",
             "daemon",

@@ -226,7 +226,7 @@ mod tests {
     fn every_field_of_the_schema_has_the_type_of_its_kubernetes_field() {
         let kinds = Kind::ALL
             .into_iter()
-            .filter(|kind| !kind.is_custom() && *kind != Kind::CustomResourceDefinition);
+            .filter(|kind| kind.is_kubernetes() && *kind != Kind::CustomResourceDefinition);
         let all = kinds.flat_map(|kind| {
             let message = table::find_kind(kind.api_version(), kind.as_str()).unwrap();
             mismatches(&explain::find(kind, "").unwrap(), message, kind.as_str())

@@ -76,7 +76,7 @@ impl PartialEq for Subresource {
 pub(crate) const SUBRESOURCES: &[Subresource] = &[
     Subresource {
         name: "status",
-        applies_to: Kind::has_status,
+        applies_to: |kind| kind.user_writable() && kind.has_status(),
         content_type: None,
         verbs: &["get", "patch", "update"],
         handler: Handler::Status,

@@ -143,6 +143,8 @@ pub const IMPLIED_STORAGE_CLASS: u32 = 18;
 pub(crate) const NAMESPACE_GRACE_PERIOD: u32 = 18;
 /// The level of the Gateway API: older agents serve no Gateway.
 pub const GATEWAY_API: u32 = 19;
+/// The level of automatic HTTPS: older agents answer no ACME challenge.
+pub const AUTOMATIC_HTTPS: u32 = 19;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

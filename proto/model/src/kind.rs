@@ -100,6 +100,12 @@ impl Kind {
         matches!(self, Kind::CustomObject | Kind::ClusterCustomObject)
     }
 
+    /// Whether Kubernetes has this kind built in. Bulkhead's own kinds, like custom resources, have no protobuf encoding in the
+    /// Kubernetes API.
+    pub fn is_kubernetes(self) -> bool {
+        !self.group().ends_with("bulkhead.io")
+    }
+
     /// Returns the reason why users may not write this kind, or `None` if they may.
     pub fn read_only_reason(self) -> Option<String> {
         let CreatedBy::Cluster { instead } = self.about().created_by else {

@@ -3,6 +3,7 @@
 //! To add a kind, add its message and a case of `Object` in `schema/`, a submodule, and two lines below: the `mod` declaration
 //! (rustfmt needs it to find the file) and the entry in the list.
 
+pub mod acme;
 mod admission_policy;
 pub mod api_service;
 pub mod certificate_signing_request;
@@ -265,6 +266,10 @@ kinds! { ($)
     RuntimeClass,
     /// A request for an X.509 certificate.
     CertificateSigningRequest: CertificateSigningRequestStatus,
+    /// An account at an ACME server.
+    AcmeIssuer: AcmeIssuerStatus,
+    /// The state of an automatic certificate.
+    AcmeCertificate: AcmeCertificateStatus,
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short

@@ -107,7 +107,7 @@ fn list(api: &KubeClient, path: &str) -> List {
 }
 
 fn every_list_is_encoded(api: &KubeClient) {
-    for kind in model::Kind::ALL.into_iter().filter(|kind| !kind.is_custom()) {
+    for kind in model::Kind::ALL.into_iter().filter(|kind| kind.is_kubernetes()) {
         let root = if kind.group().is_empty() { "api" } else { "apis" };
         let path = format!("/{root}/{}/{}", kind.api_version(), kind.plural());
         match kind {

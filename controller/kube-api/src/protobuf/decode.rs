@@ -322,7 +322,7 @@ mod tests {
     /// Typed clients send every kind as protobuf and do not fall back to JSON.
     #[test]
     fn every_built_in_kind_is_in_the_field_table() {
-        for kind in Kind::ALL.into_iter().filter(|kind| !kind.is_custom()) {
+        for kind in Kind::ALL.into_iter().filter(|kind| kind.is_kubernetes()) {
             let read = to_json(&body(
                 kind.api_version(),
                 kind.as_str(),
