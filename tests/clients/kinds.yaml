@@ -204,7 +204,7 @@ metadata: {name: idle}
 template: {spec: {containers: [{name: main, image: 'hello:1'}]}}
 ---
 # The Secret does not exist, so the cluster never contacts the directory.
-apiVersion: acme.bulkhead.io/v1
+apiVersion: networking.bulkhead.io/v1
 kind: AcmeIssuer
 metadata: {name: idle}
 spec: {directory: 'https://ca.invalid/directory', agreeToTerms: true, externalAccountBinding: {keyID: idle, secretName: missing}}

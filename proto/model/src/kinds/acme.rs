@@ -22,7 +22,7 @@ pub const TLS_ALPN_01: &str = "TLS-ALPN-01";
 /// The most hosts in one certificate, as at Let's Encrypt.
 pub const DNS_NAMES_MAX: usize = 100;
 
-const API_VERSION: &str = "acme.bulkhead.io/v1";
+const API_VERSION: &str = "networking.bulkhead.io/v1";
 /// The prefixes of annotations that hand an object or a Secret to cert-manager.
 const CERT_MANAGER: [&str; 4] = [
     "cert-manager.io/",
