@@ -16,6 +16,7 @@
 mod external_name;
 mod process;
 mod resolver;
+mod traffic;
 mod updates;
 
 use std::io;
@@ -34,6 +35,7 @@ use crate::items::ClusterItems;
 use crate::node::Node;
 use process::ProxyProcess;
 use resolver::Resolver;
+pub(crate) use traffic::SharedTraffic;
 use updates::UpdateTracker;
 
 /// The delay between two attempts to open the ports or to start the proxy.

@@ -47,6 +47,15 @@ impl Exposition {
         } else {
             "gauge"
         };
+        self.begin(name, kind, help)
+    }
+
+    /// Begins a family of histograms.
+    pub(super) fn histogram_family(&mut self, name: &'static str, help: &str) -> &mut Self {
+        self.begin(name, "histogram", help)
+    }
+
+    fn begin(&mut self, name: &'static str, kind: &str, help: &str) -> &mut Self {
         self.name = name;
         self.header = format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
         self
@@ -54,8 +63,24 @@ impl Exposition {
 
     /// Adds a sample to the current family.
     pub(super) fn sample(&mut self, labels: &Labels, value: f64) {
+        self.line("", labels, value);
+    }
+
+    /// Adds a histogram to the current family. `counts` is not cumulative, and its last value is for the bucket without a bound.
+    pub(super) fn histogram(&mut self, labels: &Labels, bounds: &[f64], counts: &[u64], sum: f64) {
+        let bounds = bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
+        let mut total = 0.0;
+        for (bound, count) in bounds.zip(counts) {
+            total += *count as f64;
+            self.line("_bucket", &labels.with("le", &bound), total);
+        }
+        self.line("_sum", labels, sum);
+        self.line("_count", labels, total);
+    }
+
+    fn line(&mut self, suffix: &str, labels: &Labels, value: f64) {
         let header = std::mem::take(&mut self.header);
-        self.text.extend([&header, self.name]);
+        self.text.extend([&header, self.name, suffix]);
         if !labels.0.is_empty() {
             self.text.extend(["{", &labels.0, "}"]);
         }

@@ -1,0 +1,44 @@
+//! The node's request metrics, which the proxy reports and the metrics endpoints and the console read.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use agent_metrics::traffic::Traffic;
+use rpc::v1::{RouteMetricsRequest, RouteMetricsResponse, RouteSeries};
+
+use crate::events::now;
+
+/// A handle of the metrics. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedTraffic(Arc<Mutex<Traffic>>);
+
+impl SharedTraffic {
+    /// Returns this node's part of the response to a `RouteMetrics` call.
+    pub(crate) fn query(&self, request: &RouteMetricsRequest) -> RouteMetricsResponse {
+        self.lock().query(request, unix_seconds())
+    }
+
+    /// Returns the metrics in Prometheus' text format.
+    pub(crate) fn render(&self) -> String {
+        agent_metrics::render::ingress::render(&self.lock())
+    }
+
+    pub(super) fn record(&self, series: Vec<RouteSeries>) {
+        self.lock().record(series, unix_seconds());
+    }
+
+    pub(super) fn count_dropped_lines(&self, lines: u64) {
+        let mut traffic = self.lock();
+        traffic.dropped_lines = traffic.dropped_lines.saturating_add(lines);
+    }
+
+    /// Returns the metrics without the expired samples.
+    fn lock(&self) -> MutexGuard<'_, Traffic> {
+        let mut traffic = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        traffic.expire(unix_seconds());
+        traffic
+    }
+}
+
+fn unix_seconds() -> u64 {
+    u64::try_from(now().seconds).unwrap_or(0)
+}
