@@ -296,6 +296,10 @@ impl CallHandler {
                 let history = self.collector.usage_history(uid).await;
                 up.send(carry_up::Frame::UsageHistory(history)).await
             }
+            open::Call::RouteMetrics(request) => {
+                let metrics = self.collector.traffic().query(&request);
+                up.send(carry_up::Frame::RouteMetrics(metrics)).await
+            }
             open::Call::ImportImage(start) => images::import(&self.node, start, up, down).await,
             open::Call::ListImages(_) => images::list(&self.node, up).await,
         }

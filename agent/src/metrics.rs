@@ -7,6 +7,7 @@ use daemon::metrics::Source;
 use tokio::sync::watch;
 
 use crate::health::Health;
+use crate::ingress::SharedTraffic;
 use crate::network::Network;
 use crate::node_status;
 use crate::pod_manager::PodManager;
@@ -17,6 +18,7 @@ pub(crate) struct MetricsSource {
     pub(crate) network: watch::Receiver<Option<Arc<Network>>>,
     pub(crate) pods: Arc<PodManager>,
     pub(crate) health: Arc<Health>,
+    pub(crate) traffic: SharedTraffic,
 }
 
 impl Source for MetricsSource {
@@ -100,5 +102,5 @@ fn metrics(source: &MetricsSource) -> Result<String, std::fmt::Error> {
             "# HELP bulkhead_agent_{name} {help}\n# TYPE bulkhead_agent_{name} {kind}\nbulkhead_agent_{name} {value}\n"
         )?;
     }
-    Ok(text)
+    Ok(text + &source.traffic.render())
 }

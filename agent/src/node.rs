@@ -6,6 +6,7 @@ use proto::v1::Condition;
 use tokio::sync::watch;
 
 use crate::host::thresholds::Pressure;
+use crate::ingress::SharedTraffic;
 use crate::network::encryption::PodTransport;
 use crate::pod::NodeContext;
 use crate::usage::UsageRecorder;
@@ -24,6 +25,8 @@ pub(crate) struct Node {
     pub(crate) kubelet_port: watch::Sender<u16>,
     /// The measured usage of the node and its pods.
     pub(crate) usage: UsageRecorder,
+    /// The request metrics of the ingress proxy.
+    pub(crate) traffic: SharedTraffic,
 }
 
 impl Node {
@@ -35,6 +38,7 @@ impl Node {
             pressure: watch::Sender::new(pressure),
             kubelet_port: watch::Sender::new(0),
             usage: UsageRecorder::default(),
+            traffic: SharedTraffic::default(),
         }
     }
 }

@@ -288,6 +288,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         network: node.network_changes(),
         pods: pods.clone(),
         health: health.clone(),
+        traffic: shared.traffic.clone(),
     };
     let before = node.settings.node_address;
     notify("READY=1");

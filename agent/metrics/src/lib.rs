@@ -8,6 +8,7 @@
 //! | `stats` | the measurements of a node and its pods |
 //! | `render` | formats them as the kubelet does; pure |
 //! | `history` | stores an hour of usage; pure |
+//! | `traffic` | stores the request metrics of the ingress proxy; pure |
 //! | `server`, `protocol` | the unprivileged process that terminates TLS and HTTP on the kubelet's port |
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -19,6 +20,7 @@ pub mod protocol;
 pub mod render;
 pub mod server;
 pub mod stats;
+pub mod traffic;
 
 /// The kubelet's port.
 pub const PORT: u16 = 10_250;

@@ -2,6 +2,7 @@
 
 mod cadvisor;
 mod exposition;
+pub mod ingress;
 mod kubelet;
 mod resource;
 mod summary;

@@ -52,13 +52,14 @@ struct Subject {
 
 impl Collector {
     pub(crate) fn new(node: Arc<Node>, pods: Arc<PodManager>, health: Arc<Health>) -> Self {
-        let network = node.context.network_changes();
+        let (network, traffic) = (node.context.network_changes(), node.traffic.clone());
         Self {
             node,
             source: MetricsSource {
                 network,
                 pods,
                 health,
+                traffic,
             },
             disks: DiskUsageCache::default(),
             turn: Arc::default(),
@@ -88,6 +89,11 @@ impl Collector {
             Ok(Err(cause)) => Response::error(StatusCode::INTERNAL_SERVER_ERROR, &error_chain(&*cause)),
             Err(cause) => Response::error(StatusCode::INTERNAL_SERVER_ERROR, &cause.to_string()),
         }
+    }
+
+    /// Returns the request metrics of the ingress proxy.
+    pub(crate) fn traffic(&self) -> &crate::ingress::SharedTraffic {
+        &self.node.traffic
     }
 
     /// Returns the usage history of a pod, and the current usage of its volumes.

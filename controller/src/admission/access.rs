@@ -18,6 +18,7 @@
 //! | Exec | `create` on `pods/exec` or `pods/attach` |
 //! | Proxy | the verb of the HTTP method on `pods/proxy`, `services/proxy` or `nodes/proxy`; for an aggregated API, the permission that its path implies |
 //! | Inspect, UsageHistory | `get` on the pod |
+//! | RouteMetrics | `get` on the Ingress or route; without a name, `list` |
 //! | Diagnose | `get` on the pod, or on `pods/log` if the containers' output is used |
 //! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
 //! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
@@ -406,6 +407,28 @@ pub(crate) fn for_rollback(request: &RollbackRequest) -> Result<Vec<Requirement>
     for_object("patch", request.key.as_ref())
 }
 
+pub(crate) fn for_route_metrics(request: &rpc::v1::RouteMetricsRequest) -> Result<Vec<Requirement>, Status> {
+    if !matches!(request.kind.as_str(), "Ingress" | "HTTPRoute" | "GRPCRoute") {
+        return Err(Status::invalid_argument(
+            "only Ingress, HTTPRoute and GRPCRoute have request metrics",
+        ));
+    }
+    if request.namespace.is_empty() && !request.name.is_empty() {
+        return Err(Status::invalid_argument("a name needs a namespace"));
+    }
+    Ok(require_one(route_metrics_access(request)))
+}
+
+fn route_metrics_access(request: &rpc::v1::RouteMetricsRequest) -> Access {
+    let verb = if request.name.is_empty() { "list" } else { "get" };
+    let mut access = Access::for_object(verb, Kind::Ingress, &request.namespace, &request.name);
+    if request.kind != Kind::Ingress.as_str() {
+        "gateway.networking.k8s.io".clone_into(&mut access.group);
+        access.resource = format!("{}s", request.kind.to_ascii_lowercase());
+    }
+    access
+}
+
 /// The permission for a call that a pod's node executes.
 fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
     let to = |verb| Access::for_object(verb, Kind::Pod, namespace, name);
@@ -422,6 +445,7 @@ fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
         open::Call::Logs(_) | open::Call::Describe(_) => to("get").subresource("log"),
         open::Call::ImportImage(_) => bulkhead_access("create", "images", ""),
         open::Call::ListImages(_) => bulkhead_access("list", "images", ""),
+        open::Call::RouteMetrics(request) => route_metrics_access(request),
     }
 }
 
@@ -440,7 +464,10 @@ pub(crate) fn for_pod_call(
 pub(crate) fn forwarded_call_access(state: &State, call: &open::Call, pod_uid: &str) -> Option<Access> {
     if matches!(
         call,
-        open::Call::ImportImage(_) | open::Call::ListImages(_) | open::Call::Scrape(_)
+        open::Call::ImportImage(_)
+            | open::Call::ListImages(_)
+            | open::Call::Scrape(_)
+            | open::Call::RouteMetrics(_)
     ) {
         return Some(node_call_access(call, "", ""));
     }

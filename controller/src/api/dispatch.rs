@@ -122,6 +122,13 @@ grpc_service!(
             self.handle_top(request).await.map(Response::new)
         }
 
+        async fn route_metrics(
+            &self,
+            request: Request<rpc::v1::RouteMetricsRequest>,
+        ) -> Result<Response<rpc::v1::RouteMetricsResponse>, Status> {
+            self.handle_route_metrics(request).await.map(Response::new)
+        }
+
         async fn set_schedulable(
             &self,
             request: Request<SetSchedulableRequest>,

@@ -132,6 +132,8 @@ pub const RELAXED_POLICY_KINDS: u32 = 18;
 pub const BLOCK_OWNER_DELETION: u32 = 18;
 /// The level of the kubelet's metrics endpoints, and of their port in a node's status.
 pub const KUBELET_METRICS: u32 = 18;
+/// The level of the `RouteMetrics` call, which members relay to each other.
+pub const ROUTE_METRICS: u32 = 19;
 /// The level of isolation findings, learned seccomp profiles, and the pod annotations for the pids limit and the seccomp listener.
 pub const ISOLATION_DIAGNOSIS: u32 = 18;
 /// From this level on, `metadata.generation` also rises with the spellings of a spec and with the annotations of a Deployment, and no longer

@@ -9,6 +9,7 @@ pub mod load;
 mod secret;
 pub mod tls;
 pub mod token;
+pub mod traffic;
 pub mod unverified_tls;
 
 /// The services and their messages. API objects are defined in `proto`.

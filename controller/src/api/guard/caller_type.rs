@@ -65,6 +65,7 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "Diagnose", CallerType::Users),
     ("Api", "Describe", CallerType::Users),
     ("Api", "UsageHistory", CallerType::Users),
+    ("Api", "RouteMetrics", CallerType::Users),
     ("Api", "ImportImage", CallerType::Users),
     ("Api", "ListImages", CallerType::Users),
     ("Api", "CreateToken", CallerType::Users),

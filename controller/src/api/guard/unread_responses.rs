@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 use super::buffer_quota::Charge;
 
 /// The unary calls with large responses. They have no side effects, so a finished response can still be replaced by an error.
-const LARGE_READ_METHODS: [&str; 8] = [
+const LARGE_READ_METHODS: [&str; 9] = [
     "Get",
     "List",
     "History",
@@ -26,6 +26,7 @@ const LARGE_READ_METHODS: [&str; 8] = [
     "Inspect",
     "Top",
     "UsageHistory",
+    "RouteMetrics",
 ];
 
 /// The time to read a response, as in kube-apiserver (`--request-timeout`). The transfer time over the slowest supported link is added.

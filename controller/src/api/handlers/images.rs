@@ -37,7 +37,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Maximum number of progress messages queued for the client.
 const QUEUED_PROGRESS_MAX: usize = 64;
 /// Maximum number of nodes that are queried concurrently.
-const CONCURRENT_NODES_MAX: usize = 64;
+pub(super) const CONCURRENT_NODES_MAX: usize = 64;
 /// The time to wait for a node to notice a cancellation.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -208,11 +208,11 @@ fn select_nodes(state: &State, named: &[String]) -> Result<BTreeSet<String>, Sta
     Ok(named.iter().cloned().collect())
 }
 
-fn node_name(node: &Node) -> Option<String> {
+pub(super) fn node_name(node: &Node) -> Option<String> {
     Some(node.metadata.as_ref()?.name.clone())
 }
 
-fn is_ready(node: &Node) -> bool {
+pub(super) fn is_ready(node: &Node) -> bool {
     let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
     conditions
         .iter()

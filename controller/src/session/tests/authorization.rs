@@ -178,6 +178,15 @@ fn missing_pod_ref() -> PodRef {
     }
 }
 
+fn route_metrics(namespace: &str) -> Vec<u8> {
+    let request = rpc::v1::RouteMetricsRequest {
+        kind: "Ingress".to_owned(),
+        namespace: namespace.to_owned(),
+        name: String::new(),
+    };
+    request.encode_to_vec()
+}
+
 /// Rows of service, method, request and allowed callers. A method may have several rows.
 fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
     let some_key = |kind: &str| Some(key(kind, "default", "absent"));
@@ -317,6 +326,13 @@ fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCallers)> {
         // The request has the same fields as a list request.
         ("Api", "Top", list("Pod", "default"), AllowedCallers::Readers),
         ("Api", "Top", list("Pod", ""), AllowedCallers::Admins),
+        (
+            "Api",
+            "RouteMetrics",
+            route_metrics("default"),
+            AllowedCallers::Readers,
+        ),
+        ("Api", "RouteMetrics", route_metrics(""), AllowedCallers::Admins),
         (
             "Api",
             "SetSchedulable",
