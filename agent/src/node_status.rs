@@ -176,7 +176,8 @@ impl NodeStatusBuilder {
             node_info: Some(self.info.clone()),
             volumes: Vec::new(), // the session adds them
             patched_resources: Vec::new(),
-            kubelet_port: 0, // the session sets it
+            kubelet_port: 0,           // the session sets it
+            announcements: Vec::new(), // likewise
             images,
         }
     }

@@ -324,6 +324,8 @@ fn service_view<'a>(
         source_ranges: spec.load_balancer_source_ranges.clone(),
         prefers_node: spec.traffic_distribution == SAME_NODE,
         prefers_zone: !spec.traffic_distribution.is_empty(),
+        health_check_node_port: u32::try_from(spec.health_check_node_port).unwrap_or(0),
+        ..ServiceView::default()
     }
 }
 

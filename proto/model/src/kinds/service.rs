@@ -27,10 +27,16 @@ pub const HEADLESS: &str = "None";
 pub const CLUSTER_IP: &str = "ClusterIP";
 /// The Service type that also opens node ports on every node.
 pub const NODE_PORT: &str = "NodePort";
-/// The Service type that also serves its own ports on every node's address.
+/// The Service type that also serves its own ports at a pool address, or at every node's address.
 pub const LOAD_BALANCER: &str = "LoadBalancer";
 /// The Service type that is only a DNS alias.
 pub const EXTERNAL_NAME: &str = "ExternalName";
+/// The `loadBalancerClass` of a Service whose pool address routes to the built-in ingress controller.
+pub const INGRESS_CLASS: &str = "bulkhead.io/ingress";
+/// The `loadBalancerClass` of a Service whose pool address routes to the controllers' API.
+pub const CONTROL_PLANE_CLASS: &str = "bulkhead.io/control-plane";
+/// The condition that tells whether a node announces the Service's pool address, or why none does.
+pub const ANNOUNCED: &str = "bulkhead.io/Announced";
 /// The session affinity that sends a client to the same pod.
 pub const CLIENT_IP: &str = "ClientIP";
 /// The traffic policy that uses only pods on the receiving node.
@@ -70,6 +76,21 @@ pub fn has_node_ports(spec: &ServiceSpec) -> bool {
 /// Whether the nodes serve the Service's own ports at their addresses.
 pub fn uses_built_in_balancer(spec: &ServiceSpec) -> bool {
     spec.r#type == LOAD_BALANCER && spec.load_balancer_class.is_empty()
+}
+
+/// Whether the Service is a load balancer for the ingress controller or the control plane, instead of pods.
+pub fn has_system_class(spec: &ServiceSpec) -> bool {
+    [INGRESS_CLASS, CONTROL_PLANE_CLASS].contains(&spec.load_balancer_class.as_str())
+}
+
+/// Whether the Service may get an address of an AddressPool.
+pub fn may_use_pool(spec: &ServiceSpec) -> bool {
+    uses_built_in_balancer(spec) || has_system_class(spec)
+}
+
+/// Whether the Service has a `healthCheckNodePort` (Kubernetes, pkg/api/service/util.go, `NeedsHealthCheck`).
+pub fn needs_health_check(spec: &ServiceSpec) -> bool {
+    spec.r#type == LOAD_BALANCER && spec.external_traffic_policy == LOCAL
 }
 
 /// Whether the Service occupies ports on the nodes.
@@ -151,6 +172,7 @@ impl KindRules for Service {
         validate_ports(errors, spec);
         validate_affinity(errors, spec);
         validate_traffic_settings(errors, spec);
+        validate_health_check_port(errors, spec);
     }
 
     /// The cluster IP is immutable, because clients depend on it.
@@ -172,6 +194,10 @@ impl KindRules for Service {
                 "spec.loadBalancerClass",
                 "may not change once set: create another Service",
             );
+        }
+        let (port, old_port) = (spec.health_check_node_port, before.health_check_node_port);
+        if port != 0 && old_port != 0 && port != old_port {
+            errors.add_forbidden("spec.healthCheckNodePort", "field is immutable");
         }
     }
 
@@ -241,6 +267,11 @@ pub fn carry_over_allocations(service: &mut Service, before: &Service) {
     }
     if spec.r#type != LOAD_BALANCER && spec.load_balancer_class == before.load_balancer_class {
         spec.load_balancer_class.clear();
+    }
+    if needs_health_check(spec) && spec.health_check_node_port == 0 {
+        spec.health_check_node_port = before.health_check_node_port;
+    } else if !needs_health_check(spec) && spec.health_check_node_port == before.health_check_node_port {
+        spec.health_check_node_port = 0;
     }
     if has_node_ports(spec) {
         keep_node_ports(&mut spec.ports, &before.ports);
@@ -473,6 +504,21 @@ fn validate_traffic_settings(errors: &mut Errors, spec: &ServiceSpec) {
         }
     }
     validate_source_ranges(errors, spec);
+}
+
+fn validate_health_check_port(errors: &mut Errors, spec: &ServiceSpec) {
+    let (path, number) = ("spec.healthCheckNodePort", spec.health_check_node_port);
+    if number == 0 {
+        return;
+    }
+    if !needs_health_check(spec) {
+        let message = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
+        return errors.add(path, message);
+    }
+    errors.range(path.to_owned(), number, *NODE_PORTS.start(), *NODE_PORTS.end());
+    if let Some(index) = spec.ports.iter().position(|port| port.node_port == number) {
+        errors.add(path, format!("{number} is the node port of spec.ports[{index}] too"));
+    }
 }
 
 fn validate_source_ranges(errors: &mut Errors, spec: &ServiceSpec) {

@@ -188,7 +188,7 @@ const INVALID: &[(&str, &str, &str)] = &[
     (
         "healthCheckNodePort: 31000, ports: [{port: 80}]",
         "healthCheckNodePort",
-        "not supported yet",
+        "may only be set when",
     ),
 ];
 
