@@ -126,6 +126,8 @@ pub(crate) const GENERATION_WITHOUT_STATUS: u32 = 17;
 pub const AGGREGATED_APIS: u32 = 17;
 /// From this level on, a LoadBalancer Service whose port is in use is accepted and stays pending.
 pub const PENDING_LOAD_BALANCERS: u32 = 18;
+/// The level of AddressPools and of `healthCheckNodePort`: older agents announce no address.
+pub const ADDRESS_POOLS: u32 = 19;
 /// From this level on, a PodDisruptionBudget may have no bounds, and a HorizontalPodAutoscaler may scale a custom resource.
 pub const RELAXED_POLICY_KINDS: u32 = 18;
 /// From this level on, a foreground deletion waits only for dependents with `blockOwnerDeletion`.

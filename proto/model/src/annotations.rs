@@ -4,5 +4,6 @@ pub mod at_most_once;
 pub mod compatibility;
 pub mod encryption;
 pub mod isolation;
+pub mod load_balancer;
 pub mod oom_kill;
 pub mod wellknown;

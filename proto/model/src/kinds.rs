@@ -4,6 +4,7 @@
 //! (rustfmt needs it to find the file) and the entry in the list.
 
 pub mod acme;
+pub mod address_pool;
 mod admission_policy;
 pub mod api_service;
 pub mod certificate_signing_request;
@@ -270,6 +271,8 @@ kinds! { ($)
     AcmeIssuer: AcmeIssuerStatus,
     /// The state of an automatic certificate.
     AcmeCertificate: AcmeCertificateStatus,
+    /// Addresses for LoadBalancer Services.
+    AddressPool: AddressPoolStatus,
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short

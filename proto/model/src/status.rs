@@ -97,6 +97,7 @@ fn protect_fields(errors: &mut Errors, new: &mut Object, live: &Object) {
             new.endpoint_slice_deletions = old.endpoint_slice_deletions;
             new.endpoints_deletions = old.endpoints_deletions;
             new.waits_for_ports = old.waits_for_ports;
+            new.assignment = old.assignment;
             errors.list.extend(check_addresses(new.load_balancer.as_ref()));
         }
         (Any::Ingress(new), _) => {

@@ -29,6 +29,7 @@ pub(super) fn protect(errors: &mut Errors, new: &mut NodeStatus, old: &NodeStatu
     );
     new.volumes.clone_from(&old.volumes);
     new.kubelet_port = old.kubelet_port;
+    new.announcements.clone_from(&old.announcements);
     let given = new.node_info.take().unwrap_or_default();
     if given != NodeSystemInfo::default() && old.node_info.as_ref().map(summary) != Some(summary(&given)) {
         refuse_change(errors, "status.nodeInfo", REPORTED_BY_AGENT);
