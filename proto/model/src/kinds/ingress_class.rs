@@ -1,5 +1,7 @@
 //! IngressClass: selects the controller that serves an Ingress (Kubernetes, pkg/apis/networking/validation).
 
+pub mod settings;
+
 use proto::v1::{IngressClass, IngressClassParametersReference, IngressClassSpec, ObjectMeta};
 
 use crate::rules::{
@@ -9,12 +11,14 @@ use crate::rules::{
 use crate::validate::Errors;
 use crate::{default, name};
 
+pub use settings::ProxySettings;
+
 /// The annotation that marks the default class, which applies to Ingresses that name no class.
 pub const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 /// The name of the built-in ingress controller.
 pub const CONTROLLER: &str = "bulkhead.io/ingress";
 /// The name of the built-in class.
-const BUILTIN_NAME: &str = "bulkhead";
+pub const BUILTIN_NAME: &str = "bulkhead";
 /// Class names that manifests use because common controllers create them. Unless such a class exists in the cluster, the built-in
 /// controller serves its Ingresses, and either supports or explicitly rejects each of their annotations.
 pub const EMULATED_CLASSES: [&str; 2] = ["nginx", "traefik"];
@@ -45,6 +49,7 @@ impl KindRules for IngressClass {
     }
 
     fn validate(&self, errors: &mut Errors) {
+        settings::validate(errors, self);
         match parameters(self) {
             Some(_) if is_served(self) => errors.add_forbidden(
                 "spec.parameters",

@@ -36,6 +36,7 @@ fn annotated(place: KeyLocation, of: AppliesTo, key: &str, value: &str) -> Strin
     };
     let meta = match of {
         Kind::ApiService => meta.replacen("kube-system", "v1.example.com", 1),
+        Kind::IngressClass => meta.replacen("kube-system", "bulkhead", 1),
         _ => meta,
     };
     let (version, kind) = (of.api_version(), of.as_str());
@@ -70,6 +71,7 @@ fn each_key_is_handled_as_its_row_specifies() {
                     "HTTP",
                     "baseline",
                     "latest",
+                    "10.0.0.0/8",
                 ]
                 .into_iter()
                 .find(|value| check(value).is_ok());
@@ -211,7 +213,9 @@ fn access_restrictions_of_common_ingress_controllers_are_unsupported() {
         ("k8s.apisix.apache.org/blocklist-source-range", "192.0.2.0/24"),
         ("konghq.com/plugins", "key-auth"),
         ("nginx.com/jwt-key", "key"),
-        ("nginx.ingress.kubernetes.io/auth-url", "https://sso.example.com"),
+        ("nginx.ingress.kubernetes.io/auth-tls-secret", "default/ca"),
+        ("nginx.ingress.kubernetes.io/server-snippet", "deny all;"),
+        ("ingress.bulkhead.io/served-spec", ""),
         ("traefik.ingress.kubernetes.io/router.entrypoints", "internal"),
         (
             "traefik.ingress.kubernetes.io/router.middlewares",

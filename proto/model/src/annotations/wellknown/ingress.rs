@@ -1,12 +1,14 @@
 //! Annotations of Ingresses and IngressClasses: those of ingress-nginx, which many manifests use, and those of other controllers.
 //!
-//! The rows for Ingresses apply only to the built-in classes, through [`ingress::support`].
+//! The rows for Ingresses apply only to the built-in classes, through [`ingress::support`]. The annotations of [`ingress::nginx`] have
+//! no rows, because their values depend on each other.
 
 use super::Handling::{Honored, Informational, Unsupported};
 use super::KeyLocation::{Annotation, Label};
 use super::{AppliesTo, HONORED, Handling, WellKnownKey, row, validate_bool};
 use crate::Kind;
-use crate::kinds::{ingress, ingress_class};
+use crate::kinds::ingress;
+use crate::kinds::ingress_class::{self, settings};
 
 const INGRESS: AppliesTo = AppliesTo::Kind(Kind::Ingress);
 const INGRESS_CLASS: AppliesTo = AppliesTo::Kind(Kind::IngressClass);
@@ -14,10 +16,12 @@ const INGRESS_CLASS: AppliesTo = AppliesTo::Kind(Kind::IngressClass);
 /// A feature of another ingress controller. `false` disables it and is accepted.
 const THIRD_PARTY_FEATURE: Handling = Unsupported(
     &["", "false"],
-    "not supported: the nodes serve the Ingress, and would not do it; remove it",
+    "not supported by the built-in ingress controller: remove it, or set the ingressClassName of another controller",
 );
-/// Source ranges that exclude no client.
-const ALL_CLIENTS: &[&str] = &["", "0.0.0.0/0", "0.0.0.0/0,::/0"];
+const SNIPPET: Handling = Unsupported(
+    &["", "false"],
+    "not supported: the built-in ingress controller is not nginx and runs no snippets; use an annotation or an HTTPRoute filter instead",
+);
 
 /// The rows for Ingresses, in the format of [`super::TABLE`].
 pub const INGRESSES: &[WellKnownKey] = &[
@@ -33,6 +37,9 @@ pub const INGRESSES: &[WellKnownKey] = &[
         ingress_class::DEFAULT,
         Honored(validate_bool),
     ),
+    row(Annotation, INGRESS_CLASS, settings::TRUSTED_PROXIES, Honored(settings::validate_ranges)),
+    row(Annotation, INGRESS_CLASS, settings::PROXY_PROTOCOL, Honored(settings::validate_ranges)),
+    row(Annotation, INGRESS_CLASS, settings::ACCESS_LOG, Honored(validate_bool)),
     row(Annotation, INGRESS, ingress::CLASS_ANNOTATION, HONORED),
     row(
         Annotation,
@@ -52,7 +59,8 @@ pub const INGRESSES: &[WellKnownKey] = &[
         "ingress.bulkhead.io/*",
         Unsupported(
             &[],
-            "unknown annotation: Ingresses and namespaces can have ingress.bulkhead.io/share-hosts-with",
+            "unknown annotation: Ingresses and namespaces can have ingress.bulkhead.io/share-hosts-with; \
+             the IngressClass bulkhead can have trusted-proxies, proxy-protocol and access-log",
         ),
     ),
     row(Annotation, INGRESS, ingress::REDIRECT, Honored(validate_bool)),
@@ -93,7 +101,7 @@ pub const INGRESSES: &[WellKnownKey] = &[
         ingress::TIMEOUTS[1],
         Honored(ingress::check_seconds),
     ),
-    // nginx tuning that does not apply: the built-in controller does not buffer and has no access log.
+    // nginx tuning that does not apply: the built-in controller does not buffer.
     row(
         Annotation,
         INGRESS,
@@ -154,21 +162,12 @@ pub const INGRESSES: &[WellKnownKey] = &[
         "nginx.ingress.kubernetes.io/websocket-services",
         Informational,
     ),
-    row(
-        Annotation,
-        INGRESS,
-        "nginx.ingress.kubernetes.io/enable-access-log",
-        Informational,
-    ),
-    row(
-        Annotation,
-        INGRESS,
-        "nginx.ingress.kubernetes.io/whitelist-source-range",
-        Unsupported(
-            ALL_CLIENTS,
-            "not supported yet, and everybody would reach it: remove it, and keep others out before they reach the nodes",
-        ),
-    ),
+    // Any value is accepted, and only `false` has an effect.
+    row(Annotation, INGRESS, ingress::ACCESS_LOG, HONORED),
+    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/auth-snippet", SNIPPET),
+    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/configuration-snippet", SNIPPET),
+    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/server-snippet", SNIPPET),
+    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/stream-snippet", SNIPPET),
     row(
         Annotation,
         INGRESS,

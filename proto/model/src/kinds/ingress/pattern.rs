@@ -1,15 +1,21 @@
 //! Regular expression paths in the style of ingress-nginx (its docs/examples/rewrite). `/shop(/|$)(.*)` with `rewrite-target: /$2` forwards
-//! the part after `/shop` to the backend. Other patterns are rare, so only a literal prefix followed by one of a few suffixes is supported.
+//! the part after `/shop` to the backend.
 //!
-//! Deviation: matching is case-sensitive and compares whole path segments. nginx also matches `/Shopping` with `/shop/?(.*)`.
+//! Most expressions are a literal prefix with one of a few suffixes. Such a [`Pattern`] is served as a prefix rule, which needs no regular
+//! expression engine. Deviation: it is case-sensitive and compares whole path segments. nginx also matches `/Shopping` with `/shop/?(.*)`.
 
 use proto::v1::{HttpIngressPath, Ingress};
+use regex::bytes::{Regex, RegexBuilder};
 
-use super::{EXACT, REGEX, REWRITE};
+use super::{EXACT, IngressOptions, REGEX, REWRITE};
 use crate::text::excerpt;
-use crate::validate::Errors;
 
-/// The supported suffixes, each with the capture group that holds the rest of the path, or 0 if there is none.
+/// The maximum number of regular expressions in one Ingress. A request may be matched against all of them.
+pub(super) const REGEXES_MAX: usize = 100;
+/// The maximum length of a regular expression, and of its compiled program and its cache. Matching time is proportional to the program.
+const REGEX_BYTES_MAX: usize = 1_024;
+const PROGRAM_BYTES_MAX: usize = 64 << 10;
+/// The suffixes of a [`Pattern`], each with the capture group that holds the rest of the path, or 0 if there is none.
 const SUPPORTED_SUFFIXES: [(&str, u8); 8] = [
     ("(/|$)(.*)", 2),
     ("(/|$)(.+)", 2),
@@ -23,7 +29,16 @@ const SUPPORTED_SUFFIXES: [(&str, u8); 8] = [
 /// The characters that mark a path as a regular expression.
 const METACHARACTERS: [char; 12] = ['*', '(', ')', '[', ']', '$', '^', '|', '\\', '?', '+', '{'];
 
-/// A supported regular expression path.
+/// How the path of a rule is compared with a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PathMatch<'p> {
+    /// As the rule's `pathType` specifies. For a [`Pattern`], this is its prefix.
+    Literal(&'p str),
+    /// With the expression that [`compile`] returns.
+    Regex(&'p str),
+}
+
+/// A regular expression path that is equivalent to a prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern<'p> {
     /// The literal prefix, without a trailing slash.
@@ -32,7 +47,7 @@ pub struct Pattern<'p> {
 }
 
 impl<'p> Pattern<'p> {
-    /// Returns `None` for a plain path or an unsupported pattern.
+    /// Returns `None` for a plain path or any other regular expression.
     pub fn parse(path: &'p str) -> Option<Self> {
         let (end, group) = SUPPORTED_SUFFIXES.iter().find(|(end, _)| path.ends_with(end))?;
         let prefix = path.strip_suffix(end)?.trim_start_matches('^');
@@ -49,6 +64,49 @@ pub fn split_rewrite_target(target: &str) -> Option<(&str, u8)> {
     Some((before, group.parse().ok()?))
 }
 
+/// Returns how a path is matched.
+pub fn path_match<'p>(path: &'p HttpIngressPath, options: &IngressOptions) -> PathMatch<'p> {
+    let text = path.path.as_str();
+    if !options.has_patterns || !text.contains(METACHARACTERS) {
+        return PathMatch::Literal(text);
+    }
+    let target = options.rewrite.as_deref().unwrap_or("/");
+    let keeps_remainder = |pattern: &Pattern<'_>| {
+        let is_remainder = |(before, group): (&str, u8)| before.starts_with('/') && group == pattern.group;
+        !target.contains('$') || split_rewrite_target(target).is_some_and(is_remainder)
+    };
+    match Pattern::parse(text).filter(keeps_remainder) {
+        Some(pattern) => PathMatch::Literal(pattern.prefix),
+        None => PathMatch::Regex(text),
+    }
+}
+
+/// Compiles a path as ingress-nginx does: `location ~* "^PATH"`.
+pub fn compile(path: &str) -> Result<Regex, String> {
+    // The group also anchors `/a|/b`. Checking `path` on its own rejects `a)|(b`, which would escape from the group.
+    compile_unanchored(path)?;
+    build(&format!("(?i)^(?:{path})"))
+}
+
+pub(super) fn compile_unanchored(expression: &str) -> Result<Regex, String> {
+    match expression.len() {
+        0..=REGEX_BYTES_MAX => build(expression),
+        length => Err(format!("must have at most {REGEX_BYTES_MAX} bytes, has {length}")),
+    }
+}
+
+fn build(expression: &str) -> Result<Regex, String> {
+    let mut builder = RegexBuilder::new(expression);
+    builder.unicode(false).dot_matches_new_line(true);
+    builder.size_limit(PROGRAM_BYTES_MAX).dfa_size_limit(PROGRAM_BYTES_MAX);
+    builder.build().map_err(|error| {
+        // The lines before the last one repeat the expression.
+        let error = error.to_string();
+        let cause = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        format!("`{}` is not a supported regular expression (RE2 syntax): {cause}", excerpt(expression))
+    })
+}
+
 /// Whether the annotations enable regular expression paths.
 pub(super) fn is_regex_enabled(ingress: &Ingress) -> bool {
     let meta = ingress.metadata.as_ref();
@@ -59,11 +117,15 @@ pub(super) fn is_regex_enabled(ingress: &Ingress) -> bool {
     has_annotation(REGEX, |value| value == "true") || has_annotation(REWRITE, |value| value.contains('$'))
 }
 
-/// The plain path that a pattern begins with: `/admin` for `^/admin.*`.
+/// The plain path that all matches of a pattern are below: `/admin` for `^/admin.*`, and `/api` for `/api/v[12]`.
 pub(super) fn literal_prefix(path: &str) -> &str {
     let path = path.trim_start_matches('^');
-    path.split_once(METACHARACTERS)
-        .map_or(path, |(prefix, _)| prefix.trim_end_matches('.'))
+    let Some(end) = path.find(METACHARACTERS) else { return path };
+    let (prefix, rest) = path.split_at(end);
+    if prefix.ends_with('.') || rest.starts_with("(/") {
+        return prefix.trim_end_matches('.');
+    }
+    prefix.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
 /// Whether serving the Ingress requires agents that support regular expression paths.
@@ -73,40 +135,48 @@ pub fn has_patterns(ingress: &Ingress) -> bool {
     is_regex_enabled(ingress) && paths.any(|path| path.path.contains(METACHARACTERS))
 }
 
-/// Validates a path of an Ingress that enables regular expressions. `rewrite` is its `rewrite-target`.
-pub(super) fn validate_path(errors: &mut Errors, place: &str, path: &HttpIngressPath, rewrite: &str) {
+/// Validates a path of an Ingress that enables regular expressions.
+pub(super) fn validate_path(path: &HttpIngressPath, options: &IngressOptions) -> Result<(), String> {
     let text = path.path.as_str();
-    let pattern = Pattern::parse(text).filter(|_| path.path_type != EXACT);
-    if pattern.is_none() && text.contains(METACHARACTERS) {
-        let message = format!(
-            "`{}` is a pattern that is not supported yet: write a plain path, or one that ends in (/|$)(.*)",
+    let is_plain = !text.contains(METACHARACTERS);
+    if path.path_type == EXACT && !is_plain {
+        return Err(format!(
+            "`{}` is a regular expression, and Exact compares literally: write pathType: ImplementationSpecific",
             excerpt(text)
-        );
-        return errors.add(place, message);
+        ));
     }
-    let Some((_, group)) = split_rewrite_target(rewrite) else {
-        return;
+    let groups = match path_match(path, options) {
+        PathMatch::Regex(text) => compile(text)?.captures_len() - 1,
+        PathMatch::Literal(_) if is_plain => 0,
+        PathMatch::Literal(_) => return Ok(()),
     };
-    if pattern.is_none_or(|pattern| pattern.group != group) {
-        let message = format!(
-            "`{}` has no ${group}, which {REWRITE} puts in: write what ends in (/|$)(.*), and /$2 there",
+    let target = options.rewrite.as_deref().unwrap_or_default();
+    match referenced_groups(target).flatten().find(|group| *group > groups) {
+        Some(group) => Err(format!(
+            "`{}` has no group ${group}, which {REWRITE} refers to: add a group, as in /shop(/|$)(.*) with /$2",
             excerpt(text)
-        );
-        errors.add(place, message);
+        )),
+        None => Ok(()),
     }
 }
 
 pub(crate) fn check_rewrite(text: &str) -> Result<(), String> {
-    let is_known =
-        !text.contains('$') || split_rewrite_target(text).is_some_and(|(_, group)| (1..=2).contains(&group));
-    match text.is_empty() || text.starts_with('/') {
-        true if is_known => Ok(()),
-        true => Err(format!(
-            "`{}` is not supported yet: only one part of the path can be put in, at the end, as in /$2",
+    if !(text.is_empty() || text.starts_with(['/', '$'])) {
+        return Err(format!("must begin with /, is `{}`", excerpt(text)));
+    }
+    match referenced_groups(text).all(|group| group.is_some()) {
+        true => Ok(()),
+        false => Err(format!(
+            "`{}` has a variable that is not supported: only the groups $1 to $9 of the path can be inserted",
             excerpt(text)
         )),
-        false => Err(format!("must begin with /, is `{}`", excerpt(text))),
     }
+}
+
+/// Returns the group number after each `$` of a `rewrite-target`, or `None` for any other variable.
+fn referenced_groups(target: &str) -> impl Iterator<Item = Option<usize>> {
+    let references = target.split('$').skip(1);
+    references.map(|rest| rest.get(..1)?.parse().ok().filter(|group| *group > 0))
 }
 
 #[cfg(test)]
@@ -133,11 +203,57 @@ mod tests {
         for (target, is_known) in [
             ("/", true),
             ("/$1", true),
-            ("/$3", false),
-            ("/$1/$2", false),
-            ("$1", false),
+            ("/$1/$3?a=$2", true),
+            ("$1", true),
+            ("/$0", false),
+            ("/$host", false),
+            ("api", false),
         ] {
             assert_eq!(check_rewrite(target).is_ok(), is_known, "{target}");
+        }
+    }
+
+    #[test]
+    fn only_a_pattern_that_keeps_its_remainder_is_a_prefix() {
+        for (text, target, wanted) in [
+            ("/shop(/|$)(.*)", "/$2", PathMatch::Literal("/shop")),
+            ("/shop/(.*)", "/", PathMatch::Literal("/shop")),
+            ("/shop/(.*)", "/$1/index", PathMatch::Regex("/shop/(.*)")),
+            ("/shop(/|$)(.*)", "$1$2", PathMatch::Regex("/shop(/|$)(.*)")),
+            ("/v[12]/(.*)", "/$1", PathMatch::Regex("/v[12]/(.*)")),
+        ] {
+            let options = IngressOptions {
+                has_patterns: true,
+                rewrite: Some(target.to_owned()),
+                ..IngressOptions::default()
+            };
+            let path = HttpIngressPath {
+                path: text.to_owned(),
+                ..HttpIngressPath::default()
+            };
+            assert_eq!(path_match(&path, &options), wanted);
+            assert_eq!(validate_path(&path, &options), Ok(()));
+        }
+    }
+
+    #[test]
+    fn regular_expressions_are_anchored_ignore_case_and_are_bounded() {
+        let regex = compile("/a|/b").unwrap();
+        assert!(regex.is_match(b"/B/x") && !regex.is_match(b"/x/b"));
+        for wrong in ["/(?!admin).*", "/a)|(b", "/(a{100}){100}", &"a".repeat(REGEX_BYTES_MAX + 1)] {
+            assert!(compile(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn literal_prefix_ends_at_a_whole_segment() {
+        for (path, prefix) in [
+            ("^/admin.*", "/admin"),
+            ("/admin(/|$)(.*)", "/admin"),
+            ("/api/v[12]", "/api"),
+            ("/(a|b)", ""),
+        ] {
+            assert_eq!(literal_prefix(path), prefix, "{path}");
         }
     }
 }

@@ -3,17 +3,27 @@
 //! Validation does not check this, because an Ingress of another controller's class may use anything. Admission refuses unsupported
 //! features for the built-in classes. An Ingress can still reach a built-in class with them, for example when its IngressClass is
 //! deleted. Nodes then answer its paths with 503 ([`for_nodes`]).
+//!
+//! An agent or proxy of an earlier version ignores unknown annotations, so it would serve a route without its authentication. An Ingress
+//! with request filters therefore reaches the nodes without backends, and carries its real spec in an annotation ([`served_spec`]).
 
 use std::borrow::Cow;
 
-use proto::v1::{Ingress, IngressBackend};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use prost::Message;
+use proto::v1::{HttpIngressPath, Ingress, IngressBackend, IngressSpec, Secret};
 
-use super::{EXACT, FORCED_REDIRECT, REWRITE, looks_like_pattern, pattern};
+use super::nginx::{self, ALL_CLIENTS, NginxOptions};
+use super::pattern::{self, PathMatch, REGEXES_MAX};
+use super::{EXACT, FORCED_REDIRECT, IngressOptions, TLS_SECRET, looks_like_pattern};
 use crate::Kind;
-use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
+use crate::annotations::wellknown::{self, AppliesTo, Handling, KeyLocation};
 use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
 
+/// The annotation with the encoded spec. Only the controller sets it: [`classify`] refuses it like any unknown key of its domain.
+const SERVED_SPEC: &str = "ingress.bulkhead.io/served-spec";
 const ENTRYPOINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 /// Annotations of other controllers that keep a site off plain HTTP. They are enforced as a redirect to HTTPS.
 const HTTPS_ONLY: [(&str, &str); 4] = [
@@ -21,13 +31,6 @@ const HTTPS_ONLY: [(&str, &str); 4] = [
     ("traefik.ingress.kubernetes.io/router.tls", "true"),
     ("kubernetes.io/ingress.allow-http", "false"),
     ("ingress.kubernetes.io/force-ssl-redirect", "true"),
-];
-/// Prefixes of annotations that request a certificate from cert-manager.
-const CERT_MANAGER: [&str; 4] = [
-    "cert-manager.io/",
-    "acme.cert-manager.io/",
-    "certmanager.k8s.io/",
-    "kubernetes.io/tls-acme",
 ];
 /// Domains, with their subdomains, of ingress controllers' annotations. [`wellknown::INGRESSES`] takes precedence.
 const CONTROLLER_DOMAINS: [&str; 23] = [
@@ -86,8 +89,6 @@ const ACCESS_WORDS: [&str; 10] = [
     "source",
     "whitelist",
 ];
-/// Source ranges that exclude no client.
-const ALL_CLIENTS: [&str; 3] = ["0.0.0.0/0", "0.0.0.0/0,::/0", "::/0,0.0.0.0/0"];
 /// A backend name that no Service can have.
 const NO_SERVICE: &str = "(unsupported)";
 
@@ -104,18 +105,18 @@ pub enum Support {
     Unsupported(String),
 }
 
-/// Classifies one annotation.
+/// Classifies one annotation. [`unsupported_features`] validates the values that [`NginxOptions`] reads, because they depend on each other.
 pub fn classify(key: &str, value: &str) -> Support {
     let (domain, name) = key.split_once('/').unwrap_or(("", key));
     let has_word = |words: &[&str]| words.iter().any(|word| name.contains(word));
     let admits_all = has_word(&["whitelist", "allowlist", "allow-list"]) && ALL_CLIENTS.contains(&value);
-    if admits_all || HTTPS_ONLY.contains(&(key, value)) {
+    if admits_all || nginx::is_parsed(key) || HTTPS_ONLY.contains(&(key, value)) {
         return Support::Accepted;
     }
-    if CERT_MANAGER.iter().any(|prefix| key.starts_with(prefix)) {
+    if crate::kinds::acme::is_cert_manager_annotation(key) {
         return Support::NeedsCertManager;
     }
-    if (key, value) == (ENTRYPOINTS, "web") || key == "traefik.ingress.kubernetes.io/router.tls.certresolver"
+    if nginx::is_tuning(key) || (key, value) == (ENTRYPOINTS, "web") || key == "traefik.ingress.kubernetes.io/router.tls.certresolver"
     {
         return Support::Ignored;
     }
@@ -150,41 +151,124 @@ pub fn unsupported_features(ingress: &Ingress) -> Vec<FieldError> {
             errors.add(format!("metadata.annotations[{key}]"), message);
         }
     }
-    let rewrite = annotations.and_then(|annotations| annotations.get(REWRITE));
-    let rewrite = pattern::is_regex_enabled(ingress).then(|| rewrite.map_or("", String::as_str));
-    let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
-    for (rule_index, rule) in rules.enumerate() {
-        for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
-            let place = || format!("spec.rules[{rule_index}].http.paths[{index}].path");
-            match rewrite {
-                Some(rewrite) => pattern::validate_path(&mut errors, &place(), path, rewrite),
-                None if looks_like_pattern(path) => {
-                    let message = format!(
-                        "`{}` looks like a pattern, and paths are compared element by element: write what it begins with",
-                        excerpt(&path.path)
-                    );
-                    errors.add(place(), message);
-                }
-                None => {}
-            }
-        }
+    if let Some(Err(invalid)) = ingress.metadata.as_ref().map(NginxOptions::parse) {
+        errors.list.extend(invalid);
     }
+    validate_paths(&mut errors, ingress);
     errors.list
 }
 
-/// Translates an Ingress of a built-in class into the features that every agent implements.
+/// Whether an Ingress uses request filters, canaries or general regular expressions, which earlier agents do not implement.
+pub fn needs_request_filters(ingress: &Ingress) -> bool {
+    NginxOptions::from_ingress(ingress).is_some() || count_regexes(ingress) > 0
+}
+
+/// Translates an Ingress of a built-in class into a form that every agent either enforces or answers with 503.
 pub fn for_nodes(ingress: &Ingress) -> Cow<'_, Ingress> {
     if !unsupported_features(ingress).is_empty() {
         return Cow::Owned(without_backends(ingress));
     }
+    let mut translated = Cow::Borrowed(ingress);
     let mut annotations = ingress.metadata.iter().flat_map(|meta| &meta.annotations);
-    if !annotations.any(|(key, value)| HTTPS_ONLY.contains(&(key.as_str(), value.as_str()))) {
-        return Cow::Borrowed(ingress);
+    if annotations.any(|(key, value)| HTTPS_ONLY.contains(&(key.as_str(), value.as_str()))) {
+        annotate(translated.to_mut(), FORCED_REDIRECT, "true".to_owned());
     }
-    let mut redirecting = ingress.clone();
-    let annotations = &mut redirecting.metadata.get_or_insert_default().annotations;
-    annotations.insert(FORCED_REDIRECT.to_owned(), "true".to_owned());
-    Cow::Owned(redirecting)
+    if needs_request_filters(ingress) {
+        hide_spec(translated.to_mut());
+    }
+    translated
+}
+
+/// Whether nodes need an annotation of the result of [`for_nodes`].
+pub fn is_read_by_nodes(key: &str) -> bool {
+    let known = wellknown::find(KeyLocation::Annotation, AppliesTo::Kind(Kind::Ingress), key);
+    key == SERVED_SPEC || nginx::is_parsed(key) || known.is_some_and(|known| matches!(known.handling, Handling::Honored(_)))
+}
+
+/// Returns the rules that a node serves for the result of [`for_nodes`]. The caller must enforce the Ingress's [`NginxOptions`].
+pub fn served_spec(ingress: &Ingress) -> Option<Cow<'_, IngressSpec>> {
+    let hidden = || {
+        let encoded = ingress.metadata.as_ref()?.annotations.get(SERVED_SPEC)?;
+        IngressSpec::decode(STANDARD.decode(encoded).ok()?.as_slice()).ok()
+    };
+    hidden().map(Cow::Owned).or(ingress.spec.as_ref().map(Cow::Borrowed))
+}
+
+/// Whether the proxy may receive a Secret. An Ingress can name any Secret of its namespace, but must not expose others to every node.
+pub fn is_proxy_secret(secret: &Secret) -> bool {
+    secret.r#type == TLS_SECRET || nginx::htpasswd::has_passwords(secret)
+}
+
+fn validate_paths(errors: &mut Errors, ingress: &Ingress) {
+    if count_regexes(ingress) > REGEXES_MAX {
+        let message = format!("has more than {REGEXES_MAX} regular expression paths: merge some with |");
+        return errors.add("spec.rules", message);
+    }
+    let options = path_options(ingress);
+    let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
+    for (rule_index, rule) in rules.enumerate() {
+        for (index, path) in rule.http.iter().flat_map(|http| &http.paths).enumerate() {
+            let result = match &options {
+                Some(options) => pattern::validate_path(path, options),
+                None if looks_like_pattern(path) => Err(format!(
+                    "`{}` looks like a pattern: write its prefix, or set {}use-regex: \"true\" for a regular expression",
+                    excerpt(&path.path),
+                    nginx::PREFIX
+                )),
+                None => Ok(()),
+            };
+            if let Err(message) = result {
+                errors.add(format!("spec.rules[{rule_index}].http.paths[{index}].path"), message);
+            }
+        }
+    }
+}
+
+/// Returns the options of an Ingress whose paths may be regular expressions.
+fn path_options(ingress: &Ingress) -> Option<IngressOptions> {
+    let meta = ingress.metadata.as_ref().filter(|_| pattern::is_regex_enabled(ingress))?;
+    Some(IngressOptions::from_annotations(&meta.annotations))
+}
+
+fn count_regexes(ingress: &Ingress) -> usize {
+    let Some(options) = path_options(ingress) else { return 0 };
+    let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
+    let paths = rules.flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
+    paths.filter(|path| matches!(pattern::path_match(path, &options), PathMatch::Regex(_))).count()
+}
+
+fn annotate(ingress: &mut Ingress, key: &str, value: String) {
+    let annotations = &mut ingress.metadata.get_or_insert_default().annotations;
+    annotations.insert(key.to_owned(), value);
+}
+
+/// Moves the spec into [`SERVED_SPEC`], and leaves one that is safe to serve without request filters.
+fn hide_spec(ingress: &mut Ingress) {
+    let options = NginxOptions::from_ingress(ingress).unwrap_or_default();
+    let mut spec = ingress.spec.clone().unwrap_or_default();
+    if options.canary.is_some() {
+        // The main Ingress has the certificates, and a proxy without canaries sends all requests to its backends.
+        spec.tls.clear();
+        ingress.spec = Some(IngressSpec::default());
+    } else {
+        ingress.spec = without_backends(ingress).spec;
+        if options.app_root.is_some() {
+            add_root_paths(&mut spec);
+        }
+    }
+    annotate(ingress, SERVED_SPEC, STANDARD.encode(spec.encode_to_vec()));
+}
+
+/// Adds the exact path `/` to each rule, because `app-root` applies to the whole host.
+fn add_root_paths(spec: &mut IngressSpec) {
+    for http in spec.rules.iter_mut().filter_map(|rule| rule.http.as_mut()) {
+        let root = HttpIngressPath {
+            path: "/".to_owned(),
+            path_type: EXACT.to_owned(),
+            backend: http.paths.first().and_then(|path| path.backend.clone()),
+        };
+        http.paths.push(root);
+    }
 }
 
 /// Keeps the hosts and paths but routes them to no Service. If the Ingress were dropped instead, a protected `/admin` would fall
