@@ -5,7 +5,7 @@ mod pods;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::kinds::ingress::TLS_SECRET;
+use model::kinds::ingress::support::is_proxy_secret;
 use model::pod_spec::references::ObjectRef;
 use model::{Kind, object};
 use proto::Message;
@@ -171,8 +171,8 @@ impl AgentView {
                 self.used.remove(&one); // the loop below sends it
                 continue;
             }
-            // Only TLS Secrets are sent, so that an Ingress cannot expose a Secret of another type to the nodes.
-            match look_up(state, &one).filter(is_certificate) {
+            // Only certificates and password hashes are sent, so that an Ingress cannot expose any other Secret to the nodes.
+            match look_up(state, &one).filter(is_for_proxy) {
                 Some(secret) => send.push(secret),
                 None => gone.push(one),
             }
@@ -211,8 +211,8 @@ pub(super) fn look_up(state: &State, (kind, key): &ObjectRef) -> Option<Object> 
     Some(found)
 }
 
-fn is_certificate(object: &Object) -> bool {
-    object::of::<Secret>(object).is_some_and(|secret| secret.r#type == TLS_SECRET)
+fn is_for_proxy(object: &Object) -> bool {
+    object::of::<Secret>(object).is_some_and(is_proxy_secret)
 }
 
 /// Splits a diff into messages, of which only the last has the new revision. ConfigMaps and Secrets precede the pods that use them. Secrets

@@ -72,6 +72,8 @@ pub(crate) const NAMED_ACCOUNT_TOKENS: u32 = 11;
 pub(crate) const THIRD_PARTY_INGRESS_CLASSES: u32 = 11;
 /// The level of patterns in Ingress paths: older agents treat them as plain paths.
 pub(crate) const INGRESS_PATH_PATTERNS: u32 = 11;
+/// The level of request filters and canaries on Ingresses, and of the proxy's settings on the built-in IngressClass.
+pub(crate) const INGRESS_FILTERS: u32 = 19;
 /// The level of `loadBalancerSourceRanges`: older agents would admit all clients.
 pub(crate) const SOURCE_RANGES: u32 = 11;
 /// The level of encryption between nodes, and of its fields in a node's status.
@@ -185,6 +187,9 @@ pub fn for_object(object: &Object) -> u32 {
             API_ACCESS_OBJECTS
         }
         Some(Any::Ingress(ingress)) if has_patterns(ingress) => INGRESS_PATH_PATTERNS,
+        Some(Any::IngressClass(class)) if model::kinds::ingress_class::settings::has_settings(class) => {
+            INGRESS_FILTERS
+        }
         Some(Any::CustomResourceDefinition(definition)) if crd::has_extended_validation(definition) => {
             EXTENDED_VALIDATION
         }

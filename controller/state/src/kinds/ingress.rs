@@ -14,7 +14,7 @@ use crate::fields::quantity::HostPort;
 use crate::key::ObjectKey;
 use crate::kinds::services::ServiceIndex;
 use crate::record::millis;
-use crate::schema_level::THIRD_PARTY_INGRESS_CLASSES;
+use crate::schema_level::{INGRESS_FILTERS, THIRD_PARTY_INGRESS_CLASSES};
 use crate::store::State;
 
 pub use hosts::IngressHosts;
@@ -40,7 +40,23 @@ impl State {
         let classed = self.with_default_ingress_class(object);
         let ingress = object::of::<Ingress>(classed.as_ref().unwrap_or(object));
         let ingress = ingress.filter(|ingress| self.has_built_in_class(ingress));
-        ingress.map(support::unsupported_features).unwrap_or_default()
+        let mut errors = ingress.map(support::unsupported_features).unwrap_or_default();
+        if errors.is_empty() && ingress.is_some_and(support::needs_request_filters) {
+            errors.extend(self.missing_upgrade_for_filters());
+        }
+        errors
+    }
+
+    /// Names a controller or agent of an earlier version, because of which nodes would answer a filtered Ingress with 503.
+    fn missing_upgrade_for_filters(&self) -> Option<FieldError> {
+        let outdated = match self.level() < INGRESS_FILTERS {
+            true => "the controllers".to_owned(),
+            false => format!("the agent of node {}", self.nodes_below(INGRESS_FILTERS).first()?),
+        };
+        let message = format!(
+            "its ingress-nginx annotations or regular expression paths need schema level {INGRESS_FILTERS}: upgrade {outdated} first"
+        );
+        Some(FieldError::new("metadata.annotations", message))
     }
 
     fn check_class(&self, ingress: &Ingress) -> Result<(), String> {

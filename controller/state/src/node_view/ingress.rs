@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
-use model::annotations::wellknown;
-use model::kinds::ingress::{NODE_LABEL, certificates};
+use model::kinds::ingress::{NODE_LABEL, certificates, nginx, support};
+use model::kinds::ingress_class::{BUILTIN_NAME, settings};
 use model::object;
 use proto::Message;
 use proto::node::v1::{Item, item};
@@ -72,15 +72,17 @@ impl IngressTracker {
         if std::mem::take(&mut self.has_class_changed) {
             let all = state.entries(Kind::Ingress, None, None);
             due.extend(all.map(|(key, _)| key.clone()));
+            due.insert(ObjectKey::new(Kind::IngressClass, "", BUILTIN_NAME));
         }
         let mut has_changed = false;
         for key in due {
             let object = state.records.get(&key).and_then(|record| match key.kind {
                 Kind::Node => excluded_node(record.node()?),
+                Kind::IngressClass => settings::for_nodes(record.typed()?).map(object::from),
                 _ => record
                     .typed::<Ingress>()
                     .filter(|ingress| state.has_built_in_class(ingress))
-                    .map(|ingress| strip_for_nodes(&model::kinds::ingress::support::for_nodes(ingress))),
+                    .map(|ingress| strip_for_nodes(&support::for_nodes(ingress))),
             });
             let secrets = object.as_ref().map(secrets).unwrap_or_default();
             self.set_references(&key, secrets);
@@ -134,27 +136,25 @@ fn secret_version(state: &State, secret: &str) -> u64 {
 /// Returns NAMESPACE/NAME of the Secrets that an Ingress references.
 fn secrets(object: &Object) -> BTreeSet<String> {
     let namespace = &object::meta(object).namespace;
-    let spec = object::of::<Ingress>(object).and_then(|ingress| ingress.spec.as_ref());
-    let named = spec.into_iter().flat_map(certificates);
-    named.map(|(secret, _)| format!("{namespace}/{secret}")).collect()
+    let ingress = object::of::<Ingress>(object);
+    let spec = ingress.and_then(|ingress| ingress.spec.as_ref());
+    let named = spec.into_iter().flat_map(certificates).map(|(secret, _)| secret);
+    let named = named.chain(ingress.and_then(nginx::password_secret));
+    named.map(|secret| format!("{namespace}/{secret}")).collect()
 }
 
 /// Strips an Ingress to the fields that nodes use: its identity, its spec and the enforced annotations.
 fn strip_for_nodes(ingress: &Ingress) -> Object {
     let meta = ingress.metadata.clone().unwrap_or_default();
     let annotations = meta.annotations.into_iter();
-    let of = wellknown::AppliesTo::Kind(Kind::Ingress);
-    let obeyed = |key: &str| {
-        let known = wellknown::find(wellknown::KeyLocation::Annotation, of, key);
-        known.is_some_and(|known| matches!(known.handling, wellknown::Handling::Honored(_)))
-    };
+    let annotations = annotations.filter(|(key, _)| support::is_read_by_nodes(key));
     object::from(Ingress {
         metadata: Some(ObjectMeta {
             name: meta.name,
             namespace: meta.namespace,
             uid: meta.uid,
             creation_timestamp: meta.creation_timestamp,
-            annotations: annotations.filter(|(key, _)| obeyed(key)).collect(),
+            annotations: annotations.collect(),
             ..ObjectMeta::default()
         }),
         spec: ingress.spec.clone(),

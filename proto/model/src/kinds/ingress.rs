@@ -3,6 +3,8 @@
 //! The IngressClass determines which controller serves an Ingress; resolving it needs cluster state and happens elsewhere. [`IngressOptions`] holds
 //! the settings from ingress-nginx annotations.
 
+pub mod address_ranges;
+pub mod nginx;
 pub mod pattern;
 pub mod support;
 
@@ -53,6 +55,7 @@ pub(crate) const REWRITE: &str = "nginx.ingress.kubernetes.io/rewrite-target";
 pub(crate) const REGEX: &str = "nginx.ingress.kubernetes.io/use-regex";
 pub(crate) const PROTOCOL: &str = "nginx.ingress.kubernetes.io/backend-protocol";
 pub(crate) const BODY_SIZE: &str = "nginx.ingress.kubernetes.io/proxy-body-size";
+pub(crate) const ACCESS_LOG: &str = "nginx.ingress.kubernetes.io/enable-access-log";
 pub(crate) const TIMEOUTS: [&str; 2] = [
     "nginx.ingress.kubernetes.io/proxy-read-timeout",
     "nginx.ingress.kubernetes.io/proxy-send-timeout",
@@ -390,7 +393,7 @@ pub enum Redirect {
 pub struct IngressOptions {
     /// When a plain HTTP request is redirected to HTTPS.
     pub redirect: Redirect,
-    /// The path that replaces the client's path in the backend request. `$1` or `$2` stands for the part after the rule's prefix.
+    /// The path that replaces the client's path in the backend request. `$1` to `$9` stand for the groups of the rule's path.
     pub rewrite: Option<String>,
     /// Whether the paths of rules may be regular expressions.
     pub has_patterns: bool,
@@ -402,6 +405,8 @@ pub struct IngressOptions {
     pub body_bytes_max: Option<u64>,
     /// The timeout for reading from or writing to the backend.
     pub backend_timeout_seconds: Option<u32>,
+    /// Whether requests are left out of the access log.
+    pub omits_access_log: bool,
 }
 
 impl IngressOptions {
@@ -423,6 +428,7 @@ impl IngressOptions {
             uses_backend_tls: is_protocol(&["HTTPS", "GRPCS"]),
             body_bytes_max: get(BODY_SIZE).and_then(parse_size).filter(|most| *most > 0),
             backend_timeout_seconds: seconds.max().filter(|seconds| *seconds > 0),
+            omits_access_log: get(ACCESS_LOG) == Some("false"),
         }
     }
 }
@@ -499,6 +505,7 @@ mod tests {
             uses_backend_tls: true,
             body_bytes_max: Some(8 << 20),
             backend_timeout_seconds: Some(20),
+            omits_access_log: false,
         };
         assert_eq!(all, wanted);
         assert_eq!(
