@@ -11,6 +11,7 @@ use super::refuse_change;
 use crate::crd::{ESTABLISHED, NAMES_ACCEPTED};
 use crate::kinds::ingress::{NODE_UNAVAILABLE_CONDITION, SERVED};
 use crate::kinds::job::GIVEN_UP;
+use crate::kinds::service::ANNOUNCED;
 use crate::pod_spec::resize;
 use crate::text::excerpt;
 use crate::validate::{Cause, Errors};
@@ -58,7 +59,8 @@ pub fn is_built_in(kind: Kind, name: &str) -> Option<bool> {
         Kind::Node => &NODE,
         Kind::Deployment => &["Available", "Progressing", "ReplicaFailure"],
         Kind::ReplicaSet | Kind::ReplicationController | Kind::DaemonSet => &["ReplicaFailure"],
-        Kind::StatefulSet | Kind::Service => &[],
+        Kind::StatefulSet => &[],
+        Kind::Service => &[ANNOUNCED],
         Kind::Job => &JOB,
         Kind::PodDisruptionBudget => &["DisruptionAllowed"],
         Kind::Ingress => &[SERVED],
