@@ -37,9 +37,24 @@ pub const INGRESSES: &[WellKnownKey] = &[
         ingress_class::DEFAULT,
         Honored(validate_bool),
     ),
-    row(Annotation, INGRESS_CLASS, settings::TRUSTED_PROXIES, Honored(settings::validate_ranges)),
-    row(Annotation, INGRESS_CLASS, settings::PROXY_PROTOCOL, Honored(settings::validate_ranges)),
-    row(Annotation, INGRESS_CLASS, settings::ACCESS_LOG, Honored(validate_bool)),
+    row(
+        Annotation,
+        INGRESS_CLASS,
+        settings::TRUSTED_PROXIES,
+        Honored(settings::validate_ranges),
+    ),
+    row(
+        Annotation,
+        INGRESS_CLASS,
+        settings::PROXY_PROTOCOL,
+        Honored(settings::validate_ranges),
+    ),
+    row(
+        Annotation,
+        INGRESS_CLASS,
+        settings::ACCESS_LOG,
+        Honored(validate_bool),
+    ),
     row(Annotation, INGRESS, ingress::CLASS_ANNOTATION, HONORED),
     row(
         Annotation,
@@ -164,10 +179,30 @@ pub const INGRESSES: &[WellKnownKey] = &[
     ),
     // Any value is accepted, and only `false` has an effect.
     row(Annotation, INGRESS, ingress::ACCESS_LOG, HONORED),
-    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/auth-snippet", SNIPPET),
-    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/configuration-snippet", SNIPPET),
-    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/server-snippet", SNIPPET),
-    row(Annotation, INGRESS, "nginx.ingress.kubernetes.io/stream-snippet", SNIPPET),
+    row(
+        Annotation,
+        INGRESS,
+        "nginx.ingress.kubernetes.io/auth-snippet",
+        SNIPPET,
+    ),
+    row(
+        Annotation,
+        INGRESS,
+        "nginx.ingress.kubernetes.io/configuration-snippet",
+        SNIPPET,
+    ),
+    row(
+        Annotation,
+        INGRESS,
+        "nginx.ingress.kubernetes.io/server-snippet",
+        SNIPPET,
+    ),
+    row(
+        Annotation,
+        INGRESS,
+        "nginx.ingress.kubernetes.io/stream-snippet",
+        SNIPPET,
+    ),
     row(
         Annotation,
         INGRESS,

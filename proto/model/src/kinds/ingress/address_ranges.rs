@@ -22,7 +22,9 @@ impl AddressRanges {
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         let end = self.ranges.partition_point(|range| range.network() <= address);
-        self.ranges[..end].last().is_some_and(|range| range.contains(&address))
+        self.ranges[..end]
+            .last()
+            .is_some_and(|range| range.contains(&address))
     }
 
     /// Whether the set contains no address.
@@ -39,7 +41,9 @@ impl FromStr for AddressRanges {
         let entries = entries.take(ENTRIES_MAX + 1).map(parse_entry);
         let mut ranges = entries.collect::<Result<Vec<_>, _>>()?;
         if ranges.len() > ENTRIES_MAX {
-            return Err(format!("must have at most {ENTRIES_MAX} entries: merge adjacent ranges"));
+            return Err(format!(
+                "must have at most {ENTRIES_MAX} entries: merge adjacent ranges"
+            ));
         }
         // Two CIDR ranges are either disjoint or nested, and the outer one sorts first.
         ranges.sort_unstable_by_key(|range| (range.network(), range.prefix_len()));
@@ -86,7 +90,13 @@ mod tests {
     #[test]
     fn invalid_and_oversized_lists_are_rejected() {
         let oversized = "10.0.0.1,".repeat(ENTRIES_MAX + 1);
-        for text in ["10.0.0.0/33", "example.com", "10.0.0.1 10.0.0.2", "::ffff:10.0.0.1", &oversized] {
+        for text in [
+            "10.0.0.0/33",
+            "example.com",
+            "10.0.0.1 10.0.0.2",
+            "::ffff:10.0.0.1",
+            &oversized,
+        ] {
             assert!(text.parse::<AddressRanges>().is_err(), "{text}");
         }
     }

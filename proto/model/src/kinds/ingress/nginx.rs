@@ -19,7 +19,7 @@ use super::address_ranges::AddressRanges;
 use crate::validate::FieldError;
 use reader::Reader;
 
-pub use affinity::{AffinityMode, CookieAffinity};
+pub use affinity::CookieAffinity;
 pub use authentication::{AuthUrl, BasicAuth, ExternalAuth};
 pub use canary::{Canary, CanaryHeader};
 pub use cors::{Cors, Origins};
@@ -134,7 +134,10 @@ impl NginxOptions {
 
     /// Whether some clients are denied access.
     pub fn restricts_access(&self) -> bool {
-        self.allowed.is_some() || self.denied.is_some() || self.basic_auth.is_some() || self.external_auth.is_some()
+        self.allowed.is_some()
+            || self.denied.is_some()
+            || self.basic_auth.is_some()
+            || self.external_auth.is_some()
     }
 }
 
@@ -145,8 +148,9 @@ pub fn is_parsed(key: &str) -> bool {
 }
 
 /// Whether an annotation only tunes a supported feature, and is ignored.
-pub(super) fn is_tuning(key: &str) -> bool {
-    key.strip_prefix(PREFIX).is_some_and(|name| TUNING_NAMES.contains(&name))
+pub(super) fn is_tuning(key: &str, value: &str) -> bool {
+    let name = key.strip_prefix(PREFIX).unwrap_or_default();
+    TUNING_NAMES.contains(&name) || (name, value) == ("affinity-mode", "balanced")
 }
 
 /// Returns the name of the Secret with the passwords of an Ingress. It is in the Ingress's namespace.

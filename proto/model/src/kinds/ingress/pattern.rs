@@ -98,12 +98,21 @@ pub(super) fn compile_unanchored(expression: &str) -> Result<Regex, String> {
 fn build(expression: &str) -> Result<Regex, String> {
     let mut builder = RegexBuilder::new(expression);
     builder.unicode(false).dot_matches_new_line(true);
-    builder.size_limit(PROGRAM_BYTES_MAX).dfa_size_limit(PROGRAM_BYTES_MAX);
+    builder
+        .size_limit(PROGRAM_BYTES_MAX)
+        .dfa_size_limit(PROGRAM_BYTES_MAX);
     builder.build().map_err(|error| {
         // The lines before the last one repeat the expression.
         let error = error.to_string();
-        let cause = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-        format!("`{}` is not a supported regular expression (RE2 syntax): {cause}", excerpt(expression))
+        let cause = error
+            .lines()
+            .last()
+            .unwrap_or_default()
+            .trim_start_matches("error: ");
+        format!(
+            "`{}` is not a supported regular expression (RE2 syntax): {cause}",
+            excerpt(expression)
+        )
     })
 }
 
@@ -120,7 +129,9 @@ pub(super) fn is_regex_enabled(ingress: &Ingress) -> bool {
 /// The plain path that all matches of a pattern are below: `/admin` for `^/admin.*`, and `/api` for `/api/v[12]`.
 pub(super) fn literal_prefix(path: &str) -> &str {
     let path = path.trim_start_matches('^');
-    let Some(end) = path.find(METACHARACTERS) else { return path };
+    let Some(end) = path.find(METACHARACTERS) else {
+        return path;
+    };
     let (prefix, rest) = path.split_at(end);
     if prefix.ends_with('.') || rest.starts_with("(/") {
         return prefix.trim_end_matches('.');
@@ -240,7 +251,12 @@ mod tests {
     fn regular_expressions_are_anchored_ignore_case_and_are_bounded() {
         let regex = compile("/a|/b").unwrap();
         assert!(regex.is_match(b"/B/x") && !regex.is_match(b"/x/b"));
-        for wrong in ["/(?!admin).*", "/a)|(b", "/(a{100}){100}", &"a".repeat(REGEX_BYTES_MAX + 1)] {
+        for wrong in [
+            "/(?!admin).*",
+            "/a)|(b",
+            "/(a{100}){100}",
+            &"a".repeat(REGEX_BYTES_MAX + 1),
+        ] {
             assert!(compile(wrong).is_err(), "{wrong}");
         }
     }

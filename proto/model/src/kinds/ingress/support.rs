@@ -110,13 +110,16 @@ pub fn classify(key: &str, value: &str) -> Support {
     let (domain, name) = key.split_once('/').unwrap_or(("", key));
     let has_word = |words: &[&str]| words.iter().any(|word| name.contains(word));
     let admits_all = has_word(&["whitelist", "allowlist", "allow-list"]) && ALL_CLIENTS.contains(&value);
+    if nginx::is_tuning(key, value) {
+        return Support::Ignored;
+    }
     if admits_all || nginx::is_parsed(key) || HTTPS_ONLY.contains(&(key, value)) {
         return Support::Accepted;
     }
     if crate::kinds::acme::is_cert_manager_annotation(key) {
         return Support::NeedsCertManager;
     }
-    if nginx::is_tuning(key) || (key, value) == (ENTRYPOINTS, "web") || key == "traefik.ingress.kubernetes.io/router.tls.certresolver"
+    if (key, value) == (ENTRYPOINTS, "web") || key == "traefik.ingress.kubernetes.io/router.tls.certresolver"
     {
         return Support::Ignored;
     }
@@ -182,7 +185,9 @@ pub fn for_nodes(ingress: &Ingress) -> Cow<'_, Ingress> {
 /// Whether nodes need an annotation of the result of [`for_nodes`].
 pub fn is_read_by_nodes(key: &str) -> bool {
     let known = wellknown::find(KeyLocation::Annotation, AppliesTo::Kind(Kind::Ingress), key);
-    key == SERVED_SPEC || nginx::is_parsed(key) || known.is_some_and(|known| matches!(known.handling, Handling::Honored(_)))
+    key == SERVED_SPEC
+        || nginx::is_parsed(key)
+        || known.is_some_and(|known| matches!(known.handling, Handling::Honored(_)))
 }
 
 /// Returns the rules that a node serves for the result of [`for_nodes`]. The caller must enforce the Ingress's [`NginxOptions`].
@@ -191,7 +196,9 @@ pub fn served_spec(ingress: &Ingress) -> Option<Cow<'_, IngressSpec>> {
         let encoded = ingress.metadata.as_ref()?.annotations.get(SERVED_SPEC)?;
         IngressSpec::decode(STANDARD.decode(encoded).ok()?.as_slice()).ok()
     };
-    hidden().map(Cow::Owned).or(ingress.spec.as_ref().map(Cow::Borrowed))
+    hidden()
+        .map(Cow::Owned)
+        .or(ingress.spec.as_ref().map(Cow::Borrowed))
 }
 
 /// Whether the proxy may receive a Secret. An Ingress can name any Secret of its namespace, but must not expose others to every node.
@@ -218,7 +225,10 @@ fn validate_paths(errors: &mut Errors, ingress: &Ingress) {
                 None => Ok(()),
             };
             if let Err(message) = result {
-                errors.add(format!("spec.rules[{rule_index}].http.paths[{index}].path"), message);
+                errors.add(
+                    format!("spec.rules[{rule_index}].http.paths[{index}].path"),
+                    message,
+                );
             }
         }
     }
@@ -226,15 +236,22 @@ fn validate_paths(errors: &mut Errors, ingress: &Ingress) {
 
 /// Returns the options of an Ingress whose paths may be regular expressions.
 fn path_options(ingress: &Ingress) -> Option<IngressOptions> {
-    let meta = ingress.metadata.as_ref().filter(|_| pattern::is_regex_enabled(ingress))?;
+    let meta = ingress
+        .metadata
+        .as_ref()
+        .filter(|_| pattern::is_regex_enabled(ingress))?;
     Some(IngressOptions::from_annotations(&meta.annotations))
 }
 
 fn count_regexes(ingress: &Ingress) -> usize {
-    let Some(options) = path_options(ingress) else { return 0 };
+    let Some(options) = path_options(ingress) else {
+        return 0;
+    };
     let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
     let paths = rules.flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
-    paths.filter(|path| matches!(pattern::path_match(path, &options), PathMatch::Regex(_))).count()
+    paths
+        .filter(|path| matches!(pattern::path_match(path, &options), PathMatch::Regex(_)))
+        .count()
 }
 
 fn annotate(ingress: &mut Ingress, key: &str, value: String) {

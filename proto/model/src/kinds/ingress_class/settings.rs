@@ -57,7 +57,9 @@ pub fn for_nodes(class: &IngressClass) -> Option<IngressClass> {
         metadata: Some(ObjectMeta {
             name: meta.name.clone(),
             uid: meta.uid.clone(),
-            annotations: settings(class).map(|(key, value)| (key.clone(), value.clone())).collect(),
+            annotations: settings(class)
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect(),
             ..ObjectMeta::default()
         }),
         ..IngressClass::default()
@@ -66,7 +68,11 @@ pub fn for_nodes(class: &IngressClass) -> Option<IngressClass> {
 
 /// Rejects settings on any class except the built-in one. The table of well-known keys validates their values.
 pub(super) fn validate(errors: &mut Errors, class: &IngressClass) {
-    if class.metadata.as_ref().is_some_and(|meta| meta.name == BUILTIN_NAME) {
+    if class
+        .metadata
+        .as_ref()
+        .is_some_and(|meta| meta.name == BUILTIN_NAME)
+    {
         return;
     }
     for (key, _) in settings(class) {

@@ -16,11 +16,9 @@ pub(super) const NAMES: [&str; 10] = [
 ];
 const DEFAULT_COOKIE: &str = "INGRESSCOOKIE";
 
-/// The cookie that keeps a client on one pod.
+/// The cookie that keeps a client on one pod for as long as that pod is ready, which is the `persistent` mode of ingress-nginx.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CookieAffinity {
-    /// The behaviour when pods are added.
-    pub mode: AffinityMode,
     /// The name of the cookie.
     pub name: String,
     /// Its path. By default, that is the path of the rule.
@@ -31,26 +29,20 @@ pub struct CookieAffinity {
     pub attributes: String,
 }
 
-/// The behaviour of sessions when pods are added.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AffinityMode {
-    /// A new pod takes over its share of the sessions.
-    Balanced,
-    /// A session stays on its pod for as long as that pod is ready.
-    Persistent,
-}
-
 impl CookieAffinity {
     pub(super) fn parse(reader: &mut Reader<'_>) -> Option<Self> {
         reader.require_first(&NAMES);
         reader.choice("affinity", &[("cookie", ())])?;
         reader.choice("affinity-canary-behavior", &[("sticky", ())]);
-        let modes = [("balanced", AffinityMode::Balanced), ("persistent", AffinityMode::Persistent)];
+        reader.choice("affinity-mode", &[("balanced", ()), ("persistent", ())]);
         // Both annotations are a number of seconds. `Max-Age` overrides `Expires` (RFC 6265, 4.1.2.2).
         let expires = reader.number("session-cookie-expires", 0..=u32::MAX);
         let max_age = reader.number("session-cookie-max-age", 0..=u32::MAX).or(expires);
         let domain = reader.parse("session-cookie-domain", parse_attribute);
-        let same_site = reader.choice("session-cookie-samesite", &["None", "Lax", "Strict"].map(|one| (one, one)));
+        let same_site = reader.choice(
+            "session-cookie-samesite",
+            &["None", "Lax", "Strict"].map(|one| (one, one)),
+        );
         let attributes = [
             max_age.map(|seconds| format!("; Max-Age={seconds}")),
             domain.map(|domain| format!("; Domain={domain}")),
@@ -58,8 +50,9 @@ impl CookieAffinity {
             same_site.map(|same_site| format!("; SameSite={same_site}")),
         ];
         Some(Self {
-            mode: reader.choice("affinity-mode", &modes).unwrap_or(AffinityMode::Balanced),
-            name: reader.token("session-cookie-name").unwrap_or_else(|| DEFAULT_COOKIE.to_owned()),
+            name: reader
+                .token("session-cookie-name")
+                .unwrap_or_else(|| DEFAULT_COOKIE.to_owned()),
             path: reader.parse("session-cookie-path", parse_attribute),
             is_secure: reader.flag("session-cookie-secure").unwrap_or(false),
             attributes: attributes.into_iter().flatten().collect(),

@@ -79,7 +79,10 @@ impl BasicAuth {
         reader.require_first(&BASIC_NAMES);
         reader.choice("auth-type", &[("basic", ())])?;
         if reader.text("auth-secret").is_none() {
-            reader.reject("auth-type", format!("needs {PREFIX}auth-secret, the name of a Secret with an htpasswd file"));
+            reader.reject(
+                "auth-type",
+                format!("needs {PREFIX}auth-secret, the name of a Secret with an htpasswd file"),
+            );
         }
         let formats = [("auth-file", SecretFormat::File), ("auth-map", SecretFormat::Map)];
         let format = reader.choice("auth-secret-type", &formats);
@@ -101,11 +104,16 @@ impl ExternalAuth {
         let response_headers = reader.tokens("auth-response-headers").unwrap_or_default();
         let is_reserved = |name: &&String| RESERVED_HEADERS.iter().any(|one| one.eq_ignore_ascii_case(name));
         if let Some(name) = response_headers.iter().find(is_reserved) {
-            reader.reject("auth-response-headers", format!("{name} is set by the proxy: remove it from the list"));
+            reader.reject(
+                "auth-response-headers",
+                format!("{name} is set by the proxy: remove it from the list"),
+            );
         }
         Some(Self {
             url,
-            method: reader.choice("auth-method", &METHODS.map(|method| (method, method))).unwrap_or("GET"),
+            method: reader
+                .choice("auth-method", &METHODS.map(|method| (method, method)))
+                .unwrap_or("GET"),
             sign_in: reader.parse("auth-signin", |text| parse_sign_in(text, parameter)),
             response_headers,
             request_redirect: reader.parse("auth-request-redirect", Template::parse),
@@ -119,10 +127,18 @@ impl AuthUrl {
         let (is_secure, rest) = match text.split_once("://") {
             Some(("https", rest)) => (true, rest),
             Some(("http", rest)) => (false, rest),
-            _ => return Err(format!("must begin with http:// or https://, is `{}`", excerpt(text))),
+            _ => {
+                return Err(format!(
+                    "must begin with http:// or https://, is `{}`",
+                    excerpt(text)
+                ));
+            }
         };
         let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let (host, port) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
+        let (host, port) = match authority
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.ends_with(']'))
+        {
             Some((host, port)) => (host, port.parse().ok().filter(|port| *port > 0)),
             None => (authority, Some(if is_secure { 443 } else { 80 })),
         };
@@ -138,7 +154,11 @@ impl AuthUrl {
     /// Returns the value of the subrequest's `Host` header, unless that is the requested host. ingress-nginx omits the port too.
     pub fn host_header(&self) -> Option<String> {
         let host = self.host.as_ref()?;
-        Some(if host.contains(':') { format!("[{host}]") } else { host.clone() })
+        Some(if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host.clone()
+        })
     }
 }
 
@@ -147,12 +167,24 @@ fn parse_host(host: &str) -> Result<Option<String>, String> {
     if matches!(host, "$host" | "$http_host" | "$best_http_host") {
         return Ok(None);
     }
-    let host = host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
+    let host = host
+        .trim_matches(['[', ']'])
+        .trim_end_matches('.')
+        .to_ascii_lowercase();
     let is_local = match host.parse::<IpAddr>().map(|address| address.to_canonical()) {
-        Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_link_local() || address.is_unspecified(),
-        Ok(IpAddr::V6(address)) => address.is_loopback() || address.is_unicast_link_local() || address.is_unspecified(),
+        Ok(IpAddr::V4(address)) => {
+            address.is_loopback() || address.is_link_local() || address.is_unspecified()
+        }
+        Ok(IpAddr::V6(address)) => {
+            address.is_loopback() || address.is_unicast_link_local() || address.is_unspecified()
+        }
         Err(_) if name::validate_dns1123_subdomain(&host).is_ok() => host == "localhost",
-        Err(_) => return Err(format!("its host must be a DNS name, an IP address or $host, is `{}`", excerpt(&host))),
+        Err(_) => {
+            return Err(format!(
+                "its host must be a DNS name, an IP address or $host, is `{}`",
+                excerpt(&host)
+            ));
+        }
     };
     match is_local {
         true => Err(format!(
@@ -170,7 +202,9 @@ fn parse_sign_in(text: &str, parameter: &str) -> Result<Template, String> {
         return Template::parse_location(text);
     }
     let separator = if query.is_some() { '&' } else { '?' };
-    Template::parse_location(&format!("{text}{separator}{parameter}=$scheme://$http_host$escaped_request_uri"))
+    Template::parse_location(&format!(
+        "{text}{separator}{parameter}=$scheme://$http_host$escaped_request_uri"
+    ))
 }
 
 fn parse_secret_name(text: &str, own_namespace: &str) -> Result<String, String> {

@@ -50,7 +50,9 @@ impl Canary {
             Some(value) => CanaryHeader::Value(value.to_owned()),
             None => pattern.map_or(CanaryHeader::AlwaysOrNever, CanaryHeader::Pattern),
         };
-        let total = reader.number("canary-weight-total", 1..=u32::MAX).unwrap_or(DEFAULT_TOTAL);
+        let total = reader
+            .number("canary-weight-total", 1..=u32::MAX)
+            .unwrap_or(DEFAULT_TOTAL);
         Some(Self {
             header: reader.token("canary-by-header").map(|name| (name, values)),
             cookie: reader.token("canary-by-cookie"),

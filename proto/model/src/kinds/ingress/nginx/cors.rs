@@ -15,8 +15,7 @@ pub(super) const NAMES: [&str; 7] = [
 ];
 /// The defaults of ingress-nginx.
 const DEFAULT_METHODS: &str = "GET, PUT, POST, DELETE, PATCH, OPTIONS";
-const DEFAULT_HEADERS: &str =
-    "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
+const DEFAULT_HEADERS: &str = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
 const DEFAULT_MAX_AGE_SECONDS: u32 = 1_728_000;
 
 /// The CORS policy of an Ingress.
@@ -49,7 +48,10 @@ impl Cors {
         let mut headers = vec![
             ("Access-Control-Allow-Methods", methods),
             ("Access-Control-Allow-Headers", allowed),
-            ("Access-Control-Max-Age", max_age.unwrap_or(DEFAULT_MAX_AGE_SECONDS).to_string()),
+            (
+                "Access-Control-Max-Age",
+                max_age.unwrap_or(DEFAULT_MAX_AGE_SECONDS).to_string(),
+            ),
         ];
         headers.extend(exposed.map(|exposed| ("Access-Control-Expose-Headers", exposed)));
         if reader.flag("cors-allow-credentials").unwrap_or(true) {
@@ -66,7 +68,9 @@ impl Cors {
 impl Origins {
     /// Returns the value of `Access-Control-Allow-Origin` for a request with this `Origin`, if the origin is allowed.
     pub fn allow<'a>(&self, origin: Option<&'a str>) -> Option<&'a str> {
-        let Self::Listed(listed) = self else { return Some("*") };
+        let Self::Listed(listed) = self else {
+            return Some("*");
+        };
         let lower = origin?.to_ascii_lowercase();
         let (scheme, authority) = split_origin(&lower).filter(|_| !lower.contains('*'))?;
         let mut listed = listed.iter().filter_map(|one| one.split_once("://"));
@@ -93,7 +97,10 @@ fn split_origin(origin: &str) -> Option<(&str, &str)> {
     let (scheme, authority) = origin.split_once("://")?;
     let (host, port) = authority.split_once(':').unwrap_or((authority, "0"));
     let is_name = |text: &str| {
-        !text.is_empty() && text.chars().all(|one| one.is_ascii_alphanumeric() || matches!(one, '-' | '.'))
+        !text.is_empty()
+            && text
+                .chars()
+                .all(|one| one.is_ascii_alphanumeric() || matches!(one, '-' | '.'))
     };
     let is_valid = is_name(scheme) && is_name(host.strip_prefix("*.").unwrap_or(host));
     (is_valid && port.parse::<u16>().is_ok()).then_some((scheme, authority))

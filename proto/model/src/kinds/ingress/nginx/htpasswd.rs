@@ -82,13 +82,19 @@ impl PasswordHash {
         let is_within = |number: &str, most: u32| number.parse().is_ok_and(|number: u32| number <= most);
         let algorithm = match [fields.next(), fields.next(), fields.next()] {
             [Some(""), Some("apr1" | "1"), Some(_)] => Algorithm::Md5Crypt,
-            [Some(""), Some("2y" | "2a" | "2b"), Some(cost)] if is_within(cost, BCRYPT_COST_MAX) => Algorithm::Bcrypt,
+            [Some(""), Some("2y" | "2a" | "2b"), Some(cost)] if is_within(cost, BCRYPT_COST_MAX) => {
+                Algorithm::Bcrypt
+            }
             [Some(""), Some("2y" | "2a" | "2b"), _] => {
-                return Err(format!("has a bcrypt cost above {BCRYPT_COST_MAX}: hash it with `htpasswd -B -C 10`"));
+                return Err(format!(
+                    "has a bcrypt cost above {BCRYPT_COST_MAX}: hash it with `htpasswd -B -C 10`"
+                ));
             }
             [Some(""), Some("5" | "6"), Some(field)] => match field.strip_prefix("rounds=") {
                 Some(rounds) if !is_within(rounds, SHA_CRYPT_ROUNDS_MAX) => {
-                    return Err(format!("has more than {SHA_CRYPT_ROUNDS_MAX} rounds: hash it with `htpasswd -B`"));
+                    return Err(format!(
+                        "has more than {SHA_CRYPT_ROUNDS_MAX} rounds: hash it with `htpasswd -B`"
+                    ));
                 }
                 _ => Algorithm::ShaCrypt,
             },
@@ -126,7 +132,10 @@ fn entries(secret: &Secret, format: SecretFormat) -> Box<dyn Iterator<Item = (&s
             let lines = file.flat_map(|file| file.split(|byte| *byte == b'\n'));
             Box::new(lines.filter_map(|line| {
                 let mut fields = str::from_utf8(line).ok()?.trim().split(':');
-                Some((fields.next().filter(|user| !user.starts_with('#'))?, fields.next()?))
+                Some((
+                    fields.next().filter(|user| !user.starts_with('#'))?,
+                    fields.next()?,
+                ))
             }))
         }
     }

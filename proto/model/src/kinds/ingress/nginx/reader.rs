@@ -49,7 +49,11 @@ impl<'a> Reader<'a> {
         self.raw(name).filter(|value| *value != "false")
     }
 
-    pub(super) fn parse<T>(&mut self, name: &str, parse: impl FnOnce(&'a str) -> Result<T, String>) -> Option<T> {
+    pub(super) fn parse<T>(
+        &mut self,
+        name: &str,
+        parse: impl FnOnce(&'a str) -> Result<T, String>,
+    ) -> Option<T> {
         let parsed = parse(self.text(name)?);
         parsed.map_err(|message| self.reject(name, message)).ok()
     }
@@ -70,7 +74,12 @@ impl<'a> Reader<'a> {
         self.parse(name, |text| {
             let number = text.parse().ok().filter(|number| range.contains(number));
             let (low, high) = range.into_inner();
-            number.ok_or_else(|| format!("must be a whole number from {low} to {high}, is `{}`", excerpt(text)))
+            number.ok_or_else(|| {
+                format!(
+                    "must be a whole number from {low} to {high}, is `{}`",
+                    excerpt(text)
+                )
+            })
         })
     }
 
@@ -87,7 +96,9 @@ impl<'a> Reader<'a> {
 
     pub(super) fn ranges(&mut self, name: &str) -> Option<AddressRanges> {
         self.parse(name, |text| match text.parse::<AddressRanges>()? {
-            ranges if ranges.is_empty() => Err("contains no address: list one, or remove the annotation".to_owned()),
+            ranges if ranges.is_empty() => {
+                Err("contains no address: list one, or remove the annotation".to_owned())
+            }
             ranges => Ok(ranges),
         })
     }
@@ -113,12 +124,17 @@ impl<'a> Reader<'a> {
 
     /// Rejects the settings `names[1..]` if the annotation `names[0]`, which enables them, is absent.
     pub(super) fn require_first(&mut self, names: &[&str]) {
-        let Some((switch, settings)) = names.split_first() else { return };
+        let Some((switch, settings)) = names.split_first() else {
+            return;
+        };
         if self.annotations.contains_key(&format!("{PREFIX}{switch}")) {
             return;
         }
         if let Some(name) = settings.iter().find(|name| self.text(name).is_some()) {
-            self.reject(name, format!("has no effect without {PREFIX}{switch}: set that too, or remove it"));
+            self.reject(
+                name,
+                format!("has no effect without {PREFIX}{switch}: set that too, or remove it"),
+            );
         }
     }
 }
@@ -132,7 +148,10 @@ pub(super) fn list_entries(text: &str) -> Result<impl Iterator<Item = &str>, Str
 /// Validates text that becomes part of a header. It may contain visible ASCII characters, except those in `forbidden`.
 pub(super) fn validate_visible(text: &str, forbidden: &str) -> Result<(), String> {
     validate_length(text)?;
-    match text.chars().find(|one| !one.is_ascii_graphic() || forbidden.contains(*one)) {
+    match text
+        .chars()
+        .find(|one| !one.is_ascii_graphic() || forbidden.contains(*one))
+    {
         Some(wrong) => Err(format!("must not contain {wrong:?}: remove or percent-encode it")),
         None => Ok(()),
     }
@@ -141,15 +160,23 @@ pub(super) fn validate_visible(text: &str, forbidden: &str) -> Result<(), String
 pub(super) fn validate_length(text: &str) -> Result<(), String> {
     match text.len() {
         0..=HEADER_BYTES_MAX => Ok(()),
-        length => Err(format!("must have at most {HEADER_BYTES_MAX} bytes, has {length}")),
+        length => Err(format!(
+            "must have at most {HEADER_BYTES_MAX} bytes, has {length}"
+        )),
     }
 }
 
 /// RFC 9110, 5.6.2.
 fn parse_token(text: &str) -> Result<String, String> {
     validate_length(text)?;
-    match text.chars().all(|one| one.is_ascii_alphanumeric() || "!#%&'*+-.^_`|~".contains(one)) {
+    match text
+        .chars()
+        .all(|one| one.is_ascii_alphanumeric() || "!#%&'*+-.^_`|~".contains(one))
+    {
         true => Ok(text.to_owned()),
-        false => Err(format!("`{}` is not a valid name: use letters, digits, - and _", excerpt(text))),
+        false => Err(format!(
+            "`{}` is not a valid name: use letters, digits, - and _",
+            excerpt(text)
+        )),
     }
 }

@@ -11,7 +11,13 @@ pub(super) const NAMES: [&str; 4] = [
     "permanent-redirect-code",
 ];
 /// The status codes for which nginx's `return` takes a URL.
-const CODES: [(&str, u16); 5] = [("301", 301), ("302", 302), ("303", 303), ("307", 307), ("308", 308)];
+const CODES: [(&str, u16); 5] = [
+    ("301", 301),
+    ("302", 302),
+    ("303", 303),
+    ("307", 307),
+    ("308", 308),
+];
 
 /// A redirect of every request.
 #[derive(Clone, Debug, PartialEq, Eq)]

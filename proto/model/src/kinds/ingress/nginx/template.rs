@@ -62,7 +62,9 @@ impl Template {
         let rest = parts.map(parse_variable).collect::<Result<Vec<_>, _>>()?;
         match rest.len() {
             0..=VARIABLES_MAX => Ok(Self { start, rest }),
-            count => Err(format!("must have at most {VARIABLES_MAX} variables, has {count}")),
+            count => Err(format!(
+                "must have at most {VARIABLES_MAX} variables, has {count}"
+            )),
         }
     }
 
@@ -71,7 +73,10 @@ impl Template {
         let starts = ["http://", "https://", "$scheme://", "$pass_access_scheme://", "/"];
         match starts.iter().any(|start| text.starts_with(start)) {
             true => Self::parse(text),
-            false => Err(format!("must begin with https://, http:// or /, is `{}`", excerpt(text))),
+            false => Err(format!(
+                "must begin with https://, http:// or /, is `{}`",
+                excerpt(text)
+            )),
         }
     }
 

@@ -1,5 +1,7 @@
 use proptest::prelude::*;
-use proto::v1::{HttpIngressPath, HttpIngressRuleValue, IngressBackend, IngressRule, IngressServiceBackend, Secret};
+use proto::v1::{
+    HttpIngressPath, HttpIngressRuleValue, IngressBackend, IngressRule, IngressServiceBackend, Secret,
+};
 
 use super::htpasswd::{Algorithm, Passwords, SecretFormat, has_passwords};
 use super::*;
@@ -11,7 +13,9 @@ fn meta(annotations: Annotations<'_>) -> ObjectMeta {
     let all = annotations.iter();
     ObjectMeta {
         namespace: "shop".to_owned(),
-        annotations: all.map(|(name, value)| (format!("{PREFIX}{name}"), (*value).to_owned())).collect(),
+        annotations: all
+            .map(|(name, value)| (format!("{PREFIX}{name}"), (*value).to_owned()))
+            .collect(),
         ..ObjectMeta::default()
     }
 }
@@ -66,23 +70,50 @@ fn invalid_values_are_reported_with_their_annotation() {
     let cases: &[(Annotations<'_>, &str)] = &[
         (&[("allowlist-source-range", "10.0.0.0/33")], "not an IP address"),
         (&[("allowlist-source-range", ",")], "contains no address"),
-        (&[("allowlist-source-range", "::1"), ("whitelist-source-range", "::2")], "contradicts"),
+        (
+            &[
+                ("allowlist-source-range", "::1"),
+                ("whitelist-source-range", "::2"),
+            ],
+            "contradicts",
+        ),
         (&[("auth-secret", "users")], "has no effect without"),
         (&[("auth-type", "digest")], "must be basic"),
         (&[basic], "needs"),
         (&[basic, ("auth-secret", "kube-system/users")], "copy the Secret"),
-        (&[basic, ("auth-secret", "users"), ("auth-realm", "a\r\nb")], "one line"),
+        (
+            &[basic, ("auth-secret", "users"), ("auth-realm", "a\r\nb")],
+            "one line",
+        ),
         (&[("auth-url", "http://127.0.0.1:10250/")], "loopback"),
         (&[("auth-url", "http://[::ffff:169.254.169.254]/")], "link-local"),
         (&[("auth-url", "http://$host.a.test/")], "its host must be"),
         (&[("auth-url", "http://me@a.test/")], "its host must be"),
         (&[("auth-url", "http://a.test:0/")], "invalid port"),
-        (&[url, ("auth-response-headers", "X-User, Content-Length")], "set by the proxy"),
-        (&[url, ("auth-signin", "https://a.test/$http_cookie")], "$http_cookie is not supported"),
-        (&[("enable-cors", "true"), ("cors-allow-origin", "https://a.test/")], "not an origin"),
-        (&[("affinity", "cookie"), ("session-cookie-path", "/;Domain=test")], "must not contain ';'"),
-        (&[("permanent-redirect", "https://a.test/\nX: 1")], "must not contain '\\n'"),
-        (&[("permanent-redirect", &format!("/{}", "$uri".repeat(9)))], "at most 8 variables"),
+        (
+            &[url, ("auth-response-headers", "X-User, Content-Length")],
+            "set by the proxy",
+        ),
+        (
+            &[url, ("auth-signin", "https://a.test/$http_cookie")],
+            "$http_cookie is not supported",
+        ),
+        (
+            &[("enable-cors", "true"), ("cors-allow-origin", "https://a.test/")],
+            "not an origin",
+        ),
+        (
+            &[("affinity", "cookie"), ("session-cookie-path", "/;Domain=test")],
+            "must not contain ';'",
+        ),
+        (
+            &[("permanent-redirect", "https://a.test/\nX: 1")],
+            "must not contain '\\n'",
+        ),
+        (
+            &[("permanent-redirect", &format!("/{}", "$uri".repeat(9)))],
+            "at most 8 variables",
+        ),
         (&[("app-root", "/")], "to itself"),
         (&[("limit-rps", "-1")], "whole number"),
         (&[("canary", "true"), ("canary-weight", "101")], "from 0 to 100"),
@@ -91,20 +122,42 @@ fn invalid_values_are_reported_with_their_annotation() {
         let errors = NginxOptions::parse(&meta(annotations)).unwrap_err();
         let (name, _) = annotations.last().unwrap();
         let path = format!("metadata.annotations[{PREFIX}{name}]");
-        assert!(errors.len() == 1 && errors[0].path == path && errors[0].message.contains(message), "{errors:?}");
+        assert!(
+            errors.len() == 1 && errors[0].path == path && errors[0].message.contains(message),
+            "{errors:?}"
+        );
     }
 }
 
 /// The annotations in the documentation of oauth2-proxy and Authelia.
 #[test]
 fn sign_in_url_gets_the_requested_url_once() {
-    let parse = |url, sign_in| options(&[("auth-url", url), ("auth-signin", sign_in)]).external_auth.unwrap();
-    let oauth2 = parse("https://$host/oauth2/auth", "https://$host/oauth2/start?rd=$escaped_request_uri");
+    let parse = |url, sign_in| {
+        options(&[("auth-url", url), ("auth-signin", sign_in)])
+            .external_auth
+            .unwrap()
+    };
+    let oauth2 = parse(
+        "https://$host/oauth2/auth",
+        "https://$host/oauth2/start?rd=$escaped_request_uri",
+    );
     assert_eq!((oauth2.url.host, oauth2.url.port), (None, 443));
-    assert_eq!(show(&oauth2.sign_in.unwrap()), "https://<Host>/oauth2/start?rd=<EscapedTarget>");
-    let authelia = parse("http://authelia.sso.svc.cluster.local:9091", "https://sso.test?rm=${request_method}");
-    assert_eq!(authelia.url.host.as_deref(), Some("authelia.sso.svc.cluster.local"));
-    assert_eq!((authelia.url.port, show(&authelia.url.target).as_str()), (9091, "/"));
+    assert_eq!(
+        show(&oauth2.sign_in.unwrap()),
+        "https://<Host>/oauth2/start?rd=<EscapedTarget>"
+    );
+    let authelia = parse(
+        "http://authelia.sso.svc.cluster.local:9091",
+        "https://sso.test?rm=${request_method}",
+    );
+    assert_eq!(
+        authelia.url.host.as_deref(),
+        Some("authelia.sso.svc.cluster.local")
+    );
+    assert_eq!(
+        (authelia.url.port, show(&authelia.url.target).as_str()),
+        (9091, "/")
+    );
     assert_eq!(
         show(&authelia.sign_in.unwrap()),
         "https://sso.test?rm=<Method>&rd=<Scheme>://<Authority><EscapedTarget>"
@@ -118,7 +171,14 @@ fn cors_wildcard_matches_one_label_of_the_same_scheme_and_port() {
     for allowed in ["https://x.a.test", "http://b.TEST:8080"] {
         assert_eq!(origins.allow(Some(allowed)), Some(allowed));
     }
-    for denied in ["https://a.test", "https://x.y.a.test", "http://x.a.test", "https://x/.a.test", "http://b.test", "null"] {
+    for denied in [
+        "https://a.test",
+        "https://x.y.a.test",
+        "http://x.a.test",
+        "https://x/.a.test",
+        "http://b.test",
+        "null",
+    ] {
         assert_eq!(origins.allow(Some(denied)), None, "{denied}");
     }
 }
@@ -129,16 +189,35 @@ fn unusable_password_locks_out_only_its_user() {
         data: [(key.to_owned(), text.into())].into(),
         ..Secret::default()
     };
-    let file = secret("auth", "#x:$1$a$b\nann:$apr1$a$b:comment\r\nann:{SHA}a\nbob:$2y$13$secret\n\ncy:plain");
+    let file = secret(
+        "auth",
+        "#x:$1$a$b\nann:$apr1$a$b:comment\r\nann:{SHA}a\nbob:$2y$13$secret\n\ncy:plain",
+    );
     let passwords = Passwords::parse(&file, SecretFormat::File);
     assert_eq!(Vec::from_iter(passwords.users.keys()), ["ann"]);
     assert_eq!(passwords.users["ann"].text, "$apr1$a$b");
-    assert!(passwords.problem.unwrap().contains("`bob` has a bcrypt cost above 12"));
+    assert!(
+        passwords
+            .problem
+            .unwrap()
+            .contains("`bob` has a bcrypt cost above 12")
+    );
     let map = secret("ann", "$2y$12$a\n");
-    assert_eq!(Passwords::parse(&map, SecretFormat::Map).users["ann"].algorithm, Algorithm::Bcrypt);
-    assert!(Passwords::parse(&map, SecretFormat::File).problem.unwrap().contains("no key `auth`"));
+    assert_eq!(
+        Passwords::parse(&map, SecretFormat::Map).users["ann"].algorithm,
+        Algorithm::Bcrypt
+    );
+    assert!(
+        Passwords::parse(&map, SecretFormat::File)
+            .problem
+            .unwrap()
+            .contains("no key `auth`")
+    );
     assert!(has_passwords(&file) && has_passwords(&map));
-    assert!(!has_passwords(&secret("password", "hunter2")) && !has_passwords(&secret("a", "$6$rounds=200001$a$b")));
+    assert!(
+        !has_passwords(&secret("password", "hunter2"))
+            && !has_passwords(&secret("a", "$6$rounds=200001$a$b"))
+    );
 }
 
 #[test]
@@ -150,7 +229,14 @@ fn earlier_proxies_get_no_backend_for_a_filtered_ingress() {
         assert_eq!(visible.rules[0].http.as_ref().unwrap().paths[0].path, "/admin");
         assert!(backends(visible).all(|backend| backend.name != "web"));
         assert_eq!(support::served_spec(&sent).as_deref(), ingress.spec.as_ref());
-        assert!(sent.metadata.as_ref().unwrap().annotations.keys().all(|key| support::is_read_by_nodes(key)));
+        assert!(
+            sent.metadata
+                .as_ref()
+                .unwrap()
+                .annotations
+                .keys()
+                .all(|key| support::is_read_by_nodes(key))
+        );
     }
     let canary = ingress(&[("canary", "true")], "/");
     assert_eq!(support::for_nodes(&canary).spec.as_ref().unwrap().rules, []);
