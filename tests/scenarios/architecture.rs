@@ -72,7 +72,10 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "backup", "check", "client", "console", "daemon", "model", "proto", "rpc", "seal", "state",
         ],
     ),
-    ("tests", &["model", "proto", "reconcile", "rpc", "state"]),
+    (
+        "tests",
+        &["agent-ingress", "model", "proto", "reconcile", "rpc", "state"],
+    ),
     ("client", &["model", "proto", "rpc"]),
     ("console", &["client", "model", "proto", "rpc"]),
     ("skip", &[]),
