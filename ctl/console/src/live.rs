@@ -18,13 +18,14 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::cache::Caches;
 use self::cache::{Entries, Phase};
 use self::entry::Entry;
-use self::table::View;
+use self::table::{ROWS_MAX, View};
 use crate::error::ApiError;
 use crate::socket::Output;
 
 /// The minimum time between two updates of a stream.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a table waits for the complete list before it shows the first rows. A short list then appears without flicker.
+/// How long a table waits for the complete list, or for a full window, before it shows the first rows. A short list then appears without
+/// flicker.
 const FIRST_ROWS_DELAY: Duration = Duration::from_millis(100);
 /// A table is rendered at least this often, because its cells contain ages.
 const AGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +53,7 @@ pub(crate) async fn watch_table(
     let (resource, mut cache) = caches.subscribe(&request).await?;
     let has_rows = timeout(
         FIRST_ROWS_DELAY,
-        cache.wait_until(|state| state.phase != Phase::Listing),
+        cache.wait_until(|state| state.phase != Phase::Listing || state.entries.len() >= ROWS_MAX),
     )
     .await;
     match has_rows {

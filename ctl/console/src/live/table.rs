@@ -14,7 +14,7 @@ use crate::error::{ApiError, ErrorCode};
 use crate::resource::Resource;
 
 /// Rows in one window, which is several screens.
-const ROWS_MAX: usize = 500;
+pub(super) const ROWS_MAX: usize = 500;
 const ROWS_DEFAULT: usize = 100;
 /// The length limit of a search. Each of its words is searched in every row.
 const SEARCH_BYTES_MAX: usize = 1024;
