@@ -24,7 +24,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 /// Returns the style sheet with each `@import` line replaced by the imported file.
 fn inline_imports() -> io::Result<String> {
-    let inline = |line: &str| match line.strip_prefix("@import '").and_then(|rest| rest.strip_suffix("';")) {
+    let inline = |line: &str| match line
+        .strip_prefix("@import '")
+        .and_then(|rest| rest.strip_suffix("';"))
+    {
         Some(file) => fs::read_to_string(Path::new("assets").join(file)),
         None => Ok(format!("{line}\n")),
     };

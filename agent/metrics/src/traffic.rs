@@ -184,9 +184,21 @@ mod tests {
         let series = traffic.query(&request("shop", "web"), START + 70).series;
         let rows = series.iter().flat_map(|series| {
             let samples = series.samples.iter();
-            samples.map(|sample| (&*series.service, sample.time - START, sample.seconds, sample.requests()))
+            samples.map(|sample| {
+                (
+                    &*series.service,
+                    sample.time - START,
+                    sample.seconds,
+                    sample.requests(),
+                )
+            })
         });
-        let wanted = [("", 0, 30, 3), ("", 60, 10, 1), ("shop/a", 0, 30, 2), ("shop/b", 60, 10, 1)];
+        let wanted = [
+            ("", 0, 30, 3),
+            ("", 60, 10, 1),
+            ("shop/a", 0, 30, 2),
+            ("shop/b", 60, 10, 1),
+        ];
         assert_eq!(Vec::from_iter(rows), wanted);
         let first = &series[0].samples[0];
         assert_eq!(first.statuses, [0, 1, 1, 0, 1]);
@@ -219,7 +231,10 @@ mod tests {
         let overflow = traffic.totals().find(|(key, _)| key[2] == OVERFLOW);
         assert_eq!(overflow.unwrap().1.requests(), 5);
         traffic.record(report("late", "shop/a", &[200]), START + HISTORY_SECONDS);
-        assert_eq!(Vec::from_iter(traffic.totals().map(|(key, _)| &*key[2])), ["late"]);
+        assert_eq!(
+            Vec::from_iter(traffic.totals().map(|(key, _)| &*key[2])),
+            ["late"]
+        );
     }
 
     #[test]

@@ -96,7 +96,9 @@ impl<'a> SeriesSum<'a> {
 
     /// Adds a series if the request selects it. Without a name in the request, all its samples are added to one.
     pub fn add(&mut self, series: &RouteSeries) {
-        let is_selected = self.request.selects(&series.kind, &series.namespace, &series.name);
+        let is_selected = self
+            .request
+            .selects(&series.kind, &series.namespace, &series.name);
         if !is_selected || series.samples.is_empty() {
             return;
         }
@@ -106,7 +108,11 @@ impl<'a> SeriesSum<'a> {
         }
         let sums = self.series.entry(key).or_default();
         for sample in &series.samples {
-            let slot = if self.request.name.is_empty() { 0 } else { sample.time };
+            let slot = if self.request.name.is_empty() {
+                0
+            } else {
+                sample.time
+            };
             if !sums.contains_key(&slot) {
                 if self.samples == SAMPLES_MAX {
                     continue;

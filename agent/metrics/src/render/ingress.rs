@@ -19,7 +19,10 @@ pub fn render(traffic: &Traffic) -> String {
     });
     let series: Vec<(Labels, &RouteSample)> = series.collect();
     let mut text = Exposition::default();
-    text.family("bulkhead_ingress_requests_total", "Finished requests, by status class");
+    text.family(
+        "bulkhead_ingress_requests_total",
+        "Finished requests, by status class",
+    );
     for (labels, total) in &series {
         // A counter that starts at 0 lets `rate` see the first error. Only protocol upgrades are 1xx, so that class appears on demand.
         let classes = STATUS_CLASSES.iter().zip(&total.statuses);
@@ -39,7 +42,10 @@ pub fn render(traffic: &Traffic) -> String {
     for (labels, total) in &series {
         text.sample(labels, total.request_bytes as f64);
     }
-    text.family("bulkhead_ingress_response_bytes_total", "Bytes of response bodies");
+    text.family(
+        "bulkhead_ingress_response_bytes_total",
+        "Bytes of response bodies",
+    );
     for (labels, total) in &series {
         text.sample(labels, total.response_bytes as f64);
     }

@@ -7,7 +7,11 @@ use proto::v1::Service;
 pub const POOL: &str = "bulkhead.io/address-pool";
 
 /// The annotations that name a pool, by precedence.
-const POOL_KEYS: [&str; 3] = [POOL, "metallb.io/address-pool", "metallb.universe.tf/address-pool"];
+const POOL_KEYS: [&str; 3] = [
+    POOL,
+    "metallb.io/address-pool",
+    "metallb.universe.tf/address-pool",
+];
 /// The annotations that replace the deprecated `spec.loadBalancerIP`, by precedence. Each lists one address per IP family.
 const ADDRESS_KEYS: [&str; 3] = [
     "metallb.io/loadBalancerIPs",

@@ -105,7 +105,9 @@ pub fn contains(pool: &AddressPool, address: Ipv4Addr) -> bool {
 
 /// Whether the pool serves Services that request neither an address nor a pool.
 pub fn assigns_automatically(pool: &AddressPool) -> bool {
-    pool.spec.as_ref().is_some_and(|spec| spec.auto_assign != Some(false))
+    pool.spec
+        .as_ref()
+        .is_some_and(|spec| spec.auto_assign != Some(false))
 }
 
 impl KindRules for AddressPool {
@@ -186,7 +188,10 @@ fn validate_addresses(errors: &mut Errors, texts: &[String]) {
         return errors.add_required(path, "list at least one CIDR, range or address");
     }
     if texts.len() > RANGES_MAX {
-        return errors.add(path, format!("has {} items, the limit is {RANGES_MAX}", texts.len()));
+        return errors.add(
+            path,
+            format!("has {} items, the limit is {RANGES_MAX}", texts.len()),
+        );
     }
     let mut valid: Vec<AddressRange> = Vec::new();
     for (index, text) in texts.iter().enumerate() {
@@ -197,13 +202,17 @@ fn validate_addresses(errors: &mut Errors, texts: &[String]) {
     }
     let size: u64 = valid.iter().map(|range| range.size()).sum();
     if size > ADDRESSES_MAX {
-        errors.add(path, format!("has {size} addresses, the limit is {ADDRESSES_MAX}"));
+        errors.add(
+            path,
+            format!("has {size} addresses, the limit is {ADDRESSES_MAX}"),
+        );
     }
 }
 
 fn check_range(range: AddressRange, earlier: &[AddressRange]) -> Result<AddressRange, String> {
     // Each block of special addresses is larger than a pool, so a range that touches one has an end in it.
-    let is_special = |address: &Ipv4Addr| is_special_address(*address) || matches!(address.octets()[0], 0 | 240..);
+    let is_special =
+        |address: &Ipv4Addr| is_special_address(*address) || matches!(address.octets()[0], 0 | 240..);
     if let Some(address) = [range.first, range.last].into_iter().find(is_special) {
         return Err(format!(
             "{address} is a loopback, link-local, multicast or reserved address: use addresses of the nodes' network"
@@ -257,7 +266,10 @@ mod tests {
         ];
         for (texts, expected) in cases {
             let errors = errors_of(texts);
-            assert!(errors.len() == 1 && errors[0].contains(expected), "{texts:?}: {errors:?}");
+            assert!(
+                errors.len() == 1 && errors[0].contains(expected),
+                "{texts:?}: {errors:?}"
+            );
         }
     }
 }

@@ -517,7 +517,10 @@ fn validate_health_check_port(errors: &mut Errors, spec: &ServiceSpec) {
     }
     errors.range(path.to_owned(), number, *NODE_PORTS.start(), *NODE_PORTS.end());
     if let Some(index) = spec.ports.iter().position(|port| port.node_port == number) {
-        errors.add(path, format!("{number} is the node port of spec.ports[{index}] too"));
+        errors.add(
+            path,
+            format!("{number} is the node port of spec.ports[{index}] too"),
+        );
     }
 }
 

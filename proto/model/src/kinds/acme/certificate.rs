@@ -47,7 +47,13 @@ impl Phase {
     /// Returns the phase of a certificate. A new certificate is pending.
     pub fn from_certificate(certificate: &AcmeCertificate) -> Self {
         let stored = certificate.status.as_ref().map_or("", |status| &status.phase);
-        let all = [Self::Ordering, Self::Ready, Self::Renewing, Self::Backoff, Self::Refused];
+        let all = [
+            Self::Ordering,
+            Self::Ready,
+            Self::Renewing,
+            Self::Backoff,
+            Self::Refused,
+        ];
         let found = all.into_iter().find(|phase| phase.as_str() == stored);
         found.unwrap_or(Self::Pending)
     }
