@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use proto::v1::Secret;
 
-use crate::text::excerpt;
-
 /// The key of the htpasswd file in a Secret.
 const FILE_KEY: &str = "auth";
 /// The highest costs. Any client can make a node compute a hash, and these take about a quarter of a second.
@@ -48,7 +46,7 @@ pub struct PasswordHash {
 pub struct Passwords {
     /// The users who can sign in.
     pub users: BTreeMap<String, PasswordHash>,
-    /// The first reason why a user, or every user, cannot sign in. It contains no part of a hash.
+    /// The first reason why a user, or every user, cannot sign in. It contains no part of the Secret.
     pub problem: Option<String>,
 }
 
@@ -56,12 +54,12 @@ impl Passwords {
     /// Parses a Secret. An unusable entry locks out only its own user.
     pub fn parse(secret: &Secret, format: SecretFormat) -> Self {
         let mut passwords = Self::default();
-        for (user, hash) in entries(secret, format) {
+        for (number, (user, hash)) in (1_u32..).zip(entries(secret, format)) {
             match PasswordHash::parse(hash) {
                 // nginx uses the first line of a user.
                 Ok(hash) => drop(passwords.users.entry(user.to_owned()).or_insert(hash)),
                 Err(problem) if passwords.problem.is_none() => {
-                    passwords.problem = Some(format!("the password of `{}` {problem}", excerpt(user)));
+                    passwords.problem = Some(format!("the password of user {number} {problem}"));
                 }
                 Err(_) => {}
             }

@@ -200,7 +200,7 @@ fn unusable_password_locks_out_only_its_user() {
         passwords
             .problem
             .unwrap()
-            .contains("`bob` has a bcrypt cost above 12")
+            .contains("user 3 has a bcrypt cost above 12")
     );
     let map = secret("ann", "$2y$12$a\n");
     assert_eq!(
