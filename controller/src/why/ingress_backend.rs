@@ -27,34 +27,39 @@ impl Diagnoser<'_> {
         if !port.is_empty() && !spec.ports.iter().any(|declared| declared.name == port) {
             return error("NoPort", format!("has no port named {port}"));
         }
+        match self.external_name_problem(namespace, target) {
+            Some((reason, problem)) => error(reason, format!("is an alias of {target}, {problem}")),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the reason why the proxy does not connect to a name for this namespace, and a clause that can follow the name.
+    pub(super) fn external_name_problem(
+        &self,
+        namespace: &str,
+        target: &str,
+    ) -> Option<(&'static str, &'static str)> {
         if target == "localhost" || target.parse::<IpAddr>().is_ok_and(|address| !is_allowed(address)) {
-            let problem = format!(
-                "is an alias of {target}, and loopback, link-local and metadata addresses are refused"
-            );
-            return error("NoEndpoint", problem);
+            return Some((
+                "NoEndpoint",
+                "and loopback, link-local and metadata addresses are refused",
+            ));
         }
         let domain = self
             .state
             .settings()
             .map_or("", |settings| &settings.cluster_domain);
-        let Some(found) = cluster_service(target, domain) else {
-            return Vec::new();
-        };
+        let found = cluster_service(target, domain)?;
         // The reader may lack access to the target's namespace, so these messages name none of its other objects.
         let mut policies = self.state.list(Kind::NetworkPolicy, Some(found.namespace), None);
         if found.namespace != namespace && policies.next().is_some() {
-            let problem = format!("is an alias of {target}, whose namespace has a NetworkPolicy");
-            return error("BlockedByNetworkPolicy", problem);
+            return Some(("BlockedByNetworkPolicy", "whose namespace has a NetworkPolicy"));
         }
-        match self
+        let service = self
             .state
-            .get(&object::make_key(Kind::Service, found.namespace, found.name))
-        {
-            Some(_) => Vec::new(),
-            None => error(
-                "NoEndpoint",
-                format!("is an alias of {target}, which does not exist"),
-            ),
-        }
+            .get(&object::make_key(Kind::Service, found.namespace, found.name));
+        service
+            .is_none()
+            .then_some(("NoEndpoint", "which does not exist"))
     }
 }
