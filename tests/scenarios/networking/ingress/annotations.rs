@@ -35,20 +35,27 @@ fn get(url: &str, options: &[&str]) -> Response {
 }
 
 fn wait_for_status(url: &str, options: &[&str], status: u16) {
-    wait_for(&format!("status {status} from {url}"), MINUTE, || (get(url, options).status == status).then_some(()));
+    wait_for(&format!("status {status} from {url}"), MINUTE, || {
+        (get(url, options).status == status).then_some(())
+    });
 }
 
 /// Describes the responses of both proxies, unless they are equal and have this status.
 fn compare(request: &str, status: u16, send: &dyn Fn(Proxy) -> Response) -> Option<String> {
     let [own, reference] = Proxy::BOTH.map(send);
-    (own != reference || own.status != status).then(|| format!("{request}: expected {status}\n  Bulkhead {own:?}\n  nginx    {reference:?}"))
+    (own != reference || own.status != status)
+        .then(|| format!("{request}: expected {status}\n  Bulkhead {own:?}\n  nginx    {reference:?}"))
 }
 
 fn compare_sites() -> Vec<String> {
-    let requests = SITES.iter().flat_map(|site| site.requests.iter().map(|request| (site.name, request)));
+    let requests = SITES
+        .iter()
+        .flat_map(|site| site.requests.iter().map(|request| (site.name, request)));
     let differences = requests.filter_map(|(site, (client, path, options, status))| {
         let url = format!("{site}.test{path}");
-        compare(&format!("{url} {options:?} from {client}"), *status, &|proxy| proxy.get(client, &url, options))
+        compare(&format!("{url} {options:?} from {client}"), *status, &|proxy| {
+            proxy.get(client, &url, options)
+        })
     });
     differences.collect()
 }
@@ -58,11 +65,16 @@ fn compare_proxy_protocol() -> Vec<String> {
         (b"PROXY TCP4 192.0.2.7 192.0.2.1 4000 443\r\n", 200),
         (b"PROXY TCP4 192.0.2.7 192.0.2.1 4000 80\r\n", 308),
         (b"PROXY TCP6 2001:db8::7 2001:db8::1 4000 443\r\n", 403),
-        (b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xc0\0\x02\x08\xc0\0\x02\x01\x0f\xa0\x01\xbb", 200),
+        (
+            b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xc0\0\x02\x08\xc0\0\x02\x01\x0f\xa0\x01\xbb",
+            200,
+        ),
         (b"", 0),
     ];
     let differences = cases.into_iter().filter_map(|(header, status)| {
-        compare(&header.escape_ascii().to_string(), status, &|proxy| proxy.get_proxied(header, "proxied.test"))
+        compare(&header.escape_ascii().to_string(), status, &|proxy| {
+            proxy.get_proxied(header, "proxied.test")
+        })
     });
     differences.collect()
 }
@@ -75,9 +87,15 @@ fn check_limits(proxy: Proxy) {
     let header = |client: &str| format!("PROXY TCP4 {client} 192.0.2.1 4000 80\r\n").into_bytes();
     let status = |client| proxy.get_proxied(&header(client), "proxied-limit.test").status;
     let download = proxy.send_proxied(&header("192.0.2.7"), "proxied-limit.test", "/large");
-    assert_eq!([status("192.0.2.7"), status("192.0.2.8")], [503, 200], "{proxy:?}");
+    assert_eq!(
+        [status("192.0.2.7"), status("192.0.2.8")],
+        [503, 200],
+        "{proxy:?}"
+    );
     drop(download);
-    wait_for("the end of the download", MINUTE, || (status("192.0.2.7") == 200).then_some(()));
+    wait_for("the end of the download", MINUTE, || {
+        (status("192.0.2.7") == 200).then_some(())
+    });
 }
 
 /// Debian's nginx has neither cookie affinity nor ingress-nginx's weights.
@@ -90,12 +108,22 @@ fn check_affinity(testbed: &Testbed) {
     ];
     testbed.apply(&[
         ingress("sticky", &cookie, "sticky.test", "/", "pair"),
-        ingress("sticky-canary", &[("canary", "true"), ("canary-weight", "50")], "sticky.test", "/", "canary"),
+        ingress(
+            "sticky-canary",
+            &[("canary", "true"), ("canary-weight", "50")],
+            "sticky.test",
+            "/",
+            "canary",
+        ),
     ]);
     let mut backends = BTreeSet::new();
     wait_for("a session on each pod and on the canary", MINUTE, || {
         let first = get("sticky.test", &[]);
-        let (cookie, attributes) = first.headers.first()?.strip_prefix("set-cookie: ")?.split_once("; ")?;
+        let (cookie, attributes) = first
+            .headers
+            .first()?
+            .strip_prefix("set-cookie: ")?
+            .split_once("; ")?;
         assert_eq!(attributes, "Path=/; Max-Age=60; HttpOnly; SameSite=Lax");
         if backends.insert(first.body.clone()) {
             for next in (0..6).map(|_| get("sticky.test", &["-b", cookie])) {
@@ -119,7 +147,13 @@ fn check_password_changes(testbed: &Testbed) {
 
 fn check_unsafe_auth_urls(testbed: &Testbed) {
     // Without a rule for `/auth`, the subrequest would reach the protected backend, which responds with 200.
-    testbed.apply(&[ingress("own", &[("auth-url", "https://$host/auth")], "own.test", "/", "main")]);
+    testbed.apply(&[ingress(
+        "own",
+        &[("auth-url", "https://$host/auth")],
+        "own.test",
+        "/",
+        "main",
+    )]);
     wait_for_status("own.test", &[], 500);
 
     let metadata = json!({"name": "deny", "namespace": "sso"});

@@ -25,17 +25,37 @@ pub struct Site {
 impl Site {
     pub fn ingresses(&self) -> Vec<Value> {
         let (name, host) = (self.name, format!("{}.test", self.name));
-        let second = self.second.map(|(annotations, path, service)| ingress(&format!("{name}-2"), annotations, &host, path, service));
-        [ingress(name, self.annotations, &host, self.path, "main")].into_iter().chain(second).collect()
+        let second = self.second.map(|(annotations, path, service)| {
+            ingress(&format!("{name}-2"), annotations, &host, path, service)
+        });
+        [ingress(name, self.annotations, &host, self.path, "main")]
+            .into_iter()
+            .chain(second)
+            .collect()
     }
 
     pub fn nginx_server(&self) -> String {
-        let Self { name, path, directives, .. } = self;
-        let location = if path.contains('(') { format!("~* \"^{path}\"") } else { (*path).to_owned() };
-        let fallback = if *path == "/" { "" } else { "location / { proxy_pass http://10.89.0.1:9002; }" };
+        let Self {
+            name,
+            path,
+            directives,
+            ..
+        } = self;
+        let location = if path.contains('(') {
+            format!("~* \"^{path}\"")
+        } else {
+            (*path).to_owned()
+        };
+        let fallback = if *path == "/" {
+            ""
+        } else {
+            "location / { proxy_pass http://10.89.0.1:9002; }"
+        };
         let real_ip = match name.starts_with("proxied") {
             true => "listen 81 proxy_protocol; set_real_ip_from 10.89.0.1; real_ip_header proxy_protocol;",
-            false => "listen 80; set_real_ip_from 10.89.0.203; real_ip_header X-Forwarded-For; real_ip_recursive on;",
+            false => {
+                "listen 80; set_real_ip_from 10.89.0.203; real_ip_header X-Forwarded-For; real_ip_recursive on;"
+            }
         };
         format!(
             "server {{ server_name {name}.test; {real_ip} {AUTH_LOCATIONS} {fallback}
@@ -105,7 +125,12 @@ const PLAIN: Site = Site {
 const BASIC: (&str, &str) = ("auth-type", "basic");
 const CANARY: (&str, &str) = ("canary", "true");
 pub const SIGNED_IN: &[&str] = &["-b", "session=valid"];
-const FORGED: &[&str] = &["-H", "X-Forwarded-For: 10.89.0.201", "-H", "X-Forwarded-Proto: https"];
+const FORGED: &[&str] = &[
+    "-H",
+    "X-Forwarded-For: 10.89.0.201",
+    "-H",
+    "X-Forwarded-Proto: https",
+];
 
 #[rustfmt::skip]
 pub const SITES: &[Site] = &[

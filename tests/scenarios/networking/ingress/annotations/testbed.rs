@@ -74,7 +74,7 @@ pub struct Testbed {
 
 impl Testbed {
     pub fn start(sites: &[Site]) -> Self {
-        let cluster = Cluster::up(1, 1);
+        let cluster = Cluster::up_with(1, 1, &[]);
         for address in [INSIDER, STRANGER, TRUSTED] {
             let added = run(Command::new("ip").args(["address", "add", address, "dev", "lo"]));
             assert_eq!(added.code, 0, "{}", added.stderr);
@@ -126,7 +126,16 @@ impl Proxy {
             Self::Nginx => OUTSIDE,
         };
         let output = run(Command::new("curl")
-            .args(["-si", "--path-as-is", "--noproxy", "*", "--max-time", "60", "--interface", client])
+            .args([
+                "-si",
+                "--path-as-is",
+                "--noproxy",
+                "*",
+                "--max-time",
+                "60",
+                "--interface",
+                client,
+            ])
             .args(["--connect-to", &format!("::{address}:80")])
             .args(options)
             .arg(format!("http://{url}")));
@@ -142,7 +151,9 @@ impl Proxy {
         .expect("a connection");
         stream.set_read_timeout(Some(MINUTE)).expect("a socket");
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        stream.write_all(&[header, request.as_bytes()].concat()).expect("a request");
+        stream
+            .write_all(&[header, request.as_bytes()].concat())
+            .expect("a request");
         let mut reader = BufReader::new(stream);
         // A refused connection is reset, which the caller sees as a missing response.
         drop(reader.fill_buf());
@@ -158,21 +169,32 @@ impl Proxy {
 impl Response {
     fn parse(text: &str) -> Self {
         let (head, body) = text.split_once("\r\n\r\n").unwrap_or_default();
-        let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
+        let status = head
+            .split(' ')
+            .nth(1)
+            .and_then(|code| code.parse().ok())
+            .unwrap_or(0);
         let fields = head.lines().filter_map(|line| line.split_once(": "));
         let fields = fields.map(|(name, value)| format!("{}: {value}", name.to_ascii_lowercase()));
-        let mut headers: Vec<String> = fields.filter(|line| COMPARED_HEADERS.iter().any(|name| line.starts_with(name))).collect();
+        let mut headers: Vec<String> = fields
+            .filter(|line| COMPARED_HEADERS.iter().any(|name| line.starts_with(name)))
+            .collect();
         headers.sort();
         let body = if status == 200 { body } else { "" }.to_owned();
-        Self { status, headers, body }
+        Self {
+            status,
+            headers,
+            body,
+        }
     }
 }
 
 /// Returns an Ingress for one host and path. The names of `annotations` lack the prefix of ingress-nginx.
 pub fn ingress(name: &str, annotations: &[(&str, &str)], host: &str, path: &str, service: &str) -> Value {
     let annotations = annotations.iter();
-    let annotations: Map<String, Value> =
-        annotations.map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), json!(value))).collect();
+    let annotations: Map<String, Value> = annotations
+        .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), json!(value)))
+        .collect();
     let backend = json!({"service": {"name": service, "port": {"number": 80}}});
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": name, "annotations": annotations},
@@ -186,7 +208,11 @@ pub fn secret(name: &str, key: &str, value: &str) -> Value {
 
 /// Returns the Services, whose endpoints are nginx's servers, and the Secrets.
 fn backends() -> Vec<Value> {
-    let (user, hash) = HTPASSWD.lines().next().and_then(|line| line.split_once(':')).expect("a user");
+    let (user, hash) = HTPASSWD
+        .lines()
+        .next()
+        .and_then(|line| line.split_once(':'))
+        .expect("a user");
     let mut objects = vec![
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "sso"}}),
         secret("file", "auth", HTPASSWD),
@@ -199,8 +225,12 @@ fn backends() -> Vec<Value> {
         ("default", "auth", &[OUTSIDE], 9003),
         ("sso", "auth", &[OUTSIDE], 9003),
     ] {
-        let metadata = json!({"name": name, "namespace": namespace, "labels": {"kubernetes.io/service-name": name}});
-        let endpoints: Vec<Value> = addresses.iter().map(|address| json!({"addresses": [address]})).collect();
+        let metadata =
+            json!({"name": name, "namespace": namespace, "labels": {"kubernetes.io/service-name": name}});
+        let endpoints: Vec<Value> = addresses
+            .iter()
+            .map(|address| json!({"addresses": [address]}))
+            .collect();
         objects.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": {"ports": [{"port": 80}]}}));
         objects.push(json!({
             "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata,
@@ -212,7 +242,8 @@ fn backends() -> Vec<Value> {
 
 fn nginx_configuration(sites: &[Site]) -> String {
     let servers: String = sites.iter().map(Site::nginx_server).collect();
-    let paths = ["client_body", "proxy", "fastcgi", "scgi", "uwsgi"].map(|kind| format!("{kind}_temp_path nginx-temp;"));
+    let paths = ["client_body", "proxy", "fastcgi", "scgi", "uwsgi"]
+        .map(|kind| format!("{kind}_temp_path nginx-temp;"));
     format!(
         "daemon off; master_process off; user root; pid nginx.pid; error_log stderr crit; events {{}}
         http {{ access_log off; {} {HTTP_DIRECTIVES} {SERVERS} {servers} }}",
