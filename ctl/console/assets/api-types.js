@@ -188,6 +188,19 @@
  */
 
 /**
+ * @typedef {Record<'time' | 'rate' | 'clientErrors' | 'serverErrors' | 'p50' | 'p95' | 'p99', number>} RouteSample
+ *   Requests per second, the fractions with status 4xx and 5xx, and latencies in seconds.
+ *
+ * @typedef {{kind: string, namespace: string, name: string, service: string, samples: RouteSample[]}} RouteSeries
+ *   `service` is NAMESPACE/NAME, or empty for all requests of the object.
+ *
+ * @typedef {object} RouteMetrics The last hour of a named object, or else one sample of the last five minutes for each object.
+ * @property {number} interval The seconds between samples. An interval without requests has none.
+ * @property {RouteSeries[]} series
+ * @property {string[]} missingNodes The nodes that did not respond.
+ */
+
+/**
  * @typedef {{namespace: string, name: string, container?: string}} PodRef
  *
  * @typedef {object} LogChunk

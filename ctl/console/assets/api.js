@@ -162,6 +162,9 @@ export const inspect = (pod) => read('inspect', pod);
 /** @type {(pod: T.PodRef) => Promise<T.UsageHistory>} */
 export const getUsageHistory = (pod) => read('usageHistory', pod);
 
+/** @type {(query: {kind: string, namespace: string, name?: string}) => Promise<T.RouteMetrics>} */
+export const getRouteMetrics = (query) => read('routeMetrics', query);
+
 /**
  * Follows a container's log until the container exits.
  * @param {{pod: T.PodRef, previous: boolean, tail: number}} options

@@ -5,6 +5,7 @@ mod cluster;
 mod edit;
 mod objects;
 mod pods;
+mod traffic;
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -142,6 +143,7 @@ async fn call(backend: &Backend, method: &str, params: Value) -> Result<Value, A
         "cordon" => actions::cordon(cluster, from_value(params)?).await,
         "inspect" => pods::inspect(cluster, from_value(params)?).await,
         "usageHistory" => pods::usage_history(cluster, from_value(params)?).await,
+        "routeMetrics" => traffic::route_metrics(cluster, from_value(params)?).await,
         _ => Err(ApiError::new(
             ErrorCode::Invalid,
             format!("unknown method `{method}`; reload the page"),

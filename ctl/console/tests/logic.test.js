@@ -68,7 +68,8 @@ test('pods of one workload are split when different policies select them', () =>
   const policy = (name, spec) => item(name, { object: { spec } });
   const { groups } = buildTopology(
     {
-      ingresses: [],
+      routes: [],
+      gateways: [],
       services: [
         item('db', { object: { spec: { selector: { app: 'db' } } } }),
         item('external', { object: { spec: {} } }),

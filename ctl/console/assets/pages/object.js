@@ -4,10 +4,13 @@ import { watchTable } from '../api.js';
 import { h } from '../lib/dom.js';
 import { region, watched } from '../lib/live.js';
 import { childController } from '../lib/router.js';
+import { GATEWAYS, ROUTE_KINDS } from '../lib/routes.js';
 import { formatSelector } from '../lib/selector.js';
 import { conditionsCard, metadataCard, whyCard } from '../object/cards.js';
+import { certificatesCard } from '../object/certificates.js';
 import { configMapData, secretData } from '../object/data.js';
 import { objectPage } from '../object/page.js';
+import { requestsTab } from '../object/requests.js';
 import { stack } from '../ui/layout.js';
 import { tableCard } from '../ui/table-card.js';
 import { columnLabel, isEmptyCell } from '../ui/table-columns.js';
@@ -15,16 +18,29 @@ import { columnLabel, isEmptyCell } from '../ui/table-columns.js';
 /** @import { Table } from '../api-types.js' */
 /** @import { PageContext } from '../lib/router.js' */
 /** @import { Subject } from '../object/page.js' */
+/** @import { Tab } from '../ui/tabs.js' */
 
 /** @type {Record<string, ((subject: Subject, signal: AbortSignal) => Node) | undefined>} */
-const EXTRA_SECTIONS = { configmaps: configMapData, secrets: secretData, services: servicePods };
+const EXTRA_SECTIONS = {
+  configmaps: configMapData,
+  secrets: secretData,
+  services: servicePods,
+  ingresses: certificatesCard,
+  [GATEWAYS]: certificatesCard,
+};
 
 /** @param {PageContext} context */
 export default function genericObjectPage(context) {
-  return objectPage(context, {
-    resource: context.params.resource,
-    tabs: (subject) => [{ id: 'overview', label: 'Overview', render: (signal) => overview(subject, signal) }],
-  });
+  return objectPage(context, { resource: context.params.resource, tabs: listTabs });
+}
+
+/** @param {Subject} subject */
+function listTabs(subject) {
+  /** @type {Tab[]} */
+  const tabs = [{ id: 'overview', label: 'Overview', render: (signal) => overview(subject, signal) }];
+  if (ROUTE_KINDS[subject.ref.resource])
+    tabs.push({ id: 'requests', label: 'Requests', render: (signal) => requestsTab(subject, signal) });
+  return tabs;
 }
 
 /**

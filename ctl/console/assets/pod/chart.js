@@ -3,6 +3,7 @@
 import { h, svg } from '../lib/dom.js';
 
 /** @import { Series } from '../api-types.js' */
+/** @import { Live } from '../lib/live.js' */
 
 /**
  * @typedef {object} Line
@@ -30,6 +31,21 @@ const COLOURS = ['var(--info-mark)', 'var(--violet)', 'var(--ok-mark)', 'var(--w
 /** A limit above this multiple of the peak would flatten the line, so only the legend shows it. */
 const LIMIT_HEADROOM = 4;
 const CLOCK = new Intl.DateTimeFormat('en-GB', { hour: '2-digit', minute: '2-digit' });
+/** The time axis grows in these steps, so that its labels are whole minutes apart. */
+const SPAN_STEP_SECONDS = 240;
+
+/**
+ * Returns an axis that covers `times`.
+ * @param {number[]} times
+ * @param {number} interval
+ * @param {Live<number | null>} pointer
+ * @returns {Timeline}
+ */
+export function timelineOf(times, interval, pointer) {
+  const end = Math.max(...times);
+  const span = Math.max(1, Math.ceil((end - Math.min(...times)) / SPAN_STEP_SECONDS)) * SPAN_STEP_SECONDS;
+  return { start: end - span, end, interval, pointer: pointer.value ?? null, point: (time) => pointer.set(time) };
+}
 
 /**
  * @param {Chart} chart

@@ -9,15 +9,12 @@ import { meter } from '../ui/badge.js';
 import { card, stack } from '../ui/layout.js';
 import { emptyState, whenLoaded } from '../ui/states.js';
 import { table } from '../ui/table.js';
-import { lineChart } from './chart.js';
+import { lineChart, timelineOf } from './chart.js';
 import { listContainers } from './containers.js';
 
 /** @import { Item, UsageHistory } from '../api-types.js' */
 /** @import { Subject } from '../object/page.js' */
 /** @import { Chart } from './chart.js' */
-
-/** The time axis grows in these steps, so that its labels are whole minutes apart. */
-const SPAN_STEP_SECONDS = 240;
 
 /**
  * @param {Subject} subject
@@ -40,10 +37,7 @@ export function usageTab(subject, signal) {
         );
       }
       // The axis uses only the node's clock.
-      const end = Math.max(...times);
-      const span = Math.max(1, Math.ceil((end - Math.min(...times)) / SPAN_STEP_SECONDS)) * SPAN_STEP_SECONDS;
-      const point = (/** @type {number | null} */ time) => pointer.set(time);
-      const timeline = { start: end - span, end, interval: usage.interval, pointer: pointer.value ?? null, point };
+      const timeline = timelineOf(times, usage.interval, pointer);
       const cards = listCharts(usage, subject.item).map((chart) =>
         card({ title: chart.title, note: chart.note }, lineChart(chart, timeline)),
       );

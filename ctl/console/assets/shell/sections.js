@@ -29,7 +29,7 @@ export const NAVIGATION = [
         label: 'Network',
         icon: 'network',
         key: 'r',
-        includes: ['services', 'ingresses', 'networkpolicies'],
+        includes: ['services', 'ingresses', 'networkpolicies', 'acmecertificates'],
       },
       {
         page: 'storage',

@@ -1,19 +1,23 @@
-// Derives the paths from Ingresses to Services to pods in one namespace, with the NetworkPolicies that guard the pods.
+// Derives the paths from Ingresses, Gateways and routes to Services to pods in one namespace, with the NetworkPolicies that guard the pods.
 
 import { groupBy } from '../../lib/group-by.js';
 import { byName } from '../../lib/health.js';
-import { workloadOf } from '../../lib/owners.js';
+import { qualifiedName, workloadOf } from '../../lib/owners.js';
 import { matchesSelector } from '../../lib/selector.js';
 
 /** @import { Item, KubeObject } from '../../api-types.js' */
 
 /**
- * @typedef {{ ingresses: Item[], services: Item[], policies: Item[], pods: Item[] }} Objects
+ * @typedef {Item & { resource: string }} Route An Ingress, or a route of the Gateway API.
+ * @typedef {{ routes: Route[], gateways: Item[], services: Item[], policies: Item[], pods: Item[] }} Objects
  * @typedef {{ workload: string, pods: Item[], services: Item[], policies: Item[] }} PodGroup
  *   The pods of one workload that the same Services and policies select. `policies` has only those that restrict incoming traffic.
- * @typedef {{ name: string, service: Item | undefined, groups: PodGroup[] }} ServiceNode Without `service`, an Ingress names a missing one.
- * @typedef {{ ingress: Item, services: ServiceNode[] }} IngressNode
- * @typedef {{ ingresses: IngressNode[], services: ServiceNode[], groups: PodGroup[] }} Topology
+ * @typedef {{ namespace: string, name: string }} Reference
+ * @typedef {Reference & { service: Item | undefined, groups: PodGroup[] }} ServiceNode
+ *   `service` is undefined if the Service is missing or in another namespace.
+ * @typedef {{ route: Route, services: ServiceNode[] }} RouteNode
+ * @typedef {Reference & { gateway: Item | undefined, routes: RouteNode[] }} GatewayNode `gateway` is undefined like `service`.
+ * @typedef {{ gateways: GatewayNode[], routes: RouteNode[], services: ServiceNode[], groups: PodGroup[] }} Topology
  */
 
 /**
@@ -24,26 +28,42 @@ import { matchesSelector } from '../../lib/selector.js';
  */
 export function buildTopology(objects, deployments) {
   const groups = groupPods(objects, deployments);
-  const byServiceName = new Map(objects.services.map((service) => [service.name, service]));
+  const byServiceName = new Map(objects.services.map((service) => [qualifiedName(service), service]));
   /** @type {Map<string, ServiceNode>} */
   const nodes = new Map();
-  const serviceNode = (/** @type {string} */ name) => {
-    const service = byServiceName.get(name);
-    const node = nodes.get(name) ?? {
+  const serviceNode = (/** @type {Reference} */ { namespace, name }) => {
+    const key = `${namespace}/${name}`;
+    const service = byServiceName.get(key);
+    const node = nodes.get(key) ?? {
+      namespace,
       name,
       service,
       groups: groups.filter(({ services }) => service && services.includes(service)),
     };
-    nodes.set(name, node);
+    nodes.set(key, node);
     return node;
   };
-  const ingresses = objects.ingresses
-    .toSorted(byName)
-    .map((ingress) => ({ ingress, services: backendNames(ingress.object).map(serviceNode) }));
-  for (const { name } of objects.services.toSorted(byName)) serviceNode(name);
+  const routes = objects.routes
+    .toSorted((a, b) => b.resource.localeCompare(a.resource) || byName(a, b))
+    .map((route) => ({ route, services: [...new Set(backends(route).map(serviceNode))] }));
+  objects.services.toSorted(byName).forEach(serviceNode);
   const services = [...nodes.values()];
   const guarded = groups.filter(({ policies }) => policies.length > 0);
-  return { ingresses, services, groups: [...new Set([...services.flatMap((node) => node.groups), ...guarded])] };
+  return {
+    gateways: gatewayNodes(routes, objects.gateways),
+    routes,
+    services,
+    groups: [...new Set([...services.flatMap((node) => node.groups), ...guarded])],
+  };
+}
+
+/**
+ * Returns a list of a custom resource, whose CRD may allow any shape.
+ * @param {unknown} value
+ * @returns {KubeObject[]}
+ */
+export function listOf(value) {
+  return Array.isArray(value) ? value.filter(Boolean) : [];
 }
 
 /**
@@ -56,17 +76,54 @@ export function policyTypes({ spec = {} }) {
 }
 
 /**
- * @param {KubeObject} ingress
- * @returns {string[]}
+ * @param {Route} route
+ * @returns {Reference[]}
  */
-function backendNames({ spec = {} }) {
-  /** @type {KubeObject[]} */
-  const paths = (spec.rules ?? []).flatMap((/** @type {KubeObject} */ rule) => rule.http?.paths ?? []);
-  return [
-    ...new Set(
-      [...paths.map(({ backend }) => backend), spec.defaultBackend].flatMap((backend) => backend?.service?.name ?? []),
-    ),
-  ];
+function backends({ resource, namespace, object: { spec = {} } }) {
+  const rules = listOf(spec.rules);
+  if (resource !== 'ingresses')
+    return references(
+      rules.flatMap((rule) => listOf(rule.backendRefs)),
+      'Service',
+      namespace,
+    );
+  const all = [...rules.flatMap((rule) => listOf(rule.http?.paths)).map(({ backend }) => backend), spec.defaultBackend];
+  return references(listOf(all.map((backend) => backend?.service)), 'Service', namespace);
+}
+
+/**
+ * Applies the Gateway API's defaults for the kind and the namespace of references, and drops those to other kinds.
+ * @param {KubeObject[]} written
+ * @param {string} kind
+ * @param {string} namespace
+ * @returns {Reference[]}
+ */
+function references(written, kind, namespace) {
+  return written
+    .filter((reference) => (reference.kind ?? kind) === kind)
+    .map((reference) => ({ namespace: String(reference.namespace ?? namespace), name: String(reference.name) }));
+}
+
+/**
+ * @param {RouteNode[]} routes
+ * @param {Item[]} gateways
+ */
+function gatewayNodes(routes, gateways) {
+  /** @type {Map<string, GatewayNode>} */
+  const nodes = new Map();
+  const gatewayNode = (/** @type {Reference} */ { namespace, name }) => {
+    const key = `${namespace}/${name}`;
+    const gateway = gateways.find((one) => qualifiedName(one) === key);
+    const node = nodes.get(key) ?? { namespace, name, gateway, routes: [] };
+    nodes.set(key, node);
+    return node;
+  };
+  for (const node of routes) {
+    const parents = references(listOf(node.route.object.spec?.parentRefs), 'Gateway', node.route.namespace);
+    for (const parent of new Set(parents.map(gatewayNode))) parent.routes.push(node);
+  }
+  gateways.toSorted(byName).forEach(gatewayNode);
+  return [...nodes.values()];
 }
 
 /**
