@@ -7,6 +7,7 @@ mod cron_job;
 mod disruption_budget;
 mod ingress;
 mod ingress_backend;
+mod ingress_filters;
 pub(crate) mod isolation;
 mod job;
 mod namespace;

@@ -35,6 +35,7 @@ impl Diagnoser<'_> {
             let hint = "`ctl describe node NODE` shows the condition IngressUnavailable, and the label bulkhead.io/ingress";
             causes.push(cause(Severity::Error, &subject, "NoNode", message).hint(hint));
         }
+        causes.extend(self.diagnose_filters(&subject, &meta.namespace, ingress));
         let mut seen: Vec<&IngressServiceBackend> = Vec::new();
         for backend in backends(spec) {
             if !seen.contains(&backend) {

@@ -1,5 +1,6 @@
 //! Warnings for Ingresses: no controller, no trusted certificate, or annotations without effect.
 
+use model::kinds::ingress::nginx::NginxOptions;
 use model::kinds::ingress::support::{Support, classify};
 use model::kinds::ingress::{class_name, is_served_by_third_party};
 use model::{Kind, object};
@@ -27,6 +28,11 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
     if state.has_built_in_class(ingress) {
         let annotations = object::meta(applied).annotations.iter();
         found.extend(annotations.filter_map(|(key, value)| annotation_warning(state, key, value)));
+        if NginxOptions::from_ingress(ingress).is_some_and(|it| it.canary.is_some() && it.restricts_access())
+        {
+            let message = "the source ranges and the authentication of a canary have no effect: those of the main Ingress apply";
+            found.push(("metadata.annotations".to_owned(), message.to_owned()));
+        }
         return found;
     }
     // Without a cluster, the existing classes are unknown. An Ingress without a class gets the cluster's default.
