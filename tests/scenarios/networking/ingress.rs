@@ -1,5 +1,6 @@
 //! The built-in ingress controller, tested with clients outside the cluster.
 
+mod annotations;
 mod browser;
 mod certificates;
 mod external_name;
