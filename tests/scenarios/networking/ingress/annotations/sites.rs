@@ -8,22 +8,22 @@ use super::testbed::{INSIDER, STRANGER, TRUSTED, ingress};
 
 type Annotations = &'static [(&'static str, &'static str)];
 /// The client's address, the path, arguments of curl, and the expected status.
-pub type Request = (&'static str, &'static str, &'static [&'static str], u16);
+pub(super) type Request = (&'static str, &'static str, &'static [&'static str], u16);
 
 /// The host `NAME.test`.
-pub struct Site {
-    pub name: &'static str,
+pub(super) struct Site {
+    pub(super) name: &'static str,
     path: &'static str,
     annotations: Annotations,
     /// The annotations, path and Service of a second Ingress for the host.
     second: Option<(Annotations, &'static str, &'static str)>,
     /// Directives for the `location` of `path`. They can change `$backend`.
     directives: &'static str,
-    pub requests: &'static [Request],
+    pub(super) requests: &'static [Request],
 }
 
 impl Site {
-    pub fn ingresses(&self) -> Vec<Value> {
+    pub(super) fn ingresses(&self) -> Vec<Value> {
         let (name, host) = (self.name, format!("{}.test", self.name));
         let second = self.second.map(|(annotations, path, service)| {
             ingress(&format!("{name}-2"), annotations, &host, path, service)
@@ -34,7 +34,7 @@ impl Site {
             .collect()
     }
 
-    pub fn nginx_server(&self) -> String {
+    pub(super) fn nginx_server(&self) -> String {
         let Self {
             name,
             path,
@@ -69,7 +69,7 @@ impl Site {
     }
 }
 
-pub const HTTP_DIRECTIVES: &str = r#"
+pub(super) const HTTP_DIRECTIVES: &str = r#"
   uninitialized_variable_warn off;
   proxy_buffering off;
   proxy_set_header X-Forwarded-For $remote_addr;
@@ -124,7 +124,7 @@ const PLAIN: Site = Site {
 };
 const BASIC: (&str, &str) = ("auth-type", "basic");
 const CANARY: (&str, &str) = ("canary", "true");
-pub const SIGNED_IN: &[&str] = &["-b", "session=valid"];
+pub(super) const SIGNED_IN: &[&str] = &["-b", "session=valid"];
 const FORGED: &[&str] = &[
     "-H",
     "X-Forwarded-For: 10.89.0.201",
@@ -133,7 +133,7 @@ const FORGED: &[&str] = &[
 ];
 
 #[rustfmt::skip]
-pub const SITES: &[Site] = &[
+pub(super) const SITES: &[Site] = &[
     Site {
         name: "allow",
         annotations: &[("whitelist-source-range", "10.89.0.200/31, 2001:db8::/32")],

@@ -13,13 +13,13 @@ use super::super::{MINUTE, NODE};
 use super::sites::{HTTP_DIRECTIVES, Site};
 
 /// The machine that hosts the nodes. nginx listens here, and the cluster expects the PROXY protocol from this address.
-pub const OUTSIDE: &str = "10.89.0.1";
+pub(super) const OUTSIDE: &str = "10.89.0.1";
 /// More addresses of that machine. `TRUSTED` is a trusted proxy, and the first two are also the endpoints of the Service `pair`.
-pub const INSIDER: &str = "10.89.0.201";
-pub const STRANGER: &str = "10.89.0.202";
-pub const TRUSTED: &str = "10.89.0.203";
+pub(super) const INSIDER: &str = "10.89.0.201";
+pub(super) const STRANGER: &str = "10.89.0.202";
+pub(super) const TRUSTED: &str = "10.89.0.203";
 /// The password of each user is `secret`. `htpasswd` wrote the hashes with `-m`, `-B`, `-s` and `-5`.
-pub const HTPASSWD: &str = "apr1:$apr1$4Y2OaPEc$byKOE4/IyjAbxsPLsXc/l.
+pub(super) const HTPASSWD: &str = "apr1:$apr1$4Y2OaPEc$byKOE4/IyjAbxsPLsXc/l.
 bcrypt:$2y$05$g1tUsBqqR3QTxNg5HmA16.Y.CUxhxHiVELIEeSPpcCwk.h/Qvfami
 sha1:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=
 sha512:$6$xvfSLxDHJYhxfzEQ$4U6iZ9h2fKzqVBzl50L2bNgMROEki/QvefdBKEc2uomBptfwlorgzF73il9/cJxwTLsWjv1uRrocvnGPikLys1
@@ -51,29 +51,29 @@ const SERVERS: &str = r#"
 
 /// One of the two proxies.
 #[derive(Clone, Copy, Debug)]
-pub enum Proxy {
+pub(super) enum Proxy {
     Bulkhead,
     Nginx,
 }
 
 /// The parts of a response that an annotation determines.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Response {
+pub(super) struct Response {
     /// 0 if there was no response.
-    pub status: u16,
+    pub(super) status: u16,
     /// In order, with lower-case names.
-    pub headers: Vec<String>,
+    pub(super) headers: Vec<String>,
     /// Empty unless the status is 200.
-    pub body: String,
+    pub(super) body: String,
 }
 
-pub struct Testbed {
+pub(super) struct Testbed {
     nginx: Child,
-    pub cluster: Cluster,
+    pub(super) cluster: Cluster,
 }
 
 impl Testbed {
-    pub fn start(sites: &[Site]) -> Self {
+    pub(super) fn start(sites: &[Site]) -> Self {
         let cluster = Cluster::up_with(1, 1, &[]);
         for address in [INSIDER, STRANGER, TRUSTED] {
             let added = run(Command::new("ip").args(["address", "add", address, "dev", "lo"]));
@@ -102,7 +102,7 @@ impl Testbed {
         testbed
     }
 
-    pub fn apply(&self, objects: &[Value]) {
+    pub(super) fn apply(&self, objects: &[Value]) {
         let documents: Vec<String> = objects.iter().map(|object| format!("---\n{object}\n")).collect();
         self.cluster.apply(&documents.concat());
     }
@@ -117,10 +117,10 @@ impl Drop for Testbed {
 }
 
 impl Proxy {
-    pub const BOTH: [Self; 2] = [Self::Bulkhead, Self::Nginx];
+    pub(super) const BOTH: [Self; 2] = [Self::Bulkhead, Self::Nginx];
 
     /// Requests `http://URL` from the address `client`. `options` are arguments of curl.
-    pub fn get(self, client: &str, url: &str, options: &[&str]) -> Response {
+    pub(super) fn get(self, client: &str, url: &str, options: &[&str]) -> Response {
         let address = match self {
             Self::Bulkhead => NODE,
             Self::Nginx => OUTSIDE,
@@ -143,7 +143,7 @@ impl Proxy {
     }
 
     /// Sends a request after a PROXY protocol header. Returns the connection once the response has begun.
-    pub fn send_proxied(self, header: &[u8], host: &str, path: &str) -> BufReader<TcpStream> {
+    pub(super) fn send_proxied(self, header: &[u8], host: &str, path: &str) -> BufReader<TcpStream> {
         let mut stream = TcpStream::connect(match self {
             Self::Bulkhead => (NODE, 80),
             Self::Nginx => (OUTSIDE, 81),
@@ -161,7 +161,7 @@ impl Proxy {
     }
 
     /// Returns the whole response to [`Self::send_proxied`].
-    pub fn get_proxied(self, header: &[u8], host: &str) -> Response {
+    pub(super) fn get_proxied(self, header: &[u8], host: &str) -> Response {
         Response::parse(&std::io::read_to_string(self.send_proxied(header, host, "/")).unwrap_or_default())
     }
 }
@@ -190,7 +190,13 @@ impl Response {
 }
 
 /// Returns an Ingress for one host and path. The names of `annotations` lack the prefix of ingress-nginx.
-pub fn ingress(name: &str, annotations: &[(&str, &str)], host: &str, path: &str, service: &str) -> Value {
+pub(super) fn ingress(
+    name: &str,
+    annotations: &[(&str, &str)],
+    host: &str,
+    path: &str,
+    service: &str,
+) -> Value {
     let annotations = annotations.iter();
     let annotations: Map<String, Value> = annotations
         .map(|(name, value)| (format!("nginx.ingress.kubernetes.io/{name}"), json!(value)))
@@ -202,7 +208,7 @@ pub fn ingress(name: &str, annotations: &[(&str, &str)], host: &str, path: &str,
     })
 }
 
-pub fn secret(name: &str, key: &str, value: &str) -> Value {
+pub(super) fn secret(name: &str, key: &str, value: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": {key: value}})
 }
 
