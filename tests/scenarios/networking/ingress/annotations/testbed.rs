@@ -39,7 +39,7 @@ const SERVERS: &str = r#"
   }
   server {
     listen 9003;
-    add_header X-User "$request_method $host $request_uri about $http_x_original_method $http_x_original_url from $http_x_real_ip";
+    add_header X-User "$request_method $host $request_uri about $http_x_original_method $http_x_original_url from $http_x_real_ip" always;
     add_header Set-Cookie renewed=1 always;
     add_header WWW-Authenticate Bearer always;
     if ($cookie_session = valid) { return 202; }
