@@ -2,54 +2,65 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `table.rs` | applies the agent's messages; pure |
-//! | `routes.rs`, `path.rs` | select the rule for a request; pure |
-//! | `ranked.rs` | resolves conflicts between Ingresses by age; pure |
-//! | `certificates.rs` | selects the certificate for a handshake |
+//! | `worker.rs` | runs the threads, and accepts connections |
 //! | `client_limits.rs` | limits connections and requests per source address |
-//! | `connection.rs` | serves one client connection |
-//! | `forward.rs` | forwards one request and its response |
-//! | `headers.rs`, `framing.rs` | translate header fields and message framing between HTTP versions; pure |
-//! | `body.rs`, `replay.rs` | stream bodies, with timeouts and retries |
+//! | `connection.rs`, `proxy_protocol.rs`, `tls.rs` | complete the handshakes of a client connection |
+//! | `http1.rs`, `http2.rs` | speak the two HTTP versions, to clients and to backends |
+//! | `head.rs`, `message.rs`, `hop_by_hop.rs` | represent messages independently of the version; pure |
+//! | `forward.rs`, `pump.rs` | forward one request and its response, with timeouts and retries |
+//! | `routing.rs` | applies the agent's messages, and selects the rule and the pods for a request |
+//! | `guards.rs`, `subrequest.rs` | enforce access rules and rate limits |
+//! | `forwarded.rs`, `stamps.rs` | add header fields |
+//! | `challenges.rs` | responds to ACME challenges |
 //! | `pool.rs` | pools connections to backends |
+//! | `net.rs` | sockets, buffers and timers |
+//! | `reports.rs` | collects metrics and access logs for the agent |
 
-mod body;
-mod certificates;
+mod challenges;
 mod client_limits;
 mod connection;
 mod forward;
-mod framing;
-mod headers;
-mod path;
+mod forwarded;
+mod guards;
+mod head;
+mod hop_by_hop;
+mod http1;
+mod http2;
+mod message;
+mod net;
 mod pool;
-mod ranked;
-mod replay;
-mod routes;
-mod table;
+mod proxy_protocol;
+mod pump;
+mod reports;
+mod routing;
+mod stamps;
+mod subrequest;
+mod tls;
+mod worker;
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener as StdUnixListener;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use daemon::open_files;
-use daemon::runtime_thread::RuntimeThread;
 use nix::sys::socket::{Backlog, listen};
 use rpc::v1::Desired;
 use rustix::process::{Resource, getrlimit};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio::time::timeout;
 
-use crate::protocol::{self, Greeting};
-use client_limits::{Clients, Limits};
-use pool::ConnectionPool;
-use table::{Table, TableBuilder};
+use crate::protocol::{self, Greeting, Request};
+use client_limits::{Clients, Connection, Limits, SourceKind};
+use reports::Reports;
+use routing::{Table, TableBuilder};
+use tls::Terminator;
+use worker::{Workers, spawn_worker};
 
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "agent::ingress::proxy";
@@ -73,13 +84,12 @@ fn failed(action: &'static str) -> impl FnOnce(io::Error) -> ServeError {
     move |source| ServeError { action, source }
 }
 
-/// The state that all connections share.
-struct Server {
+/// The state that all threads share.
+pub(crate) struct Server {
     table: Arc<ArcSwap<Table>>,
-    pool: Arc<ConnectionPool>,
-    tls: TlsAcceptor,
-    /// The round-robin counter.
-    round_robin: AtomicUsize,
+    tls: Terminator,
+    workers: Workers,
+    reports: Reports,
     clients: Arc<Clients>,
     /// True while the proxy drains: it accepts no connections and closes the existing ones gracefully.
     draining: watch::Sender<bool>,
@@ -88,12 +98,11 @@ struct Server {
 impl Server {
     fn new(limits: Limits) -> io::Result<Arc<Self>> {
         let table: Arc<ArcSwap<Table>> = Arc::default();
-        let tls = certificates::server_config(table.clone()).map_err(io::Error::other)?;
         Ok(Arc::new(Self {
+            tls: Terminator::new(table.clone())?,
             table,
-            pool: Arc::default(),
-            tls: TlsAcceptor::from(Arc::new(tls)),
-            round_robin: AtomicUsize::new(0),
+            workers: Workers::default(),
+            reports: Reports::default(),
             clients: Clients::new(limits),
             draining: watch::Sender::new(false),
         }))
@@ -103,17 +112,15 @@ impl Server {
     fn apply(&self, builder: &mut TableBuilder, message: Desired) {
         let removed = builder.apply(message);
         self.table.store(Arc::new(builder.table.clone()));
-        self.pool.close(&removed);
+        self.workers.close_pools(removed);
     }
 
-    /// Closes idle backend connections. It does not return.
-    async fn expire_connections(&self) {
-        let mut ticks = interval(Duration::from_secs(1));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            self.pool.expire();
-        }
+    /// Registers a connection from this address. Returns `None` if it must be closed.
+    fn admit(&self, address: IpAddr) -> Option<Arc<Connection>> {
+        let settings = &self.table.load().settings;
+        let is_proxy = settings.trusted_proxies.contains(address) || settings.proxy_protocol.contains(address);
+        let kind = if is_proxy { SourceKind::Proxy } else { SourceKind::Client };
+        self.clients.admit(address, kind)
     }
 }
 
@@ -141,10 +148,8 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     let server =
         Server::new(Limits::new(getrlimit(Resource::Nofile).current)).map_err(failed("set up TLS"))?;
     let agents = UnixListener::from_std(agents).map_err(failed("listen on the control socket"))?;
-    tokio::select! {
-        served = serve_control_socket(&server, &agents, threads.min(THREADS_MAX)) => served.map_err(failed("serve Ingresses")),
-        () = server.expire_connections() => Ok(()),
-    }
+    let served = serve_control_socket(&server, &agents, threads.min(THREADS_MAX));
+    served.await.map_err(failed("serve Ingresses"))
 }
 
 /// Drops all privileges. Call it before any thread starts: these system calls affect only the calling thread.
@@ -191,16 +196,20 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threa
                 continue;
             }
         }
-        while let Some(message) = receive(&mut agent).await {
-            server.apply(&mut builder, message);
-            // Clients wait in the listen queue until the first message: without it they would get 404 or the default certificate.
-            if let Some(ports) = &ports {
-                while serving.len() < threads {
-                    serving.push(spawn_worker(server, ports)?);
+        while let Some(request) = receive(&mut agent).await {
+            let responded = match request {
+                Request::Report => protocol::send_report(&mut agent, &server.reports.take()).await,
+                Request::Update(message) => {
+                    server.apply(&mut builder, *message);
+                    // Clients wait in the listen queue until the first message: without it they would get 404 or the default certificate.
+                    while let Some(ports) = ports.as_ref().filter(|_| serving.len() < threads) {
+                        serving.push(spawn_worker(server, ports)?);
+                    }
+                    protocol::acknowledge(&mut agent).await
                 }
-            }
-            if let Err(error) = protocol::acknowledge(&mut agent).await {
-                tracing::warn!(target: LOG_TARGET, %error, "cannot acknowledge a message of the agent");
+            };
+            if let Err(error) = responded {
+                tracing::warn!(target: LOG_TARGET, %error, "cannot respond to the agent");
                 break;
             }
         }
@@ -211,31 +220,10 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threa
 }
 
 /// Returns the agent's next message, or `None` if the connection is closed or unusable.
-async fn receive(agent: &mut UnixStream) -> Option<Desired> {
-    protocol::receive_message(agent).await.unwrap_or_else(|error| {
+async fn receive(agent: &mut UnixStream) -> Option<Request> {
+    protocol::receive_request(agent).await.unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET, %error, "cannot read a message of the agent");
         None
-    })
-}
-
-/// Starts a thread that accepts connections on both ports.
-fn spawn_worker(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Result<RuntimeThread> {
-    let port = |port: &OwnedFd| port.try_clone().map(std::net::TcpListener::from);
-    let (plain, secure) = (port(&ports[0])?, port(&ports[1])?);
-    let server = server.clone();
-    RuntimeThread::start("visitors", move || async move {
-        match (TcpListener::from_std(plain), TcpListener::from_std(secure)) {
-            (Ok(plain), Ok(secure)) => {
-                tokio::join!(
-                    server.accept_connections(plain, false),
-                    server.accept_connections(secure, true)
-                );
-                std::future::pending::<()>().await; // the thread's connections keep running
-            }
-            (Err(error), _) | (_, Err(error)) => {
-                tracing::error!(target: LOG_TARGET, %error, "cannot accept connections on an ingress port")
-            }
-        }
     })
 }
 

@@ -1,303 +1,199 @@
-//! Forwards one request and its response.
+//! Serves one request, in any HTTP version: lets the routing table decide, forwards the request, and reports the outcome.
+//!
+//! | file | job |
+//! |---|---|
+//! | `relay.rs` | sends the request to a pod, with retries, and moves the bodies |
+//! | `request_body.rs` | limits the request's body, and records it for a retry |
+//! | `timeouts.rs` | computes the deadlines; pure |
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+mod relay;
+mod request_body;
+mod timeouts;
 
-use http::header::CONTENT_LENGTH;
-use http::request::Parts;
-use hyper::body::{Body, Incoming};
-use hyper::upgrade::{self, OnUpgrade};
-use hyper::{Method, Request, Response, StatusCode, Version};
-use hyper_util::rt::TokioIo;
-use model::kinds::ingress::Redirect;
-use tokio::io::copy_bidirectional;
+use std::future::poll_fn;
+use std::net::SocketAddr;
 
-use super::Server;
-use super::body::{Activity, ProxyBody, TrackedStream};
-use super::client_limits::RequestGuard;
-use super::connection::ClientInfo;
-use super::framing::{frame_request, frame_response, has_unknown_coding};
-use super::headers::{
-    Host, count_external_hop, head_bytes, is_grpc, redirect_to_https, rewrite_for_backend, set_forwarded,
-    set_upgrade, strip_hop_by_hop, text_response,
-};
-use super::path::has_dot_segment;
-use super::pool::{Reuse, SendError, StreamSlot, Target};
-use super::replay::ReplayBody;
-use super::routes::Route;
-use super::table::{EndpointSelection, HttpVersion, Table};
+use http::StatusCode;
+
+use super::connection::Session;
+use super::head::{LocalResponse, RequestHead};
+use super::hop_by_hop::count_external_hop;
+use super::message::{Client, Frame, Length, PeerError, Rejection, Request, Response};
+use super::net::Timer;
+use super::pump::Pumps;
+use super::routing::{Decision, Exchange, HttpVersion, Outcome, Upstream};
+use relay::{Failure, Relay};
+pub(crate) use timeouts::STREAM_IDLE_TIMEOUT;
 
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "agent::ingress::proxy::exchange";
 
-/// The maximum number of pods that are tried for one request.
-const PODS_TRIED_MAX: usize = 3;
-/// The maximum number of attempts per pod. A pod that is shutting down a connection can refuse several attempts in a row.
-const ATTEMPTS_PER_POD_MAX: usize = 3;
-/// Bytes of a request body that are kept until the response begins, to resend the request after a GOAWAY.
-const REPLAY_BYTES_MAX: usize = 64 << 10;
-/// How long an exchange may be silent before the response begins, unless the Ingress sets a timeout. nginx's default.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a response, an upgraded connection or a gRPC call may be silent in both directions.
-const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// The status that is reported if the client left before the response began. nginx introduced it.
+const CLIENT_CLOSED_REQUEST: u16 = 499;
 
-/// The bodies of error responses. They reveal no cause; operators find that with `ctl why`.
-const NO_ROUTE: &str = "no Ingress matches this host and path";
-const NO_ENDPOINT: &str = "no backend is available; try again";
-const MALFORMED_REQUEST: &str = "the request is malformed";
-const TOO_LARGE: &str = "the request is too large";
-const BACKEND_FAILED: &str = "the backend sent no valid response";
+/// A request in progress. Dropping it reports the outcome, also if its connection is closed meanwhile.
+struct Forwarder<'a> {
+    session: &'a Session,
+    request: &'a mut Request,
+    client: &'a mut dyn Client,
+    exchange: Exchange,
+    traffic: Traffic,
+}
 
-impl Server {
-    /// Returns the response to a request. An error becomes a response too.
-    pub(super) async fn handle_request(
-        self: Arc<Self>,
-        request: Request<Incoming>,
-        client: ClientInfo,
-    ) -> Response<ProxyBody> {
-        let is_head = request.method() == Method::HEAD;
-        let mut response = match client.connection.begin_request(head_bytes(&request)) {
-            Some(guard) => self.route(request, client, guard).await,
-            None => text_response(
-                StatusCode::TOO_MANY_REQUESTS,
-                "too many requests from this address are in progress",
-            ),
-        };
-        // Remove the body from an error response to a HEAD request. hyper would send it over HTTP/2, where clients treat it as a protocol
-        // error.
-        if is_head && !response.body().is_end_stream() {
-            let length = std::mem::replace(response.body_mut(), ProxyBody::text("")).size_hint();
-            response
-                .headers_mut()
-                .insert(CONTENT_LENGTH, length.lower().into());
-        }
-        response
+/// The facts about a request that logs and metrics need.
+#[derive(Default)]
+struct Traffic {
+    /// The status that was sent to the client.
+    status: Option<StatusCode>,
+    /// The pod of the last attempt.
+    pod: Option<SocketAddr>,
+    pumps: Pumps,
+}
+
+/// Serves a request. If that fails after the response has begun, the response stays incomplete.
+pub(crate) async fn handle(
+    session: &Session,
+    request: &mut Request,
+    client: &mut dyn Client,
+    timer: &mut Timer,
+) {
+    let admitted = session.connection.begin_request(head_bytes(&request.head));
+    let mut forwarder = Forwarder {
+        session,
+        request,
+        client,
+        exchange: Exchange::begin(),
+        traffic: Traffic::default(),
+    };
+    let decision = match admitted {
+        Some(_) => forwarder.route().await,
+        None => Decision::Respond(forwarder.error_response(StatusCode::TOO_MANY_REQUESTS)),
+    };
+    let response = match decision {
+        Decision::Respond(response) => response,
+        Decision::Forward(ref upstream) => match forwarder.forward(upstream, timer).await {
+            Err(Failure::Status(status)) if forwarder.traffic.status.is_none() => {
+                forwarder.error_response(status)
+            }
+            Ok(()) | Err(_) => return,
+        },
+    };
+    if let Err(error) = forwarder.respond(response).await {
+        tracing::debug!(target: LOG_TARGET, %error, "cannot send a response");
     }
+}
 
-    async fn route(
-        &self,
-        request: Request<Incoming>,
-        client: ClientInfo,
-        guard: RequestGuard,
-    ) -> Response<ProxyBody> {
-        let is_invalid = request.method() == Method::CONNECT || has_dot_segment(request.uri().path());
-        let Some(host) = Host::from_request(&request).filter(|_| !is_invalid) else {
-            return text_response(StatusCode::BAD_REQUEST, MALFORMED_REQUEST);
-        };
-        if has_unknown_coding(request.headers()) {
-            return text_response(
-                StatusCode::NOT_IMPLEMENTED,
-                "the transfer coding is not supported",
-            );
-        }
-        let table = self.table.load_full();
-        let Some(route) = table.routes.find(&host.name, request.uri().path()) else {
-            return text_response(StatusCode::NOT_FOUND, NO_ROUTE);
-        };
-        if !client.is_secure && should_redirect_to_https(&table, route, &host) {
-            return redirect_to_https(&host, request.uri());
-        }
-        let limit = route.annotations.body_bytes_max;
-        if limit.is_some_and(|limit| request.body().size_hint().lower() > limit) {
-            return text_response(StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE);
-        }
-        let turn = self.round_robin.fetch_add(1, Ordering::Relaxed);
-        let Some(selection) = table.select_endpoints(route, client.address, turn, PODS_TRIED_MAX) else {
-            tracing::debug!(target: LOG_TARGET,
-                ingress = &*route.ingress,
-                service = route.service,
-                "the Service has no ready endpoint"
-            );
-            return text_response(StatusCode::SERVICE_UNAVAILABLE, NO_ENDPOINT);
-        };
-        self.forward(request, &client, &host, route, &selection, guard)
+/// Queues the response to a request that cannot be routed.
+pub(crate) fn reject(session: &Session, rejection: Rejection, client: &mut dyn Client) {
+    let response = LocalResponse::text(rejection.status(), error_text(rejection.status()));
+    if let Err(error) = queue_local(session, response, client) {
+        tracing::debug!(target: LOG_TARGET, %error, "cannot send a response");
+    }
+}
+
+impl Forwarder<'_> {
+    async fn route(&mut self) -> Decision {
+        let Session { worker, info, .. } = self.session;
+        let head = &mut self.request.head;
+        worker.stamps.borrow_mut().add_request_id(&mut head.fields);
+        let table = worker.server.table.load();
+        self.exchange
+            .on_request(&table, head, info, &worker.subrequests)
             .await
     }
 
-    async fn forward(
-        &self,
-        mut request: Request<Incoming>,
-        client: &ClientInfo,
-        host: &Host,
-        route: &Route,
-        selection: &EndpointSelection,
-        guard: RequestGuard,
-    ) -> Response<ProxyBody> {
-        let version = request.version();
-        let upgrade_protocol = strip_hop_by_hop(request.headers_mut());
-        if selection.external_name.is_some() && !count_external_hop(request.headers_mut()) {
-            return text_response(
-                StatusCode::LOOP_DETECTED,
-                "the backend routes back to this Ingress",
-            );
-        }
-        // HTTP/2 has no `Upgrade` (RFC 9113, 8.6).
-        let upgrade_protocol = upgrade_protocol
-            .filter(|_| selection.http_version == HttpVersion::Http1 && version == Version::HTTP_11);
-        let client_upgrade = upgrade_protocol.as_ref().map(|_| upgrade::on(&mut request));
-        set_forwarded(
-            request.headers_mut(),
-            client.address,
-            client.is_secure,
-            host,
-            request_id(),
-        );
-        let rewrite = route.rewrite_path(request.uri().path());
-        if rewrite_for_backend(&mut request, selection, host, rewrite.as_deref()).is_err() {
-            return text_response(StatusCode::BAD_REQUEST, MALFORMED_REQUEST);
-        }
-        if let Some(upgrade_protocol) = upgrade_protocol {
-            set_upgrade(request.headers_mut(), upgrade_protocol);
-        }
-        frame_request(&mut request, selection.http_version);
-        let own = route.annotations.backend_timeout_seconds;
-        let own = own.map(|seconds| Duration::from_secs(seconds.into()));
-        let idle_timeout = own.unwrap_or(STREAM_IDLE_TIMEOUT);
-        // A gRPC server sends its response head with the first message, and a call carries its own deadline.
-        let head_timeout = match selection.http_version == HttpVersion::Http2 && is_grpc(request.headers()) {
-            true => idle_timeout,
-            false => own.unwrap_or(RESPONSE_TIMEOUT),
-        };
-        let (activity, guard) = (Activity::new(), Arc::new(guard));
-        let (head, body) = request.into_parts();
-        let body = ProxyBody::forwarded(body, version, activity.clone(), idle_timeout);
-        let body = body
-            .with_limit(route.annotations.body_bytes_max)
-            .with_guard(guard.clone());
-        let recorded_max = match selection.http_version {
-            HttpVersion::Http1 => 0,
-            HttpVersion::Http2 => REPLAY_BYTES_MAX,
-        };
-        let body = ReplayBody::new(body, recorded_max);
-        let sent = tokio::select! {
-            sent = self.send(&head, &body, route, selection) => sent,
-            () = activity.idle_for(head_timeout) => Err(match body.is_waiting() {
-                true => StatusCode::REQUEST_TIMEOUT,
-                false => StatusCode::GATEWAY_TIMEOUT,
-            }),
-        };
-        let (mut response, slot) = match sent {
-            Ok(sent) => sent,
-            Err(status) => return error_response(body.error_status().unwrap_or(status)),
-        };
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return complete_upgrade(response, client_upgrade, idle_timeout, guard);
-        }
-        if has_unknown_coding(response.headers()) {
-            return error_response(StatusCode::BAD_GATEWAY);
-        }
-        strip_hop_by_hop(response.headers_mut());
-        let has_body = frame_response(&mut response, &head.method);
-        let version = std::mem::replace(response.version_mut(), Version::HTTP_11);
-        response.map(|body| match has_body {
-            true => ProxyBody::forwarded(body, version, activity, idle_timeout).with_guard((guard, slot)),
-            false => ProxyBody::text(""),
-        })
+    async fn forward(&mut self, upstream: &Upstream, timer: &mut Timer) -> Result<(), Failure> {
+        prepare(self.request, upstream).map_err(Failure::Status)?;
+        let worker = &self.session.worker;
+        let mut relay = Relay::new(self.request, upstream, self.client, timer, &mut self.traffic);
+        let (mut backend, mut response) = relay.send(&worker.pool).await?;
+        self.exchange
+            .on_response(&self.request.head, &mut response.head, relay.pod());
+        worker.stamps.borrow_mut().add_date(&mut response.head.fields);
+        relay.deliver(&mut backend, response).await?;
+        worker.pool.release(backend);
+        Ok(())
     }
 
-    /// Sends a request to the first pod that accepts it. A request that a pod may have processed goes to no other pod.
-    async fn send(
-        &self,
-        head: &Parts,
-        body: &ReplayBody,
-        route: &Route,
-        selection: &EndpointSelection,
-    ) -> Result<(Response<Incoming>, Option<StreamSlot>), StatusCode> {
-        for pod in &selection.pods {
-            let target = Target {
-                address: *pod,
-                is_secure: selection.is_secure,
-                name: selection.external_name.clone(),
-            };
-            let mut reuse = Reuse::Pooled;
-            for _ in 0..ATTEMPTS_PER_POD_MAX {
-                let request =
-                    Request::from_parts(head.clone(), body.next_attempt().ok_or(StatusCode::BAD_GATEWAY)?);
-                match self
-                    .pool
-                    .send(&target, selection.http_version, reuse, request)
-                    .await
-                {
-                    Ok(sent) => return Ok(sent),
-                    Err(SendError::Unreachable(cause)) => {
-                        tracing::debug!(target: LOG_TARGET, ingress = &*route.ingress, %pod, cause, "cannot connect to a pod");
-                        break;
-                    }
-                    Err(SendError::Retryable(error)) => {
-                        tracing::debug!(target: LOG_TARGET, ingress = &*route.ingress, %pod, %error, "retrying a request");
-                        reuse = Reuse::Never;
-                    }
-                    Err(SendError::MaybeProcessed(error)) => {
-                        tracing::debug!(target: LOG_TARGET, ingress = &*route.ingress, %pod, %error, "a pod did not respond");
-                        return Err(StatusCode::BAD_GATEWAY);
-                    }
-                }
-            }
-        }
-        Err(StatusCode::SERVICE_UNAVAILABLE)
+    fn error_response(&mut self, status: StatusCode) -> LocalResponse {
+        self.exchange.error_response(status, error_text(status))
+    }
+
+    /// Sends a response of the proxy itself.
+    async fn respond(&mut self, mut response: LocalResponse) -> Result<(), PeerError> {
+        self.exchange
+            .on_response(&self.request.head, &mut response.head, None);
+        self.traffic.status = Some(response.head.status);
+        self.traffic.pumps.download.bytes = response.body.len() as u64;
+        queue_local(self.session, response, self.client)?;
+        poll_fn(|context| self.client.poll_flush(context)).await
     }
 }
 
-/// Returns the response for an exchange that failed with this status.
-fn error_response(status: StatusCode) -> Response<ProxyBody> {
-    let text = match status {
-        StatusCode::BAD_REQUEST => MALFORMED_REQUEST,
+impl Drop for Forwarder<'_> {
+    fn drop(&mut self) {
+        let Traffic { status, pod, pumps } = &self.traffic;
+        let outcome = Outcome {
+            status: status.map_or(CLIENT_CLOSED_REQUEST, |status| status.as_u16()),
+            request_bytes: pumps.upload.bytes,
+            response_bytes: pumps.download.bytes,
+            pod: *pod,
+        };
+        let Session { worker, info, .. } = self.session;
+        self.exchange
+            .finish(&worker.recorder, &self.request.head, info, outcome);
+    }
+}
+
+/// Checks a request against the settings of its backend, and adapts it to them.
+fn prepare(request: &mut Request, upstream: &Upstream) -> Result<(), StatusCode> {
+    if let (Length::Exact(length), Some(limit)) = (request.length, upstream.body_bytes_max)
+        && length > limit
+    {
+        return Err(StatusCode::PAYLOAD_TOO_LARGE);
+    }
+    if upstream.external_name.is_some() && !count_external_hop(&mut request.head.fields) {
+        return Err(StatusCode::LOOP_DETECTED);
+    }
+    if upstream.http_version == HttpVersion::Http2 {
+        request.upgrade = None; // RFC 9113, 8.6
+    }
+    Ok(())
+}
+
+/// Returns the size of a request's target and header fields.
+fn head_bytes(head: &RequestHead) -> usize {
+    // RFC 9113, 6.5.2 counts this much overhead for each field.
+    let fields = head
+        .fields
+        .iter()
+        .map(|(name, value)| name.len() + value.len() + 32);
+    fields.sum::<usize>() + head.target.len() + head.host.authority.len()
+}
+
+fn queue_local(session: &Session, response: LocalResponse, client: &mut dyn Client) -> Result<(), PeerError> {
+    let LocalResponse { mut head, body } = response;
+    session.worker.stamps.borrow_mut().add_date(&mut head.fields);
+    client.send_head(&Response {
+        head,
+        length: Length::Exact(body.len() as u64),
+        upgrade: None,
+    })?;
+    client.send(Frame::Last(body))
+}
+
+/// Returns the body of an error response. It reveals no cause; operators find that with `ctl why`.
+fn error_text(status: StatusCode) -> &'static str {
+    match status {
+        StatusCode::BAD_REQUEST => "the request is malformed",
         StatusCode::REQUEST_TIMEOUT => "timed out waiting for the request body",
-        StatusCode::PAYLOAD_TOO_LARGE => TOO_LARGE,
-        StatusCode::SERVICE_UNAVAILABLE => NO_ENDPOINT,
+        StatusCode::PAYLOAD_TOO_LARGE => "the request is too large",
+        StatusCode::TOO_MANY_REQUESTS => "too many requests from this address are in progress",
+        StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => "the request's header fields are too large",
+        StatusCode::NOT_IMPLEMENTED => "the transfer coding is not supported",
+        StatusCode::SERVICE_UNAVAILABLE => "no backend is available; try again",
         StatusCode::GATEWAY_TIMEOUT => "timed out waiting for the backend",
-        _ => BACKEND_FAILED,
-    };
-    text_response(status, text)
-}
-
-/// Returns whether a plain request is redirected. By default that needs a certificate, because an issuer may validate the host over HTTP.
-fn should_redirect_to_https(table: &Table, route: &Route, host: &Host) -> bool {
-    match route.annotations.redirect {
-        Redirect::Always => true,
-        Redirect::Never => false,
-        Redirect::IfCertificate => {
-            route.has_tls_for(&host.name) && table.certificates.find(&host.name).is_some()
-        }
-    }
-}
-
-/// Completes a protocol upgrade, and copies bytes in both directions.
-fn complete_upgrade(
-    mut response: Response<Incoming>,
-    client: Option<OnUpgrade>,
-    idle_timeout: Duration,
-    guard: Arc<RequestGuard>,
-) -> Response<ProxyBody> {
-    let pod = upgrade::on(&mut response);
-    let (Some(client), Some(protocol)) = (client, strip_hop_by_hop(response.headers_mut())) else {
-        return text_response(StatusCode::BAD_GATEWAY, BACKEND_FAILED);
-    };
-    tokio::spawn(async move {
-        let (client, pod) = match tokio::try_join!(client, pod) {
-            Ok(both) => both,
-            Err(error) => return tracing::debug!(target: LOG_TARGET, %error, "a protocol upgrade failed"),
-        };
-        let activity = Activity::new();
-        let mut client = TrackedStream::new(TokioIo::new(client), activity.clone());
-        let mut pod = TokioIo::new(pod);
-        tokio::select! {
-            copied = copy_bidirectional(&mut client, &mut pod) => if let Err(error) = copied {
-                tracing::debug!(target: LOG_TARGET, %error, "an upgraded connection failed");
-            },
-            () = activity.idle_for(idle_timeout) => {}
-            () = guard.connection.evicted() => {}
-        }
-    });
-    set_upgrade(response.headers_mut(), protocol);
-    response.map(|_| ProxyBody::text(""))
-}
-
-fn request_id() -> String {
-    let mut bytes = [0; 16];
-    match getrandom::fill(&mut bytes) {
-        Ok(()) => hex::encode(bytes),
-        Err(_) => String::new(), // getrandom(2) does not fail after boot; an empty id means none
+        StatusCode::LOOP_DETECTED => "the backend routes back to this Ingress",
+        _ => "the backend sent no valid response",
     }
 }

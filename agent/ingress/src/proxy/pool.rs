@@ -1,72 +1,37 @@
-//! Opens and pools connections to backends.
+//! Opens and pools the connections of one thread to backends.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::rc::{Rc, Weak};
+use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use rpc::unverified_tls;
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
-use super::connection::HEADERS_MAX;
-use super::replay::AttemptBody;
-use super::table::HttpVersion;
+use super::message::{Peer, PeerError, Request, Response};
+use super::net::{Socket, Transport};
+use super::routing::HttpVersion;
+use super::{http1, http2};
 
 /// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::ingress::proxy::pods";
+pub(crate) const LOG_TARGET: &str = "agent::ingress::proxy::pods";
 
 /// How long a pod may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long an idle HTTP/1 connection is reused. Servers close theirs after two seconds or more, and a request sent at that moment is lost.
-const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of idle HTTP/1 connections to one pod.
-const IDLE_PER_POD_MAX: usize = 64;
+/// How long an HTTP/1 connection may be idle to count as fresh. Servers close theirs after two seconds or more, and a request that is sent
+/// at that moment is lost.
+const FRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an idle HTTP/1 connection stays in the pool.
+const HTTP1_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an HTTP/2 connection without a new request stays in the pool.
 const HTTP2_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum number of concurrent requests on one HTTP/2 connection. Servers should allow this many (RFC 9113, 6.5.2); further requests
-/// could wait behind long streams.
-const STREAMS_MAX: usize = 100;
-/// Response bytes that the proxy buffers for one slow client.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// The flow-control window of an HTTP/2 connection. It covers the windows of all streams, because a few slow clients would otherwise stall
-/// every response on the connection.
-const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_MAX as u32 + 1);
-/// The size limit of a response head, in both HTTP versions. In HTTP/1 this is also the size of the buffers.
-const HEAD_BYTES_MAX: u32 = 128 << 10;
-
-/// The address of a backend and the way to connect to it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Target {
-    pub(super) address: SocketAddr,
-    pub(super) is_secure: bool,
-    /// The TLS server name of a backend outside the cluster.
-    pub(super) name: Option<Arc<str>>,
-}
-
-/// Whether a request may use a connection from the pool.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reuse {
-    Pooled,
-    Never,
-}
-
-/// Counts a request against the streams of its HTTP/2 connection until it is dropped.
-#[derive(Clone, Debug, Default)]
-pub(super) struct StreamSlot(Arc<()>);
-
-/// A connection with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 /// Connectors for HTTP/1.1 and HTTP/2. Pods mostly have self-signed certificates, so TLS encrypts but does not authenticate them.
 static TLS_CONNECTORS: LazyLock<[TlsConnector; 2]> = LazyLock::new(|| {
@@ -77,260 +42,237 @@ static TLS_CONNECTORS: LazyLock<[TlsConnector; 2]> = LazyLock::new(|| {
     })
 });
 
-/// The connection pool.
+/// The address of a backend and the way to connect to it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Target {
+    pub(crate) address: SocketAddr,
+    pub(crate) is_secure: bool,
+    /// The TLS server name of a backend outside the cluster.
+    pub(crate) name: Option<Arc<str>>,
+}
+
+/// Which pooled connections a request may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reuse {
+    /// The request is sent again if the backend closes the connection instead of responding.
+    Any,
+    /// The request cannot be sent again, so it avoids HTTP/1 connections that the backend may be about to close.
+    Fresh,
+    Never,
+}
+
+/// The connection pool of a thread.
+pub(crate) struct Pool {
+    targets: RefCell<BTreeMap<Target, Rc<Shelf>>>,
+    /// The maximum number of idle HTTP/1 connections. One backend may have half of them.
+    idle_max: usize,
+    /// Each idle HTTP/1 connection has a clone, so the reference count gives their number.
+    idle_count: Rc<()>,
+}
+
+/// The pooled connections to one target.
 #[derive(Default)]
-pub(super) struct ConnectionPool(Mutex<PoolState>);
-
-#[derive(Default)]
-struct PoolState {
-    /// HTTP/1 connections without a request.
-    idle: BTreeMap<Target, Vec<(Instant, http1::SendRequest<AttemptBody>)>>,
-    shared: BTreeMap<Target, Vec<Http2Connection>>,
+pub(crate) struct Shelf {
+    /// The most recently used connection is the last.
+    http1: RefCell<Vec<IdleConnection>>,
+    /// The connections, and when each last began a request.
+    http2: RefCell<Vec<(http2::BackendConnection, Instant)>>,
 }
 
-/// An HTTP/2 connection.
-struct Http2Connection {
-    sender: http2::SendRequest<AttemptBody>,
-    /// Each request in progress holds a clone.
-    slots: StreamSlot,
-    used: Instant,
+struct IdleConnection {
+    connection: Box<http1::BackendConnection>,
+    since: Instant,
+    _counted: Rc<()>,
 }
 
-/// Why there is no response.
-pub(super) enum SendError {
-    /// No connection was established.
-    Unreachable(String),
-    /// Sending the request again is safe.
-    Retryable(hyper::Error),
-    /// The pod may have processed the request.
-    MaybeProcessed(hyper::Error),
+/// A connection that is ready for a request.
+pub(crate) enum Connection {
+    /// The shelf is dropped when its pod is removed. The connection is then closed after its request.
+    Http1(Box<http1::BackendConnection>, Weak<Shelf>),
+    Http2(http2::BackendConnection),
 }
 
-impl ConnectionPool {
-    /// Sends a request, and returns the head of its response.
-    pub(super) async fn send(
-        self: &Arc<Self>,
-        pod: &Target,
-        protocol: HttpVersion,
-        reuse: Reuse,
-        request: Request<AttemptBody>,
-    ) -> Result<(Response<Incoming>, Option<StreamSlot>), SendError> {
-        match protocol {
-            HttpVersion::Http1 => Ok((self.send_http1(pod, reuse, request).await?, None)),
-            HttpVersion::Http2 => self.send_http2(pod, reuse, request).await,
+/// A backend that has been sent the head of a request.
+pub(crate) enum Backend {
+    Http1(Box<http1::BackendConnection>, Weak<Shelf>),
+    Http2(Box<http2::BackendStream>),
+}
+
+impl Pool {
+    pub(crate) fn new(idle_max: usize) -> Self {
+        Self {
+            targets: RefCell::default(),
+            idle_max,
+            idle_count: Rc::default(),
         }
     }
 
-    async fn send_http1(
-        self: &Arc<Self>,
-        pod: &Target,
-        reuse: Reuse,
-        request: Request<AttemptBody>,
-    ) -> Result<Response<Incoming>, SendError> {
-        let idle = (reuse == Reuse::Pooled)
-            .then(|| self.lock().take_idle(pod))
-            .flatten();
-        // RFC 9112, 9.3.1: a server may close an idle connection while a request is on its way.
-        let may_repeat = idle.is_some() && request.method().is_safe();
-        let mut sender = match idle {
-            Some(sender) => sender,
-            None => connect_http1(pod).await.map_err(SendError::Unreachable)?,
-        };
-        let response = sender.try_send_request(request).await.map_err(|mut error| {
-            let (is_unsent, error) = (error.take_message().is_some(), error.into_error());
-            match is_unsent || (may_repeat && is_closed(&error)) {
-                true => SendError::Retryable(error),
-                false => SendError::MaybeProcessed(error),
-            }
-        })?;
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            self.return_to_pool(pod.clone(), sender);
-        }
-        Ok(response)
-    }
-
-    /// Returns a connection to the pool after its response has been read.
-    fn return_to_pool(self: &Arc<Self>, pod: Target, mut sender: http1::SendRequest<AttemptBody>) {
-        let pods = self.clone();
-        tokio::spawn(async move {
-            if sender.ready().await.is_ok() {
-                let mut state = pods.lock();
-                let idle = state.idle.entry(pod).or_default();
-                if idle.len() < IDLE_PER_POD_MAX {
-                    idle.push((Instant::now(), sender));
-                }
-            }
-        });
-    }
-
-    async fn send_http2(
+    /// Takes the most recently used HTTP/1 connection, or the first HTTP/2 connection that has a free stream.
+    pub(crate) fn take(
         &self,
-        pod: &Target,
+        target: &Target,
+        version: HttpVersion,
         reuse: Reuse,
-        request: Request<AttemptBody>,
-    ) -> Result<(Response<Incoming>, Option<StreamSlot>), SendError> {
-        let pooled = (reuse == Reuse::Pooled)
-            .then(|| self.lock().take_stream(pod))
-            .flatten();
-        let (mut sender, slot) = match pooled {
-            Some(pooled) => pooled,
-            None => {
-                let sender = connect_http2(pod).await.map_err(SendError::Unreachable)?;
-                let slot = StreamSlot::default();
-                self.lock()
-                    .shared
-                    .entry(pod.clone())
-                    .or_default()
-                    .push(Http2Connection {
-                        sender: sender.clone(),
-                        slots: slot.clone(),
-                        used: Instant::now(),
-                    });
-                (sender, slot)
+        now: Instant,
+    ) -> Option<Connection> {
+        let idle_max = match reuse {
+            Reuse::Any => HTTP1_IDLE_TIMEOUT,
+            Reuse::Fresh => FRESH_TIMEOUT,
+            Reuse::Never => return None,
+        };
+        let targets = self.targets.borrow();
+        let shelf = targets.get(target)?;
+        match version {
+            HttpVersion::Http1 => {
+                let connection = shelf.take_http1(now, idle_max)?;
+                Some(Connection::Http1(connection, Rc::downgrade(shelf)))
             }
-        };
-        let mut error = match sender.try_send_request(request).await {
-            Ok(response) => return Ok((response, Some(slot))),
-            Err(error) => error,
-        };
-        let (is_unsent, error) = (error.take_message().is_some(), error.into_error());
-        if !is_unsent && !is_unprocessed(&error) {
-            return Err(SendError::MaybeProcessed(error));
-        }
-        if let Some(shared) = self.lock().shared.get_mut(pod) {
-            shared.retain(|shared| !Arc::ptr_eq(&shared.slots.0, &slot.0));
-        }
-        Err(SendError::Retryable(error))
-    }
-
-    /// Removes connections from the pool that were idle for too long.
-    pub(super) fn expire(&self) {
-        let mut state = self.lock();
-        state.idle.retain(|_, idle| {
-            idle.retain(|(since, _)| since.elapsed() < HTTP1_IDLE_TIMEOUT);
-            !idle.is_empty()
-        });
-        state.shared.retain(|_, shared| {
-            shared.retain(|shared| !shared.sender.is_closed() && shared.used.elapsed() < HTTP2_IDLE_TIMEOUT);
-            !shared.is_empty()
-        });
-    }
-
-    /// Removes the connections to these addresses from the pool. Requests in progress continue.
-    pub(super) fn close(&self, addresses: &BTreeSet<SocketAddr>) {
-        if !addresses.is_empty() {
-            let mut state = self.lock();
-            state.idle.retain(|pod, _| !addresses.contains(&pod.address));
-            state.shared.retain(|pod, _| !addresses.contains(&pod.address));
+            HttpVersion::Http2 => shelf.take_http2(now).map(Connection::Http2),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, PoolState> {
-        // A panic cannot leave the pool inconsistent: each change is one insertion or removal.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Opens a connection.
+    pub(crate) async fn connect(
+        &self,
+        target: &Target,
+        version: HttpVersion,
+    ) -> Result<Connection, PeerError> {
+        let shelf = Rc::downgrade(self.targets.borrow_mut().entry(target.clone()).or_default());
+        let socket = timeout(CONNECT_TIMEOUT, open_socket(target, version)).await;
+        let socket = socket.map_err(io::Error::from)??;
+        if version == HttpVersion::Http1 {
+            let connection = Box::new(http1::BackendConnection::new(socket));
+            return Ok(Connection::Http1(connection, shelf));
+        }
+        let connection = http2::BackendConnection::start(socket, target.address).await?;
+        if let Some(shelf) = shelf.upgrade() {
+            shelf
+                .http2
+                .borrow_mut()
+                .push((connection.clone(), Instant::now()));
+        }
+        Ok(Connection::Http2(connection))
     }
-}
 
-impl PoolState {
-    /// Takes the most recently used idle connection.
-    fn take_idle(&mut self, pod: &Target) -> Option<http1::SendRequest<AttemptBody>> {
-        let idle = self.idle.get_mut(pod)?;
-        while let Some((since, sender)) = idle.pop() {
-            if since.elapsed() < HTTP1_IDLE_TIMEOUT && sender.is_ready() {
-                return Some(sender);
+    /// Ends an exchange. An HTTP/1 connection is pooled if both messages were complete, and is closed otherwise.
+    pub(crate) fn release(&self, backend: Backend) {
+        if let Backend::Http1(mut connection, shelf) = backend
+            && connection.finish()
+            && let Some(shelf) = shelf.upgrade()
+        {
+            let mut idle = shelf.http1.borrow_mut();
+            if Rc::strong_count(&self.idle_count) <= self.idle_max && idle.len() < self.idle_max / 2 {
+                idle.push(IdleConnection {
+                    connection,
+                    since: Instant::now(),
+                    _counted: self.idle_count.clone(),
+                });
             }
         }
-        None
     }
 
-    /// Reserves a stream on the first HTTP/2 connection that has one free.
-    fn take_stream(&mut self, pod: &Target) -> Option<(http2::SendRequest<AttemptBody>, StreamSlot)> {
-        let mut all = self.shared.get_mut(pod)?.iter_mut();
-        let shared = all
-            .find(|shared| !shared.sender.is_closed() && Arc::strong_count(&shared.slots.0) <= STREAMS_MAX)?;
-        shared.used = Instant::now();
-        Some((shared.sender.clone(), shared.slots.clone()))
+    /// Removes the connections that were idle for too long, or that their backend has closed.
+    pub(crate) fn expire(&self, now: Instant) {
+        self.targets.borrow_mut().retain(|_, shelf| {
+            let (mut http1, mut http2) = (shelf.http1.borrow_mut(), shelf.http2.borrow_mut());
+            http1.retain_mut(|idle| now - idle.since < HTTP1_IDLE_TIMEOUT && idle.connection.is_silent());
+            http2.retain_mut(|(connection, used)| now - *used < HTTP2_IDLE_TIMEOUT && connection.is_open());
+            !http1.is_empty() || !http2.is_empty() || Rc::weak_count(shelf) > 0
+        });
+    }
+
+    /// Removes the connections to these addresses. Requests in progress continue.
+    pub(crate) fn close(&self, addresses: &BTreeSet<SocketAddr>) {
+        let mut targets = self.targets.borrow_mut();
+        targets.retain(|target, _| !addresses.contains(&target.address));
     }
 }
 
-/// Returns whether the pod guarantees that it has not processed a request (RFC 9113, 8.7).
-///
-/// h2 reports a received GOAWAY only for streams above its last stream identifier.
-fn is_unprocessed(error: &hyper::Error) -> bool {
-    let cause = error.source().and_then(|cause| cause.downcast_ref::<h2::Error>());
-    cause.is_some_and(|cause| {
-        cause.is_remote() && (cause.is_go_away() || cause.reason() == Some(h2::Reason::REFUSED_STREAM))
-    })
-}
-
-/// Returns whether the pod closed or reset an HTTP/1 connection instead of responding.
-fn is_closed(error: &hyper::Error) -> bool {
-    error.is_incomplete_message() || error.source().is_some_and(|cause| cause.is::<io::Error>())
-}
-
-async fn connect(pod: &Target, protocol: HttpVersion) -> Result<TokioIo<Box<dyn Stream>>, String> {
-    let connecting = async {
-        let stream = TcpStream::connect(pod.address).await?;
-        stream.set_nodelay(true)?;
-        if !pod.is_secure {
-            return Ok(Box::new(stream) as Box<dyn Stream>);
+impl Shelf {
+    fn take_http1(&self, now: Instant, idle_max: Duration) -> Option<Box<http1::BackendConnection>> {
+        let mut all = self.http1.borrow_mut();
+        loop {
+            let mut idle = all.pop_if(|idle| now - idle.since < idle_max)?;
+            if idle.connection.is_silent() {
+                return Some(idle.connection);
+            }
         }
-        let [http1, http2] = &*TLS_CONNECTORS;
-        let connector = if protocol == HttpVersion::Http1 {
-            http1
-        } else {
-            http2
-        };
-        let name = pod
-            .name
-            .as_deref()
-            .and_then(|name| ServerName::try_from(name.to_owned()).ok());
-        let name = name.unwrap_or_else(|| ServerName::IpAddress(pod.address.ip().into()));
-        Ok(Box::new(connector.connect(name, stream).await?) as Box<dyn Stream>)
+    }
+
+    fn take_http2(&self, now: Instant) -> Option<http2::BackendConnection> {
+        self.http2.borrow_mut().iter_mut().find_map(|(connection, used)| {
+            (connection.has_free_stream() && connection.is_open()).then(|| {
+                *used = now;
+                connection.clone()
+            })
+        })
+    }
+}
+
+impl Connection {
+    /// Queues the head of a request. After [`PeerError::Http2`], the backend has not received it.
+    pub(crate) fn send_head(self, request: &Request) -> Result<Backend, PeerError> {
+        // A rewrite of a route builds these from the text of a manifest.
+        let mut text = request
+            .head
+            .target
+            .bytes()
+            .chain(request.head.host.authority.bytes());
+        if request.head.target.is_empty() || text.any(|byte| byte <= b' ' || byte == 0x7f) {
+            return Err(PeerError::Invalid("the URL is malformed"));
+        }
+        Ok(match self {
+            Self::Http1(mut connection, shelf) => {
+                connection.send_head(request);
+                Backend::Http1(connection, shelf)
+            }
+            Self::Http2(connection) => Backend::Http2(Box::new(connection.send_head(request)?)),
+        })
+    }
+}
+
+impl Backend {
+    /// Returns the head of the final response.
+    pub(crate) fn poll_head(&mut self, context: &mut Context<'_>) -> Poll<Result<Response, PeerError>> {
+        match self {
+            Self::Http1(connection, _) => connection.poll_head(context),
+            Self::Http2(stream) => stream.poll_head(context),
+        }
+    }
+
+    pub(crate) fn peer(&mut self) -> &mut dyn Peer {
+        match self {
+            Self::Http1(connection, _) => &mut connection.stream,
+            Self::Http2(stream) => &mut **stream,
+        }
+    }
+}
+
+/// Opens a TCP connection to a pod, for bytes that are forwarded unchanged.
+pub(crate) async fn connect_plain(address: SocketAddr) -> io::Result<Socket> {
+    let transport = timeout(CONNECT_TIMEOUT, open_transport(address)).await?;
+    transport.map(Socket::Plain)
+}
+
+async fn open_transport(address: SocketAddr) -> io::Result<Transport> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(Transport::backend(stream))
+}
+
+async fn open_socket(target: &Target, version: HttpVersion) -> io::Result<Socket> {
+    let transport = open_transport(target.address).await?;
+    if !target.is_secure {
+        return Ok(Socket::Plain(transport));
+    }
+    let [http1, http2] = &*TLS_CONNECTORS;
+    let connector = match version {
+        HttpVersion::Http1 => http1,
+        HttpVersion::Http2 => http2,
     };
-    let connected: io::Result<_> = timeout(CONNECT_TIMEOUT, connecting)
-        .await
-        .map_err(|_| "the connection timed out".to_owned())?;
-    connected.map(TokioIo::new).map_err(|error| error.to_string())
-}
-
-async fn connect_http1(pod: &Target) -> Result<http1::SendRequest<AttemptBody>, String> {
-    let stream = connect(pod, HttpVersion::Http1).await?;
-    let mut builder = http1::Builder::new();
-    // Field names are case-insensitive, but some programs compare them exactly. nginx keeps their case too.
-    builder.preserve_header_case(true).title_case_headers(true);
-    builder
-        .max_headers(HEADERS_MAX)
-        .max_buf_size(HEAD_BYTES_MAX as usize);
-    let (sender, connection) = builder
-        .handshake(stream)
-        .await
-        .map_err(|error| error.to_string())?;
-    let pod = pod.address;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(target: LOG_TARGET, %pod, %error, "a connection to a pod failed");
-        }
-    });
-    Ok(sender)
-}
-
-async fn connect_http2(pod: &Target) -> Result<http2::SendRequest<AttemptBody>, String> {
-    let stream = connect(pod, HttpVersion::Http2).await?;
-    let mut builder = http2::Builder::new(TokioExecutor::new());
-    builder
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_header_list_size(HEAD_BYTES_MAX);
-    let (sender, connection) = builder
-        .handshake(stream)
-        .await
-        .map_err(|error| error.to_string())?;
-    let pod = pod.address;
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(target: LOG_TARGET, %pod, %error, "a connection to a pod failed");
-        }
-    });
-    Ok(sender)
+    let name = target.name.as_deref();
+    let name = name.and_then(|name| ServerName::try_from(name.to_owned()).ok());
+    let name = name.unwrap_or_else(|| ServerName::IpAddress(target.address.ip().into()));
+    let stream = connector.connect(name, transport).await?;
+    Ok(Socket::Tls(Box::new(stream.into())))
 }

@@ -1,5 +1,9 @@
 //! Tests of `proxy`.
 
+mod connections;
 mod end_to_end;
+pub(crate) mod harness;
+mod raw;
 mod retry;
+mod slow_peers;
 mod translation;

@@ -1,191 +1,25 @@
 //! Runs the proxy between real clients and backends on loopback.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use daemon::runtime_thread::RuntimeThread;
-use http_body_util::{BodyExt, Full, StreamBody};
-use hyper::body::{Frame, Incoming};
-use hyper::header::{CONNECTION, HOST, HeaderMap, HeaderValue, LOCATION, UPGRADE};
-use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
+use hyper::header::{CONNECTION, HeaderValue, LOCATION, UPGRADE};
+use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
-use proto::v1::{Ingress, Secret};
-use rpc::v1::{Desired, Item};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::TlsAcceptor;
 
-use crate::proxy::client_limits::Limits;
-use crate::proxy::table::TableBuilder;
-use crate::proxy::table::tests::{certificate, ingress, ingress_item, service};
-use crate::proxy::{Server, spawn_worker};
-
-type Body = http_body_util::combinators::BoxBody<Bytes, Infallible>;
-
-fn text(text: impl Into<Bytes>) -> Body {
-    Full::new(text.into()).boxed()
-}
-
-/// A backend that describes the request, echoes its body, or upgrades to an echo protocol.
-async fn backend_handler(
-    name: &'static str,
-    mut request: Request<Incoming>,
-) -> Result<Response<Body>, Infallible> {
-    if request.headers().contains_key(UPGRADE) {
-        let spoken = hyper::upgrade::on(&mut request);
-        tokio::spawn(async move {
-            let mut stream = TokioIo::new(spoken.await.unwrap());
-            let mut word = [0; 4];
-            stream.read_exact(&mut word).await.unwrap();
-            stream.write_all(&word).await.unwrap();
-        });
-        let mut response = Response::new(text(""));
-        *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-        let headers = response.headers_mut();
-        headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-        return Ok(response);
-    }
-    let description = format!(
-        "{name} {:?} {} {}",
-        request.version(),
-        request.uri().path_and_query().unwrap(),
-        request
-            .headers()
-            .get("x-forwarded-for")
-            .map_or("", |value| value.to_str().unwrap()),
-    );
-    if request.uri().path() != "/echo" {
-        return Ok(Response::new(text(description)));
-    }
-    // Echoes frame by frame and ends with trailers, as gRPC does.
-    let body = request
-        .into_body()
-        .map_err(|_| unreachable!("test clients always complete their bodies"));
-    let trailers: HeaderMap = [("grpc-status".parse().unwrap(), HeaderValue::from_static("0"))]
-        .into_iter()
-        .collect();
-    Ok(Response::new(
-        body.with_trailers(async { Some(Ok(trailers)) }).boxed(),
-    ))
-}
-
-/// Starts a backend and returns its port.
-async fn start_backend(name: &'static str) -> u16 {
-    start_backend_with_tls(name, None).await
-}
-
-async fn start_backend_with_tls(name: &'static str, secure: Option<TlsAcceptor>) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            let secure = secure.clone();
-            tokio::spawn(async move {
-                match secure {
-                    Some(secure) => serve(name, secure.accept(stream).await.unwrap()).await,
-                    None => serve(name, stream).await,
-                }
-            });
-        }
-    });
-    port
-}
-
-async fn serve(name: &'static str, stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
-    let service = service_fn(|request| backend_handler(name, request));
-    let builder = auto::Builder::new(TokioExecutor::new());
-    // An error means that the peer has disconnected.
-    let ended = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    drop(ended.await);
-}
-
-/// Returns a port without a listener.
-fn closed_port() -> u16 {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().port()
-}
-
-struct TestProxy {
-    server: Arc<Server>,
-    builder: TableBuilder,
-    http_address: SocketAddr,
-    https_address: SocketAddr,
-    _thread: RuntimeThread,
-}
-
-impl TestProxy {
-    fn start(items: Vec<Item>, secrets: Vec<Secret>) -> Self {
-        let ports = [0, 1].map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-        let [plain, secure] = [0, 1].map(|index: usize| ports[index].local_addr().unwrap());
-        for port in &ports {
-            port.set_nonblocking(true).unwrap();
-        }
-        let server = Server::new(Limits::new(None)).unwrap();
-        let thread = spawn_worker(&server, &ports.map(OwnedFd::from)).unwrap();
-        let mut proxy = Self {
-            server,
-            builder: TableBuilder::default(),
-            http_address: plain,
-            https_address: secure,
-            _thread: thread,
-        };
-        proxy.apply(items, secrets);
-        proxy
-    }
-
-    fn apply(&mut self, items: Vec<Item>, secrets: Vec<Secret>) {
-        let message = Desired {
-            items,
-            secrets,
-            ..Desired::default()
-        };
-        self.server.apply(&mut self.builder, message);
-    }
-
-    async fn connect(&self) -> hyper::client::conn::http1::SendRequest<Body> {
-        let stream = TcpStream::connect(self.http_address).await.unwrap();
-        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .unwrap();
-        tokio::spawn(connection.with_upgrades());
-        sender
-    }
-
-    async fn get(&self, host: &str, path: &str) -> (StatusCode, String) {
-        let response = self.connect().await.send_request(get_request(host, path)).await;
-        read_response(response.unwrap()).await
-    }
-}
-
-fn get_request(host: &str, path: &str) -> Request<Body> {
-    let request = Request::builder().uri(path).header(HOST, host);
-    request.body(text("")).unwrap()
-}
-
-async fn read_response(response: Response<Incoming>) -> (StatusCode, String) {
-    let status = response.status();
-    let body = response.into_body().collect().await.unwrap().to_bytes();
-    (status, String::from_utf8(body.to_vec()).unwrap())
-}
-
-/// Returns an Ingress without TLS that has these annotations.
-pub(crate) fn http_ingress(name: &str, path: &str, service: &str, annotations: &[(&str, &str)]) -> Ingress {
-    let mut ingress = ingress(name, "a.example.com", path, service);
-    ingress.spec.as_mut().unwrap().tls.clear();
-    let annotations = annotations
-        .iter()
-        .map(|(key, value)| (format!("nginx.ingress.kubernetes.io/{key}"), (*value).to_owned()));
-    ingress.metadata.as_mut().unwrap().annotations = annotations.collect();
-    ingress
-}
+use super::harness::{
+    Body, TestProxy, closed_port, connect_tls, get_request, http_ingress, read_response, start_backend,
+    start_backend_with_tls, text,
+};
+use crate::proxy::routing::tests::{certificate, ingress, ingress_item, service};
 
 #[tokio::test]
 async fn request_reaches_a_live_pod_with_the_client_address() {
@@ -336,27 +170,6 @@ async fn size_limits_and_timeouts_are_enforced() {
     wordy.headers_mut().insert("x-long", long);
     let response = proxy.connect().await.send_request(wordy).await.unwrap();
     assert_eq!(response.status(), StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
-}
-
-/// Opens a TLS connection that trusts only this certificate.
-async fn connect_tls(
-    proxy: &TestProxy,
-    host: &'static str,
-    trusted: &Secret,
-) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots
-        .add(CertificateDer::from_pem_slice(&trusted.data["tls.crt"]).unwrap())
-        .unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let stream = TcpStream::connect(proxy.https_address).await.unwrap();
-    let name = ServerName::try_from(host).unwrap();
-    TlsConnector::from(Arc::new(config)).connect(name, stream).await
 }
 
 #[tokio::test]

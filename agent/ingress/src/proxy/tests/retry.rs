@@ -12,19 +12,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use super::end_to_end::http_ingress;
-use crate::proxy::Server;
+use super::harness::{http_ingress, listener};
 use crate::proxy::client_limits::Limits;
-use crate::proxy::table::TableBuilder;
-use crate::proxy::table::tests::{ingress_item, service};
+use crate::proxy::routing::TableBuilder;
+use crate::proxy::routing::tests::{ingress_item, service};
+use crate::proxy::{Server, worker};
 
-pub(crate) async fn listener() -> (TcpListener, u16) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    (listener, port)
-}
-
-/// Runs a proxy on the test's runtime that routes a.example.com to the Service `web`.
+/// Runs a proxy on the test's runtime, which must be a local one. It routes a.example.com to the Service `web`.
 pub(crate) async fn start_proxy(web: Item) -> SocketAddr {
     start_proxy_at(listener().await.0, &[web], 80)
 }
@@ -49,7 +43,9 @@ fn start_proxy_at(listener: TcpListener, updates: &[Item], port: u16) -> SocketA
         server.apply(&mut builder, message);
     }
     let address = listener.local_addr().unwrap();
-    tokio::spawn(async move { server.accept_connections(listener, false).await });
+    let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    unused.set_nonblocking(true).unwrap();
+    tokio::task::spawn_local(worker::run(server, [listener.into_std().unwrap(), unused]));
     address
 }
 
@@ -61,7 +57,7 @@ pub(crate) async fn http2_client(
     sender
 }
 
-async fn connect(proxy: SocketAddr) -> SendRequest<Bytes> {
+pub(crate) async fn connect(proxy: SocketAddr) -> SendRequest<Bytes> {
     http2_client(TcpStream::connect(proxy).await.unwrap()).await
 }
 
@@ -135,7 +131,7 @@ async fn call_with_first_reply(frame: &'static [u8]) -> String {
 }
 
 /// RFC 9113, 8.7.
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn request_is_resent_with_its_body_only_if_the_backend_has_not_processed_it() {
     let goaway_before_stream = b"\0\0\x08\x07\0\0\0\0\0\0\0\0\0\0\0\0\0";
     let refused_stream = b"\0\0\x04\x03\0\0\0\0\x01\0\0\0\x07";
@@ -151,7 +147,7 @@ async fn request_is_resent_with_its_body_only_if_the_backend_has_not_processed_i
     assert!(call_with_first_reply(internal_error).await.starts_with("502"));
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn body_above_the_replay_limit_is_not_resent() {
     let (listener, port) = listener().await;
     let client = connect(start_proxy(service("web", "grpc", &[port])).await).await;
@@ -170,7 +166,7 @@ async fn body_above_the_replay_limit_is_not_resent() {
 }
 
 /// RFC 9112, 9.3.1.
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn only_a_safe_request_is_resent_when_the_backend_closes_an_idle_connection() {
     let (listener, port) = listener().await;
     let client = connect(start_proxy(service("web", "", &[port])).await).await;
@@ -200,13 +196,13 @@ async fn only_a_safe_request_is_resent_when_the_backend_closes_an_idle_connectio
     );
 }
 
-async fn skip_time(seconds: u64) {
+pub(crate) async fn skip_time(seconds: u64) {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(seconds)).await;
     tokio::time::resume();
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn grpc_stream_stays_open_while_data_moves_in_either_direction() {
     let (listener, port) = listener().await;
     let mut client = connect(start_proxy(service("web", "grpc", &[port])).await).await;
@@ -231,7 +227,7 @@ async fn grpc_stream_stays_open_while_data_moves_in_either_direction() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn open_streams_and_slow_clients_do_not_block_other_requests_to_a_backend() {
     let (listener, port) = listener().await;
     let proxy = start_proxy(service("web", "grpc", &[port])).await;
@@ -272,7 +268,7 @@ fn external_name_service(addresses: &[u16]) -> Item {
     web
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn external_name_keeps_its_addresses_across_an_agent_restart_and_cannot_loop() {
     // The name resolves to the proxy itself. The second message is that of a new agent, whose lookup is pending.
     let (listener, port) = listener().await;

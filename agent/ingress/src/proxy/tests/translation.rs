@@ -11,8 +11,9 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
-use super::retry::{call, http2_client, listener, request, start_proxy};
-use crate::proxy::table::tests::service;
+use super::harness::listener;
+use super::retry::{call, http2_client, request, start_proxy};
+use crate::proxy::routing::tests::service;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
@@ -188,7 +189,7 @@ impl Differences {
     }
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn http1_requests_reach_the_backend_as_through_nginx() {
     let (port, _uploads) = start_backend().await;
     let many = format!("{}\r\n", "X-Field: 1\r\n".repeat(150));
@@ -228,7 +229,7 @@ async fn http1_requests_reach_the_backend_as_through_nginx() {
     assert!(differences.0.is_empty(), "{:#?}", differences.0);
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn http2_is_translated_to_http1_as_by_nginx() {
     let (port, _uploads) = start_backend().await;
     let mut differences = Differences::default();
@@ -256,7 +257,7 @@ async fn http2_is_translated_to_http1_as_by_nginx() {
 }
 
 /// Versions of nginx differ from each other in these cases, so the RFCs decide.
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn forwarded_messages_declare_exactly_one_correct_length() {
     let (port, _uploads) = start_backend().await;
     let proxy = Proxy::Bulkhead(start_proxy(service("web", "", &[port])).await);
@@ -280,7 +281,7 @@ async fn forwarded_messages_declare_exactly_one_correct_length() {
     assert_eq!(call(&client, request("POST", "/length"), "").await, "200 0");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "local")]
 async fn upload_that_the_client_resets_never_looks_complete() {
     let (port, mut uploads) = start_backend().await;
     for proxy in Proxy::bulkhead_and_nginx("upload_that_the_client_resets_never_looks_complete", port).await {

@@ -1,0 +1,287 @@
+//! Sends a request to a backend, with retries, and moves the bodies in both directions.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::task::{Context, Poll, ready};
+
+use http::{Method, StatusCode};
+use tokio::time::Instant;
+
+use super::request_body::RequestBody;
+use super::timeouts::{Timeouts, Wait};
+use super::{LOG_TARGET, Traffic};
+use crate::proxy::http2::BackendStream;
+use crate::proxy::message::{Client, Frame, PeerError, Request, Response, may_have_body};
+use crate::proxy::net::Timer;
+use crate::proxy::pool::{Backend, Connection, Pool, Reuse, Target};
+use crate::proxy::pump::{Pump, PumpError, Stage};
+use crate::proxy::routing::{HttpVersion, Upstream};
+
+/// The maximum number of attempts per pod. A pod that is shutting down a connection can refuse several attempts in a row.
+const ATTEMPTS_PER_POD_MAX: usize = 3;
+/// Bytes of a request body that are kept until the response begins, to resend the request after a GOAWAY.
+const REPLAY_BYTES_MAX: usize = 64 << 10;
+
+/// Why a request has no complete response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The client gets this status, unless its response has begun.
+    Status(StatusCode),
+    /// The client disconnected or cancelled the request.
+    Cancelled,
+}
+
+/// Why an attempt has no response.
+enum AttemptError {
+    /// No connection was established.
+    Unreachable,
+    /// Sending the request again is safe.
+    Retryable,
+    Final(Failure),
+}
+
+const BAD_GATEWAY: Failure = Failure::Status(StatusCode::BAD_GATEWAY);
+
+/// A request between its client and its backend.
+pub(super) struct Relay<'a> {
+    request: &'a Request,
+    upstream: &'a Upstream,
+    client: &'a mut dyn Client,
+    timer: &'a mut Timer,
+    traffic: &'a mut Traffic,
+    body: RequestBody,
+    timeouts: Timeouts,
+}
+
+impl<'a> Relay<'a> {
+    pub(super) fn new(
+        request: &'a Request,
+        upstream: &'a Upstream,
+        client: &'a mut dyn Client,
+        timer: &'a mut Timer,
+        traffic: &'a mut Traffic,
+    ) -> Self {
+        let recorded_max = match upstream.http_version {
+            HttpVersion::Http1 => 0,
+            HttpVersion::Http2 => REPLAY_BYTES_MAX,
+        };
+        Self {
+            request,
+            upstream,
+            client,
+            timer,
+            traffic,
+            body: RequestBody::new(request, upstream.body_bytes_max, recorded_max),
+            timeouts: Timeouts::new(upstream, &request.head, Instant::now()),
+        }
+    }
+
+    /// Sends the request to the first pod that accepts it. A request that a pod may have processed goes to no other pod.
+    pub(super) async fn send(&mut self, pool: &Pool) -> Result<(Backend, Response), Failure> {
+        let mut now = self.timeouts.last_activity;
+        for pod in self.upstream.pods.iter() {
+            let target = Target {
+                address: *pod,
+                is_secure: self.upstream.is_secure,
+                name: self.upstream.external_name.clone(),
+            };
+            let mut reuse = match self.request.head.method.is_safe() && self.request.length.is_empty() {
+                true => Reuse::Any,
+                false => Reuse::Fresh,
+            };
+            for _ in 0..ATTEMPTS_PER_POD_MAX {
+                if !self.body.rewind() {
+                    return Err(BAD_GATEWAY);
+                }
+                let error = match self.attempt(pool, &target, reuse, now).await {
+                    Ok(responded) => return Ok(responded),
+                    Err(error) => error,
+                };
+                now = Instant::now();
+                match error {
+                    AttemptError::Unreachable => break,
+                    AttemptError::Retryable => reuse = Reuse::Never,
+                    AttemptError::Final(failure) => return Err(failure),
+                }
+            }
+        }
+        Err(Failure::Status(StatusCode::SERVICE_UNAVAILABLE))
+    }
+
+    pub(super) fn pod(&self) -> Option<SocketAddr> {
+        self.traffic.pod
+    }
+
+    /// Sends the response to the client, and the rest of the request to the backend.
+    pub(super) async fn deliver(&mut self, backend: &mut Backend, response: Response) -> Result<(), Failure> {
+        self.body.stop_recording();
+        self.client.send_head(&response).map_err(|error| {
+            self.log(&error, "cannot send a response");
+            BAD_GATEWAY
+        })?;
+        let status = response.head.status;
+        self.traffic.status = Some(status);
+        drop(response); // a stream can stay open for hours
+        if status != StatusCode::SWITCHING_PROTOCOLS {
+            return poll_fn(|context| self.poll_bodies(context, backend, status)).await;
+        }
+        let pumps = &mut self.traffic.pumps;
+        let tunnel = pumps.tunnel(self.client, backend.peer(), self.timer, self.timeouts.idle);
+        tunnel.await.map_err(|error| {
+            self.log(&error, "an upgraded connection failed");
+            Failure::Cancelled
+        })
+    }
+
+    async fn attempt(
+        &mut self,
+        pool: &Pool,
+        target: &Target,
+        reuse: Reuse,
+        now: Instant,
+    ) -> Result<(Backend, Response), AttemptError> {
+        self.timeouts.begin_attempt(now);
+        self.traffic.pod = Some(target.address);
+        self.traffic.pumps.upload = Pump::default();
+        let (connection, is_reused) = match pool.take(target, self.upstream.http_version, reuse, now) {
+            Some(connection) => (connection, true),
+            None => (Box::pin(self.connect(pool, target)).await?, false),
+        };
+        let mut backend = connection.send_head(self.request).map_err(|error| {
+            self.log(&error, "cannot send a request");
+            match error {
+                PeerError::Http2(_) => AttemptError::Retryable,
+                _ => AttemptError::Final(Failure::Status(StatusCode::BAD_REQUEST)),
+            }
+        })?;
+        let response = poll_fn(|context| self.poll_head(context, &mut backend, is_reused)).await?;
+        Ok((backend, response))
+    }
+
+    async fn connect(&mut self, pool: &Pool, target: &Target) -> Result<Connection, AttemptError> {
+        let connected = tokio::select! {
+            biased;
+            connected = pool.connect(target, self.upstream.http_version) => connected,
+            failure = poll_fn(|context| self.poll_interrupted(context, Wait::ResponseHead)) => {
+                return Err(AttemptError::Final(failure));
+            }
+        };
+        connected.map_err(|error| {
+            self.log(&error, "cannot connect to a pod");
+            AttemptError::Unreachable
+        })
+    }
+
+    /// Sends the request until the head of the response arrives. A backend may respond before it has read the body.
+    fn poll_head(
+        &mut self,
+        context: &mut Context<'_>,
+        backend: &mut Backend,
+        is_reused: bool,
+    ) -> Poll<Result<Response, AttemptError>> {
+        if let Poll::Ready(Err(failure)) = self.poll_upload(context, backend) {
+            return Poll::Ready(Err(AttemptError::Final(failure)));
+        }
+        let Poll::Ready(response) = backend.poll_head(context) else {
+            let failure = ready!(self.poll_interrupted(context, Wait::ResponseHead));
+            return Poll::Ready(Err(AttemptError::Final(failure)));
+        };
+        let checked = response.and_then(|response| self.check_upgrade(response));
+        Poll::Ready(checked.map_err(|error| {
+            let is_retryable = match &error {
+                // RFC 9112, 9.3.1: a server may close an idle connection while a request is on its way.
+                PeerError::Closed | PeerError::Io(_) => is_reused && self.request.head.method.is_safe(),
+                PeerError::Http2(error) => BackendStream::is_unprocessed(error),
+                PeerError::Invalid(_) | PeerError::TooLarge => false,
+            };
+            if is_retryable {
+                self.log(&error, "retrying a request");
+                return AttemptError::Retryable;
+            }
+            self.log(&error, "a pod did not respond");
+            AttemptError::Final(BAD_GATEWAY)
+        }))
+    }
+
+    /// Accepts a switch of protocols only if the client has requested it and the request is complete (RFC 9110, 7.8).
+    fn check_upgrade(&self, response: Response) -> Result<Response, PeerError> {
+        let is_agreed = self.request.upgrade.is_some()
+            && response.upgrade.is_some()
+            && self.traffic.pumps.upload.stage == Stage::Done;
+        match response.head.status.is_informational() && !is_agreed {
+            true => Err(PeerError::Invalid("the switch of protocols was not requested")),
+            false => Ok(response),
+        }
+    }
+
+    /// Is ready when the request is sent or the backend refuses more of it. The response then shows the backend's reason.
+    fn poll_upload(&mut self, context: &mut Context<'_>, backend: &mut Backend) -> Poll<Result<(), Failure>> {
+        let fields = &self.request.head.fields;
+        let sender = &mut |context: &mut Context<'_>| self.body.poll_receive(context, self.client, fields);
+        let Err(error) = ready!(self.traffic.pumps.upload.poll(context, sender, backend.peer())) else {
+            return Poll::Ready(Ok(()));
+        };
+        self.log(&error, "cannot forward the body of a request");
+        Poll::Ready(match error {
+            PumpError::Sender(PeerError::TooLarge) => Err(Failure::Status(StatusCode::PAYLOAD_TOO_LARGE)),
+            PumpError::Sender(_) | PumpError::Receiver(PeerError::Invalid(_)) => {
+                Err(Failure::Status(StatusCode::BAD_REQUEST))
+            }
+            PumpError::Receiver(_) => Ok(()),
+        })
+    }
+
+    fn poll_bodies(
+        &mut self,
+        context: &mut Context<'_>,
+        backend: &mut Backend,
+        status: StatusCode,
+    ) -> Poll<Result<(), Failure>> {
+        let upload = self.poll_upload(context, backend)?;
+        let has_body = may_have_body(self.request.head.method == Method::HEAD, status);
+        let sender = &mut |context: &mut Context<'_>| match has_body {
+            true => backend.peer().poll_receive(context),
+            false => Poll::Ready(Ok(Frame::END)),
+        };
+        let wait = match self.traffic.pumps.download.poll(context, sender, self.client) {
+            // A backend that has refused a request does not need the rest of it.
+            Poll::Ready(Ok(())) if upload.is_ready() || !status.is_success() => return Poll::Ready(Ok(())),
+            Poll::Ready(Ok(())) => Wait::RequestBody,
+            Poll::Ready(Err(error)) => {
+                self.log(&error, "cannot forward the body of a response");
+                return Poll::Ready(Err(BAD_GATEWAY));
+            }
+            Poll::Pending if self.traffic.pumps.download.stage == Stage::WaitingForSender => {
+                Wait::ResponseBody
+            }
+            Poll::Pending => Wait::SlowClient,
+        };
+        self.poll_interrupted(context, wait).map(Err)
+    }
+
+    /// Is ready when the client has cancelled the request or a deadline has passed.
+    fn poll_interrupted(&mut self, context: &mut Context<'_>, wait: Wait) -> Poll<Failure> {
+        if self.client.poll_cancelled(context).is_ready() {
+            return Poll::Ready(Failure::Cancelled);
+        }
+        if self.traffic.pumps.take_activity() {
+            self.timeouts.last_activity = Instant::now();
+        }
+        let deadline = self.timeouts.deadline(wait);
+        ready!(self.timer.poll_until(context, deadline));
+        Poll::Ready(Failure::Status(match self.traffic.pumps.upload.stage {
+            Stage::WaitingForSender if self.timeouts.total_deadline != Some(deadline) => {
+                StatusCode::REQUEST_TIMEOUT
+            }
+            _ => StatusCode::GATEWAY_TIMEOUT,
+        }))
+    }
+
+    fn log(&self, error: &dyn std::error::Error, message: &str) {
+        let (host, pod) = (
+            &self.request.head.host.name,
+            self.traffic.pod.map(tracing::field::display),
+        );
+        tracing::debug!(target: LOG_TARGET, host, pod, %error, "{message}");
+    }
+}

@@ -1,0 +1,109 @@
+//! The time limits for clients that send or read slowly. The tests move the clock of the proxy.
+
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
+
+use super::raw::{OK, Site, message};
+use super::retry::{request, skip_time};
+
+/// Moves the clock in steps of a second until `event` happens. Returns its result, and the seconds since `start`.
+async fn run_clock<T>(start: Instant, event: impl Future<Output = T>) -> (T, u64) {
+    let clock = async {
+        for _ in 0..600 {
+            skip_time(1).await;
+            sleep(Duration::from_millis(1)).await; // lets the runtime poll its sockets
+        }
+    };
+    tokio::select! {
+        result = event => (result, start.elapsed().as_secs()),
+        () = clock => panic!("no time limit expired"),
+    }
+}
+
+#[tokio::test(flavor = "local")]
+async fn trickling_request_head_does_not_extend_the_idle_limit() {
+    let (site, start) = (Site::start().await, Instant::now());
+    let (mut client, _backend) = site.used_pair().await;
+    client.send("GET / HTTP/1.1\r\n").await;
+    let (mut reader, mut writer) = client.0.into_inner().into_split();
+    let trickle = async move {
+        while writer.write_all(b"A: b\r\n").await.is_ok() {
+            sleep(Duration::from_secs(5)).await;
+        }
+    };
+    tokio::spawn(trickle);
+    let mut sink = tokio::io::sink();
+    let (_, seconds) = run_clock(start, tokio::io::copy(&mut reader, &mut sink)).await;
+    assert!(seconds >= 75, "{seconds}");
+}
+
+#[tokio::test(flavor = "local")]
+async fn stalled_request_body_gets_408_and_a_silent_backend_504() {
+    let site = Site::start().await;
+    for (length, status) in [(9, "408"), (4, "504")] {
+        let (start, rest) = (Instant::now(), format!("Content-Length: {length}\r\n\r\nhalf"));
+        let mut client = site.client(&message("PUT /", &rest)).await;
+        let (mut backend, _) = site.accept().await;
+        let (_, seconds) = run_clock(start, client.expect_response(status, "")).await;
+        assert!(seconds >= 60, "{seconds}");
+        assert_eq!(backend.rest().await, "half");
+    }
+}
+
+#[tokio::test(flavor = "local")]
+async fn slow_upload_that_keeps_moving_completes() {
+    let site = Site::start().await;
+    let mut client = site.client(&message("PUT /", "Content-Length: 3\r\n\r\n")).await;
+    let (mut backend, _) = site.accept().await;
+    for piece in ["a", "b", "c"] {
+        skip_time(30).await;
+        client.send(piece).await;
+        backend.expect(piece).await;
+    }
+    backend.send(OK).await;
+    client.expect_response("200", "ok").await;
+}
+
+#[tokio::test(flavor = "local")]
+async fn client_that_does_not_read_stops_the_backend_and_is_closed() {
+    let (site, start) = (Site::start().await, Instant::now());
+    let _client = site.client(&message("GET /", "\r\n")).await;
+    let (mut backend, _) = site.accept().await;
+    backend.send("HTTP/1.1 200 OK\r\n\r\n").await;
+    let flood = async {
+        let (megabyte, mut sent) = (vec![0; 1 << 20], 0);
+        while backend.0.write_all(&megabyte).await.is_ok() {
+            sent += 1;
+        }
+        sent
+    };
+    let (megabytes, seconds) = run_clock(start, flood).await;
+    assert!(seconds >= 60, "{seconds}");
+    assert!(
+        megabytes < 128,
+        "only the kernel buffers the response: {megabytes} MiB"
+    );
+}
+
+#[tokio::test(flavor = "local")]
+async fn http2_connection_closes_after_the_idle_limit_but_not_during_a_response() {
+    let site = Site::start().await;
+    let stream = TcpStream::connect(site.proxy).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(stream).await.unwrap();
+    let connection = tokio::spawn(connection);
+    let (response, _) = client
+        .send_request(request("GET", "/").body(()).unwrap(), true)
+        .unwrap();
+    let (mut backend, _) = site.accept().await;
+    backend.send(OK.strip_suffix("ok").unwrap()).await;
+    let mut body = response.await.unwrap().into_body();
+    skip_time(600).await;
+    let start = Instant::now();
+    backend.send("ok").await;
+    assert_eq!(body.data().await.unwrap().unwrap(), "ok");
+    let (_, seconds) = run_clock(start, connection).await;
+    assert!(seconds >= 75, "{seconds}");
+}
