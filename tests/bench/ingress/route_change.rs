@@ -6,11 +6,12 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::ops::Range;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use serde_json::json;
-use tests::{Cluster, can_run, kernel, leaks, wait_for};
+use tests::{Cluster, kernel, leaks, wait_for};
+
+use crate::proxies::cpu_time;
 
 const PROCESSES: [&str; 3] = ["controller", "agent", "proxy"];
 /// The cost at one size is that of the median round.
@@ -21,10 +22,8 @@ const BATCH: usize = 250;
 const LIMIT: Duration = Duration::from_secs(120);
 const RATIO_MAX: f64 = 2.0;
 
-fn main() -> ExitCode {
-    if !can_run("ingress", &["ip", "nft"]) {
-        return ExitCode::SUCCESS;
-    }
+/// Prints the results, and returns whether they are within the budget.
+pub(crate) fn run() -> bool {
     let small =
         std::env::var("BULKHEAD_BENCH_INGRESSES").map_or(1_000, |count| count.parse().expect("a number"));
     let pair = rcgen::generate_simple_self_signed(["*.example.com".to_owned()]).expect("a certificate");
@@ -58,10 +57,7 @@ fn main() -> ExitCode {
         "ingress                ratio {:.2} (budget {RATIO_MAX})",
         many / few
     );
-    match many / few <= RATIO_MAX {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
-    }
+    many / few <= RATIO_MAX
 }
 
 struct IngressFixture {
@@ -124,13 +120,4 @@ fn has_certificate(number: usize) -> bool {
         stream.read_exact(&mut status).map(|()| status)
     });
     status.is_ok_and(|status| status.ends_with(b"308"))
-}
-
-/// Returns the CPU time of all threads of a process, in nanosecond resolution (clock_getcpuclockid(3)).
-fn cpu_time(pid: i32) -> Duration {
-    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid));
-    clock
-        .and_then(nix::time::clock_gettime)
-        .expect("a running process")
-        .into()
 }
