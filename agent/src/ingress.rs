@@ -1,7 +1,7 @@
 //! The built-in ingress controller: routes HTTP and HTTPS from the node's ports 80 and 443 to Services.
 //!
 //! A separate process, `bulkhead-agent ingress`, is the proxy. It runs this same program without root, in an empty directory. The agent
-//! opens the ports, starts the proxy while an Ingress exists, and sends it Ingresses, endpoints and certificates. The proxy keeps
+//! opens the ports, starts the proxy while it has something to serve, and sends it routes, endpoints and Secrets. The proxy keeps
 //! running without an agent, and the next agent adopts it. A proxy of another version hands its ports over and exits with its last
 //! connection. Certificates exist only in memory, so that handover waits until a controller has sent them to the new agent.
 //!
@@ -10,17 +10,20 @@
 //! | `updates.rs` | computes the messages to the proxy; pure |
 //! | `external_name.rs`, `resolver.rs` | the endpoints of ExternalName backends |
 //! | `process.rs` | starts, adopts and replaces the proxy |
+//! | `reports.rs`, `traffic.rs` | the access log and the request metrics |
 //!
 //! The proxy itself and its control protocol are in the crate `agent-ingress`.
 
 mod external_name;
 mod process;
+mod reports;
 mod resolver;
 mod traffic;
 mod updates;
 
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,12 +31,13 @@ use model::kinds::ingress::NODE_UNAVAILABLE_CONDITION;
 use proto::v1::Condition;
 use rpc::v1::{Desired, item};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::events::now;
 use crate::items::ClusterItems;
 use crate::node::Node;
 use process::ProxyProcess;
+use reports::ReportSink;
 use resolver::Resolver;
 pub(crate) use traffic::SharedTraffic;
 use updates::UpdateTracker;
@@ -80,6 +84,12 @@ pub(crate) async fn run(
     }
 }
 
+/// A proxy, and the state that this agent has sent to it.
+struct Connection {
+    process: ProxyProcess,
+    updates: UpdateTracker,
+}
+
 /// Sends changes to the proxy until the agent exits or an operation fails.
 async fn sync_proxy(
     node: &Node,
@@ -87,8 +97,9 @@ async fn sync_proxy(
     services: &mut watch::Receiver<Arc<ClusterItems>>,
     applied: &watch::Sender<u64>,
 ) -> io::Result<()> {
-    let mut proxy: Option<(ProxyProcess, UpdateTracker)> = None;
+    let mut proxy: Option<Connection> = None;
     let mut resolver = Resolver::default();
+    let mut reports = ReportSink::new(node.traffic.clone(), &node.context.settings.log_dir);
     let mut lease = node.context.lease.clone();
     loop {
         // A controller grants the first lease only after it has sent all certificates. Read the lease before the items, so that a lease
@@ -100,67 +111,109 @@ async fn sync_proxy(
             .contains(&format!("Node/{}", node.context.name));
         // At revision 0 the Ingresses are unknown, and a running proxy keeps serving.
         if now.revision > 0 {
-            if now.ingresses.is_empty() || is_excluded {
+            if now.needs_proxy() && !is_excluded {
+                let mut connection = connect(proxy.take(), directory, has_certificates).await?;
+                send_changes(node, &mut connection, &now, &mut resolver).await?;
+                proxy = Some(connection);
+            } else {
                 proxy = None;
                 ProxyProcess::stop(directory).await?;
-            } else {
-                let (mut process, mut updates) = match proxy.take() {
-                    Some(connected) => connected,
-                    None => (
-                        ProxyProcess::adopt_or_start(directory).await?,
-                        UpdateTracker::default(),
-                    ),
-                };
-                if process.is_outdated() && has_certificates {
-                    (process, updates) = (process.replace(directory).await?, UpdateTracker::default());
-                }
-                let facts = node.context.cluster.borrow().clone();
-                if let Some(facts) = &facts {
-                    resolver.cluster_ranges = vec![facts.cluster_range];
-                    resolver.cluster_ranges.extend(facts.service_range);
-                }
-                let domain = facts.map(|facts| facts.domain);
-                if let Some(message) =
-                    updates.next_message(&now, &resolver.addresses, &domain.unwrap_or_default())
-                {
-                    external_names(&message).for_each(|name| resolver.add(name));
-                    send(&mut process, &message).await?;
-                    if message.items_complete {
-                        tracing::info!(
-                            is_outdated = process.is_outdated(),
-                            "sent all Ingresses to the proxy"
-                        );
-                    }
-                }
-                proxy = Some((process, updates));
             }
             set_unavailable_condition(node, None);
         }
         applied.send_replace(now.revision);
-        let exited = async {
-            match &proxy {
-                Some((process, _)) => process.exited().await,
-                None => std::future::pending().await,
+        let (process, updates) = proxy
+            .as_mut()
+            .map(|proxy| (&mut proxy.process, &proxy.updates))
+            .unzip();
+        let is_needed = |name: &str| updates.is_some_and(|updates| updates.needs_name(name));
+        let change = async {
+            tokio::select! {
+                changed = services.changed() => return changed.is_ok(),
+                Ok(()) = lease.changed(), if !has_certificates => {}
+                warning = resolver.refresh(is_needed) => if let Some(warning) = warning {
+                    tracing::warn!("{warning}");
+                    node.context.events.record_node_warning("ExternalNameUnresolved", warning);
+                },
             }
+            true
         };
-        let is_needed = |name: &str| {
-            proxy
-                .as_ref()
-                .is_some_and(|(_, updates)| updates.needs_name(name))
-        };
-        tokio::select! {
-            changed = services.changed() => if changed.is_err() { return Ok(()) },
-            Ok(()) = lease.changed(), if !has_certificates => {}
-            warning = resolver.refresh(is_needed) => if let Some(warning) = warning {
-                tracing::warn!("{warning}");
-                node.context.events.record_node_warning("ExternalNameUnresolved", warning);
-            },
-            () = exited => {
-                tracing::warn!("the ingress proxy has exited; restarting it");
+        match fetch_reports_until(change, process, &mut reports).await {
+            Ok(true) => {}
+            Ok(false) => return Ok(()),
+            Err(cause) => {
+                tracing::warn!(%cause, "the ingress proxy has exited or does not respond; restarting it");
                 proxy = None;
                 sleep(RESTART_DELAY).await;
             }
         }
+    }
+}
+
+/// Returns the connection to a proxy. An outdated proxy is replaced once the agent has the certificates for the new one.
+async fn connect(
+    existing: Option<Connection>,
+    directory: &Path,
+    has_certificates: bool,
+) -> io::Result<Connection> {
+    let new = |process| Connection {
+        process,
+        updates: UpdateTracker::default(),
+    };
+    let connection = match existing {
+        Some(connection) => connection,
+        None => new(ProxyProcess::adopt_or_start(directory).await?),
+    };
+    match connection.process.is_outdated() && has_certificates {
+        true => connection.process.replace(directory).await.map(new),
+        false => Ok(connection),
+    }
+}
+
+async fn send_changes(
+    node: &Node,
+    proxy: &mut Connection,
+    now: &ClusterItems,
+    resolver: &mut Resolver,
+) -> io::Result<()> {
+    let facts = node.context.cluster.borrow().clone();
+    if let Some(facts) = &facts {
+        resolver.cluster_ranges = vec![facts.cluster_range];
+        resolver.cluster_ranges.extend(facts.service_range);
+    }
+    let domain = facts.map(|facts| facts.domain).unwrap_or_default();
+    let Some(message) = proxy.updates.next_message(now, &resolver.addresses, &domain) else {
+        return Ok(());
+    };
+    external_names(&message).for_each(|name| resolver.add(name));
+    send(&mut proxy.process, &message).await?;
+    if message.items_complete {
+        tracing::info!(
+            is_outdated = proxy.process.is_outdated(),
+            "sent all Ingresses to the proxy"
+        );
+    }
+    Ok(())
+}
+
+/// Fetches the proxy's reports until `event` has happened, and returns the event's result. Fails if the proxy exits.
+async fn fetch_reports_until(
+    event: impl Future<Output = bool>,
+    process: Option<&mut ProxyProcess>,
+    reports: &mut ReportSink,
+) -> io::Result<bool> {
+    let Some(process) = process else {
+        return Ok(event.await);
+    };
+    let mut event = pin!(event);
+    loop {
+        tokio::select! {
+            biased; // constant changes must not starve the reports
+            () = sleep_until(reports.due), if !process.is_outdated() => {}
+            () = process.exited() => return Err(io::ErrorKind::UnexpectedEof.into()),
+            result = &mut event => return Ok(result),
+        }
+        reports.fetch(process).await?;
     }
 }
 

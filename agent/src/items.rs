@@ -9,13 +9,14 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use agent_ingress::references::secret_keys;
 use imbl::OrdMap;
 use model::Kind;
-use model::kinds::ingress::{TLS_SECRET, certificates};
+use model::kinds::ingress::support::is_proxy_secret;
 use model::pod_spec::references::ObjectRef;
 use proto::node::v1::{Encryption, Tunnel, VolumeRemoval};
+use proto::v1::Secret;
 use proto::v1::object::Object as Any;
-use proto::v1::{Ingress, Secret};
 use rpc::v1::{Desired, Item, PolicyView, SelectedPods, Selection, ServiceView, item};
 use tokio::sync::watch;
 
@@ -40,11 +41,12 @@ pub struct ClusterItems {
     pub deleted_pods: BTreeMap<String, (Ipv4Addr, String)>,
     /// The zones of the nodes that have one, by item key, `Zone/NODE`.
     pub zones: Arc<BTreeMap<String, String>>,
-    /// The Ingresses that nodes serve, by item key.
-    pub ingresses: OrdMap<String, Arc<Ingress>>,
+    /// The items that the ingress proxy receives unchanged, by item key: Ingresses, Gateways, routes, ACME challenges, and the IngressClass
+    /// with its settings.
+    pub proxy_items: OrdMap<String, Arc<item::Item>>,
     /// `Node/NAME` of the nodes that serve no Ingress.
     pub excluded_nodes: BTreeSet<String>,
-    /// TLS Secrets by NAMESPACE/NAME. `None` means that no such Secret exists; a missing key means that nothing was received about it since
+    /// Certificates and password files, by NAMESPACE/NAME. `None` means that no such Secret exists; a missing key means that nothing was received about it since
     /// the agent started. They are kept only in memory.
     pub certificates: OrdMap<String, Option<Arc<Secret>>>,
     /// NetworkPolicies. A policy may arrive before `revision` includes it, because pods that are sent after it need it at once.
@@ -59,13 +61,16 @@ pub struct ClusterItems {
 const ENCRYPTION: &str = "Encryption";
 
 impl ClusterItems {
-    /// NAMESPACE/NAME of the Secrets that Ingresses name.
+    /// NAMESPACE/NAME of the Secrets that Ingresses and Gateways name.
     pub fn secrets(&self) -> impl Iterator<Item = String> {
-        self.ingresses.values().flat_map(|ingress| {
-            let namespace = ingress.metadata.as_ref().map_or("", |meta| &meta.namespace);
-            let named = ingress.spec.iter().flat_map(certificates);
-            named.map(move |(secret, _)| format!("{namespace}/{secret}"))
-        })
+        self.proxy_items.values().flat_map(|item| secret_keys(item))
+    }
+
+    /// Whether the ingress proxy has anything to serve. Its settings alone must not occupy the node's ports.
+    pub fn needs_proxy(&self) -> bool {
+        self.proxy_items
+            .keys()
+            .any(|key| !key.starts_with("IngressClass/"))
     }
 }
 
@@ -174,7 +179,7 @@ impl ItemTable {
                 .chain(services.deleted_pods.keys())
                 .chain(services.zones.keys());
             let existing = existing
-                .chain(services.ingresses.keys())
+                .chain(services.proxy_items.keys())
                 .chain(&services.excluded_nodes);
             let existing = existing
                 .chain(services.policies.keys())
@@ -206,7 +211,7 @@ impl ItemTable {
                 if services.zones.contains_key(key) {
                     Arc::make_mut(&mut services.zones).remove(key);
                 }
-                services.ingresses.remove(key);
+                services.proxy_items.remove(key);
                 services.excluded_nodes.remove(key);
                 services.tunnels.remove(key);
                 services.encryption.take_if(|_| key == ENCRYPTION);
@@ -224,20 +229,20 @@ impl ItemTable {
         });
     }
 
-    /// Returns the Secrets that Ingresses reference. They are kept although no pod uses them.
+    /// Returns the Secrets that Ingresses and Gateways reference. They are kept although no pod uses them.
     pub(crate) fn ingress_secrets(&self) -> BTreeSet<ObjectRef> {
         let services = self.snapshot.borrow();
         services.secrets().map(|secret| (Kind::Secret, secret)).collect()
     }
 
-    /// Updates the TLS certificates from new and removed Secrets.
+    /// Updates the certificates and password files from new and removed Secrets.
     pub(crate) fn update_certificates(&self, new: &[Secret], gone: &[String]) {
         let new = new.iter().map(|secret| {
-            let certificate = (secret.r#type == TLS_SECRET).then(|| Arc::new(secret.clone()));
+            let certificate = is_proxy_secret(secret).then(|| Arc::new(secret.clone()));
             (key_of(secret.metadata.as_ref()), certificate)
         });
         let mut updates: BTreeMap<_, _> = gone.iter().map(|key| (key.clone(), None)).collect();
-        // A Secret of another type matters only if it replaces a certificate.
+        // Any other Secret matters only if it replaces one of those.
         let known = self.snapshot.borrow().certificates.clone();
         updates.extend(new.filter(|(key, certificate)| certificate.is_some() || known.contains_key(key)));
         self.snapshot.send_if_modified(|services| {
@@ -258,13 +263,15 @@ fn is_used_by_agent(item: &Item) -> bool {
     match item.item {
         Some(item::Item::Service(_) | item::Item::Removal(_) | item::Item::Ending(_)) => true,
         Some(item::Item::Policy(_) | item::Item::Selection(_) | item::Item::Selected(_)) => true,
-        Some(item::Item::Challenges(_)) => false,
         Some(item::Item::Gone(_) | item::Item::Zone(_)) => true,
         Some(item::Item::Encryption(_) | item::Item::Tunnel(_)) => true,
-        Some(item::Item::Gateway(_) | item::Item::Route(_)) => false,
+        Some(item::Item::Gateway(_) | item::Item::Route(_) | item::Item::Challenges(_)) => true,
         // Pods and the objects that they reference arrive in separate fields. Secrets must never be written to the ledger.
         Some(item::Item::Object(ref object)) => {
-            matches!(object.object, Some(Any::Ingress(_) | Any::Node(_)))
+            matches!(
+                object.object,
+                Some(Any::Ingress(_) | Any::IngressClass(_) | Any::Node(_))
+            )
         }
         None => false,
     }
@@ -288,7 +295,6 @@ fn insert_item(services: &mut ClusterItems, item: Item) {
             let policies = Arc::make_mut(&mut services.policies);
             policies.selected.insert(item.key, Arc::new(pods));
         }
-        Some(item::Item::Challenges(_)) => {}
         Some(item::Item::Ending(pod)) => match pod.address.parse() {
             Ok(address) => drop(services.terminating_pods.insert(item.key, address)),
             Err(error) => {
@@ -301,12 +307,18 @@ fn insert_item(services: &mut ClusterItems, item: Item) {
                 tracing::warn!(target: LOG_TARGET, %error, pod.address, "a deleted pod has an invalid address")
             }
         },
-        Some(item::Item::Gateway(_) | item::Item::Route(_)) => {}
+        Some(content @ (item::Item::Gateway(_) | item::Item::Route(_) | item::Item::Challenges(_))) => {
+            services.proxy_items.insert(item.key, Arc::new(content));
+        }
         Some(item::Item::Zone(place)) => {
             Arc::make_mut(&mut services.zones).insert(item.key, place.zone);
         }
         Some(item::Item::Object(object)) => match object.object {
-            Some(Any::Ingress(ingress)) => drop(services.ingresses.insert(item.key, Arc::new(*ingress))),
+            Some(Any::Ingress(_) | Any::IngressClass(_)) => {
+                services
+                    .proxy_items
+                    .insert(item.key, Arc::new(item::Item::Object(object)));
+            }
             Some(Any::Node(_)) => drop(services.excluded_nodes.insert(item.key)),
             _ => {}
         },

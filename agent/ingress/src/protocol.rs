@@ -1,5 +1,6 @@
 //! The protocol between agent and proxy, on a Unix socket. A connection begins with a one-byte greeting. Length-prefixed messages
-//! follow, and the proxy acknowledges each with one byte after it has applied the message.
+//! follow, and the proxy acknowledges each with one byte after it has applied the message. Between messages, the agent may
+//! request a report, which the proxy sends with a length prefix too.
 //!
 //! Greetings and messages must stay compatible: a new agent updates the proxy of an older version until it takes over the ports.
 
@@ -7,7 +8,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use proto::Message;
-use rpc::v1::Desired;
+use rpc::v1::{Desired, ProxyReport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
@@ -15,6 +16,8 @@ use tokio::net::UnixStream;
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// The acknowledgement of a message.
 const ACK: u8 = b'.';
+/// The length prefix that requests a report. A proxy before schema level 19 closes the connection when it receives this.
+const REPORT: u32 = u32::MAX;
 /// The number of listening sockets in a handover: HTTP and HTTPS.
 const PORTS: usize = 2;
 
@@ -27,6 +30,15 @@ pub enum Greeting {
     Continue,
     /// Return the listening sockets, and exit after the last connection.
     HandOver,
+}
+
+/// A request of the agent, after the greeting.
+#[derive(Debug)]
+pub enum Request {
+    /// Apply this message, then call [`acknowledge`].
+    Update(Box<Desired>),
+    /// Call [`send_report`].
+    Report,
 }
 
 impl Greeting {
@@ -78,37 +90,62 @@ pub fn listener_pair(ports: Vec<OwnedFd>) -> io::Result<[OwnedFd; PORTS]> {
 
 /// Sends a message, and waits for its acknowledgement.
 pub async fn send_message(stream: &mut UnixStream, message: &Desired) -> io::Result<()> {
-    let bytes = message.encode_to_vec();
-    let length = u32::try_from(bytes.len()).ok();
-    let length = length.filter(|_| bytes.len() <= MESSAGE_BYTES_MAX);
-    let length = length.ok_or_else(|| {
-        io::Error::other(format!(
-            "Ingresses, their Services and certificates total {} bytes, the limit is {MESSAGE_BYTES_MAX}",
-            bytes.len()
-        ))
-    })?;
-    stream.write_all(&length.to_be_bytes()).await?;
-    stream.write_all(&bytes).await?;
+    write_frame(
+        stream,
+        "Ingresses, routes, their Services and certificates",
+        &message.encode_to_vec(),
+    )
+    .await?;
     stream.read_u8().await.map(drop)
 }
 
-/// Receives the next message. Returns `None` if the agent has closed the connection.
-pub async fn receive_message(stream: &mut UnixStream) -> io::Result<Option<Desired>> {
+/// Returns the metrics and log lines that the proxy has recorded since its previous report.
+pub async fn request_report(stream: &mut UnixStream) -> io::Result<ProxyReport> {
+    stream.write_u32(REPORT).await?;
+    let length = stream.read_u32().await?;
+    ProxyReport::decode(&read_frame(stream, length).await?[..]).map_err(io::Error::other)
+}
+
+/// Receives the next request. Returns `None` if the agent has closed the connection.
+pub async fn receive_request(stream: &mut UnixStream) -> io::Result<Option<Request>> {
     let length = match stream.read_u32().await {
-        Ok(length) => length as usize,
+        Ok(REPORT) => return Ok(Some(Request::Report)),
+        Ok(length) => length,
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => return Err(error),
     };
-    if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::other("the agent's message exceeds the size limit"));
-    }
-    let mut bytes = vec![0; length];
-    stream.read_exact(&mut bytes).await?;
-    let message = Desired::decode(&bytes).map_err(io::Error::other)?;
-    Ok(Some(message))
+    let message = Desired::decode(&read_frame(stream, length).await?[..]).map_err(io::Error::other)?;
+    Ok(Some(Request::Update(Box::new(message))))
+}
+
+/// Responds to [`Request::Report`].
+pub async fn send_report(stream: &mut UnixStream, report: &ProxyReport) -> io::Result<()> {
+    write_frame(stream, "metrics and log lines", &report.encode_to_vec()).await
 }
 
 /// Acknowledges a message that the proxy has applied.
 pub async fn acknowledge(stream: &mut UnixStream) -> io::Result<()> {
     stream.write_u8(ACK).await
+}
+
+async fn write_frame(stream: &mut UnixStream, content: &str, bytes: &[u8]) -> io::Result<()> {
+    let length = u32::try_from(bytes.len()).ok();
+    let length = length.filter(|_| bytes.len() <= MESSAGE_BYTES_MAX);
+    let length = length.ok_or_else(|| {
+        io::Error::other(format!(
+            "{content} total {} bytes, the limit is {MESSAGE_BYTES_MAX}",
+            bytes.len()
+        ))
+    })?;
+    stream.write_u32(length).await?;
+    stream.write_all(bytes).await
+}
+
+async fn read_frame(stream: &mut UnixStream, length: u32) -> io::Result<Vec<u8>> {
+    if length as usize > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other("a message exceeds the size limit"));
+    }
+    let mut bytes = vec![0; length as usize];
+    stream.read_exact(&mut bytes).await?;
+    Ok(bytes)
 }

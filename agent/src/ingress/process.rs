@@ -14,7 +14,7 @@ use model::kinds::ingress::PORTS;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt,
 };
-use rpc::v1::Desired;
+use rpc::v1::{Desired, ProxyReport};
 use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -79,6 +79,11 @@ impl ProxyProcess {
     /// Sends a message, and returns when the proxy has applied it.
     pub(super) async fn send(&mut self, message: &Desired) -> io::Result<()> {
         protocol::send_message(&mut self.stream, message).await
+    }
+
+    /// Returns the proxy's new metrics and log lines. An outdated proxy may not support this.
+    pub(super) async fn report(&mut self) -> io::Result<ProxyReport> {
+        protocol::request_report(&mut self.stream).await
     }
 
     /// Returns when the proxy has exited. The proxy sends nothing unprompted, so any readable event means that.

@@ -1,15 +1,14 @@
 //! Computes the messages that keep the proxy up to date. Pure.
 //!
-//! The cost of a message is proportional to the change, not to the number of Ingresses.
+//! The cost of a message is proportional to the change, not to the number of routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use agent_ingress::references::{References, backend_keys, secret_keys};
+use agent_ingress::references::{References, backend_keys, parse_auth_service_key, secret_keys};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use proto::v1::object::Object as Any;
-use proto::v1::{Ingress, Object, Secret};
+use proto::v1::Secret;
 use rpc::v1::{Desired, Item, ServiceView, item};
 
 use super::external_name::{self, Addresses, Dependency};
@@ -20,12 +19,12 @@ use crate::items::{ClusterItems, Policies};
 pub(super) struct UpdateTracker {
     is_started: bool,
     /// The inputs of the last message.
-    ingresses: OrdMap<String, Arc<Ingress>>,
+    items: OrdMap<String, Arc<item::Item>>,
     services: OrdMap<String, Arc<ServiceView>>,
     certificates: OrdMap<String, Option<Arc<Secret>>>,
     addresses: Addresses,
     policies: Arc<Policies>,
-    /// The Services and Secrets that Ingresses reference.
+    /// The Services and Secrets that the items reference.
     backends: References,
     secrets: References,
     sent_backends: BTreeMap<String, Arc<ServiceView>>,
@@ -49,7 +48,7 @@ impl UpdateTracker {
             items_complete: !std::mem::replace(&mut self.is_started, true),
             ..Desired::default()
         };
-        let (mut backends, mut secrets) = self.add_ingresses(&mut message, now);
+        let (mut backends, mut secrets) = self.add_items(&mut message, now);
         let dependents = |dependency| self.dependents.get(&dependency).into_iter().flatten().cloned();
         for key in changed_keys(&self.services, &now.services) {
             backends.insert(key.clone());
@@ -70,8 +69,9 @@ impl UpdateTracker {
         }
         secrets.extend(changed_keys(&self.certificates, &now.certificates).cloned());
         for key in backends {
-            let service = now.services.get(&key).filter(|_| self.backends.contains(&key));
-            let resolved = service.map(|service| external_name::resolve(service, now, addresses, domain));
+            let service = now.services.get(&key).cloned().or_else(|| implied_service(&key));
+            let service = service.filter(|_| self.backends.contains(&key));
+            let resolved = service.map(|service| external_name::resolve(&service, now, addresses, domain));
             let (view, dependencies) = resolved.unzip();
             self.set_dependencies(&key, dependencies.unwrap_or_default());
             self.add_backend(&mut message, key, view);
@@ -79,7 +79,7 @@ impl UpdateTracker {
         for key in secrets {
             self.add_secret(&mut message, key, now);
         }
-        self.ingresses = now.ingresses.clone();
+        self.items = now.proxy_items.clone();
         self.services = now.services.clone();
         self.certificates = now.certificates.clone();
         self.addresses = addresses.clone();
@@ -92,28 +92,39 @@ impl UpdateTracker {
         self.dependents.contains_key(&Dependency::Name(name.to_owned()))
     }
 
-    /// Adds the changed Ingresses, and returns the keys of the Services and Secrets that they reference now or referenced before.
-    fn add_ingresses(
+    /// Adds the changed items, and returns the keys of the Services and Secrets that they reference now or referenced before.
+    fn add_items(
         &mut self,
         message: &mut Desired,
         now: &ClusterItems,
     ) -> (BTreeSet<String>, BTreeSet<String>) {
         let (mut backends, mut secrets) = (BTreeSet::new(), BTreeSet::new());
-        for key in changed_keys(&self.ingresses, &now.ingresses) {
-            if let Some(old) = self.ingresses.get(key) {
-                backends.extend(backend_keys(old).inspect(|key| self.backends.remove(key)));
-                secrets.extend(secret_keys(old).inspect(|key| self.secrets.remove(key)));
+        for key in changed_keys(&self.items, &now.proxy_items) {
+            if let Some(old) = self.items.get(key) {
+                backends.extend(
+                    backend_keys(old)
+                        .into_iter()
+                        .inspect(|key| self.backends.remove(key)),
+                );
+                secrets.extend(
+                    secret_keys(old)
+                        .into_iter()
+                        .inspect(|key| self.secrets.remove(key)),
+                );
             }
-            let Some(new) = now.ingresses.get(key) else {
+            let Some(new) = now.proxy_items.get(key) else {
                 message.removed_items.push(key.clone());
                 continue;
             };
-            backends.extend(backend_keys(new).inspect(|key| self.backends.add(key)));
-            secrets.extend(secret_keys(new).inspect(|key| self.secrets.add(key)));
-            let object = Some(Any::Ingress(Box::new(Ingress::clone(new))));
+            backends.extend(
+                backend_keys(new)
+                    .into_iter()
+                    .inspect(|key| self.backends.add(key)),
+            );
+            secrets.extend(secret_keys(new).into_iter().inspect(|key| self.secrets.add(key)));
             message.items.push(Item {
                 key: key.clone(),
-                item: Some(item::Item::Object(Box::new(Object { object }))),
+                item: Some(item::Item::clone(new)),
                 ..Item::default()
             });
         }
@@ -172,6 +183,16 @@ impl UpdateTracker {
     }
 }
 
+/// Returns the ExternalName Service for the host of an `auth-url`, so that the rules for such Services apply to it too.
+fn implied_service(key: &str) -> Option<Arc<ServiceView>> {
+    let (namespace, host) = parse_auth_service_key(key)?;
+    Some(Arc::new(ServiceView {
+        namespace: namespace.to_owned(),
+        external_name: host.to_owned(),
+        ..ServiceView::default()
+    }))
+}
+
 fn changed_keys<'a, V: PartialEq>(
     old: &'a OrdMap<String, V>,
     new: &'a OrdMap<String, V>,
@@ -184,11 +205,14 @@ fn changed_keys<'a, V: PartialEq>(
 #[cfg(test)]
 mod tests {
     use agent_ingress::references::service_key;
+    use proto::v1::object::Object as Any;
     use proto::v1::{
-        HttpIngressPath, HttpIngressRuleValue, IngressBackend, IngressRule, IngressServiceBackend,
-        IngressTls, ObjectMeta,
+        HttpIngressPath, HttpIngressRuleValue, Ingress, IngressBackend, IngressRule, IngressServiceBackend,
+        IngressTls, Object, ObjectMeta,
     };
-    use rpc::v1::{Endpoint, ServiceViewPort};
+    use rpc::v1::{
+        Endpoint, GatewayListener, GatewayView, RouteBackend, RouteRule, RouteView, ServiceViewPort,
+    };
 
     use super::*;
 
@@ -239,8 +263,9 @@ mod tests {
     }
 
     fn set_ingress(now: &mut ClusterItems, name: &str) {
-        let ingress = Arc::new(ingress(name));
-        now.ingresses.insert(format!("Ingress/default/{name}"), ingress);
+        let object = Some(Any::Ingress(Box::new(ingress(name))));
+        let ingress = Arc::new(item::Item::Object(Box::new(Object { object })));
+        now.proxy_items.insert(format!("Ingress/default/{name}"), ingress);
     }
 
     fn keys(message: &Desired) -> Vec<&str> {
@@ -295,7 +320,7 @@ mod tests {
         );
 
         // The proxy forgets a Secret with its last reference.
-        now.ingresses.clear();
+        now.proxy_items.clear();
         assert_eq!(next(&now).unwrap().removed_items.len(), 3);
         set_ingress(&mut now, "web");
         assert_eq!(next(&now).unwrap().secrets, [secret("tls")]);
@@ -306,6 +331,52 @@ mod tests {
         assert_eq!(last.removed_items, ["Service/default/web"]);
         assert_eq!(last.removed_secrets, ["default/tls"]);
         assert!(!last.items_complete && last.items.is_empty());
+    }
+
+    #[test]
+    fn gateways_and_routes_are_sent_with_their_references_in_other_namespaces() {
+        let (mut now, mut updates) = (ClusterItems::default(), UpdateTracker::default());
+        let gateway = item::Item::Gateway(GatewayView {
+            listeners: vec![GatewayListener {
+                certificates: vec!["default/tls".to_owned()],
+                ..GatewayListener::default()
+            }],
+            ..GatewayView::default()
+        });
+        let backends = ["default/web", ""].map(|service| RouteBackend {
+            service: service.to_owned(),
+            ..RouteBackend::default()
+        });
+        let route = item::Item::Route(RouteView {
+            rules: vec![RouteRule {
+                backends: backends.into(),
+                ..RouteRule::default()
+            }],
+            ..RouteView::default()
+        });
+        now.proxy_items
+            .insert("Gateway/edge/main".to_owned(), Arc::new(gateway));
+        now.proxy_items
+            .insert("HTTPRoute/shop/web".to_owned(), Arc::new(route));
+        now.certificates
+            .insert("default/tls".to_owned(), Some(Arc::new(secret("tls"))));
+        set_service(&mut now, "web", ServiceView::default());
+        let first = updates
+            .next_message(&now, &Addresses::new(), "cluster.local")
+            .unwrap();
+        assert_eq!(
+            keys(&first),
+            ["Gateway/edge/main", "HTTPRoute/shop/web", "Service/default/web"]
+        );
+        assert_eq!(first.secrets, [secret("tls")]);
+        now.proxy_items.remove("HTTPRoute/shop/web");
+        let second = updates
+            .next_message(&now, &Addresses::new(), "cluster.local")
+            .unwrap();
+        assert_eq!(
+            second.removed_items,
+            ["HTTPRoute/shop/web", "Service/default/web"]
+        );
     }
 
     #[test]
@@ -354,7 +425,7 @@ mod tests {
         let view = backend(updates.next_message(&now, &addresses, "cluster.local"));
         let sent: Vec<&str> = view.endpoints.iter().map(|endpoint| &*endpoint.address).collect();
         assert_eq!(sent, ["192.0.2.1"]);
-        now.ingresses.clear();
+        now.proxy_items.clear();
         updates.next_message(&now, &addresses, "cluster.local");
         assert!(!updates.needs_name("a.test"));
     }

@@ -1,0 +1,145 @@
+//! Collects request metrics and access log lines until the agent fetches them.
+//!
+//! The proxy has no access to files and serves no metrics port. Each worker thread fills its own buffer, whose lock it shares only with the
+//! control thread, which swaps the buffer for an empty one. A request never waits for the agent: when a buffer is full, log lines are dropped
+//! and counted.
+
+mod access_log;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rpc::v1::{ProxyReport, RouteSample, RouteSeries};
+
+use super::routing::Outcome;
+pub(crate) use access_log::LogEntry;
+
+/// The number of labels in one buffer. It is reached only if routes keep changing while no agent runs; further requests count as unmatched.
+const LABELS_MAX: usize = 10_000;
+/// The size of one thread's log buffer. It lasts 0.3 s at 30,000 requests per second, and the agent fetches it ten times per second.
+const LOG_BYTES_MAX: usize = 4 << 20;
+
+/// The object and the backend to which a request is attributed. No part of it comes from the client, so clients cannot create series.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Label {
+    pub(crate) kind: String,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    /// NAMESPACE/NAME, or empty.
+    pub(crate) service: String,
+}
+
+/// The buffers of all worker threads.
+#[derive(Debug, Default)]
+pub(crate) struct Reports(Mutex<Vec<Arc<Mutex<Buffer>>>>);
+
+/// The buffer of one worker thread.
+#[derive(Debug)]
+pub(crate) struct Recorder(Arc<Mutex<Buffer>>);
+
+#[derive(Debug, Default)]
+struct Buffer {
+    /// By the address of the label, which the entry keeps valid.
+    counts: BTreeMap<usize, (Arc<Label>, RouteSample)>,
+    log: Vec<u8>,
+    dropped_lines: u64,
+}
+
+impl Label {
+    pub(crate) fn new(kind: &str, namespace: &str, name: &str) -> Arc<Self> {
+        Arc::new(Self {
+            kind: kind.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            service: String::new(),
+        })
+    }
+
+    pub(crate) fn with_service(&self, service: String) -> Arc<Self> {
+        Arc::new(Self {
+            service,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the label of requests that matched no rule.
+    pub(crate) fn unmatched() -> &'static Arc<Self> {
+        static UNMATCHED: LazyLock<Arc<Label>> = LazyLock::new(Arc::default);
+        &UNMATCHED
+    }
+}
+
+impl Reports {
+    /// Adds the buffer of a worker thread.
+    pub(crate) fn recorder(&self) -> Recorder {
+        let buffer = Arc::<Mutex<Buffer>>::default();
+        lock(&self.0).push(buffer.clone());
+        Recorder(buffer)
+    }
+
+    /// Returns everything that was recorded since the previous call.
+    pub(crate) fn take(&self) -> ProxyReport {
+        let mut report = ProxyReport::default();
+        for buffer in lock(&self.0).iter() {
+            let Buffer {
+                counts,
+                log,
+                dropped_lines,
+            } = std::mem::take(&mut *lock(buffer));
+            report.access_log.extend(log);
+            report.dropped_lines += dropped_lines;
+            report.series.extend(counts.into_values().map(|(label, sample)| {
+                let Label {
+                    kind,
+                    namespace,
+                    name,
+                    service,
+                } = Arc::unwrap_or_clone(label);
+                RouteSeries {
+                    kind,
+                    namespace,
+                    name,
+                    service,
+                    samples: vec![sample],
+                }
+            }));
+        }
+        report
+    }
+}
+
+impl Recorder {
+    pub(crate) fn count(&self, label: &Arc<Label>, outcome: &Outcome, latency: Duration) {
+        let counts = &mut lock(&self.0).counts;
+        let address = |label: &Arc<Label>| Arc::as_ptr(label).addr();
+        let label = match counts.len() < LABELS_MAX || counts.contains_key(&address(label)) {
+            true => label,
+            false => Label::unmatched(),
+        };
+        let entry = counts.entry(address(label));
+        let (_, sample) = entry.or_insert_with(|| (label.clone(), RouteSample::default()));
+        sample.record(
+            outcome.status,
+            u64::try_from(latency.as_micros()).unwrap_or(u64::MAX),
+        );
+        sample.request_bytes += outcome.request_bytes;
+        sample.response_bytes += outcome.response_bytes;
+    }
+
+    pub(crate) fn log(&self, entry: &LogEntry<'_>) {
+        let mut buffer = lock(&self.0);
+        let start = buffer.log.len();
+        if start >= LOG_BYTES_MAX || entry.write(&mut buffer.log).is_err() {
+            buffer.log.truncate(start);
+            buffer.dropped_lines += 1;
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,57 @@
+//! Decides whether a canary Ingress receives a request (ingress-nginx, balancer.lua, `route_to_alternative_balancer`).
+
+use std::sync::Arc;
+
+use model::kinds::ingress::nginx::{Canary, CanaryHeader};
+
+use super::rule::{Backend, Split};
+use crate::proxy::head::Fields;
+
+/// One path of a canary Ingress. Everything except the backend comes from the rule with the same host and path.
+pub(super) struct CanaryRoute {
+    pub(super) settings: Arc<Canary>,
+    pub(super) backend: Arc<Backend>,
+    pub(super) split: Split,
+}
+
+impl CanaryRoute {
+    /// The header decides, else the cookie, else the weight.
+    pub(super) fn receives(&self, fields: &Fields) -> bool {
+        let Canary {
+            header,
+            cookie,
+            weight,
+            total,
+        } = &*self.settings;
+        let by_header = header.as_ref().and_then(|(name, values)| {
+            let value = fields.get(name)?;
+            match values {
+                CanaryHeader::AlwaysOrNever => always_or_never(value),
+                CanaryHeader::Value(wanted) => (value == wanted.as_bytes()).then_some(true),
+                CanaryHeader::Pattern(regex) => regex.is_match(value).then_some(true),
+            }
+        });
+        by_header
+            .or_else(|| always_or_never(find_cookie(fields, cookie.as_deref()?)?))
+            .unwrap_or_else(|| self.split.next_below((*total).into()) < (*weight).into())
+    }
+}
+
+fn always_or_never(value: &[u8]) -> Option<bool> {
+    match value {
+        b"always" => Some(true),
+        b"never" => Some(false),
+        _ => None,
+    }
+}
+
+fn find_cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
+    let mut pairs = fields
+        .get_all("cookie")
+        .flat_map(|line| line.split(|byte| *byte == b';'));
+    pairs.find_map(|pair| {
+        pair.trim_ascii()
+            .strip_prefix(name.as_bytes())?
+            .strip_prefix(b"=")
+    })
+}
