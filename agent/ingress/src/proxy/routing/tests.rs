@@ -17,6 +17,7 @@ use rpc::v1::{Desired, Endpoint, Item, ServiceView, ServiceViewPort, item};
 
 use super::{Decision, Exchange, TableBuilder, Upstream};
 use crate::proxy::head::{ClientInfo, Fields, Host, RequestHead};
+use crate::proxy::pool::Pool;
 use crate::proxy::subrequest::Subrequests;
 
 fn meta(name: &str) -> Option<ObjectMeta> {
@@ -225,7 +226,7 @@ impl TableBuilder {
 
     fn send_as(&self, client: &ClientInfo, text: &str) -> Routed {
         let (mut exchange, mut head, subrequests) =
-            (Exchange::begin(), request(text), Subrequests::new(Rc::default()));
+            (Exchange::begin(), request(text), Subrequests::new(Rc::new(Pool::new(0))));
         let polled = pin!(exchange.on_request(&self.table, &mut head, client, &subrequests))
             .poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(decision) = polled else {
