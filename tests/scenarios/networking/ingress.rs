@@ -5,6 +5,7 @@ mod browser;
 mod certificates;
 mod external_name;
 mod limits;
+mod monitoring;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
