@@ -21,6 +21,9 @@ use crate::proxy::subrequest::Subrequests;
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "agent::ingress::proxy::exchange";
 
+/// Rules below this path, such as cert-manager's, are not redirected to HTTPS (ingress-nginx, `no-tls-redirect-locations`).
+const ACME_SOLVER_PATH: &str = "/.well-known/acme-challenge";
+
 /// A status and the body of an error response. Bodies reveal no cause; operators find that with `ctl why`.
 type Failure = (StatusCode, &'static str);
 
@@ -221,7 +224,8 @@ impl Exchange {
         self.route = Some(route.clone());
         let host = head.host.name.as_str();
         let has_certificate = || table.ingress_certificate(host).is_some();
-        match !origin.is_secure && route.rule.https_redirect.applies_to(host, has_certificate) {
+        let is_exempt = origin.is_secure || route.prefix().starts_with(ACME_SOLVER_PATH);
+        match !is_exempt && route.rule.https_redirect.applies_to(host, has_certificate) {
             true => Err(Box::new(redirect_to_https(head))),
             false => Ok(route),
         }

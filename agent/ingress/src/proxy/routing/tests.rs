@@ -225,8 +225,11 @@ impl TableBuilder {
     }
 
     fn send_as(&self, client: &ClientInfo, text: &str) -> Routed {
-        let (mut exchange, mut head, subrequests) =
-            (Exchange::begin(), request(text), Subrequests::new(Rc::new(Pool::new(0))));
+        let (mut exchange, mut head, subrequests) = (
+            Exchange::begin(),
+            request(text),
+            Subrequests::new(Rc::new(Pool::new(0))),
+        );
         let polled = pin!(exchange.on_request(&self.table, &mut head, client, &subrequests))
             .poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(decision) = polled else {

@@ -315,6 +315,24 @@ fn canary_serves_only_with_pods_and_with_the_guards_of_its_main_ingress() {
 }
 
 #[test]
+fn rule_of_an_acme_solver_is_not_redirected_to_https() {
+    let forced = |name, path| {
+        annotated(
+            ingress(name, "a.test", path, "1"),
+            &[("force-ssl-redirect", "true")],
+        )
+    };
+    table(&[
+        forced("web", "/"),
+        forced("solver", "/.well-known/acme-challenge/token"),
+    ])
+    .assert_results(&[
+        ("a.test/.well-known/acme-challenge/token", 1),
+        ("a.test/.well-known/acme-challenge/other", 308),
+    ]);
+}
+
+#[test]
 fn www_alias_is_redirected_unless_a_rule_names_it() {
     let mut table = table(&[annotated(
         ingress("web", "www.a.test", "/", "1"),
