@@ -143,6 +143,7 @@ pub(crate) fn client(local: &str, server_name: Option<&str>) -> ClientInfo {
         peer: "192.0.2.7:40000".parse().unwrap(),
         local: local.parse().unwrap(),
         is_secure: server_name.is_some(),
+        is_tls_offloaded: false,
         server_name: server_name.map(Into::into),
     }
 }
