@@ -20,7 +20,7 @@ use ipnet::Ipv4Net;
 use rpc::v1::{Endpoint, ServiceView};
 
 use super::frontend::{ANY_ADDRESS, Flow, Frontend};
-use super::{NetworkConfig, Protocol};
+use super::{NetworkConfig, Protocol, load_balancer};
 
 pub use reconciler::reconcile_services;
 pub(crate) use reconciler::run;
@@ -288,8 +288,8 @@ struct FrontendOrigin {
 enum AddressKind {
     /// The cluster IP.
     ClusterIp,
-    /// The node's address, with the Service's port.
-    NodeAddress,
+    /// The Service's pool address or the node's address, with the Service's port.
+    LoadBalancer,
     /// An external IP, or a node port on every address of the node.
     External,
 }
@@ -322,7 +322,7 @@ impl Endpoints {
         Self {
             local: (!is_inside && view.external_local).then(near),
             source_ranges_hash: source_ranges(view)
-                .filter(|_| place.address_kind == AddressKind::NodeAddress)
+                .filter(|_| place.address_kind == AddressKind::LoadBalancer)
                 .map(|(guard, _)| guard),
             affinity_seconds: view.affinity_seconds,
             has_external: all.iter().any(|endpoint| !table.pods.contains(endpoint.ip())),
@@ -448,7 +448,9 @@ fn service_frontends(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item =
         .iter()
         .filter_map(|address| address.parse().ok());
     let outside = outside.map(|address| (address, AddressKind::External));
-    let outside = outside.chain(view.at_nodes.then_some((node, AddressKind::NodeAddress)));
+    let balancer = load_balancer::verified_address(view).or(view.at_nodes.then_some(node));
+    // The pool address comes first, so that its source ranges also apply if `externalIPs` repeats it.
+    let outside = balancer.map(|address| (address, AddressKind::LoadBalancer)).into_iter().chain(outside);
     let addresses = inside
         .into_iter()
         .chain(outside)

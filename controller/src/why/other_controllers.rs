@@ -1,5 +1,6 @@
 //! Diagnoses objects that wait for a controller outside Bulkhead: a scheduler, a load balancer, or the owner of a scheduling gate.
 
+use model::kinds::service::has_system_class;
 use model::pod_spec::scheduler::external_scheduler;
 use proto::v1::{Pod, Service};
 
@@ -47,7 +48,8 @@ impl Diagnoser<'_> {
 
 /// Reports a Service to which the controller of its `loadBalancerClass` has not assigned an address.
 pub(super) fn pending_load_balancer(service: &Service) -> Option<Cause> {
-    let class = &service.spec.as_ref()?.load_balancer_class;
+    let spec = service.spec.as_ref().filter(|spec| !has_system_class(spec))?;
+    let class = &spec.load_balancer_class;
     let addresses = service
         .status
         .as_ref()

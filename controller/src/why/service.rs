@@ -1,7 +1,7 @@
 //! Services: whether they have endpoints, and why their pods are not ready.
 
 use model::kinds::endpoint_slice::SERVICE_NAME_LABEL;
-use model::kinds::service::{EXTERNAL_NAME, format_selector, pod_port};
+use model::kinds::service::{EXTERNAL_NAME, format_selector, has_system_class, pod_port};
 use proto::v1::{Pod, Service, ServiceSpec};
 use state::kinds::services::{PortHolder, waits_for_ports};
 use state::node_view::selected_pods;
@@ -17,6 +17,7 @@ impl Diagnoser<'_> {
         let mut causes = self.diagnose_endpoints(service);
         causes.extend(self.blocked_ports(service));
         causes.extend(self.waits_for_node_port(service));
+        causes.extend(super::load_balancer::unannounced_address(service));
         causes.extend(super::other_controllers::pending_load_balancer(service));
         causes
     }
@@ -45,8 +46,9 @@ impl Diagnoser<'_> {
         let (Some(spec), subject) = (&service.spec, format!("service/{}", meta.name)) else {
             return Vec::new();
         };
-        // ExternalName Services and the `kubernetes` Service have no pods.
-        if spec.r#type == EXTERNAL_NAME || (&*meta.namespace, &*meta.name) == ("default", "kubernetes") {
+        // ExternalName Services, the built-in classes and the `kubernetes` Service have no pods.
+        let is_api = (&*meta.namespace, &*meta.name) == ("default", "kubernetes");
+        if spec.r#type == EXTERNAL_NAME || has_system_class(spec) || is_api {
             return Vec::new();
         }
         if spec.selector.is_empty() {

@@ -20,6 +20,7 @@ use super::{FrontendChange, ServicePlanner};
 use crate::items::ClusterItems;
 use crate::network::firewall::{delete_table_script, run_batch as execute};
 use crate::network::frontend::{Flow, Frontend, decode_endpoint};
+use crate::network::load_balancer::EndpointProber;
 use crate::network::nft::{
     ChangeSubscription, ChangeWaiter, Data, Entry, Netfilter, SERVICES_TABLE, ignore_not_found,
 };
@@ -88,6 +89,7 @@ async fn reconcile_loop(
             return Ok(());
         }
     }
+    let mut prober = EndpointProber::default();
     loop {
         let begun = Instant::now();
         let mut reconciler =
@@ -96,7 +98,7 @@ async fn reconcile_loop(
             let revision = {
                 let wanted = services.borrow_and_update();
                 reconciler.planner.set_zones(&wanted.zones);
-                reconciler.planner.set_services(&wanted.services);
+                reconciler.planner.set_services(&prober.filter(&wanted.services, node));
                 wanted.revision
             };
             reconciler.write().await?;
@@ -104,6 +106,7 @@ async fn reconcile_loop(
             let affinity_check_at = reconciler.affinity_check_at;
             tokio::select! {
                 changed = services.changed() => if changed.is_err() { return Ok(()) },
+                () = prober.changed() => {}
                 changed = reconciler.wait_for_foreign_change() => {
                     changed.map_err(NetworkError::io("read nftables notifications"))?;
                     tracing::info!(target: LOG_TARGET, "another program changed the Service rules; restoring them");

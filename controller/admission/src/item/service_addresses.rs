@@ -9,6 +9,7 @@ use proto::v1::{Object, Service};
 use rpc::v1::ApplyItem;
 use state::State;
 use state::kinds::services::{ServiceConflict, ServiceIndex};
+use state::schema_level::ADDRESS_POOLS;
 
 /// Returns the existing allocations plus every value that this request specifies, so that none of them is allocated to another item.
 pub(super) fn reserved_addresses(state: &State, items: &[ApplyItem]) -> ServiceIndex {
@@ -41,6 +42,11 @@ pub(super) fn allocate(
         carry_over_allocations(service, before);
     }
     let seed = random.iter().fold(0, |seed, byte| seed << 8 | u64::from(*byte));
+    if state.level() >= ADDRESS_POOLS
+        && let Err(exhausted) = services.fill_health_check_port(service, seed)
+    {
+        return vec![exhausted];
+    }
     let may_wait = state.may_wait_for_ports(service);
     let mut conflicts = services.allocate(settings, service, before, seed);
     conflicts.retain(|conflict| !(conflict.is_balancer_port && may_wait));

@@ -1,10 +1,11 @@
-//! Updates the status of Ingresses: whether the built-in controller serves them, and the nodes' addresses.
+//! Updates the status of Ingresses: whether the built-in controller serves them, and its pool addresses or those of the nodes.
 
 use model::kinds::ingress::{NODE_LABEL, NODE_UNAVAILABLE_CONDITION, SERVED};
 use model::object;
 use proto::v1::{
     Condition, Ingress, IngressStatus, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta,
 };
+use state::State;
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::kinds::nodes::load_balancer_address;
@@ -24,9 +25,8 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         return result;
     };
     let served = view.state.check_ingress_served(ingress);
-    let nodes = view.state.nodes().filter_map(ingress_address);
-    let addresses = nodes.map(|address| LoadBalancerIngress {
-        ip: address.to_owned(),
+    let addresses = ingress_addresses(view.state).into_iter().map(|ip| LoadBalancerIngress {
+        ip,
         ..LoadBalancerIngress::default()
     });
     let none = IngressStatus::default();
@@ -36,7 +36,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         .as_ref()
         .map_or(&[][..], |stored| &stored.ingress);
     let wanted: Vec<LoadBalancerIngress> = match served {
-        Ok(()) => addresses.take(ADDRESSES_MAX).collect(),
+        Ok(()) => addresses.collect(),
         Err(_) if conditions::is_true(&there.conditions, SERVED) => Vec::new(),
         Err(_) if view.state.has_built_in_class(ingress) => Vec::new(),
         // Keep the addresses that another ingress controller has written.
@@ -76,6 +76,16 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         Vec::new(),
     );
     result
+}
+
+/// Returns the addresses at which clients reach the built-in ingress controller: its pool addresses, or else those of the nodes.
+pub(super) fn ingress_addresses(state: &State) -> Vec<String> {
+    let pooled = state.ingress_pool_addresses();
+    if !pooled.is_empty() {
+        return pooled.iter().take(ADDRESSES_MAX).map(ToString::to_string).collect();
+    }
+    let nodes = state.nodes().filter_map(ingress_address);
+    nodes.take(ADDRESSES_MAX).map(str::to_owned).collect()
 }
 
 /// Returns the address at which a node serves Ingresses; `None` if it is excluded, has a problem or its agent is too old.

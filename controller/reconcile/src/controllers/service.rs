@@ -1,14 +1,25 @@
-//! Writes the addresses of a LoadBalancer Service to its status: all ready nodes, or with `externalTrafficPolicy: Local` only
-//! the nodes that have an endpoint, because the other nodes drop its external traffic. It also starts a pending Service when its
-//! ports are free.
+//! Writes the external addresses of a LoadBalancer Service to its status.
+//!
+//! A Service with a pool address lists that address once a node has verified it. Another Service lists all ready nodes, or with
+//! `externalTrafficPolicy: Local` only the nodes that have an endpoint, because the other nodes drop its external traffic. This reconciler
+//! also starts a pending Service when its address or its ports are free.
 
+mod announcer;
+mod pool_triggers;
+
+use model::kinds::service::{ANNOUNCED, has_system_class};
 use model::object;
-use proto::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
+use proto::v1::{Condition, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
 use state::State;
+use state::event::{EventSubject, PendingEvent};
+use state::fields::conditions;
 use state::key::ObjectKey;
+use state::kinds::address_pools::Placement;
 use state::kinds::nodes::load_balancer_address;
 use state::kinds::services::{holds_balancer_ports, is_local_balancer, waits_for_ports};
 use state::node_view::endpoints::{as_service, serving_nodes};
+
+pub(crate) use pool_triggers::PoolTriggers;
 
 use super::{ReconcileContext, ReconcileResult, set_status};
 
@@ -23,51 +34,76 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     let Some(service) = view.state.records().get(key).and_then(as_service) else {
         return result;
     };
-    if service
-        .spec
-        .as_ref()
-        .is_some_and(|spec| !spec.load_balancer_class.is_empty())
-    {
+    let (Some(meta), Some(spec)) = (&service.metadata, &service.spec) else {
+        return result;
+    };
+    let none = ServiceStatus::default();
+    let stored = service.status.as_ref().unwrap_or(&none);
+    let stored_condition = conditions::get(&stored.conditions, ANNOUNCED);
+    if !spec.load_balancer_class.is_empty() && !has_system_class(spec) && stored_condition.is_none() {
         return result; // another load balancer writes the status
     }
-    if waits_for_ports(service) && view.state.blocked_port(service).is_none() {
-        // Write the Service back unchanged: the state machine gives it the ports, unless another Service has just taken them.
-        let seen = service
-            .metadata
-            .as_ref()
-            .map_or("", |meta| &meta.resource_version);
-        result.put(key, seen, object::from(service.clone()));
+    let placement = view.state.place_service(service);
+    let are_ports_free = waits_for_ports(service) && view.state.blocked_port(service).is_none();
+    if are_ports_free || !placement.is_recorded_in(service) {
+        // Write the Service back unchanged: the state machine gives it the address or the ports, unless another Service has just taken them.
+        result.put(key, &meta.resource_version, object::from(service.clone()));
         return result;
     }
-    let none = ServiceStatus::default();
-    let there = service.status.as_ref().unwrap_or(&none);
-    let wanted = load_balancer_addresses(view.state, key, service);
-    let stored = there
-        .load_balancer
-        .as_ref()
-        .map_or(&[][..], |stored| &stored.ingress);
-    if stored == wanted {
+    let (mut status, condition) = next_status(view.state, key, service, &placement);
+    let is_new = condition.as_ref().map(summary) != stored_condition.map(summary);
+    if !is_new && status.assignment == stored.assignment && addresses(&status) == addresses(stored) {
         return result;
     }
-    let meta = service.metadata.clone().unwrap_or_default();
-    let service = Service {
+    let subject = EventSubject {
+        key,
+        uid: &meta.uid,
+        version: &meta.resource_version,
+        now: view.now,
+    };
+    let event = condition.as_ref().filter(|_| is_new).and_then(|condition| event(subject, condition));
+    status.conditions.retain(|other| other.r#type != ANNOUNCED);
+    status.conditions.extend(condition);
+    let update = Service {
         metadata: Some(ObjectMeta {
-            name: meta.name,
-            namespace: meta.namespace,
-            uid: meta.uid,
+            name: meta.name.clone(),
+            namespace: meta.namespace.clone(),
+            uid: meta.uid.clone(),
             ..ObjectMeta::default()
         }),
-        status: Some(ServiceStatus {
-            load_balancer: Some(LoadBalancerStatus { ingress: wanted }),
-            ..there.clone()
-        }),
+        status: Some(status),
         ..Service::default()
     };
-    result.add_operation(set_status(object::from(service), Vec::new()), Vec::new());
+    result.add_operation(set_status(object::from(update), Vec::new()), Vec::from_iter(event));
     result
 }
 
-fn load_balancer_addresses(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
+/// Returns the status with its new addresses and assignment, and the condition `Announced` if the Service uses a pool.
+fn next_status(
+    state: &State,
+    key: &ObjectKey,
+    service: &Service,
+    placement: &Placement,
+) -> (ServiceStatus, Option<Condition>) {
+    let mut status = service.status.clone().unwrap_or_default();
+    let (ingress, condition) = match (placement, &mut status.assignment) {
+        (Placement::Assigned { .. }, Some(assignment)) => {
+            let condition;
+            (*assignment, condition) = announcer::decide(state, key, service, assignment);
+            let published = assignment.verified.then(|| entry(&assignment.address));
+            (Vec::from_iter(published), Some(condition))
+        }
+        (Placement::Pending(cause), _) => {
+            let condition = announcer::not_announced(cause.reason(), cause.to_string());
+            (Vec::new(), Some(condition))
+        }
+        (Placement::Unpooled | Placement::Assigned { .. }, _) => (node_addresses(state, key, service), None),
+    };
+    status.load_balancer = Some(LoadBalancerStatus { ingress });
+    (status, condition)
+}
+
+fn node_addresses(state: &State, key: &ObjectKey, service: &Service) -> Vec<LoadBalancerIngress> {
     let Some(spec) = service.spec.as_ref().filter(|_| holds_balancer_ports(service)) else {
         return Vec::new();
     };
@@ -76,14 +112,30 @@ fn load_balancer_addresses(state: &State, key: &ObjectKey, service: &Service) ->
         (Some(serving), Some(meta)) => serving.contains(&meta.name),
         _ => true,
     };
-    let ingress = state
-        .nodes()
-        .filter(serves)
-        .filter_map(load_balancer_address)
-        .map(|address| LoadBalancerIngress {
-            ip: address.to_owned(),
-            ip_mode: IP_MODE_VIP.to_owned(),
-            ..LoadBalancerIngress::default()
-        });
-    ingress.take(ADDRESSES_MAX).collect()
+    let nodes = state.nodes().filter(serves).filter_map(load_balancer_address);
+    nodes.map(entry).take(ADDRESSES_MAX).collect()
+}
+
+fn entry(address: &str) -> LoadBalancerIngress {
+    LoadBalancerIngress {
+        ip: address.to_owned(),
+        ip_mode: IP_MODE_VIP.to_owned(),
+        ..LoadBalancerIngress::default()
+    }
+}
+
+fn addresses(status: &ServiceStatus) -> &[LoadBalancerIngress] {
+    status.load_balancer.as_ref().map_or(&[], |balancer| &balancer.ingress)
+}
+
+fn summary(condition: &Condition) -> [&str; 3] {
+    [&condition.status, &condition.reason, &condition.message]
+}
+
+fn event(subject: EventSubject<'_>, condition: &Condition) -> Option<PendingEvent> {
+    let (reason, message) = (condition.reason.as_str(), condition.message.clone());
+    match condition.status.as_str() {
+        "True" => Some(subject.normal(reason, message)),
+        _ => (reason != announcer::PROBING).then(|| subject.warning(reason, message)),
+    }
 }

@@ -8,13 +8,14 @@ mod host_usage;
 mod ingress_ports;
 pub mod manual_endpoints;
 mod pending;
+mod pool_addresses;
 
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 use model::kinds::service::{
-    EXTERNAL_NAME, HEADLESS, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports, uses_built_in_balancer,
+    EXTERNAL_NAME, HEADLESS, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports, needs_health_check, uses_built_in_balancer,
 };
 use model::{Kind, object};
 use proto::state::v1::ClusterSettings;
@@ -22,6 +23,7 @@ use proto::v1::{ObjectMeta, Service, ServicePort, ServiceSpec};
 
 use crate::fields::quantity::HostPort;
 use crate::key::ObjectKey;
+use crate::kinds::address_pools::PoolIndex;
 use crate::kinds::pod_cidr;
 use crate::node_view::endpoints::as_service;
 use crate::node_view::selectors::SelectorIndex;
@@ -41,6 +43,9 @@ const PREFIX_MAX: u32 = 28;
 /// Administrative ports. A Service that took one on the nodes' addresses would lock administrators out.
 const RESERVED_NODE_PORTS: [(u16, &str); 4] =
     [(22, "ssh"), (6443, "the API"), (7443, "the API"), (7444, "Raft")];
+
+const HEALTH_CHECK_PATH: &str = "spec.healthCheckNodePort";
+const NO_FREE_NODE_PORT: &str = "no node port is free";
 
 /// An address or port that only one Service can have.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,13 +89,16 @@ pub struct ServiceIndex {
     local_balancers: OrdSet<ObjectKey>,
     /// LoadBalancer Services that wait for their ports.
     pending_balancers: OrdSet<ObjectKey>,
+    pools: PoolIndex,
 }
 
 impl ServiceIndex {
     /// Updates the indices after an object was created, changed or removed.
     pub(crate) fn update(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {
         if key.kind == Kind::Service {
-            self.update_service(key, old.and_then(as_service), new.and_then(as_service));
+            let [old, new] = [old, new].map(|record| record.and_then(as_service));
+            self.update_service(key, old, new);
+            self.pools.update(key, old, new);
         }
         self.holders.update(key, old, new);
         self.manual_endpoints.update(key, old, new);
@@ -188,34 +196,41 @@ impl ServiceIndex {
         }
         if has_node_ports(spec) {
             for index in 0..spec.ports.len() {
-                if spec.ports[index].node_port != 0 {
-                    continue;
+                if spec.ports[index].node_port == 0 {
+                    let found = self.free_node_port(spec, &spec.ports[index].protocol, seed);
+                    let none = || conflict(&format!("spec.ports[{index}].nodePort"), NO_FREE_NODE_PORT);
+                    spec.ports[index].node_port = found.ok_or_else(none)?;
                 }
-                let protocol = spec.ports[index].protocol.clone();
-                let of_others = |port: u32| {
-                    let port = u16::try_from(port).unwrap_or(0);
-                    !self
-                        .allocations
-                        .contains_key(&Allocation::NodePort(port, protocol.clone()))
-                        && self.holders.pod_with_port(port, &protocol).is_none()
-                };
-                // A Service's TCP and UDP ports also get different numbers, so that each can be changed separately.
-                let own = |port: u32| {
-                    spec.ports
-                        .iter()
-                        .all(|other| u32::try_from(other.node_port) != Ok(port))
-                };
-                let range = port_number(*NODE_PORTS.start())..=port_number(*NODE_PORTS.end());
-                let reserved = (range_size(&range) / 32).clamp(16, 128);
-                let found = first_free(&range, reserved, seed, |port| own(port) && of_others(port));
-                let Some(port) = found else {
-                    let path = format!("spec.ports[{index}].nodePort");
-                    return Err(conflict(&path, "no node port is free"));
-                };
-                spec.ports[index].node_port = i32::try_from(port).unwrap_or(0);
             }
         }
         Ok(())
+    }
+
+    /// Chooses the `healthCheckNodePort` of a Service that needs one and omits it. [`ServiceIndex::allocate`] then records it.
+    pub fn fill_health_check_port(&self, service: &mut Service, seed: u64) -> Result<(), ServiceConflict> {
+        let spec = service.spec.as_mut();
+        if let Some(spec) = spec.filter(|spec| needs_health_check(spec) && spec.health_check_node_port == 0) {
+            let none = || conflict(HEALTH_CHECK_PATH, NO_FREE_NODE_PORT);
+            spec.health_check_node_port = self.free_node_port(spec, "TCP", seed).ok_or_else(none)?;
+        }
+        Ok(())
+    }
+
+    fn free_node_port(&self, spec: &ServiceSpec, protocol: &str, seed: u64) -> Option<i32> {
+        // A Service's TCP and UDP ports also get different numbers, so that each can be changed separately.
+        let is_own = |port: u16| {
+            let own = spec.ports.iter().map(|other| other.node_port);
+            own.chain([spec.health_check_node_port]).any(|own| own == i32::from(port))
+        };
+        let is_free = |port: u16| {
+            !self.allocations.contains_key(&Allocation::NodePort(port, protocol.to_owned()))
+                && self.holders.pod_with_port(port, protocol).is_none()
+                && !is_own(port)
+        };
+        let range = port_number(*NODE_PORTS.start())..=port_number(*NODE_PORTS.end());
+        let reserved = (range_size(&range) / 32).clamp(16, 128);
+        let found = first_free(&range, reserved, seed, |port| u16::try_from(port).is_ok_and(is_free));
+        i32::try_from(found?).ok()
     }
 
     /// Returns the values of a Service that are taken, reserved or out of range.
@@ -244,17 +259,8 @@ impl ServiceIndex {
             }));
         }
         for (index, text) in spec.external_i_ps.iter().enumerate() {
-            if let Some(node) = text
-                .parse()
-                .ok()
-                .and_then(|address| self.holders.node_with_address(address))
-            {
-                let path = format!("spec.externalIPs[{index}]");
-                let message = format!(
-                    "{text} is the address of node {node}: remove it; with type: LoadBalancer the service is reached there"
-                );
-                all.push(conflict(&path, message));
-            }
+            let message = text.parse().ok().and_then(|address| self.external_ip_error(&key, address));
+            all.extend(message.map(|message| conflict(&format!("spec.externalIPs[{index}]"), message)));
         }
         all
     }
@@ -357,7 +363,7 @@ fn allocations_of(service: &Service) -> Vec<(String, Allocation)> {
         return Vec::new();
     };
     let mut all = fixed_allocations(spec);
-    if !waits_for_ports(service) {
+    if holds_balancer_ports(service) {
         all.extend(balancer_allocations(spec));
     }
     all
@@ -388,6 +394,9 @@ fn fixed_allocations(spec: &ServiceSpec) -> Vec<(String, Allocation)> {
     }
     for (index, port) in spec.ports.iter().enumerate() {
         all.extend(port_allocations(spec, index, port));
+    }
+    if let Ok(port @ 1..) = u16::try_from(spec.health_check_node_port) {
+        all.push((HEALTH_CHECK_PATH.to_owned(), Allocation::NodePort(port, "TCP".to_owned())));
     }
     all
 }
@@ -507,6 +516,11 @@ impl State {
     /// Returns the Service indices.
     pub fn services(&self) -> &ServiceIndex {
         &self.indices.services
+    }
+
+    /// Returns the stored Service that a write of `service` would replace.
+    pub(crate) fn stored_service(&self, service: &Service) -> Option<&Service> {
+        self.records.get(&service_key(service)?)?.typed()
     }
 }
 

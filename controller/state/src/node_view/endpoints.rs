@@ -10,6 +10,8 @@
 //!
 //! Endpoints are derived from Services and pods and never stored, so they cannot lag behind.
 
+mod pool_address;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
@@ -22,10 +24,11 @@ use proto::v1::{Pod, PodSpec, Service, ServicePort, ServiceSpec};
 use super::selectors::SelectorIndex;
 use crate::change::{Change, ChangeType};
 use crate::key::ObjectKey;
+use crate::kinds::address_pools::SYSTEM_NAMESPACE;
 use crate::kinds::api_access::is_api_service;
 use crate::kinds::job;
 use crate::kinds::services::manual_endpoints::{EndpointGroup, service_of};
-use crate::kinds::services::{kubernetes_key, kubernetes_service};
+use crate::kinds::services::{holds_balancer_ports, kubernetes_key, kubernetes_service};
 use crate::record::{PodRecord, Record};
 use crate::store::State;
 
@@ -59,6 +62,12 @@ impl EndpointTracker {
     pub(crate) fn set_api_endpoints(&mut self, controllers: Vec<SocketAddrV4>) -> ObjectKey {
         self.controllers = controllers;
         kubernetes_key()
+    }
+
+    /// The Services that may be load balancers for the control plane, and then have the same endpoints as the `kubernetes` Service.
+    pub(crate) fn system_services(&self) -> impl Iterator<Item = ObjectKey> {
+        let rest = self.pods.range(ObjectKey::new(Kind::Service, SYSTEM_NAMESPACE, "")..);
+        rest.map(|(key, _)| key.clone()).take_while(|key| key.namespace() == SYSTEM_NAMESPACE)
     }
 
     /// All Services.
@@ -155,7 +164,8 @@ impl EndpointTracker {
             .iter()
             .filter_map(|key| Some((key, state.records.get(key)?.pod()?.as_ref())));
         let mut view = service_view(key, spec, pods, &state.manual_endpoints(key));
-        view.at_nodes &= !crate::kinds::services::waits_for_ports(service);
+        view.at_nodes = holds_balancer_ports(service);
+        pool_address::add_to_view(&mut view, service, &self.controllers);
         Some(view)
     }
 
@@ -164,13 +174,8 @@ impl EndpointTracker {
             return None;
         }
         let service = kubernetes_service(state.settings()?)?;
-        let endpoints = self.controllers.iter().map(|address| Endpoint {
-            address: address.ip().to_string(),
-            ports: vec![address.port().into()],
-            ..Endpoint::default()
-        });
         Some(ServiceView {
-            endpoints: endpoints.collect(),
+            endpoints: pool_address::controller_endpoints(&self.controllers, 1),
             ..service_view(key, service.spec.as_ref()?, std::iter::empty(), &[])
         })
     }

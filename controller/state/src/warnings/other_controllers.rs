@@ -1,5 +1,6 @@
 //! Warnings for objects that stay pending until another controller acts on them, or that the garbage collector deletes at once.
 
+use model::kinds::service::has_system_class;
 use model::kinds::storage_class;
 use model::pod_spec::scheduler::external_scheduler;
 use model::{Kind, object};
@@ -31,7 +32,8 @@ fn pending_warning(applied: &Object) -> Option<FieldWarning> {
             Some(("provisioner".to_owned(), message))
         }
         Any::Service(service) => {
-            let class = &service.spec.as_ref()?.load_balancer_class;
+            let spec = service.spec.as_ref().filter(|spec| !has_system_class(spec))?;
+            let class = &spec.load_balancer_class;
             let addresses = service
                 .status
                 .as_ref()

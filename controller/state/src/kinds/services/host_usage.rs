@@ -60,9 +60,15 @@ impl HostUsage {
 
     /// Returns the node that has this address.
     pub(super) fn node_with_address(&self, address: Ipv4Addr) -> Option<&str> {
+        let (found, node) = self.first_node_from(address)?;
+        (found == address).then_some(node)
+    }
+
+    /// Returns the lowest node address that is not below this one, and its node.
+    pub(super) fn first_node_from(&self, address: Ipv4Addr) -> Option<(Ipv4Addr, &str)> {
         let first = (address, ObjectKey::new(Kind::Node, "", ""));
         let (found, node) = self.addresses.range(first..).next()?;
-        (*found == address).then(|| node.name())
+        Some((*found, node.name()))
     }
 
     /// Returns a pod that uses this host port.

@@ -14,6 +14,7 @@ use proto::v1::{Object, Service, ServicePort};
 
 use super::{Allocation, reserved_purpose, service_key};
 use crate::key::ObjectKey;
+use crate::kinds::address_pools::{Placement, assignment};
 use crate::schema_level::PENDING_LOAD_BALANCERS;
 use crate::store::State;
 
@@ -64,14 +65,15 @@ pub fn waits_for_ports(service: &Service) -> bool {
 
 /// Whether the nodes serve the Service's own ports at their addresses.
 pub fn holds_balancer_ports(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(uses_built_in_balancer) && !waits_for_ports(service)
+    service.spec.as_ref().is_some_and(uses_built_in_balancer) && !waits_for_ports(service) && assignment(service).is_none()
 }
 
 impl State {
     /// Whether a write of this Service is accepted although one of its own ports is in use.
     pub fn may_wait_for_ports(&self, service: &Service) -> bool {
-        let stored = service_key(service).and_then(|key| self.records.get(&key)?.typed::<Service>());
-        self.level() >= PENDING_LOAD_BALANCERS && !stored.is_some_and(holds_balancer_ports)
+        let keeps_ports = self.stored_service(service).is_some_and(holds_balancer_ports)
+            && self.place_service(service) == Placement::Unpooled;
+        self.level() >= PENDING_LOAD_BALANCERS && !keeps_ports
     }
 
     /// Returns the first port that keeps the built-in load balancer from serving a Service.
@@ -90,10 +92,11 @@ impl State {
         })
     }
 
-    /// Sets `status.waitsForPorts` of a Service that is about to be stored.
+    /// Sets `status.assignment` and `status.waitsForPorts` of a Service that is about to be stored.
     pub(crate) fn decide_port_wait(&self, object: &mut Object) {
         if let Some(Any::Service(service)) = &mut object.object {
-            let waits = self.may_wait_for_ports(service) && self.blocked_port(service).is_some();
+            self.assign_pool_address(service);
+            let waits = assignment(service).is_none() && self.may_wait_for_ports(service) && self.blocked_port(service).is_some();
             if waits != waits_for_ports(service) {
                 service.status.get_or_insert_default().waits_for_ports = waits;
             }
