@@ -18,6 +18,7 @@ mod host_ports;
 mod iptables;
 mod kernel;
 mod link;
+pub(crate) mod load_balancer;
 mod nft;
 mod node;
 mod plan;
@@ -443,6 +444,7 @@ impl Network {
             kernel::delete_entry(&handle, &plan::Entry::FailClosedRule(gate)).await?;
         }
         kernel::delete_own_routes(&handle).await?;
+        load_balancer::remove_addresses(&handle, &self.config).await?;
         for table in nft::TABLES {
             firewall::run_batch("nft", &firewall::delete_table_script(table)).await?;
         }

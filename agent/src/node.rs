@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use proto::v1::Condition;
+use proto::v1::{AnnouncementReport, Condition};
 use tokio::sync::watch;
 
 use crate::host::thresholds::Pressure;
@@ -23,6 +23,8 @@ pub(crate) struct Node {
     pub(crate) pressure: watch::Sender<Pressure>,
     /// The port on which the kubelet's metrics are served, or 0.
     pub(crate) kubelet_port: watch::Sender<u16>,
+    /// The reports about the pool addresses that are assigned to this node.
+    pub(crate) announcements: watch::Sender<Vec<AnnouncementReport>>,
     /// The measured usage of the node and its pods.
     pub(crate) usage: UsageRecorder,
     /// The request metrics of the ingress proxy.
@@ -37,6 +39,7 @@ impl Node {
             pod_transport: watch::Sender::default(),
             pressure: watch::Sender::new(pressure),
             kubelet_port: watch::Sender::new(0),
+            announcements: watch::Sender::default(),
             usage: UsageRecorder::default(),
             traffic: SharedTraffic::default(),
         }

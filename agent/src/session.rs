@@ -268,6 +268,7 @@ impl Session {
         let mut travel = self.node.pod_transport.subscribe();
         let mut pressure = self.node.pressure.subscribe();
         let mut kubelet_port = self.node.kubelet_port.subscribe();
+        let mut announcements = self.node.announcements.subscribe();
         let mut usage = self.node.usage.latest.subscribe();
         let mut sequence = 0;
         let mut beat_due = false;
@@ -349,6 +350,7 @@ impl Session {
                 Ok(()) = travel.changed() => status_checks.reset_immediately(),
                 Ok(()) = pressure.changed() => status_checks.reset_immediately(),
                 Ok(()) = kubelet_port.changed() => status_checks.reset_immediately(),
+                Ok(()) = announcements.changed() => status_checks.reset_immediately(),
                 _ = pod_reports.tick() => self.pods.report_active(),
                 Ok(()) = usage.changed(), if accepts_usage => usage_due = usage.borrow_and_update().clone(),
                 _ = status_checks.tick() => {
@@ -376,6 +378,7 @@ impl Session {
             .await;
         status.volumes = self.node.context.volumes.statuses();
         status.kubelet_port = (*self.node.kubelet_port.borrow()).into();
+        status.announcements = self.node.announcements.borrow().clone();
         status
             .conditions
             .extend(self.node.ingress_condition.borrow().clone());

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::ingress;
 use crate::items::ClusterItems;
-use crate::network::{conntrack_cleanup, dns, encryption, policy, services};
+use crate::network::{conntrack_cleanup, dns, encryption, load_balancer, policy, services};
 use crate::node::Node;
 use crate::volumes;
 
@@ -49,6 +49,20 @@ const ALL: &[(&str, StartSubsystem)] = &[
     }),
     ("ingress", |node, services, reached| {
         Box::pin(ingress::run(node, services, reached))
+    }),
+    ("load balancer", |node, services, reached| {
+        let context = &node.context;
+        let announcer = load_balancer::AnnouncerIdentity {
+            node: context.name.clone(),
+            cluster_id: context.token_client.cluster_id(),
+        };
+        Box::pin(load_balancer::run(
+            announcer,
+            context.network_changes(),
+            node.announcements.clone(),
+            services,
+            reached,
+        ))
     }),
     ("policies", |node, services, reached| {
         Box::pin(policy::run(node.context.network_changes(), services, reached))

@@ -250,8 +250,8 @@ async fn serve_connection(
     }
 }
 
-/// A member certificate that also has the names and the address of the `kubernetes` Service. The address depends on the cluster's settings,
-/// which a joining member does not have yet.
+/// A member certificate that also has the names and the address of the `kubernetes` Service, and the pool addresses of the control plane.
+/// The addresses depend on the replicated state, which a joining member does not have yet.
 struct Certificate {
     live: ReloadableCertificate,
     inputs: CertificateInputs,
@@ -259,7 +259,7 @@ struct Certificate {
 
 struct CertificateInputs {
     authority: Arc<Authority>,
-    address: Option<Ipv4Addr>,
+    addresses: Vec<Ipv4Addr>,
     issued_at: u64,
 }
 
@@ -270,15 +270,15 @@ impl Certificate {
         Ok(Self { live, inputs: shown })
     }
 
-    /// Renews the certificate if it is due, or if the CA or the Service's address has changed.
+    /// Renews the certificate if it is due, or if the CA or the addresses have changed.
     fn renew_if_needed(&mut self, rest: &RestServer) {
         let CertificateInputs {
             authority,
-            address,
+            addresses,
             issued_at: made,
         } = &self.inputs;
         let same_authority = Arc::ptr_eq(authority, &rest.authorities.newest());
-        if same_authority && *address == kubernetes_service_ip(&rest.node) && !is_due(*made, unix_now()) {
+        if same_authority && *addresses == service_addresses(&rest.node) && !is_due(*made, unix_now()) {
             return;
         }
         let renewed = issue(rest).and_then(|(inputs, issued)| {
@@ -303,31 +303,32 @@ enum CertificateError {
 }
 
 fn issue(rest: &RestServer) -> Result<(CertificateInputs, IssuedCertificate), CertificateError> {
-    let (authority, address, made) = (
+    let (authority, addresses, made) = (
         rest.authorities.newest(),
-        kubernetes_service_ip(&rest.node),
+        service_addresses(&rest.node),
         unix_now(),
     );
     let mut subject = rest.subject.clone();
     if let Subject::Member { hosts, .. } = &mut subject {
-        hosts.extend(address.map(|address| address.to_string()));
+        hosts.extend(addresses.iter().map(ToString::to_string));
         hosts.extend(account_token::issuer_host(&rest.node.local_state()));
         hosts.extend(["", ".default", ".default.svc"].map(|end| format!("{}{end}", services::KUBERNETES)));
     }
     let issued = authority.issue(&subject, made)?;
     let inputs = CertificateInputs {
         authority,
-        address,
+        addresses,
         issued_at: made,
     };
     Ok((inputs, issued))
 }
 
-/// The address of `kubernetes.default`.
-fn kubernetes_service_ip(node: &Node) -> Option<Ipv4Addr> {
-    node.local_state()
-        .settings()
-        .and_then(services::kubernetes_address)
+/// The pool addresses of the control plane, and the address of `kubernetes.default`.
+fn service_addresses(node: &Node) -> Vec<Ipv4Addr> {
+    let state = node.local_state();
+    let mut addresses = state.control_plane_addresses();
+    addresses.extend(state.settings().and_then(services::kubernetes_address));
+    addresses
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod ingress_backend;
 mod ingress_filters;
 pub(crate) mod isolation;
 mod job;
+mod load_balancer;
 mod namespace;
 mod network_policy;
 mod node;

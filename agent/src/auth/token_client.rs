@@ -86,6 +86,11 @@ impl TokenClient {
         }
     }
 
+    /// Returns the ID of the node's cluster.
+    pub(crate) fn cluster_id(&self) -> String {
+        self.identity.borrow().cluster_id.clone()
+    }
+
     /// Requests a token for a pod.
     pub(crate) async fn request_token(
         &self,

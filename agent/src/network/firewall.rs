@@ -14,6 +14,7 @@ use tokio::process::Command;
 use super::encryption::wireguard_interfaces;
 use super::frontend::{ANY_ADDRESS, Flow, Frontend, decode_endpoint, endpoint_key};
 use super::host_ports::{HostPorts, PortMap};
+use super::load_balancer::POOL_ADDRESS_MARK;
 use super::nft::{ChangeSubscription, Data, Entry, NODE_TABLE, Netfilter, Table};
 use super::node::{VXLAN_PORT, tunnel_name};
 use super::pod::HOST_PREFIX;
@@ -221,6 +222,7 @@ fn rules(config: &NetworkConfig, drops_plaintext: bool) -> String {
     // Notes on the rules below:
     // - -100 is the priority `dstnat`; nft does not accept that name for the output hook.
     // - The `fib` rule in `ports` restricts host ports to the node's own addresses. Packets for other machines pass through unchanged.
+    //   A pool address is local too, but belongs to its Service.
     // - The last two rules of `postrouting` handle the node reaching a host port by 127.0.0.1, and a pod reaching its own host port.
     // - `guard` drops loopback addresses from pods, because with route_localnet they could reach services that listen only on 127.0.0.1
     //   (CVE-2020-8558). It runs before NAT is reversed, so a pod's reply to 127.0.0.1 is still addressed to the bridge and passes.
@@ -240,6 +242,7 @@ fn rules(config: &NetworkConfig, drops_plaintext: bool) -> String {
 {guard}  }}
 {chains}  chain ports {{
     fib daddr type != local return
+    meta mark & {POOL_ADDRESS_MARK} != 0 return
     dnat ip to ip daddr . meta l4proto . th dport map @{PORTS_MAP}
     dnat ip to ip daddr & 0.0.0.0 . meta l4proto . th dport map @{PORTS_MAP}
   }}

@@ -89,8 +89,20 @@ pub(super) const ANTI_SPOOF_TABLE: Table = Table {
     name: "bh-own",
 };
 
+/// The table for the pool addresses that this node announces.
+pub(super) const POOL_TABLE: Table = Table {
+    family: 2,
+    name: "bh-lb",
+};
+
 /// All tables of the agent.
-pub(super) const TABLES: [Table; 4] = [NODE_TABLE, SERVICES_TABLE, POLICY_TABLE, ANTI_SPOOF_TABLE];
+pub(super) const TABLES: [Table; 5] = [
+    NODE_TABLE,
+    SERVICES_TABLE,
+    POLICY_TABLE,
+    ANTI_SPOOF_TABLE,
+    POOL_TABLE,
+];
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {

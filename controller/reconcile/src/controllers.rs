@@ -11,6 +11,7 @@
 //! 5. `tests/reconcile/incremental.rs` compares the result with a full reconcile: add the kind to its random steps
 //!    (`incremental/random_events.rs`).
 
+mod address_pool;
 mod admission_policy;
 mod crd;
 mod cron_job;
@@ -38,6 +39,7 @@ pub use encryption::initial_status_operation as offer_encryption;
 pub(crate) use encryption::node_encryption_inputs as counts_for_encryption;
 pub(crate) use ingress::ingress_address;
 pub(crate) use node::{ReplacementMode, replacement_mode};
+pub(crate) use service::PoolTriggers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -121,6 +123,10 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     Controller {
         kinds: &[Kind::Service],
         reconcile: service::reconcile,
+    },
+    Controller {
+        kinds: &[Kind::AddressPool],
+        reconcile: address_pool::reconcile,
     },
     Controller {
         kinds: &[Kind::Job],

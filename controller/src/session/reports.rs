@@ -90,6 +90,9 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u3
     if cluster < state::schema_level::KUBELET_METRICS {
         status.kubelet_port = 0;
     }
+    if cluster < state::schema_level::ADDRESS_POOLS {
+        status.announcements.clear();
+    }
     status.addresses.retain(|view| view.r#type != INTERNAL_IP);
     let own = NodeAddress {
         r#type: INTERNAL_IP.to_owned(),

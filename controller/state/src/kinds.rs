@@ -1,5 +1,6 @@
 //! Rules and indices for specific kinds. Both apply and the reconcilers use them.
 
+pub mod address_pools;
 pub(crate) mod admission_policies;
 pub mod api_access;
 pub(crate) mod crds;

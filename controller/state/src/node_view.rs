@@ -138,6 +138,7 @@ impl NodeView {
     pub fn set_api_endpoints(&mut self, controllers: Vec<SocketAddrV4>) {
         self.services
             .insert(self.endpoints.set_api_endpoints(controllers));
+        self.services.extend(self.endpoints.system_services());
     }
 
     /// Records one change; changes must arrive in order. Returns whether a `refresh` is needed.

@@ -25,6 +25,7 @@
 //! | a node's capacity, labels or readiness | unschedulable pods |
 //! | a Service or Ingress changes, or a pod finishes or is deleted | LoadBalancer Services that wait for ports |
 //! | a ready node's address, or an IngressClass | Services and Ingresses |
+//! | an AddressPool, a Service or a node | also the objects that `controllers/service/pool_triggers.rs` lists |
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -92,6 +93,7 @@ pub(super) struct Triggers {
     has_ingress_address_changed: bool,
     /// Unbound claims may get volumes now.
     has_storage_changed: bool,
+    pools: controllers::PoolTriggers,
 }
 
 impl Triggers {
@@ -116,6 +118,7 @@ impl Triggers {
     /// Returns the objects to reconcile at once.
     fn take_due(&mut self, state: &State) -> BTreeSet<ObjectKey> {
         let mut due = std::mem::take(&mut self.keys);
+        self.pools.resolve(state, &mut due);
         if self.is_role_changed {
             let roles = state.entries(Kind::ClusterRole, None, None);
             due.extend(
@@ -353,6 +356,7 @@ impl Reconciler {
             triggers.budget_namespaces.insert(place.clone());
         }
         triggers.has_ownership_changed |= has_lifecycle_changed;
+        triggers.has_ingress_address_changed |= triggers.pools.record(key.kind, [before, after]);
         let labels = metas.map(|meta| meta.map(|meta| &meta.labels));
         if key.kind == Kind::Node && storage::reattach::affects_claims(before, after) {
             self.pending.claims_changed();

@@ -48,6 +48,11 @@ impl ApplyContext {
             return reject(RejectionReason::Invalid, "gracePeriodSeconds is below 0");
         }
         let record = self.find(&key, &delete.uid)?;
+        if key.kind == Kind::AddressPool
+            && let Some(message) = self.state.pool_deletion_error(&key)
+        {
+            return reject(RejectionReason::Forbidden, message);
+        }
         if propagation == Propagation::Orphan {
             self.orphan_dependents(record.uid());
         }

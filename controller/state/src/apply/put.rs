@@ -139,6 +139,9 @@ impl ApplyContext {
         if let Some(message) = self.state.ingress_port_conflict(object) {
             return reject(RejectionReason::Conflict, message);
         }
+        if let Some(message) = self.state.address_pool_error(object) {
+            return reject(RejectionReason::Invalid, message);
+        }
         if let Some(message) = self.state.manual_endpoints_error(object) {
             return reject(RejectionReason::Invalid, message);
         }

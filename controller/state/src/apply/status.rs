@@ -14,6 +14,7 @@ use super::{ApplyContext, Rejection, RejectionReason, job, node, reject};
 use crate::fields::conditions;
 use crate::fields::conditions::DISRUPTION_TARGET;
 use crate::key::ObjectKey;
+use crate::kinds::address_pools::keep_newer_assignment;
 use crate::record::{CompactStatus, PodRecord, Record, is_finished, millis};
 use crate::schema_level::WRITABLE_STATUS;
 use crate::store::State;
@@ -115,6 +116,7 @@ impl State {
                     new.endpoint_slice_deletions = old.endpoint_slice_deletions;
                     new.endpoints_deletions = old.endpoints_deletions;
                     new.waits_for_ports = old.waits_for_ports;
+                    keep_newer_assignment(new, old);
                 }
             }
             _ => {}
