@@ -61,7 +61,10 @@ pub(crate) async fn run(
     }
     let mut health_checks = HealthChecks::new(&identity.node);
     loop {
-        let config = network.borrow_and_update().as_ref().map(|network| network.config.clone());
+        let config = network
+            .borrow_and_update()
+            .as_ref()
+            .map(|network| network.config.clone());
         let mut announcer = config.map(|config| Announcer::new(&identity, config, reports.clone()));
         loop {
             let (views, revision) = {
@@ -91,11 +94,17 @@ pub(crate) async fn run(
 
 /// Returns the pool address of a Service once it is verified. Until then it may belong to another machine, whose traffic no node may take.
 pub(super) fn verified_address(view: &ServiceView) -> Option<Ipv4Addr> {
-    let assignment = view.assignment.as_ref().filter(|assignment| assignment.verified)?;
+    let assignment = view
+        .assignment
+        .as_ref()
+        .filter(|assignment| assignment.verified)?;
     assignment.address.parse().ok()
 }
 
 fn is_announced_by(view: &ServiceView, node: &str) -> bool {
-    let announcer = view.assignment.as_ref().and_then(|assignment| assignment.announcer.as_ref());
+    let announcer = view
+        .assignment
+        .as_ref()
+        .and_then(|assignment| assignment.announcer.as_ref());
     announcer.is_some_and(|announcer| announcer.node == node)
 }

@@ -450,7 +450,10 @@ fn service_frontends(view: &ServiceView, node: Ipv4Addr) -> impl Iterator<Item =
     let outside = outside.map(|address| (address, AddressKind::External));
     let balancer = load_balancer::verified_address(view).or(view.at_nodes.then_some(node));
     // The pool address comes first, so that its source ranges also apply if `externalIPs` repeats it.
-    let outside = balancer.map(|address| (address, AddressKind::LoadBalancer)).into_iter().chain(outside);
+    let outside = balancer
+        .map(|address| (address, AddressKind::LoadBalancer))
+        .into_iter()
+        .chain(outside);
     let addresses = inside
         .into_iter()
         .chain(outside)

@@ -32,6 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const HANDOVER_PERIOD: Duration = Duration::from_secs(300);
 /// Maximum number of reports, so that they fit in the node's status. The others follow when the leader has processed these.
 const REPORTS_MAX: usize = 128;
+/// Maximum number of frames that are read before due frames are sent, so that a flood cannot silence the node.
+const QUEUED_FRAMES_MAX: usize = 64;
 
 /// A pool address that is assigned to this node and has an interface.
 #[derive(Debug)]
@@ -89,7 +91,10 @@ impl Announcer {
     }
 
     pub(super) fn set_services(&mut self, views: &Views) {
-        if self.services.update(views, &|view| is_announced_by(view, &self.node)) {
+        if self
+            .services
+            .update(views, &|view| is_announced_by(view, &self.node))
+        {
             self.sync_due = Some(Instant::now());
         }
     }
@@ -100,7 +105,9 @@ impl Announcer {
             if due <= Instant::now() {
                 return;
             }
-            if let Ok(Some((index, frame))) = timeout_at(due, poll_fn(|context| self.poll_frame(context))).await {
+            if let Ok(Some((index, frame))) =
+                timeout_at(due, poll_fn(|context| self.poll_frame(context))).await
+            {
                 self.receive(index, &frame);
             }
         }
@@ -113,12 +120,24 @@ impl Announcer {
             self.sync().await;
         }
         if is_due(self.claims_due) {
+            self.receive_queued().await;
             let frames = self.advance_claims();
             // An address must work before its announcement attracts traffic.
             if is_due(self.sync_due) {
                 self.sync().await;
             }
             self.send(frames).await;
+        }
+    }
+
+    /// An announcement after a newer one would send the clients back to this node, so the frames that have arrived come first.
+    async fn receive_queued(&mut self) {
+        for _ in 0..QUEUED_FRAMES_MAX {
+            match poll_fn(|context| Poll::Ready(self.poll_frame(context))).await {
+                Poll::Ready(Some((index, frame))) => self.receive(index, &frame),
+                Poll::Ready(None) => {}
+                Poll::Pending => return,
+            }
         }
     }
 
@@ -129,8 +148,11 @@ impl Announcer {
             let mut buffer = ReadBuf::new(&mut bytes);
             if let Poll::Ready(received) = socket.poll_recv(context, &mut buffer) {
                 // The socket returns one error when its interface goes down, and works again when it is up.
-                let received = received.inspect_err(|error| tracing::debug!(%error, "failed to receive an ARP frame"));
-                let frame = received.ok().and_then(|()| Frame::decode(buffer.filled(), self.cluster));
+                let received =
+                    received.inspect_err(|error| tracing::debug!(%error, "failed to receive an ARP frame"));
+                let frame = received
+                    .ok()
+                    .and_then(|()| Frame::decode(buffer.filled(), self.cluster));
                 return Poll::Ready(frame.map(|frame| (*index, frame)));
             }
         }
@@ -139,7 +161,9 @@ impl Announcer {
 
     fn receive(&mut self, index: u32, frame: &Frame) {
         let slot = self.slots.get_mut(&frame.address);
-        let Some(slot) = slot.filter(|slot| slot.interface.index == index && slot.interface.mac != frame.sender) else {
+        let Some(slot) =
+            slot.filter(|slot| slot.interface.index == index && slot.interface.mac != frame.sender)
+        else {
             return;
         };
         let (now, before) = (Instant::now(), slot.summary());
@@ -179,7 +203,10 @@ impl Announcer {
         for (index, frame) in frames {
             if let Some(socket) = self.sockets.get(&index) {
                 let sent = timeout_at(deadline, socket.send(&frame.encode(self.cluster))).await;
-                failure = sent.unwrap_or_else(|elapsed| Err(elapsed.into())).err().or(failure);
+                failure = sent
+                    .unwrap_or_else(|elapsed| Err(elapsed.into()))
+                    .err()
+                    .or(failure);
             }
         }
         if let Some(error) = failure {
@@ -199,7 +226,11 @@ impl Announcer {
         };
         self.sync_due = delay.map(|delay| Instant::now() + delay);
         self.claims_due = self.slots.values().map(|slot| slot.claim.due()).min();
-        let reports = self.slots.values().filter_map(Slot::report).chain(self.unusable.iter().cloned());
+        let reports = self
+            .slots
+            .values()
+            .filter_map(Slot::report)
+            .chain(self.unusable.iter().cloned());
         let mut reports = Vec::from_iter(reports);
         // Successes come first, because the leader acknowledges them and so makes room for more.
         reports.sort_by_key(|report| !report.reason.is_empty());
@@ -214,10 +245,13 @@ impl Announcer {
         let addresses = Addresses::read(&handle, &self.config).await?;
         self.update_slots(&addresses)?;
         let held = self.slots.iter().filter(|(_, slot)| slot.claim.is_held());
-        let (bindings, held): (BTreeSet<Binding>, Vec<HeldAddress<'_>>) =
-            held.map(|(address, slot)| ((slot.interface.index, *address), slot.held_address(*address))).unzip();
+        let (bindings, held): (BTreeSet<Binding>, Vec<HeldAddress<'_>>) = held
+            .map(|(address, slot)| ((slot.interface.index, *address), slot.held_address(*address)))
+            .unzip();
         // The rules protect an address for as long as the node has it. A failure must not let the addresses expire, though.
-        let removed = self.remove_addresses(&handle, addresses.pooled.difference(&bindings)).await;
+        let removed = self
+            .remove_addresses(&handle, addresses.pooled.difference(&bindings))
+            .await;
         let written = self.table.write(&held).await;
         for binding in bindings {
             if !addresses.pooled.contains(&binding) {
@@ -249,8 +283,13 @@ impl Announcer {
         let (now, mut old) = (Instant::now(), std::mem::take(&mut self.slots));
         self.unusable.clear();
         for service in self.services.selected.values() {
-            let parsed = service.assignment.as_ref().and_then(|assigned| Some((assigned, assigned.address.parse().ok()?)));
-            let Some((assigned, address)) = parsed else { continue };
+            let parsed = service
+                .assignment
+                .as_ref()
+                .and_then(|assigned| Some((assigned, assigned.address.parse().ok()?)));
+            let Some((assigned, address)) = parsed else {
+                continue;
+            };
             let interface = addresses.interface_for(address, self.config.node_address, &links);
             let interface = match interface.and_then(|interface| open_socket(&mut self.sockets, interface)) {
                 Ok(interface) => interface,
@@ -259,11 +298,14 @@ impl Announcer {
                     continue;
                 }
             };
-            let is_same = |slot: &Slot| (slot.claim.epoch(), slot.interface.index) == (assigned.epoch, interface.index);
+            let is_same =
+                |slot: &Slot| (slot.claim.epoch(), slot.interface.index) == (assigned.epoch, interface.index);
             let is_held = addresses.pooled.contains(&(interface.index, address));
             let (claim, assigned_at) = match old.remove(&address).filter(is_same) {
                 Some(slot) => (slot.claim, slot.assigned_at),
-                None if is_held || assigned.verified && self.has_started => (Claim::new(assigned.epoch, Start::Verified, now), now),
+                None if is_held || assigned.verified && self.has_started => {
+                    (Claim::new(assigned.epoch, Start::Verified, now), now)
+                }
                 None => (Claim::new(assigned.epoch, Start::Unverified, now), now),
             };
             let slot = Slot {
@@ -293,16 +335,24 @@ impl Slot {
     /// Returns the parts of the claim whose change needs an update of the kernel or a report. The other machine's MAC address is omitted,
     /// so that a stream of frames cannot cause a stream of updates.
     fn summary(&self) -> (bool, Option<std::mem::Discriminant<Conflict>>) {
-        (self.claim.is_held(), self.claim.conflict().as_ref().map(std::mem::discriminant))
+        (
+            self.claim.is_held(),
+            self.claim.conflict().as_ref().map(std::mem::discriminant),
+        )
     }
 
     fn held_address(&self, address: Ipv4Addr) -> HeldAddress<'_> {
-        let previous = self.service.assignment.as_ref().and_then(|assigned| assigned.previous.as_ref()?.address.parse().ok());
+        let previous = self
+            .service
+            .assignment
+            .as_ref()
+            .and_then(|assigned| assigned.previous.as_ref()?.address.parse().ok());
         let is_recent = self.assigned_at.elapsed() < HANDOVER_PERIOD;
         HeldAddress {
             address,
             service: &self.service,
-            previous: previous.filter(|previous: &Ipv4Addr| is_recent && self.interface.subnet.contains(previous)),
+            previous: previous
+                .filter(|previous: &Ipv4Addr| is_recent && self.interface.subnet.contains(previous)),
         }
     }
 
@@ -311,11 +361,17 @@ impl Slot {
         let address = &assigned.address;
         match self.claim.conflict() {
             Some(Conflict::InUse(mac)) => {
-                let message = format!("the machine with the MAC address {} already uses {address}", format_mac(mac));
+                let message = format!(
+                    "the machine with the MAC address {} already uses {address}",
+                    format_mac(mac)
+                );
                 Some(report(assigned, "AddressInUse", message))
             }
             Some(Conflict::Superseded(mac)) => {
-                let message = format!("the machine with the MAC address {} announces {address} with a newer epoch", format_mac(mac));
+                let message = format!(
+                    "the machine with the MAC address {} announces {address} with a newer epoch",
+                    format_mac(mac)
+                );
                 Some(report(assigned, "AddressInUse", message))
             }
             None => (self.claim.is_held() && !assigned.verified).then(|| report(assigned, "", String::new())),
@@ -326,7 +382,12 @@ impl Slot {
 /// Opens the socket of an interface, unless it is open. The error is a message for the user.
 fn open_socket(sockets: &mut BTreeMap<u32, UdpSocket>, interface: Interface) -> Result<Interface, String> {
     if let std::collections::btree_map::Entry::Vacant(entry) = sockets.entry(interface.index) {
-        let failed = |error| format!("cannot open an ARP socket on the interface with {}: {error}", interface.subnet);
+        let failed = |error| {
+            format!(
+                "cannot open an ARP socket on the interface with {}: {error}",
+                interface.subnet
+            )
+        };
         entry.insert(interface.open_socket().map_err(failed)?);
     }
     Ok(interface)

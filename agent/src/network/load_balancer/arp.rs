@@ -71,8 +71,12 @@ impl Frame {
     /// Decodes an ARP request or reply. Every frame with a sender address counts as an announcement of it (RFC 5227, 2.4).
     pub(super) fn decode(bytes: &[u8], cluster: ClusterTag) -> Option<Self> {
         let (_destination_and_source, rest) = bytes.split_first_chunk::<12>()?;
-        let rest = rest.strip_prefix(&ETHER_TYPE.to_be_bytes())?.strip_prefix(&IPV4_OVER_ETHERNET)?;
-        let rest = rest.strip_prefix(&REQUEST).or_else(|| rest.strip_prefix(&REPLY))?;
+        let rest = rest
+            .strip_prefix(&ETHER_TYPE.to_be_bytes())?
+            .strip_prefix(&IPV4_OVER_ETHERNET)?;
+        let rest = rest
+            .strip_prefix(&REQUEST)
+            .or_else(|| rest.strip_prefix(&REPLY))?;
         let (sender, rest) = rest.split_first_chunk::<6>()?;
         let (sender_address, rest) = rest.split_first_chunk::<4>()?;
         let (_target, rest) = rest.split_first_chunk::<6>()?;
@@ -81,7 +85,9 @@ impl Frame {
             [0, 0, 0, 0] => (Intent::Probe, target_address),
             _ => (Intent::Announcement, sender_address),
         };
-        let epoch = trailer.strip_prefix(&cluster.0).and_then(|rest| rest.first_chunk());
+        let epoch = trailer
+            .strip_prefix(&cluster.0)
+            .and_then(|rest| rest.first_chunk());
         Some(Self {
             intent,
             sender: *sender,
@@ -120,12 +126,18 @@ mod tests {
     fn epoch_is_read_only_from_a_complete_trailer_of_the_same_cluster() {
         let [own, other] = ["c1", "c2"].map(ClusterTag::new);
         for intent in [Intent::Probe, Intent::Announcement] {
-            let frame = Frame { intent, ..ANNOUNCEMENT };
+            let frame = Frame {
+                intent,
+                ..ANNOUNCEMENT
+            };
             let (bytes, foreign) = (frame.encode(own), Frame { epoch: None, ..frame });
             assert_eq!(Frame::decode(&bytes, own), Some(frame));
             assert_eq!(Frame::decode(&bytes, other), Some(foreign));
             for length in 0..FRAME_BYTES {
-                assert_eq!(Frame::decode(&bytes[..length], own), (length >= 42).then_some(foreign));
+                assert_eq!(
+                    Frame::decode(&bytes[..length], own),
+                    (length >= 42).then_some(foreign)
+                );
             }
         }
     }

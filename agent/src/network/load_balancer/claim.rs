@@ -52,8 +52,12 @@ pub(super) enum Conflict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// The node does not use the address yet. After a conflict, the first probe is delayed.
-    Probing { sent: u8 },
-    Announcing { sent: u8 },
+    Probing {
+        sent: u8,
+    },
+    Announcing {
+        sent: u8,
+    },
 }
 
 /// This node's claim to one address.

@@ -44,15 +44,23 @@ impl HealthChecks {
     }
 
     pub(super) fn update(&mut self, views: &Views) {
-        if !self.services.update(views, &|view| view.health_check_node_port != 0) {
+        if !self
+            .services
+            .update(views, &|view| view.health_check_node_port != 0)
+        {
             return;
         }
         let mut old = std::mem::take(&mut self.servers);
         for view in self.services.selected.values() {
-            let Ok(port) = u16::try_from(view.health_check_node_port) else { continue };
+            let Ok(port) = u16::try_from(view.health_check_node_port) else {
+                continue;
+            };
             let server = old.remove(&port).unwrap_or_else(|| {
                 let (sender, receiver) = watch::channel(Arc::default());
-                (sender, AbortOnDropHandle::new(tokio::spawn(serve(port, receiver))))
+                (
+                    sender,
+                    AbortOnDropHandle::new(tokio::spawn(serve(port, receiver))),
+                )
             });
             server.0.send_replace(response(view, &self.node).into());
             self.servers.insert(port, server);
@@ -61,9 +69,16 @@ impl HealthChecks {
 }
 
 fn response(view: &ServiceView, node: &str) -> String {
-    let local = view.endpoints.iter().filter(|endpoint| endpoint.node == node && !endpoint.near_only);
+    let local = view
+        .endpoints
+        .iter()
+        .filter(|endpoint| endpoint.node == node && !endpoint.near_only);
     let count = local.count();
-    let status = if count > 0 { "200 OK" } else { "503 Service Unavailable" };
+    let status = if count > 0 {
+        "200 OK"
+    } else {
+        "503 Service Unavailable"
+    };
     let body = serde_json::json!({
         "service": { "namespace": view.namespace, "name": view.name },
         "localEndpoints": count,
@@ -88,7 +103,10 @@ async fn serve(port: u16, response: watch::Receiver<Arc<str>>) {
     }
 }
 
-async fn accept_connections(port: u16, response: &watch::Receiver<Arc<str>>) -> io::Result<std::convert::Infallible> {
+async fn accept_connections(
+    port: u16,
+    response: &watch::Receiver<Arc<str>>,
+) -> io::Result<std::convert::Infallible> {
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await?;
     let mut connections: VecDeque<AbortOnDropHandle<()>> = VecDeque::new();
     loop {
@@ -123,7 +141,12 @@ mod tests {
 
     #[tokio::test]
     async fn idle_connections_and_endless_requests_do_not_block_a_health_check() {
-        let port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+        let port = TcpListener::bind("127.0.0.1:0")
+            .await
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port();
         let (_sender, receiver) = watch::channel(Arc::from("response"));
         let _server = AbortOnDropHandle::new(tokio::spawn(serve(port, receiver)));
         tokio::task::yield_now().await;

@@ -52,7 +52,9 @@ impl Addresses {
         let (mut found, label) = (Self::default(), label(config));
         for message in messages {
             let local = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Local(IpAddr::V4(local)) => Ipv4Net::new(*local, message.header.prefix_len).ok(),
+                AddressAttribute::Local(IpAddr::V4(local)) => {
+                    Ipv4Net::new(*local, message.header.prefix_len).ok()
+                }
                 _ => None,
             });
             match local {
@@ -68,18 +70,32 @@ impl Addresses {
 
     /// Chooses the interface for a pool address: the one with the smallest subnet that contains it, or else the one with the node's address.
     /// `links` are the results of [`ethernet_links`]. The error is a message for the user.
-    pub(super) fn interface_for(&self, address: Ipv4Addr, node: Ipv4Addr, links: &[LinkAddr]) -> Result<Interface, String> {
+    pub(super) fn interface_for(
+        &self,
+        address: Ipv4Addr,
+        node: Ipv4Addr,
+        links: &[LinkAddr],
+    ) -> Result<Interface, String> {
         let containing = self.others.iter().filter(|(_, subnet)| subnet.contains(&address));
         let of_node = || self.others.iter().find(|(_, subnet)| subnet.addr() == node);
-        let best = containing.max_by_key(|(_, subnet)| subnet.prefix_len()).or_else(of_node);
+        let best = containing
+            .max_by_key(|(_, subnet)| subnet.prefix_len())
+            .or_else(of_node);
         let &(index, subnet) = best.ok_or_else(|| format!("no interface is on the network of {address}"))?;
-        let is_reserved = subnet.prefix_len() < 31 && [subnet.network(), subnet.broadcast()].contains(&address);
+        let is_reserved =
+            subnet.prefix_len() < 31 && [subnet.network(), subnet.broadcast()].contains(&address);
         if is_reserved || subnet.addr() == address {
-            return Err(format!("{address} is the own, network or broadcast address of the interface with {subnet}"));
+            return Err(format!(
+                "{address} is the own, network or broadcast address of the interface with {subnet}"
+            ));
         }
-        let link = links.iter().find(|link| u32::try_from(link.ifindex()) == Ok(index));
+        let link = links
+            .iter()
+            .find(|link| u32::try_from(link.ifindex()) == Ok(index));
         let found = link.and_then(|link| Some((*link, link.addr()?)));
-        let (link_address, mac) = found.ok_or_else(|| format!("the interface with {subnet} is down or does not use ARP over Ethernet"))?;
+        let (link_address, mac) = found.ok_or_else(|| {
+            format!("the interface with {subnet} is down or does not use ARP over Ethernet")
+        })?;
         Ok(Interface {
             index,
             mac,
@@ -91,8 +107,9 @@ impl Addresses {
 
 /// Returns the link-layer addresses of the Ethernet interfaces that are up and use ARP.
 pub(super) fn ethernet_links() -> io::Result<Vec<LinkAddr>> {
-    let usable = nix::ifaddrs::getifaddrs()?
-        .filter(|entry| entry.flags.contains(InterfaceFlags::IFF_UP) && !entry.flags.contains(InterfaceFlags::IFF_NOARP));
+    let usable = nix::ifaddrs::getifaddrs()?.filter(|entry| {
+        entry.flags.contains(InterfaceFlags::IFF_UP) && !entry.flags.contains(InterfaceFlags::IFF_NOARP)
+    });
     let links = usable.filter_map(|entry| entry.address?.as_link_addr().copied());
     Ok(links.filter(|link| link.hatype() == libc::ARPHRD_ETHER).collect())
 }
@@ -101,7 +118,11 @@ impl Interface {
     /// Opens a socket that sends and receives whole ARP frames on this interface. Tokio has no type for it, but its UDP socket only calls
     /// `send` and `recv`.
     pub(super) fn open_socket(&self) -> io::Result<UdpSocket> {
-        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(i32::from(ETHER_TYPE.to_be()).into()))?;
+        let socket = Socket::new(
+            Domain::PACKET,
+            Type::RAW.nonblocking(),
+            Some(i32::from(ETHER_TYPE.to_be()).into()),
+        )?;
         // The address has the protocol 0, with which the socket keeps its own (net/packet/af_packet.c, `packet_do_bind`).
         bind(socket.as_raw_fd(), &self.link_address)?;
         // Until it was bound, the socket received the frames of all interfaces, including those of pods.
@@ -119,27 +140,47 @@ impl Interface {
 const STRAY_FRAMES_MAX: usize = 1024;
 
 /// Adds a pool address, or renews its lifetime.
-pub(super) async fn add_address(handle: &Handle, config: &NetworkConfig, binding: Binding) -> Result<(), NetworkError> {
+pub(super) async fn add_address(
+    handle: &Handle,
+    config: &NetworkConfig,
+    binding: Binding,
+) -> Result<(), NetworkError> {
     let mut request = address_request(handle, config, binding).replace();
     let mut lifetime = CacheInfo::default();
     lifetime.ifa_valid = ADDRESS_LIFETIME.as_secs() as u32;
     lifetime.ifa_preferred = lifetime.ifa_valid;
-    request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetime));
+    request
+        .message_mut()
+        .attributes
+        .push(AddressAttribute::CacheInfo(lifetime));
     let added = request.execute().await;
-    added.map_err(NetworkError::netlink(format!("add the pool address {}", binding.1)))
+    added.map_err(NetworkError::netlink(format!(
+        "add the pool address {}",
+        binding.1
+    )))
 }
 
 /// Removes a pool address. An address that has just expired is not an error.
-pub(super) async fn remove_address(handle: &Handle, config: &NetworkConfig, binding: Binding) -> Result<(), NetworkError> {
+pub(super) async fn remove_address(
+    handle: &Handle,
+    config: &NetworkConfig,
+    binding: Binding,
+) -> Result<(), NetworkError> {
     let message = address_request(handle, config, binding).message_mut().clone();
     match handle.address().del(message).execute().await {
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EADDRNOTAVAIL => Ok(()),
-        removed => removed.map_err(NetworkError::netlink(format!("remove the pool address {}", binding.1))),
+        removed => removed.map_err(NetworkError::netlink(format!(
+            "remove the pool address {}",
+            binding.1
+        ))),
     }
 }
 
 /// Removes all pool addresses: the node leaves the cluster.
-pub(in crate::network) async fn remove_addresses(handle: &Handle, config: &NetworkConfig) -> Result<(), NetworkError> {
+pub(in crate::network) async fn remove_addresses(
+    handle: &Handle,
+    config: &NetworkConfig,
+) -> Result<(), NetworkError> {
     for binding in Addresses::read(handle, config).await?.pooled {
         remove_address(handle, config, binding).await?;
     }

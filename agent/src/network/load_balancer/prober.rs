@@ -42,7 +42,8 @@ impl EndpointProber {
         let mut filtered = views.clone();
         for (key, view) in &self.services.selected {
             let mut view = ServiceView::clone(view);
-            let is_live = |endpoint: &Endpoint| target(endpoint).is_some_and(|target| self.applied.contains(&target));
+            let is_live =
+                |endpoint: &Endpoint| target(endpoint).is_some_and(|target| self.applied.contains(&target));
             if !is_announced_by(&view, node) {
                 view.assignment = None;
             } else if view.endpoints.iter().any(is_live) {
@@ -56,16 +57,30 @@ impl EndpointProber {
     /// Resolves when `filter` would return other endpoints.
     pub(in crate::network) async fn changed(&self) {
         // Waiting fails only without a sender, and `self` has one.
-        if self.live.subscribe().wait_for(|live| *live != self.applied).await.is_err() {
+        if self
+            .live
+            .subscribe()
+            .wait_for(|live| *live != self.applied)
+            .await
+            .is_err()
+        {
             std::future::pending().await
         }
     }
 
     fn update_probes(&mut self, node: &str) {
-        let announced = self.services.selected.values().filter(|view| is_announced_by(view, node));
-        let targets: BTreeSet<SocketAddrV4> = announced.flat_map(|view| &view.endpoints).filter_map(target).collect();
+        let announced = self
+            .services
+            .selected
+            .values()
+            .filter(|view| is_announced_by(view, node));
+        let targets: BTreeSet<SocketAddrV4> = announced
+            .flat_map(|view| &view.endpoints)
+            .filter_map(target)
+            .collect();
         self.probes.retain(|target, _| targets.contains(target));
-        self.live.send_modify(|live| live.retain(|target| targets.contains(target)));
+        self.live
+            .send_modify(|live| live.retain(|target| targets.contains(target)));
         for target in targets {
             let start = || AbortOnDropHandle::new(tokio::spawn(probe(target, self.live.clone())));
             self.probes.entry(target).or_insert_with(start);
@@ -80,7 +95,10 @@ fn target(endpoint: &Endpoint) -> Option<SocketAddrV4> {
 
 async fn probe(target: SocketAddrV4, live: watch::Sender<BTreeSet<SocketAddrV4>>) {
     loop {
-        let is_live = matches!(tokio::time::timeout(TIMEOUT, TcpStream::connect(target)).await, Ok(Ok(_)));
+        let is_live = matches!(
+            tokio::time::timeout(TIMEOUT, TcpStream::connect(target)).await,
+            Ok(Ok(_))
+        );
         let has_changed = live.send_if_modified(|live| match is_live {
             true => live.insert(target),
             false => live.remove(&target),

@@ -13,7 +13,7 @@ use crate::network::nft::{Netfilter, POOL_TABLE};
 use crate::network::{NetworkError, Protocol};
 
 /// The bit of the packet mark for a new connection to a pool address. Host ports ignore such connections.
-pub(in crate::network) const POOL_ADDRESS_MARK: u32 = 0x100_0000;
+pub(in crate::network) const POOL_ADDRESS_MARK: u32 = 0x0800_0000;
 
 /// A pool address that the node holds.
 #[derive(Debug)]
@@ -34,7 +34,9 @@ pub(super) struct PoolTable {
 impl PoolTable {
     pub(super) async fn write(&mut self, held: &[HeldAddress<'_>]) -> Result<(), NetworkError> {
         let chains = Netfilter::open().and_then(|mut netfilter| netfilter.rule_comments(POOL_TABLE));
-        let exists = !chains.map_err(NetworkError::io("read the rules for pool addresses"))?.is_empty();
+        let exists = !chains
+            .map_err(NetworkError::io("read the rules for pool addresses"))?
+            .is_empty();
         let handover = handover_rule(held);
         let wanted = table(held, &handover);
         let is_current = match held {
@@ -45,7 +47,8 @@ impl PoolTable {
             return Ok(());
         }
         self.written = None;
-        let replace = async |table: String| run_batch("nft", &(delete_table_script(POOL_TABLE) + &table)).await;
+        let replace =
+            async |table: String| run_batch("nft", &(delete_table_script(POOL_TABLE) + &table)).await;
         match replace(wanted.clone()).await {
             // The statement `dup` needs the kernel module nft_dup_ipv4.
             Err(error) if !handover.is_empty() => {
@@ -67,7 +70,14 @@ fn table(held: &[HeldAddress<'_>], handover: &str) -> String {
     let addresses: Vec<String> = held.iter().map(|held| held.address.to_string()).collect();
     let ports = held.iter().flat_map(|held| {
         let ports = held.service.ports.iter();
-        ports.filter_map(|port| Some(format!("{} . {} . {}", held.address, Protocol::from_name(&port.protocol)?, port.port)))
+        ports.filter_map(|port| {
+            Some(format!(
+                "{} . {} . {}",
+                held.address,
+                Protocol::from_name(&port.protocol)?,
+                port.port
+            ))
+        })
     });
     let (addresses, ports) = (addresses.join(", "), Vec::from_iter(ports).join(", "));
     let is_new = "ip daddr @addresses meta l4proto { tcp, udp, sctp } ct state new";
@@ -101,9 +111,13 @@ fn table(held: &[HeldAddress<'_>], handover: &str) -> String {
 }
 
 fn handover_rule(held: &[HeldAddress<'_>]) -> String {
-    let routes = held.iter().filter_map(|held| Some(format!("{} : {}", held.address, held.previous?)));
+    let routes = held
+        .iter()
+        .filter_map(|held| Some(format!("{} : {}", held.address, held.previous?)));
     match Vec::from_iter(routes).join(", ") {
         routes if routes.is_empty() => routes,
-        routes => format!("ip daddr @addresses tcp flags & syn == 0 ct state new,invalid dup to ip daddr map {{ {routes} }} drop"),
+        routes => format!(
+            "ip daddr @addresses tcp flags & syn == 0 ct state new,invalid dup to ip daddr map {{ {routes} }} drop"
+        ),
     }
 }

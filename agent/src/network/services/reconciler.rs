@@ -98,7 +98,9 @@ async fn reconcile_loop(
             let revision = {
                 let wanted = services.borrow_and_update();
                 reconciler.planner.set_zones(&wanted.zones);
-                reconciler.planner.set_services(&prober.filter(&wanted.services, node));
+                reconciler
+                    .planner
+                    .set_services(&prober.filter(&wanted.services, node));
                 wanted.revision
             };
             reconciler.write().await?;

@@ -25,10 +25,12 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         return result;
     };
     let served = view.state.check_ingress_served(ingress);
-    let addresses = ingress_addresses(view.state).into_iter().map(|ip| LoadBalancerIngress {
-        ip,
-        ..LoadBalancerIngress::default()
-    });
+    let addresses = ingress_addresses(view.state)
+        .into_iter()
+        .map(|ip| LoadBalancerIngress {
+            ip,
+            ..LoadBalancerIngress::default()
+        });
     let none = IngressStatus::default();
     let there = ingress.status.as_ref().unwrap_or(&none);
     let stored = there
@@ -82,7 +84,11 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
 pub(super) fn ingress_addresses(state: &State) -> Vec<String> {
     let pooled = state.ingress_pool_addresses();
     if !pooled.is_empty() {
-        return pooled.iter().take(ADDRESSES_MAX).map(ToString::to_string).collect();
+        return pooled
+            .iter()
+            .take(ADDRESSES_MAX)
+            .map(ToString::to_string)
+            .collect();
     }
     let nodes = state.nodes().filter_map(ingress_address);
     nodes.take(ADDRESSES_MAX).map(str::to_owned).collect()

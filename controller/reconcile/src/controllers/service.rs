@@ -9,7 +9,9 @@ mod pool_triggers;
 
 use model::kinds::service::{ANNOUNCED, has_system_class};
 use model::object;
-use proto::v1::{Condition, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus};
+use proto::v1::{
+    Condition, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus,
+};
 use state::State;
 use state::event::{EventSubject, PendingEvent};
 use state::fields::conditions;
@@ -61,7 +63,10 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         version: &meta.resource_version,
         now: view.now,
     };
-    let event = condition.as_ref().filter(|_| is_new).and_then(|condition| event(subject, condition));
+    let event = condition
+        .as_ref()
+        .filter(|_| is_new)
+        .and_then(|condition| event(subject, condition));
     status.conditions.retain(|other| other.r#type != ANNOUNCED);
     status.conditions.extend(condition);
     let update = Service {
@@ -74,7 +79,10 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         status: Some(status),
         ..Service::default()
     };
-    result.add_operation(set_status(object::from(update), Vec::new()), Vec::from_iter(event));
+    result.add_operation(
+        set_status(object::from(update), Vec::new()),
+        Vec::from_iter(event),
+    );
     result
 }
 
@@ -125,7 +133,10 @@ fn entry(address: &str) -> LoadBalancerIngress {
 }
 
 fn addresses(status: &ServiceStatus) -> &[LoadBalancerIngress] {
-    status.load_balancer.as_ref().map_or(&[], |balancer| &balancer.ingress)
+    status
+        .load_balancer
+        .as_ref()
+        .map_or(&[], |balancer| &balancer.ingress)
 }
 
 fn summary(condition: &Condition) -> [&str; 3] {

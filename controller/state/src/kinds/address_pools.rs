@@ -70,7 +70,9 @@ pub(crate) fn keep_newer_assignment(new: &mut ServiceStatus, old: &ServiceStatus
 impl State {
     /// Returns the AddressPool with this name.
     pub fn address_pool(&self, name: &str) -> Option<&AddressPool> {
-        self.records.get(&ObjectKey::new(Kind::AddressPool, "", name))?.typed()
+        self.records
+            .get(&ObjectKey::new(Kind::AddressPool, "", name))?
+            .typed()
     }
 
     /// Counts the assigned and the available addresses of a pool.
@@ -87,7 +89,9 @@ impl State {
 
     /// Returns the pool addresses of the built-in ingress controller. Without any, clients use the addresses of the nodes.
     pub fn ingress_pool_addresses(&self) -> Vec<Ipv4Addr> {
-        self.system_services().filter_map(shared_ingress_address).collect()
+        self.system_services()
+            .filter_map(shared_ingress_address)
+            .collect()
     }
 
     /// Returns the pool addresses of the control plane, including those that are not verified yet.

@@ -15,7 +15,8 @@ use std::ops::RangeInclusive;
 
 use imbl::{OrdMap, OrdSet};
 use model::kinds::service::{
-    EXTERNAL_NAME, HEADLESS, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports, needs_health_check, uses_built_in_balancer,
+    EXTERNAL_NAME, HEADLESS, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports, needs_health_check,
+    uses_built_in_balancer,
 };
 use model::{Kind, object};
 use proto::state::v1::ClusterSettings;
@@ -220,16 +221,21 @@ impl ServiceIndex {
         // A Service's TCP and UDP ports also get different numbers, so that each can be changed separately.
         let is_own = |port: u16| {
             let own = spec.ports.iter().map(|other| other.node_port);
-            own.chain([spec.health_check_node_port]).any(|own| own == i32::from(port))
+            own.chain([spec.health_check_node_port])
+                .any(|own| own == i32::from(port))
         };
         let is_free = |port: u16| {
-            !self.allocations.contains_key(&Allocation::NodePort(port, protocol.to_owned()))
+            !self
+                .allocations
+                .contains_key(&Allocation::NodePort(port, protocol.to_owned()))
                 && self.holders.pod_with_port(port, protocol).is_none()
                 && !is_own(port)
         };
         let range = port_number(*NODE_PORTS.start())..=port_number(*NODE_PORTS.end());
         let reserved = (range_size(&range) / 32).clamp(16, 128);
-        let found = first_free(&range, reserved, seed, |port| u16::try_from(port).is_ok_and(is_free));
+        let found = first_free(&range, reserved, seed, |port| {
+            u16::try_from(port).is_ok_and(is_free)
+        });
         i32::try_from(found?).ok()
     }
 
@@ -259,7 +265,10 @@ impl ServiceIndex {
             }));
         }
         for (index, text) in spec.external_i_ps.iter().enumerate() {
-            let message = text.parse().ok().and_then(|address| self.external_ip_error(&key, address));
+            let message = text
+                .parse()
+                .ok()
+                .and_then(|address| self.external_ip_error(&key, address));
             all.extend(message.map(|message| conflict(&format!("spec.externalIPs[{index}]"), message)));
         }
         all
@@ -396,7 +405,10 @@ fn fixed_allocations(spec: &ServiceSpec) -> Vec<(String, Allocation)> {
         all.extend(port_allocations(spec, index, port));
     }
     if let Ok(port @ 1..) = u16::try_from(spec.health_check_node_port) {
-        all.push((HEALTH_CHECK_PATH.to_owned(), Allocation::NodePort(port, "TCP".to_owned())));
+        all.push((
+            HEALTH_CHECK_PATH.to_owned(),
+            Allocation::NodePort(port, "TCP".to_owned()),
+        ));
     }
     all
 }

@@ -66,8 +66,11 @@ impl EndpointTracker {
 
     /// The Services that may be load balancers for the control plane, and then have the same endpoints as the `kubernetes` Service.
     pub(crate) fn system_services(&self) -> impl Iterator<Item = ObjectKey> {
-        let rest = self.pods.range(ObjectKey::new(Kind::Service, SYSTEM_NAMESPACE, "")..);
-        rest.map(|(key, _)| key.clone()).take_while(|key| key.namespace() == SYSTEM_NAMESPACE)
+        let rest = self
+            .pods
+            .range(ObjectKey::new(Kind::Service, SYSTEM_NAMESPACE, "")..);
+        rest.map(|(key, _)| key.clone())
+            .take_while(|key| key.namespace() == SYSTEM_NAMESPACE)
     }
 
     /// All Services.

@@ -44,7 +44,9 @@ pub(super) fn warning(state: &State, applied: &Object) -> Option<FieldWarning> {
     let message = match state.place_service(service) {
         Placement::Assigned { .. } => return None,
         Placement::Pending(cause) => format!("{cause}: the Service's external address is pending"),
-        Placement::Unpooled if state.count(Kind::AddressPool) == 0 => return unrouted_address_warning(state, service),
+        Placement::Unpooled if state.count(Kind::AddressPool) == 0 => {
+            return unrouted_address_warning(state, service);
+        }
         Placement::Unpooled if request.is_explicit() && holds_balancer_ports(service) => {
             let cause = state.find_address(service, request).err()?;
             format!("{cause}: the nodes keep serving the Service at their own addresses")
@@ -56,10 +58,16 @@ pub(super) fn warning(state: &State, applied: &Object) -> Option<FieldWarning> {
 
 /// A pool does not move the Services that the nodes already serve, which its author may expect.
 fn unmoved_services_warning(state: &State, pool: &AddressPool) -> Option<FieldWarning> {
-    let name = &pool.metadata.as_ref().filter(|_| assigns_automatically(pool))?.name;
+    let name = &pool
+        .metadata
+        .as_ref()
+        .filter(|_| assigns_automatically(pool))?
+        .name;
     let services = state.entries(Kind::Service, None, None);
     let services = services.filter_map(|(_, record)| record.typed::<Service>());
-    let stays = |service: &&Service| holds_balancer_ports(service) && state.place_service(service) == Placement::Unpooled;
+    let stays = |service: &&Service| {
+        holds_balancer_ports(service) && state.place_service(service) == Placement::Unpooled
+    };
     let count = services.filter(stays).count();
     (count > 0).then(|| {
         let message = format!(

@@ -31,7 +31,10 @@ impl Lan {
         let now = Instant::now();
         Self {
             now,
-            claims: claims.iter().map(|(epoch, start)| Claim::new(*epoch, *start, now)).collect(),
+            claims: claims
+                .iter()
+                .map(|(epoch, start)| Claim::new(*epoch, *start, now))
+                .collect(),
             segments: vec![0; claims.len()],
             is_in_use: false,
             announcements: 0,
@@ -77,7 +80,10 @@ fn address_in_use_is_reported_and_taken_once_it_is_free() {
     let mut lan = Lan::new(&[(1, Start::Unverified)]);
     lan.is_in_use = true;
     lan.run(Duration::from_secs(60));
-    assert_eq!((lan.announcements, lan.claims[0].conflict()), (0, Some(Conflict::InUse(FOREIGN))));
+    assert_eq!(
+        (lan.announcements, lan.claims[0].conflict()),
+        (0, Some(Conflict::InUse(FOREIGN)))
+    );
     lan.is_in_use = false;
     lan.run(CONFLICT_RETRY + Duration::from_secs(1));
     assert_eq!((lan.holders(), lan.claims[0].conflict()), (vec![1], None));
@@ -103,7 +109,10 @@ fn restarted_node_with_a_stale_assignment_never_announces() {
 fn unexplained_higher_epoch_withdraws_the_address_only_for_the_yield_period() {
     let mut lan = Lan::new(&[(1, Start::Verified)]);
     lan.claims[0].receive(&frame(Intent::Announcement, FOREIGN, Some(u64::MAX)), lan.now);
-    assert_eq!((lan.holders(), lan.claims[0].conflict()), (vec![], Some(Conflict::Superseded(FOREIGN))));
+    assert_eq!(
+        (lan.holders(), lan.claims[0].conflict()),
+        (vec![], Some(Conflict::Superseded(FOREIGN)))
+    );
     lan.run(YIELD_PERIOD + Duration::from_secs(1));
     assert_eq!((lan.holders(), lan.claims[0].conflict()), (vec![1], None));
 }
@@ -113,14 +122,21 @@ fn held_address_is_defended_once_per_second_and_the_conflict_expires() {
     let mut lan = Lan::new(&[(1, Start::Verified)]);
     let foreign = frame(Intent::Announcement, FOREIGN, None);
     lan.claims[0].receive(&foreign, lan.now);
-    assert_eq!(lan.claims[0].conflict(), None, "the previous node may have sent it");
+    assert_eq!(
+        lan.claims[0].conflict(),
+        None,
+        "the previous node may have sent it"
+    );
     lan.run(ADDRESS_LIFETIME);
     lan.announcements = 0;
     for _ in 0..200 {
         lan.claims[0].receive(&foreign, lan.now);
         lan.run(TICK);
     }
-    assert_eq!((lan.announcements, lan.claims[0].conflict()), (10, Some(Conflict::InUse(FOREIGN))));
+    assert_eq!(
+        (lan.announcements, lan.claims[0].conflict()),
+        (10, Some(Conflict::InUse(FOREIGN)))
+    );
     lan.run(CONFLICT_MEMORY + ANNOUNCE_INTERVAL);
     assert_eq!((lan.holders(), lan.claims[0].conflict()), (vec![1], None));
 }

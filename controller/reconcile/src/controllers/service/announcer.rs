@@ -40,7 +40,10 @@ pub(super) fn decide(
         // The revision also exceeds the epochs of the Services that had this address earlier.
         next.epoch = state.revision().max(stored.epoch.saturating_add(1));
     }
-    let node = next.announcer.as_ref().and_then(|announcer| state.node(&announcer.node));
+    let node = next
+        .announcer
+        .as_ref()
+        .and_then(|announcer| state.node(&announcer.node));
     let Some(node) = node else {
         let condition = not_announced("NoEligibleNode", requirements.describe(&next));
         return (next, condition);
@@ -88,8 +91,14 @@ impl Requirements {
             false => load_balancer_address(node),
         }?;
         let is_eligible = agent_level(node) >= ADDRESS_POOLS
-            && self.selector.as_ref().is_none_or(|selector| selector.matches(&meta.labels))
-            && self.serving.as_ref().is_none_or(|serving| serving.contains(&meta.name));
+            && self
+                .selector
+                .as_ref()
+                .is_none_or(|selector| selector.matches(&meta.labels))
+            && self
+                .serving
+                .as_ref()
+                .is_none_or(|serving| serving.contains(&meta.name));
         is_eligible.then(|| Announcer {
             node: meta.name.clone(),
             address: address.to_owned(),
@@ -117,13 +126,22 @@ impl Requirements {
 fn choose(state: &State, requirements: &Requirements, stored: &AddressAssignment) -> Option<Announcer> {
     let name = stored.announcer.as_ref().map(|announcer| announcer.node.as_str());
     let current = name.and_then(|name| state.node(name));
-    if let Some(kept) = current.filter(|node| !is_cordoned(node)).and_then(|node| requirements.admit(node)) {
+    if let Some(kept) = current
+        .filter(|node| !is_cordoned(node))
+        .and_then(|node| requirements.admit(node))
+    {
         return Some(kept);
     }
-    let candidates = state.nodes().filter_map(|node| Some((is_cordoned(node), requirements.admit(node)?)));
+    let candidates = state
+        .nodes()
+        .filter_map(|node| Some((is_cordoned(node), requirements.admit(node)?)));
     let best = candidates.max_by_key(|(is_cordoned, candidate)| {
         let is_current = Some(candidate.node.as_str()) == name;
-        (!is_cordoned, is_current, rendezvous_score(&stored.address, &candidate.node))
+        (
+            !is_cordoned,
+            is_current,
+            rendezvous_score(&stored.address, &candidate.node),
+        )
     });
     let is_lost = current.is_some_and(|node| !is_ready(node));
     let best = best.map(|(_, candidate)| candidate);
@@ -146,8 +164,13 @@ fn describe(assignment: &AddressAssignment, node: &Node, report: Option<&Announc
             condition("Unknown", "NodeNotReady", message)
         }
         Some(problem) => not_announced(&problem.reason, format!("node {name}: {}", problem.message)),
-        None if assignment.verified => condition("True", "Announced", format!("node {name} announces {address}")),
-        None => not_announced(PROBING, format!("node {name} is checking that {address} is unused")),
+        None if assignment.verified => {
+            condition("True", "Announced", format!("node {name} announces {address}"))
+        }
+        None => not_announced(
+            PROBING,
+            format!("node {name} is checking that {address} is unused"),
+        ),
     }
 }
 

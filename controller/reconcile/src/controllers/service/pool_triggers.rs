@@ -47,7 +47,12 @@ impl PoolTriggers {
             due.extend(index.holders().cloned());
         }
         if self.are_waiting_due {
-            due.extend(index.waiting().chain(state.services().pending_balancers()).cloned());
+            due.extend(
+                index
+                    .waiting()
+                    .chain(state.services().pending_balancers())
+                    .cloned(),
+            );
         }
         let reported = self.reported.iter().filter_map(|address| index.holder(*address));
         due.extend(reported.chain(&self.pools).cloned());
@@ -74,7 +79,10 @@ impl PoolTriggers {
         self.are_waiting_due |= was != is;
         let [was, is] = statuses.map(|status| status.map_or(&[][..], |status| &status.announcements));
         if was != is {
-            let addresses = was.iter().chain(is).map(|report| report.address.parse::<Ipv4Addr>());
+            let addresses = was
+                .iter()
+                .chain(is)
+                .map(|report| report.address.parse::<Ipv4Addr>());
             self.reported.extend(addresses.flatten());
         }
     }

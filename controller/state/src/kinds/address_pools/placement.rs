@@ -71,7 +71,9 @@ impl std::fmt::Display for PendingCause {
         match self {
             Self::NoAutomaticPool => write!(f, "no AddressPool assigns addresses automatically"),
             Self::UnknownPool(pool) => write!(f, "the AddressPool {} does not exist", excerpt(pool)),
-            Self::Exhausted(pools) => write!(f, "no address is free in the AddressPool {}", pools.join(" or ")),
+            Self::Exhausted(pools) => {
+                write!(f, "no address is free in the AddressPool {}", pools.join(" or "))
+            }
             Self::OutsidePool { address, pool } => {
                 write!(f, "the requested address {} is ", excerpt(address))?;
                 match pool {
@@ -107,7 +109,10 @@ impl State {
         let Some(spec) = spec.filter(|spec| may_use_pool(spec) && self.level() >= ADDRESS_POOLS) else {
             return Placement::Unpooled;
         };
-        let (request, stored) = (AddressRequest::from_service(service), self.stored_service(service));
+        let (request, stored) = (
+            AddressRequest::from_service(service),
+            self.stored_service(service),
+        );
         if let Some(kept) = stored.and_then(|stored| self.current_placement(stored, request)) {
             return kept;
         }
@@ -149,7 +154,9 @@ impl State {
         let (pool, address) = (&assignment(stored)?.pool, pool_address(stored)?);
         let is_valid = contains(self.address_pool(pool)?, address)
             && request.pool.is_none_or(|requested| requested == pool)
-            && request.address.is_none_or(|requested| requested.parse() == Ok(address));
+            && request
+                .address
+                .is_none_or(|requested| requested.parse() == Ok(address));
         is_valid.then(|| Placement::Assigned {
             pool: pool.clone(),
             address,
@@ -163,7 +170,13 @@ impl State {
         request: AddressRequest,
     ) -> Result<(&str, Ipv4Addr), PendingCause> {
         let is_eligible = |(name, pool): &(&str, &AddressPool)| match request.pool {
-            _ if pool.metadata.as_ref().is_some_and(|meta| meta.deletion_timestamp.is_some()) => false,
+            _ if pool
+                .metadata
+                .as_ref()
+                .is_some_and(|meta| meta.deletion_timestamp.is_some()) =>
+            {
+                false
+            }
             Some(requested) => requested == *name,
             None => request.address.is_some() || assigns_automatically(pool),
         };

@@ -34,13 +34,21 @@ impl State {
         let name = pool.metadata.as_ref()?.name.as_str();
         let stored = self.address_pool(name);
         // A node that has joined with an address of the pool must not block changes of other fields.
-        let is_new = |range: &AddressRange| stored.is_none_or(|stored| ranges(stored).all(|old| old != *range));
+        let is_new =
+            |range: &AddressRange| stored.is_none_or(|stored| ranges(stored).all(|old| old != *range));
         let mut new = ranges(pool).enumerate().filter(|(_, range)| is_new(range));
         let overlap = new.find_map(|(index, range)| {
             let other = self.overlap(name, range)?;
-            Some(format!("spec.addresses[{index}]: {range} overlaps {other}: choose unused addresses"))
+            Some(format!(
+                "spec.addresses[{index}]: {range} overlaps {other}: choose unused addresses"
+            ))
         });
-        overlap.or_else(|| Some(format!("spec.addresses: {}", self.dropped_address(stored?, pool)?)))
+        overlap.or_else(|| {
+            Some(format!(
+                "spec.addresses: {}",
+                self.dropped_address(stored?, pool)?
+            ))
+        })
     }
 
     /// Describes another use of addresses in a range of this pool.
@@ -94,8 +102,12 @@ fn system_class_error(service: &Service) -> Option<String> {
         ));
     }
     if !spec.selector.is_empty() {
-        return Some(format!("spec.selector: a Service of the class {class} selects no pods: remove it"));
+        return Some(format!(
+            "spec.selector: a Service of the class {class} selects no pods: remove it"
+        ));
     }
     let index = spec.ports.iter().position(|port| port.protocol != "TCP")?;
-    Some(format!("spec.ports[{index}].protocol: the class {class} supports only TCP"))
+    Some(format!(
+        "spec.ports[{index}].protocol: the class {class} supports only TCP"
+    ))
 }

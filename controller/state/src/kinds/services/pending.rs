@@ -65,7 +65,9 @@ pub fn waits_for_ports(service: &Service) -> bool {
 
 /// Whether the nodes serve the Service's own ports at their addresses.
 pub fn holds_balancer_ports(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(uses_built_in_balancer) && !waits_for_ports(service) && assignment(service).is_none()
+    service.spec.as_ref().is_some_and(uses_built_in_balancer)
+        && !waits_for_ports(service)
+        && assignment(service).is_none()
 }
 
 impl State {
@@ -96,7 +98,9 @@ impl State {
     pub(crate) fn decide_port_wait(&self, object: &mut Object) {
         if let Some(Any::Service(service)) = &mut object.object {
             self.assign_pool_address(service);
-            let waits = assignment(service).is_none() && self.may_wait_for_ports(service) && self.blocked_port(service).is_some();
+            let waits = assignment(service).is_none()
+                && self.may_wait_for_ports(service)
+                && self.blocked_port(service).is_some();
             if waits != waits_for_ports(service) {
                 service.status.get_or_insert_default().waits_for_ports = waits;
             }

@@ -17,17 +17,24 @@ impl ServiceIndex {
 
     /// Returns a node whose address is in a range.
     pub(crate) fn node_in(&self, range: AddressRange) -> Option<(Ipv4Addr, &str)> {
-        self.holders.first_node_from(range.first).filter(|(address, _)| range.contains(*address))
+        self.holders
+            .first_node_from(range.first)
+            .filter(|(address, _)| range.contains(*address))
     }
 
     /// Whether a Service may get this pool address: no node and no other Service uses it.
     pub(crate) fn is_address_free(&self, address: Ipv4Addr, service: &Service) -> bool {
         let is_other = |holder: &ObjectKey| service_key(service).as_ref() != Some(holder);
-        if self.pools.holder(address).is_some_and(is_other) || self.holders.node_with_address(address).is_some() {
+        if self.pools.holder(address).is_some_and(is_other)
+            || self.holders.node_with_address(address).is_some()
+        {
             return false;
         }
-        let claims = self.allocations.range(Allocation::ExternalPort(address, 0, String::new())..);
-        let mut claims = claims.take_while(|(claim, _)| matches!(claim, Allocation::ExternalPort(at, ..) if *at == address));
+        let claims = self
+            .allocations
+            .range(Allocation::ExternalPort(address, 0, String::new())..);
+        let mut claims = claims
+            .take_while(|(claim, _)| matches!(claim, Allocation::ExternalPort(at, ..) if *at == address));
         !claims.any(|(_, holder)| is_other(holder))
     }
 
@@ -40,6 +47,8 @@ impl ServiceIndex {
         }
         let holder = self.pools.holder(address).filter(|holder| *holder != service)?;
         let (namespace, name) = (holder.namespace(), holder.name());
-        Some(format!("{address} is the pool address of service {namespace}/{name}: remove it"))
+        Some(format!(
+            "{address} is the pool address of service {namespace}/{name}: remove it"
+        ))
     }
 }

@@ -46,7 +46,9 @@ pub(super) fn controller_endpoints(controllers: &[SocketAddrV4], ports: usize) -
 fn proxy_endpoints(spec: &ServiceSpec, assigned: &AddressAssignment) -> Vec<Endpoint> {
     let [http, https] = PORTS.map(u32::from);
     let targets = spec.ports.iter().map(|port| pod_port(port, &PodSpec::default()));
-    let ports: Vec<u32> = targets.map(|target| if target == https { https } else { http }).collect();
+    let ports: Vec<u32> = targets
+        .map(|target| if target == https { https } else { http })
+        .collect();
     let nodes = [(&assigned.announcer, false), (&assigned.previous, true)].into_iter();
     let endpoints = nodes.filter_map(|(node, near_only)| {
         let node = node.as_ref()?;
