@@ -209,6 +209,11 @@ kind: AcmeIssuer
 metadata: {name: idle}
 spec: {directory: 'https://ca.invalid/directory', agreeToTerms: true, externalAccountBinding: {keyID: idle, secretName: missing}}
 ---
+apiVersion: networking.bulkhead.io/v1
+kind: AddressPool
+metadata: {name: idle}
+spec: {addresses: [198.51.100.0/28], autoAssign: false}
+---
 apiVersion: node.k8s.io/v1
 kind: RuntimeClass
 metadata: {name: idle}

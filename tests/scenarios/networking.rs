@@ -1,6 +1,7 @@
 //! Scenarios of the pod network, Services, DNS, NetworkPolicies and Ingresses.
 
 mod ingress;
+mod load_balancers;
 mod network_policies;
 mod pod_connectivity;
 mod services;

@@ -3,6 +3,7 @@
 // Clippy's exception for tests does not cover their helpers, and this whole program is a test.
 #![allow(clippy::unwrap_used)]
 
+mod address_pools;
 mod adoption;
 mod affinity;
 mod apply;
