@@ -72,7 +72,8 @@ fn pool_addresses_are_reachable_and_survive_faults() {
         return;
     }
     let cluster = Cluster::up(3, 3);
-    let manual = std::fs::read_to_string(machine::root().join("docs/networking/load-balancers.md")).expect("the manual");
+    let manual = std::fs::read_to_string(machine::root().join("docs/networking/load-balancers.md"))
+        .expect("the manual");
     for block in manual.split("```yaml\n").skip(1) {
         let manifest = block.split("```").next().expect("a manifest");
         cluster.apply(&manifest.replace("192.0.2.", "10.89.0."));
@@ -112,16 +113,26 @@ fn three_addresses_serve_port_80(cluster: &Cluster) {
     let other_port = connect(WEB, 443, MINUTE).map_err(|error| error.kind());
     assert_eq!(other_port.err(), Some(io::ErrorKind::ConnectionRefused));
     let script = format!("wget -q -O - http://{WEB}/ http://{INGRESS}/");
-    assert_eq!(cluster.ctl_ok(&["exec", "echo", "--", "sh", "-c", &script]), "web\nweb\n");
+    assert_eq!(
+        cluster.ctl_ok(&["exec", "echo", "--", "sh", "-c", &script]),
+        "web\nweb\n"
+    );
     let deletion = cluster.ctl(&["delete", "addresspool", "lan"]);
-    assert!(deletion.stderr.contains("default/web has the address"), "{deletion:?}");
+    assert!(
+        deletion.stderr.contains("default/web has the address"),
+        "{deletion:?}"
+    );
 }
 
 fn health_check_port_reports_local_endpoints(cluster: &Cluster) {
     let port = cluster.get("service/echo")["spec"]["healthCheckNodePort"].as_u64();
-    let port = port.and_then(|port| u16::try_from(port).ok()).expect("a healthCheckNodePort");
+    let port = port
+        .and_then(|port| u16::try_from(port).ok())
+        .expect("a healthCheckNodePort");
     for (node, status, count) in [("10.89.0.11", 503, 0), ("10.89.0.13", 200, 1)] {
-        let response = wait_for("a health check", MINUTE, || connect(node, port, MINUTE).and_then(request).ok());
+        let response = wait_for("a health check", MINUTE, || {
+            connect(node, port, MINUTE).and_then(request).ok()
+        });
         let (head, body) = response.split_once("\r\n\r\n").expect("a body");
         let body: Value = serde_json::from_str(body).expect("JSON");
         assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
@@ -132,8 +143,12 @@ fn health_check_port_reports_local_endpoints(cluster: &Cluster) {
 fn source_ranges_apply(cluster: &Cluster) {
     let allowed = "10.89.0.100";
     host(&["ip", "address", "add", allowed, "dev", "lo"]);
-    cluster.apply(&echo_service(&format!("loadBalancerSourceRanges: [{allowed}/32]")));
-    wait_for("the client to be dropped", MINUTE, || connect(ECHO, 80, Duration::from_millis(300)).err());
+    cluster.apply(&echo_service(&format!(
+        "loadBalancerSourceRanges: [{allowed}/32]"
+    )));
+    wait_for("the client to be dropped", MINUTE, || {
+        connect(ECHO, 80, Duration::from_millis(300)).err()
+    });
     let page = host(&["curl", "-sS", "--max-time", "60", "--interface", allowed, ECHO]);
     assert_eq!(page.trim(), allowed);
 }
@@ -154,7 +169,9 @@ fn address_in_use_and_exhausted_pool_are_explained(cluster: &Cluster) {
         ));
         let object = format!("service/{name}");
         for command in [&["why", &object][..], &["events"]] {
-            wait_for(&explanation, MINUTE, || cluster.ctl(command).stdout.contains(&explanation).then_some(()));
+            wait_for(&explanation, MINUTE, || {
+                cluster.ctl(command).stdout.contains(&explanation).then_some(())
+            });
         }
         assert_eq!(published(cluster, &object), [""; 0]);
     }
@@ -168,7 +185,11 @@ fn address_in_use_and_exhausted_pool_are_explained(cluster: &Cluster) {
 fn published(cluster: &Cluster, object: &str) -> Vec<String> {
     let object = cluster.get(object);
     let entries = object["status"]["loadBalancer"]["ingress"].as_array();
-    entries.into_iter().flatten().map(|entry| string_at(entry, "/ip")).collect()
+    entries
+        .into_iter()
+        .flatten()
+        .map(|entry| string_at(entry, "/ip"))
+        .collect()
 }
 
 fn wait_until_published(cluster: &Cluster, object: &str, address: &str) {
@@ -186,12 +207,16 @@ fn wait_until_served(address: &str, page: &str) {
 
 /// Returns the nodes that have this address on their interface.
 fn holders(cluster: &Cluster, address: &str) -> Vec<&'static str> {
-    let has_address = |node: &&str| !on_node(cluster, node, &["ip", "-o", "address", "show", "to", address]).is_empty();
+    let has_address =
+        |node: &&str| !on_node(cluster, node, &["ip", "-o", "address", "show", "to", address]).is_empty();
     NODES.into_iter().filter(has_address).collect()
 }
 
 fn connect(address: &str, port: u16, limit: Duration) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&SocketAddr::new(address.parse().expect("an address"), port), limit)?;
+    let stream = TcpStream::connect_timeout(
+        &SocketAddr::new(address.parse().expect("an address"), port),
+        limit,
+    )?;
     stream.set_read_timeout(Some(MINUTE / 4))?;
     Ok(stream)
 }
@@ -220,6 +245,9 @@ fn host(words: &[&str]) -> String {
 /// Runs a command in a node's network namespace.
 #[track_caller]
 fn on_node(cluster: &Cluster, node: &str, words: &[&str]) -> String {
-    let namespace = format!("--net={}/netns/{node}", tests::leaks::directories(&cluster.name)[0]);
+    let namespace = format!(
+        "--net={}/netns/{node}",
+        tests::leaks::directories(&cluster.name)[0]
+    );
     host(&[&["nsenter", &namespace], words].concat())
 }

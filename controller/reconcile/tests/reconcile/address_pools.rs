@@ -8,7 +8,9 @@ use proptest::prelude::*;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{DeleteOp, NodeStatusUpdate, StatusBatch};
-use proto::v1::{AddressAssignment, AnnouncementReport, Node, NodeAddress, NodeStatus, NodeSystemInfo, Service};
+use proto::v1::{
+    AddressAssignment, AnnouncementReport, Node, NodeAddress, NodeStatus, NodeSystemInfo, Service,
+};
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::kinds::address_pools::assignment;
@@ -54,7 +56,10 @@ fn send_status(leader: &mut Leader, node: &str, schema_level: u32, announcements
 }
 
 fn write(manifest: &str) -> Op {
-    let mut object = read::manifests("f.yaml", manifest.as_bytes()).unwrap().remove(0).object;
+    let mut object = read::manifests("f.yaml", manifest.as_bytes())
+        .unwrap()
+        .remove(0)
+        .object;
     default::apply_defaults(&mut object);
     let meta = object::meta_mut(&mut object);
     meta.uid = uid(&meta.name);
@@ -62,7 +67,9 @@ fn write(manifest: &str) -> Op {
 }
 
 fn pool(name: &str, spec: &str) -> Op {
-    write(&format!("{{apiVersion: networking.bulkhead.io/v1, kind: AddressPool, metadata: {{name: {name}}}, spec: {{{spec}}}}}"))
+    write(&format!(
+        "{{apiVersion: networking.bulkhead.io/v1, kind: AddressPool, metadata: {{name: {name}}}, spec: {{{spec}}}}}"
+    ))
 }
 
 fn delete_pool(name: &str) -> Op {
@@ -106,7 +113,13 @@ fn run_and_converge(leader: &mut Leader, operations: Vec<Op>) {
 }
 
 fn rejection(leader: &Leader, operation: Op) -> String {
-    expect_rejection(&leader.state.clone().apply(&transaction(leader.now, vec![operation]))).1
+    expect_rejection(
+        &leader
+            .state
+            .clone()
+            .apply(&transaction(leader.now, vec![operation])),
+    )
+    .1
 }
 
 /// Reports the result of the probe, as the announcing node does. An empty reason means success.
@@ -131,7 +144,10 @@ fn set_cordoned(leader: &mut Leader, name: &str, is_cordoned: bool) {
 /// A cluster whose Service `s1` has the verified address 192.0.2.10.
 fn leader_with_address() -> Leader {
     let mut leader = leader();
-    run_and_converge(&mut leader, vec![pool("lan", "addresses: [192.0.2.10/31]"), balancer(1, "", "")]);
+    run_and_converge(
+        &mut leader,
+        vec![pool("lan", "addresses: [192.0.2.10/31]"), balancer(1, "", "")],
+    );
     report_probe(&mut leader, "s1", "");
     leader
 }
@@ -139,7 +155,13 @@ fn leader_with_address() -> Leader {
 #[test]
 fn address_is_published_only_after_a_successful_probe() {
     let mut leader = leader();
-    run_and_converge(&mut leader, vec![pool("lan", "addresses: [192.0.2.255-192.0.3.1]"), balancer(1, "", "")]);
+    run_and_converge(
+        &mut leader,
+        vec![
+            pool("lan", "addresses: [192.0.2.255-192.0.3.1]"),
+            balancer(1, "", ""),
+        ],
+    );
     assert_eq!(summary(&leader, "s1"), "<pending> Probing");
     report_probe(&mut leader, "s1", "AddressInUse");
     assert_eq!(summary(&leader, "s1"), "<pending> AddressInUse");
@@ -159,11 +181,22 @@ fn unmet_requests_are_pending_until_an_address_is_free() {
         balancer(7, "", "loadBalancerClass: example.com/other"),
     ];
     run_and_converge(&mut leader, services);
-    let reasons = ["AddressPoolExhausted", "AddressTaken", "AddressNotInPool", "NoAddressPool", "-"];
+    let reasons = [
+        "AddressPoolExhausted",
+        "AddressTaken",
+        "AddressNotInPool",
+        "NoAddressPool",
+        "-",
+    ];
     for (name, reason) in ["s3", "s4", "s5", "s6", "s7"].into_iter().zip(reasons) {
         assert_eq!(summary(&leader, name), format!("<pending> {reason}"));
     }
-    assert!(leader.take_events().iter().any(|(_, reason, _)| reason == "AddressPoolExhausted"));
+    assert!(
+        leader
+            .take_events()
+            .iter()
+            .any(|(_, reason, _)| reason == "AddressPoolExhausted")
+    );
     let other = pool("other", "addresses: [192.0.2.98/31], autoAssign: false");
     run_and_converge(&mut leader, vec![delete("Service", "s1"), other]);
     let addresses = ["s3", "s4", "s5", "s6"].map(|name| assigned(&leader, name).address);
@@ -189,16 +222,40 @@ fn service_at_the_nodes_moves_to_a_pool_only_on_request() {
 fn conflicting_writes_are_rejected() {
     let mut leader = leader_with_address();
     for (operation, expected) in [
-        (pool("b", "addresses: [192.0.2.11]"), "overlaps 192.0.2.10-192.0.2.11 of the AddressPool lan"),
-        (pool("b", "addresses: [192.0.2.3-192.0.2.5]"), "the address 192.0.2.3 of node n3"),
-        (pool("b", "addresses: [192.0.2.50, 10.244.9.9]"), "spec.addresses[1]: 10.244.9.9 overlaps the pod CIDR"),
+        (
+            pool("b", "addresses: [192.0.2.11]"),
+            "overlaps 192.0.2.10-192.0.2.11 of the AddressPool lan",
+        ),
+        (
+            pool("b", "addresses: [192.0.2.3-192.0.2.5]"),
+            "the address 192.0.2.3 of node n3",
+        ),
+        (
+            pool("b", "addresses: [192.0.2.50, 10.244.9.9]"),
+            "spec.addresses[1]: 10.244.9.9 overlaps the pod CIDR",
+        ),
         (pool("b", "addresses: [10.96.0.0/24]"), "the Service CIDR"),
-        (pool("lan", "addresses: [192.0.2.11]"), "default/s1 has the address 192.0.2.10"),
+        (
+            pool("lan", "addresses: [192.0.2.11]"),
+            "default/s1 has the address 192.0.2.10",
+        ),
         (delete_pool("lan"), "is in use"),
-        (balancer(1, "", "loadBalancerIP: 192.0.2.99"), "would lose its address"),
-        (balancer(2, "", "externalIPs: [192.0.2.10]"), "pool address of service default/s1"),
-        (balancer(2, "", "loadBalancerClass: bulkhead.io/control-plane"), "only in the namespace kube-system"),
-        (balancer(2, "", "loadBalancerClass: bulkhead.io/ingress, selector: {a: b}"), "selects no pods"),
+        (
+            balancer(1, "", "loadBalancerIP: 192.0.2.99"),
+            "would lose its address",
+        ),
+        (
+            balancer(2, "", "externalIPs: [192.0.2.10]"),
+            "pool address of service default/s1",
+        ),
+        (
+            balancer(2, "", "loadBalancerClass: bulkhead.io/control-plane"),
+            "only in the namespace kube-system",
+        ),
+        (
+            balancer(2, "", "loadBalancerClass: bulkhead.io/ingress, selector: {a: b}"),
+            "selects no pods",
+        ),
     ] {
         let message = rejection(&leader, operation);
         assert!(message.contains(expected), "{message}");
@@ -225,7 +282,9 @@ fn address_leaves_a_cordoned_or_lost_node_with_a_higher_epoch() {
     leader.converge();
     let third = assigned(&leader, "s1");
     assert!(third.epoch > second.epoch && third.announcer != second.announcer && third.previous.is_none());
-    leader.lost_nodes.extend(NODES.map(|node| (node.to_owned(), leader.now)));
+    leader
+        .lost_nodes
+        .extend(NODES.map(|node| (node.to_owned(), leader.now)));
     leader.converge();
     assert_eq!(assigned(&leader, "s1"), third);
     assert_eq!(summary(&leader, "s1"), "192.0.2.10 NodeNotReady");

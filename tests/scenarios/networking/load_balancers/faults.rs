@@ -32,7 +32,8 @@ pub(super) fn drain_fails_no_connection(cluster: &Cluster) {
 /// Only the announcements on the wire can tell the node that it has lost its addresses.
 pub(super) fn partitioned_node_yields(cluster: &Cluster) {
     gather_addresses(cluster);
-    let partition = "table ip partition { chain output { type filter hook output priority 0; tcp dport 7443 drop; }; }";
+    let partition =
+        "table ip partition { chain output { type filter hook output priority 0; tcp dport 7443 drop; }; }";
     on_node(cluster, "node-1", &["nft", partition]);
     assert_no_request_fails(|| wait_until_moved(cluster));
     on_node(cluster, "node-1", &["nft", "delete table ip partition"]);
@@ -43,13 +44,20 @@ pub(super) fn addresses_outlive_the_controllers(cluster: &Cluster) {
     let leader = cluster.leader();
     cluster.kill(&leader);
     // With a dead controller among the endpoints, 20 connections would succeed in 3 of 10,000 attempts.
-    wait_for("the API at its pool address", MINUTE, || (0..20).all(|_| is_api_reachable(cluster)).then_some(()));
+    wait_for("the API at its pool address", MINUTE, || {
+        (0..20).all(|_| is_api_reachable(cluster)).then_some(())
+    });
     assert_no_request_fails(|| {
         let controllers = cluster.processes().into_iter();
-        for controller in controllers.filter(|process| process.role == "controller" && process.name != leader) {
+        for controller in controllers.filter(|process| process.role == "controller" && process.name != leader)
+        {
             cluster.kill(&controller.name);
         }
-        let outage = if machine::chaos_rounds().is_some() { ADDRESS_LIFETIME + LEASE } else { LEASE };
+        let outage = if machine::chaos_rounds().is_some() {
+            ADDRESS_LIFETIME + LEASE
+        } else {
+            LEASE
+        };
         let start = Instant::now();
         while start.elapsed() <= outage {
             assert_served_to_a_new_client();
@@ -74,14 +82,18 @@ pub(super) fn other_node_takes_over_after_a_power_loss(cluster: &Cluster) {
     println!("outage after a power loss: {outage:.2?}; lease: {LEASE:?}");
     // Other lanes run on a busy machine.
     assert!(machine::chaos_rounds().is_none() || outage <= LEASE + Duration::from_secs(1));
-    wait_for("the API at its pool address", MINUTE, || is_api_reachable(cluster).then_some(()));
+    wait_for("the API at its pool address", MINUTE, || {
+        is_api_reachable(cluster).then_some(())
+    });
 }
 
 /// Moves the addresses to the first node by cordoning the others.
 fn gather_addresses(cluster: &Cluster) {
     cluster.ctl_ok(&["cordon", "node-2", "node-3"]);
     for address in [WEB, INGRESS, CONTROL_PLANE] {
-        wait_for(&format!("{address} on node-1"), MINUTE, || (holders(cluster, address) == ["node-1"]).then_some(()));
+        wait_for(&format!("{address} on node-1"), MINUTE, || {
+            (holders(cluster, address) == ["node-1"]).then_some(())
+        });
     }
     cluster.ctl_ok(&["uncordon", "node-2", "node-3"]);
     assert_served_to_a_new_client();
@@ -99,7 +111,10 @@ fn wait_until_moved(cluster: &Cluster) {
 fn assert_served_to_a_new_client() {
     for address in [WEB, INGRESS] {
         host(&["ip", "neighbour", "flush", "to", address]);
-        assert_eq!(connect(address, 80, MINUTE).and_then(get).expect("a response"), "web");
+        assert_eq!(
+            connect(address, 80, MINUTE).and_then(get).expect("a response"),
+            "web"
+        );
     }
 }
 
@@ -109,7 +124,10 @@ fn assert_no_request_fails(action: impl FnOnce()) {
     let load = |address| {
         loop {
             let page = connect(address, 80, MINUTE).and_then(get);
-            assert!(page.as_ref().is_ok_and(|page| page == "web"), "{address}: {page:?}");
+            assert!(
+                page.as_ref().is_ok_and(|page| page == "web"),
+                "{address}: {page:?}"
+            );
             if is_done.load(Ordering::Relaxed) {
                 return;
             }
