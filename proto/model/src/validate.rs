@@ -23,6 +23,7 @@ use proto::Message;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta};
 
+use crate::annotations::load_balancer::POOL;
 use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
 use crate::annotations::{at_most_once, encryption, isolation, oom_kill};
 use crate::apply::merge;
@@ -300,6 +301,10 @@ fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
             errors.add(format!("metadata.annotations[{annotation}]"), wrong);
         }
     }
+    if meta.annotations.contains_key(POOL) && kind != Kind::Service && !kind.is_custom() {
+        let message = "has no effect here: write it into a Service, a Gateway or a GatewayClass";
+        errors.add(format!("metadata.annotations[{POOL}]"), message);
+    }
     if kind == Kind::Pod {
         return;
     }
@@ -350,9 +355,9 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
             format!("{path}.annotations[{key}]"),
             name::validate_label_key(&key.to_ascii_lowercase()),
         );
-        let is_of_object = path == "metadata" && CLUSTER_ANNOTATIONS.contains(&key.as_str());
+        let is_of_object = path == "metadata" && (key == POOL || CLUSTER_ANNOTATIONS.contains(&key.as_str()));
         if key.starts_with(ANNOTATION_PREFIX) && !POD_ANNOTATIONS.contains(&key.as_str()) && !is_of_object {
-            let known = POD_ANNOTATIONS.into_iter().chain(CLUSTER_ANNOTATIONS);
+            let known = [&POD_ANNOTATIONS[..], &CLUSTER_ANNOTATIONS, &[POOL]].concat();
             let near = schema::did_you_mean(schema::closest_name(key, known).as_deref());
             errors.add(
                 format!("{path}.annotations[{key}]"),

@@ -49,6 +49,8 @@ fn each_key_is_handled_as_its_row_specifies() {
         .iter()
         .chain(INGRESSES)
         .filter(|row| row.location != KeyLocation::Taint)
+        // A manifest of a custom resource needs its CRD. The Gateway API's scenario covers this row.
+        .filter(|row| row.applies_to != AppliesTo::Kind(Kind::CustomObject))
     {
         let key = row.key.replace('*', "c");
         let found = wellknown::find(row.location, row.applies_to, &key).expect("each row is found");

@@ -70,6 +70,12 @@ pub const INGRESSES: &[WellKnownKey] = &[
     ),
     row(
         Annotation,
+        AppliesTo::Kind(Kind::CustomObject), // Gateways and routes
+        ingress::SHARE_HOSTS,
+        Honored(ingress::validate_shared_namespaces),
+    ),
+    row(
+        Annotation,
         AppliesTo::Any,
         "ingress.bulkhead.io/*",
         Unsupported(
