@@ -5,6 +5,7 @@ mod autoscaler;
 mod certificate;
 mod cron_job;
 mod disruption_budget;
+mod gateway;
 mod ingress;
 mod ingress_backend;
 mod ingress_filters;
@@ -145,7 +146,9 @@ impl Diagnoser<'_> {
             Some(Any::ResourceQuota(quota)) => self.diagnose_quota(quota),
             Some(Any::HorizontalPodAutoscaler(autoscaler)) => self.diagnose_autoscaler(autoscaler),
             Some(Any::Namespace(namespace)) => self.diagnose_namespace(namespace),
-            _ => self.generic_causes(object),
+            _ => self
+                .diagnose_gateway_api(object)
+                .unwrap_or_else(|| self.generic_causes(object)),
         };
         causes.extend(self.blocked_by_finalizers(object));
         causes.extend(self.terminating_namespace(object));

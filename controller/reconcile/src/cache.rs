@@ -34,6 +34,7 @@ use model::Kind;
 use smol_str::SmolStr;
 use state::State;
 use state::key::ObjectKey;
+use state::kinds::gateways::GatewayCache;
 use state::record::Record;
 
 use self::batch::{BatchBuilder, Origin};
@@ -92,6 +93,7 @@ pub struct Reconciler {
     /// Workloads that lack pods because a quota is exhausted.
     quota_blocked: BTreeSet<ObjectKey>,
     pod_admission: PodAdmission,
+    gateways: GatewayCache,
     replacement: ReplacementMode,
     triggers: Triggers,
     pending: SchedulingQueue,
@@ -115,6 +117,7 @@ impl Reconciler {
     pub fn from_state(state: &State) -> Reconciler {
         let mut reconciler = Reconciler {
             revision: state.revision(),
+            gateways: GatewayCache::from_state(state),
             ..Reconciler::default()
         };
         let classes = PodClasses::from_state(state);
@@ -195,7 +198,7 @@ impl Reconciler {
 
     /// Returns the time of the next work in milliseconds since 1970; a past time means now. `None`: idle until the next change.
     pub fn next_due(&self) -> Option<i64> {
-        if self.basis.is_none() || !self.triggers.is_empty() {
+        if self.basis.is_none() || !self.triggers.is_empty() || self.gateways.is_due() {
             return Some(i64::MIN);
         }
         let times = [
@@ -238,6 +241,7 @@ impl Reconciler {
             leases: &self.leases,
             rejected: &self.rejected,
             pod_admission: &self.pod_admission,
+            gateways: self.gateways.graph(),
             surplus_pods: &surplus_pods,
             settled: self.settled,
             replacement: &self.replacement,

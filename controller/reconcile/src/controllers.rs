@@ -22,6 +22,7 @@ mod disruption_budget;
 mod encryption;
 mod fencing;
 mod garbage_collector;
+mod gateway;
 mod ingress;
 mod job;
 mod namespace;
@@ -153,6 +154,10 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
         reconcile: ingress::reconcile,
     },
     Controller {
+        kinds: &[], // naming the kinds of custom resources would wake all reconcilers for every one of them
+        reconcile: gateway::reconcile,
+    },
+    Controller {
         kinds: &[Kind::ValidatingAdmissionPolicy],
         reconcile: admission_policy::reconcile,
     },
@@ -181,6 +186,8 @@ pub(crate) struct ReconcileContext<'a> {
     pub(crate) rejected: &'a Retries,
     /// The workloads whose pods wait for admission webhooks and policies.
     pub(crate) pod_admission: &'a PodAdmission,
+    /// The evaluated Gateways and routes, if the cluster uses the Gateway API.
+    pub(crate) gateways: Option<&'a ::gateway::Graph>,
     /// Finished pods above the cluster's threshold.
     pub(crate) surplus_pods: &'a BTreeSet<ObjectKey>,
     /// The revision that all nodes have reached.

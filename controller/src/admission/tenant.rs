@@ -45,7 +45,9 @@ pub(crate) fn check(
         let old = old.as_ref();
         let error = match &new.object {
             Some(Any::Service(service)) => check_external_ips(old.and_then(object::of), service),
-            Some(Any::Ingress(ingress)) => hosts.conflict(old.and_then(object::of), ingress),
+            Some(Any::Ingress(ingress)) => hosts
+                .conflict(old.and_then(object::of), ingress)
+                .or_else(|| state.gateway_host_conflict(old.and_then(object::of), ingress)),
             // The priority class of a pod is immutable, so only a new pod is checked.
             Some(Any::Pod(pod)) => pod
                 .spec

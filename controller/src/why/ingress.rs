@@ -49,7 +49,7 @@ impl Diagnoser<'_> {
         causes
     }
 
-    fn diagnose_backend(
+    pub(super) fn diagnose_backend(
         &self,
         subject: &str,
         namespace: &str,
@@ -94,7 +94,13 @@ impl Diagnoser<'_> {
         }
     }
 
-    fn diagnose_certificate(&self, subject: &str, namespace: &str, name: &str, hosts: &[&str]) -> Vec<Cause> {
+    pub(super) fn diagnose_certificate(
+        &self,
+        subject: &str,
+        namespace: &str,
+        name: &str,
+        hosts: &[&str],
+    ) -> Vec<Cause> {
         let error = |reason, message: String| cause(Severity::Error, subject, reason, message);
         let key = object::make_key(Kind::Secret, namespace, name);
         let Some(secret) = self.state.get(&key).and_then(object::into::<Secret>) else {

@@ -6,6 +6,7 @@ pub mod api_access;
 pub(crate) mod crds;
 pub mod disruption_budgets;
 pub mod encryption;
+pub mod gateways;
 pub(crate) mod ingress;
 pub mod job;
 pub mod namespace_content;

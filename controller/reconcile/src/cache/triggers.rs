@@ -26,6 +26,7 @@
 //! | a Service or Ingress changes, or a pod finishes or is deleted | LoadBalancer Services that wait for ports |
 //! | a ready node's address, or an IngressClass | Services and Ingresses |
 //! | an AddressPool, a Service or a node | also the objects that `controllers/service/pool_triggers.rs` lists |
+//! | a Gateway API object, an object that one refers to, or the ingress addresses | the affected classes, Gateways and routes |
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use smol_str::SmolStr;
 use state::fit::NodeInfo;
 use state::key::ObjectKey;
 use state::kinds::disruption_budgets::provides_replicas;
+use state::kinds::gateways;
 use state::kinds::pod_ordinal;
 use state::kinds::storage;
 use state::record::{PodRecord, controller_ref};
@@ -224,6 +226,7 @@ impl Reconciler {
         match change.before_after() {
             BeforeAfter::Pod { key, before, after } => self.observe_pod(key, before, after),
             BeforeAfter::Whole { before, after } => {
+                self.gateways.observe(before, after);
                 if let Some(key) = after.or(before).and_then(ObjectKey::from_object) {
                     self.observe_object(key, before, after);
                 }
@@ -463,10 +466,19 @@ impl Reconciler {
         if triggers.has_daemon_nodes_changed {
             self.pending.topology_changed();
         }
+        let mut affected = self.gateways.refresh(state);
+        let addressed = self
+            .gateways
+            .graph()
+            .filter(|_| triggers.has_ingress_address_changed);
+        affected.extend(addressed.into_iter().flat_map(gateway::Graph::gateways));
+        for id in &affected {
+            self.enqueue(gateways::stored_key(id), false);
+        }
         let pending = state.services().pending_balancers();
         let may_hold_ports = |key: &ObjectKey| matches!(key.kind, Kind::Service | Kind::Ingress);
-        if !pending.is_empty() && (triggers.has_ownership_changed || triggers.keys.iter().any(may_hold_ports))
-        {
+        let may_free_ports = triggers.has_ownership_changed || !affected.is_empty();
+        if !pending.is_empty() && (may_free_ports || triggers.keys.iter().any(may_hold_ports)) {
             pending.iter().for_each(|key| self.enqueue(key.clone(), false));
         }
         for key in triggers.take_due(state) {

@@ -128,22 +128,22 @@ impl State {
         }
     }
 
-    /// Returns an Ingress for which the nodes listen on the ingress ports.
+    /// Returns an Ingress or Gateway for which the nodes listen on the ingress ports.
     pub(crate) fn first_built_in_ingress(&self) -> Option<&ObjectKey> {
         let mut all = self.entries(Kind::Ingress, None, None);
-        let (key, _) = all.find(|(_, record)| {
+        let ingress = all.find(|(_, record)| {
             let ingress = record.typed::<Ingress>();
             ingress.is_some_and(|ingress| self.has_built_in_class(ingress))
-        })?;
-        Some(key)
+        });
+        let gateway = || self.built_in_gateways().next().map(|(key, _)| key);
+        ingress.map(|(key, _)| key).or_else(gateway)
     }
 
     fn ingress_ports_in_use(&self) -> Option<String> {
         let key = self.first_built_in_ingress()?;
         Some(format!(
-            "the ports 80 and 443 of the nodes are taken by ingress {}/{}, and shared by all Ingresses",
-            key.namespace(),
-            key.name()
+            "the ports 80 and 443 of the nodes are taken by {}, and shared by all Ingresses",
+            super::gateways::describe(key)
         ))
     }
 }

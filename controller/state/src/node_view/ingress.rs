@@ -1,8 +1,9 @@
-//! The items for Ingresses, and the Secrets with their certificates. Each node that is excluded from serving Ingresses is an item too;
-//! there are few or none.
+//! The items for Ingresses, Gateways and routes, and the Secrets with their certificates. Each node that is excluded from serving them is
+//! an item too; there are few or none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gateway::{Id, Resource};
 use model::Kind;
 use model::kinds::ingress::{NODE_LABEL, certificates, nginx, support};
 use model::kinds::ingress_class::{BUILTIN_NAME, settings};
@@ -11,9 +12,10 @@ use proto::Message;
 use proto::node::v1::{Item, item};
 use proto::v1::{Ingress, Node, Object, ObjectMeta};
 
-use super::{Items, version};
-use crate::change::Change;
+use super::{Items, version, versioned_item};
+use crate::change::{BeforeAfter, Change};
 use crate::key::ObjectKey;
+use crate::kinds::gateways::{GatewayCache, stored_key};
 use crate::store::State;
 
 /// Tracks Ingresses, their classes, and the nodes' ingress label.
@@ -23,9 +25,10 @@ pub(super) struct IngressTracker {
     due: BTreeSet<ObjectKey>,
     /// An IngressClass changed, so all Ingresses must be recomputed.
     has_class_changed: bool,
-    /// The Secrets that each Ingress references.
+    gateways: GatewayCache,
+    /// The Secrets that each Ingress or Gateway references.
     secrets: BTreeMap<ObjectKey, BTreeSet<String>>,
-    /// The number of Ingresses that reference each Secret, by NAMESPACE/NAME.
+    /// The number of Ingresses and Gateways that reference each Secret, by NAMESPACE/NAME.
     references: BTreeMap<String, usize>,
     /// Secrets that changed, or gained or lost a reference, since the last `refresh`.
     due_secrets: BTreeSet<String>,
@@ -37,15 +40,22 @@ impl IngressTracker {
         Self {
             due: nodes.map(|(key, _)| key.clone()).collect(),
             has_class_changed: true,
+            gateways: GatewayCache::from_state(state),
             ..Self::default()
         }
     }
 
     pub(super) fn is_due(&self) -> bool {
-        self.has_class_changed || !self.due.is_empty() || !self.due_secrets.is_empty()
+        self.has_class_changed
+            || !self.due.is_empty()
+            || !self.due_secrets.is_empty()
+            || self.gateways.is_due()
     }
 
     pub(super) fn observe(&mut self, change: &Change) {
+        if let BeforeAfter::Whole { before, after } = change.before_after() {
+            self.gateways.observe(before, after);
+        }
         match change.kind() {
             Some(Kind::Ingress) => self.due.extend(ObjectKey::from_object(change.object())),
             Some(Kind::IngressClass) => self.has_class_changed = true,
@@ -98,6 +108,9 @@ impl IngressTracker {
             });
             has_changed |= items.put(&name, item);
         }
+        for id in self.gateways.refresh(state) {
+            has_changed |= self.refresh_gateway_item(&id, items);
+        }
         for secret in std::mem::take(&mut self.due_secrets) {
             let is_referenced = self.references.contains_key(&secret);
             let version = is_referenced.then(|| secret_version(state, &secret));
@@ -106,7 +119,25 @@ impl IngressTracker {
         has_changed
     }
 
-    /// Replaces the set of Secrets that an Ingress references.
+    /// Updates the item of a Gateway or route, and returns whether it changed.
+    fn refresh_gateway_item(&mut self, id: &Id, items: &mut Items) -> bool {
+        let graph = self.gateways.graph();
+        let content = if id.resource == Resource::Gateway {
+            let view = graph.and_then(|graph| graph.gateway_view(&id.name));
+            let listeners = view.iter().flat_map(|view| &view.listeners);
+            let secrets = listeners.flat_map(|listener| listener.certificates.iter().cloned());
+            self.set_references(&stored_key(id), secrets.collect());
+            view.map(item::Item::Gateway)
+        } else {
+            graph
+                .and_then(|graph| graph.route_view(id))
+                .map(item::Item::Route)
+        };
+        let key = format!("{}/{}", id.resource.kind(), id.name);
+        items.put(&key, content.map(|content| versioned_item(key.clone(), content)))
+    }
+
+    /// Replaces the set of Secrets that an Ingress or Gateway references.
     fn set_references(&mut self, ingress: &ObjectKey, secrets: BTreeSet<String>) {
         let before = self.secrets.remove(ingress).unwrap_or_default();
         for secret in secrets.difference(&before) {

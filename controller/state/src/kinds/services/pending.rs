@@ -43,13 +43,7 @@ impl std::fmt::Display for BlockedPort {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "port {} of the nodes is ", self.port)?;
         match &self.holder {
-            PortHolder::Object(key) => write!(
-                f,
-                "taken by {} {}/{}",
-                key.kind.singular(),
-                key.namespace(),
-                key.name()
-            ),
+            PortHolder::Object(key) => write!(f, "taken by {}", crate::kinds::gateways::describe(key)),
             PortHolder::Reserved(purpose) => write!(f, "reserved for {purpose}"),
         }
     }

@@ -1,0 +1,176 @@
+//! Connects the Gateway API, whose objects are custom resources, to the state. The `gateway` crate has its rules.
+
+use std::collections::BTreeSet;
+
+use gateway::{Cluster, Graph};
+use model::kinds::ingress::SHARE_HOSTS;
+use model::validate::{Cause, FieldError};
+use model::{Kind, crd};
+use proto::v1::{Ingress, Object};
+
+use crate::key::ObjectKey;
+use crate::record::Record;
+use crate::schema_level::GATEWAY_API;
+use crate::store::State;
+
+pub use gateway::{CONTROLLER_NAME, GATEWAYS, Id, Resource, diagnosis};
+
+/// A [`Graph`] that follows the state. It is built at the first Gateway API object, so other clusters do not pay for it.
+#[derive(Clone, Debug, Default)]
+pub struct GatewayCache {
+    graph: Option<Graph>,
+    /// The cluster uses the Gateway API. The graph still waits for the schema level.
+    is_wanted: bool,
+    /// A change has arrived since the last attempt to build the graph.
+    is_build_due: bool,
+}
+
+impl GatewayCache {
+    /// Starts to follow a state. The first refresh reports all objects.
+    pub fn from_state(state: &State) -> Self {
+        let mut definitions = state.definitions().established();
+        let is_wanted = definitions.any(|definition| definition.group() == gateway::GROUP);
+        Self {
+            graph: None,
+            is_wanted,
+            is_build_due: is_wanted,
+        }
+    }
+
+    /// Records the change of an object other than a pod.
+    pub fn observe(&mut self, before: Option<&Object>, after: Option<&Object>) {
+        if let Some(graph) = &mut self.graph {
+            graph.observe(before, after);
+        } else if after.and_then(Id::from_object).is_some() {
+            (self.is_wanted, self.is_build_due) = (true, true);
+        }
+    }
+
+    /// Whether [`GatewayCache::refresh`] has work.
+    pub fn is_due(&self) -> bool {
+        self.is_build_due || self.graph.as_ref().is_some_and(Graph::is_due)
+    }
+
+    /// Returns the objects that the observed changes affect. `state` must contain exactly those changes.
+    pub fn refresh(&mut self, state: &State) -> BTreeSet<Id> {
+        self.is_build_due = false;
+        if self.graph.is_none() && self.is_wanted && state.level() >= GATEWAY_API {
+            let graph = self.graph.insert(Graph::default());
+            let ingresses = state.entries(Kind::Ingress, None, None);
+            let ingresses = ingresses.filter_map(|(_, record)| whole(record));
+            for object in ingresses.chain(state.gateway_api_objects()) {
+                graph.observe(None, Some(object));
+            }
+        }
+        let graph = self.graph.as_mut();
+        graph.map(|graph| graph.refresh(state)).unwrap_or_default()
+    }
+
+    /// Returns the graph as of the last refresh; `None` if the cluster does not use the Gateway API.
+    pub fn graph(&self) -> Option<&Graph> {
+        self.graph.as_ref()
+    }
+}
+
+/// Returns the key under which a Gateway API object is stored.
+pub fn stored_key(id: &Id) -> ObjectKey {
+    ObjectKey::new(id.resource.stored_kind(), &id.name.namespace, &id.stored_name())
+}
+
+/// Describes an object as `gateway shop/web`. A Gateway has its own kind and name there, instead of the stored ones.
+pub(crate) fn describe(key: &ObjectKey) -> String {
+    match Id::from_stored(key.kind, key.namespace(), key.name()) {
+        Some(id) => format!("{} {}", id.resource.kind().to_ascii_lowercase(), id.name),
+        None => format!("{} {}/{}", key.kind.singular(), key.namespace(), key.name()),
+    }
+}
+
+impl Cluster for State {
+    fn object(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Object> {
+        whole(self.records.get(&ObjectKey::new(kind, namespace, name))?)
+    }
+
+    fn is_built_in_ingress(&self, ingress: &Ingress) -> bool {
+        self.has_built_in_class(ingress)
+    }
+}
+
+impl State {
+    /// Returns a stored Gateway API object.
+    pub fn gateway_api_object(&self, id: &Id) -> Option<&Object> {
+        whole(self.records.get(&stored_key(id))?)
+    }
+
+    /// Whether an object is a Gateway whose class belongs to the built-in controller.
+    ///
+    /// Raft's apply uses the result, so this function does not call the parser of the `gateway` crate, which may change.
+    pub fn is_built_in_gateway(&self, object: &Object) -> bool {
+        let controller_matches = || {
+            Id::from_object(object).filter(|id| id.resource == Resource::Gateway)?;
+            let body = crd::body(object)?;
+            let class = Id::new(
+                Resource::GatewayClass,
+                "",
+                body["spec"]["gatewayClassName"].as_str()?,
+            );
+            Some(crd::body(self.gateway_api_object(&class)?)?["spec"]["controllerName"] == CONTROLLER_NAME)
+        };
+        self.level() >= GATEWAY_API && controller_matches() == Some(true)
+    }
+
+    /// Returns the Gateways of the built-in controller. Once their CRD exists, the cost is proportional to all custom resources.
+    pub fn built_in_gateways(&self) -> impl Iterator<Item = (&ObjectKey, &Object)> {
+        let installed = self.definitions().get(GATEWAYS).into_iter();
+        let records = installed.flat_map(|_| self.custom_resources_of(GATEWAYS));
+        let objects = records.filter_map(|(key, record)| Some((key, whole(record)?)));
+        objects.filter(|(_, object)| self.is_built_in_gateway(object))
+    }
+
+    /// Describes the Service or pod that keeps the proxy from receiving connections at the ports 80 and 443 of the nodes.
+    pub fn ingress_port_holder(&self) -> Option<String> {
+        self.services().ingress_port_holder()
+    }
+
+    /// Returns the first host that `new` adds to `old` although a Gateway or route of another namespace serves it.
+    pub fn gateway_host_conflict(&self, old: Option<&Ingress>, new: &Ingress) -> Option<FieldError> {
+        self.definitions()
+            .get(GATEWAYS)
+            .filter(|_| self.level() >= GATEWAY_API)?;
+        let before = old.map(named_hosts).unwrap_or_default();
+        let added: Vec<&str> = named_hosts(new).difference(&before).copied().collect();
+        let namespace = &new.metadata.as_ref().filter(|_| !added.is_empty())?.namespace;
+        let (host, owner) = gateway::host_owner(self, &mut self.gateway_api_objects(), namespace, &added)?;
+        let message = format!(
+            "host {host} is served by namespace {}; to share, annotate that namespace or its {} with {SHARE_HOSTS}={namespace}",
+            owner.name.namespace,
+            owner.resource.kind()
+        );
+        Some(FieldError::with_cause(Cause::Forbidden, "spec.rules", message))
+    }
+
+    fn gateway_api_objects(&self) -> impl Iterator<Item = &Object> {
+        let kinds = [Kind::ClusterCustomObject, Kind::CustomObject].into_iter();
+        let records = kinds.flat_map(|kind| self.entries(kind, None, None));
+        let objects = records.filter_map(|(_, record)| whole(record));
+        objects.filter(|object| Id::from_object(object).is_some())
+    }
+}
+
+fn whole(record: &Record) -> Option<&Object> {
+    match record {
+        Record::Whole(object) => Some(object),
+        Record::Pod(_) => None,
+    }
+}
+
+fn named_hosts(ingress: &Ingress) -> BTreeSet<&str> {
+    let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
+    let certificates = ingress.spec.iter().flat_map(|spec| &spec.tls);
+    let hosts = rules
+        .map(|rule| &rule.host)
+        .chain(certificates.flat_map(|tls| &tls.hosts));
+    hosts
+        .map(String::as_str)
+        .filter(|host| !host.is_empty())
+        .collect()
+}
