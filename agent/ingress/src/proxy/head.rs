@@ -176,6 +176,13 @@ impl Fields {
         str::from_utf8(self.get(name)?).ok()
     }
 
+    /// Returns the value of the first cookie with this name, which is the one with the longest path (RFC 6265, 5.4).
+    pub(crate) fn cookie(&self, name: &str) -> Option<&[u8]> {
+        let lines = self.get_all("Cookie");
+        let mut pairs = lines.flat_map(|line| line.split(|byte| *byte == b';').map(<[u8]>::trim_ascii));
+        pairs.find_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="))
+    }
+
     pub(crate) fn contains(&self, name: &str) -> bool {
         self.get(name).is_some()
     }

@@ -32,7 +32,7 @@ impl CanaryRoute {
             }
         });
         by_header
-            .or_else(|| always_or_never(find_cookie(fields, cookie.as_deref()?)?))
+            .or_else(|| always_or_never(fields.cookie(cookie.as_deref()?)?))
             .unwrap_or_else(|| self.split.next_below((*total).into()) < (*weight).into())
     }
 }
@@ -43,15 +43,4 @@ fn always_or_never(value: &[u8]) -> Option<bool> {
         b"never" => Some(false),
         _ => None,
     }
-}
-
-fn find_cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
-    let mut pairs = fields
-        .get_all("cookie")
-        .flat_map(|line| line.split(|byte| *byte == b';'));
-    pairs.find_map(|pair| {
-        pair.trim_ascii()
-            .strip_prefix(name.as_bytes())?
-            .strip_prefix(b"=")
-    })
 }

@@ -119,16 +119,13 @@ impl Table {
         Some(endpoints.select(None, None))
     }
 
-    /// Selects the endpoints for a subrequest to an Ingress's path. A default backend or a path that restricts access has none: that
+    /// Selects the endpoints for a subrequest to an Ingress's path. A rule for all paths or one that restricts access has none: that
     /// backend is the protected application itself.
     pub(crate) fn local_endpoints(&self, host: &str, path: &str) -> Option<Upstream> {
         let head = RequestHead::default();
         let search = Search::new(&head, path);
         let route = self.ingresses.find(host, &search)?;
-        if search.is_incomplete()
-            || matches!(route.path, PathMatch::Default)
-            || route.rule.access_guards().is_some()
-        {
+        if search.is_incomplete() || route.prefix() == "/" || route.rule.access_guards().is_some() {
             return None;
         }
         let endpoints = self.endpoints(route.rule.next_backend()?)?;
