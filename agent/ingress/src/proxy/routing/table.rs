@@ -19,7 +19,7 @@ use rustls::sign::CertifiedKey;
 
 use super::gateway::{Gateways, Listener, PortKey, PortProtocol};
 use super::ingress::Ingresses;
-use super::matching::{PathMatch, Route, Search};
+use super::matching::{Route, Search};
 use super::rule::Backend;
 use super::secrets::Secrets;
 use super::services::{Endpoints, Pods, PortReference, Service, Upstream};
