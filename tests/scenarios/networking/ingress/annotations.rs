@@ -146,15 +146,14 @@ fn check_password_changes(testbed: &Testbed) {
 }
 
 fn check_unsafe_auth_urls(testbed: &Testbed) {
-    // Without a rule for `/auth`, the subrequest would reach the protected backend, which responds with 200.
-    testbed.apply(&[ingress(
-        "own",
-        &[("auth-url", "https://$host/auth")],
-        "own.test",
-        "/",
-        "main",
-    )]);
-    wait_for_status("own.test", &[], 500);
+    // Without a rule for `/auth`, the subrequest would reach the application, which responds with 200 to every path.
+    let on_own_host = [("auth-url", "https://$host/auth")];
+    testbed.apply(&[
+        ingress("public", &[], "own.test", "/", "main"),
+        ingress("private", &on_own_host, "own.test", "/admin", "main"),
+    ]);
+    wait_for_status("own.test", &[], 200);
+    wait_for_status("own.test/admin", &[], 500);
 
     let metadata = json!({"name": "deny", "namespace": "sso"});
     testbed.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": {"podSelector": {}}})]);

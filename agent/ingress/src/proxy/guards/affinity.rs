@@ -62,17 +62,9 @@ pub(super) fn format_cookie(
     )
 }
 
-/// Returns the tags in the first cookie with the configured name, which is the one with the longest path (RFC 6265, 5.4).
+/// Returns the tags in the request's cookie.
 fn tags<'a>(settings: &CookieAffinity, request: &'a Fields) -> impl Iterator<Item = u64> + use<'a> {
-    let mut cookies = request
-        .get_all("Cookie")
-        .flat_map(|line| line.split(|byte| *byte == b';'));
-    let value = cookies.find_map(|cookie| {
-        cookie
-            .trim_ascii()
-            .strip_prefix(settings.name.as_bytes())?
-            .strip_prefix(b"=")
-    });
+    let value = request.cookie(&settings.name);
     let value = value
         .and_then(|value| str::from_utf8(value).ok())
         .unwrap_or_default();
