@@ -8,6 +8,7 @@ mod aggregator;
 mod api;
 mod api_access;
 mod audit;
+mod automatic_https;
 mod autoscale;
 mod backup_records;
 mod barrier;

@@ -203,6 +203,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let mut loops = JoinSet::new();
     loops.spawn(follower.run());
     loops.spawn(crate::api_access::run(node.clone(), authorities.clone()));
+    let settled = components.barrier.settled();
+    loops.spawn(crate::automatic_https::run(node.clone(), settled));
     loops.spawn(Aggregator::new(node.clone(), components.calls.tunnel(), authorities.clone()).run());
     let routes = components.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {

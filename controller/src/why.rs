@@ -1,5 +1,6 @@
 //! Explains why an object is not in its desired state, with the most severe reason first and a hint for each. Performs no I/O.
 
+mod acme;
 mod admission;
 mod autoscaler;
 mod certificate;
@@ -97,10 +98,12 @@ impl Diagnoser<'_> {
     pub(crate) fn reasons(&self, object: &Object) -> Vec<Reason> {
         let mut causes = self.causes(object);
         self.explain_webhooks(object, &mut causes);
-        if causes.is_empty() {
+        let certificates = self.automatic_certificates(object);
+        if causes.is_empty() && certificates.iter().all(|it| it.severity == Severity::Info) {
             let subject = object::display(object);
             causes.push(cause(Severity::Info, &subject, "Fine", healthy_message(object)));
         }
+        causes.extend(certificates);
         causes.iter_mut().for_each(admission::add_pod_security_hint);
         causes.extend(self.selecting_policies(object));
         causes.sort_by_key(|cause| cause.severity); // a stable sort keeps the order within each severity
@@ -140,6 +143,7 @@ impl Diagnoser<'_> {
             Some(Any::Ingress(ingress)) => self
                 .blocked_ingress(ingress)
                 .unwrap_or_else(|| self.diagnose_ingress(ingress)),
+            Some(Any::AcmeCertificate(it)) => vec![self.diagnose_automatic_certificate(it)],
             Some(Any::PersistentVolumeClaim(claim)) => self.diagnose_claim(claim),
             Some(Any::PersistentVolume(volume)) => self.diagnose_volume(volume),
             Some(Any::PodDisruptionBudget(budget)) => self.diagnose_disruption_budget(budget),

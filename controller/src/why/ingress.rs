@@ -43,7 +43,12 @@ impl Diagnoser<'_> {
                 causes.extend(self.diagnose_backend(&subject, &meta.namespace, backend));
             }
         }
-        for (secret, hosts) in certificates(spec) {
+        let is_automatic = |name: &str| {
+            self.state
+                .has_record(Kind::AcmeCertificate, &meta.namespace, name)
+        };
+        let requests = model::kinds::acme::requested_issuer(&meta).is_some();
+        for (secret, hosts) in certificates(spec).filter(|(name, _)| !(requests && is_automatic(name))) {
             causes.extend(self.diagnose_certificate(&subject, &meta.namespace, secret, &hosts));
         }
         causes
@@ -108,7 +113,7 @@ impl Diagnoser<'_> {
                 "there is no secret {name} in namespace {namespace}: clients get the untrusted default certificate"
             );
             let hint = format!(
-                "`ctl create secret tls {name} --cert FILE --key FILE -n {namespace}` creates it; Bulkhead does not request certificates itself"
+                "`ctl create secret tls {name} --cert FILE --key FILE -n {namespace}` creates it, or the annotation acme.bulkhead.io/issuer requests one"
             );
             return vec![error("NoCertificate", message).hint(hint)];
         };

@@ -4,6 +4,7 @@
 //! compare its [`Items`] with their agents' copies.
 
 mod certificates;
+mod challenges;
 pub mod endpoints;
 mod ingress;
 pub(crate) mod policies;
@@ -33,6 +34,7 @@ use crate::change::Change;
 use crate::key::ObjectKey;
 use crate::kinds::storage;
 use crate::store::State;
+use challenges::ChallengeTracker;
 use endpoints::EndpointTracker;
 use ingress::IngressTracker;
 use policies::PolicyTracker;
@@ -101,6 +103,7 @@ pub struct NodeView {
     ingresses: IngressTracker,
     policies: PolicyTracker,
     zones: ZoneTracker,
+    challenges: ChallengeTracker,
     tunnels: TunnelTracker,
     /// The revision of the last observed change.
     revision: u64,
@@ -122,6 +125,7 @@ impl NodeView {
             terminating: TerminatingPods::from_state(state),
             policies: PolicyTracker::from_state(state),
             zones: ZoneTracker::from_state(state),
+            challenges: ChallengeTracker::from_state(state),
             tunnels: TunnelTracker::new(),
             revision: state.revision(),
             items: Items {
@@ -154,11 +158,13 @@ impl NodeView {
             self.ingresses.observe(change);
             self.policies.observe(change);
             self.zones.observe(change);
+            self.challenges.observe(change);
             self.tunnels.observe(change);
         }
         !(self.services.is_empty() && self.volumes.is_empty())
             || self.terminating.is_due()
             || self.zones.is_due()
+            || self.challenges.is_due()
             || self.ingresses.is_due()
             || self.policies.is_due()
             || self.tunnels.is_due()
@@ -194,6 +200,7 @@ impl NodeView {
         {
             has_changed |= self.items.put(&key, item);
         }
+        has_changed |= self.challenges.refresh(state, &mut self.items);
         let tunnels = self.tunnels.refresh(state);
         for (key, content) in self.policies.refresh(state).into_iter().chain(tunnels) {
             let item = content.map(|content| versioned_item(key.clone(), content));

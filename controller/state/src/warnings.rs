@@ -1,6 +1,7 @@
 //! Warnings for applied objects that Kubernetes accepts and that have less effect in Bulkhead. Nothing rejects such an object and nothing
 //! fails later, so the warning is the user's only notice.
 
+mod acme;
 mod ingress;
 mod misleading;
 mod other_controllers;

@@ -1,6 +1,7 @@
 //! `ctl create`: creates new objects from manifests or from arguments. It also creates tokens, with which a ServiceAccount
 //! authenticates instead of a certificate.
 
+mod acme_issuer;
 mod configmap_secret;
 mod cron_job;
 mod deployment;
@@ -42,6 +43,9 @@ pub(crate) struct CreateArgs {
 enum CreateCommand {
     /// Request a token for a ServiceAccount and print it; it cannot be shown again
     Token(TokenArgs),
+    /// Create an AcmeIssuer: an account at a certificate authority, for automatic HTTPS
+    #[command(name = "acmeissuer")]
+    AcmeIssuer(acme_issuer::AcmeIssuerArgs),
     #[command(flatten)]
     Object(ObjectCommand),
 }
@@ -143,6 +147,7 @@ pub(crate) async fn run(
     };
     let (object, options) = match verb {
         CreateCommand::Token(args) => return create_token(args, &open()?, out).await,
+        CreateCommand::AcmeIssuer(args) => return args.run(open, out).await,
         CreateCommand::Object(ObjectCommand::Job(job::JobArgs {
             from: Some(from),
             name,

@@ -25,6 +25,7 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
             (format!("spec.tls[{index}].secretName"), message.to_owned())
         })
         .collect();
+    found.extend(super::acme::warnings(state, object::meta(applied), ingress));
     if state.has_built_in_class(ingress) {
         let annotations = object::meta(applied).annotations.iter();
         found.extend(annotations.filter_map(|(key, value)| annotation_warning(state, key, value)));
@@ -56,7 +57,7 @@ fn annotation_warning(state: &State, key: &str, value: &str) -> Option<FieldWarn
             return None;
         }
         Support::NeedsCertManager => {
-            "has no effect: cert-manager is not installed, so no certificate is issued; create the Secret with `ctl create secret tls`"
+            "has no effect: cert-manager is not installed, so no certificate is issued; use the annotation acme.bulkhead.io/issuer instead"
         }
         Support::Ignored => "has no effect: the built-in ingress controller ignores it",
         Support::Unsupported(_) => "is not supported, so every path of the Ingress returns 503; remove it",

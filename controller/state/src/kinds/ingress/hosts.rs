@@ -98,14 +98,17 @@ impl<'a> IngressHosts<'a> {
         let is_allowed = users.iter().any(|meta| match meta.namespace == namespace {
             // A namespace that the host is shared with can add it to an Ingress that is older than the owner's. That must not lock the
             // owner out.
-            true => oldest.namespace == namespace || self.is_shared_with(meta, &oldest.namespace),
-            false => self.is_shared_with(meta, namespace),
+            true => oldest.namespace == namespace || self.state.shares_hosts(meta, &oldest.namespace),
+            false => self.state.shares_hosts(meta, namespace),
         });
         (!is_allowed).then_some(oldest)
     }
+}
 
-    fn is_shared_with(&self, ingress: &ObjectMeta, guest: &str) -> bool {
-        let namespace = self.state.namespace(&ingress.namespace);
+impl State {
+    /// Whether an Ingress or its namespace allows the namespace `guest` to use its hosts.
+    pub fn shares_hosts(&self, ingress: &ObjectMeta, guest: &str) -> bool {
+        let namespace = self.namespace(&ingress.namespace);
         let metas = namespace
             .and_then(|it| it.metadata.as_ref())
             .into_iter()

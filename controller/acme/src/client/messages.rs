@@ -1,0 +1,132 @@
+//! The JSON objects that a CA sends (RFC 8555, section 7.1). Fields that the client does not use are ignored.
+
+use std::fmt;
+
+use model::text::escape_unprintable;
+use serde::Deserialize;
+
+/// The longest text of a CA that a status repeats.
+const QUOTE_CHARS_MAX: usize = 400;
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Directory {
+    pub(super) new_nonce: String,
+    pub(super) new_account: String,
+    pub(super) new_order: String,
+    pub(super) renewal_info: Option<String>,
+    #[serde(default)]
+    pub(super) meta: DirectoryMeta,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct DirectoryMeta {
+    pub(super) external_account_required: bool,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct AccountState {
+    #[serde(default)]
+    pub(super) contact: Vec<String>,
+}
+
+/// The state of an order, an authorization or a challenge (section 7.1.6).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Status {
+    Pending,
+    Ready,
+    Processing,
+    Valid,
+    /// Also deactivated, expired and revoked.
+    #[serde(other)]
+    Invalid,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Order {
+    pub(crate) status: Status,
+    #[serde(default)]
+    pub(crate) authorizations: Vec<String>,
+    #[serde(default)]
+    pub(crate) finalize: String,
+    pub(crate) certificate: Option<String>,
+    pub(crate) error: Option<Problem>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Authorization {
+    pub(crate) identifier: Identifier,
+    pub(crate) status: Status,
+    #[serde(default)]
+    pub(crate) challenges: Vec<Challenge>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Identifier {
+    pub(crate) value: String,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Challenge {
+    pub(crate) r#type: String,
+    pub(crate) url: String,
+    pub(crate) status: Status,
+    /// Some challenge types have no token.
+    #[serde(default)]
+    pub(crate) token: String,
+    pub(crate) error: Option<Problem>,
+}
+
+/// RFC 9773, section 4.2.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RenewalInfo {
+    suggested_window: Window,
+}
+
+#[derive(Debug, Deserialize)]
+struct Window {
+    start: String,
+    end: String,
+}
+
+impl RenewalInfo {
+    /// Returns the window in seconds since 1970, or `None` if it is not valid.
+    pub(crate) fn window(&self) -> Option<std::ops::Range<i64>> {
+        let parse = |text: &str| text.parse::<jiff::Timestamp>().ok().map(|time| time.as_second());
+        let window = parse(&self.suggested_window.start)?..parse(&self.suggested_window.end)?;
+        (!window.is_empty()).then_some(window)
+    }
+}
+
+/// An error report (section 6.7).
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Problem {
+    r#type: String,
+    detail: String,
+}
+
+impl Problem {
+    /// Returns the error type without its URN prefix.
+    pub(super) fn name(&self) -> &str {
+        self.r#type.rsplit(':').next().unwrap_or_default()
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.detail.as_str(), self.name()) {
+            ("", "") => formatter.write_str("no details"),
+            (text, "") | ("", text) => formatter.write_str(&quote(text)),
+            (detail, name) => write!(formatter, "{} ({})", quote(detail), quote(name)),
+        }
+    }
+}
+
+/// Truncates and escapes a CA's text for a status or a log line.
+pub(crate) fn quote(text: &str) -> String {
+    escape_unprintable(&text.chars().take(QUOTE_CHARS_MAX).collect::<String>())
+}
