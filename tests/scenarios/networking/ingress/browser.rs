@@ -71,7 +71,7 @@ spec:
 "#;
 
 /// Loads the site through one node with a new profile, and returns the document after its script has run.
-fn browse(cluster: &Cluster, node: &str, certificate: &Path) -> String {
+pub(super) fn browse(cluster: &Cluster, node: &str, certificate: &Path) -> String {
     let pin = "openssl x509 -pubkey -noout -in \"$0\" | openssl pkey -pubin -outform der | openssl dgst -sha256 -binary | openssl base64";
     let pin = run(Command::new("sh").args(["-c", pin]).arg(certificate)).stdout;
     let profile = cluster.directory().join(node);
