@@ -66,10 +66,6 @@ impl Challenges {
         }
     }
 
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
-    }
-
     /// Returns the response body for an HTTP-01 validation of a lower-case host. Requests with other tokens are routed as usual, because
     /// they may belong to cert-manager or to an application.
     pub(crate) fn http_response(&self, host: &str, path: &str) -> Option<Bytes> {
