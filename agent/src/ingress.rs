@@ -116,8 +116,7 @@ async fn sync_proxy(
                 send_changes(node, &mut connection, &now, &mut resolver).await?;
                 proxy = Some(connection);
             } else {
-                proxy = None;
-                ProxyProcess::stop(directory).await?;
+                stop(proxy.take(), directory, &mut reports).await?;
             }
             set_unavailable_condition(node, None);
         }
@@ -168,6 +167,16 @@ async fn connect(
         true => connection.process.replace(directory).await.map(new),
         false => Ok(connection),
     }
+}
+
+/// Fetches the last report of a proxy, and stops the proxy.
+async fn stop(existing: Option<Connection>, directory: &Path, reports: &mut ReportSink) -> io::Result<()> {
+    if let Some(mut connection) = existing.filter(|connection| !connection.process.is_outdated())
+        && let Err(cause) = reports.fetch(&mut connection.process).await
+    {
+        tracing::warn!(%cause, "cannot fetch the last report of the ingress proxy");
+    }
+    ProxyProcess::stop(directory).await
 }
 
 async fn send_changes(

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::proxy::routing::TableBuilder;
-use crate::proxy::routing::tests::{Routed, annotated, client, ingress, ingress_item};
+use crate::proxy::routing::tests::{Routed, annotated, ingress, ingress_item};
 
 const OUTCOME: Outcome = Outcome {
     status: 200,
@@ -42,9 +42,7 @@ fn table(access_log: &str) -> TableBuilder {
 }
 
 fn finish(recorder: &Recorder, routed: &mut Routed) {
-    routed
-        .exchange
-        .finish(recorder, &routed.head, &client("192.0.2.1:80", None), OUTCOME);
+    routed.exchange.finish(recorder, &routed.head, OUTCOME);
 }
 
 #[test]

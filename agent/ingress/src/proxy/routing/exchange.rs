@@ -75,11 +75,11 @@ pub(crate) struct Outcome {
 /// One request and its response. It keeps no reference to the table, so a long response neither delays nor notices a change.
 pub(crate) struct Exchange {
     begun: Instant,
-    origin: Option<Origin>,
+    /// Set if the access log is enabled.
+    logged_origin: Option<Origin>,
     route: Option<Arc<Route>>,
     backend: Option<Arc<Backend>>,
     guard_state: GuardState,
-    is_logged: bool,
     /// For the access log: the host and path before a rewrite.
     original: Option<Box<[String; 2]>>,
     /// The HTTP status for which a gRPC error stands.
@@ -92,15 +92,26 @@ impl Exchange {
     pub(crate) fn begin() -> Self {
         Self {
             begun: Instant::now(),
-            origin: None,
+            logged_origin: None,
             route: None,
             backend: None,
             guard_state: GuardState::default(),
-            is_logged: false,
             original: None,
             grpc_failure: None,
             upgraded_after: None,
         }
+    }
+
+    /// Sets the `X-Forwarded-*` fields. For a request that is refused without [`Self::on_request`], call it so that the request is logged.
+    pub(crate) fn identify_client(
+        &mut self,
+        table: &Table,
+        head: &mut RequestHead,
+        client: &ClientInfo,
+    ) -> Origin {
+        let origin = set_forwarded(head, client, &table.settings);
+        self.logged_origin = table.settings.access_log.then_some(origin);
+        origin
     }
 
     /// Routes a request, and changes its head to the one that the backend receives.
@@ -111,8 +122,7 @@ impl Exchange {
         client: &ClientInfo,
         subrequests: &Subrequests,
     ) -> Decision {
-        let origin = set_forwarded(head, client, &table.settings);
-        (self.origin, self.is_logged) = (Some(origin), table.settings.access_log);
+        let origin = self.identify_client(table, head, client);
         let route = match self.select_route(table, head, client, origin) {
             Ok(route) => route,
             Err(response) => return Decision::Respond(*response),
@@ -163,13 +173,7 @@ impl Exchange {
     }
 
     /// Counts the request, and logs it if the access log is enabled.
-    pub(crate) fn finish(
-        &mut self,
-        recorder: &Recorder,
-        head: &RequestHead,
-        client: &ClientInfo,
-        mut outcome: Outcome,
-    ) {
+    pub(crate) fn finish(&mut self, recorder: &Recorder, head: &RequestHead, mut outcome: Outcome) {
         let duration = self.begun.elapsed();
         outcome.status = self.grpc_failure.map_or(outcome.status, |status| status.as_u16());
         let of_backend = self.backend.as_ref().map(|backend| &backend.label);
@@ -177,11 +181,9 @@ impl Exchange {
             .or(self.rule().map(|rule| &rule.label))
             .unwrap_or_else(|| Label::unmatched());
         recorder.count(label, &outcome, self.upgraded_after.unwrap_or(duration));
-        if self.is_logged && !self.rule().is_some_and(|rule| rule.omits_access_log) {
-            let origin = self.origin.unwrap_or(Origin {
-                address: client.peer.ip(),
-                is_secure: client.is_secure,
-            });
+        if let Some(origin) = self.logged_origin
+            && !self.rule().is_some_and(|rule| rule.omits_access_log)
+        {
             let (host, path) = match self.original.as_deref() {
                 Some([host, path]) => (host.as_str(), path.as_str()),
                 None => (head.host.name.as_str(), head.path()),
@@ -263,7 +265,7 @@ impl Exchange {
 
     fn rewrite(&mut self, route: &Route, head: &mut RequestHead) -> Result<(), Failure> {
         let rule = &*route.rule;
-        if self.is_logged && (rule.host_rewrite.is_some() || rule.path_rewrite.is_some()) {
+        if self.logged_origin.is_some() && (rule.host_rewrite.is_some() || rule.path_rewrite.is_some()) {
             self.original = Some(Box::new([head.host.name.clone(), head.path().to_owned()]));
         }
         if let Some(host) = &rule.host_rewrite {
