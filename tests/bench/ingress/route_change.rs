@@ -1,7 +1,8 @@
 //! The cost of one more Ingress with its own TLS Secret, among 1,000 and among 10,000.
 //!
 //! The cost is the CPU time of the controller, the agent and the proxy, from `ctl apply` until the node serves the new host with its
-//! certificate. `BULKHEAD_BENCH_INGRESSES` sets the smaller number.
+//! certificate. Every second Ingress is a path of one shared host, so the cost must be independent of both the number of hosts and the
+//! number of paths of a host. `BULKHEAD_BENCH_INGRESSES` sets the smaller number.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -82,8 +83,8 @@ impl IngressFixture {
         let objects = numbers.flat_map(|number| {
             let name = format!("h{number}");
             let backend = json!({"service": {"name": name, "port": {"number": 80}}});
-            let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
-            let rule = json!({"host": format!("{name}.example.com"), "http": {"paths": paths}});
+            let paths = json!([{"path": format!("/{name}"), "pathType": "Prefix", "backend": backend}]);
+            let rule = json!({"host": host(number), "http": {"paths": paths}});
             [
                 json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name},
                        "type": "kubernetes.io/tls", "stringData": self.data}),
@@ -112,10 +113,17 @@ impl IngressFixture {
     }
 }
 
+fn host(number: usize) -> String {
+    match number % 2 {
+        0 => format!("h{number}.example.com"),
+        _ => "shared.example.com".to_owned(),
+    }
+}
+
 /// The proxy redirects to HTTPS only after it has loaded the host's certificate.
 fn has_certificate(number: usize) -> bool {
     let status = TcpStream::connect("10.89.0.11:80").and_then(|mut stream| {
-        stream.write_all(format!("GET / HTTP/1.1\r\nHost: h{number}.example.com\r\n\r\n").as_bytes())?;
+        stream.write_all(format!("GET /h{number} HTTP/1.1\r\nHost: {}\r\n\r\n", host(number)).as_bytes())?;
         let mut status = [0; 12];
         stream.read_exact(&mut status).map(|()| status)
     });

@@ -67,7 +67,7 @@ pub(crate) async fn handle(
     };
     let decision = match admitted {
         Some(_) => forwarder.route().await,
-        None => Decision::Respond(forwarder.error_response(StatusCode::TOO_MANY_REQUESTS)),
+        None => Decision::Respond(forwarder.refuse(StatusCode::TOO_MANY_REQUESTS)),
     };
     let response = match decision {
         Decision::Respond(response) => response,
@@ -115,6 +115,14 @@ impl Forwarder<'_> {
         Ok(())
     }
 
+    /// Creates the response to a request that is not routed.
+    fn refuse(&mut self, status: StatusCode) -> LocalResponse {
+        let Session { worker, info, .. } = self.session;
+        self.exchange
+            .identify_client(&worker.server.table.load(), &mut self.request.head, info);
+        self.error_response(status)
+    }
+
     fn error_response(&mut self, status: StatusCode) -> LocalResponse {
         self.exchange.error_response(status, error_text(status))
     }
@@ -139,9 +147,8 @@ impl Drop for Forwarder<'_> {
             response_bytes: pumps.download.bytes,
             pod: *pod,
         };
-        let Session { worker, info, .. } = self.session;
-        self.exchange
-            .finish(&worker.recorder, &self.request.head, info, outcome);
+        let recorder = &self.session.worker.recorder;
+        self.exchange.finish(recorder, &self.request.head, outcome);
     }
 }
 
