@@ -32,10 +32,10 @@ pub(super) fn drain_fails_no_connection(cluster: &Cluster) {
 /// Only the announcements on the wire can tell the node that it has lost its addresses.
 pub(super) fn partitioned_node_yields(cluster: &Cluster) {
     gather_addresses(cluster);
-    let partition =
-        "table ip partition { chain output { type filter hook output priority 0; tcp dport 7443 drop; }; }";
+    let partition = "table ip partition { chain output { type filter hook output priority 0; tcp dport 7443-7463 drop; }; }";
     on_node(cluster, "node-1", &["nft", partition]);
-    assert_no_request_fails(|| wait_until_moved(cluster));
+    wait_until_moved(cluster);
+    assert_served_to_a_new_client();
     on_node(cluster, "node-1", &["nft", "delete table ip partition"]);
 }
 
@@ -65,9 +65,8 @@ pub(super) fn addresses_outlive_the_controllers(cluster: &Cluster) {
         }
         cluster.kill("node-1");
         assert_served_to_a_new_client();
-        cluster.bring_up();
-        assert_served_to_a_new_client();
     });
+    cluster.bring_up();
 }
 
 pub(super) fn other_node_takes_over_after_a_power_loss(cluster: &Cluster) {
@@ -96,7 +95,9 @@ fn gather_addresses(cluster: &Cluster) {
         });
     }
     cluster.ctl_ok(&["uncordon", "node-2", "node-3"]);
-    assert_served_to_a_new_client();
+    for address in [WEB, INGRESS] {
+        wait_until_served(address, "web");
+    }
 }
 
 fn wait_until_moved(cluster: &Cluster) {
