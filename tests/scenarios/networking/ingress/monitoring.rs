@@ -60,6 +60,7 @@ fn requests_are_counted_on_all_nodes_and_logged_on_demand() {
     assert!(!log_path(&cluster).exists(), "the log is off by default");
     access_log_has_the_requests_of_its_node(&cluster);
     counters_survive_a_restart_of_the_proxy(&cluster);
+    last_request_is_logged_when_the_proxy_stops(&cluster);
 }
 
 fn manual(page: &str) -> String {
@@ -174,4 +175,20 @@ fn counters_survive_a_restart_of_the_proxy(cluster: &Cluster) {
             "{name} is not in {metrics}"
         );
     }
+}
+
+fn last_request_is_logged_when_the_proxy_stops(cluster: &Cluster) {
+    assert!(request_shop(NODE, "/last", "never").ends_with(" 404"));
+    cluster.ctl_ok(&[
+        "delete",
+        "ingress",
+        "shop",
+        "shop-canary",
+        "strip-prefix",
+        "versions",
+    ]);
+    wait_for("the last request in the access log", MINUTE, || {
+        let log = std::fs::read_to_string(log_path(cluster)).expect("the log");
+        log.contains(r#""path":"/last""#).then_some(())
+    });
 }
