@@ -186,6 +186,7 @@ pub fn for_object(object: &Object) -> u32 {
         {
             API_ACCESS_OBJECTS
         }
+        Some(Any::Service(service)) if crate::kinds::address_pools::needs_pools(service) => ADDRESS_POOLS,
         Some(Any::Ingress(ingress)) if has_patterns(ingress) => INGRESS_PATH_PATTERNS,
         Some(Any::IngressClass(class)) if model::kinds::ingress_class::settings::has_settings(class) => {
             INGRESS_FILTERS
