@@ -140,7 +140,7 @@ impl ApplyContext {
             return reject(RejectionReason::Conflict, message);
         }
         if let Some(message) = self.state.address_pool_error(object) {
-            return reject(RejectionReason::Invalid, message);
+            return reject(RejectionReason::Forbidden, message);
         }
         if let Some(message) = self.state.manual_endpoints_error(object) {
             return reject(RejectionReason::Invalid, message);
