@@ -254,7 +254,7 @@ async fn ingress_features_are_refused_only_for_built_in_classes() {
     let theirs = |class| {
         ingress(
             "shop",
-            "nginx.ingress.kubernetes.io/auth-type: basic",
+            "nginx.ingress.kubernetes.io/server-snippet: deny",
             class,
             "a.test",
             "/*",
