@@ -28,6 +28,7 @@ fn annotations_behave_as_in_nginx() {
     check_affinity(&testbed);
     check_password_changes(&testbed);
     check_unsafe_auth_urls(&testbed);
+    check_manual(&testbed);
 }
 
 fn get(url: &str, options: &[&str]) -> Response {
@@ -160,4 +161,14 @@ fn check_unsafe_auth_urls(testbed: &Testbed) {
     wait_for_status("authelia.test", SIGNED_IN, 500);
     let why = testbed.cluster.ctl(&["why", "ingress/authelia"]).stdout;
     assert!(why.contains("has a NetworkPolicy"), "{why}");
+}
+
+fn check_manual(testbed: &Testbed) {
+    let page = tests::machine::root().join("docs/networking/ingress-annotations.md");
+    let page = std::fs::read_to_string(page).expect("the page");
+    let (_, example) = page.split_once("```yaml\n").expect("an example");
+    testbed
+        .cluster
+        .apply(example.split("```").next().expect("its end"));
+    wait_for_status("shop.example.com/admin", &[], 403);
 }
