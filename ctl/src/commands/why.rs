@@ -5,7 +5,7 @@ use rpc::v1::{GetRequest, IsolationFinding};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Colour, Output};
-use crate::target;
+use crate::{custom_resources, target};
 
 #[derive(clap::Args)]
 pub(crate) struct WhyArgs {
@@ -16,6 +16,7 @@ pub(crate) struct WhyArgs {
 
 /// Prints each reason and its hint.
 pub(crate) async fn run(args: WhyArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    custom_resources::fetch_crds_if_needed(&args.target, cluster).await?;
     let key = target::parse_single(&args.target, &cluster.namespace)?;
     let namespace = key.namespace.clone();
     let request = GetRequest {
