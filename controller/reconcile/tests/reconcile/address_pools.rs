@@ -17,6 +17,7 @@ use state::kinds::address_pools::assignment;
 use state::schema_level::ADDRESS_POOLS;
 
 use crate::incremental::Leader;
+use crate::restore::restored_into;
 use crate::support::*;
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
@@ -288,6 +289,16 @@ fn address_leaves_a_cordoned_or_lost_node_with_a_higher_epoch() {
     leader.converge();
     assert_eq!(assigned(&leader, "s1"), third);
     assert_eq!(summary(&leader, "s1"), "192.0.2.10 NodeNotReady");
+}
+
+#[test]
+fn restored_cluster_probes_an_address_again() {
+    let mut target = cluster();
+    raise_level(&mut target, state::SCHEMA_LEVEL);
+    let restored = restored_into(target, &leader_with_address().state);
+    let service: Service = object::into(get(&restored, "Service", "s1")).unwrap();
+    let kept = assignment(&service).unwrap();
+    assert_eq!((kept.address.as_str(), kept.verified), ("192.0.2.10", false));
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn backup_parts(state: &State) -> Vec<Vec<u8>> {
 
 /// Restores into two members. One of them is rebuilt from a snapshot before each command.
 #[track_caller]
-fn restored_into(mut target: State, source: &State) -> State {
+pub(crate) fn restored_into(mut target: State, source: &State) -> State {
     let mut late = target.clone();
     for command in restore_commands("r", 5_000, &backup_parts(source)) {
         late = State::decode(late.encode()).unwrap();

@@ -8,6 +8,7 @@
 //! | objects, history, last applied configurations | unchanged, with their uids and resourceVersions |
 //! | settings, join tokens, cached replies, CA rotation | those of the new cluster |
 //! | Nodes | labels, annotations and cordon; no status until a machine joins under the name |
+//! | Services with a pool address | keep it, but a node probes it again, because the old cluster may still announce it |
 //! | running and pending pods | unscheduled, with no status |
 //! | finished pods | unbound and still finished, so they do not run again |
 //! | terminating pods | removed, because their containers no longer exist |
@@ -21,7 +22,7 @@ use imbl::Vector;
 use proto::Timestamp;
 use proto::state::v1::{Restore, StoredRestore};
 use proto::v1::object::Object as Any;
-use proto::v1::{Condition, Node, NodeStatus};
+use proto::v1::{AddressAssignment, Condition, Node, NodeStatus, Service};
 
 use super::node::well_known_labels;
 use super::put::initial_status;
@@ -36,7 +37,7 @@ use crate::schema_level::LAST_APPLIED_IN_HISTORY;
 use crate::snapshot::REVISION_MAX;
 use crate::store::State;
 use crate::{REQUEST_ID_BYTES_MAX, invariant};
-use model::{Kind, default};
+use model::{Kind, default, object};
 
 /// How much a restore raises the revision: more than the old cluster can have advanced since its backup. etcd recommends the same number,
 /// for a week at 1,500 writes a second.
@@ -267,6 +268,7 @@ impl ApplyContext {
         self.state.staged_restore = None;
         self.state.revision = revision;
         self.restore_pods();
+        self.restore_pool_addresses();
         self.restore_nodes(new)?;
         // The bytes come from a client and may be inconsistent.
         match invariant::check(&self.state) {
@@ -299,6 +301,31 @@ impl ApplyContext {
             pod.resource_version = self.state.revision;
             pod.desired_revision = self.state.revision;
             self.state.insert(key, Record::Pod(Arc::new(pod)));
+        }
+    }
+
+    /// Reduces each assignment of a pool address to its allocation.
+    fn restore_pool_addresses(&mut self) {
+        let holders = self.state.services().pools().holders();
+        let services: Vec<(ObjectKey, Service)> = holders
+            .filter_map(|key| {
+                Some((
+                    key.clone(),
+                    self.state.records.get(key)?.typed::<Service>()?.clone(),
+                ))
+            })
+            .collect();
+        for (key, mut service) in services {
+            let status = service.status.get_or_insert_default();
+            status.assignment = status.assignment.take().map(|old| AddressAssignment {
+                pool: old.pool,
+                address: old.address,
+                ..AddressAssignment::default()
+            });
+            self.state.revision += 1;
+            service.metadata.get_or_insert_default().resource_version = self.state.revision.to_string();
+            self.state
+                .insert(key, Record::Whole(Arc::new(object::from(service))));
         }
     }
 
