@@ -82,6 +82,8 @@ pub(crate) struct Exchange {
     guard_state: GuardState,
     /// For the access log: the host and path before a rewrite.
     original: Option<Box<[String; 2]>>,
+    /// The request is a gRPC call, whose client cannot read an error in plain text.
+    is_grpc: bool,
     /// The HTTP status for which a gRPC error stands.
     grpc_failure: Option<StatusCode>,
     /// The time until a protocol upgrade. The lifetime of a WebSocket is not a latency.
@@ -97,12 +99,13 @@ impl Exchange {
             backend: None,
             guard_state: GuardState::default(),
             original: None,
+            is_grpc: false,
             grpc_failure: None,
             upgraded_after: None,
         }
     }
 
-    /// Sets the `X-Forwarded-*` fields. For a request that is refused without [`Self::on_request`], call it so that the request is logged.
+    /// Sets the `X-Forwarded-*` fields. Call it also for a request that is refused without [`Self::on_request`], which is then logged.
     pub(crate) fn identify_client(
         &mut self,
         table: &Table,
@@ -110,6 +113,7 @@ impl Exchange {
         client: &ClientInfo,
     ) -> Origin {
         let origin = set_forwarded(head, client, &table.settings);
+        self.is_grpc = head.is_grpc();
         self.logged_origin = table.settings.access_log.then_some(origin);
         origin
     }
@@ -143,9 +147,9 @@ impl Exchange {
         }
     }
 
-    /// Creates an error response in the format of the request's route.
+    /// Creates an error response in the format that the client can read.
     pub(crate) fn error_response(&mut self, status: StatusCode, text: &str) -> LocalResponse {
-        self.grpc_failure = self.rule().filter(|rule| rule.is_grpc).map(|_| status);
+        self.grpc_failure = self.is_grpc.then_some(status);
         match self.grpc_failure {
             Some(_) => grpc_error(status, text),
             None => LocalResponse::text(status, text),
@@ -222,7 +226,7 @@ impl Exchange {
             return Err(Box::new(response));
         }
         let route =
-            find_route(table, head, client).map_err(|(status, text)| LocalResponse::text(status, text))?;
+            find_route(table, head, client).map_err(|(status, text)| self.error_response(status, text))?;
         self.route = Some(route.clone());
         let host = head.host.name.as_str();
         let has_certificate = || table.ingress_certificate(host).is_some();

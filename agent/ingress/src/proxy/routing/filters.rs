@@ -73,6 +73,7 @@ pub(super) fn grpc_error(status: StatusCode, text: &str) -> LocalResponse {
     let code = match status {
         StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => "4", // DEADLINE_EXCEEDED
         StatusCode::PAYLOAD_TOO_LARGE => "8",                             // RESOURCE_EXHAUSTED
+        StatusCode::NOT_FOUND => "12",                                    // UNIMPLEMENTED
         StatusCode::BAD_REQUEST => "13",                                  // INTERNAL
         // Gateway API requires UNAVAILABLE for an invalid backend too (GRPCRouteRule, backendRefs).
         _ => "14",

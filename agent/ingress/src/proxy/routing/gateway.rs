@@ -193,12 +193,10 @@ fn compile_path(view: &RouteMatch) -> PathMatch {
 fn compile_rule(label: &Arc<Label>, view: &RouteRule) -> Rule {
     let filters = view.filters.clone().unwrap_or_default();
     let rewrite = filters.rewrite.unwrap_or_default();
-    let is_grpc = label.kind == "GRPCRoute";
     let backends = view.backends.iter().filter(|backend| backend.weight > 0);
     Rule {
         label: label.clone(),
         backends: backends.map(|backend| compile_backend(label, backend)).collect(),
-        is_grpc,
         redirect: filters.redirect.map(Box::new),
         host_rewrite: Host::parse(&rewrite.hostname),
         path_rewrite: rewrite.path.map(PathRewrite::Change),
@@ -207,7 +205,7 @@ fn compile_rule(label: &Arc<Label>, view: &RouteRule) -> Rule {
             filters.response_headers.as_ref(),
         ),
         transport: Transport {
-            uses_http2: is_grpc,
+            uses_http2: label.kind == "GRPCRoute",
             request_timeout: view.request_timeout_ms.map(Duration::from_millis),
             backend_timeout: view.backend_timeout_ms.map(Duration::from_millis),
             ..Transport::default()

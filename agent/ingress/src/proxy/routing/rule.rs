@@ -21,8 +21,6 @@ pub(super) struct Rule {
     /// Only backends with a weight above 0.
     pub(super) backends: Vec<Arc<Backend>>,
     pub(super) split: Split,
-    /// The proxy reports its own errors as gRPC statuses.
-    pub(super) is_grpc: bool,
     pub(super) https_redirect: HttpsRedirect,
     /// Shared by all rules of an Ingress.
     pub(super) guards: Option<Arc<Guards>>,

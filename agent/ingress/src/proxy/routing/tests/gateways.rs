@@ -181,6 +181,14 @@ fn own_address_serves_only_the_listeners_of_its_gateway() {
         ["a.test/", "a.example/"].map(|text| table.send_as(&own, text).result()),
         [1, 404]
     );
+    assert_eq!(
+        table
+            .send_as(&own, "a.test/")
+            .head
+            .fields
+            .get_str("x-forwarded-port"),
+        Some("8080")
+    );
     table.assert_results(&[("a.test/", 2)]);
     let protocols = ["192.0.2.9:8080", "192.0.2.9:80", "192.0.2.9:443", "192.0.2.1:80"];
     let protocols = protocols.map(|local| table.table.protocol(local.parse().unwrap()));
@@ -316,14 +324,20 @@ fn grpc_route_matches_service_then_method_and_fails_with_a_grpc_status() {
         ("/shop.Cart/Get", 3),
         ("/shop.Cart/Add", 4),
     ]);
-    let mut routed = table.send("/a.B/Put");
+    let mut routed = table.send("/a.B/Put content-type:application/grpc+proto");
     assert_eq!(routed.upstream().http_version, HttpVersion::Http2);
     let timed_out = routed
         .exchange
         .error_response(StatusCode::GATEWAY_TIMEOUT, "late");
     assert_eq!(timed_out.head.fields.get_str("grpc-status"), Some("4"));
-    let down = table.send("/shop.Down/Get");
+    let down = table.send("/shop.Down/Get content-type:application/grpc");
     assert_eq!((down.result(), down.field("grpc-status")), (200, Some("14")));
+}
+
+#[test]
+fn grpc_call_without_a_route_is_unimplemented() {
+    let routed = table("GRPCRoute", Vec::new()).send("/a.B/Get content-type:application/grpc");
+    assert_eq!((routed.result(), routed.field("grpc-status")), (200, Some("12")));
 }
 
 /// Gateway API, HTTPPathModifier, `replacePrefixMatch`.
