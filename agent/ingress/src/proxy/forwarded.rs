@@ -47,7 +47,16 @@ pub(crate) fn set_forwarded(head: &mut RequestHead, client: &ClientInfo, setting
             long.as_bytes()
         }
     };
-    let default_port = if origin.is_secure { "443" } else { "80" };
+    let other_port;
+    let default_port = match client.local.port() {
+        // Behind a load balancer that terminates TLS, the listener's port is not the client's.
+        port if !matches!(port, 80 | 443) && origin.is_secure == client.is_secure => {
+            other_port = port.to_string();
+            other_port.as_str()
+        }
+        _ if origin.is_secure => "443",
+        _ => "80",
+    };
     for (name, value) in [
         (FOR, address),
         (

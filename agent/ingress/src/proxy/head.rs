@@ -97,6 +97,12 @@ impl RequestHead {
         self.target.split_once('?').map(|(_, query)| query)
     }
 
+    /// Returns whether the request is a gRPC call (gRPC over HTTP2, "Requests").
+    pub(crate) fn is_grpc(&self) -> bool {
+        let content_type = self.fields.get("content-type");
+        content_type.is_some_and(|value| value.starts_with(b"application/grpc"))
+    }
+
     /// Replaces the path and keeps the query.
     pub(crate) fn set_path(&mut self, path: &str) {
         let end = self.path().len();

@@ -46,7 +46,7 @@ impl Timeouts {
         let idle = upstream.idle_timeout;
         let idle = idle.unwrap_or(STREAM_IDLE_TIMEOUT.max(total.unwrap_or_default()));
         // A gRPC server sends its response head with the first message, and a call carries its own deadline.
-        let is_grpc = upstream.http_version == HttpVersion::Http2 && is_grpc(head);
+        let is_grpc = upstream.http_version == HttpVersion::Http2 && head.is_grpc();
         let has_default = upstream.idle_timeout.is_none() && total.is_none() && !is_grpc;
         // GEP-1742: a timeout of zero disables the limit.
         let limit = |timeout: Option<Duration>| timeout.filter(|timeout| !timeout.is_zero());
@@ -75,10 +75,4 @@ impl Timeouts {
         let deadline = self.last_activity + silence;
         self.total_deadline.map_or(deadline, |total| total.min(deadline))
     }
-}
-
-/// Returns whether a request is a gRPC call (gRPC over HTTP2, "Requests").
-fn is_grpc(head: &RequestHead) -> bool {
-    let content_type = head.fields.get("content-type");
-    content_type.is_some_and(|value| value.starts_with(b"application/grpc"))
 }
