@@ -180,7 +180,7 @@ fn gateway_shares_the_addresses_of_the_nodes_with_ingresses() {
 
     let balancer = "{apiVersion: v1, kind: Service, metadata: {name: late}, spec: {type: LoadBalancer, ports: [{port: 80}]}}";
     cluster.apply(balancer);
-    wait_for_diagnosis(&cluster, "service/late", "taken by gateway default/public");
+    wait_for_diagnosis(&cluster, "service/late", "taken by gateway apps/guest");
 }
 
 fn an_ingress_keeps_its_host(cluster: &Cluster, client: &Client) {

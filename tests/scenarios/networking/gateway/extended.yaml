@@ -93,7 +93,7 @@ listener_ports_and_static_address:
         - {name: secure, port: 8443, protocol: HTTPS, tls: {certificateRefs: [{name: site}]}}
     HTTPRoute/infra/port-80: {parentRefs: [{name: ports, port: 80}], rules: [{$one}]}
     HTTPRoute/infra/port-8080:
-      {parentRefs: [{name: ports, port: 8080}, {name: ports, port: 8443}], rules: [
+      {parentRefs: [{name: ports, sectionName: other, port: 8080}, {name: ports, sectionName: secure}], rules: [
         {$two}, {matches: [{path: {value: /away}}], filters: [{type: RequestRedirect, requestRedirect: {hostname: new.test}}]}]}
   requests:
     - ports http://any.test/ => one
