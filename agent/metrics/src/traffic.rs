@@ -251,6 +251,24 @@ mod tests {
     }
 
     #[test]
+    fn response_has_a_bounded_number_of_samples() {
+        let mut traffic = Traffic::default();
+        for time in (START..START + HISTORY_SECONDS).step_by(30) {
+            for service in 0..100 {
+                traffic.record(report("web", &format!("shop/{service}"), &[200]), time);
+            }
+        }
+        let series = traffic
+            .query(&request("shop", "web"), START + HISTORY_SECONDS)
+            .series;
+        assert_eq!(
+            series.iter().map(|series| series.samples.len()).sum::<usize>(),
+            10_000
+        );
+        assert_eq!(series[0].samples[0].requests(), 100, "the total is complete");
+    }
+
+    #[test]
     fn exposition_has_cumulative_buckets() {
         let mut traffic = Traffic::default();
         assert_eq!(crate::render::ingress::render(&traffic), "");
