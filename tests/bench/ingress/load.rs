@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,8 @@ const WARM_UP: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_millis(900);
 /// Concurrent requests on each HTTP/2 connection.
 const STREAMS: usize = 4;
+/// The file in which h2load logs each response.
+const LOG: &str = "latencies";
 /// Below the limit of idle connections from one address.
 const IDLE_CONNECTIONS: usize = 1_000;
 
@@ -47,64 +49,107 @@ pub(crate) struct Sample {
     pub(crate) requests_per_second: f64,
 }
 
-impl Load {
-    pub(crate) fn measure(self, site: &Site, proxy: &Proxy) -> Sample {
-        let counters = || (proxy.cpu_time(), site.requests(), Instant::now());
-        let mut before = counters();
-        let (generator, mut after) = (self.start(site, proxy), None);
-        if let Self::Steady(..) = self {
-            sleep(WARM_UP);
-            before = counters();
-            sleep(WINDOW);
-            after = Some(counters());
-        }
-        let output = generator.wait_with_output().expect("the load generator");
-        let after = after.unwrap_or_else(counters);
-        let report = String::from_utf8_lossy(&output.stdout);
-        let p99_millis = match self {
-            Self::Steady(Protocol::Plain, _) => wrk_p99(&report),
-            _ => h2load_p99(&report, site),
-        };
-        let requests = (after.1 - before.1) as f64;
-        Sample {
-            cpu_micros: (after.0 - before.0).as_secs_f64() * 1e6 / requests,
-            p99_millis: p99_millis.unwrap_or_else(|| panic!("requests to {} failed:\n{report}", proxy.name)),
-            requests_per_second: requests / (after.2 - before.2).as_secs_f64(),
-        }
-    }
+/// The counters of the proxy, the backend and h2load at one moment.
+struct Reading {
+    time: Instant,
+    cpu: Duration,
+    requests: u64,
+    log_bytes: usize,
+}
 
+impl Load {
     /// wrk counts the time of TLS handshakes into its latencies, and it resumes sessions. So h2load sends all load with TLS.
-    fn start(self, site: &Site, proxy: &Proxy) -> Child {
-        let (protocol, path, options) = match self {
-            Self::Steady(Protocol::Plain, count) => {
-                (Protocol::Plain, "small", format!("-c{count} -d2 --latency"))
-            }
-            Self::Steady(protocol, count) => (protocol, "small", format!("-c{count} -D1 --warm-up-time=1")),
-            Self::Large(protocol) => (protocol, "large", "-c8 -n400".to_owned()),
-            Self::Handshakes => (Protocol::Tls, "small", "-c400 -n400".to_owned()),
+    pub(crate) fn measure(self, site: &Site, proxy: &Proxy) -> Sample {
+        let read = || Reading::new(site, proxy);
+        let steady = || {
+            [WARM_UP, WINDOW].map(|duration| {
+                sleep(duration);
+                read()
+            })
         };
-        let is_wrk = matches!(self, Self::Steady(Protocol::Plain, _));
-        let mut command = Command::new(if is_wrk { "wrk" } else { "h2load" });
-        command.arg("-t1").args(options.split(' '));
-        if !is_wrk {
-            let log = site.path("latencies");
-            fs::write(&log, "").expect("our directory"); // h2load appends
-            command.arg("--log-file").arg(log);
-            command.args(["--tls13-ciphers=TLS_AES_128_GCM_SHA256", "--groups=X25519"]);
-            command.arg(match protocol {
-                Protocol::Http2 => format!("-m{STREAMS}"),
-                Protocol::Plain | Protocol::Tls => "--h1".to_owned(),
-            });
-        }
-        command.arg(match protocol {
-            Protocol::Plain => format!("http://localhost:{}/{path}", proxy.port),
-            Protocol::Tls | Protocol::Http2 => format!("https://localhost:{}/{path}", proxy.port + 1),
-        });
-        command
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("the load generator")
+        let whole = |protocol, path, options| {
+            let (mut command, before) = (h2load(site, proxy, protocol, path, options), read());
+            let report = String::from_utf8(command.output().expect("h2load").stdout).expect("text");
+            assert!(
+                report.contains(" 0 failed, 0 errored"),
+                "{}: {report}",
+                proxy.name
+            );
+            [before, read()]
+        };
+        let [before, after] = match self {
+            Self::Steady(Protocol::Plain, count) => {
+                let mut command = Command::new("wrk");
+                command.args(["-t1", "-d2", "--latency", &format!("-c{count}")]);
+                command.arg(format!("http://localhost:{}/small", proxy.port));
+                let wrk = command.stdout(Stdio::piped()).spawn().expect("wrk");
+                let [before, after] = steady();
+                let report = String::from_utf8(wrk.wait_with_output().expect("wrk").stdout).expect("text");
+                let p99 = wrk_p99(&report).unwrap_or_else(|| panic!("{}: {report}", proxy.name));
+                return Sample::new(&before, &after, p99);
+            }
+            // With `--duration`, h2load never exits if a connection is completed late. So it gets endless work and is killed.
+            Self::Steady(protocol, count) => {
+                let options = format!("-c{count} -n1000000000");
+                let mut command = h2load(site, proxy, protocol, "small", &options);
+                let mut h2load = command.stdout(Stdio::null()).spawn().expect("h2load");
+                let readings = steady();
+                h2load.kill().and_then(|()| h2load.wait()).expect("our child");
+                readings
+            }
+            Self::Large(protocol) => whole(protocol, "large", "-c8 -n400"),
+            Self::Handshakes => whole(Protocol::Tls, "small", "-c400 -n400"),
+        };
+        let log = fs::read_to_string(site.path(LOG)).expect("the log of h2load");
+        let p99 = h2load_p99(&log[before.log_bytes..after.log_bytes]);
+        Sample::new(
+            &before,
+            &after,
+            p99.unwrap_or_else(|| panic!("requests to {} failed", proxy.name)),
+        )
     }
+}
+
+impl Reading {
+    fn new(site: &Site, proxy: &Proxy) -> Self {
+        Self {
+            requests: site.requests(),
+            cpu: proxy.cpu_time(),
+            time: Instant::now(),
+            log_bytes: fs::metadata(site.path(LOG)).map_or(0, |log| log.len() as usize),
+        }
+    }
+}
+
+impl Sample {
+    fn new(before: &Reading, after: &Reading, p99_millis: f64) -> Self {
+        let requests = (after.requests - before.requests) as f64;
+        Self {
+            cpu_micros: (after.cpu - before.cpu).as_secs_f64() * 1e6 / requests,
+            p99_millis,
+            requests_per_second: requests / (after.time - before.time).as_secs_f64(),
+        }
+    }
+}
+
+/// Empties the log of h2load, and returns its command.
+fn h2load(site: &Site, proxy: &Proxy, protocol: Protocol, path: &str, options: &str) -> Command {
+    fs::write(site.path(LOG), "").expect("our directory");
+    let mut command = Command::new("h2load");
+    command
+        .args(options.split(' '))
+        .arg("--log-file")
+        .arg(site.path(LOG));
+    command.args(["--tls13-ciphers=TLS_AES_128_GCM_SHA256", "--groups=X25519"]);
+    command.arg(match protocol {
+        Protocol::Http2 => format!("-m{STREAMS}"),
+        Protocol::Plain | Protocol::Tls => "--h1".to_owned(),
+    });
+    command.arg(match protocol {
+        Protocol::Plain => format!("http://localhost:{}/{path}", proxy.port),
+        Protocol::Tls | Protocol::Http2 => format!("https://localhost:{}/{path}", proxy.port + 1),
+    });
+    command
 }
 
 /// Returns the memory that a plain connection needs after its first response. Call it before any load, which leaves free memory behind.
@@ -140,11 +185,9 @@ fn wrk_p99(report: &str) -> Option<f64> {
 }
 
 /// Returns `None` if a request failed. A line of the log has the start time, the status and the duration in microseconds.
-fn h2load_p99(report: &str, site: &Site) -> Option<f64> {
-    let log = fs::read_to_string(site.path("latencies")).expect("the log of h2load");
-    let durations = log.lines().map(|line| line.rsplit('\t').next()?.parse().ok());
+fn h2load_p99(log: &str) -> Option<f64> {
+    let durations = log.lines().map(|line| line.split_once("\t200\t")?.1.parse().ok());
     let mut micros: Vec<u32> = durations.collect::<Option<_>>()?;
     micros.sort_unstable();
-    let p99 = f64::from(*micros.get(micros.len() * 99 / 100)?) / 1e3;
-    (report.contains(" 0 failed, 0 errored") && report.contains(" 0 3xx, 0 4xx, 0 5xx")).then_some(p99)
+    Some(f64::from(*micros.get(micros.len() * 99 / 100)?) / 1e3)
 }

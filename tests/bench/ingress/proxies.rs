@@ -43,7 +43,9 @@ pub(crate) struct Proxy {
     pub(crate) name: &'static str,
     /// The port for HTTP. HTTPS has the next one.
     pub(crate) port: u16,
-    process: Process,
+    /// The process and its children.
+    pids: Vec<i32>,
+    _process: Process,
 }
 
 /// A child that is stopped when it is dropped.
@@ -209,26 +211,30 @@ impl Site {
 impl Proxy {
     fn wait(name: &'static str, port: u16, process: Process) -> Self {
         wait_until_served(port);
-        Self { name, port, process }
+        let (own, started) = (process.0.id(), Instant::now());
+        let expected = if name == "nginx" { THREADS } else { 0 };
+        let mut pids = children(own);
+        while pids.len() < expected {
+            assert!(started.elapsed() < START_TIMEOUT, "nginx lacks a worker");
+            pids = children(own);
+        }
+        pids.push(own.cast_signed());
+        Self {
+            name,
+            port,
+            pids,
+            _process: process,
+        }
     }
 
     pub(crate) fn cpu_time(&self) -> Duration {
-        self.pids().into_iter().map(cpu_time).sum()
+        self.pids.iter().copied().map(cpu_time).sum()
     }
 
     /// Returns the resident memory that is not backed by a file.
     pub(crate) fn memory_kib(&self) -> u64 {
-        let sizes = self.pids().into_iter().map(|pid| status_number(pid, "RssAnon:"));
+        let sizes = self.pids.iter().map(|pid| status_number(*pid, "RssAnon:"));
         sizes.sum::<Option<u64>>().expect("a running process")
-    }
-
-    /// Returns the process and its children.
-    fn pids(&self) -> Vec<i32> {
-        let own = self.process.0.id();
-        let entries = fs::read_dir("/proc").expect("/proc").flatten();
-        let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let children = pids.filter(|pid| status_number(*pid, "PPid:") == Some(own.into()));
-        children.chain([own.cast_signed()]).collect()
     }
 }
 
@@ -239,6 +245,13 @@ pub(crate) fn cpu_time(pid: i32) -> Duration {
         .and_then(nix::time::clock_gettime)
         .expect("a running process")
         .into()
+}
+
+fn children(parent: u32) -> Vec<i32> {
+    let entries = fs::read_dir("/proc").expect("/proc").flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| status_number(*pid, "PPid:") == Some(parent.into()))
+        .collect()
 }
 
 fn status_number(pid: i32, key: &str) -> Option<u64> {
