@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 
 use crate::proxies::{Proxy, SMALL_BYTES, Site};
 
-/// The time in which the connections of a steady load are opened. The measurement starts afterwards.
-const WARM_UP: Duration = Duration::from_secs(1);
-/// The time in which CPU time and requests are counted. It ends before the load does.
-const WINDOW: Duration = Duration::from_millis(900);
+/// A steady load is measured after this many requests per connection. By then its connections are open.
+const WARM_UP_REQUESTS: usize = 10;
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time in which CPU time and requests are counted.
+const WINDOW: Duration = Duration::from_millis(1_300);
 /// Concurrent requests on each HTTP/2 connection.
 const STREAMS: usize = 4;
 /// The file in which h2load logs each response.
@@ -61,11 +62,19 @@ impl Load {
     /// wrk counts the time of TLS handshakes into its latencies, and it resumes sessions. So h2load sends all load with TLS.
     pub(crate) fn measure(self, site: &Site, proxy: &Proxy) -> Sample {
         let read = || Reading::new(site, proxy);
-        let steady = || {
-            [WARM_UP, WINDOW].map(|duration| {
-                sleep(duration);
-                read()
-            })
+        let steady = |connections: usize| {
+            let start = read();
+            while site.requests() < start.requests + (connections * WARM_UP_REQUESTS) as u64 {
+                assert!(
+                    start.time.elapsed() < WARM_UP_TIMEOUT,
+                    "{} forwards too few requests",
+                    proxy.name
+                );
+                sleep(WINDOW / 10);
+            }
+            let before = read();
+            sleep(WINDOW);
+            [before, read()]
         };
         let whole = |protocol, path, options| {
             let (mut command, before) = (h2load(site, proxy, protocol, path, options), read());
@@ -83,7 +92,7 @@ impl Load {
                 command.args(["-t1", "-d2", "--latency", &format!("-c{count}")]);
                 command.arg(format!("http://localhost:{}/small", proxy.port));
                 let wrk = command.stdout(Stdio::piped()).spawn().expect("wrk");
-                let [before, after] = steady();
+                let [before, after] = steady(count);
                 let report = String::from_utf8(wrk.wait_with_output().expect("wrk").stdout).expect("text");
                 let p99 = wrk_p99(&report).unwrap_or_else(|| panic!("{}: {report}", proxy.name));
                 return Sample::new(&before, &after, p99);
@@ -93,7 +102,7 @@ impl Load {
                 let options = format!("-c{count} -n1000000000");
                 let mut command = h2load(site, proxy, protocol, "small", &options);
                 let mut h2load = command.stdout(Stdio::null()).spawn().expect("h2load");
-                let readings = steady();
+                let readings = steady(count);
                 h2load.kill().and_then(|()| h2load.wait()).expect("our child");
                 readings
             }
