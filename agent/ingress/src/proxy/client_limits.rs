@@ -6,14 +6,16 @@
 //! Requests only change atomic counters. The registry, which has a lock, reads them when it needs a connection to close.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::future::poll_fn;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Instant;
 
+use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 /// The maximum number of client connections on one node. An idle one needs about 4 KiB without TLS, and up to 64 KiB more for a request head.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -80,7 +82,9 @@ pub(crate) struct RequestGuard {
 struct Activity {
     /// Nanoseconds after [`Clients::started`], or [`BUSY`], or [`BUSY_UNLISTED`].
     idle_since: AtomicU64,
-    evicted: CancellationToken,
+    is_evicted: AtomicBool,
+    /// The task that serves the connection.
+    task: AtomicWaker,
 }
 
 /// The requests in progress of one source address.
@@ -162,7 +166,8 @@ impl Clients {
         }
         let activity = Arc::new(Activity {
             idle_since: self.now().into(),
-            evicted: CancellationToken::new(),
+            is_evicted: false.into(),
+            task: AtomicWaker::new(),
         });
         let (id, source) = registry.insert(address, activity.clone());
         Some(Arc::new(Connection {
@@ -213,9 +218,15 @@ impl Connection {
         })
     }
 
-    /// Returns when the connection is evicted in favour of another.
+    /// Returns when the connection is evicted in favour of another. Only one task may wait for that.
     pub(crate) fn evicted(&self) -> impl Future<Output = ()> {
-        self.activity.evicted.cancelled()
+        poll_fn(|context| {
+            self.activity.task.register(context.waker());
+            match self.activity.is_evicted.load(Relaxed) {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
     }
 }
 
@@ -310,7 +321,8 @@ impl Registry {
         let Some(entry) = self.connections.remove(&id) else {
             return;
         };
-        entry.activity.evicted.cancel();
+        entry.activity.is_evicted.store(true, Relaxed);
+        entry.activity.task.wake(); // also publishes the flag
         let Some(source) = self.sources.get_mut(&entry.source) else {
             return;
         };
@@ -360,7 +372,7 @@ mod tests {
         drop(first.begin_request(0));
         let _third = connect(&clients, 1).unwrap();
         let evicted =
-            [&other, &working.connection, &first, &second].map(|one| one.activity.evicted.is_cancelled());
+            [&other, &working.connection, &first, &second].map(|one| one.activity.is_evicted.load(Relaxed));
         assert_eq!(evicted, [false, false, false, true]);
     }
 
@@ -387,7 +399,8 @@ mod tests {
         let requests = [1, 1, 1, 1, 2, 2, 2].map(|source| start_request(&clients, source));
         let [first, _second] = [3, 4].map(|source| connect(&clients, source).unwrap());
         assert!(
-            requests[0].connection.activity.evicted.is_cancelled() && !first.activity.evicted.is_cancelled()
+            requests[0].connection.activity.is_evicted.load(Relaxed)
+                && !first.activity.is_evicted.load(Relaxed)
         );
     }
 
@@ -396,7 +409,7 @@ mod tests {
         let clients = clients();
         let idle = connect(&clients, 0).unwrap();
         let _requests = [1, 2, 3, 4, 5, 6, 7, 8].map(|source| start_request(&clients, source));
-        assert!(idle.activity.evicted.is_cancelled());
+        assert!(idle.activity.is_evicted.load(Relaxed));
         assert!(connect(&clients, 9).is_none());
     }
 
@@ -406,11 +419,11 @@ mod tests {
         let request = start_request(&clients, 1);
         let first = request.connection.clone();
         let [evicted, second, third] = [1; 3].map(|source| connect(&clients, source).unwrap());
-        assert!(evicted.activity.evicted.is_cancelled());
+        assert!(evicted.activity.is_evicted.load(Relaxed));
         let _requests = [&second, &third].map(|connection| connection.begin_request(0));
         drop(request);
         let _new = [1; 2].map(|source| connect(&clients, source).unwrap());
-        assert!(first.activity.evicted.is_cancelled());
+        assert!(first.activity.is_evicted.load(Relaxed));
     }
 
     #[test]
@@ -418,7 +431,7 @@ mod tests {
         let clients = clients();
         let admit = || clients.admit(IpAddr::from([192, 0, 2, 1]), SourceKind::Proxy);
         let connections = [(); 8].map(|()| admit().unwrap());
-        assert!(!connections[0].activity.evicted.is_cancelled());
+        assert!(!connections[0].activity.is_evicted.load(Relaxed));
         let _requests = connections.map(|connection| connection.begin_request(0).unwrap());
         assert!(admit().is_none());
     }

@@ -97,6 +97,9 @@ pub(crate) trait Client: Peer {
     /// Queues the head of the response.
     fn send_head(&mut self, response: &Response) -> Result<(), PeerError>;
 
+    /// Ends a response that has begun and cannot be completed.
+    fn abort(&mut self, cause: &PeerError);
+
     /// Is ready when the client no longer waits for the response.
     fn poll_cancelled(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }

@@ -54,7 +54,7 @@ pub(crate) struct Target {
 /// Which pooled connections a request may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reuse {
-    /// The request is sent again if the backend closes the connection instead of responding.
+    /// The request has no body, and it is sent again if the backend closes the connection instead of responding.
     Any,
     /// The request cannot be sent again, so it avoids HTTP/1 connections that the backend may be about to close.
     Fresh,
@@ -193,7 +193,11 @@ impl Shelf {
         let mut all = self.http1.borrow_mut();
         loop {
             let mut idle = all.pop_if(|idle| now - idle.since < idle_max)?;
-            if idle.connection.is_silent() {
+            // The pod's node may have failed meanwhile. That must not delay the request much longer than a new connection would.
+            let is_fresh = now - idle.since < FRESH_TIMEOUT;
+            if idle.connection.is_silent()
+                && (is_fresh || idle.connection.limit_delivery(CONNECT_TIMEOUT).is_ok())
+            {
                 return Some(idle.connection);
             }
         }

@@ -30,6 +30,8 @@ use super::{Server, THREADS_MAX};
 
 /// The delay after a failed `accept`, which could fail again immediately.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The connections that a thread accepts before it serves its other connections again.
+const ACCEPT_BATCH: usize = 8;
 /// The interval at which idle backend connections are checked.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A thread passes a new connection on if it has more than this many connections above the thread with the fewest. Without that, the thread
@@ -195,16 +197,16 @@ impl Worker {
     /// Accepts connections on the socket for `port`. It does not return.
     async fn accept_connections(self: &Rc<Self>, listener: TcpListener, port: u16) {
         loop {
-            let accepted = listener.accept().await;
-            match accepted.and_then(|(stream, peer)| self.dispatch(stream, peer, port)) {
-                // Yield, so that an evicted connection can close, and the new connection can read its request before a burst of further
-                // connections evicts it.
-                Ok(()) => yield_now().await,
-                Err(error) => {
+            for _ in 0..ACCEPT_BATCH {
+                let accepted = listener.accept().await;
+                if let Err(error) = accepted.and_then(|(stream, peer)| self.dispatch(stream, peer, port)) {
                     tracing::warn!(target: LOG_TARGET, %error, "cannot accept a connection");
                     sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
+            // Yield, so that evicted connections can close, and new connections can read their requests before a burst of further
+            // connections evicts them.
+            yield_now().await;
         }
     }
 

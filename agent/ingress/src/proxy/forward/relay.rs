@@ -78,6 +78,12 @@ impl<'a> Relay<'a> {
 
     /// Sends the request to the first pod that accepts it. A request that a pod may have processed goes to no other pod.
     pub(super) async fn send(&mut self, pool: &Pool) -> Result<(Backend, Response), Failure> {
+        let Request {
+            head,
+            length,
+            upgrade,
+        } = self.request;
+        let is_repeatable = head.method.is_safe() && length.is_empty() && upgrade.is_none();
         let mut now = self.timeouts.last_activity;
         for pod in self.upstream.pods.iter() {
             let target = Target {
@@ -85,7 +91,7 @@ impl<'a> Relay<'a> {
                 is_secure: self.upstream.is_secure,
                 name: self.upstream.external_name.clone(),
             };
-            let mut reuse = match self.request.head.method.is_safe() && self.request.length.is_empty() {
+            let mut reuse = match is_repeatable {
                 true => Reuse::Any,
                 false => Reuse::Fresh,
             };
@@ -249,6 +255,8 @@ impl<'a> Relay<'a> {
             Poll::Ready(Ok(())) => Wait::RequestBody,
             Poll::Ready(Err(error)) => {
                 self.log(&error, "cannot forward the body of a response");
+                let (PumpError::Sender(cause) | PumpError::Receiver(cause)) = &error;
+                self.client.abort(cause);
                 return Poll::Ready(Err(BAD_GATEWAY));
             }
             Poll::Pending if self.traffic.pumps.download.stage == Stage::WaitingForSender => {

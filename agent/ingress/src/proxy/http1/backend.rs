@@ -1,6 +1,8 @@
 //! An HTTP/1.1 connection to a backend.
 
+use std::io;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use http::Method;
 
@@ -18,6 +20,7 @@ pub(crate) struct BackendConnection {
     is_head_request: bool,
     /// The current response has arrived, and it allows another request.
     is_persistent: bool,
+    has_delivery_timeout: bool,
 }
 
 impl BackendConnection {
@@ -27,7 +30,15 @@ impl BackendConnection {
             parser: HeadParser::default(),
             is_head_request: false,
             is_persistent: false,
+            has_delivery_timeout: false,
         }
+    }
+
+    /// Makes the next exchange fail unless the backend's kernel acknowledges the request within this time. The request must have no body,
+    /// because the limit also applies while a backend does not read.
+    pub(crate) fn limit_delivery(&mut self, timeout: Duration) -> io::Result<()> {
+        self.has_delivery_timeout = true;
+        self.stream.wire.socket().set_delivery_timeout(Some(timeout))
     }
 
     /// Queues the head of a request.
@@ -60,6 +71,9 @@ impl BackendConnection {
     /// Ends the exchange, and returns whether the connection can carry another.
     pub(crate) fn finish(&mut self) -> bool {
         self.stream.wire.park();
+        if std::mem::take(&mut self.has_delivery_timeout) {
+            self.is_persistent &= self.stream.wire.socket().set_delivery_timeout(None).is_ok();
+        }
         self.is_persistent && self.stream.is_between_messages() && self.stream.wire.input().is_empty()
     }
 

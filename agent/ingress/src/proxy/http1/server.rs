@@ -215,6 +215,10 @@ impl Client for ClientConnection<'_> {
         Ok(())
     }
 
+    fn abort(&mut self, _: &PeerError) {
+        self.options.is_persistent = false;
+    }
+
     fn poll_cancelled(&mut self, context: &mut Context<'_>) -> Poll<()> {
         // While a body arrives, its reader notices the end of the connection. After a pipelined request, the next write notices it.
         if !self.stream.decoder.is_done() || !self.wire().input().is_empty() {

@@ -216,6 +216,12 @@ impl Client for ClientStream {
         Ok(())
     }
 
+    fn abort(&mut self, cause: &PeerError) {
+        if let Some(sender) = &mut self.sender {
+            sender.reset(cause);
+        }
+    }
+
     fn poll_cancelled(&mut self, context: &mut Context<'_>) -> Poll<()> {
         match &mut self.sender {
             Some(sender) => sender.poll_reset(context),

@@ -3,7 +3,7 @@
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use h2::{RecvStream, SendStream};
+use h2::{Reason, RecvStream, SendStream};
 
 use super::convert::{export_fields, import_trailers};
 use crate::proxy::message::{Frame, Length, PeerError};
@@ -75,6 +75,17 @@ impl Sender {
             true => Poll::Ready(Err(PeerError::Closed)),
             false => Poll::Ready(Ok(())),
         }
+    }
+
+    /// Resets the stream. gRPC clients derive a status from the code, so the code of a backend's reset is passed on.
+    pub(super) fn reset(&mut self, cause: &PeerError) {
+        let received = match cause {
+            PeerError::Http2(error) if error.is_remote() && error.is_reset() => error.reason(),
+            _ => None,
+        };
+        // These two would claim that the response is complete, or that the request may be sent again.
+        let received = received.filter(|code| ![Reason::NO_ERROR, Reason::REFUSED_STREAM].contains(code));
+        self.stream.send_reset(received.unwrap_or(Reason::INTERNAL_ERROR));
     }
 
     /// Is ready when the stream was reset or its connection has failed.

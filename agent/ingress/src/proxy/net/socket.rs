@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
@@ -35,6 +36,17 @@ enum WriteLimit {
     /// [`WRITE_TIMEOUT`] applies, and the last write did not block.
     Ready,
     Blocked(Pin<Box<Sleep>>),
+}
+
+impl Socket {
+    /// Makes the connection fail if the peer does not acknowledge data within this time (tcp(7), `TCP_USER_TIMEOUT`).
+    pub(crate) fn set_delivery_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
+        let transport = match self {
+            Self::Plain(transport) => transport,
+            Self::Tls(stream) => stream.get_ref().0,
+        };
+        SockRef::from(&transport.stream).set_tcp_user_timeout(timeout)
+    }
 }
 
 impl Transport {

@@ -36,6 +36,10 @@ impl Wire {
         }
     }
 
+    pub(crate) fn socket(&self) -> &Socket {
+        &self.socket
+    }
+
     /// Returns the bytes that were read. The caller removes the bytes that it consumes.
     pub(crate) fn input(&mut self) -> &mut BytesMut {
         &mut self.input.bytes

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Request;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use socket2::{SockFilter, SockRef};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
@@ -230,6 +231,20 @@ async fn only_a_repeatable_request_uses_a_backend_connection_that_was_idle_for_s
     assert!(head.starts_with("POST / "));
     skip_time(30).await;
     assert_eq!(old.rest().await, "");
+}
+
+/// This takes three seconds, because the kernel measures the time.
+#[tokio::test(flavor = "local")]
+async fn request_on_an_old_connection_to_an_unreachable_pod_is_sent_again() {
+    let site = Site::start().await;
+    let (mut client, lost) = site.used_pair().await;
+    let drop_all_packets = [SockFilter::new(0x06, 0, 0, 0)]; // BPF_RET | BPF_K
+    SockRef::from(lost.0.get_ref())
+        .attach_filter(&drop_all_packets)
+        .unwrap();
+    skip_time(2).await;
+    client.send(&message("GET /again", "\r\n")).await;
+    assert!(site.accept().await.1.starts_with("GET /again "));
 }
 
 #[tokio::test]

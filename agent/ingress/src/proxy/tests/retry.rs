@@ -57,7 +57,7 @@ pub(crate) async fn http2_client(
     sender
 }
 
-pub(crate) async fn connect(proxy: SocketAddr) -> SendRequest<Bytes> {
+async fn connect(proxy: SocketAddr) -> SendRequest<Bytes> {
     http2_client(TcpStream::connect(proxy).await.unwrap()).await
 }
 
@@ -194,6 +194,27 @@ async fn only_a_safe_request_is_resent_when_the_backend_closes_an_idle_connectio
         outcomes.iter().any(|outcome| outcome.starts_with("502")),
         "{outcomes:?}"
     );
+}
+
+#[tokio::test(flavor = "local")]
+async fn reset_of_a_response_keeps_its_code_unless_that_would_mislead() {
+    let (listener, port) = listener().await;
+    let mut client = connect(start_proxy(service("web", "grpc", &[port])).await).await;
+    let mut calls = http2_backend(listener);
+    for (sent, expected) in [
+        (h2::Reason::ENHANCE_YOUR_CALM, h2::Reason::ENHANCE_YOUR_CALM),
+        (h2::Reason::NO_ERROR, h2::Reason::INTERNAL_ERROR),
+        (h2::Reason::REFUSED_STREAM, h2::Reason::INTERNAL_ERROR),
+    ] {
+        let (response, _) = client
+            .send_request(request("GET", "/").body(()).unwrap(), true)
+            .unwrap();
+        let (_, mut respond) = calls.recv().await.unwrap();
+        let mut download = respond.send_response(Response::new(()), false).unwrap();
+        let mut body = response.await.unwrap().into_body();
+        download.send_reset(sent);
+        assert_eq!(body.data().await.unwrap().unwrap_err().reason(), Some(expected));
+    }
 }
 
 pub(crate) async fn skip_time(seconds: u64) {
