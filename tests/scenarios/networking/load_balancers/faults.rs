@@ -45,7 +45,8 @@ pub(super) fn addresses_outlive_the_controllers(cluster: &Cluster) {
     cluster.kill(&leader);
     // With a dead controller among the endpoints, 20 connections would succeed in 3 of 10,000 attempts.
     wait_for("the API at its pool address", MINUTE, || {
-        (0..20).all(|_| is_api_reachable(cluster)).then_some(())
+        let is_accepted = (0..20).all(|_| connect(CONTROL_PLANE, 6443, LEASE).is_ok());
+        (is_accepted && is_api_reachable(cluster)).then_some(())
     });
     assert_no_request_fails(|| {
         let controllers = cluster.processes().into_iter();
