@@ -22,7 +22,7 @@ use crate::jobs::{self, Account, CertificateJob};
 use crate::plan::certificate::{AccountFacts, Facts, Step};
 use crate::plan::{self, issuer};
 use crate::requests::{self, Request};
-use crate::secret::{self, Content};
+use crate::secret;
 use crate::store::{self, Cluster, Write};
 #[cfg(test)]
 pub(crate) use slots::{JOBS_MAX, JOBS_PER_NAMESPACE_MAX};
@@ -82,6 +82,8 @@ struct Reconciler {
     has_missed_changes: bool,
     are_requests_outdated: bool,
     next_scan: Instant,
+    /// The result of [`outdated_node`] for the current batch.
+    outdated_node: Option<String>,
 }
 
 impl Reconciler {
@@ -97,6 +99,7 @@ impl Reconciler {
             has_missed_changes: true,
             are_requests_outdated: false,
             next_scan: Instant::now(),
+            outdated_node: None,
         }
     }
 
@@ -162,6 +165,9 @@ impl Reconciler {
             self.due.insert(key);
         }
         let batch = Vec::from_iter(std::iter::from_fn(|| self.due.pop_first()).take(BATCH_MAX));
+        if !batch.is_empty() {
+            self.outdated_node = outdated_node(&state).map(str::to_owned);
+        }
         let mut writes = Vec::new();
         for key in batch {
             self.set_timer(&key, None);
@@ -313,7 +319,7 @@ impl Reconciler {
             request,
             content: &content,
             account: account.as_deref().map(account_facts).map_err(String::clone),
-            outdated_node: outdated_node(state),
+            outdated_node: self.outdated_node.as_deref(),
         };
         let old = stored.status.clone().unwrap_or_default();
         let (status, step) = plan::certificate::plan(&facts, &old, now);
@@ -337,10 +343,7 @@ impl Reconciler {
             key: key.clone(),
             hosts: hosts.clone(),
             status,
-            issued: match content {
-                Content::Issued(issued) => Some(issued),
-                Content::Vacant | Content::Foreign(_) => None,
-            },
+            issued: content.issued().cloned(),
         };
         match step {
             Step::Order => self.slots.start(key, purpose, hosts, job.order().boxed()),

@@ -47,6 +47,15 @@ pub(crate) struct Issued {
     pub(crate) is_replacement_requested: bool,
 }
 
+impl Content {
+    pub(crate) fn issued(&self) -> Option<&Issued> {
+        match self {
+            Self::Issued(issued) => Some(issued),
+            Self::Vacant | Self::Foreign(_) => None,
+        }
+    }
+}
+
 impl Issued {
     pub(crate) fn covers(&self, hosts: &[String]) -> bool {
         hosts.iter().all(|host| self.hosts.contains(host))

@@ -44,10 +44,14 @@ impl Write {
         }
     }
 
-    /// Replaces the status of a stored object.
-    pub(crate) fn status(object: Object) -> Self {
+    /// Replaces the status of a stored object. The write omits the spec, which would count towards the size limit of a status.
+    pub(crate) fn status(changed: Object) -> Self {
+        let meta = object::meta(&changed);
+        let mut object = object::with_key(object::kind(&changed), &meta.namespace, &meta.name);
+        object::meta_mut(&mut object).uid.clone_from(&meta.uid);
+        object::copy_status(&mut object, &changed);
         Self {
-            precondition: expect_unchanged(&object),
+            precondition: expect_unchanged(&changed),
             operation: Op::SetStatus(Box::new(SetStatus {
                 object: Some(object),
                 remove_conditions: Vec::new(),

@@ -169,8 +169,10 @@ impl<'a> Attempt<'a> {
         let (mut challenges, mut unstarted) = (Vec::new(), Vec::new());
         for url in &order.authorizations {
             let authorization = self.authorization(url).await?;
-            if authorization.status != Status::Pending {
-                continue;
+            match authorization.status {
+                Status::Valid => continue,
+                Status::Invalid => return Err(validation_failure(&authorization)),
+                Status::Pending | Status::Ready | Status::Processing => {}
             }
             let challenge = self.select_challenge(&authorization)?;
             unstarted.extend((challenge.status == Status::Pending).then(|| challenge.url.clone()));
@@ -299,12 +301,8 @@ impl<'a> Attempt<'a> {
                 // The authorizations of an expired order no longer exist.
                 Err(_) => break,
             };
-            let mut challenges = authorization.challenges.iter();
-            if let Some((name, problem)) = challenges.find_map(|it| Some((&it.r#type, it.error.as_ref()?))) {
-                let (host, name) = (&authorization.identifier.value, quote(&name.to_ascii_uppercase()));
-                return Ok(Error::Rejected(format!(
-                    "the CA cannot validate {host} with {name}: {problem}"
-                )));
+            if authorization.status == Status::Invalid {
+                return Ok(validation_failure(&authorization));
             }
         }
         let problem = order.error.unwrap_or_default();
@@ -320,4 +318,19 @@ impl<'a> Attempt<'a> {
             .await;
         stored.map_err(|cause| Error::Interrupted(format!("cannot store the order: {cause}")))
     }
+}
+
+/// Explains an invalid authorization.
+fn validation_failure(authorization: &Authorization) -> Error {
+    let host = &authorization.identifier.value;
+    let mut challenges = authorization.challenges.iter();
+    Error::Rejected(
+        match challenges.find_map(|it| Some((&it.r#type, it.error.as_ref()?))) {
+            Some((name, problem)) => {
+                let name = quote(&name.to_ascii_uppercase());
+                format!("the CA cannot validate {host} with {name}: {problem}")
+            }
+            None => format!("the CA's authorization for {host} has expired or was withdrawn"),
+        },
+    )
 }

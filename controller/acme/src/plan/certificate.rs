@@ -47,10 +47,7 @@ pub(crate) fn plan(
     now: i64,
 ) -> (AcmeCertificateStatus, Step) {
     let mut status = stored.clone();
-    let issued = match facts.content {
-        Content::Issued(issued) => Some(issued),
-        Content::Vacant | Content::Foreign(_) => None,
-    };
+    let issued = facts.content.issued();
     track_chain(&mut status, issued);
     let valid =
         issued.filter(|issued| issued.not_after > now && issued.covers(&facts.request.spec.dns_names));

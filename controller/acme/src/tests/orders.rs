@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
 use model::{Kind, object};
-use proto::v1::{AcmeCertificateStatus, Secret};
+use proto::v1::{AcmeCertificateStatus, AcmeIssuer, Secret};
 use serde_json::json;
 
 use super::ca::{Ca, DAY, LIFETIME, Reply, problem};
@@ -13,7 +13,7 @@ use super::cluster::{START, TestCluster};
 use crate::Cluster;
 use crate::plan::seconds;
 use crate::reconciler::{JOBS_MAX, JOBS_PER_NAMESPACE_MAX, Purpose, Slots};
-use crate::store::Write;
+use crate::store::{self, Write};
 
 /// Returns a cluster in which `default/web` requests a certificate from a CA.
 async fn start() -> (Arc<TestCluster>, Arc<Ca>) {
@@ -292,6 +292,44 @@ async fn secret_of_a_user_is_replaced_only_once_for_each_permission() {
     annotate("acme.bulkhead.io/replace", "3");
     renew(&cluster, &third).await;
     assert_eq!(ca.count("/new-order"), 4);
+}
+
+#[tokio::test]
+async fn issuer_with_a_bundle_larger_than_a_status_is_registered() {
+    let (cluster, _ca) = start().await;
+    let mut issuer = store::find::<AcmeIssuer>(&cluster.state(), "", "ca")
+        .unwrap()
+        .clone();
+    issuer
+        .spec
+        .as_mut()
+        .unwrap()
+        .ca_bundle
+        .resize(2 * state::STATUS_BYTES_MAX, b'\n');
+    cluster.put(object::from(issuer));
+    assert_eq!(cluster.lead_until(is_settled).await.failures, 0);
+}
+
+#[tokio::test]
+async fn each_failed_validation_moves_on_to_the_next_challenge_type() {
+    let (cluster, ca) = start().await;
+    let failed =
+        json!({ "type": "http-01", "url": "", "status": "invalid", "error": { "detail": "no route" } });
+    let invalid = json!({ "identifier": { "value": "a.test" }, "status": "invalid", "challenges": [failed] });
+    ca.books().fault = Some(("/authorization", (200, None, invalid.to_string())));
+    let first = cluster.lead_until(is_backoff).await;
+    assert_eq!(
+        first.last_error,
+        "the CA cannot validate a.test with HTTP-01: no route"
+    );
+
+    ca.books().fault = None;
+    cluster.clock.store(seconds(first.retry_time), Ordering::Relaxed);
+    cluster.are_nodes_prompt.store(false, Ordering::Relaxed);
+    let is_published =
+        |now: &AcmeCertificateStatus| now.order.iter().any(|order| !order.challenges.is_empty());
+    let second = cluster.lead_until(is_published).await;
+    assert_eq!(second.order.unwrap().challenges[0].r#type, "TLS-ALPN-01");
 }
 
 #[tokio::test]
