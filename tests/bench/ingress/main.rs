@@ -1,4 +1,5 @@
 //! The ingress proxy: the cost of requests beside nginx and HAProxy (`speed.rs`), and the cost of a route change (`route_change.rs`).
+//! The comparison is skipped without Debian's `nginx-light`, `haproxy`, `wrk` and `nghttp2-client`.
 //!
 //! | variable | effect |
 //! |---|---|
