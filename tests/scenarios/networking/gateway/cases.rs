@@ -149,22 +149,19 @@ impl Client {
     /// Repeats the requests until all meet their expectations in one round. A 404 from an outdated routing table thus proves nothing.
     #[track_caller]
     pub(super) fn expect(&self, requests: &[&str]) {
-        let (started, mut pending) = (Instant::now(), requests.to_vec());
+        let (mut first_round_end, mut pending) = (None, requests.to_vec());
         loop {
             let failures = pending
                 .iter()
                 .filter_map(|request| Some((*request, self.check(request).err()?)));
             let (failed, reports): (Vec<_>, Vec<_>) = failures.unzip();
+            let waited = first_round_end.get_or_insert_with(Instant::now).elapsed();
             match failed.is_empty() {
                 true if pending.len() == requests.len() => return,
                 true => pending = requests.to_vec(),
                 false => pending = failed,
             }
-            assert!(
-                reports.is_empty() || started.elapsed() < MINUTE,
-                "\n{}",
-                reports.join("\n")
-            );
+            assert!(reports.is_empty() || waited < MINUTE, "\n{}", reports.join("\n"));
         }
     }
 
