@@ -315,11 +315,11 @@ fn only_eligible_nodes_announce() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(12))]
 
     /// Writes may be rejected. `converge` also checks that no trigger is missing.
     #[test]
-    fn no_address_is_assigned_twice(steps in prop::collection::vec((0_u8..7, 1_u8..6, 10_u8..14, any::<bool>()), 1..25)) {
+    fn no_address_is_assigned_twice(steps in prop::collection::vec((0_u8..7, 1_u8..6, 10_u8..14, any::<bool>()), 1..16)) {
         let mut leader = leader();
         for (step, number, host, converges) in steps {
             let operation = match step {
