@@ -8,6 +8,7 @@ import { region, watched } from '../lib/live.js';
 import { objectLink } from '../lib/urls.js';
 import { status } from '../ui/badge.js';
 import { card } from '../ui/layout.js';
+import { inlineCode } from '../ui/states.js';
 import { table } from '../ui/table.js';
 
 /** @import { Item } from '../api-types.js' */
@@ -57,7 +58,7 @@ function state({ object }) {
   const { phase = 'Pending', message } = object.status ?? {};
   return [
     status(phase, PHASE_TONES[phase] ?? 'warning'),
-    phase !== 'Ready' && message && h('span', { class: 'subtitle' }, message),
+    phase !== 'Ready' && message && h('span', { class: 'subtitle' }, inlineCode(message)),
   ];
 }
 
