@@ -7,3 +7,4 @@ mod raw;
 mod retry;
 mod slow_peers;
 mod translation;
+mod workers;

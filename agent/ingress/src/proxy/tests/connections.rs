@@ -8,7 +8,7 @@ use socket2::{SockFilter, SockRef};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use super::harness::{TestProxy, get_request, http_ingress, listener, start_backend, text};
+use super::harness::{TestProxy, get_request, http_ingress, start_backend, text};
 use super::raw::{OK, Site, message};
 use super::retry::skip_time;
 use crate::proxy::routing::tests::{ingress_item, service};
@@ -158,7 +158,7 @@ async fn body_of_a_refused_request_is_never_taken_for_a_request() {
 #[tokio::test(flavor = "local")]
 async fn early_refusal_reaches_a_client_that_is_still_sending() {
     let site = Site::start().await;
-    let size = 32 << 20;
+    let size = 8 << 20;
     let mut client = site
         .client(&message("PUT /", &format!("Content-Length: {size}\r\n\r\n")))
         .await;
@@ -249,13 +249,7 @@ async fn request_on_an_old_connection_to_an_unreachable_pod_is_sent_again() {
 
 #[tokio::test]
 async fn removing_a_pod_and_its_ingress_completes_its_responses_and_then_closes_its_connections() {
-    let (backend, port) = listener().await;
-    let ingress = ingress_item(&http_ingress("web", "/", "web", &[]));
-    let mut proxy = TestProxy::start(vec![ingress, service("web", "", &[port])], Vec::new());
-    let site = Site {
-        proxy: proxy.http_address,
-        backend,
-    };
+    let (mut proxy, site) = Site::start_on_thread().await;
     let mut client = site.client(&message("GET /", "\r\n")).await;
     let (mut busy, _) = site.accept().await;
     busy.send(OK.strip_suffix('k').unwrap()).await;

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::harness::listener;
+use super::harness::{TestProxy, http_ingress, listener};
 use super::retry::start_proxy;
-use crate::proxy::routing::tests::service;
+use crate::proxy::routing::tests::{ingress_item, service};
 
 pub(super) const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// A proxy on the test's runtime, and the socket of its only backend.
+/// A proxy, and the socket of its only backend.
 pub(super) struct Site {
     pub(super) proxy: SocketAddr,
     pub(super) backend: TcpListener,
@@ -26,10 +26,19 @@ pub(super) fn message(start: &str, rest: &str) -> String {
 }
 
 impl Site {
+    /// Runs the proxy on the test's runtime, which must be a local one.
     pub(super) async fn start() -> Self {
         let (backend, port) = listener().await;
         let proxy = start_proxy(service("web", "", &[port])).await;
         Self { proxy, backend }
+    }
+
+    pub(super) async fn start_on_thread() -> (TestProxy, Self) {
+        let (backend, port) = listener().await;
+        let ingress = ingress_item(&http_ingress("web", "/", "web", &[]));
+        let running = TestProxy::start(vec![ingress, service("web", "", &[port])], Vec::new());
+        let proxy = running.http_address;
+        (running, Self { proxy, backend })
     }
 
     /// Connects a client, which sends `text`.
