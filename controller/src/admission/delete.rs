@@ -96,8 +96,14 @@ pub(crate) fn admit_delete(
             })),
         };
         // Each target is checked separately. Deleting one never removes another at once: the garbage collector deletes dependents later.
-        refusals.extend(dry_run_delete(state, item, &operation, now));
+        // Only an AddressPool depends on earlier targets, which may be the Services that have its addresses.
+        let first = if kind == model::Kind::AddressPool {
+            0
+        } else {
+            operations.len()
+        };
         operations.push(operation);
+        refusals.extend(dry_run_delete(state, item, &operations[first..], now));
     }
     if !refusals.is_empty() {
         return Err(refusals);
@@ -109,9 +115,9 @@ pub(crate) fn admit_delete(
     })
 }
 
-fn dry_run_delete(state: &State, item: usize, operation: &Operation, now: Timestamp) -> Option<Refusal> {
+fn dry_run_delete(state: &State, item: usize, operations: &[Operation], now: Timestamp) -> Option<Refusal> {
     let transaction = Transaction {
-        operations: vec![operation.clone()],
+        operations: operations.to_vec(),
         ..Transaction::default()
     };
     let outcome = state.clone().apply(&Command {
