@@ -180,6 +180,10 @@ fn address_in_use_and_exhausted_pool_are_explained(cluster: &Cluster) {
     cluster.ctl_ok(&["delete", "service", "first"]);
     wait_until_published(cluster, "service/second", address);
     wait_until_served(address, "web");
+    cluster.ctl_ok(&["delete", "service/second", "addresspool/one"]);
+    wait_for("the address to be withdrawn", MINUTE, || {
+        holders(cluster, address).is_empty().then_some(())
+    });
 }
 
 fn published(cluster: &Cluster, object: &str) -> Vec<String> {
