@@ -3,7 +3,9 @@
 use model::kinds::ingress::{IngressOptions, Redirect};
 use model::{default, object, read};
 use proto::node::v1::item::Item;
-use proto::v1::{Ingress, Object};
+use proto::state::v1::command::Kind as Body;
+use proto::state::v1::{NodeStatusUpdate, StatusBatch};
+use proto::v1::{Ingress, NodeStatus, NodeSystemInfo, Object};
 use state::{SCHEMA_LEVEL, State, node_view};
 
 use crate::support::*;
@@ -105,4 +107,46 @@ fn https_only_annotations_become_a_forced_redirect() {
             "{annotation}"
         );
     }
+}
+
+#[test]
+fn request_filters_are_refused_until_controllers_and_agents_are_upgraded() {
+    let filtered = ingress(
+        "nginx.ingress.kubernetes.io/allowlist-source-range: 192.0.2.0/24",
+        "/",
+    );
+    let refusal = |state: &State| {
+        state
+            .unsupported_features(&filtered)
+            .pop()
+            .map(|error| error.message)
+    };
+    let report_agent = |state: &mut State, schema_level| {
+        let node_info = Some(NodeSystemInfo {
+            schema_level,
+            agent_version: "1".to_owned(),
+            ..Default::default()
+        });
+        let nodes = vec![NodeStatusUpdate {
+            name: "n1".to_owned(),
+            status: Some(NodeStatus {
+                node_info,
+                ..Default::default()
+            }),
+        }];
+        let batch = StatusBatch {
+            nodes,
+            ..Default::default()
+        };
+        assert_applied(&state.apply(&command(1, Body::Status(batch))));
+    };
+    let mut state = cluster();
+    raise_level(&mut state, 18);
+    assert_applied(&state.apply(&join(1, "n1")));
+    report_agent(&mut state, 18);
+    assert!(refusal(&state).unwrap().contains("upgrade the controllers"));
+    raise_level(&mut state, SCHEMA_LEVEL);
+    assert!(refusal(&state).unwrap().contains("upgrade the agent of node n1"));
+    report_agent(&mut state, SCHEMA_LEVEL);
+    assert_eq!(refusal(&state), None);
 }
