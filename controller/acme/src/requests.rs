@@ -13,8 +13,8 @@ use state::State;
 use state::key::ObjectKey;
 use state::record::millis;
 
-use sites::Site;
 pub(crate) use sites::is_gateway_api;
+use sites::{Api, Site};
 
 /// The most objects that `spec.requestedBy` lists.
 const REQUESTERS_MAX: usize = 20;
@@ -129,20 +129,34 @@ impl<'a> HostIndex<'a> {
         Self { state, by_host }
     }
 
-    /// A host belongs to the namespace of the oldest site that uses it or a wildcard for it. Every node answers every challenge, so the
-    /// CA's validation cannot tell namespaces apart. Unlike the admission of routes, this rule also applies to administrators.
+    /// Returns the sites that name a host or a wildcard for it. The wildcard of an Ingress covers one label, and that of the Gateway API
+    /// any number.
+    fn users(&self, host: &str) -> Vec<&'a Site<'a>> {
+        let mut users = self.by_host.get(host).cloned().unwrap_or_default();
+        for (depth, (dot, _)) in host.match_indices('.').enumerate() {
+            let covering = self.by_host.get(format!("*{}", &host[dot..]).as_str());
+            users.extend(
+                covering
+                    .into_iter()
+                    .flatten()
+                    .filter(|site| depth == 0 || site.api == Api::Gateway),
+            );
+        }
+        users
+    }
+
+    /// A host belongs to the namespace of its oldest Ingress, or else of its oldest Gateway or route, because nodes prefer an Ingress.
+    /// Every node answers every challenge, so the CA's validation cannot tell namespaces apart. Unlike admission, this rule also applies
+    /// to administrators.
     fn check_owner(&self, namespace: &str, host: &str) -> Result<(), String> {
-        let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
-        let patterns = [Some(host), wildcard.as_deref()].into_iter().flatten();
-        let mut sites = patterns.filter_map(|pattern| self.by_host.get(pattern)).flatten();
+        let users = self.users(host);
+        let mut sites = users.iter();
         // Of sites that one transaction has created, each namespace counts as the owner.
-        let age = |site: &&&Site<'_>| {
-            (
-                millis(site.meta.creation_timestamp.as_ref()),
-                site.meta.namespace != namespace,
-            )
+        let rank = |site: &&&Site<'_>| {
+            let created = millis(site.meta.creation_timestamp.as_ref());
+            (site.api, created, site.meta.namespace != namespace)
         };
-        let Some(owner) = sites.clone().min_by_key(age).map(|site| &site.meta.namespace) else {
+        let Some(owner) = users.iter().min_by_key(rank).map(|site| &site.meta.namespace) else {
             return Ok(());
         };
         let consents = |site: &Site<'_>| {

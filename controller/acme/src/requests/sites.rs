@@ -10,8 +10,16 @@ use serde::Deserialize;
 use state::State;
 use state::record::Record;
 
+/// The API of a site, in the order in which nodes prefer them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Api {
+    Ingress,
+    Gateway,
+}
+
 /// An Ingress, a Gateway or a route.
 pub(super) struct Site<'a> {
+    pub(super) api: Api,
     /// KIND/NAME.
     pub(super) name: String,
     pub(super) meta: &'a ObjectMeta,
@@ -88,6 +96,7 @@ fn from_ingress<'a>(state: &State, ingress: &'a Ingress) -> Option<Site<'a>> {
         (secret.to_owned(), hosts.into_iter().map(str::to_owned).collect())
     };
     Some(Site {
+        api: Api::Ingress,
         name: format!("Ingress/{}", meta.name),
         meta,
         hosts: hosts.cloned().collect(),
@@ -100,6 +109,9 @@ fn from_ingress<'a>(state: &State, ingress: &'a Ingress) -> Option<Site<'a>> {
 fn from_gateway_api<'a>(state: &State, stored: &'a Object) -> Option<Site<'a>> {
     let (custom, meta) = (object::of::<CustomObject>(stored)?, object::meta(stored));
     let Content { spec } = serde_json::from_str(&custom.spec.as_ref()?.text).ok()?;
+    if !spec.hostnames.is_empty() && !is_accepted(custom) {
+        return None;
+    }
     let listening = spec
         .listeners
         .iter()
@@ -109,6 +121,7 @@ fn from_gateway_api<'a>(state: &State, stored: &'a Object) -> Option<Site<'a>> {
         .iter()
         .filter_map(|listener| listener.certificate(&meta.namespace));
     Some(Site {
+        api: Api::Gateway,
         // Only Gateways have certificates, and the name of another site is never shown.
         name: format!("Gateway/{}", crd::split_name(&meta.name).1),
         meta,
@@ -121,6 +134,17 @@ fn from_gateway_api<'a>(state: &State, stored: &'a Object) -> Option<Site<'a>> {
             .collect(),
         is_served: is_requesting(meta) && state.is_built_in_gateway(stored),
     })
+}
+
+/// Whether a Gateway has accepted a route. Otherwise any namespace could claim a host with a route that attaches nowhere.
+fn is_accepted(route: &CustomObject) -> bool {
+    let status = route.status.as_ref().and_then(|status| status.value.as_ref());
+    let status = status.map(crd::parse_json).unwrap_or_default();
+    let parents = status["parents"].as_array().into_iter().flatten();
+    let mut conditions = parents
+        .filter_map(|parent| parent["conditions"].as_array())
+        .flatten();
+    conditions.any(|condition| condition["type"] == "Accepted" && condition["status"] == "True")
 }
 
 fn is_requesting(meta: &ObjectMeta) -> bool {

@@ -8,6 +8,7 @@ use state::key::ObjectKey;
 use super::cluster::{TestCluster, ingress};
 use crate::Cluster;
 use crate::requests::{Request, collect};
+use crate::store::Write;
 
 const ISSUER: &str = "acme.bulkhead.io/issuer: ca";
 
@@ -87,7 +88,7 @@ fn owner_and_its_guests_get_certificates_for_a_shared_host() {
     }
 }
 
-/// Creates an object of the Gateway API with its CRD. Every object is named `web` and has the issuer annotation.
+/// Creates an object of the Gateway API with its CRD. It is named `web`, has the issuer annotation, and is accepted if it has a parent.
 fn put_gateway_api(cluster: &TestCluster, (kind, plural): (&str, &str), namespace: &str, spec: Value) {
     let group = "gateway.networking.k8s.io";
     let (scope, stored_kind) = match namespace {
@@ -112,7 +113,40 @@ spec:
     );
     object::meta_mut(&mut stored).annotations = [(ISSUER_ANNOTATION.to_owned(), "ca".to_owned())].into();
     crd::set_body(&mut stored, json!({ "spec": spec }));
+    let key = object::key(&stored);
     cluster.put(stored);
+    if spec["parentRefs"].is_array() {
+        let accepted = json!({ "parents": [{ "conditions": [{ "type": "Accepted", "status": "True" }] }] });
+        let mut stored = cluster.state().get(&key).unwrap();
+        crd::set_status(&mut stored, Some(accepted));
+        cluster.write(Write::status(stored));
+    }
+}
+
+#[test]
+fn older_route_takes_a_host_only_if_it_is_accepted_and_no_ingress_has_the_host() {
+    let refusal = |route: Value, has_ingress: bool| {
+        let cluster = TestCluster::new();
+        let class = json!({ "controllerName": gateway::CONTROLLER_NAME });
+        put_gateway_api(&cluster, ("GatewayClass", "gatewayclasses"), "", class);
+        put_gateway_api(&cluster, ("HTTPRoute", "httproutes"), "other", route);
+        let tls = json!({ "certificateRefs": [{ "name": "web" }] });
+        let listener = json!({ "protocol": "HTTPS", "hostname": "a.b.c.test", "tls": tls });
+        let spec = json!({ "gatewayClassName": "web", "listeners": [listener] });
+        put_gateway_api(&cluster, ("Gateway", "gateways"), "default", spec);
+        if has_ingress {
+            cluster.request("default", "web", "a.b.c.test");
+        }
+        collect(&cluster.state()).into_values().next().unwrap().refusal
+    };
+    let accepted = json!({ "hostnames": ["*.c.test"], "parentRefs": [{ "name": "own" }] });
+    assert!(
+        refusal(accepted.clone(), false)
+            .unwrap()
+            .contains("belongs to namespace other")
+    );
+    assert_eq!(refusal(accepted, true), None);
+    assert_eq!(refusal(json!({ "hostnames": ["a.b.c.test"] }), false), None);
 }
 
 #[test]
