@@ -101,12 +101,15 @@ impl Graph {
         self.route(id)?.view(id)
     }
 
+    /// Returns the hostnames of the listeners at the shared addresses, each with its Gateway.
+    pub(crate) fn listener_hostnames(&self) -> impl Iterator<Item = (&str, Id)> {
+        let claims = self.tables.claims.iter();
+        claims.map(|((_, host), (_, gateway))| (host.as_str(), Id::gateway(gateway)))
+    }
+
     /// Returns the hostnames that listeners and routes serve at the shared addresses, each with its Gateway or route.
     pub(crate) fn shared_hostnames(&self) -> Vec<(&str, Id)> {
-        let claims = self.tables.claims.iter();
-        let mut all: Vec<_> = claims
-            .map(|((_, host), (_, gateway))| (host.as_str(), Id::gateway(gateway)))
-            .collect();
+        let mut all: Vec<_> = self.listener_hostnames().collect();
         for (id, route) in &self.routes {
             for ((gateway, _), hostnames) in &route.served {
                 let is_shared = self.gateway(gateway).is_some_and(ResolvedGateway::is_shared);

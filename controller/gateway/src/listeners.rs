@@ -180,23 +180,26 @@ impl ResolvedGateway {
     }
 
     /// At the shared addresses, the most specific listener receives a request. A newer listener could therefore take requests from an
-    /// older one that covers its hostname, which needs the consent of that listener's namespace.
+    /// older one that covers its hostname, which needs the consent of that listener's namespace. A hostname is protected on both ports,
+    /// because port 80 is enough to obtain a certificate for it.
     fn conflict_with_older_gateway(&self, listener: &Listener, reader: &mut Reader) -> Option<Problem> {
-        let mut patterns = hostname::covering(&listener.hostname).into_iter();
+        let patterns = self.is_shared().then(|| hostname::covering(&listener.hostname))?;
+        let mut endpoints = patterns
+            .iter()
+            .flat_map(|it| PORTS.map(|port| (u32::from(port), it)));
         let (own, namespace) = (self.precedence(), &self.name.namespace);
-        let message = patterns.find_map(|pattern| {
-            let endpoint = self.is_shared().then(|| (listener.port, pattern.clone()))?;
-            let holder = reader.older_claim(endpoint, &own)?;
+        let message = endpoints.find_map(|(port, pattern)| {
+            let holder = reader.older_claim((port, pattern.clone()), &own)?;
             let is_guest = lists_namespace(&holder.shared_with, namespace);
-            let remedy = match pattern == listener.hostname {
+            let remedy = match port == listener.port && *pattern == listener.hostname {
                 true => "attach the routes to that Gateway".to_owned(),
                 false if is_guest || holder.name.namespace == *namespace => return None,
                 false => format!("annotate that Gateway with {SHARE_HOSTS}={namespace}"),
             };
-            let hosts = if pattern.is_empty() { "all hosts" } else { &pattern };
+            let hosts = if pattern.is_empty() { "all hosts" } else { pattern };
             Some(format!(
-                "Gateway {} serves {hosts} on port {} of the shared ingress addresses; {remedy}, or {OWN_ADDRESS_HINT}",
-                holder.name, listener.port
+                "Gateway {} serves {hosts} on port {port} of the shared ingress addresses; {remedy}, or {OWN_ADDRESS_HINT}",
+                holder.name
             ))
         })?;
         Some(Problem::new("HostnameConflict", message))

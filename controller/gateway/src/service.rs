@@ -53,10 +53,7 @@ impl OwnAddress {
         let status = service.and_then(|service| service.status.as_ref());
         // Clients cannot write the assignment, unlike `status.loadBalancer`.
         let assignment = status.and_then(|status| status.assignment.as_ref());
-        let assignment = assignment.filter(|assignment| match spec.address {
-            AddressRequest::Exact(address) => assignment.address == address.to_string(),
-            _ => !assignment.address.is_empty(),
-        });
+        let assignment = assignment.filter(|assignment| !assignment.address.is_empty());
         let mut conditions = status.into_iter().flat_map(|status| &status.conditions);
         let cause = conditions.find(|condition| condition.status == "False");
         let reason = match (spec.address, cause) {
@@ -71,6 +68,14 @@ impl OwnAddress {
         let is_verified = assignment.is_some_and(|assignment| assignment.verified);
         let problem = match spec.address {
             AddressRequest::Several => Some(Problem::new("AddressNotUsable", SEVERAL_ADDRESSES)),
+            AddressRequest::Exact(wanted)
+                if assignment.is_some_and(|it| it.address != wanted.to_string()) =>
+            {
+                let message = format!(
+                    "{wanted} is not a free address of a pool, so the Gateway keeps its previous address"
+                );
+                Some(Problem::new("AddressNotUsable", message))
+            }
             _ => (!is_verified).then(|| Problem::new(reason, message)),
         };
         Self {

@@ -121,6 +121,12 @@ fn static_address_that_cannot_be_assigned_is_not_usable() {
         "False AddressNotUsable"
     );
     assert!(message(&world.status(MAIN), "Programmed").ends_with("no pool includes 192.0.2.50"));
+    store_service(&mut world, assigned("192.0.2.49", true));
+    assert_eq!(
+        condition(&world.status(MAIN), "Programmed"),
+        "False AddressNotUsable"
+    );
+    assert_eq!(world.gateway_view("infra/main").unwrap().address, "192.0.2.49");
 }
 
 #[test]

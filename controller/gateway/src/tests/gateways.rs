@@ -392,3 +392,37 @@ fn newer_gateway_cannot_take_hosts_at_the_shared_addresses() {
     world.delete(MAIN);
     assert!(world.gateway_view("infra/same").is_some());
 }
+
+#[test]
+fn hostname_is_protected_on_both_ports() {
+    let mut world = World::new();
+    world.gateway(
+        "infra/main",
+        "{name: https, port: 443, protocol: HTTPS, hostname: a.test}",
+    );
+    world.gateway("shop/plain", &with_hostname("a.test"));
+    world.gateway("infra/plain", &with_hostname("a.test"));
+    assert_eq!(world.gateway_view("shop/plain"), None);
+    assert!(world.gateway_view("infra/plain").is_some());
+}
+
+#[test]
+fn update_of_an_older_gateway_reports_the_gateway_that_it_would_displace() {
+    let mut world = World::new();
+    world.gateway("shop/old", &with_hostname("own.test"));
+    world.gateway("infra/main", &with_hostname("*.a.test"));
+    for (hostname, displaces) in [
+        ("own.test", false),
+        ("b.test", false),
+        ("x.a.test", true),
+        ("*.test", true),
+    ] {
+        let spec = format!(
+            "spec: {{gatewayClassName: edge, listeners: [{}]}}",
+            with_hostname(hostname)
+        );
+        let updated = build("Gateway/shop/old", &spec);
+        let displaced = crate::displaced_gateway(&world.store, &mut world.store.0.values(), &updated);
+        assert_eq!(displaced, displaces.then(|| id(MAIN)), "{hostname}");
+    }
+}

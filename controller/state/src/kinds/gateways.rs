@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gateway::{Cluster, Graph};
 use model::kinds::ingress::SHARE_HOSTS;
 use model::validate::{Cause, FieldError};
-use model::{Kind, crd};
+use model::{Kind, crd, object};
 use proto::v1::{Ingress, Object};
 
 use crate::key::ObjectKey;
@@ -146,6 +146,25 @@ impl State {
             owner.resource.kind()
         );
         Some(FieldError::with_cause(Cause::Forbidden, "spec.rules", message))
+    }
+
+    /// Rejects an update of a Gateway that adds a hostname which a Gateway of another namespace serves. A new Gateway needs no check,
+    /// because it loses every conflict.
+    pub fn gateway_listener_conflict(&self, old: Option<&Object>, new: &Object) -> Option<FieldError> {
+        let created = object::meta(old.filter(|_| self.is_built_in_gateway(new))?).creation_timestamp;
+        let mut updated = new.clone();
+        object::meta_mut(&mut updated).creation_timestamp = created;
+        let owner = gateway::displaced_gateway(self, &mut self.gateway_api_objects(), &updated)?;
+        let message = format!(
+            "a new hostname overlaps one that namespace {} serves; to share, annotate that namespace or its Gateway with {SHARE_HOSTS}={}",
+            owner.name.namespace,
+            object::meta(new).namespace
+        );
+        Some(FieldError::with_cause(
+            Cause::Forbidden,
+            "spec.listeners",
+            message,
+        ))
     }
 
     fn gateway_api_objects(&self) -> impl Iterator<Item = &Object> {
