@@ -48,6 +48,7 @@ pub(crate) fn check(
             Some(Any::Ingress(ingress)) => hosts
                 .conflict(old.and_then(object::of), ingress)
                 .or_else(|| state.gateway_host_conflict(old.and_then(object::of), ingress)),
+            Some(Any::CustomObject(_)) => state.gateway_listener_conflict(old, new),
             // The priority class of a pod is immutable, so only a new pod is checked.
             Some(Any::Pod(pod)) => pod
                 .spec
