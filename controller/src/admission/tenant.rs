@@ -5,6 +5,7 @@
 
 use std::cell::LazyCell;
 
+use model::kinds::service::INGRESS_CLASS;
 use model::object;
 use model::pod_security::Level;
 use model::validate::FieldError;
@@ -44,7 +45,9 @@ pub(crate) fn check(
         let old = state.get(&object::key(new));
         let old = old.as_ref();
         let error = match &new.object {
-            Some(Any::Service(service)) => check_external_ips(old.and_then(object::of), service),
+            Some(Any::Service(service)) => {
+                check_external_ips(old.and_then(object::of), service).or_else(|| check_ingress_class(service))
+            }
             Some(Any::Ingress(ingress)) => hosts
                 .conflict(old.and_then(object::of), ingress)
                 .or_else(|| state.gateway_host_conflict(old.and_then(object::of), ingress)),
@@ -119,6 +122,15 @@ fn check_external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError
         cause: model::validate::Cause::Forbidden,
         path: "spec.externalIPs".to_owned(),
         message: format!("only an administrator may add the external IP {added}"),
+    })
+}
+
+/// A Service of this class publishes the Ingresses of all namespaces at its address.
+fn check_ingress_class(service: &Service) -> Option<FieldError> {
+    (service.spec.as_ref()?.load_balancer_class == INGRESS_CLASS).then(|| FieldError {
+        cause: model::validate::Cause::Forbidden,
+        path: "spec.loadBalancerClass".to_owned(),
+        message: format!("only an administrator may write a Service of the class {INGRESS_CLASS}"),
     })
 }
 

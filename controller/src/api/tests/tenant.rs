@@ -100,6 +100,8 @@ async fn only_administrators_add_external_ips_where_a_level_is_enforced() {
     apply(&one, TENANT, &with("192.0.2.1")).await.unwrap();
     apply(&one, ADMIN, &namespace("shop", BASELINE)).await.unwrap();
     assert_refused(&one, TENANT, &with("192.0.2.2"), "only an administrator may add").await;
+    let proxy = service("type: LoadBalancer, loadBalancerClass: bulkhead.io/ingress, ports: [{port: 80}]");
+    assert_refused(&one, TENANT, &proxy, "only an administrator may write").await;
     apply(&one, TENANT, &with("192.0.2.1").replace("80", "81"))
         .await
         .unwrap();
