@@ -88,6 +88,8 @@ fn failed(action: &'static str) -> impl FnOnce(io::Error) -> ServeError {
 pub(crate) struct Server {
     table: Arc<ArcSwap<Table>>,
     tls: Terminator,
+    /// The number of threads that serve clients.
+    threads: usize,
     workers: Workers,
     reports: Reports,
     clients: Arc<Clients>,
@@ -96,11 +98,12 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    fn new(limits: Limits) -> io::Result<Arc<Self>> {
+    fn new(limits: Limits, threads: usize) -> io::Result<Arc<Self>> {
         let table: Arc<ArcSwap<Table>> = Arc::default();
         Ok(Arc::new(Self {
             tls: Terminator::new(table.clone())?,
             table,
+            threads,
             workers: Workers::default(),
             reports: Reports::default(),
             clients: Clients::new(limits),
@@ -118,8 +121,13 @@ impl Server {
     /// Registers a connection from this address. Returns `None` if it must be closed.
     fn admit(&self, address: IpAddr) -> Option<Arc<Connection>> {
         let settings = &self.table.load().settings;
-        let is_proxy = settings.trusted_proxies.contains(address) || settings.proxy_protocol.contains(address);
-        let kind = if is_proxy { SourceKind::Proxy } else { SourceKind::Client };
+        let is_proxy =
+            settings.trusted_proxies.contains(address) || settings.proxy_protocol.contains(address);
+        let kind = if is_proxy {
+            SourceKind::Proxy
+        } else {
+            SourceKind::Client
+        };
         self.clients.admit(address, kind)
     }
 }
@@ -145,10 +153,10 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
         tracing::warn!(target: LOG_TARGET, %cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
     }
     drop_privileges(directory).map_err(failed("drop privileges"))?;
-    let server =
-        Server::new(Limits::new(getrlimit(Resource::Nofile).current)).map_err(failed("set up TLS"))?;
+    let limits = Limits::new(getrlimit(Resource::Nofile).current);
+    let server = Server::new(limits, threads.min(THREADS_MAX)).map_err(failed("set up TLS"))?;
     let agents = UnixListener::from_std(agents).map_err(failed("listen on the control socket"))?;
-    let served = serve_control_socket(&server, &agents, threads.min(THREADS_MAX));
+    let served = serve_control_socket(&server, &agents);
     served.await.map_err(failed("serve Ingresses"))
 }
 
@@ -164,7 +172,7 @@ fn drop_privileges(directory: &Path) -> io::Result<()> {
 }
 
 /// Accepts control connections, one at a time, and applies their messages.
-async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threads: usize) -> io::Result<()> {
+async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener) -> io::Result<()> {
     let mut builder = TableBuilder::default();
     let mut ports: Option<[OwnedFd; 2]> = None;
     let mut serving = Vec::new();
@@ -202,7 +210,7 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener, threa
                 Request::Update(message) => {
                     server.apply(&mut builder, *message);
                     // Clients wait in the listen queue until the first message: without it they would get 404 or the default certificate.
-                    while let Some(ports) = ports.as_ref().filter(|_| serving.len() < threads) {
+                    while let Some(ports) = ports.as_ref().filter(|_| serving.len() < server.threads) {
                         serving.push(spawn_worker(server, ports)?);
                     }
                     protocol::acknowledge(&mut agent).await

@@ -102,7 +102,7 @@ impl Site {
 
     pub(crate) fn nginx(&self, port: u16) -> Proxy {
         let server = format!(
-            "upstream pods {{ server 127.0.0.1:{BACKEND_PORT}; keepalive 1024; keepalive_requests 1000000000; }}
+            "upstream pods {{ server 127.0.0.1:{BACKEND_PORT}; keepalive 2048; keepalive_requests 1000000000; }}
             server {{
                 listen 127.0.0.1:{port} reuseport backlog=4096; listen 127.0.0.1:{} reuseport backlog=4096 ssl http2;
                 ssl_certificate {pair}; ssl_certificate_key {pair}; ssl_protocols TLSv1.2 TLSv1.3;
@@ -270,6 +270,8 @@ fn pinned(program: &Path) -> Command {
 }
 
 /// Writes a configuration file, and returns the arguments that use it.
+///
+/// Without `multi_accept`, a saturated backend leaves new connections in its queue for seconds, and those would decide the p99.
 fn configure_nginx(directory: &Path, name: &str, workers: usize, server: &str) -> [String; 4] {
     let prefix = directory.join(name).display().to_string();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
@@ -278,7 +280,7 @@ fn configure_nginx(directory: &Path, name: &str, workers: usize, server: &str) -
         .concat();
     let config = format!(
         "daemon off; pid {prefix}.pid; error_log stderr crit; worker_processes {workers}; worker_rlimit_nofile 16384;
-        events {{ worker_connections 16000; }}
+        events {{ worker_connections 16000; multi_accept on; }}
         http {{ access_log off; keepalive_requests 1000000000; {temporary} {server} }}"
     );
     let path = format!("{prefix}.conf");

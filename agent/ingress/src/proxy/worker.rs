@@ -21,17 +21,19 @@ use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::Server;
 use super::connection::{self, Accepted, LOG_TARGET};
 use super::pool::Pool;
 use super::reports::Recorder;
 use super::stamps::Stamps;
 use super::subrequest::Subrequests;
-use super::{Server, THREADS_MAX};
 
 /// The delay after a failed `accept`, which could fail again immediately.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The connections that a thread accepts before it serves its other connections again.
 const ACCEPT_BATCH: usize = 8;
+/// The maximum number of idle HTTP/1 backend connections of one thread. With fewer than its requests in progress, it reconnects all the time.
+const IDLE_BACKENDS_MAX: usize = 4_096;
 /// The interval at which idle backend connections are checked.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A thread passes a new connection on if it has more than this many connections above the thread with the fewest. Without that, the thread
@@ -163,7 +165,8 @@ impl Worker {
             load: load.clone(),
         });
         // Each client connection has a file descriptor reserved for its backend, which is unused while the client is idle.
-        let pool = Rc::new(Pool::new(server.clients.limits.connections / THREADS_MAX));
+        let descriptors = server.clients.limits.connections / server.threads;
+        let pool = Rc::new(Pool::new(descriptors.min(IDLE_BACKENDS_MAX)));
         let worker = Self {
             subrequests: Subrequests::new(pool.clone()),
             pool,

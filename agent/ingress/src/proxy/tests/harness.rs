@@ -128,7 +128,7 @@ impl TestProxy {
         for port in &ports {
             port.set_nonblocking(true).unwrap();
         }
-        let server = Server::new(Limits::new(None)).unwrap();
+        let server = Server::new(Limits::new(None), 1).unwrap();
         let thread = spawn_worker(&server, &ports.map(OwnedFd::from)).unwrap();
         let mut proxy = Self {
             server,

@@ -33,7 +33,10 @@ fn start_proxy_at(listener: TcpListener, updates: &[Item], port: u16) -> SocketA
         .paths[0];
     let backend = path.backend.as_mut().unwrap().service.as_mut().unwrap();
     backend.port.as_mut().unwrap().number = port.into();
-    let (server, mut builder) = (Server::new(Limits::new(None)).unwrap(), TableBuilder::default());
+    let (server, mut builder) = (
+        Server::new(Limits::new(None), 1).unwrap(),
+        TableBuilder::default(),
+    );
     for web in updates {
         let message = Desired {
             items: vec![ingress_item(&ingress), web.clone()],
