@@ -183,6 +183,17 @@ impl Clients {
         }))
     }
 
+    /// Returns the weight of all requests in progress.
+    #[cfg(test)]
+    pub(crate) fn load(&self) -> usize {
+        let registry = self.lock();
+        registry
+            .sources
+            .values()
+            .map(|source| source.load.weight.load(Relaxed))
+            .sum()
+    }
+
     /// Returns when no connection is left.
     pub(crate) async fn drained(&self) {
         while !self.lock().connections.is_empty() {

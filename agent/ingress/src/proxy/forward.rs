@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 
 use http::StatusCode;
 
+use super::client_limits::RequestGuard;
 use super::connection::Session;
 use super::head::{LocalResponse, RequestHead};
 use super::hop_by_hop::count_external_hop;
@@ -51,12 +52,14 @@ struct Traffic {
 }
 
 /// Serves a request. If that fails after the response has begun, the response stays incomplete.
+///
+/// The request counts towards the limits of its source until the result is dropped.
 pub(crate) async fn handle(
     session: &Session,
     request: &mut Request,
     client: &mut dyn Client,
     timer: &mut Timer,
-) {
+) -> Option<RequestGuard> {
     let admitted = session.connection.begin_request(head_bytes(&request.head));
     let mut forwarder = Forwarder {
         session,
@@ -66,7 +69,7 @@ pub(crate) async fn handle(
         traffic: Traffic::default(),
     };
     let decision = match admitted {
-        Some(_) => forwarder.route().await,
+        Some(_) => forwarder.route().await?,
         None => Decision::Respond(forwarder.refuse(StatusCode::TOO_MANY_REQUESTS)),
     };
     let response = match decision {
@@ -75,12 +78,13 @@ pub(crate) async fn handle(
             Err(Failure::Status(status)) if forwarder.traffic.status.is_none() => {
                 forwarder.error_response(status)
             }
-            Ok(()) | Err(_) => return,
+            Ok(()) | Err(_) => return admitted,
         },
     };
     if let Err(error) = forwarder.respond(response).await {
         tracing::debug!(target: LOG_TARGET, %error, "cannot send a response");
     }
+    admitted
 }
 
 /// Queues the response to a request that cannot be routed.
@@ -92,14 +96,17 @@ pub(crate) fn reject(session: &Session, rejection: Rejection, client: &mut dyn C
 }
 
 impl Forwarder<'_> {
-    async fn route(&mut self) -> Decision {
+    /// Returns `None` if the client cancels the request while it waits, for example for an authentication service.
+    async fn route(&mut self) -> Option<Decision> {
         let Session { worker, info, .. } = self.session;
         let head = &mut self.request.head;
         worker.stamps.borrow_mut().add_request_id(&mut head.fields);
         let table = worker.server.table.load();
-        self.exchange
-            .on_request(&table, head, info, &worker.subrequests)
-            .await
+        tokio::select! {
+            biased;
+            decision = self.exchange.on_request(&table, head, info, &worker.subrequests) => Some(decision),
+            () = poll_fn(|context| self.client.poll_cancelled(context)) => None,
+        }
     }
 
     async fn forward(&mut self, upstream: &Upstream, timer: &mut Timer) -> Result<(), Failure> {

@@ -70,7 +70,7 @@ impl<'a> ClientConnection<'a> {
             let arrival =
                 poll_fn(|context| self.poll_arrival(context, &mut timer, draining.as_mut(), &mut deadline));
             match arrival.await {
-                Arrival::Request(ref mut request) => handle(session, request, self, &mut timer).await,
+                Arrival::Request(ref mut request) => drop(handle(session, request, self, &mut timer).await),
                 Arrival::Rejected(_) if !self.was_used && self.wire().input().starts_with(HTTP2_PREFACE) => {
                     return Ending::Http2;
                 }

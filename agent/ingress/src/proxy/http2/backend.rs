@@ -127,7 +127,7 @@ impl Peer for BackendStream {
     }
 
     fn send(&mut self, frame: Frame) -> Result<(), PeerError> {
-        self.sender.send(frame)
+        self.sender.send(frame, std::convert::identity)
     }
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), PeerError>> {

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use super::batch::Batch;
 use super::convert::{export_response, import_request};
 use super::stream::{SEND_QUEUE_BYTES, Sender, poll_receive};
+use crate::proxy::client_limits::RequestGuard;
 use crate::proxy::connection::{CLOSE_TIMEOUT, IDLE_TIMEOUT, Session};
 use crate::proxy::forward::{handle, reject};
 use crate::proxy::message::{
@@ -26,6 +28,8 @@ use crate::proxy::net::{Timer, Wire};
 const STREAMS_MAX: u32 = 256;
 /// The flow-control window of a connection and of each stream: the request data that the proxy buffers for one connection.
 const WINDOW_BYTES: u32 = 1 << 20;
+/// A response body up to this size may wait in the queue without counting as a request. All streams together then fit [`WINDOW_BYTES`].
+const UNCOUNTED_BYTES_MAX: usize = (WINDOW_BYTES / STREAMS_MAX) as usize;
 
 /// Serves requests until the connection ends. The input begins with the connection preface.
 pub(crate) async fn serve(session: &Session, wire: &mut Wire) -> Result<(), PeerError> {
@@ -153,6 +157,23 @@ struct ClientStream {
     /// `None` until the head of the response is sent.
     sender: Option<Sender>,
     is_head_request: bool,
+    /// The size of the response's body so far.
+    sent_bytes: usize,
+    /// Receives the guard when the whole response is queued.
+    guard: Option<Arc<OnceLock<RequestGuard>>>,
+}
+
+/// Data in the queue of `h2`. Its request stays in progress until it is written, so the limits also bound the memory that a client pins
+/// by withholding flow-control credit.
+struct QueuedData {
+    data: Bytes,
+    _guard: Arc<OnceLock<RequestGuard>>,
+}
+
+impl AsRef<[u8]> for QueuedData {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
 }
 
 impl ClientStream {
@@ -167,6 +188,8 @@ impl ClientStream {
             responder,
             sender: None,
             is_head_request: parts.method == Method::HEAD,
+            sent_bytes: 0,
+            guard: None,
         };
         (stream, request)
     }
@@ -178,8 +201,17 @@ impl ClientStream {
         mut request: Result<Request, Rejection>,
         mut timer: Timer,
     ) -> Timer {
+        // A stream that was reset in the same read as its head must not cost a backend anything.
+        if poll_fn(|context| Poll::Ready(self.poll_cancelled(context).is_ready())).await {
+            return timer;
+        }
         match &mut request {
-            Ok(request) => handle(session, request, &mut self, &mut timer).await,
+            Ok(request) => {
+                let admitted = handle(session, request, &mut self, &mut timer).await;
+                if let (Some(admitted), Some(guard)) = (admitted, &self.guard) {
+                    guard.get_or_init(|| admitted);
+                }
+            }
             Err(rejection) => reject(session, *rejection, &mut self),
         }
         timer
@@ -200,7 +232,13 @@ impl Peer for ClientStream {
     }
 
     fn send(&mut self, frame: Frame) -> Result<(), PeerError> {
-        self.sender()?.send(frame)
+        self.sent_bytes = self.sent_bytes.saturating_add(frame.data().len());
+        let is_counted = self.sent_bytes > UNCOUNTED_BYTES_MAX;
+        let guard = is_counted.then(|| self.guard.get_or_insert_default().clone());
+        self.sender()?.send(frame, |data| match guard {
+            Some(_guard) => Bytes::from_owner(QueuedData { data, _guard }),
+            None => data,
+        })
     }
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), PeerError>> {

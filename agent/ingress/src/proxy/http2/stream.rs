@@ -49,7 +49,8 @@ impl Sender {
         Poll::Ready(Ok(()))
     }
 
-    pub(super) fn send(&mut self, frame: Frame) -> Result<(), PeerError> {
+    /// Queues a frame. `wrap` may attach an owner to its data, which is dropped when the data is written.
+    pub(super) fn send(&mut self, frame: Frame, wrap: impl FnOnce(Bytes) -> Bytes) -> Result<(), PeerError> {
         if self.state == State::Ended {
             return Ok(());
         }
@@ -66,7 +67,7 @@ impl Sender {
             }
             Frame::Data(data) | Frame::Last(data) => data,
         };
-        Ok(self.stream.send_data(data, is_last)?)
+        Ok(self.stream.send_data(wrap(data), is_last)?)
     }
 
     /// Fails if the peer has reset a stream that has more to send. The connection writes the queued frames by itself.

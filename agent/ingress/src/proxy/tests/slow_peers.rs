@@ -1,13 +1,17 @@
-//! The time limits for clients that send or read slowly. The tests move the clock of the proxy.
+//! The time limits for clients that send or read slowly. Most tests move the clock of the proxy.
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use h2::client::SendRequest;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::harness::http_ingress;
 use super::raw::{OK, Site, message};
 use super::retry::{request, skip_time};
+use crate::proxy::routing::tests::ingress_item;
 
 /// Moves the clock in steps of a second until `event` happens. Returns its result, and the seconds since `start`.
 async fn run_clock<T>(start: Instant, event: impl Future<Output = T>) -> (T, u64) {
@@ -106,4 +110,63 @@ async fn http2_connection_closes_after_the_idle_limit_but_not_during_a_response(
     assert_eq!(body.data().await.unwrap().unwrap(), "ok");
     let (_, seconds) = run_clock(start, connection).await;
     assert!(seconds >= 75, "{seconds}");
+}
+
+#[tokio::test]
+async fn response_counts_as_a_request_while_an_http2_client_withholds_its_window() {
+    let (proxy, site) = Site::start_on_thread().await;
+    let stream = TcpStream::connect(site.proxy).await.unwrap();
+    let handshake = h2::client::Builder::new()
+        .initial_window_size(0)
+        .handshake(stream);
+    let (mut client, connection): (SendRequest<Bytes>, _) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let (response, _) = client
+        .send_request(request("GET", "/").body(()).unwrap(), true)
+        .unwrap();
+    let (mut backend, _) = site.accept().await;
+    let body = "x".repeat(8_000);
+    backend
+        .send(&format!(
+            "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 8000\r\n\r\n{body}"
+        ))
+        .await;
+    assert_eq!(
+        backend.rest().await,
+        "",
+        "the proxy has queued the whole response"
+    );
+    let unread = response.await.unwrap();
+    assert_eq!(proxy.server.clients.load(), 1);
+    drop(unread);
+    let released = async {
+        while proxy.server.clients.load() > 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), released)
+        .await
+        .expect("a reset frees the data");
+}
+
+#[tokio::test]
+async fn client_that_disconnects_cancels_its_authentication_request() {
+    let (mut proxy, site) = Site::start_on_thread().await;
+    let guarded = http_ingress(
+        "guarded",
+        "/private",
+        "web",
+        &[("auth-url", "http://$host/check")],
+    );
+    proxy.apply(vec![ingress_item(&guarded)], Vec::new());
+    let mut client = site.client(&message("GET /private", "\r\n")).await;
+    let (mut authenticator, head) = site.accept().await;
+    assert!(head.starts_with("GET /check "), "{head}");
+    client.0.shutdown().await.unwrap();
+    assert_eq!(authenticator.rest().await, "");
+    assert_eq!(
+        client.rest().await,
+        "",
+        "a timeout would have caused an error response"
+    );
 }
