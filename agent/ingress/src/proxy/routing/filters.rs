@@ -40,9 +40,10 @@ pub(super) fn redirect(
         0 => default_port,
         port => port,
     };
-    let port = (port != default_port)
-        .then(|| format!(":{port}"))
-        .unwrap_or_default();
+    let port = match port == default_port {
+        true => String::new(),
+        false => format!(":{port}"),
+    };
     let host = match filter.hostname.as_str() {
         "" => head.host.name.as_str(),
         host => host,
