@@ -158,7 +158,8 @@ async fn client_that_disconnects_cancels_its_authentication_request() {
         "web",
         &[("auth-url", "http://$host/check")],
     );
-    proxy.apply(vec![ingress_item(&guarded)], Vec::new());
+    let check = http_ingress("check", "/check", "web", &[]);
+    proxy.apply(vec![ingress_item(&guarded), ingress_item(&check)], Vec::new());
     let mut client = site.client(&message("GET /private", "\r\n")).await;
     let (mut authenticator, head) = site.accept().await;
     assert!(head.starts_with("GET /check "), "{head}");
