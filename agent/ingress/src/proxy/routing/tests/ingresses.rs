@@ -234,7 +234,7 @@ fn rewritten_path_is_checked_again() {
     assert_eq!(repeated.send(&format!("/{}", "a".repeat(2_000))).result(), 414);
 }
 
-/// ingress-nginx, docs/user-guide/ingress-path-matching.md, "Path Priority".
+/// ingress-nginx, "Ingress Path Matching", "Path Priority".
 #[test]
 fn longest_regular_expression_wins_and_ignores_case() {
     let paths = [
