@@ -1,0 +1,1 @@
+//! Reads, writes and copies the file trees of volumes.
