@@ -9,6 +9,7 @@ mod images;
 mod logs;
 mod port_forward;
 mod scrape;
+mod transfer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -302,6 +303,9 @@ impl CallHandler {
             }
             open::Call::ImportImage(start) => images::import(&self.node, start, up, down).await,
             open::Call::ListImages(_) => images::list(&self.node, up).await,
+            open::Call::SendVolume(_) | open::Call::ReceiveVolume(_) | open::Call::ImportVolume(_) => {
+                transfer::refuse()
+            }
         }
     }
 

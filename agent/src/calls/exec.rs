@@ -137,7 +137,7 @@ async fn forward_input(
         let closes = match &frame {
             None => true,
             Some(carry_down::Frame::Exec(frame)) => matches!(frame.input, Some(Input::CloseStdin(true))),
-            Some(carry_down::Frame::ImportImage(_) | carry_down::Frame::PortForward(_)) => false,
+            Some(_) => false,
         };
         if !closes || at_end == StdinOnEof::Close {
             forward_frame(input, frame).await?;
@@ -167,7 +167,7 @@ async fn forward_frame(input: &mut SessionSender, frame: Option<carry_down::Fram
             },
             Some(Input::Start(_) | Input::CloseStdin(false)) | None => return Ok(()),
         },
-        Some(carry_down::Frame::ImportImage(_) | carry_down::Frame::PortForward(_)) => {
+        Some(_) => {
             return Err(Status::invalid_argument("unexpected frame type in an exec call").into());
         }
     };

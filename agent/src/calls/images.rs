@@ -92,7 +92,7 @@ async fn receive_archive(
                 }
                 Some(Input::Start(_)) | None => {}
             },
-            Some(carry_down::Frame::Exec(_) | carry_down::Frame::PortForward(_)) => {
+            Some(_) => {
                 return Err(Status::invalid_argument("unexpected frame type in an image import").into());
             }
         }

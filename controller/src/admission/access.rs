@@ -21,6 +21,7 @@
 //! | RouteMetrics | `get` on the Ingress or route; without a name, `list` |
 //! | Diagnose | `get` on the pod, or on `pods/log` if the containers' output is used |
 //! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
+//! | ImportVolume | `update` on the PersistentVolumeClaim, and `create` on pods in its namespace |
 //! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
 //! | CreateServiceAccountToken | `create` on `serviceaccounts/token` |
 //! | Members, RemoveMember | `list`, `delete` on `members.bulkhead.io` |
@@ -446,6 +447,13 @@ fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
         open::Call::ImportImage(_) => bulkhead_access("create", "images", ""),
         open::Call::ListImages(_) => bulkhead_access("list", "images", ""),
         open::Call::RouteMetrics(request) => route_metrics_access(request),
+        open::Call::SendVolume(_) | open::Call::ReceiveVolume(_) => {
+            Access::for_object("update", Kind::PersistentVolume, "", "")
+        }
+        open::Call::ImportVolume(volume) => {
+            let (namespace, claim) = volume.claim.split_once('/').unwrap_or_default();
+            Access::for_object("update", Kind::PersistentVolumeClaim, namespace, claim)
+        }
     }
 }
 
@@ -466,6 +474,9 @@ pub(crate) fn forwarded_call_access(state: &State, call: &open::Call, pod_uid: &
         call,
         open::Call::ImportImage(_)
             | open::Call::ListImages(_)
+            | open::Call::SendVolume(_)
+            | open::Call::ReceiveVolume(_)
+            | open::Call::ImportVolume(_)
             | open::Call::Scrape(_)
             | open::Call::RouteMetrics(_)
     ) {
@@ -473,6 +484,16 @@ pub(crate) fn forwarded_call_access(state: &State, call: &open::Call, pod_uid: &
     }
     let key = state.key_by_uid(pod_uid)?;
     (key.kind == Kind::Pod.as_str()).then(|| node_call_access(call, &key.namespace, &key.name))
+}
+
+/// Writing to a claim's volume otherwise takes a pod, so an import needs the permission to create one.
+pub(crate) fn for_volume_import(namespace: &str, claim: &str) -> Result<Vec<Requirement>, Status> {
+    let key = object::make_key(Kind::PersistentVolumeClaim, namespace, claim);
+    let (kind, key) = keys::parse_key(Some(&key))?;
+    Ok(vec![
+        require(0, Access::for_object("update", kind, &key.namespace, &key.name)),
+        require(0, Access::for_object("create", Kind::Pod, &key.namespace, "")),
+    ])
 }
 
 pub(crate) fn for_images(verb: &str) -> Vec<Requirement> {

@@ -309,6 +309,18 @@ grpc_service!(
             authorized.finish(response).await.map(Response::new)
         }
 
+        type ImportVolumeStream = BoxStream<'static, Result<rpc::v1::VolumeImportProgress, Status>>;
+
+        async fn import_volume(
+            &self,
+            request: Request<Streaming<rpc::v1::VolumeImportInput>>,
+        ) -> Result<Response<Self::ImportVolumeStream>, Status> {
+            let requester = Requester::from_extensions(request.extensions())?;
+            self.do_import_volume(requester, request.into_inner())
+                .await
+                .map(Response::new)
+        }
+
         async fn list_images(
             &self,
             request: Request<ListImagesRequest>,

@@ -26,4 +26,5 @@ mod rollback;
 mod route_metrics;
 mod scale;
 mod top;
+mod volume_import;
 mod watch;

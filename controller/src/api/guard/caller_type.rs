@@ -68,6 +68,7 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "RouteMetrics", CallerType::Users),
     ("Api", "ImportImage", CallerType::Users),
     ("Api", "ListImages", CallerType::Users),
+    ("Api", "ImportVolume", CallerType::Users),
     ("Api", "CreateToken", CallerType::Users),
     ("Api", "ListTokens", CallerType::Users),
     ("Api", "RevokeToken", CallerType::Users),

@@ -272,6 +272,12 @@ pub(super) fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCaller
         ("Api", "ListImages", Vec::new(), AllowedCallers::Admins),
         (
             "Api",
+            "ImportVolume",
+            volume_import(),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        (
+            "Api",
             "UsageHistory",
             bytes(missing_pod_ref()),
             AllowedCallers::Readers,
@@ -437,6 +443,15 @@ fn watch(kind: &str, namespace: &str) -> Vec<u8> {
 }
 
 /// A reference to a nonexistent pod, for which an authorized caller gets NOT_FOUND.
+fn volume_import() -> Vec<u8> {
+    let start = rpc::v1::volume_import_input::Input::Start(rpc::v1::VolumeImportStart {
+        namespace: "default".to_owned(),
+        claim: "absent".to_owned(),
+        ..Default::default()
+    });
+    bytes(rpc::v1::VolumeImportInput { input: Some(start) })
+}
+
 fn missing_pod_ref() -> PodRef {
     PodRef {
         namespace: "default".to_owned(),
