@@ -5,6 +5,7 @@
 //! | Apply | `create` or `patch` on each object (`update` in mode REPLACE); `patch` on `pods/ephemeralcontainers` in mode DEBUG and on `pods/resize` in mode RESIZE; `update` on `namespaces/finalize` in mode FINALIZE; `delete` on pruned objects; for roles and bindings, every permission that they grant |
 //! | Apply of a CertificateSigningRequest's status | `update` or `patch` on its `approval` or `status` subresource, and `approve` or `sign` on its signer |
 //! | Undo | `get`, and the permissions for applying the earlier revision |
+//! | Simulate | for manifests, the permissions of Apply; for anything else, `list` on nodes |
 //! | Get, Why, History | `get` |
 //! | List, Watch | `list`, `watch` |
 //! | Top | `list` on pods or nodes |

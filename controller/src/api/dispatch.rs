@@ -185,6 +185,13 @@ grpc_service!(
             self.handle_undo(request).await.map(Response::new)
         }
 
+        async fn simulate(
+            &self,
+            request: Request<rpc::v1::SimulateRequest>,
+        ) -> Result<Response<rpc::v1::SimulateResponse>, Status> {
+            self.handle_simulate(request).await.map(Response::new)
+        }
+
         type LogsStream = BoxStream<'static, Result<LogChunk, Status>>;
 
         async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {

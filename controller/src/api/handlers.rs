@@ -25,6 +25,7 @@ pub(crate) mod review;
 mod rollback;
 mod route_metrics;
 mod scale;
+mod simulate;
 mod top;
 mod volume_import;
 mod watch;

@@ -56,6 +56,7 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "Why", CallerType::Users),
     ("Api", "History", CallerType::Users),
     ("Api", "Undo", CallerType::Users),
+    ("Api", "Simulate", CallerType::Users),
     ("Api", "Logs", CallerType::Users),
     ("Api", "Exec", CallerType::Users),
     ("Api", "PortForward", CallerType::Users),

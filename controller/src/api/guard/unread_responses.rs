@@ -17,7 +17,8 @@ use tonic::{Code, Status};
 use super::buffer_quota::Charge;
 
 /// The unary calls with large responses. They have no side effects, so a finished response can still be replaced by an error.
-const LARGE_READ_METHODS: [&str; 9] = [
+const LARGE_READ_METHODS: &[&str] = &[
+    "Simulate",
     "Get",
     "List",
     "History",

@@ -191,6 +191,15 @@ pub fn is_selected_by_service(state: &State, key: &ObjectKey, pod: &PodRecord) -
     services.next().is_some()
 }
 
+/// Returns the Services of a namespace that select a pod with these labels. It uses an index.
+pub fn selecting_services<'a>(
+    state: &'a State,
+    namespace: &str,
+    labels: &'a BTreeMap<String, String>,
+) -> impl Iterator<Item = &'a ObjectKey> {
+    state.services().selectors.matching(namespace, labels)
+}
+
 /// Whether two versions of a pod are equal in all fields that endpoints depend on.
 pub(super) fn is_same_endpoint(before: &PodRecord, after: &PodRecord) -> bool {
     std::sync::Arc::ptr_eq(&before.template, &after.template)

@@ -164,6 +164,13 @@ pub(super) fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCaller
         ("Api", "RouteMetrics", route_metrics(""), AllowedCallers::Admins),
         (
             "Api",
+            "Simulate",
+            simulate(Some(config("a"))),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        ("Api", "Simulate", simulate(None), AllowedCallers::Admins),
+        (
+            "Api",
             "SetSchedulable",
             bytes(SetSchedulableRequest {
                 nodes: vec!["n1".to_owned()],
@@ -458,6 +465,21 @@ fn missing_pod_ref() -> PodRef {
         name: "absent".to_owned(),
         container: String::new(),
     }
+}
+
+/// Simulates the apply of an object, or else the loss of each node.
+fn simulate(object: Option<Object>) -> Vec<u8> {
+    bytes(rpc::v1::SimulateRequest {
+        each_node: object.is_none(),
+        apply: object.map(|object| ApplyRequest {
+            items: vec![ApplyItem {
+                object: Some(object),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }),
+        ..Default::default()
+    })
 }
 
 fn route_metrics(namespace: &str) -> Vec<u8> {
