@@ -1,5 +1,7 @@
 //! Binds PersistentVolumeClaims to volumes, and releases or deletes volumes after their claims.
 
+mod replace;
+
 use std::collections::BTreeMap;
 
 use model::kinds::persistent_volume::{HOSTNAME, is_provisioned, node_name, provisioned_path};

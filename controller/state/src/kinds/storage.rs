@@ -7,6 +7,7 @@
 pub mod binding_options;
 pub mod external;
 pub mod reattach;
+pub mod replacement;
 
 use std::collections::BTreeSet;
 
@@ -182,6 +183,9 @@ impl State {
         let meta = claim.metadata.as_ref();
         if meta.is_some_and(|meta| meta.deletion_timestamp.is_some()) {
             return Err("it is being deleted".to_owned());
+        }
+        if let Some(reason) = self.hold_reason(claim) {
+            return Err(reason);
         }
         if let Some(record) = self.records.get(pod).and_then(|record| record.pod())
             && is_ephemeral_claim(record, pod, name)
