@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ".bulkhead.state.v1.Operation.operation.createPods",
         ".bulkhead.state.v1.Operation.operation.preempt",
         ".bulkhead.state.v1.Operation.operation.giveUp",
+        ".bulkhead.state.v1.Operation.operation.replaceVolume",
     ];
     let builder = large
         .iter()

@@ -214,6 +214,12 @@ kind: AddressPool
 metadata: {name: idle}
 spec: {addresses: [198.51.100.0/28], autoAssign: false}
 ---
+# The claim does not exist, so the move fails without an effect.
+apiVersion: storage.bulkhead.io/v1
+kind: VolumeMove
+metadata: {name: idle}
+spec: {claimName: missing}
+---
 apiVersion: node.k8s.io/v1
 kind: RuntimeClass
 metadata: {name: idle}

@@ -14,6 +14,7 @@ mod node_index;
 mod node_selection;
 pub(crate) mod preempt;
 mod reason;
+pub mod relocation;
 
 pub(crate) use claims::{VolumeReservations, has_exclusive_claim, select_node_for_claims};
 pub(crate) use host_port::{host_port_rejection, reject_pod};

@@ -49,6 +49,7 @@ mod service_account;
 pub mod stateful_set;
 pub mod storage_class;
 mod validating_webhook_configuration;
+pub mod volume_move;
 pub(crate) mod workload;
 
 use proto::v1::object::Object as Any;
@@ -273,6 +274,8 @@ kinds! { ($)
     AcmeCertificate: AcmeCertificateStatus,
     /// Addresses for LoadBalancer Services.
     AddressPool: AddressPoolStatus,
+    /// Moves the data of a PersistentVolumeClaim to another node.
+    VolumeMove: VolumeOperationStatus,
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short

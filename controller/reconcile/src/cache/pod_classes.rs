@@ -265,6 +265,13 @@ impl PodClasses {
         classes
     }
 
+    /// Counts all pods of a state except these.
+    pub(crate) fn without_pods(state: &State, pods: &[(&ObjectKey, &PodRecord)]) -> PodClasses {
+        let mut classes = PodClasses::from_state(state);
+        pods.iter().for_each(|(key, pod)| classes.remove_pod(key, pod));
+        classes
+    }
+
     /// Updates the counts after a pod was created, changed or removed.
     pub(super) fn update(&mut self, key: &ObjectKey, before: Option<&PodRecord>, after: Option<&PodRecord>) {
         if let (Some(was), Some(is)) = (before, after)

@@ -269,6 +269,7 @@ impl ApplyContext {
         self.state.revision = revision;
         self.restore_pods();
         self.restore_pool_addresses();
+        self.state.forget_staged_volumes();
         self.restore_nodes(new)?;
         // The bytes come from a client and may be inconsistent.
         match invariant::check(&self.state) {

@@ -169,6 +169,7 @@ impl ApplyContext {
             Some(Op::CreatePods(create)) => self.create_pods(create),
             Some(Op::Discard(discard)) => self.discard(discard),
             Some(Op::BindClaim(bind)) => self.bind_claim(bind),
+            Some(Op::ReplaceVolume(replace)) => self.replace_volume(replace),
             Some(Op::Evict(evict)) => self.evict(evict),
             Some(Op::Preempt(preempt)) => self.preempt(preempt),
             Some(Op::GiveUp(give_up)) => self.terminate_and_keep(give_up),
@@ -359,7 +360,7 @@ fn history_key(operation: &Op) -> Option<ObjectKey> {
         Op::Scale(scale) => ObjectKey::from_proto(scale.key.as_ref()?),
         Op::Bind(_) | Op::SetStatus(_) | Op::Remove(_) => None,
         Op::CreatePods(_) | Op::Discard(_) | Op::BindClaim(_) | Op::Evict(_) => None,
-        Op::Preempt(_) | Op::GiveUp(_) | Op::WriteStatus(_) => None,
+        Op::Preempt(_) | Op::GiveUp(_) | Op::WriteStatus(_) | Op::ReplaceVolume(_) => None,
     }
 }
 
