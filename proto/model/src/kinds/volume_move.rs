@@ -2,8 +2,7 @@
 
 use proto::v1::{VolumeMove, VolumeMoveSpec};
 
-use super::volume_operations;
-use crate::name;
+use super::volume_operations::{self, or_dash, validate_reference, validate_unchanged};
 use crate::rules::{self, Cell, KindInfo, KindRules, Progress, WorkloadFields, cell};
 use crate::validate::Errors;
 
@@ -26,27 +25,24 @@ impl KindRules for VolumeMove {
             return errors.missing("spec");
         };
         errors.required("spec.claimName".to_owned(), &spec.claim_name);
-        for (path, text) in [
-            ("spec.claimName", &spec.claim_name),
-            ("spec.toNode", &spec.to_node),
-            ("spec.fromNode", &spec.from_node),
-        ] {
-            if !text.is_empty() {
-                errors.check(path, name::validate_dns1123_subdomain(text));
-            }
-        }
+        validate_reference(errors, "spec.claimName", &spec.claim_name);
+        validate_reference(errors, "spec.toNode", &spec.to_node);
+        validate_reference(errors, "spec.fromNode", &spec.from_node);
         if !spec.to_node.is_empty() && spec.to_node == spec.from_node {
             errors.add("spec.toNode", "must differ from spec.fromNode");
         }
         if let Some(seconds) = spec.max_downtime_seconds {
-            errors.range("spec.maxDowntimeSeconds".to_owned(), seconds, 1, DOWNTIME_SECONDS_MAX);
+            errors.range(
+                "spec.maxDowntimeSeconds".to_owned(),
+                seconds,
+                1,
+                DOWNTIME_SECONDS_MAX,
+            );
         }
     }
 
     fn validate_update(&self, before: &Self, errors: &mut Errors) {
-        if self.spec != before.spec {
-            errors.add_forbidden("spec", "cannot change: delete this VolumeMove and create another");
-        }
+        validate_unchanged(errors, self.spec == before.spec);
     }
 
     fn progress(&self, _: i64) -> Progress {
@@ -61,14 +57,22 @@ impl KindRules for VolumeMove {
         let none = VolumeMoveSpec::default();
         let (spec, status) = (self.spec.as_ref().unwrap_or(&none), self.status.as_ref());
         let started = status.filter(|status| !status.target_node.is_empty());
-        let mut cells = vec![
+        let [phase, progress, _, message] = volume_operations::status_cells(status);
+        vec![
             rules::name_cell(self),
             cell("CLAIM", &spec.claim_name),
-            cell("FROM", started.map_or(&spec.from_node, |status| &status.node)),
-            cell("TO", started.map_or(&spec.to_node, |status| &status.target_node)),
-        ];
-        cells.extend(volume_operations::status_cells(status));
-        cells.push(rules::age_cell(self, now));
-        cells
+            cell(
+                "FROM",
+                or_dash(started.map_or(&spec.from_node, |status| &status.node)),
+            ),
+            cell(
+                "TO",
+                or_dash(started.map_or(&spec.to_node, |status| &status.target_node)),
+            ),
+            phase,
+            progress,
+            rules::age_cell(self, now),
+            message,
+        ]
     }
 }

@@ -121,7 +121,13 @@ impl ApplyContext {
             });
         }
         if let Record::Pod(pod) = self.find(key, "")? {
-            self.disrupt(key, &pod, "VolumeReplacement", "its volume is being replaced", None);
+            self.disrupt(
+                key,
+                &pod,
+                "VolumeReplacement",
+                "its volume is being replaced",
+                None,
+            );
         }
         Ok(())
     }
@@ -136,7 +142,10 @@ impl ApplyContext {
             return reject(RejectionReason::Conflict, format!("{key} is in use by {pod}"));
         }
         let previous = self.state.bound_volume(&claim).cloned();
-        let has_data = previous.iter().flat_map(|it| &it.status).any(|status| status.made);
+        let has_data = previous
+            .iter()
+            .flat_map(|it| &it.status)
+            .any(|status| status.made);
         if switch.is_empty && has_data {
             return reject(RejectionReason::Conflict, format!("{key} has data"));
         }
@@ -170,7 +179,9 @@ impl ApplyContext {
         let Some(bound) = self.state.bound_volume(claim) else {
             return match self.state.binding_options(claim).map(|it| (it.class, it.orphan)) {
                 Ok((Some(class), None)) => Ok(on_node(class)),
-                Ok((_, Some(_))) => forbidden("it has data from before a cluster restore: start its pod first"),
+                Ok((_, Some(_))) => {
+                    forbidden("it has data from before a cluster restore: start its pod first")
+                }
                 Ok((None, None)) => forbidden("its StorageClass must have the provisioner bulkhead.io/local"),
                 Err(why) => forbidden(&why),
             };
@@ -191,7 +202,11 @@ impl ApplyContext {
     /// Renames a volume, which frees its name at once, and orders its node to delete the data.
     fn retire_volume(&mut self, mut volume: PersistentVolume) -> Result<(), Rejection> {
         let before = volume.metadata.take().unwrap_or_default();
-        let key = ObjectKey::new(Kind::PersistentVolume, "", &[RETIRED_PREFIX, &before.uid].concat());
+        let key = ObjectKey::new(
+            Kind::PersistentVolume,
+            "",
+            &[RETIRED_PREFIX, &before.uid].concat(),
+        );
         if self.state.records.contains_key(&key) {
             return reject(RejectionReason::AlreadyExists, format!("{key} exists already"));
         }
@@ -200,7 +215,12 @@ impl ApplyContext {
             deletion_timestamp: Some(self.time),
             ..self.volume_metadata(key.name(), &before.uid)
         });
-        DELETE.clone_into(&mut volume.spec.get_or_insert_default().persistent_volume_reclaim_policy);
+        DELETE.clone_into(
+            &mut volume
+                .spec
+                .get_or_insert_default()
+                .persistent_volume_reclaim_policy,
+        );
         let status = volume.status.get_or_insert_default();
         RELEASED.clone_into(&mut status.phase);
         status.staging = None;
@@ -218,7 +238,10 @@ impl ApplyContext {
         }
     }
 
-    fn replaceable_claim(&self, replace: &ReplaceVolume) -> Result<(ObjectKey, PersistentVolumeClaim), Rejection> {
+    fn replaceable_claim(
+        &self,
+        replace: &ReplaceVolume,
+    ) -> Result<(ObjectKey, PersistentVolumeClaim), Rejection> {
         let found = self.state.by_uid.get(replace.claim_uid.as_str()).and_then(|key| {
             let record = self.state.records.get(key).filter(|it| !it.is_terminating())?;
             Some((key.clone(), record.typed::<PersistentVolumeClaim>()?.clone()))
@@ -233,15 +256,27 @@ impl ApplyContext {
         (staged.uid == replace.volume_uid).then(|| volume.clone())
     }
 
-    fn usable_staged_volume(&self, key: &ObjectKey, replace: &ReplaceVolume) -> Result<PersistentVolume, Rejection> {
-        let is_deleted = |volume: &PersistentVolume| volume.metadata.iter().any(|it| it.deletion_timestamp.is_some());
+    fn usable_staged_volume(
+        &self,
+        key: &ObjectKey,
+        replace: &ReplaceVolume,
+    ) -> Result<PersistentVolume, Rejection> {
+        let is_deleted =
+            |volume: &PersistentVolume| volume.metadata.iter().any(|it| it.deletion_timestamp.is_some());
         match self.own_staged_volume(replace) {
             Some(volume) if !is_deleted(&volume) => Ok(volume),
-            _ => reject(RejectionReason::Conflict, format!("the operation on {key} was cancelled")),
+            _ => reject(
+                RejectionReason::Conflict,
+                format!("the operation on {key} was cancelled"),
+            ),
         }
     }
 }
 
 fn staging_mut(volume: &mut PersistentVolume) -> &mut VolumeStaging {
-    volume.status.get_or_insert_default().staging.get_or_insert_default()
+    volume
+        .status
+        .get_or_insert_default()
+        .staging
+        .get_or_insert_default()
 }

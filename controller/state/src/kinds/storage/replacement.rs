@@ -142,7 +142,9 @@ impl<'a> StagedVolume<'a> {
             node: node_name(volume)?,
             size: capacity_bytes(volume),
             image: status.image,
-            held_since: u64::try_from(staging.held_since).ok().filter(|revision| *revision > 0),
+            held_since: u64::try_from(staging.held_since)
+                .ok()
+                .filter(|revision| *revision > 0),
             operation_uid: &staging.operation_uid,
             expires_ms: staging.expires.as_ref().map(|time| millis(Some(time))),
             is_terminating: meta.deletion_timestamp.is_some(),
@@ -173,8 +175,9 @@ impl State {
     /// Returns all staged volumes.
     pub fn staged_volumes(&self) -> impl Iterator<Item = StagedVolume<'_>> {
         let later = self.records.range(staged_key("")..);
-        let named = later
-            .take_while(|(key, _)| key.kind == Kind::PersistentVolume && key.name().starts_with(STAGED_PREFIX));
+        let named = later.take_while(|(key, _)| {
+            key.kind == Kind::PersistentVolume && key.name().starts_with(STAGED_PREFIX)
+        });
         named.filter_map(|(_, record)| StagedVolume::from_volume(record.typed()?))
     }
 
@@ -191,14 +194,13 @@ impl State {
     pub(crate) fn hold_reason(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         let staged = self.staged_volume(claim).filter(|it| it.held_since.is_some())?;
         let operation = self.describe_operation(&staged);
-        Some(format!("{operation} is replacing its volume; the pod starts afterwards"))
+        Some(format!(
+            "{operation} is replacing its volume; the pod starts afterwards"
+        ))
     }
 
     /// Returns the nodes that the StorageClass of a volume allows; `None` if it allows all nodes.
-    pub fn allowed_nodes_for_volume(
-        &self,
-        volume: &PersistentVolume,
-    ) -> Option<BTreeSet<String>> {
+    pub fn allowed_nodes_for_volume(&self, volume: &PersistentVolume) -> Option<BTreeSet<String>> {
         let key = ObjectKey::new(Kind::StorageClass, "", &volume.spec.as_ref()?.storage_class_name);
         self.allowed_nodes(self.records.get(&key)?.typed::<StorageClass>()?)
     }
