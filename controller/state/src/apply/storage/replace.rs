@@ -108,6 +108,7 @@ impl ApplyContext {
         let staging = staging_mut(&mut volume);
         if staging.held_since == 0 {
             staging.held_since = i64::try_from(self.state.revision + 1).unwrap_or(i64::MAX);
+            staging.hold_time = Some(self.time);
             self.store(staged_key(&replace.claim_uid), object::from(volume));
         }
         Ok(())

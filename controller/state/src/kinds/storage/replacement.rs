@@ -77,6 +77,8 @@ pub struct StagedVolume<'a> {
     pub image: bool,
     /// The revision at which the hold began; `None` while pods may use the claim.
     pub held_since: Option<u64>,
+    /// The time at which the hold began, in milliseconds since 1970; 0 without a hold.
+    pub hold_time_ms: i64,
     /// The uid of the stored operation; empty for [`Owner::Until`].
     pub operation_uid: &'a str,
     /// The deadline of [`Owner::Until`], in milliseconds since 1970.
@@ -145,6 +147,7 @@ impl<'a> StagedVolume<'a> {
             held_since: u64::try_from(staging.held_since)
                 .ok()
                 .filter(|revision| *revision > 0),
+            hold_time_ms: millis(staging.hold_time.as_ref()),
             operation_uid: &staging.operation_uid,
             expires_ms: staging.expires.as_ref().map(|time| millis(Some(time))),
             is_terminating: meta.deletion_timestamp.is_some(),
