@@ -151,6 +151,9 @@ pub fn table_row(object: &Object, now: i64) -> Vec<Cell> {
 
 /// Returns the object's progress towards its desired state. `now` is in seconds since the Unix epoch.
 pub fn progress(object: &Object, now: i64) -> Progress {
+    if let Some(progress) = crate::config_rollout::progress(object) {
+        return progress;
+    }
     let any = object.object.as_ref();
     any.map_or(Progress::Reached, |any| each!(any, inner => inner.progress(now)))
 }

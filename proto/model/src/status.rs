@@ -70,6 +70,9 @@ macro_rules! statuses {
 }
 
 fn protect_fields(errors: &mut Errors, new: &mut Object, live: &Object) {
+    if let Some(workload) = crate::config_rollout::Workload::from_object(live) {
+        crate::config_rollout::set_status(new, workload.status.cloned());
+    }
     let (Some(new), Some(old)) = (&mut new.object, &live.object) else {
         return;
     };

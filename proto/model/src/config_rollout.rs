@@ -1,0 +1,333 @@
+//! Configuration as part of a workload's revisions (`bulkhead.io/config-rollout`).
+//!
+//! The leader keeps an immutable copy of each version of the ConfigMaps and Secrets that the workload references, its *sources*. One
+//! annotation of the pod template lists the versions to use, and pods are created with the names of those copies. So a change of a source
+//! is an ordinary change of the template, and any rollback of the template restores the values too.
+//!
+//! The references in the template stay as written, and a revision's template equals the workload's. Clients depend on that: Helm and
+//! kubectl find the current ReplicaSet by comparing templates (kubectl, pkg/util/deployment, `findNewReplicaSet`).
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use proto::v1::object::Object as Any;
+use proto::v1::{
+    ConfigRolloutStatus, ConfigSourceStatus, Object, ObjectMeta, PodSpec, PodTemplateSpec, env_from_source,
+    env_var_source, volume, volume_projection,
+};
+
+use crate::name::{SUBDOMAIN_MAX, SUFFIX_LEN};
+use crate::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
+use crate::rules::Progress;
+use crate::{Kind, object};
+
+/// Enables configuration rollouts for a Deployment, StatefulSet or DaemonSet, with the value `true`.
+pub const ANNOTATION: &str = "bulkhead.io/config-rollout";
+/// The template annotation with the version of each source: `configmap/app=x7k2p,secret/db=absent`. The leader writes it.
+pub const VERSIONS_ANNOTATION: &str = "bulkhead.io/config-versions";
+/// The version of an optional source that does not exist. It has no copy, so its pods do not see a source that is created later.
+pub const ABSENT: &str = "absent";
+/// Most sources of one workload. With the longest names they fill a third of the limit of a status.
+pub const SOURCES_MAX: usize = 64;
+/// Separates the source's name from the version in the name of a copy.
+const COPY_INFIX: &str = "-rev-";
+
+/// A ConfigMap or Secret in the workload's namespace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Source {
+    /// ConfigMap or Secret.
+    pub kind: Kind,
+    /// The name of the shared object.
+    pub name: String,
+}
+
+/// Whether pods can start without a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Need {
+    /// Every reference has `optional: true`.
+    Optional,
+    /// At least one reference requires the source.
+    Required,
+}
+
+/// One version of each source.
+pub type Versions = BTreeMap<Source, String>;
+
+/// The parts of a Deployment, StatefulSet or DaemonSet that concern its configuration.
+#[derive(Clone, Copy, Debug)]
+pub struct Workload<'a> {
+    /// The workload's own metadata.
+    pub meta: &'a ObjectMeta,
+    /// The template for new pods.
+    pub template: &'a PodTemplateSpec,
+    /// Its `status.config`.
+    pub status: Option<&'a ConfigRolloutStatus>,
+}
+
+impl Source {
+    /// Reads the source of a status entry.
+    pub fn from_status(entry: &ConfigSourceStatus) -> Option<Source> {
+        Source::new(&entry.kind, &entry.name)
+    }
+
+    fn new(kind: &str, name: &str) -> Option<Source> {
+        let mut kinds = [Kind::ConfigMap, Kind::Secret].into_iter();
+        Some(Source {
+            kind: kinds.find(|one| one.as_str().eq_ignore_ascii_case(kind))?,
+            name: name.to_owned(),
+        })
+    }
+
+    /// Returns the name of the copy that holds a version.
+    pub fn copy_name(&self, version: &str) -> String {
+        let stem_max = SUBDOMAIN_MAX - COPY_INFIX.len() - ABSENT.len().max(SUFFIX_LEN);
+        let stem = self.name.get(..stem_max).unwrap_or(&self.name);
+        format!("{}{COPY_INFIX}{version}", stem.trim_end_matches('.'))
+    }
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.kind.as_str().to_ascii_lowercase(), self.name)
+    }
+}
+
+impl<'a> Workload<'a> {
+    /// Returns `None` for other kinds.
+    pub fn from_object(object: &'a Object) -> Option<Workload<'a>> {
+        macro_rules! parts {
+            ($workload:ident) => {
+                Workload {
+                    meta: $workload.metadata.as_ref()?,
+                    template: $workload.spec.as_ref()?.template.as_ref()?,
+                    status: $workload.status.as_ref().and_then(|it| it.config.as_ref()),
+                }
+            };
+        }
+        Some(match object.object.as_ref()? {
+            Any::Deployment(workload) => parts!(workload),
+            Any::StatefulSet(workload) => parts!(workload),
+            Any::DaemonSet(workload) => parts!(workload),
+            _ => return None,
+        })
+    }
+
+    /// Whether the workload's annotation enables configuration rollouts.
+    pub fn is_enabled(&self) -> bool {
+        self.meta.annotations.get(ANNOTATION).is_some_and(|value| value == "true")
+    }
+
+    /// Returns the status entry of each source.
+    pub fn entries(&self) -> impl Iterator<Item = (Source, &'a ConfigSourceStatus)> + use<'a> {
+        let entries = self.status.into_iter().flat_map(|status| &status.sources);
+        entries.filter_map(|entry| Some((Source::from_status(entry)?, entry)))
+    }
+}
+
+/// Replaces `status.config` of a workload. Other kinds are unchanged.
+pub fn set_status(object: &mut Object, status: Option<ConfigRolloutStatus>) {
+    match &mut object.object {
+        Some(Any::Deployment(workload)) => workload.status.get_or_insert_default().config = status,
+        Some(Any::StatefulSet(workload)) => workload.status.get_or_insert_default().config = status,
+        Some(Any::DaemonSet(workload)) => workload.status.get_or_insert_default().config = status,
+        _ => {}
+    }
+}
+
+/// Whether two ConfigMaps, or two Secrets, give pods the same values.
+pub fn has_same_values(one: &Object, other: &Object) -> bool {
+    match (&one.object, &other.object) {
+        (Some(Any::ConfigMap(one)), Some(Any::ConfigMap(other))) => {
+            one.data == other.data && one.binary_data == other.binary_data
+        }
+        (Some(Any::Secret(one)), Some(Any::Secret(other))) => one.data == other.data,
+        _ => false,
+    }
+}
+
+/// Returns the sources of a template.
+pub fn sources(template: &PodTemplateSpec) -> BTreeMap<Source, Need> {
+    let mut found = BTreeMap::new();
+    let mut spec = template.spec.clone().unwrap_or_default();
+    visit_references(&mut spec, &mut |kind, name, optional| {
+        // The cluster's CA bundle must reach running pods during a CA rotation.
+        if kind == Kind::ConfigMap && name == ROOT_CA_CONFIG_MAP {
+            return;
+        }
+        let need = match optional {
+            Some(true) => Need::Optional,
+            _ => Need::Required,
+        };
+        let name = name.clone();
+        let strongest = found.entry(Source { kind, name }).or_insert(need);
+        *strongest = need.max(*strongest);
+    });
+    found
+}
+
+/// Returns the versions that a template lists. Malformed entries are skipped, so the annotation can only redirect a reference to the name
+/// of one of its copies.
+pub fn versions(template: &PodTemplateSpec) -> Versions {
+    let meta = template.metadata.as_ref();
+    let text = meta.and_then(|meta| meta.annotations.get(VERSIONS_ANNOTATION));
+    let entries = text.into_iter().flat_map(|text| text.split(',')).take(SOURCES_MAX);
+    let parse = |entry: &str| {
+        let (source, version) = entry.split_once('=').filter(|(_, version)| is_version(version))?;
+        let (kind, name) = source.split_once('/')?;
+        Some((Source::new(kind, name)?, version.to_owned()))
+    };
+    entries.filter_map(parse).collect()
+}
+
+/// Returns the template with these versions. Without any, it has no annotation.
+pub fn with_versions(template: &PodTemplateSpec, versions: &Versions) -> PodTemplateSpec {
+    let entries = versions.iter().map(|(source, version)| format!("{source}={version}"));
+    let text = entries.collect::<Vec<_>>().join(",");
+    let wanted = Some(&text).filter(|text| !text.is_empty());
+    let mut template = template.clone();
+    let meta = template.metadata.as_ref();
+    if meta.and_then(|meta| meta.annotations.get(VERSIONS_ANNOTATION)) != wanted {
+        let annotations = &mut template.metadata.get_or_insert_default().annotations;
+        annotations.remove(VERSIONS_ANNOTATION);
+        annotations.extend(wanted.map(|text| (VERSIONS_ANNOTATION.to_owned(), text.clone())));
+    }
+    template
+}
+
+/// Whether two templates are equal except for their versions.
+pub fn equal_without_versions(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
+    let none = Versions::new();
+    with_versions(one, &none) == with_versions(other, &none)
+}
+
+/// Gives a workload from the object history the versions of the live one. The history records a client's write before the leader has
+/// updated the versions, so the recorded ones may belong to the previous revision.
+pub fn keep_live_versions(restored: &mut Object, live: Option<&Object>) {
+    let Some(workload) = Workload::from_object(restored) else {
+        return;
+    };
+    let live = live.and_then(Workload::from_object);
+    let kept = live.map(|live| versions(live.template)).unwrap_or_default();
+    let template = with_versions(workload.template, &kept);
+    if let Some(fields) = object::workload_mut(restored) {
+        *fields.template = Some(template);
+    }
+}
+
+/// Redirects the references of a template to the copies that it lists. Pods are created from the result.
+pub fn use_copies(template: &mut PodTemplateSpec) {
+    let versions = versions(template);
+    if versions.is_empty() {
+        return;
+    }
+    visit_references(template.spec.get_or_insert_default(), &mut |kind, name, _| {
+        let source = Source {
+            kind,
+            name: name.clone(),
+        };
+        if let Some(version) = versions.get(&source) {
+            *name = source.copy_name(version);
+        }
+    });
+}
+
+/// Returns the sources whose version differs from that of the previous revision, as `configmap/NAME`.
+pub fn changed_sources(previous: Option<&PodTemplateSpec>, template: &PodTemplateSpec) -> Vec<String> {
+    let before = previous.map(versions).unwrap_or_default();
+    let changed = versions(template).into_iter();
+    let changed = changed.filter(|(source, version)| before.get(source) != Some(version));
+    changed.map(|(source, _)| source.to_string()).collect()
+}
+
+/// Describes each source whose version in the workload's template is not the one of the shared object.
+pub fn pin_notices(object: &Object) -> Vec<String> {
+    let Some(workload) = Workload::from_object(object).filter(Workload::is_enabled) else {
+        return Vec::new();
+    };
+    let latest: BTreeMap<_, _> = workload.entries().collect();
+    let pinned = versions(workload.template).into_iter();
+    let pinned =
+        pinned.filter(|(source, version)| latest.get(source).is_none_or(|it| it.latest_version != *version));
+    pinned.map(|(source, version)| pin_notice(&source, &version)).collect()
+}
+
+/// Describes one pinned source.
+pub fn pin_notice(source: &Source, version: &str) -> String {
+    let values = match version {
+        ABSENT => "the pods run without it".to_owned(),
+        _ => format!("the pods use the copy {}", source.copy_name(version)),
+    };
+    format!(
+        "{source} is pinned: {values}, and the shared object is unchanged. The next change of {source} or of the pod template removes \
+         the pin"
+    )
+}
+
+/// Returns the progress of a workload whose template lacks its configuration; `None` if the rules of its kind apply.
+pub(crate) fn progress(object: &Object) -> Option<Progress> {
+    let workload = Workload::from_object(object)?;
+    let reason = match (workload.is_enabled(), workload.status) {
+        (true, Some(status)) if !status.message.is_empty() => status.message.as_str(),
+        (true, Some(status)) if status.change_time.is_some() => "its configuration has changed",
+        (true, Some(status)) if !status.sources.is_empty() => return None,
+        (true, Some(_)) if sources(workload.template).is_empty() => return None,
+        (true, _) => "waiting for its configuration to be copied",
+        (false, Some(status)) if !status.sources.is_empty() => "waiting for the spec to be observed",
+        (false, _) => return None,
+    };
+    Some(Progress::Waiting(format!("{}: {reason}", object::display(object))))
+}
+
+fn is_version(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    text == ABSENT || (text.len() == SUFFIX_LEN && text.bytes().all(is_allowed))
+}
+
+/// Receives the kind, the name and the `optional` field of a reference.
+type Visitor<'a> = dyn FnMut(Kind, &mut String, Option<bool>) + 'a;
+
+/// Visits the references whose values containers read. Image pull Secrets and learned seccomp profiles are for the node.
+fn visit_references(spec: &mut PodSpec, visit: &mut Visitor) {
+    for container in spec.init_containers.iter_mut().chain(&mut spec.containers) {
+        let values = container.env.iter_mut().filter_map(|env| env.value_from.as_mut());
+        for source in values.filter_map(|from| from.source.as_mut()) {
+            match source {
+                env_var_source::Source::ConfigMapKeyRef(it) => visit(Kind::ConfigMap, &mut it.name, it.optional),
+                env_var_source::Source::SecretKeyRef(it) => visit(Kind::Secret, &mut it.name, it.optional),
+                env_var_source::Source::FieldRef(_) | env_var_source::Source::ResourceFieldRef(_) => {}
+            }
+        }
+        for source in container.env_from.iter_mut().filter_map(|from| from.source.as_mut()) {
+            match source {
+                env_from_source::Source::ConfigMapRef(it) => visit(Kind::ConfigMap, &mut it.name, it.optional),
+                env_from_source::Source::SecretRef(it) => visit(Kind::Secret, &mut it.name, it.optional),
+            }
+        }
+    }
+    for source in spec.volumes.iter_mut().filter_map(|volume| volume.source.as_mut()) {
+        visit_volume(source, visit);
+    }
+}
+
+fn visit_volume(source: &mut volume::Source, visit: &mut Visitor) {
+    use volume_projection::Source as Projection;
+    match source {
+        volume::Source::ConfigMap(it) => visit(Kind::ConfigMap, &mut it.name, it.optional),
+        volume::Source::Secret(it) => visit(Kind::Secret, &mut it.secret_name, it.optional),
+        volume::Source::Projected(volume) => {
+            for source in volume.sources.iter_mut().filter_map(|one| one.source.as_mut()) {
+                match source {
+                    Projection::ConfigMap(it) => visit(Kind::ConfigMap, &mut it.name, it.optional),
+                    Projection::Secret(it) => visit(Kind::Secret, &mut it.name, it.optional),
+                    Projection::DownwardApi(_) | Projection::ServiceAccountToken(_) => {}
+                }
+            }
+        }
+        volume::Source::EmptyDir(_)
+        | volume::Source::HostPath(_)
+        | volume::Source::Nfs(_)
+        | volume::Source::DownwardApi(_)
+        | volume::Source::PersistentVolumeClaim(_)
+        | volume::Source::Ephemeral(_) => {}
+    }
+}
