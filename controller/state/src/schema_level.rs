@@ -151,6 +151,9 @@ pub(crate) const NAMESPACE_GRACE_PERIOD: u32 = 18;
 pub const GATEWAY_API: u32 = 19;
 /// The level of automatic HTTPS: older agents answer no ACME challenge.
 pub const AUTOMATIC_HTTPS: u32 = 19;
+/// From this level on, pods use the copies of ConfigMaps and Secrets that their template lists, and a change of a ConfigMap or Secret
+/// raises the generation of the workloads that copy it.
+pub const CONFIG_ROLLOUTS: u32 = 20;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

@@ -12,6 +12,7 @@ pub mod admission_policy;
 pub mod annotations;
 pub mod apply;
 pub mod client_view;
+pub mod config_rollout;
 pub mod crd;
 pub mod cron;
 pub mod default;

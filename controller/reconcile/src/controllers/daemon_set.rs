@@ -498,6 +498,7 @@ impl<'a> DaemonSetSync<'a> {
             number_ready: count(|node_pods| {
                 node_pods.is_wanted && node_pods.any_pod(|member| member.pod.status.ready)
             }),
+            config: self.set.status.as_ref().and_then(|it| it.config.clone()),
             observed_generation: self.meta.generation,
             updated_number_scheduled: count(|node_pods| node_pods.is_wanted && node_pods.new.is_some()),
             number_available: available,

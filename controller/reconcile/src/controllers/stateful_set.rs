@@ -302,6 +302,7 @@ impl StatefulSetSync<'_> {
         let of = |revision: &str| count(&|pod| revision_of(pod) == revision);
         let available = observed.values().filter(|pod| pod.stage == PodStage::Available);
         let mut status = StatefulSetStatus {
+            config: self.set.status.as_ref().and_then(|it| it.config.clone()),
             observed_generation: self.meta.generation,
             replicas: count(&|_| true),
             ready_replicas: count(&|pod| pod.status.ready),

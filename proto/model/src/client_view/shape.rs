@@ -78,6 +78,8 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("CronJobSpec", &["suspend"], Zero, All),
     ("CronJobStatus", &["countsFrom", "countsFor"], Hidden, All),
     ("CustomResourceDefinitionStatus", &["conditions", "storedVersions"], NULL, All),
+    ("DaemonSetStatus", &["config"], Hidden, All),
+    ("DeploymentStatus", &["config"], Hidden, All),
     ("Endpoint", &["conditions"], Zero, All),
     ("EndpointPort", &["name"], Zero, Only(&[Kind::EndpointSlice])),
     ("Event", &["metadata", "involvedObject", "source", "reportingComponent", "reportingInstance"], Zero, All),
@@ -127,6 +129,7 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("ServiceStatus", &["endpointSliceDeletions", "endpointsDeletions"], Hidden, All),
     ("StatefulSetOrdinals", &["start"], Zero, All),
     ("StatefulSetSpec", &["serviceName"], Zero, All),
+    ("StatefulSetStatus", &["config"], Hidden, All),
     ("Subject", &["kind", "name"], Zero, All),
     ("Sysctl", &["name", "value"], Zero, All),
 ];

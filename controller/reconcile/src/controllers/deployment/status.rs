@@ -28,6 +28,7 @@ impl DeploymentSync<'_> {
         let replicas = sum(|revision| revision.counts.active);
         let available = sum(|revision| revision.counts.available);
         let mut status = DeploymentStatus {
+            config: before.config.clone(),
             observed_generation: self.meta.generation,
             replicas,
             updated_replicas: current.map_or(0, |current| current.counts.active),
