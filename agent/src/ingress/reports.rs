@@ -58,6 +58,7 @@ impl ReportSink {
             series,
             access_log,
             dropped_lines,
+            endpoints,
         } = timeout(REPORT_TIMEOUT, process.report()).await??;
         self.due = Instant::now()
             + if access_log.is_empty() {
@@ -65,7 +66,7 @@ impl ReportSink {
             } else {
                 INTERVAL_WHILE_LOGGING
             };
-        self.traffic.record(series);
+        self.traffic.record(series, &endpoints);
         self.traffic.count_dropped_lines(dropped_lines);
         match self.pending.len() < PENDING_BYTES_MAX {
             true => self.pending.extend(access_log),

@@ -25,7 +25,7 @@ use proto::v1::{Object, ObjectMeta};
 
 use crate::annotations::load_balancer::POOL;
 use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
-use crate::annotations::{at_most_once, encryption, isolation, oom_kill};
+use crate::annotations::{at_most_once, encryption, isolation, oom_kill, rollout};
 use crate::apply::merge;
 use crate::kinds::each;
 use crate::rules::KindRules;
@@ -305,6 +305,7 @@ fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
         let message = "has no effect here: write it into a Service, a Gateway or a GatewayClass";
         errors.add(format!("metadata.annotations[{POOL}]"), message);
     }
+    rollout::validate(errors, meta, kind);
     if kind == Kind::Pod {
         return;
     }
@@ -356,8 +357,21 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
             name::validate_label_key(&key.to_ascii_lowercase()),
         );
         let is_of_object = path == "metadata" && (key == POOL || CLUSTER_ANNOTATIONS.contains(&key.as_str()));
-        if key.starts_with(ANNOTATION_PREFIX) && !POD_ANNOTATIONS.contains(&key.as_str()) && !is_of_object {
-            let known = [&POD_ANNOTATIONS[..], &CLUSTER_ANNOTATIONS, &[POOL]].concat();
+        if rollout::ANNOTATIONS.contains(&key.as_str()) {
+            if path != "metadata" {
+                errors.add(format!("{path}.annotations[{key}]"), rollout::misplaced_message());
+            }
+        } else if key.starts_with(ANNOTATION_PREFIX)
+            && !POD_ANNOTATIONS.contains(&key.as_str())
+            && !is_of_object
+        {
+            let known = [
+                &POD_ANNOTATIONS[..],
+                &CLUSTER_ANNOTATIONS,
+                &rollout::ANNOTATIONS,
+                &[POOL],
+            ]
+            .concat();
             let near = schema::did_you_mean(schema::closest_name(key, known).as_deref());
             errors.add(
                 format!("{path}.annotations[{key}]"),

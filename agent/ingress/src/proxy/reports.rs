@@ -7,16 +7,19 @@
 mod access_log;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rpc::v1::{ProxyReport, RouteSample, RouteSeries};
+use rpc::v1::{EndpointRequests, ProxyReport, RouteSample, RouteSeries};
 
 use super::routing::Outcome;
 pub(crate) use access_log::LogEntry;
 
 /// The number of labels in one buffer. It is reached only if routes keep changing while no agent runs; further requests count as unmatched.
 const LABELS_MAX: usize = 10_000;
+/// The number of pod addresses in one buffer. Requests to further addresses do not count for canaries.
+const ENDPOINTS_MAX: usize = 10_000;
 /// The size of one thread's log buffer. It lasts 0.3 s at 30,000 requests per second, and the agent fetches it ten times per second.
 const LOG_BYTES_MAX: usize = 4 << 20;
 
@@ -42,6 +45,7 @@ pub(crate) struct Recorder(Arc<Mutex<Buffer>>);
 struct Buffer {
     /// By the address of the label, which the entry keeps valid.
     counts: BTreeMap<usize, (Arc<Label>, RouteSample)>,
+    endpoints: BTreeMap<u32, EndpointRequests>,
     log: Vec<u8>,
     dropped_lines: u64,
 }
@@ -84,9 +88,11 @@ impl Reports {
         for buffer in lock(&self.0).iter() {
             let Buffer {
                 counts,
+                endpoints,
                 log,
                 dropped_lines,
             } = std::mem::take(&mut *lock(buffer));
+            report.endpoints.extend(endpoints.into_values());
             report.access_log.extend(log);
             report.dropped_lines += dropped_lines;
             report.series.extend(counts.into_values().map(|(label, sample)| {
@@ -111,7 +117,9 @@ impl Reports {
 
 impl Recorder {
     pub(crate) fn count(&self, label: &Arc<Label>, outcome: &Outcome, latency: Duration) {
-        let counts = &mut lock(&self.0).counts;
+        let mut buffer = lock(&self.0);
+        buffer.count_endpoint(outcome);
+        let counts = &mut buffer.counts;
         let address = |label: &Arc<Label>| Arc::as_ptr(label).addr();
         let label = match counts.len() < LABELS_MAX || counts.contains_key(&address(label)) {
             true => label,
@@ -133,6 +141,21 @@ impl Recorder {
         if start >= LOG_BYTES_MAX || entry.write(&mut buffer.log).is_err() {
             buffer.log.truncate(start);
             buffer.dropped_lines += 1;
+        }
+    }
+}
+
+impl Buffer {
+    fn count_endpoint(&mut self, outcome: &Outcome) {
+        let Some(SocketAddr::V4(pod)) = outcome.pod else {
+            return;
+        };
+        let address = pod.ip().to_bits();
+        if self.endpoints.len() < ENDPOINTS_MAX || self.endpoints.contains_key(&address) {
+            let endpoint = self.endpoints.entry(address).or_default();
+            endpoint.address = address;
+            endpoint.requests += 1;
+            endpoint.errors += u64::from(outcome.status >= 500);
         }
     }
 }

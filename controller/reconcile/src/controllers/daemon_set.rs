@@ -500,6 +500,7 @@ impl<'a> DaemonSetSync<'a> {
             }),
             config: self.set.status.as_ref().and_then(|it| it.config.clone()),
             observed_generation: self.meta.generation,
+            rollout: None,
             updated_number_scheduled: count(|node_pods| node_pods.is_wanted && node_pods.new.is_some()),
             number_available: available,
             number_unavailable: desired - available,

@@ -304,6 +304,7 @@ impl StatefulSetSync<'_> {
         let mut status = StatefulSetStatus {
             config: self.set.status.as_ref().and_then(|it| it.config.clone()),
             observed_generation: self.meta.generation,
+            rollout: None,
             replicas: count(&|_| true),
             ready_replicas: count(&|pod| pod.status.ready),
             available_replicas: i32::try_from(available.count()).unwrap_or(i32::MAX),

@@ -14,7 +14,7 @@ use crate::rules::{
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{default, name};
+use crate::{annotations, default, name, rollout};
 
 impl KindRules for DaemonSet {
     const INFO: KindInfo = KindInfo {
@@ -67,6 +67,16 @@ impl KindRules for DaemonSet {
             errors.range("spec.revisionHistoryLimit".to_owned(), limit, 0, i32::MAX);
         }
         validate_strategy(errors, spec);
+        let strategy = spec
+            .update_strategy
+            .as_ref()
+            .map_or("", |strategy| &strategy.r#type);
+        annotations::rollout::validate_strategy(
+            errors,
+            self.metadata.as_ref(),
+            strategy,
+            spec.min_ready_seconds,
+        );
         workload::validate_selector(errors, spec.selector.as_ref(), spec.template.as_ref());
         workload::validate_template(errors, spec.template.as_ref());
     }
@@ -88,6 +98,9 @@ impl KindRules for DaemonSet {
         let waiting = |text: String| Progress::Waiting(format!("daemonset/{}: {text}", meta.name));
         if status.observed_generation < meta.generation {
             return waiting("waiting for the spec to be observed".to_owned());
+        }
+        if let Some(progress) = rollout::progress(status.rollout.as_deref(), &waiting) {
+            return progress;
         }
         let wanted = status.desired_number_scheduled;
         // With `OnDelete`, old pods stay until a user deletes them, so do not wait for the update.

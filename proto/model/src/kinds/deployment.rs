@@ -13,7 +13,7 @@ use crate::rules::{
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{default, name};
+use crate::{annotations, default, name, rollout};
 
 impl KindRules for Deployment {
     const INFO: KindInfo = KindInfo {
@@ -78,6 +78,13 @@ impl KindRules for Deployment {
         if let Some(written) = &spec.strategy {
             validate_strategy(errors, written);
         }
+        let strategy = spec.strategy.as_ref().map_or("", |strategy| &strategy.r#type);
+        annotations::rollout::validate_strategy(
+            errors,
+            self.metadata.as_ref(),
+            strategy,
+            spec.min_ready_seconds,
+        );
         workload::validate_selector(errors, spec.selector.as_ref(), spec.template.as_ref());
         workload::validate_template(errors, spec.template.as_ref());
         validate_at_most_once(errors, spec);
@@ -101,6 +108,9 @@ impl KindRules for Deployment {
         let waiting = |text: String| Progress::Waiting(format!("deployment/{}: {text}", meta.name));
         if status.observed_generation < meta.generation {
             return waiting("waiting for the spec to be observed".to_owned());
+        }
+        if let Some(progress) = rollout::progress(status.rollout.as_deref(), &waiting) {
+            return progress;
         }
         let stuck = status
             .conditions

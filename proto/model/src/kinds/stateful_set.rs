@@ -17,7 +17,7 @@ use crate::rules::{
     WorkloadFields, cell,
 };
 use crate::validate::{self, Errors};
-use crate::{Kind, default, name};
+use crate::{Kind, annotations, default, name, rollout};
 
 /// The pod management policy that creates and terminates all pods in parallel.
 pub const PARALLEL: &str = "Parallel";
@@ -103,6 +103,16 @@ impl KindRules for StatefulSet {
         if let Some(written) = &spec.update_strategy {
             validate_strategy(errors, written);
         }
+        let strategy = spec
+            .update_strategy
+            .as_ref()
+            .map_or("", |strategy| &strategy.r#type);
+        annotations::rollout::validate_strategy(
+            errors,
+            self.metadata.as_ref(),
+            strategy,
+            spec.min_ready_seconds,
+        );
         workload::validate_selector(errors, spec.selector.as_ref(), spec.template.as_ref());
         validate_claim_templates(errors, &spec.volume_claim_templates);
         let mut template = spec.template.clone();
@@ -154,6 +164,9 @@ impl KindRules for StatefulSet {
         let waiting = |text: String| Progress::Waiting(format!("statefulset/{}: {text}", meta.name));
         if status.observed_generation < meta.generation {
             return waiting("waiting for the spec to be observed".to_owned());
+        }
+        if let Some(progress) = rollout::progress(status.rollout.as_deref(), &waiting) {
+            return progress;
         }
         let updated = wanted.saturating_sub(partition(&spec)).max(0);
         if !is_on_delete(&spec) && status.updated_replicas < updated {

@@ -30,6 +30,7 @@ impl DeploymentSync<'_> {
         let mut status = DeploymentStatus {
             config: before.config.clone(),
             observed_generation: self.meta.generation,
+            rollout: None,
             replicas,
             updated_replicas: current.map_or(0, |current| current.counts.active),
             ready_replicas: sum(|revision| revision.counts.ready),

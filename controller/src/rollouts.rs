@@ -1,0 +1,3 @@
+//! Collects the evidence for rollouts with automatic rollback or a canary.
+
+pub(crate) mod log_cipher;
