@@ -24,6 +24,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let large = [
         // Unboxed, an object of any kind would take kilobytes, which every move would copy.
         ".bulkhead.v1.Object.object",
+        // Few workloads have this status.
+        ".bulkhead.v1.DaemonSetStatus.rollout",
+        ".bulkhead.v1.DeploymentStatus.rollout",
+        ".bulkhead.v1.StatefulSetStatus.rollout",
         ".bulkhead.node.v1.Item.item.object",
         ".bulkhead.state.v1.Operation.operation.put",
         ".bulkhead.state.v1.Operation.operation.apply",

@@ -297,6 +297,10 @@ impl CallHandler {
                 let history = self.collector.usage_history(uid).await;
                 up.send(carry_up::Frame::UsageHistory(history)).await
             }
+            open::Call::CanaryTraffic(request) => {
+                let counts = self.collector.traffic().query_canaries(&request);
+                up.send(carry_up::Frame::CanaryTraffic(counts)).await
+            }
             open::Call::RouteMetrics(request) => {
                 let metrics = self.collector.traffic().query(&request);
                 up.send(carry_up::Frame::RouteMetrics(metrics)).await

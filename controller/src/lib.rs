@@ -24,6 +24,7 @@ mod process_metrics;
 pub mod raft;
 mod relay;
 mod rest;
+mod rollouts;
 pub mod run;
 mod runtime_thread;
 pub mod security;

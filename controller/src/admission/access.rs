@@ -14,7 +14,8 @@
 //! | BindPod | `create` on `pods/binding` |
 //! | RecordEvent | `create`, `update` or `patch` on `events` in either API group |
 //! | Scale | `get` on the object, and `update` or `patch` on its `scale` subresource |
-//! | SetSchedulable, Rollback | `patch` |
+//! | SetSchedulable, Rollback, ControlRollout | `patch` |
+//! | RolloutLogs | `get` on the workload, and `get` on `pods/log` in its namespace |
 //! | Logs, Describe | `get` on `pods/log` |
 //! | Exec | `create` on `pods/exec` or `pods/attach` |
 //! | Proxy | the verb of the HTTP method on `pods/proxy`, `services/proxy` or `nodes/proxy`; for an aggregated API, the permission that its path implies |
@@ -409,6 +410,13 @@ pub(crate) fn for_rollback(request: &RollbackRequest) -> Result<Vec<Requirement>
     for_object("patch", request.key.as_ref())
 }
 
+pub(crate) fn for_rollout_logs(key: Option<&Key>) -> Result<Vec<Requirement>, Status> {
+    let (kind, key) = keys::parse_key(key)?;
+    let workload = Access::for_object("get", kind, &key.namespace, &key.name);
+    let logs = Access::for_object("get", Kind::Pod, &key.namespace, "").subresource("log");
+    Ok(vec![require(0, workload), require(0, logs)])
+}
+
 pub(crate) fn for_route_metrics(request: &rpc::v1::RouteMetricsRequest) -> Result<Vec<Requirement>, Status> {
     if !matches!(request.kind.as_str(), "Ingress" | "HTTPRoute" | "GRPCRoute") {
         return Err(Status::invalid_argument(
@@ -455,6 +463,8 @@ fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
             let (namespace, claim) = volume.claim.split_once('/').unwrap_or_default();
             Access::for_object("update", Kind::PersistentVolumeClaim, namespace, claim)
         }
+        // Only the leader sends this call, as an administrator.
+        open::Call::CanaryTraffic(_) => bulkhead_access("*", "*", ""),
     }
 }
 

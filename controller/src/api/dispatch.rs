@@ -143,6 +143,20 @@ grpc_service!(
             authorized.finish(response).await.map(Response::new)
         }
 
+        async fn control_rollout(
+            &self,
+            request: Request<rpc::v1::ControlRolloutRequest>,
+        ) -> Result<Response<rpc::v1::ControlRolloutResponse>, Status> {
+            self.handle_control_rollout(request).await.map(Response::new)
+        }
+
+        async fn rollout_logs(
+            &self,
+            request: Request<GetRequest>,
+        ) -> Result<Response<rpc::v1::RolloutLogsResponse>, Status> {
+            self.handle_rollout_logs(request).await.map(Response::new)
+        }
+
         async fn rollback(&self, request: Request<RollbackRequest>) -> Result<Response<Object>, Status> {
             let requester = Requester::from_extensions(request.extensions())?;
             let request = request.into_inner();

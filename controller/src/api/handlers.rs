@@ -23,6 +23,7 @@ mod proxy;
 pub(crate) mod read;
 pub(crate) mod review;
 mod rollback;
+mod rollout;
 mod route_metrics;
 mod scale;
 mod simulate;

@@ -7,7 +7,7 @@
 //! The effect of a command may differ between versions only if the cluster's level selects the behaviour. The constants here name those
 //! levels.
 
-use model::annotations::{compatibility, isolation};
+use model::annotations::{compatibility, isolation, rollout};
 use model::encoding::level;
 use model::kinds::horizontal_pod_autoscaler::scales_custom_resource;
 use model::kinds::ingress::pattern::has_patterns;
@@ -154,6 +154,8 @@ pub const AUTOMATIC_HTTPS: u32 = 19;
 /// From this level on, pods use the copies of ConfigMaps and Secrets that their template lists, and a change of a ConfigMap or Secret
 /// raises the generation of the workloads that copy it.
 pub const CONFIG_ROLLOUTS: u32 = 20;
+/// The level of the annotations that control rollouts, of `status.rollout`, and of the agents' request counts for canaries.
+pub const MANAGED_ROLLOUTS: u32 = 20;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 
@@ -174,6 +176,7 @@ pub fn for_encoded_command(command: &Command, bytes: &[u8]) -> u32 {
 /// Returns the lowest schema level that supports all fields of an object.
 pub fn for_object(object: &Object) -> u32 {
     let own = match &object.object {
+        Some(_) if rollout::is_annotated(model::object::meta(object)) => MANAGED_ROLLOUTS,
         _ if isolation::is_used_by(object) => ISOLATION_DIAGNOSIS,
         Some(Any::Secret(secret)) if secret.r#type == model::kinds::secret::TOKEN_TYPE => SIGNED_TOKENS,
         Some(Any::Namespace(namespace))

@@ -6,4 +6,5 @@ pub mod encryption;
 pub mod isolation;
 pub mod load_balancer;
 pub mod oom_kill;
+pub mod rollout;
 pub mod wellknown;

@@ -27,6 +27,7 @@ pub mod patch;
 pub mod pod_security;
 pub mod pod_spec;
 pub mod read;
+pub mod rollout;
 pub mod rules;
 mod schema;
 pub mod selector;

@@ -48,6 +48,7 @@ pub fn merge_write(live: &Object, given: &Object) -> Result<Object, Vec<FieldErr
     metadata::merge(&mut errors, &mut new, object::meta(given));
     conditions::merge(&mut errors, &mut new, live);
     protect_fields(&mut errors, &mut new, live);
+    crate::rollout::keep_status(&mut new, live);
     validate_counts(&mut errors, &new);
     let mut errors = errors.list;
     if object::meta(&new) != object::meta(live) {

@@ -53,6 +53,8 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "Top", CallerType::Users),
     ("Api", "SetSchedulable", CallerType::Users),
     ("Api", "Rollback", CallerType::Users),
+    ("Api", "ControlRollout", CallerType::Users),
+    ("Api", "RolloutLogs", CallerType::Users),
     ("Api", "Why", CallerType::Users),
     ("Api", "History", CallerType::Users),
     ("Api", "Undo", CallerType::Users),

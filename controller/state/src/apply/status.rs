@@ -102,9 +102,15 @@ impl State {
     /// Restores the parts of a status that a reconciler does not own. A client may have changed them after the reconciler read them.
     fn keep_client_writes(&self, new: &mut Object, old: &Object, time: &Timestamp) {
         let kind = object::kind(old);
+        // `status.rollout` exists only from `MANAGED_ROLLOUTS` on, so older commands apply as before.
+        let has_rollout = model::rollout::status(new)
+            .or(model::rollout::status(old))
+            .is_some();
+        let is_stalled = |condition: &Condition| has_rollout && condition.r#type == model::rollout::STALLED;
         if let Some(conditions) = object::conditions_mut(new) {
-            conditions.retain(|condition| is_built_in(kind, &condition.r#type) != Some(false));
-            conditions.extend(foreign(kind, object::conditions(old)).cloned());
+            conditions.retain(|it| is_built_in(kind, &it.r#type) != Some(false) || is_stalled(it));
+            let written = foreign(kind, object::conditions(old));
+            conditions.extend(written.filter(|it| !is_stalled(it)).cloned());
         }
         match (&mut new.object, &old.object) {
             (Some(Any::PodDisruptionBudget(new)), Some(Any::PodDisruptionBudget(old))) => {

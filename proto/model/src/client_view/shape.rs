@@ -80,6 +80,8 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("CustomResourceDefinitionStatus", &["conditions", "storedVersions"], NULL, All),
     ("DaemonSetStatus", &["config"], Hidden, All),
     ("DeploymentStatus", &["config"], Hidden, All),
+    ("DaemonSetStatus", &["rollout"], Hidden, All),
+    ("DeploymentStatus", &["rollout"], Hidden, All),
     ("Endpoint", &["conditions"], Zero, All),
     ("EndpointPort", &["name"], Zero, Only(&[Kind::EndpointSlice])),
     ("Event", &["metadata", "involvedObject", "source", "reportingComponent", "reportingInstance"], Zero, All),
@@ -130,6 +132,7 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("StatefulSetOrdinals", &["start"], Zero, All),
     ("StatefulSetSpec", &["serviceName"], Zero, All),
     ("StatefulSetStatus", &["config"], Hidden, All),
+    ("StatefulSetStatus", &["rollout"], Hidden, All),
     ("Subject", &["kind", "name"], Zero, All),
     ("Sysctl", &["name", "value"], Zero, All),
 ];

@@ -171,6 +171,21 @@ pub(super) fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCaller
         ("Api", "Simulate", simulate(None), AllowedCallers::Admins),
         (
             "Api",
+            "ControlRollout",
+            bytes(rpc::v1::ControlRolloutRequest {
+                key: some_key("Deployment"),
+                action: "Promote".to_owned(),
+            }),
+            AllowedCallers::NamespaceAdmins,
+        ),
+        (
+            "Api",
+            "RolloutLogs",
+            get("Deployment", "default"),
+            AllowedCallers::Readers,
+        ),
+        (
+            "Api",
             "SetSchedulable",
             bytes(SetSchedulableRequest {
                 nodes: vec!["n1".to_owned()],
