@@ -30,8 +30,15 @@ struct Canary {
 impl Canaries {
     /// Adds the requests of a proxy's report.
     pub fn record(&mut self, reported: &[EndpointRequests], now: u64) {
-        self.0.retain(|_, canary| canary.queried_at.abs_diff(now) < EXPIRY_SECONDS);
-        for Canary { canary, stable, traffic, .. } in self.0.values_mut() {
+        self.0
+            .retain(|_, canary| canary.queried_at.abs_diff(now) < EXPIRY_SECONDS);
+        for Canary {
+            canary,
+            stable,
+            traffic,
+            ..
+        } in self.0.values_mut()
+        {
             for one in reported {
                 let (requests, errors) = if canary.binary_search(&one.address).is_ok() {
                     (&mut traffic.canary_requests, &mut traffic.canary_errors)
@@ -84,7 +91,12 @@ mod tests {
             }],
         };
         let it = canaries.query(&request, now).canaries[0];
-        [it.canary_requests, it.canary_errors, it.stable_requests, it.stable_errors]
+        [
+            it.canary_requests,
+            it.canary_errors,
+            it.stable_requests,
+            it.stable_errors,
+        ]
     }
 
     fn report() -> [EndpointRequests; 4] {

@@ -18,11 +18,17 @@ const PURPOSE: &[u8] = b"bulkhead rollout logs";
 pub(crate) fn decrypt(authorities: &Authorities, namespace: &str, bytes: &[u8]) -> Option<String> {
     let (nonce, sealed) = bytes.split_first_chunk::<NONCE_LEN>()?;
     // The two differ during a CA rotation.
-    [authorities.newest(), authorities.issuing(None)].iter().find_map(|authority| {
-        let (key, mut buffer) = (derive_key(authority)?, sealed.to_vec());
-        let text = key.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(namespace), &mut buffer);
-        Some(String::from_utf8_lossy(text.ok()?).into_owned())
-    })
+    [authorities.newest(), authorities.issuing(None)]
+        .iter()
+        .find_map(|authority| {
+            let (key, mut buffer) = (derive_key(authority)?, sealed.to_vec());
+            let text = key.open_in_place(
+                Nonce::assume_unique_for_key(*nonce),
+                Aad::from(namespace),
+                &mut buffer,
+            );
+            Some(String::from_utf8_lossy(text.ok()?).into_owned())
+        })
 }
 
 fn derive_key(authority: &Authority) -> Option<LessSafeKey> {

@@ -97,7 +97,10 @@ impl Action {
             Action::Abort if !matches!(phase, Phase::Canary | Phase::Progressing | Phase::Verifying) => {
                 Some("has no rollout in progress")
             }
-            Action::Abort => status.stable_revision.is_empty().then_some("has no earlier healthy revision"),
+            Action::Abort => status
+                .stable_revision
+                .is_empty()
+                .then_some("has no earlier healthy revision"),
         }
     }
 }
@@ -122,6 +125,16 @@ pub fn status_mut(object: &mut Object) -> Option<&mut Option<Box<RolloutStatus>>
     }
 }
 
+/// Restores `status.rollout` after a client's write to the status. It is the only record of the stable and the failed revisions.
+pub(crate) fn keep_status(new: &mut Object, live: &Object) {
+    if status(live).is_some() && status_mut(new).is_none() {
+        object::init_status(new);
+    }
+    if let Some(field) = status_mut(new) {
+        *field = status(live).cloned().map(Box::new);
+    }
+}
+
 /// Returns the operand of a `SetStatus` operation: the workload's identity and its status, without the spec.
 pub fn status_update(workload: &Object) -> Object {
     let meta = object::meta(workload);
@@ -132,7 +145,10 @@ pub fn status_update(workload: &Object) -> Object {
 }
 
 /// Returns the progress of a rollout, or `None` if the workload's pod counts determine it. `waiting` adds the workload's name.
-pub(crate) fn progress(status: Option<&RolloutStatus>, waiting: &dyn Fn(String) -> Progress) -> Option<Progress> {
+pub(crate) fn progress(
+    status: Option<&RolloutStatus>,
+    waiting: &dyn Fn(String) -> Progress,
+) -> Option<Progress> {
     let status = status?;
     if !status.request.is_empty() {
         return Some(waiting("waiting for the request to be observed".to_owned()));

@@ -39,7 +39,9 @@ impl Service {
         let decide = |state: &State| plan_request(state, request.key.as_ref(), action, &authorized.who.name);
         let author = Author::new(&authorized.who, &verb);
         let response = self.propose_change("the rollout", &author, None, decide).await;
-        authorized.finish(response.map(|_| ControlRolloutResponse {})).await
+        authorized
+            .finish(response.map(|_| ControlRolloutResponse {}))
+            .await
     }
 
     pub(crate) async fn handle_rollout_logs(
@@ -59,7 +61,9 @@ impl Service {
     async fn do_rollout_logs(&self, key: Option<&Key>) -> Result<RolloutLogsResponse, Status> {
         let (key, workload) = find(&self.state().await?, key)?;
         let failures = rollout::status(&workload).map_or(&[][..], |status| &status.failures);
-        let with_log = failures.iter().filter(|failure| !failure.encrypted_log.is_empty());
+        let with_log = failures
+            .iter()
+            .filter(|failure| !failure.encrypted_log.is_empty());
         let logs = with_log.map(|failure| RolloutLog {
             revision: failure.revision.clone(),
             time: failure.time,
@@ -81,11 +85,15 @@ fn plan_request(state: &State, key: Option<&Key>, action: Action, user: &str) ->
     let (key, mut workload) = find(state, key)?;
     let subject = object::display(&workload);
     let Some(Some(status)) = rollout::status_mut(&mut workload) else {
-        let message = format!("{subject} has no managed rollout: annotate it with {AUTO_ROLLBACK} or {CANARY}");
+        let message =
+            format!("{subject} has no managed rollout: annotate it with {AUTO_ROLLBACK} or {CANARY}");
         return Err(reject(Reason::Invalid, message));
     };
     if let Some(obstacle) = action.obstacle(status) {
-        return Err(reject(Reason::Invalid, format!("{subject} {obstacle}: {}", status.message)));
+        return Err(reject(
+            Reason::Invalid,
+            format!("{subject} {obstacle}: {}", status.message),
+        ));
     }
     status.request = action.as_str().to_owned();
     status.requested_by = user.to_owned();
@@ -97,7 +105,9 @@ fn plan_request(state: &State, key: Option<&Key>, action: Action, user: &str) ->
     Ok(Change {
         transaction: Transaction {
             preconditions: vec![precondition],
-            operations: vec![Operation { operation: Some(write) }],
+            operations: vec![Operation {
+                operation: Some(write),
+            }],
             ..Transaction::default()
         },
         unchanged_objects: Vec::new(),

@@ -80,8 +80,12 @@ pub struct RolloutPolicy {
 impl RolloutPolicy {
     /// Reads validated annotations. Returns `None` if they request neither automatic rollback nor a canary.
     pub fn from_annotations(annotations: &BTreeMap<String, String>) -> Option<RolloutPolicy> {
-        let auto_rollback = annotations.get(AUTO_ROLLBACK).is_some_and(|value| value == "true");
-        let canary = annotations.get(CANARY).and_then(|text| CanarySize::parse(text).ok());
+        let auto_rollback = annotations
+            .get(AUTO_ROLLBACK)
+            .is_some_and(|value| value == "true");
+        let canary = annotations
+            .get(CANARY)
+            .and_then(|text| CanarySize::parse(text).ok());
         let seconds = |key: &str| parse_seconds(annotations.get(key)?).ok();
         (auto_rollback || canary.is_some()).then(|| RolloutPolicy {
             auto_rollback,
@@ -101,7 +105,8 @@ pub fn is_annotated(meta: &ObjectMeta) -> bool {
 pub(crate) fn validate(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
     let has = |key: &str| meta.annotations.contains_key(key);
     // A Deployment copies them to its ReplicaSets, from which `kubectl rollout undo` restores its annotations.
-    let is_copy = || kind == Kind::ReplicaSet && meta.owner_references.iter().any(|it| it.kind == "Deployment");
+    let is_copy =
+        || kind == Kind::ReplicaSet && meta.owner_references.iter().any(|it| it.kind == "Deployment");
     for key in ANNOTATIONS {
         let Some(value) = meta.annotations.get(key) else {
             continue;
@@ -125,11 +130,17 @@ pub(crate) fn validate(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
 
 /// Returns the error for an annotation on a pod template or on another kind.
 pub(crate) fn misplaced_message() -> String {
-    "has no effect here: write it into metadata.annotations of a Deployment, StatefulSet or DaemonSet".to_owned()
+    "has no effect here: write it into metadata.annotations of a Deployment, StatefulSet or DaemonSet"
+        .to_owned()
 }
 
 /// Validates the annotations against a workload's strategy type and its `minReadySeconds`.
-pub(crate) fn validate_strategy(errors: &mut Errors, meta: Option<&ObjectMeta>, strategy: &str, min_ready: i32) {
+pub(crate) fn validate_strategy(
+    errors: &mut Errors,
+    meta: Option<&ObjectMeta>,
+    strategy: &str,
+    min_ready: i32,
+) {
     let Some(policy) = meta.and_then(|meta| RolloutPolicy::from_annotations(&meta.annotations)) else {
         return;
     };
@@ -140,7 +151,10 @@ pub(crate) fn validate_strategy(errors: &mut Errors, meta: Option<&ObjectMeta>, 
     if policy.auto_rollback && strategy == "OnDelete" {
         errors.add_forbidden(path(AUTO_ROLLBACK), message());
     }
-    if policy.deadline_seconds.is_some_and(|seconds| seconds <= i64::from(min_ready)) {
+    if policy
+        .deadline_seconds
+        .is_some_and(|seconds| seconds <= i64::from(min_ready))
+    {
         let message = format!("must be longer than minReadySeconds ({min_ready})");
         errors.add(path(PROGRESS_DEADLINE), message);
     }
@@ -155,13 +169,17 @@ fn parse_seconds(text: &str) -> Result<i64, String> {
     let mut parts = text.split_inclusive(['h', 'm', 's']);
     let total = parts.try_fold(0_i64, |total, part| {
         let units = [('h', 3600), ('m', 60), ('s', 1)];
-        let (number, unit) = units.into_iter().find_map(|(suffix, unit)| Some((part.strip_suffix(suffix)?, unit)))?;
+        let (number, unit) = units
+            .into_iter()
+            .find_map(|(suffix, unit)| Some((part.strip_suffix(suffix)?, unit)))?;
         total.checked_add(i64::from(number.parse::<u32>().ok()?) * unit)
     });
-    total.filter(|total| (1..=DURATION_SECONDS_MAX).contains(total)).ok_or_else(|| {
-        format!(
-            "must be a duration from 1s to 168h, such as 90s, 5m or 1h30m, is `{}`",
-            excerpt(text)
-        )
-    })
+    total
+        .filter(|total| (1..=DURATION_SECONDS_MAX).contains(total))
+        .ok_or_else(|| {
+            format!(
+                "must be a duration from 1s to 168h, such as 90s, 5m or 1h30m, is `{}`",
+                excerpt(text)
+            )
+        })
 }
