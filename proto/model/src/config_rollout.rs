@@ -114,7 +114,10 @@ impl<'a> Workload<'a> {
 
     /// Whether the workload's annotation enables configuration rollouts.
     pub fn is_enabled(&self) -> bool {
-        self.meta.annotations.get(ANNOTATION).is_some_and(|value| value == "true")
+        self.meta
+            .annotations
+            .get(ANNOTATION)
+            .is_some_and(|value| value == "true")
     }
 
     /// Returns the status entry of each source.
@@ -165,12 +168,22 @@ pub fn sources(template: &PodTemplateSpec) -> BTreeMap<Source, Need> {
     found
 }
 
+/// Returns the error for a workload with more than [`SOURCES_MAX`] sources.
+pub fn limit_error(count: usize) -> Option<String> {
+    (count > SOURCES_MAX).then(|| {
+        format!("the pods reference {count} ConfigMaps and Secrets, and {ANNOTATION} allows {SOURCES_MAX}: merge some, or remove the annotation")
+    })
+}
+
 /// Returns the versions that a template lists. Malformed entries are skipped, so the annotation can only redirect a reference to the name
 /// of one of its copies.
 pub fn versions(template: &PodTemplateSpec) -> Versions {
     let meta = template.metadata.as_ref();
     let text = meta.and_then(|meta| meta.annotations.get(VERSIONS_ANNOTATION));
-    let entries = text.into_iter().flat_map(|text| text.split(',')).take(SOURCES_MAX);
+    let entries = text
+        .into_iter()
+        .flat_map(|text| text.split(','))
+        .take(SOURCES_MAX);
     let parse = |entry: &str| {
         let (source, version) = entry.split_once('=').filter(|(_, version)| is_version(version))?;
         let (kind, name) = source.split_once('/')?;
@@ -181,7 +194,9 @@ pub fn versions(template: &PodTemplateSpec) -> Versions {
 
 /// Returns the template with these versions. Without any, it has no annotation.
 pub fn with_versions(template: &PodTemplateSpec, versions: &Versions) -> PodTemplateSpec {
-    let entries = versions.iter().map(|(source, version)| format!("{source}={version}"));
+    let entries = versions
+        .iter()
+        .map(|(source, version)| format!("{source}={version}"));
     let text = entries.collect::<Vec<_>>().join(",");
     let wanted = Some(&text).filter(|text| !text.is_empty());
     let mut template = template.clone();
@@ -248,7 +263,9 @@ pub fn pin_notices(object: &Object) -> Vec<String> {
     let pinned = versions(workload.template).into_iter();
     let pinned =
         pinned.filter(|(source, version)| latest.get(source).is_none_or(|it| it.latest_version != *version));
-    pinned.map(|(source, version)| pin_notice(&source, &version)).collect()
+    pinned
+        .map(|(source, version)| pin_notice(&source, &version))
+        .collect()
 }
 
 /// Describes one pinned source.
@@ -275,7 +292,10 @@ pub(crate) fn progress(object: &Object) -> Option<Progress> {
         (false, Some(status)) if !status.sources.is_empty() => "waiting for the spec to be observed",
         (false, _) => return None,
     };
-    Some(Progress::Waiting(format!("{}: {reason}", object::display(object))))
+    Some(Progress::Waiting(format!(
+        "{}: {reason}",
+        object::display(object)
+    )))
 }
 
 fn is_version(text: &str) -> bool {
@@ -292,19 +312,31 @@ fn visit_references(spec: &mut PodSpec, visit: &mut Visitor) {
         let values = container.env.iter_mut().filter_map(|env| env.value_from.as_mut());
         for source in values.filter_map(|from| from.source.as_mut()) {
             match source {
-                env_var_source::Source::ConfigMapKeyRef(it) => visit(Kind::ConfigMap, &mut it.name, it.optional),
+                env_var_source::Source::ConfigMapKeyRef(it) => {
+                    visit(Kind::ConfigMap, &mut it.name, it.optional)
+                }
                 env_var_source::Source::SecretKeyRef(it) => visit(Kind::Secret, &mut it.name, it.optional),
                 env_var_source::Source::FieldRef(_) | env_var_source::Source::ResourceFieldRef(_) => {}
             }
         }
-        for source in container.env_from.iter_mut().filter_map(|from| from.source.as_mut()) {
+        for source in container
+            .env_from
+            .iter_mut()
+            .filter_map(|from| from.source.as_mut())
+        {
             match source {
-                env_from_source::Source::ConfigMapRef(it) => visit(Kind::ConfigMap, &mut it.name, it.optional),
+                env_from_source::Source::ConfigMapRef(it) => {
+                    visit(Kind::ConfigMap, &mut it.name, it.optional)
+                }
                 env_from_source::Source::SecretRef(it) => visit(Kind::Secret, &mut it.name, it.optional),
             }
         }
     }
-    for source in spec.volumes.iter_mut().filter_map(|volume| volume.source.as_mut()) {
+    for source in spec
+        .volumes
+        .iter_mut()
+        .filter_map(|volume| volume.source.as_mut())
+    {
         visit_volume(source, visit);
     }
 }
