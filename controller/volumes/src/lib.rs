@@ -1,1 +1,28 @@
 //! The leader's loop that backs up, restores and moves volumes.
+//!
+//! The leader calls [`run`]. Each operation is a stored object whose status records its progress, and every step can be repeated, so a new
+//! leader continues where its predecessor stopped. The data never passes through this crate, except for the relayed stream of a move.
+//!
+//! | module | job |
+//! |---|---|
+//! | `queue` | selects the operations to run and the finished ones to delete. Pure |
+//! | `driver` | runs one task for each selected operation, repeats failed attempts, and writes the result |
+//! | `operation` | the handle through which a task reads the state, calls nodes and writes its status |
+//! | `slots` | limits the concurrent operations of a node and of the cluster |
+//! | `backups` | backups, restores, schedules and the listing of snapshots |
+//! | `moves` | moves between nodes |
+//! | `replace` | aborts the volume replacements whose operation has finished |
+
+mod backups;
+mod cluster;
+mod driver;
+mod moves;
+mod operation;
+mod queue;
+mod replace;
+mod slots;
+mod store;
+
+pub use backups::list_snapshots;
+pub use cluster::{Cluster, NodeCall};
+pub use driver::{Changes, run};

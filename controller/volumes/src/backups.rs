@@ -1,0 +1,14 @@
+//! Backups of claims, their restores and their schedules. The nodes do the work with the restic repositories.
+
+mod create;
+mod job;
+mod listing;
+mod placement;
+mod repository;
+mod restore;
+mod schedule;
+
+pub(crate) use create::back_up;
+pub use listing::list_snapshots;
+pub(crate) use restore::restore;
+pub(crate) use schedule::plan_schedules;

@@ -1,0 +1,125 @@
+//! Executes a VolumeBackup: writes the snapshot, verifies it if requested, and applies the retention.
+
+use model::kinds::volume_operations::{LIVE, short_id};
+use proto::v1::{BackupRetention, BoundVolume, VolumeBackupSpec, VolumeOperationStatus};
+use rpc::v1::backup_job::Action;
+use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotQuery};
+use state::{State, format_bytes};
+
+use super::job::Worker;
+use super::placement::{self, LocalVolume};
+use super::repository::Repository;
+use crate::operation::{Failure, Operation, saturate};
+
+/// The inputs of one attempt.
+struct Plan {
+    worker: Worker,
+    volume: BoundVolume,
+    freeze: bool,
+    retention: Option<BackupRetention>,
+}
+
+/// Makes one attempt, and returns the summary.
+pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> Result<String, Failure> {
+    let plan_now = || plan(&operation.cluster.state(), operation.key.namespace(), spec);
+    let queued = plan_now()?;
+    let _slot = operation.start_on(&queued.worker.node).await?;
+    let plan = plan_now()?;
+    if operation.status()?.snapshot.is_empty() {
+        create_snapshot(operation, spec, &plan).await?;
+    }
+    let status = operation.status()?;
+    let id = short_id(&status.snapshot);
+    let mut summary = summarize(&status);
+    if spec.verify {
+        let query = SnapshotQuery {
+            id: status.snapshot.clone(),
+        };
+        let verified = plan.worker.run(operation, Action::Verify(query)).await;
+        verified.map_err(|it| it.with_context(&format!("snapshot {id} was written, but not verified")))?;
+        summary.push_str(", verified");
+    }
+    if let Some(retention) = &plan.retention {
+        let forgotten = plan.worker.run(operation, forget_action(retention, &spec.tag)).await;
+        let context = format!("snapshot {id} was written, but old snapshots were not deleted");
+        let deleted = forgotten.map_err(|it| it.with_context(&context))?.snapshots.len();
+        summary.push_str(&format!("; expired snapshots: {deleted}"));
+    }
+    Ok(summary)
+}
+
+fn plan(state: &State, namespace: &str, spec: &VolumeBackupSpec) -> Result<Plan, Failure> {
+    let name = &spec.claim_name;
+    let claim = placement::find_claim(state, namespace, name)?;
+    let repository = Repository::resolve(state, namespace, &spec.repository).map_err(Failure::Permanent)?;
+    let access = repository.access(state, format!("{namespace}/{name}"));
+    let access = access.map_err(Failure::Permanent)?;
+    if let Some(staged) = state.staged_volume(claim) {
+        return Err(Failure::Wait(format!("waiting for {}", state.describe_operation(&staged))));
+    }
+    let Some(LocalVolume { node, volume }) = placement::local_volume(state, claim)? else {
+        let message = format!("pvc/{name} has no data yet: start a pod that uses it");
+        return Err(Failure::Permanent(message));
+    };
+    // After a cluster restore, a backup that waited for the old node would block the restore of its claim.
+    placement::check_node(state, &node).map_err(match placement::has_joined(state, &node) {
+        true => Failure::Transient,
+        false => Failure::Permanent,
+    })?;
+    let consistency = match spec.consistency.as_str() {
+        "" => repository.spec.consistency.as_str(),
+        own => own,
+    };
+    Ok(Plan {
+        worker: Worker {
+            node,
+            repository: access,
+        },
+        volume,
+        freeze: consistency != LIVE,
+        retention: repository.spec.retention,
+    })
+}
+
+async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &Plan) -> Result<(), Failure> {
+    let create = Action::Create(CreateSnapshot {
+        volume: Some(plan.volume.clone()),
+        operation_uid: operation.uid.clone(),
+        tag: spec.tag.clone(),
+        freeze: plan.freeze,
+    });
+    operation.begin_step("Copying").await?;
+    let (snapshot, result) = plan.worker.run_for_snapshot(operation, create).await?;
+    let record = |status: &mut VolumeOperationStatus| {
+        status.snapshot = snapshot.id;
+        status.consistency = snapshot.consistency;
+        (status.bytes_done, status.bytes_total) = (saturate(snapshot.bytes), saturate(snapshot.bytes));
+        status.bytes_added = saturate(snapshot.bytes_added);
+        status.paused_milliseconds = saturate(result.frozen_milliseconds);
+    };
+    operation.update(record).await
+}
+
+fn summarize(status: &VolumeOperationStatus) -> String {
+    let frozen = match status.paused_milliseconds {
+        0 => String::new(),
+        milliseconds => format!(" (pods frozen for {milliseconds} ms)"),
+    };
+    format!(
+        "snapshot {}: {} added, consistency {}{frozen}",
+        short_id(&status.snapshot),
+        format_bytes(status.bytes_added),
+        status.consistency
+    )
+}
+
+fn forget_action(retention: &BackupRetention, tag: &str) -> Action {
+    Action::Forget(ForgetSnapshots {
+        tag: tag.to_owned(),
+        keep_last: retention.keep_last.unsigned_abs(),
+        keep_hourly: retention.keep_hourly.unsigned_abs(),
+        keep_daily: retention.keep_daily.unsigned_abs(),
+        keep_weekly: retention.keep_weekly.unsigned_abs(),
+        keep_monthly: retention.keep_monthly.unsigned_abs(),
+    })
+}

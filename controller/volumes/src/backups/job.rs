@@ -1,0 +1,67 @@
+//! Runs jobs on a restic repository through a call to a node.
+
+use rpc::v1::backup_job::Action;
+use rpc::v1::backup_job_output::Output;
+use rpc::v1::carry_up::Frame;
+use rpc::v1::{BackupJob, BackupJobOutput, BackupJobResult, ResticRepository, ResticSnapshot, open};
+use tonic::{Code, Status};
+
+use crate::cluster::Cluster;
+use crate::operation::{Failure, Operation};
+
+/// A restic repository, and the node that works on it.
+pub(super) struct Worker {
+    pub(super) node: String,
+    pub(super) repository: ResticRepository,
+}
+
+impl Worker {
+    /// Runs a job, and writes its progress to the status of `operation`.
+    pub(super) async fn run(&self, operation: &Operation, action: Action) -> Result<BackupJobResult, Failure> {
+        let result = self.call(&*operation.cluster, action, Some(operation)).await;
+        result.map_err(|status| match status.code() {
+            Code::AlreadyExists => Failure::Permanent(
+                "the volume has data, so nothing was restored: pass --overwrite to replace it, or restore into another claim with --from"
+                    .to_owned(),
+            ),
+            Code::ResourceExhausted => Failure::Transient(status.message().to_owned()),
+            _ => status.into(),
+        })
+    }
+
+    /// Runs a job whose result is one snapshot.
+    pub(super) async fn run_for_snapshot(
+        &self,
+        operation: &Operation,
+        action: Action,
+    ) -> Result<(ResticSnapshot, BackupJobResult), Failure> {
+        let mut result = self.run(operation, action).await?;
+        let missing = || Failure::Permanent(format!("node {} reported no snapshot", self.node));
+        Ok((result.snapshots.pop().ok_or_else(missing)?, result))
+    }
+
+    pub(super) async fn call(
+        &self,
+        cluster: &dyn Cluster,
+        action: Action,
+        operation: Option<&Operation>,
+    ) -> Result<BackupJobResult, Status> {
+        let job = BackupJob {
+            repository: Some(self.repository.clone()),
+            action: Some(action),
+        };
+        let mut call = cluster.call(&self.node, open::Call::BackupJob(job.into())).await?;
+        while let Some(Frame::BackupJob(BackupJobOutput { output: Some(output) })) = call.next_frame().await? {
+            match (output, operation) {
+                (Output::Result(result), _) => return Ok(result),
+                (Output::Progress(progress), Some(operation)) => {
+                    let (done, total) = (progress.bytes_done, progress.bytes_total);
+                    operation.report_step(Some(&progress.step), done, total).await;
+                }
+                (Output::Progress(_), None) => {}
+            }
+        }
+        let node = &self.node;
+        Err(Status::unavailable(format!("node {node} closed the call without a result")))
+    }
+}

@@ -1,0 +1,84 @@
+//! Resolves the name of a BackupRepository, and builds its location and credentials for a node. Pure.
+
+use model::Kind;
+use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE};
+use proto::v1::backup_repository_spec::Location;
+use proto::v1::{BackupRepository, BackupRepositorySpec, Secret};
+use rpc::v1::{ResticBucket, ResticRepository};
+use state::State;
+use state::key::ObjectKey;
+
+use crate::store;
+
+/// A stored BackupRepository.
+#[derive(Clone, Copy)]
+pub(super) struct Repository<'a> {
+    pub(super) key: &'a ObjectKey,
+    pub(super) spec: &'a BackupRepositorySpec,
+}
+
+impl<'a> Repository<'a> {
+    /// Returns the repository that a name refers to in a namespace. An empty name refers to the only repository.
+    pub(super) fn resolve(state: &'a State, namespace: &str, name: &str) -> Result<Self, String> {
+        for home in [namespace, SHARED_NAMESPACE].into_iter().filter(|it| !it.is_empty()) {
+            let stored = state.entries(Kind::BackupRepository, Some(home), None);
+            let named = stored.filter(|(key, _)| name.is_empty() || key.name() == name);
+            let mut matching = named.filter_map(|(key, record)| {
+                let spec = record.typed::<BackupRepository>()?.spec.as_ref()?;
+                Some(Self { key, spec })
+            });
+            match (matching.next(), matching.next()) {
+                (Some(only), None) => return Ok(only),
+                (Some(first), Some(second)) => {
+                    let (first, second) = (first.key.name(), second.key.name());
+                    return Err(format!(
+                        "namespace {home} has several BackupRepositories, including {first} and {second}: select one with --repository"
+                    ));
+                }
+                (None, _) => {}
+            }
+        }
+        let named = if name.is_empty() { String::new() } else { format!(" {name}") };
+        let places = match namespace {
+            "" | SHARED_NAMESPACE => SHARED_NAMESPACE.to_owned(),
+            _ => format!("{namespace} or {SHARED_NAMESPACE}"),
+        };
+        Err(format!(
+            "there is no BackupRepository{named} in namespace {places}: an administrator creates one with `ctl volume repository`"
+        ))
+    }
+
+    /// Returns the location and credentials for a path below the repository. The path is the only separation between namespaces, so it
+    /// must consist of validated names.
+    pub(super) fn access(&self, state: &State, path: String) -> Result<ResticRepository, String> {
+        let (namespace, name) = (self.key.namespace(), &self.spec.secret_name);
+        let secret = store::find::<Secret>(state, namespace, name);
+        let owner = format!("the Secret {namespace}/{name} of BackupRepository {}", self.key.name());
+        let secret = secret.ok_or_else(|| format!("{owner} does not exist: create it"))?;
+        let entry = |entry: &str| {
+            let text = secret.data.get(entry).and_then(|value| str::from_utf8(value).ok());
+            // As in restic's `--password-file`, a trailing newline is not part of the value.
+            let text = text.map(str::trim).filter(|text| !text.is_empty());
+            text.map(str::to_owned).ok_or_else(|| format!("{owner} needs the entry {entry}: add it"))
+        };
+        let mut access = ResticRepository {
+            path,
+            password: entry(PASSWORD_ENTRY)?,
+            ..ResticRepository::default()
+        };
+        match &self.spec.location {
+            Some(Location::S3(bucket)) => {
+                access.s3 = Some(ResticBucket {
+                    url: bucket.url.clone(),
+                    region: bucket.region.clone(),
+                    ca_bundle: bucket.ca_bundle.clone(),
+                    access_key_id: entry(ACCESS_KEY_ENTRY)?,
+                    secret_access_key: entry(SECRET_KEY_ENTRY)?,
+                });
+            }
+            Some(Location::Directory(directory)) => access.directory.clone_from(directory),
+            None => return Err(format!("{} has no location", self.key)),
+        }
+        Ok(access)
+    }
+}

@@ -1,0 +1,197 @@
+//! Executes a VolumeRestore. The node fills a staged volume, and one Raft command then binds the claim to it
+//! ([`state::kinds::storage::replacement`]), so no pod ever sees a partial restore.
+
+use std::time::Duration;
+
+use model::kinds::volume_operations::{RestoreMode, short_id, source_claim};
+use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
+use rpc::v1::backup_job::Action;
+use rpc::v1::{ResticRepository, RestoreSnapshot, SnapshotListing, SnapshotQuery};
+use state::kinds::storage::replacement::{Owner, Pods, Replacement};
+use state::{State, format_bytes, identity};
+
+use super::job::Worker;
+use super::placement::{self, find_claim, local_volume};
+use super::repository::Repository;
+use crate::operation::{Failure, Operation, saturate};
+use crate::store::transaction;
+
+/// The time after which a restore reports that pods are still terminating.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The step that is stored together with the staged volume.
+const STAGED: &str = "Preparing";
+/// The step that is stored together with the switch.
+const SWITCHED: &str = "Switched";
+
+/// Makes one attempt, and returns the summary.
+pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
+    if RestoreMode::from_spec(spec) == RestoreMode::Verify {
+        return verify(operation, spec).await;
+    }
+    if operation.status()?.step != SWITCHED {
+        replace_volume(operation, spec).await?;
+    }
+    let status = operation.status()?;
+    let (id, claim) = (short_id(&status.snapshot), &spec.claim_name);
+    Ok(format!("snapshot {id} is restored into pvc/{claim} on node {}", status.node))
+}
+
+async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
+    let namespace = operation.key.namespace();
+    let repository = source(&operation.cluster.state(), namespace, spec)?;
+    let node = match spec.node_name.as_str() {
+        "" => placement::reader(&operation.cluster.state(), namespace, source_claim(spec)),
+        node => placement::check_node(&operation.cluster.state(), node).map(|()| node.to_owned()),
+    };
+    let node = node.map_err(Failure::Wait)?;
+    let _slot = operation.start_on(&node).await?;
+    let query = SnapshotQuery {
+        id: spec.snapshot.clone(),
+    };
+    let worker = Worker { node, repository };
+    let (snapshot, _) = worker.run_for_snapshot(operation, Action::Verify(query)).await?;
+    let (id, bytes) = (short_id(&snapshot.id), format_bytes(saturate(snapshot.bytes)));
+    let summary = format!("snapshot {id} is intact: {} files, {bytes} read back", snapshot.files);
+    operation.update(|status| status.snapshot = snapshot.id).await?;
+    Ok(summary)
+}
+
+async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(), Failure> {
+    let (namespace, name) = (operation.key.namespace(), spec.claim_name.as_str());
+    let repository = source(&operation.cluster.state(), namespace, spec)?;
+    let (replacement, node) = stage(operation, spec).await?;
+    placement::check_node(&operation.cluster.state(), &node).map_err(Failure::Wait)?;
+    let _slot = operation.start_on(&node).await?;
+    let worker = Worker { node, repository };
+    let id = pin_snapshot(operation, spec, &worker).await?;
+    let fill = || fill_action(&operation.cluster.state(), namespace, spec, &replacement, &id);
+    let (snapshot, _) = worker.run_for_snapshot(operation, fill()?).await?;
+
+    let hold = transaction([replacement.hold(Pods::Delete)]);
+    let held = operation.commit(hold, |status| {
+        status.snapshot = snapshot.id;
+        "StoppingPods".clone_into(&mut status.step);
+    });
+    held.await?;
+    let has_no_pods = |state: &State| {
+        let claim = state.claim(namespace, name);
+        claim.is_none_or(|claim| state.users_of_claim(claim).is_empty()).then_some(())
+    };
+    let stopped = operation.wait_for(STOP_TIMEOUT, has_no_pods).await;
+    stopped.ok_or_else(|| Failure::Wait(format!("waiting for the pods of pvc/{name} to terminate")))?;
+    if RestoreMode::from_spec(spec) == RestoreMode::IfEmpty {
+        // A pod may have written to the old volume during the download. The new volume is sealed, so this job only repeats that check.
+        worker.run(operation, fill()?).await?;
+    }
+    let switch = transaction([replacement.switch()]);
+    operation.commit(switch, |status| SWITCHED.clone_into(&mut status.step)).await
+}
+
+fn source(state: &State, namespace: &str, spec: &VolumeRestoreSpec) -> Result<ResticRepository, Failure> {
+    let repository = Repository::resolve(state, namespace, &spec.repository);
+    let path = format!("{namespace}/{}", source_claim(spec));
+    repository.and_then(|it| it.access(state, path)).map_err(Failure::Permanent)
+}
+
+/// Creates the staged volume, unless an earlier attempt has. Returns it with its node.
+async fn stage(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(Replacement, String), Failure> {
+    let _placing = operation.slots.placement.lock().await;
+    let (state, namespace) = (operation.cluster.state(), operation.key.namespace());
+    let claim = find_claim(&state, namespace, &spec.claim_name)?;
+    match state.staged_volume(claim) {
+        Some(staged) if staged.operation_uid != operation.uid => {
+            return Err(Failure::Wait(format!("waiting for {}", state.describe_operation(&staged))));
+        }
+        Some(staged) if state.node(staged.node).is_some() => {
+            return Ok((staged.replacement(), staged.node.to_owned()));
+        }
+        None if operation.status()?.step.is_empty() => {}
+        Some(_) | None => return Err(cancelled()),
+    }
+    let node = target_node(&state, namespace, spec, claim)?;
+    let replacement = Replacement {
+        claim_uid: claim.metadata.as_ref().map_or("", |meta| &meta.uid).to_owned(),
+        volume_uid: identity::uid(&["restore", &operation.uid]),
+    };
+    let stage = replacement.stage(&node, Owner::Object(operation.uid.clone()));
+    // Running pods continue until the download is complete. An unused claim is held at once, so that no pod starts on an empty volume.
+    let hold = state.users_of_claim(claim).is_empty().then(|| replacement.hold(Pods::Refuse));
+    let staging = transaction([stage].into_iter().chain(hold));
+    operation.commit(staging, |status| STAGED.clone_into(&mut status.step)).await?;
+    Ok((replacement, node))
+}
+
+fn target_node(
+    state: &State,
+    namespace: &str,
+    spec: &VolumeRestoreSpec,
+    claim: &PersistentVolumeClaim,
+) -> Result<String, Failure> {
+    // While the volume's node exists, it may return with newer data, so only the deletion of that Node frees the claim.
+    let home = local_volume(state, claim)?.map(|volume| volume.node);
+    let node = match (home.filter(|node| state.node(node).is_some()), spec.node_name.as_str()) {
+        (Some(home), requested) if requested.is_empty() || requested == home => home,
+        (Some(home), _) => {
+            return Err(Failure::Permanent(format!(
+                "pvc/{} is on node {home}: omit --node, move the claim first, or run `ctl delete node/{home}` if that node is lost",
+                spec.claim_name
+            )));
+        }
+        (None, "") => placement::new_home(state, namespace, claim).map_err(Failure::Wait)?,
+        (None, requested) if state.node(requested).is_some() => requested.to_owned(),
+        (None, requested) => {
+            let message = format!("node {requested} does not exist; `ctl get nodes` lists the nodes");
+            return Err(Failure::Permanent(message));
+        }
+    };
+    placement::check_node(state, &node).map_err(Failure::Wait)?;
+    Ok(node)
+}
+
+/// Returns the ID of the snapshot. The newest snapshot is determined only once, so that all attempts restore the same data.
+async fn pin_snapshot(operation: &Operation, spec: &VolumeRestoreSpec, worker: &Worker) -> Result<String, Failure> {
+    let known = [operation.status()?.snapshot, spec.snapshot.clone()];
+    if let Some(id) = known.into_iter().find(|id| !id.is_empty()) {
+        return Ok(id);
+    }
+    let mut listed = worker.run(operation, Action::List(SnapshotListing { depth: 0 })).await?;
+    let Some(newest) = listed.snapshots.pop() else {
+        return Err(Failure::Permanent(format!(
+            "the repository has no snapshot of pvc/{}; `ctl volume list` shows its snapshots",
+            source_claim(spec)
+        )));
+    };
+    operation.update(|status| status.snapshot.clone_from(&newest.id)).await?;
+    Ok(newest.id)
+}
+
+fn fill_action(
+    state: &State,
+    namespace: &str,
+    spec: &VolumeRestoreSpec,
+    replacement: &Replacement,
+    id: &str,
+) -> Result<Action, Failure> {
+    let claim = find_claim(state, namespace, &spec.claim_name)?;
+    let staged = state.staged_volume(claim).filter(|it| it.uid == replacement.volume_uid);
+    let staged = staged.ok_or_else(cancelled)?;
+    let is_guarded = RestoreMode::from_spec(spec) == RestoreMode::IfEmpty;
+    // The old volume is on another node only if that node was deleted, which abandons its data.
+    let old = local_volume(state, claim)?.filter(|old| is_guarded && old.node == staged.node);
+    Ok(Action::Restore(RestoreSnapshot {
+        snapshot: Some(SnapshotQuery { id: id.to_owned() }),
+        volume: Some(BoundVolume {
+            uid: staged.uid.to_owned(),
+            size: staged.size,
+            image: staged.image,
+            ..BoundVolume::default()
+        }),
+        claim: format!("{namespace}/{}", spec.claim_name),
+        require_empty: old.map(|old| old.volume),
+    }))
+}
+
+fn cancelled() -> Failure {
+    let message = "the claim, its new volume or that volume's node was deleted, so nothing was restored: start another restore";
+    Failure::Permanent(message.to_owned())
+}

@@ -1,0 +1,180 @@
+//! BackupRepository: the location, schedule and retention of volume backups.
+
+use proto::v1::backup_repository_spec::Location;
+use proto::v1::{
+    BackupBucket, BackupRepository, BackupRepositorySpec, BackupRepositoryStatus, BackupRetention, Condition,
+};
+
+use super::{operation_info, or_dash, validate_reference};
+use crate::cron::{Schedule, time_zone};
+use crate::display::age;
+use crate::kinds::workload::validate_label_selector;
+use crate::rules::{
+    self, BuiltinRole, Cell, CreationOrder, KindInfo, KindRules, Progress, Status, WorkloadFields, cell,
+    wide_cell,
+};
+use crate::validate::Errors;
+
+/// The namespace whose BackupRepositories serve all namespaces.
+pub const SHARED_NAMESPACE: &str = "kube-system";
+/// The entry of a repository's Secret with the password. The entries are named after restic's environment variables.
+pub const PASSWORD_ENTRY: &str = "RESTIC_PASSWORD";
+/// The entry with the ID of the S3 access key.
+pub const ACCESS_KEY_ENTRY: &str = "AWS_ACCESS_KEY_ID";
+/// The entry with the S3 secret key.
+pub const SECRET_KEY_ENTRY: &str = "AWS_SECRET_ACCESS_KEY";
+
+/// The longest location. An S3 key has at most 1,024 bytes, and a namespace, a claim and restic's file names follow the prefix.
+const LOCATION_BYTES_MAX: usize = 512;
+
+impl KindRules for BackupRepository {
+    // A repository directs root on the nodes to a directory or a network address, so tenants must not write it.
+    const INFO: KindInfo = KindInfo {
+        written_by: BuiltinRole::ClusterAdmin,
+        rank: CreationOrder::Workload,
+        ..operation_info("backuprepositories")
+    };
+
+    fn apply_defaults(&mut self) {}
+
+    fn validate(&self, errors: &mut Errors) {
+        let Some(spec) = &self.spec else { return };
+        match &spec.location {
+            Some(Location::S3(bucket)) => validate_bucket(bucket, errors),
+            Some(Location::Directory(path)) => errors.check("spec.directory", validate_directory(path)),
+            None => errors.add_required("spec", "must have either `s3` or `directory`"),
+        }
+        validate_reference(errors, "spec.secretName", &spec.secret_name);
+        validate_schedule(spec, errors);
+        if let Some(retention) = &spec.retention {
+            validate_retention(retention, errors);
+        }
+    }
+
+    fn validate_update(&self, _: &Self, _: &mut Errors) {}
+
+    fn progress(&self, _: i64) -> Progress {
+        match self.status.as_ref().map_or("", |status| &status.failure) {
+            "" => Progress::Reached,
+            failure => Progress::Failed(failure.to_owned()),
+        }
+    }
+
+    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
+        None
+    }
+
+    fn table_row(&self, now: i64) -> Vec<Cell> {
+        let (spec, status) = (self.spec.as_ref(), self.status.as_ref());
+        let location = match spec.and_then(|spec| spec.location.as_ref()) {
+            Some(Location::S3(bucket)) => format!("s3:{}", bucket.url),
+            Some(Location::Directory(path)) => path.clone(),
+            None => String::new(),
+        };
+        let last = status.and_then(|status| status.last_schedule_time.as_ref());
+        let last = last.map_or_else(String::new, |last| age::since(Some(last), now));
+        let failure = status.map_or("", |status| &status.failure);
+        vec![
+            rules::name_cell(self),
+            cell("LOCATION", location),
+            cell("SCHEDULE", or_dash(spec.map_or("", |spec| &spec.schedule))),
+            cell("LAST SCHEDULE", or_dash(&last)),
+            cell("FAILING", if failure.is_empty() { "False" } else { "True" }),
+            rules::age_cell(self, now),
+            wide_cell("MESSAGE", or_dash(failure)),
+        ]
+    }
+}
+
+impl Status for BackupRepositoryStatus {
+    fn initial() -> Self {
+        Self::default()
+    }
+
+    fn conditions(&self) -> Option<&Vec<Condition>> {
+        None
+    }
+
+    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
+        None
+    }
+}
+
+/// Validates `http[s]://HOST[:PORT]/BUCKET[/PREFIX]`. The prefix has only characters that need no escaping.
+pub fn validate_s3_url(url: &str) -> Result<(), String> {
+    let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"));
+    let (host, path) = rest.and_then(|rest| rest.split_once('/')).unwrap_or_default();
+    let consists_of = |text: &str, others: &[u8]| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || others.contains(&byte);
+        !text.is_empty() && text.bytes().all(is_allowed)
+    };
+    let mut segments = path.strip_suffix('/').unwrap_or(path).split('/');
+    let is_segment = |segment: &str| consists_of(segment, b"-_.") && !matches!(segment, "." | "..");
+    if !consists_of(host, b"-.:[]") || !segments.all(is_segment) {
+        return Err("must be a URL such as https://s3.example.com/bucket/prefix, whose path has only letters, digits, `-`, `_` and `.`".to_owned());
+    }
+    validate_length(url)
+}
+
+fn validate_length(location: &str) -> Result<(), String> {
+    match location.len() > LOCATION_BYTES_MAX {
+        true => Err(format!("must have at most {LOCATION_BYTES_MAX} bytes")),
+        false => Ok(()),
+    }
+}
+
+fn validate_directory(path: &str) -> Result<(), String> {
+    let is_valid = path.starts_with('/')
+        && !path.trim_matches('/').is_empty()
+        && !path.contains('\0')
+        && path.split('/').all(|segment| !matches!(segment, "." | ".."));
+    match is_valid {
+        true => validate_length(path),
+        false => Err("must be an absolute path such as /mnt/backups, without `.` and `..`".to_owned()),
+    }
+}
+
+fn validate_bucket(bucket: &BackupBucket, errors: &mut Errors) {
+    if !bucket.url.is_empty() {
+        errors.check("spec.s3.url", validate_s3_url(&bucket.url));
+    }
+    if !bucket.region.is_empty() {
+        errors.check("spec.s3.region", crate::name::validate_label_value(&bucket.region));
+    }
+    let bundle = String::from_utf8_lossy(&bucket.ca_bundle);
+    let has_only_certificates = bundle.contains("-----BEGIN CERTIFICATE-----") && !bundle.contains("PRIVATE KEY");
+    if !bundle.is_empty() && !has_only_certificates {
+        errors.add("spec.s3.caBundle", "must contain PEM certificates and no private key");
+    }
+}
+
+fn validate_schedule(spec: &BackupRepositorySpec, errors: &mut Errors) {
+    if spec.schedule.is_empty() {
+        if spec.selector.is_some() || !spec.time_zone.is_empty() {
+            errors.add_required("spec.schedule", "is required with `selector` or `timeZone`");
+        }
+        return;
+    }
+    errors.check("spec.schedule", Schedule::parse(&spec.schedule).map(|_| ()));
+    errors.check("spec.timeZone", time_zone(&spec.time_zone).map(|_| ()));
+    if let Some(selector) = &spec.selector {
+        validate_label_selector(errors, "spec.selector", selector);
+    }
+}
+
+fn validate_retention(retention: &BackupRetention, errors: &mut Errors) {
+    let rules = [
+        ("keepLast", retention.keep_last),
+        ("keepHourly", retention.keep_hourly),
+        ("keepDaily", retention.keep_daily),
+        ("keepWeekly", retention.keep_weekly),
+        ("keepMonthly", retention.keep_monthly),
+    ];
+    for (field, count) in rules {
+        errors.range(format!("spec.retention.{field}"), count, 0, i32::MAX);
+    }
+    if rules.iter().all(|(_, count)| *count == 0) {
+        let message = "must keep at least one snapshot; omit `retention` to keep all";
+        errors.add("spec.retention", message);
+    }
+}
