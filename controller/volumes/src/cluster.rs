@@ -41,7 +41,9 @@ impl NodeCall {
     pub(crate) async fn next_frame(&mut self) -> Result<Option<carry_up::Frame>, Status> {
         let Ok(received) = timeout(FRAME_TIMEOUT, self.up.recv()).await else {
             let seconds = FRAME_TIMEOUT.as_secs();
-            return Err(Status::deadline_exceeded(format!("the node sent nothing for {seconds} s")));
+            return Err(Status::deadline_exceeded(format!(
+                "the node sent nothing for {seconds} s"
+            )));
         };
         Ok(received.transpose()?.and_then(|received| received.frame))
     }

@@ -140,7 +140,10 @@ async fn attempt(operation: &Operation) -> Result<String, Failure> {
         Some(Any::VolumeBackup(it)) => backups::back_up(operation, &it.spec.unwrap_or_default()).await,
         Some(Any::VolumeRestore(it)) => backups::restore(operation, &it.spec.unwrap_or_default()).await,
         Some(Any::VolumeMove(it)) => moves::run(operation, &it.spec.unwrap_or_default()).await,
-        _ => Err(Failure::Permanent(format!("{} is not an operation", operation.key))),
+        _ => Err(Failure::Permanent(format!(
+            "{} is not an operation",
+            operation.key
+        ))),
     }
 }
 
@@ -191,7 +194,9 @@ async fn do_periodic_work(cluster: &dyn Cluster, mut own_changed: watch::Receive
             has_failed |= !commit_each(cluster, &transactions).await;
         }
         sleep(TICK).await;
-        let remaining = plan.next_ms.map(|next| u64::try_from(next - cluster.now_ms()).unwrap_or(0));
+        let remaining = plan
+            .next_ms
+            .map(|next| u64::try_from(next - cluster.now_ms()).unwrap_or(0));
         let idle = remaining.map_or(IDLE_MAX, Duration::from_millis).min(IDLE_MAX);
         if !has_failed && let Ok(Err(_)) = timeout(idle, own_changed.changed()).await {
             return;
@@ -203,7 +208,9 @@ async fn do_periodic_work(cluster: &dyn Cluster, mut own_changed: watch::Receive
 async fn commit_each(cluster: &dyn Cluster, transactions: &[Transaction]) -> bool {
     let mut are_applied = true;
     for batch in transactions.chunks(BATCH_MAX) {
-        let commits = batch.iter().map(|transaction| cluster.commit(transaction.clone()));
+        let commits = batch
+            .iter()
+            .map(|transaction| cluster.commit(transaction.clone()));
         for cause in join_all(commits).await.into_iter().filter_map(Result::err) {
             tracing::warn!(cause, "a write for volume backups was not applied");
             are_applied = false;

@@ -105,7 +105,8 @@ impl Operation {
         let slot = match self.slots.try_acquire(node) {
             Some(slot) => slot,
             None => {
-                let message = format!("waiting for other volume operations, on node {node} or in the cluster");
+                let message =
+                    format!("waiting for other volume operations, on node {node} or in the cluster");
                 self.update(|status| status.message = message).await?;
                 self.slots.acquire(node).await?
             }
@@ -154,7 +155,10 @@ impl Operation {
     }
 
     /// Changes the status.
-    pub(crate) async fn update(&self, change: impl FnOnce(&mut VolumeOperationStatus)) -> Result<(), Failure> {
+    pub(crate) async fn update(
+        &self,
+        change: impl FnOnce(&mut VolumeOperationStatus),
+    ) -> Result<(), Failure> {
         self.commit(Transaction::default(), change).await
     }
 

@@ -32,7 +32,13 @@ pub(crate) fn runnable<'a>(
 ) -> Vec<(&'a ObjectKey, &'a Object)> {
     let has_task = |stored: &Object| is_running(&object::meta(stored).uid);
     let mut unfinished = Vec::from_iter(all.filter(|(_, stored)| !phase(stored).is_finished()));
-    unfinished.sort_by_key(|(_, stored)| (!has_task(stored), phase(stored) != Phase::Running, created_ms(stored)));
+    unfinished.sort_by_key(|(_, stored)| {
+        (
+            !has_task(stored),
+            phase(stored) != Phase::Running,
+            created_ms(stored),
+        )
+    });
     let mut taken = BTreeSet::new();
     unfinished.retain(|&(key, stored)| {
         let claims = Vec::from_iter(claims(stored).map(|claim| (key.namespace(), claim)));
@@ -52,7 +58,8 @@ pub(crate) fn expired(state: &State, now_ms: i64) -> Vec<&Object> {
     let mut groups: BTreeMap<_, Vec<&Object>> = BTreeMap::new();
     for (key, stored) in operations(state) {
         let meta = object::meta(stored);
-        if phase(stored).is_finished() && !meta.generate_name.is_empty() && meta.deletion_timestamp.is_none() {
+        if phase(stored).is_finished() && !meta.generate_name.is_empty() && meta.deletion_timestamp.is_none()
+        {
             let claim = volume_operations::claim_name(stored).unwrap_or_default();
             let backup = object::of::<VolumeBackup>(stored).and_then(|backup| backup.spec.as_ref());
             let series = backup.map(|spec| (&spec.repository, &spec.tag));

@@ -40,7 +40,10 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
         summary.push_str(", verified");
     }
     if let Some(retention) = &plan.retention {
-        let forgotten = plan.worker.run(operation, forget_action(retention, &spec.tag)).await;
+        let forgotten = plan
+            .worker
+            .run(operation, forget_action(retention, &spec.tag))
+            .await;
         let context = format!("snapshot {id} was written, but old snapshots were not deleted");
         let deleted = forgotten.map_err(|it| it.with_context(&context))?.snapshots.len();
         summary.push_str(&format!("; expired snapshots: {deleted}"));
@@ -55,7 +58,10 @@ fn plan(state: &State, namespace: &str, spec: &VolumeBackupSpec) -> Result<Plan,
     let access = repository.access(state, format!("{namespace}/{name}"));
     let access = access.map_err(Failure::Permanent)?;
     if let Some(staged) = state.staged_volume(claim) {
-        return Err(Failure::Wait(format!("waiting for {}", state.describe_operation(&staged))));
+        return Err(Failure::Wait(format!(
+            "waiting for {}",
+            state.describe_operation(&staged)
+        )));
     }
     let Some(LocalVolume { node, volume }) = placement::local_volume(state, claim)? else {
         let message = format!("pvc/{name} has no data yet: start a pod that uses it");

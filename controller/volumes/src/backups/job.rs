@@ -17,7 +17,11 @@ pub(super) struct Worker {
 
 impl Worker {
     /// Runs a job, and writes its progress to the status of `operation`.
-    pub(super) async fn run(&self, operation: &Operation, action: Action) -> Result<BackupJobResult, Failure> {
+    pub(super) async fn run(
+        &self,
+        operation: &Operation,
+        action: Action,
+    ) -> Result<BackupJobResult, Failure> {
         let result = self.call(&*operation.cluster, action, Some(operation)).await;
         result.map_err(|status| match status.code() {
             Code::AlreadyExists => Failure::Permanent(
@@ -50,8 +54,11 @@ impl Worker {
             repository: Some(self.repository.clone()),
             action: Some(action),
         };
-        let mut call = cluster.call(&self.node, open::Call::BackupJob(job.into())).await?;
-        while let Some(Frame::BackupJob(BackupJobOutput { output: Some(output) })) = call.next_frame().await? {
+        let mut call = cluster
+            .call(&self.node, open::Call::BackupJob(job.into()))
+            .await?;
+        while let Some(Frame::BackupJob(BackupJobOutput { output: Some(output) })) = call.next_frame().await?
+        {
             match (output, operation) {
                 (Output::Result(result), _) => return Ok(result),
                 (Output::Progress(progress), Some(operation)) => {
@@ -62,6 +69,8 @@ impl Worker {
             }
         }
         let node = &self.node;
-        Err(Status::unavailable(format!("node {node} closed the call without a result")))
+        Err(Status::unavailable(format!(
+            "node {node} closed the call without a result"
+        )))
     }
 }

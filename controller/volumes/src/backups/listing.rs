@@ -26,7 +26,9 @@ pub async fn list_snapshots(
     let worker = find_worker(&cluster.state(), request, path).map_err(Status::failed_precondition)?;
     let permit = LISTINGS.acquire().await;
     let _permit = permit.map_err(|cause| Status::internal(cause.to_string()))?;
-    let listed = worker.call(cluster, Action::List(SnapshotListing { depth }), None).await;
+    let listed = worker
+        .call(cluster, Action::List(SnapshotListing { depth }), None)
+        .await;
     // Other codes would make the client suspect the controller or its own credentials.
     let listed = listed.map_err(|status| Status::failed_precondition(status.message()))?;
     let mut snapshots = Vec::from_iter(listed.snapshots.into_iter().filter_map(convert));

@@ -31,7 +31,10 @@ pub(super) fn find_claim<'a>(
 }
 
 /// Returns the volume of a claim, or `None` if the claim is not bound. Fails if Bulkhead did not provision the volume.
-pub(super) fn local_volume(state: &State, claim: &PersistentVolumeClaim) -> Result<Option<LocalVolume>, Failure> {
+pub(super) fn local_volume(
+    state: &State,
+    claim: &PersistentVolumeClaim,
+) -> Result<Option<LocalVolume>, Failure> {
     let Some(volume) = state.bound_volume(claim) else {
         return Ok(None);
     };
@@ -43,6 +46,22 @@ pub(super) fn local_volume(state: &State, claim: &PersistentVolumeClaim) -> Resu
         node: node_name(volume).unwrap_or_default().to_owned(),
         volume: describe(volume),
     }))
+}
+
+/// Checks that the built-in provisioner can create the volume of a claim that is not bound.
+pub(super) fn check_provisionable(state: &State, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
+    let name = claim.metadata.as_ref().map_or("", |meta| &meta.name);
+    let options = state.binding_options(claim);
+    let options = options.map_err(|why| Failure::Wait(format!("pvc/{name}: {why}")))?;
+    let why = match options.class {
+        _ if options.is_bound => return Ok(()),
+        _ if options.orphan.is_some() => {
+            "a node has its data from before a cluster restore: start its pod first"
+        }
+        Some(_) => return Ok(()),
+        None => "its StorageClass must have the provisioner bulkhead.io/local",
+    };
+    Err(Failure::Permanent(format!("pvc/{name}: {why}")))
 }
 
 fn describe(volume: &PersistentVolume) -> BoundVolume {
@@ -78,7 +97,9 @@ pub(super) fn has_joined(state: &State, name: &str) -> bool {
 
 /// Selects the node for a job that only reads a repository. The claim's own node is preferred, because a directory may exist only there.
 pub(super) fn reader(state: &State, namespace: &str, claim: &str) -> Result<String, String> {
-    let home = state.claim(namespace, claim).and_then(|it| node_name(state.bound_volume(it)?));
+    let home = state
+        .claim(namespace, claim)
+        .and_then(|it| node_name(state.bound_volume(it)?));
     let mut candidates = home.into_iter().chain(node_names(state));
     let found = candidates.find(|node| check_node(state, node).is_ok());
     let none = || "no node is ready to read the repository: join or upgrade one".to_owned();
@@ -87,10 +108,16 @@ pub(super) fn reader(state: &State, namespace: &str, claim: &str) -> Result<Stri
 
 /// Selects the node for the restored data of a claim that has no node: the node with the other claims of its pods, or else the node with
 /// the least requested storage among those that accept its pods.
-pub(super) fn new_home(state: &State, namespace: &str, claim: &PersistentVolumeClaim) -> Result<String, String> {
+pub(super) fn new_home(
+    state: &State,
+    namespace: &str,
+    claim: &PersistentVolumeClaim,
+) -> Result<String, String> {
     let name = claim.metadata.as_ref().map_or("", |meta| &meta.name);
     let pods = pods_with_claim(state, namespace, name);
-    let siblings = pods.iter().filter_map(|(key, pod)| Some(claim_names(pod.template.spec()?, key.name())));
+    let siblings = pods
+        .iter()
+        .filter_map(|(key, pod)| Some(claim_names(pod.template.spec()?, key.name())));
     let mut homes = siblings.flatten().filter_map(|sibling| {
         let sibling = state.claim(namespace, &sibling)?;
         let staged = state.staged_volume(sibling).map(|staged| staged.node);
@@ -99,7 +126,9 @@ pub(super) fn new_home(state: &State, namespace: &str, claim: &PersistentVolumeC
     if let Some(home) = homes.find(|node| state.node(node).is_some()) {
         return Ok(home.to_owned());
     }
-    let allowed = state.bound_volume(claim).and_then(|it| state.allowed_nodes_for_volume(it));
+    let allowed = state
+        .bound_volume(claim)
+        .and_then(|it| state.allowed_nodes_for_volume(it));
     let rejected = rejected_nodes(state, &pods);
     let requested = requested_bytes(state);
     let candidates = node_names(state).filter(|node| {
@@ -112,7 +141,10 @@ pub(super) fn new_home(state: &State, namespace: &str, claim: &PersistentVolumeC
     match candidates.min_by_key(|node| requested.get(node).copied().unwrap_or(0)) {
         Some(node) => Ok(node.to_owned()),
         None => {
-            let example = rejected.iter().next().map(|(node, why)| format!(" ({node}: {why})"));
+            let example = rejected
+                .iter()
+                .next()
+                .map(|(node, why)| format!(" ({node}: {why})"));
             Err(format!(
                 "no ready node accepts pvc/{name} and its pods{}: join one, or restore with --node",
                 example.unwrap_or_default()
@@ -122,7 +154,11 @@ pub(super) fn new_home(state: &State, namespace: &str, claim: &PersistentVolumeC
 }
 
 /// Returns the active pods that mount a claim, including those that are not scheduled.
-fn pods_with_claim<'a>(state: &'a State, namespace: &'a str, claim: &str) -> Vec<(&'a ObjectKey, &'a PodRecord)> {
+fn pods_with_claim<'a>(
+    state: &'a State,
+    namespace: &'a str,
+    claim: &str,
+) -> Vec<(&'a ObjectKey, &'a PodRecord)> {
     let pods = state.entries(Kind::Pod, Some(namespace), None);
     let pods = pods.filter_map(|(key, record)| Some((key, &**record.pod()?)));
     let users = pods.filter(|(key, pod)| {
@@ -137,7 +173,9 @@ fn requested_bytes(state: &State) -> BTreeMap<&str, i64> {
     let mut requested = BTreeMap::<&str, i64>::new();
     let volumes = state.entries(Kind::PersistentVolume, None, None);
     for volume in volumes.filter_map(|(_, record)| record.typed::<PersistentVolume>()) {
-        let total = requested.entry(node_name(volume).unwrap_or_default()).or_default();
+        let total = requested
+            .entry(node_name(volume).unwrap_or_default())
+            .or_default();
         *total = total.saturating_add(capacity_bytes(volume));
     }
     requested

@@ -20,7 +20,10 @@ pub(super) struct Repository<'a> {
 impl<'a> Repository<'a> {
     /// Returns the repository that a name refers to in a namespace. An empty name refers to the only repository.
     pub(super) fn resolve(state: &'a State, namespace: &str, name: &str) -> Result<Self, String> {
-        for home in [namespace, SHARED_NAMESPACE].into_iter().filter(|it| !it.is_empty()) {
+        for home in [namespace, SHARED_NAMESPACE]
+            .into_iter()
+            .filter(|it| !it.is_empty())
+        {
             let stored = state.entries(Kind::BackupRepository, Some(home), None);
             let named = stored.filter(|(key, _)| name.is_empty() || key.name() == name);
             let mut matching = named.filter_map(|(key, record)| {
@@ -38,7 +41,11 @@ impl<'a> Repository<'a> {
                 (None, _) => {}
             }
         }
-        let named = if name.is_empty() { String::new() } else { format!(" {name}") };
+        let named = if name.is_empty() {
+            String::new()
+        } else {
+            format!(" {name}")
+        };
         let places = match namespace {
             "" | SHARED_NAMESPACE => SHARED_NAMESPACE.to_owned(),
             _ => format!("{namespace} or {SHARED_NAMESPACE}"),
@@ -53,13 +60,20 @@ impl<'a> Repository<'a> {
     pub(super) fn access(&self, state: &State, path: String) -> Result<ResticRepository, String> {
         let (namespace, name) = (self.key.namespace(), &self.spec.secret_name);
         let secret = store::find::<Secret>(state, namespace, name);
-        let owner = format!("the Secret {namespace}/{name} of BackupRepository {}", self.key.name());
+        let owner = format!(
+            "the Secret {namespace}/{name} of BackupRepository {}",
+            self.key.name()
+        );
         let secret = secret.ok_or_else(|| format!("{owner} does not exist: create it"))?;
         let entry = |entry: &str| {
-            let text = secret.data.get(entry).and_then(|value| str::from_utf8(value).ok());
+            let text = secret
+                .data
+                .get(entry)
+                .and_then(|value| str::from_utf8(value).ok());
             // As in restic's `--password-file`, a trailing newline is not part of the value.
             let text = text.map(str::trim).filter(|text| !text.is_empty());
-            text.map(str::to_owned).ok_or_else(|| format!("{owner} needs the entry {entry}: add it"))
+            text.map(str::to_owned)
+                .ok_or_else(|| format!("{owner} needs the entry {entry}: add it"))
         };
         let mut access = ResticRepository {
             path,

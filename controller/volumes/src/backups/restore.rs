@@ -33,7 +33,10 @@ pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> 
     }
     let status = operation.status()?;
     let (id, claim) = (short_id(&status.snapshot), &spec.claim_name);
-    Ok(format!("snapshot {id} is restored into pvc/{claim} on node {}", status.node))
+    Ok(format!(
+        "snapshot {id} is restored into pvc/{claim} on node {}",
+        status.node
+    ))
 }
 
 async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
@@ -51,7 +54,10 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
     let worker = Worker { node, repository };
     let (snapshot, _) = worker.run_for_snapshot(operation, Action::Verify(query)).await?;
     let (id, bytes) = (short_id(&snapshot.id), format_bytes(saturate(snapshot.bytes)));
-    let summary = format!("snapshot {id} is intact: {} files, {bytes} read back", snapshot.files);
+    let summary = format!(
+        "snapshot {id} is intact: {} files, {bytes} read back",
+        snapshot.files
+    );
     operation.update(|status| status.snapshot = snapshot.id).await?;
     Ok(summary)
 }
@@ -75,7 +81,9 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     held.await?;
     let has_no_pods = |state: &State| {
         let claim = state.claim(namespace, name);
-        claim.is_none_or(|claim| state.users_of_claim(claim).is_empty()).then_some(())
+        claim
+            .is_none_or(|claim| state.users_of_claim(claim).is_empty())
+            .then_some(())
     };
     let stopped = operation.wait_for(STOP_TIMEOUT, has_no_pods).await;
     stopped.ok_or_else(|| Failure::Wait(format!("waiting for the pods of pvc/{name} to terminate")))?;
@@ -84,13 +92,17 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         worker.run(operation, fill()?).await?;
     }
     let switch = transaction([replacement.switch()]);
-    operation.commit(switch, |status| SWITCHED.clone_into(&mut status.step)).await
+    operation
+        .commit(switch, |status| SWITCHED.clone_into(&mut status.step))
+        .await
 }
 
 fn source(state: &State, namespace: &str, spec: &VolumeRestoreSpec) -> Result<ResticRepository, Failure> {
     let repository = Repository::resolve(state, namespace, &spec.repository);
     let path = format!("{namespace}/{}", source_claim(spec));
-    repository.and_then(|it| it.access(state, path)).map_err(Failure::Permanent)
+    repository
+        .and_then(|it| it.access(state, path))
+        .map_err(Failure::Permanent)
 }
 
 /// Creates the staged volume, unless an earlier attempt has. Returns it with its node.
@@ -100,7 +112,10 @@ async fn stage(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(Repla
     let claim = find_claim(&state, namespace, &spec.claim_name)?;
     match state.staged_volume(claim) {
         Some(staged) if staged.operation_uid != operation.uid => {
-            return Err(Failure::Wait(format!("waiting for {}", state.describe_operation(&staged))));
+            return Err(Failure::Wait(format!(
+                "waiting for {}",
+                state.describe_operation(&staged)
+            )));
         }
         Some(staged) if state.node(staged.node).is_some() => {
             return Ok((staged.replacement(), staged.node.to_owned()));
@@ -115,9 +130,14 @@ async fn stage(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(Repla
     };
     let stage = replacement.stage(&node, Owner::Object(operation.uid.clone()));
     // Running pods continue until the download is complete. An unused claim is held at once, so that no pod starts on an empty volume.
-    let hold = state.users_of_claim(claim).is_empty().then(|| replacement.hold(Pods::Refuse));
+    let hold = state
+        .users_of_claim(claim)
+        .is_empty()
+        .then(|| replacement.hold(Pods::Refuse));
     let staging = transaction([stage].into_iter().chain(hold));
-    operation.commit(staging, |status| STAGED.clone_into(&mut status.step)).await?;
+    operation
+        .commit(staging, |status| STAGED.clone_into(&mut status.step))
+        .await?;
     Ok((replacement, node))
 }
 
@@ -127,9 +147,13 @@ fn target_node(
     spec: &VolumeRestoreSpec,
     claim: &PersistentVolumeClaim,
 ) -> Result<String, Failure> {
+    placement::check_provisionable(state, claim)?;
     // While the volume's node exists, it may return with newer data, so only the deletion of that Node frees the claim.
     let home = local_volume(state, claim)?.map(|volume| volume.node);
-    let node = match (home.filter(|node| state.node(node).is_some()), spec.node_name.as_str()) {
+    let node = match (
+        home.filter(|node| state.node(node).is_some()),
+        spec.node_name.as_str(),
+    ) {
         (Some(home), requested) if requested.is_empty() || requested == home => home,
         (Some(home), _) => {
             return Err(Failure::Permanent(format!(
@@ -149,19 +173,27 @@ fn target_node(
 }
 
 /// Returns the ID of the snapshot. The newest snapshot is determined only once, so that all attempts restore the same data.
-async fn pin_snapshot(operation: &Operation, spec: &VolumeRestoreSpec, worker: &Worker) -> Result<String, Failure> {
+async fn pin_snapshot(
+    operation: &Operation,
+    spec: &VolumeRestoreSpec,
+    worker: &Worker,
+) -> Result<String, Failure> {
     let known = [operation.status()?.snapshot, spec.snapshot.clone()];
     if let Some(id) = known.into_iter().find(|id| !id.is_empty()) {
         return Ok(id);
     }
-    let mut listed = worker.run(operation, Action::List(SnapshotListing { depth: 0 })).await?;
+    let mut listed = worker
+        .run(operation, Action::List(SnapshotListing { depth: 0 }))
+        .await?;
     let Some(newest) = listed.snapshots.pop() else {
         return Err(Failure::Permanent(format!(
             "the repository has no snapshot of pvc/{}; `ctl volume list` shows its snapshots",
             source_claim(spec)
         )));
     };
-    operation.update(|status| status.snapshot.clone_from(&newest.id)).await?;
+    operation
+        .update(|status| status.snapshot.clone_from(&newest.id))
+        .await?;
     Ok(newest.id)
 }
 
@@ -173,7 +205,9 @@ fn fill_action(
     id: &str,
 ) -> Result<Action, Failure> {
     let claim = find_claim(state, namespace, &spec.claim_name)?;
-    let staged = state.staged_volume(claim).filter(|it| it.uid == replacement.volume_uid);
+    let staged = state
+        .staged_volume(claim)
+        .filter(|it| it.uid == replacement.volume_uid);
     let staged = staged.ok_or_else(cancelled)?;
     let is_guarded = RestoreMode::from_spec(spec) == RestoreMode::IfEmpty;
     // The old volume is on another node only if that node was deleted, which abandons its data.

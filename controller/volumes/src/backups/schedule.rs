@@ -101,8 +101,14 @@ fn backup_spec(stored: &Object) -> Option<&VolumeBackupSpec> {
 /// Returns the scheduled time that is due and the next one, in milliseconds. `None` if the repository has no schedule.
 fn scheduled_times(repository: &BackupRepository, now_ms: i64) -> Option<(Option<i64>, Option<i64>)> {
     let spec = repository.spec.as_ref()?;
-    let (schedule, zone) = (Schedule::parse(&spec.schedule).ok()?, time_zone(&spec.time_zone).ok()?);
-    let last = repository.status.as_ref().and_then(|status| status.last_schedule_time);
+    let (schedule, zone) = (
+        Schedule::parse(&spec.schedule).ok()?,
+        time_zone(&spec.time_zone).ok()?,
+    );
+    let last = repository
+        .status
+        .as_ref()
+        .and_then(|status| status.last_schedule_time);
     let last = last.or(repository.metadata.as_ref()?.creation_timestamp)?.seconds;
     let due = schedule.latest(last, now_ms / 1000, &zone);
     let next = schedule.next(due.unwrap_or(last), &zone);
@@ -126,10 +132,12 @@ fn scheduled_claims<'a>(
     let selected = claims.filter_map(|(claim_key, record)| {
         let claim = record.typed::<PersistentVolumeClaim>()?;
         let meta = claim.metadata.as_ref()?;
-        let is_ephemeral = controller_ref(&meta.owner_references).is_some_and(|it| it.kind == Kind::Pod.as_str());
+        let is_ephemeral =
+            controller_ref(&meta.owner_references).is_some_and(|it| it.kind == Kind::Pod.as_str());
         let has_data = matches!(local_volume(state, claim), Ok(Some(local)) if local.volume.made);
         // A repository in the claim's namespace hides a shared one with the same name.
-        let is_visible = Repository::resolve(state, claim_key.namespace(), key.name()).is_ok_and(|it| it.key == key);
+        let is_visible =
+            Repository::resolve(state, claim_key.namespace(), key.name()).is_ok_and(|it| it.key == key);
         let is_selected = selector.matches(&meta.labels) && !is_ephemeral && !record.is_terminating();
         let volume = state.bound_volume(claim)?.metadata.as_ref()?;
         let backups = history.get(&(key, claim_key.namespace(), claim_key.name()));
@@ -153,13 +161,22 @@ impl ScheduledClaim<'_> {
 
     /// Returns why the claim lacks a current backup. A later manual backup resolves the failure too.
     fn failure(&self, scheduled_ms: i64) -> Option<String> {
-        let finished = self.backups.iter().filter(|stored| queue::phase(stored).is_finished());
+        let finished = self
+            .backups
+            .iter()
+            .filter(|stored| queue::phase(stored).is_finished());
         let newest = finished.max_by_key(|stored| queue::finished_ms(stored));
         if let Some(failed) = newest.filter(|stored| queue::phase(stored) == Phase::Failed) {
             let cause = volume_operations::status(failed).map_or("", |status| &status.message);
-            return Some(format!("volumebackup/{} failed: {cause}", object::meta(failed).name));
+            return Some(format!(
+                "volumebackup/{} failed: {cause}",
+                object::meta(failed).name
+            ));
         }
-        let is_current = self.backups.iter().any(|stored| queue::finished_ms(stored) >= scheduled_ms);
+        let is_current = self
+            .backups
+            .iter()
+            .any(|stored| queue::finished_ms(stored) >= scheduled_ms);
         (!is_current && self.bound_ms < scheduled_ms).then(|| {
             "no backup has started since the last scheduled time; `ctl get volumebackups -o wide` shows an unfinished one".to_owned()
         })
@@ -167,7 +184,9 @@ impl ScheduledClaim<'_> {
 }
 
 fn describe_failures(claims: &[ScheduledClaim<'_>], scheduled_ms: i64) -> String {
-    let mut failures = claims.iter().filter_map(|claim| Some((claim.key, claim.failure(scheduled_ms)?)));
+    let mut failures = claims
+        .iter()
+        .filter_map(|claim| Some((claim.key, claim.failure(scheduled_ms)?)));
     let Some((key, cause)) = failures.next() else {
         return String::new();
     };
@@ -175,12 +194,21 @@ fn describe_failures(claims: &[ScheduledClaim<'_>], scheduled_ms: i64) -> String
         0 => String::new(),
         count => format!(" (and {count} other claims)"),
     };
-    format!("pvc/{} in namespace {}{others}: {cause}", key.name(), key.namespace())
+    format!(
+        "pvc/{} in namespace {}{others}: {cause}",
+        key.name(),
+        key.namespace()
+    )
 }
 
 fn new_backup(repository_uid: &str, repository: &str, claim: &ObjectKey, due_ms: i64) -> Object {
     let generate_name = name_prefix(claim.name());
-    let parts = [repository_uid, claim.namespace(), claim.name(), &due_ms.to_string()];
+    let parts = [
+        repository_uid,
+        claim.namespace(),
+        claim.name(),
+        &due_ms.to_string(),
+    ];
     let (name, uid) = identity::name_and_uid(&generate_name, &parts);
     object::from(VolumeBackup {
         metadata: Some(ObjectMeta {
