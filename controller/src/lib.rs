@@ -17,6 +17,7 @@ pub mod directories;
 mod events;
 mod grpc_service;
 mod leader_loop;
+mod leader_task;
 mod leases;
 pub mod metrics;
 mod node_calls;
@@ -36,6 +37,7 @@ mod status_queue;
 pub mod storage_keys;
 pub mod store;
 mod tunnel;
+mod volume_operations;
 mod watch;
 mod why;
 

@@ -205,6 +205,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     loops.spawn(crate::api_access::run(node.clone(), authorities.clone()));
     let settled = components.barrier.settled();
     loops.spawn(crate::automatic_https::run(node.clone(), settled));
+    let (calls, events) = (components.calls.clone(), components.events.clone());
+    loops.spawn(crate::volume_operations::Member::new(node.clone(), calls, events).run());
     loops.spawn(Aggregator::new(node.clone(), components.calls.tunnel(), authorities.clone()).run());
     let routes = components.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {

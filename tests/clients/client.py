@@ -26,7 +26,7 @@ def every_kind_is_listed():
     listed = 0
     for version in versions:
         group, _, number = version.rpartition("/")
-        if group in ("metrics.k8s.io", "networking.bulkhead.io", "example.com", "idle.example.com"):  # they have no classes
+        if group in ("metrics.k8s.io", "networking.bulkhead.io", "storage.bulkhead.io", "example.com", "idle.example.com"):  # they have no classes
             continue
         if group == "events.k8s.io":  # the client rejects Events without an eventTime, as it does with kube-apiserver
             continue

@@ -214,6 +214,22 @@ kind: AddressPool
 metadata: {name: idle}
 spec: {addresses: [198.51.100.0/28], autoAssign: false}
 ---
+# The Secret does not exist, so no node uses the directory.
+apiVersion: storage.bulkhead.io/v1
+kind: BackupRepository
+metadata: {name: idle}
+spec: {directory: /nonexistent, secretName: missing}
+---
+apiVersion: storage.bulkhead.io/v1
+kind: VolumeBackup
+metadata: {name: idle}
+spec: {claimName: missing}
+---
+apiVersion: storage.bulkhead.io/v1
+kind: VolumeRestore
+metadata: {name: idle}
+spec: {claimName: missing}
+---
 # The claim does not exist, so the move fails without an effect.
 apiVersion: storage.bulkhead.io/v1
 kind: VolumeMove

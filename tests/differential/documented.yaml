@@ -12,9 +12,9 @@
 - manual: '`metrics.k8s.io` is built in, and MutatingAdmissionPolicy and its binding are also served as `v1`'
   cases:
   - {path: '\[(metrics\.k8s\.io|mutatingadmissionpolic\w+)\]$', kubernetes: '^absent$'}
-- manual: The API group `networking.bulkhead.io` exists only in Bulkhead
+- manual: The API groups `networking.bulkhead.io` and `storage.bulkhead.io` exist only in Bulkhead
   cases:
-  - {path: '\[networking\.bulkhead\.io\]$', kubernetes: '^absent$'}
+  - {path: '\[(networking|storage)\.bulkhead\.io\]$', kubernetes: '^absent$'}
 - manual: A Node cannot be created through the API
   cases:
   - {path: '\.resources\[nodes\]\.verbs$', apart_from: '"create",'}

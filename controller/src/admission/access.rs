@@ -24,6 +24,7 @@
 //! | Diagnose | `get` on the pod, or on `pods/log` if the containers' output is used |
 //! | ImportImage, ListImages | `create`, `list` on `images.bulkhead.io` |
 //! | ImportVolume | `update` on the PersistentVolumeClaim, and `create` on pods in its namespace |
+//! | ListSnapshots | `list` on `volumebackups` |
 //! | CreateToken, ListTokens, RevokeToken | `create` (the resource name is the token's role), `list`, `delete` on `tokens.bulkhead.io` |
 //! | CreateServiceAccountToken | `create` on `serviceaccounts/token` |
 //! | Members, RemoveMember | `list`, `delete` on `members.bulkhead.io` |

@@ -129,6 +129,13 @@ grpc_service!(
             self.handle_route_metrics(request).await.map(Response::new)
         }
 
+        async fn list_snapshots(
+            &self,
+            request: Request<rpc::v1::ListSnapshotsRequest>,
+        ) -> Result<Response<rpc::v1::ListSnapshotsResponse>, Status> {
+            self.handle_list_snapshots(request).await.map(Response::new)
+        }
+
         async fn set_schedulable(
             &self,
             request: Request<SetSchedulableRequest>,

@@ -27,6 +27,7 @@ mod rollout;
 mod route_metrics;
 mod scale;
 mod simulate;
+mod snapshots;
 mod top;
 mod volume_import;
 mod watch;

@@ -10,13 +10,14 @@ use crate::store::State;
 
 impl State {
     /// Returns the state from which a recovered cluster starts. No object changes, except for the resourceVersions of bound pods, and
-    /// staged volumes are dropped.
+    /// staged volumes are dropped and unfinished volume operations fail.
     ///
     /// Agents and watches may know revisions that only the lost members had, so the revision jumps by [`REVISION_JUMP`]. The jump
     /// also fences the lost members: a controller refuses an agent that knows a later revision than its own.
     pub fn recovered(mut self) -> State {
         self.revision = self.revision.saturating_add(REVISION_JUMP);
         self.forget_staged_volumes();
+        self.fail_unfinished_volume_operations();
         let pods = self.entries(Kind::Pod, None, None);
         let bound: Vec<_> = pods
             .filter_map(|(key, record)| Some((key.clone(), record.pod()?.clone())))

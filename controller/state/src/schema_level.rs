@@ -156,6 +156,8 @@ pub const AUTOMATIC_HTTPS: u32 = 19;
 pub const CONFIG_ROLLOUTS: u32 = 20;
 /// The level of the annotations that control rollouts, of `status.rollout`, and of the agents' request counts for canaries.
 pub const MANAGED_ROLLOUTS: u32 = 20;
+/// The level of volume backups, restores and moves: older agents know none of their calls.
+pub const VOLUME_OPERATIONS: u32 = 20;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

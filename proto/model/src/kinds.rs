@@ -50,6 +50,7 @@ pub mod stateful_set;
 pub mod storage_class;
 mod validating_webhook_configuration;
 pub mod volume_move;
+pub mod volume_operations;
 pub(crate) mod workload;
 
 use proto::v1::object::Object as Any;
@@ -276,6 +277,12 @@ kinds! { ($)
     AddressPool: AddressPoolStatus,
     /// Moves the data of a PersistentVolumeClaim to another node.
     VolumeMove: VolumeOperationStatus,
+    /// A location and a schedule for volume backups.
+    BackupRepository: BackupRepositoryStatus,
+    /// One backup of the data of a PersistentVolumeClaim.
+    VolumeBackup: VolumeOperationStatus,
+    /// Restores or verifies a snapshot of a PersistentVolumeClaim.
+    VolumeRestore: VolumeOperationStatus,
 }
 
 /// Built-in kinds of Kubernetes 1.35 (and some removed ones) that are rejected as unsupported, with their plurals and short

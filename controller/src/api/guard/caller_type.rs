@@ -71,6 +71,7 @@ const CALLER_TYPES: &[(&str, &str, CallerType)] = &[
     ("Api", "RouteMetrics", CallerType::Users),
     ("Api", "ImportImage", CallerType::Users),
     ("Api", "ListImages", CallerType::Users),
+    ("Api", "ListSnapshots", CallerType::Users),
     ("Api", "ImportVolume", CallerType::Users),
     ("Api", "CreateToken", CallerType::Users),
     ("Api", "ListTokens", CallerType::Users),

@@ -12,6 +12,7 @@
 //! | running and pending pods | unscheduled, with no status |
 //! | finished pods | unbound and still finished, so they do not run again |
 //! | terminating pods | removed, because their containers no longer exist |
+//! | unfinished volume operations | failed, and their staged volumes are dropped |
 //! | the revision | raised by [`REVISION_JUMP`], which expires all watches of the old cluster |
 
 use std::collections::BTreeSet;
@@ -270,6 +271,7 @@ impl ApplyContext {
         self.restore_pods();
         self.restore_pool_addresses();
         self.state.forget_staged_volumes();
+        self.state.fail_unfinished_volume_operations();
         self.restore_nodes(new)?;
         // The bytes come from a client and may be inconsistent.
         match invariant::check(&self.state) {

@@ -6,6 +6,7 @@
 
 pub mod binding_options;
 pub mod external;
+mod operations;
 pub mod reattach;
 pub mod replacement;
 

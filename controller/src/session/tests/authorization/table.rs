@@ -164,6 +164,16 @@ pub(super) fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCaller
         ("Api", "RouteMetrics", route_metrics(""), AllowedCallers::Admins),
         (
             "Api",
+            "ListSnapshots",
+            bytes(rpc::v1::ListSnapshotsRequest {
+                namespace: "default".to_owned(),
+                ..Default::default()
+            }),
+            AllowedCallers::Readers,
+        ),
+        ("Api", "ListSnapshots", Vec::new(), AllowedCallers::Admins),
+        (
+            "Api",
             "Simulate",
             simulate(Some(config("a"))),
             AllowedCallers::NamespaceAdmins,
