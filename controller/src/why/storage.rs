@@ -9,6 +9,7 @@ use proto::state::v1::Key;
 use proto::v1::volume::Source;
 use proto::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use state::format_bytes;
+use state::kinds::storage::replacement::{RETIRED_PREFIX, StagedVolume};
 
 use super::{Cause, Diagnoser, Severity, cause, format_names, is_condition_true};
 
@@ -28,6 +29,9 @@ impl Diagnoser<'_> {
             );
             let reported = cause(Severity::Waiting, &subject, "InUse", message);
             return vec![reported.hint("delete the workload that owns these pods, or scale it to 0")];
+        }
+        if let Some(staged) = self.state.staged_volume(claim) {
+            return vec![self.replacement(&subject, &staged)];
         }
         if claim.status.as_ref().is_some_and(|status| status.phase == BOUND) {
             let volume = claim.spec.as_ref().map_or("", |spec| &spec.volume_name);
@@ -50,6 +54,23 @@ impl Diagnoser<'_> {
                 "its volume is provisioned with the first pod that uses it, on that pod's node",
             ),
         }]
+    }
+
+    /// Reports the move, restore or import that is filling a new volume for a claim.
+    fn replacement(&self, subject: &str, staged: &StagedVolume<'_>) -> Cause {
+        let operation = self.state.describe_operation(staged);
+        let pods = match staged.held_since {
+            Some(_) => "no pod starts with the claim until then",
+            None => "pods use the claim's current volume until then",
+        };
+        let message = format!("{operation} is filling a new volume on {}; {pods}", staged.node);
+        let reported = cause(Severity::Waiting, subject, "Replacing", message);
+        match self.state.has_uid(staged.operation_uid) {
+            true => reported.hint(format!(
+                "`ctl why {operation}` shows its progress, and `ctl delete {operation}` cancels it"
+            )),
+            false => reported,
+        }
     }
 
     /// Reports a pod whose volumes are on its lost node. It cannot be rescheduled, even if the node is deleted.
@@ -108,7 +129,17 @@ impl Diagnoser<'_> {
         let phase = volume.status.as_ref().map_or("", |status| status.phase.as_str());
         let owner = spec.claim_ref.unwrap_or_default();
         let claim = format!("pvc/{} in {}", owner.name, owner.namespace);
+        if let Some(staged) = StagedVolume::from_volume(volume) {
+            return vec![self.replacement(&subject, &staged)];
+        }
         match (meta.deletion_timestamp.is_some(), phase) {
+            (true, _) if meta.name.starts_with(RETIRED_PREFIX) => {
+                let node = node_name(volume).unwrap_or("its node");
+                let message = format!(
+                    "it is an obsolete copy of {claim}, and is deleted once {node} has removed its data"
+                );
+                vec![cause(Severity::Waiting, &subject, "Removing", message)]
+            }
             (true, BOUND) => {
                 let message = format!("it is deleted once its claim is deleted: {claim}");
                 vec![cause(Severity::Waiting, &subject, "InUse", message)]
