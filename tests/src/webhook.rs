@@ -92,7 +92,7 @@ impl WebhookServer {
     ) -> Self {
         let pair = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
         let key = PrivatePkcs8KeyDer::from(pair.signing_key.serialize_der());
-        let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(rpc::tls::crypto_provider()))
             .with_safe_default_protocol_versions()
             .expect("the default TLS versions")
             .with_no_client_auth()

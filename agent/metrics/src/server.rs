@@ -108,7 +108,7 @@ async fn serve_connection(client: OwnedFd, channel: OwnedFd) -> Result<(), Conne
 }
 
 fn tls_config(credentials: &Credentials) -> Result<ServerConfig, ConnectionError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rpc::tls::crypto_provider());
     let roots = Arc::new(rpc::tls::roots(&credentials.ca)?);
     let clients = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
     let chain = rpc::tls::certificates(&credentials.certificate, "serving certificate")?;

@@ -142,7 +142,7 @@ impl ReloadableCertificate {
             trust: trust.clone(),
             required: client_auth == ClientAuth::Required,
         };
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|source| TlsError::Unusable {

@@ -30,7 +30,7 @@ impl Verifiers {
             what: "CA certificate",
             source: Error::General(cause),
         };
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let roots = Arc::new(rpc::tls::roots(ca)?);
         let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
         let members = WebPkiServerVerifier::builder_with_provider(roots, provider).build();

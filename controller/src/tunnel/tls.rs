@@ -116,7 +116,7 @@ impl BundleVerifier {
     }
 
     fn new(roots: Arc<RootCertStore>, bundle: Vec<CertificateDer<'static>>) -> Result<Self, String> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let chains = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
         let chains = chains.map_err(|cause| format!("cannot verify the server ({cause}); set caBundle"))?;
         Ok(Self { chains, bundle })

@@ -31,6 +31,15 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of controller addresses.
 pub const ENDPOINTS_MAX: usize = 16;
 
+/// Returns the cryptographic algorithms of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc, the alternative, is a large C build"
+)]
+pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Why a channel cannot be created. Network errors are returned by the calls.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -229,7 +238,7 @@ fn lazy_channel(connector: connect::Connector) -> Channel {
 
 /// Only TLS 1.3 is enabled, because every peer is a Bulkhead program.
 fn builder() -> rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier> {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the ring provider has TLS 1.3")
 }

@@ -4,13 +4,12 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
 /// Returns a client configuration that accepts every server.
 pub fn client_config() -> ClientConfig {
-    ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ClientConfig::builder_with_provider(Arc::new(crate::tls::crypto_provider()))
         .with_protocol_versions(rustls::ALL_VERSIONS)
         .expect("the provider has suites for both versions")
         .dangerous()

@@ -125,7 +125,7 @@ impl Registries {
         for path in own.exists().then_some(own).into_iter().chain(ca_file) {
             trusted.extend(read_certificates(&path)?);
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::registry::tls_verifier::crypto_provider());
         let trusted = (!tls.insecure_skip_verify).then_some(trusted);
         let verifier = RegistryVerifier::new(trusted, provider.signature_verification_algorithms);
         let builder = ClientConfig::builder_with_provider(provider)

@@ -7,6 +7,15 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
+/// Returns the cryptographic algorithms of connections to registries.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but aws-lc, the alternative, is a large C build"
+)]
+pub(super) fn crypto_provider() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// The usual verification, except that a trusted certificate is also accepted as the server's own.
 ///
 /// `openssl req -x509` creates self-signed certificates with `CA:TRUE`, which webpki refuses as a server's. Go accepts them
@@ -132,7 +141,7 @@ mod tests {
         presented: &CertificateDer,
         name: &str,
     ) -> Result<(), String> {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         let verifier = RegistryVerifier::new(Some(trusted.iter().copied().cloned().collect()), algorithms);
         let result =
             verifier.verify_server_cert(presented, &[], &name.try_into().unwrap(), &[], UnixTime::now());

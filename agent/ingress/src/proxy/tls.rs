@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::PrivatePkcs8KeyDer;
@@ -48,7 +47,7 @@ pub(crate) enum Hello {
 
 impl Terminator {
     pub(crate) fn new(table: Arc<ArcSwap<Table>>) -> io::Result<Self> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let own = rcgen::generate_simple_self_signed([DEFAULT_CERTIFICATE_NAME.to_owned()]);
         let own = own.map_err(io::Error::other)?;
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());

@@ -73,7 +73,7 @@ impl Transport {
                 "no root certificate can verify the CA: set spec.caBundle to valid certificates".to_owned(),
             );
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = config.map_err(|error| error.to_string())?;
         let config = config.with_root_certificates(roots).with_no_client_auth();

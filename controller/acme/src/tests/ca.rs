@@ -76,7 +76,7 @@ impl Ca {
             ca.url,
             STANDARD.encode(own.cert.pem())
         ));
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let config =
             rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());

@@ -147,7 +147,7 @@ impl Connection {
     }
 
     pub(super) fn tls_config(&self, credentials: &Credentials) -> Result<ClientConfig, ConfigError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let mut config = match self.cluster["insecure-skip-tls-verify"] == true {
             true => rpc::unverified_tls::client_config(),
             false => ClientConfig::builder_with_provider(Arc::clone(&provider))

@@ -182,7 +182,7 @@ fn validate_key_pair(cert: &[u8], key: &[u8]) -> Result<(), String> {
     let certificates =
         rpc::tls::certificates(text(cert)?, "certificate").map_err(|error| format_error_chain(&error))?;
     let key = rpc::tls::private_key(text(key)?).map_err(|error| format_error_chain(&error))?;
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = rpc::tls::crypto_provider();
     match rustls::sign::CertifiedKey::from_der(certificates, key, &provider) {
         Err(rustls::Error::InconsistentKeys(_)) => {
             Err("the private key does not match the certificate".to_owned())

@@ -46,7 +46,7 @@ pub(super) struct PinnedCa {
 
 impl PinnedCa {
     pub(super) fn new(sha256: [u8; 32]) -> Self {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = crate::tls::crypto_provider().signature_verification_algorithms;
         Self { sha256, algorithms }
     }
 }
@@ -65,7 +65,7 @@ impl ServerCertVerifier for PinnedCa {
             if roots.add(candidate.clone().into_owned()).is_err() || hash_root_spki(&roots) != self.sha256 {
                 continue;
             }
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = Arc::new(crate::tls::crypto_provider());
             let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
                 .build()
                 .map_err(|cause| Error::General(cause.to_string()))?;

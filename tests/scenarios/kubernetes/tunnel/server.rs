@@ -125,7 +125,7 @@ pub(super) fn response(status: u16, headers: &str, body: &str) -> Vec<u8> {
 /// Returns a TLS configuration with a self-signed certificate, and that certificate. With `client_ca`, clients need a certificate from it.
 pub(super) fn tls_config(name: &str, client_ca: Option<&str>) -> (ServerConfig, String) {
     let pair = rcgen::generate_simple_self_signed([name.to_owned()]).expect("a certificate");
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(rpc::tls::crypto_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
     let verifier = match client_ca.map(|pem| Arc::new(rpc::tls::roots(pem).expect("a CA"))) {
         Some(roots) => WebPkiClientVerifier::builder_with_provider(roots, provider)

@@ -76,7 +76,7 @@ async fn requests_use_the_configured_proxy() {
     let own = rcgen::generate_simple_self_signed(["registry.test".to_owned()]).unwrap();
     std::fs::create_dir(temp.path().join("registry.test")).unwrap();
     std::fs::write(temp.path().join("registry.test/ca.crt"), own.cert.pem()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crate::registry::tls_verifier::crypto_provider());
     let server = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -177,7 +177,7 @@ async fn backend_tls_follows_app_protocol_or_annotation() {
     let own = certificate("own", &["pod.invalid"]);
     let certificates = vec![CertificateDer::from_pem_slice(&own.data["tls.crt"]).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(&own.data["tls.key"]).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rpc::tls::crypto_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -197,7 +197,7 @@ pub(crate) async fn connect_tls(
     roots
         .add(CertificateDer::from_pem_slice(&trusted.data["tls.crt"]).unwrap())
         .unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rpc::tls::crypto_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -257,7 +257,7 @@ async fn certificates_are_not_verified() {
         (&rustls::version::TLS12, SignatureScheme::RSA_PKCS1_SHA256),
         (&rustls::version::TLS13, SignatureScheme::RSA_PSS_SHA256),
     ] {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rpc::tls::crypto_provider());
         let key = CertifiedKey::new(
             vec![b"no certificate".to_vec().into()],
             Arc::new(InvalidSigner(scheme)),
