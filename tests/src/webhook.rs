@@ -12,7 +12,6 @@ use std::thread::{self, JoinHandle};
 
 use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 use tokio_rustls::rustls::{ServerConfig, ServerConnection, StreamOwned};
 
