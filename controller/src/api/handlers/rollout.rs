@@ -36,7 +36,7 @@ impl Service {
             .authorize(CallInfo::writes("ControlRollout"), requester, |_| Ok(needs))
             .await?;
         let verb = format!("rollout {}", action.as_str().to_ascii_lowercase());
-        let decide = |state: &State| plan_request(state, request.key.as_ref(), action, &authorized.who.name);
+        let decide = |state: &State| plan_request(state, &request, action, &authorized.who.name);
         let author = Author::new(&authorized.who, &verb);
         let response = self.propose_change("the rollout", &author, None, decide).await;
         authorized
@@ -81,14 +81,23 @@ fn find(state: &State, key: Option<&Key>) -> Result<(Key, Object), Status> {
 }
 
 /// Stores a request in the workload's status, from which the reconciler executes it.
-fn plan_request(state: &State, key: Option<&Key>, action: Action, user: &str) -> Result<Change, Status> {
-    let (key, mut workload) = find(state, key)?;
+fn plan_request(
+    state: &State,
+    request: &ControlRolloutRequest,
+    action: Action,
+    user: &str,
+) -> Result<Change, Status> {
+    let (key, mut workload) = find(state, request.key.as_ref())?;
     let subject = object::display(&workload);
     let Some(Some(status)) = rollout::status_mut(&mut workload) else {
         let message =
             format!("{subject} has no managed rollout: annotate it with {AUTO_ROLLBACK} or {CANARY}");
         return Err(reject(Reason::Invalid, message));
     };
+    if !request.revision.is_empty() && request.revision != status.revision {
+        let message = format!("{subject} has a newer rollout: {}", status.message);
+        return Err(reject(Reason::Invalid, message));
+    }
     if let Some(obstacle) = action.obstacle(status) {
         return Err(reject(
             Reason::Invalid,
