@@ -185,6 +185,7 @@ pub(super) fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCaller
             bytes(rpc::v1::ControlRolloutRequest {
                 key: some_key("Deployment"),
                 action: "Promote".to_owned(),
+                revision: String::new(),
             }),
             AllowedCallers::NamespaceAdmins,
         ),
