@@ -3,6 +3,7 @@
 //! The controller requests a call with `Open`. The agent opens a `Carry` stream and sends the call's id first. Frames flow both ways
 //! over bounded channels. A failure is sent as a final `CallError` frame. When the client disconnects, the call stops silently.
 
+mod backup;
 mod diagnose;
 mod exec;
 mod images;
@@ -305,6 +306,7 @@ impl CallHandler {
                 let metrics = self.collector.traffic().query(&request);
                 up.send(carry_up::Frame::RouteMetrics(metrics)).await
             }
+            open::Call::BackupJob(job) => backup::run(job),
             open::Call::ImportImage(start) => images::import(&self.node, start, up, down).await,
             open::Call::ListImages(_) => images::list(&self.node, up).await,
             open::Call::SendVolume(_) | open::Call::ReceiveVolume(_) | open::Call::ImportVolume(_) => {

@@ -466,6 +466,7 @@ fn node_call_access(call: &open::Call, namespace: &str, name: &str) -> Access {
         }
         // Only the leader sends this call, as an administrator.
         open::Call::CanaryTraffic(_) => bulkhead_access("*", "*", ""),
+        open::Call::BackupJob(_) => Access::everything(),
     }
 }
 
@@ -491,6 +492,7 @@ pub(crate) fn forwarded_call_access(state: &State, call: &open::Call, pod_uid: &
             | open::Call::ImportVolume(_)
             | open::Call::Scrape(_)
             | open::Call::RouteMetrics(_)
+            | open::Call::BackupJob(_)
     ) {
         return Some(node_call_access(call, "", ""));
     }
