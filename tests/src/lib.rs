@@ -16,6 +16,7 @@ pub mod memory_cap;
 pub mod power;
 pub mod registry;
 pub mod rest;
+pub mod s3;
 pub mod tools;
 pub mod webhook;
 
