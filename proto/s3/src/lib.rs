@@ -1,0 +1,269 @@
+//! A blocking S3 client for backups, shared by the agent and `ctl`. The entry point is [`Client`].
+//!
+//! Requests use path-style URLs and Signature Version 4. Every request has time limits and a bounded number of attempts, and every response
+//! a size limit. Redirects are never followed, so requests go only to the configured server.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod error;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rusty_s3::actions::ListObjectsV2;
+use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use ureq::http::{Request, Uri};
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+
+pub use error::Error;
+
+/// Attempts of one request. The delay doubles after each.
+const ATTEMPTS_MAX: u32 = 4;
+/// The time limit of one attempt, against a server that sends slowly. It allows 16 MiB at 20 KiB/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
+/// The validity of a signature, which covers all attempts.
+const SIGNATURE_LIFETIME: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() * ATTEMPTS_MAX as u64);
+/// The size limit of an error response and of one page of a listing, which has 1,000 keys of at most 1 KiB.
+const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
+/// The pages of one listing: two million objects, or 30 TiB of a repository.
+const PAGES_MAX: usize = 2_000;
+
+/// The location of a bucket and the credentials for it.
+pub struct Config<'a> {
+    /// `http[s]://HOST[:PORT]/BUCKET[/PREFIX]`. All keys are relative to the prefix.
+    pub url: &'a str,
+    /// Empty: us-east-1.
+    pub region: &'a str,
+    /// PEM certificates. Empty: the root certificates of the machine.
+    pub ca_bundle: &'a [u8],
+    /// The access key.
+    pub access_key_id: &'a str,
+    /// The secret of the access key.
+    pub secret_access_key: &'a str,
+}
+
+/// The direct contents of a directory, or all objects below it.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The keys relative to the directory, and the sizes.
+    pub objects: Vec<(String, u64)>,
+    /// The names of the subdirectories.
+    pub directories: BTreeSet<String>,
+}
+
+/// A client for one bucket. Threads can share it.
+pub struct Client {
+    url: String,
+    /// Empty, or ends with a slash.
+    prefix: String,
+    bucket: Bucket,
+    credentials: Credentials,
+    agent: ureq::Agent,
+    /// The time limit for connecting, and for each read and write.
+    stall_timeout: Duration,
+    first_retry_delay: Duration,
+}
+
+impl Client {
+    /// Validates the configuration. It sends no request.
+    pub fn new(config: &Config<'_>) -> Result<Self, Error> {
+        let url = config.url.trim_end_matches('/').to_owned();
+        let (bucket, prefix) = parse_url(&url, config.region).ok_or(Error::Url { url: url.clone() })?;
+        let mut tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        if bucket.base_url().scheme() == "https" {
+            let roots = load_roots(config.ca_bundle).map_err(|cause| Error::Certificate {
+                url: url.clone(),
+                cause,
+            })?;
+            tls = tls.root_certs(roots);
+        }
+        let agent = ureq::Agent::config_builder()
+            .tls_config(tls.build())
+            .proxy(None)
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .timeout_global(Some(REQUEST_TIMEOUT));
+        Ok(Self {
+            url,
+            prefix,
+            bucket,
+            credentials: Credentials::new(config.access_key_id, config.secret_access_key),
+            agent: agent.build().new_agent(),
+            stall_timeout: Duration::from_secs(30),
+            first_retry_delay: Duration::from_millis(500),
+        })
+    }
+
+    /// Stores an object atomically.
+    pub fn put(&self, key: &str, content: &[u8]) -> Result<(), Error> {
+        let key = format!("{}{key}", self.prefix);
+        let action = self.bucket.put_object(Some(&self.credentials), &key);
+        let request = Request::put(action.sign(SIGNATURE_LIFETIME).as_str());
+        self.send(request, Some(content), DOCUMENT_BYTES_MAX).map(drop)
+    }
+
+    /// Returns an object of at most `bytes_max`, or `None` if it does not exist.
+    pub fn get(&self, key: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, Error> {
+        missing_as_none(self.send(self.get_request(key), None, bytes_max))
+    }
+
+    /// Returns the part of an object that lies in a non-empty range, or `None` if the object does not exist.
+    pub fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, Error> {
+        let bytes = format!("bytes={}-{}", range.start, range.end - 1);
+        let request = self.get_request(key).header("range", bytes);
+        match self.send(request, None, range.end - range.start) {
+            Err(Error::Refused { status: 416, .. }) => Ok(Some(Vec::new())),
+            response => missing_as_none(response),
+        }
+    }
+
+    /// Deletes an object, if it exists.
+    pub fn delete(&self, key: &str) -> Result<(), Error> {
+        let key = format!("{}{key}", self.prefix);
+        let action = self.bucket.delete_object(Some(&self.credentials), &key);
+        let request = Request::delete(action.sign(SIGNATURE_LIFETIME).as_str());
+        missing_as_none(self.send(request, None, DOCUMENT_BYTES_MAX)).map(drop)
+    }
+
+    /// Lists the objects and the subdirectories directly in a directory. The empty string is the top directory.
+    pub fn list_directory(&self, directory: &str) -> Result<Listing, Error> {
+        self.list(directory, Some("/"))
+    }
+
+    /// Lists all objects below a directory.
+    pub fn list_recursively(&self, directory: &str) -> Result<Listing, Error> {
+        self.list(directory, None)
+    }
+
+    fn list(&self, directory: &str, delimiter: Option<&str>) -> Result<Listing, Error> {
+        let slash = if directory.is_empty() { "" } else { "/" };
+        let prefix = format!("{}{directory}{slash}", self.prefix);
+        let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
+        action.with_prefix(&prefix);
+        if let Some(delimiter) = delimiter {
+            action.with_delimiter(delimiter);
+        }
+        let relative = |key: &str| Some(key.strip_prefix(&prefix)?.trim_end_matches('/').to_owned());
+        let (mut listing, mut token) = (Listing::default(), None::<String>);
+        for _ in 0..PAGES_MAX {
+            let mut action = action.clone();
+            if let Some(token) = token {
+                action.with_continuation_token(token);
+            }
+            let request = Request::get(action.sign(SIGNATURE_LIFETIME).as_str());
+            let body = self.send(request, None, DOCUMENT_BYTES_MAX)?;
+            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body));
+            let page = page.map_err(|_| self.bad_response("it is not a listing of objects"))?;
+            for object in page.contents {
+                let size = object.size.unwrap_or_default();
+                listing.objects.extend(relative(&object.key).map(|key| (key, size)));
+            }
+            let directories = page.common_prefixes.iter();
+            let directories = directories.filter_map(|common| relative(&common.prefix));
+            listing.directories.extend(directories);
+            token = page.next_continuation_token;
+            if token.is_none() {
+                return Ok(listing);
+            }
+        }
+        Err(self.bad_response(&format!("the listing has more than {PAGES_MAX} pages")))
+    }
+
+    fn get_request(&self, key: &str) -> ureq::http::request::Builder {
+        let key = format!("{}{key}", self.prefix);
+        let action = self.bucket.get_object(Some(&self.credentials), &key);
+        Request::get(action.sign(SIGNATURE_LIFETIME).as_str())
+    }
+
+    /// Sends a request until it succeeds or fails permanently, and returns the response's body. All requests of this client are idempotent.
+    fn send(
+        &self,
+        request: ureq::http::request::Builder,
+        body: Option<&[u8]>,
+        bytes_max: u64,
+    ) -> Result<Vec<u8>, Error> {
+        let url = self.url.clone();
+        let request = request.body(()).map_err(|_| Error::Url { url })?;
+        let mut delay = self.first_retry_delay;
+        for _ in 1..ATTEMPTS_MAX {
+            match self.send_once(request.clone(), body, bytes_max) {
+                Err(error) if error.is_transient() => std::thread::sleep(delay),
+                response => return response,
+            }
+            delay *= 2;
+        }
+        self.send_once(request, body, bytes_max)
+    }
+
+    fn send_once(&self, request: Request<()>, body: Option<&[u8]>, bytes_max: u64) -> Result<Vec<u8>, Error> {
+        let failed = |error| Error::from_transport(&self.url, &error);
+        let wants_range = request.headers().contains_key("range");
+        let stall = Some(self.stall_timeout);
+        let request = self.agent.configure_request(request);
+        let request = request.timeout_resolve(stall).timeout_connect(stall);
+        let request = request.timeout_per_read(stall).timeout_per_write(stall).build();
+        let response = match body {
+            Some(body) => self.agent.run(request.map(|()| body)),
+            None => self.agent.run(request),
+        };
+        let (head, body) = response.map_err(failed)?.into_parts();
+        // ureq rejects a body that reaches the limit.
+        let read = |bytes: u64| body.into_with_config().limit(bytes + 1).read_to_vec();
+        match head.status.as_u16() {
+            200 if wants_range => Err(self.bad_response("the server ignores the Range header")),
+            200..=299 => read(bytes_max).map_err(failed),
+            status => {
+                let body = read(DOCUMENT_BYTES_MAX).map_err(failed)?;
+                Err(Error::from_response(&self.url, status, &body))
+            }
+        }
+    }
+
+    fn bad_response(&self, cause: &str) -> Error {
+        Error::Response {
+            url: self.url.clone(),
+            cause: cause.to_owned(),
+        }
+    }
+}
+
+/// Returns the bucket and the prefix of its keys.
+fn parse_url(url: &str, region: &str) -> Option<(Bucket, String)> {
+    let uri: Uri = url.parse().ok()?;
+    let mut segments = uri.path().split('/').skip(1);
+    let is_plain = |segment: &str| !matches!(segment, "" | "." | "..");
+    if url.contains(['@', '?', '#', '%']) || !segments.clone().all(is_plain) {
+        return None;
+    }
+    let endpoint = format!("{}://{}", uri.scheme()?, uri.authority()?).parse().ok()?;
+    let region = if region.is_empty() { "us-east-1" } else { region };
+    let bucket = Bucket::new(endpoint, UrlStyle::Path, segments.next()?.to_owned(), region.to_owned());
+    Some((bucket.ok()?, segments.map(|segment| format!("{segment}/")).collect()))
+}
+
+fn load_roots(ca_bundle: &[u8]) -> Result<RootCerts, String> {
+    let mut roots = Vec::new();
+    if ca_bundle.is_empty() {
+        let native = rustls_native_certs::load_native_certs().certs;
+        roots.extend(native.iter().map(|der| Certificate::from_der(der).to_owned()));
+    }
+    for item in ureq::tls::parse_pem(ca_bundle) {
+        if let PemItem::Certificate(certificate) = item.map_err(|error| error.to_string())? {
+            roots.push(certificate);
+        }
+    }
+    match roots.is_empty() {
+        true => Err("found no root certificate".to_owned()),
+        false => Ok(roots.into()),
+    }
+}
+
+fn missing_as_none(response: Result<Vec<u8>, Error>) -> Result<Option<Vec<u8>>, Error> {
+    match response {
+        Err(Error::Refused { code, .. }) if code == "NoSuchKey" => Ok(None),
+        response => response.map(Some),
+    }
+}

@@ -1,0 +1,3 @@
+//! Measures backups and moves of volumes.
+
+fn main() {}
