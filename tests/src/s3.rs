@@ -42,12 +42,37 @@ impl S3Server {
         let log = File::create(directory.join("weed.log")).expect("weed.log");
         // SeaweedFS creates sockets with fixed names in /tmp, so concurrent servers need a private one.
         let child = Command::new("unshare")
-            .args(["--mount", "sh", "-c", "mount --bind . /tmp && cd /tmp && exec \"$@\"", "sh"])
+            .args([
+                "--mount",
+                "sh",
+                "-c",
+                "mount --bind . /tmp && cd /tmp && exec \"$@\"",
+                "sh",
+            ])
             .arg(program().expect("BULKHEAD_WEED"))
-            .args(["-logtostderr", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"])
-            .args(["-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=1024"])
-            .args(["-volume.max=64", "-volume.minFreeSpace=100MiB", "-filer.localSocket=filer.sock"])
-            .args(["-s3", "-s3.ip.bind=10.89.0.1", "-s3.config=s3.json", "-s3.localSocket=s3.sock"])
+            .args([
+                "-logtostderr",
+                "server",
+                "-dir=.",
+                "-ip=127.0.0.1",
+                "-ip.bind=127.0.0.1",
+            ])
+            .args([
+                "-master.telemetry=false",
+                "-master.peers=none",
+                "-master.volumeSizeLimitMB=1024",
+            ])
+            .args([
+                "-volume.max=64",
+                "-volume.minFreeSpace=100MiB",
+                "-filer.localSocket=filer.sock",
+            ])
+            .args([
+                "-s3",
+                "-s3.ip.bind=10.89.0.1",
+                "-s3.config=s3.json",
+                "-s3.localSocket=s3.sock",
+            ])
             .arg("-s3.port.iceberg=0")
             .current_dir(directory)
             .stdin(Stdio::null())
@@ -57,7 +82,12 @@ impl S3Server {
         let mut server = Self(child.expect("weed"));
         wait_for("SeaweedFS to store an object", Duration::from_secs(120), || {
             let exit = server.0.try_wait().expect("the server's status");
-            assert_eq!(exit, None, "{:?}", std::fs::read_to_string(directory.join("weed.log")));
+            assert_eq!(
+                exit,
+                None,
+                "{:?}",
+                std::fs::read_to_string(directory.join("weed.log"))
+            );
             // The bucket of an earlier server exists already.
             let has_bucket = matches!(put(BUCKET_URL, "").as_str(), "200" | "409");
             (has_bucket && put(&format!("{BUCKET_URL}/ready"), "ready") == "200").then_some(())
@@ -92,7 +122,15 @@ fn program() -> Option<PathBuf> {
 /// Sends a signed PUT request, and returns the HTTP status.
 fn put(url: &str, body: &str) -> String {
     let sent = run(Command::new("curl")
-        .args(["--silent", "--noproxy", "*", "--max-time", "10", "--request", "PUT"])
+        .args([
+            "--silent",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "10",
+            "--request",
+            "PUT",
+        ])
         .args(["--output", "/dev/null", "--write-out", "%{http_code}"])
         .args(["--aws-sigv4", "aws:amz:us-east-1:s3"])
         .args(["--header", "x-amz-content-sha256: UNSIGNED-PAYLOAD"])

@@ -21,7 +21,9 @@ pub enum Error {
         cause: String,
     },
     /// Every attempt timed out, lost its connection or received a server error.
-    #[error("no usable response from {url}: {cause}; check that the server runs and is reachable, then try again")]
+    #[error(
+        "no usable response from {url}: {cause}; check that the server runs and is reachable, then try again"
+    )]
     Unavailable {
         /// The bucket's URL.
         url: String,
@@ -98,7 +100,9 @@ fn advice(status: u16, code: &str) -> &'static str {
             "use the URL and the region of the bucket's own endpoint"
         }
         (507, _) | (_, "QuotaExceeded") => "free space in the bucket",
-        (401 | 403, _) => "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions on the bucket",
+        (401 | 403, _) => {
+            "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions on the bucket"
+        }
         _ => "check the URL and the server's log",
     }
 }

@@ -159,7 +159,9 @@ impl Client {
             let page = page.map_err(|_| self.bad_response("it is not a listing of objects"))?;
             for object in page.contents {
                 let size = object.size.unwrap_or_default();
-                listing.objects.extend(relative(&object.key).map(|key| (key, size)));
+                listing
+                    .objects
+                    .extend(relative(&object.key).map(|key| (key, size)));
             }
             let directories = page.common_prefixes.iter();
             let directories = directories.filter_map(|common| relative(&common.prefix));
@@ -240,8 +242,16 @@ fn parse_url(url: &str, region: &str) -> Option<(Bucket, String)> {
     }
     let endpoint = format!("{}://{}", uri.scheme()?, uri.authority()?).parse().ok()?;
     let region = if region.is_empty() { "us-east-1" } else { region };
-    let bucket = Bucket::new(endpoint, UrlStyle::Path, segments.next()?.to_owned(), region.to_owned());
-    Some((bucket.ok()?, segments.map(|segment| format!("{segment}/")).collect()))
+    let bucket = Bucket::new(
+        endpoint,
+        UrlStyle::Path,
+        segments.next()?.to_owned(),
+        region.to_owned(),
+    );
+    Some((
+        bucket.ok()?,
+        segments.map(|segment| format!("{segment}/")).collect(),
+    ))
 }
 
 fn load_roots(ca_bundle: &[u8]) -> Result<RootCerts, String> {
