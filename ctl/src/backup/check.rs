@@ -10,6 +10,7 @@ use rpc::v1::BackupStart;
 use seal::{Key, KeyId};
 use state::{SCHEMA_LEVEL, State};
 
+use super::volumes::RecordedVolumes;
 use crate::error::CtlError;
 
 /// Bytes read at a time.
@@ -24,6 +25,8 @@ pub(crate) struct VerifiedBackup {
     pub(crate) key: KeyId,
     /// Its size.
     pub(crate) bytes: u64,
+    /// The snapshots of its claims. `None` if its objects could not be read.
+    pub(crate) volumes: Option<RecordedVolumes>,
 }
 
 impl VerifiedBackup {
@@ -82,20 +85,24 @@ pub(crate) fn error_with_path(path: &Path, cause: &CheckError) -> CtlError {
 }
 
 fn verify_stream<R: Read>(mut reader: Reader<R>) -> Result<VerifiedBackup, CheckError> {
-    match has_newer_schema_level(reader.start()) {
+    let state = match has_newer_schema_level(reader.start()) {
         // The records may have kinds that this version cannot decode. Checksums and tags still cover every byte.
-        true => while reader.next_chunk()?.is_some() {},
+        true => {
+            while reader.next_chunk()?.is_some() {}
+            None
+        }
         false => check_state(&mut reader)?,
-    }
+    };
     Ok(VerifiedBackup {
         start: reader.start().clone(),
         key: reader.key(),
         bytes: reader.offset(),
+        volumes: state.as_ref().map(RecordedVolumes::from_state),
     })
 }
 
-/// Reads all chunks and, if they can be decrypted, checks that they are the state that the backup describes.
-fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<(), CheckError> {
+/// Reads all chunks and, if they can be decrypted, returns their state after checking that the header describes it.
+fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<Option<State>, CheckError> {
     let mut failed = None;
     let mut sealed = false;
     let records = std::iter::from_fn(|| {
@@ -115,10 +122,12 @@ fn check_state<R: Read>(reader: &mut Reader<R>) -> Result<(), CheckError> {
     if let Some(cause) = failed {
         return Err(cause.into()); // this read error explains why the records ended too early
     }
-    if !sealed {
-        check_header(reader.start(), &state?)?;
+    if sealed {
+        return Ok(None);
     }
-    Ok(())
+    let state = state?;
+    check_header(reader.start(), &state)?;
+    Ok(Some(state))
 }
 
 /// Checks that the state matches the header.

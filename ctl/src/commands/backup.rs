@@ -7,6 +7,7 @@ use backup::atomic_file::AtomicFile;
 use backup::format::{Chunk, Writer};
 use backup::key::GeneratedKey;
 use model::Kind;
+use model::kinds::volume_operations::RestoreMode;
 use rpc::v1::backup_part::Part;
 use rpc::v1::{BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse};
 use seal::Key;
@@ -14,8 +15,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::volume::follow::{self, WaitArgs};
 use crate::age;
 use crate::backup::check::{self, VerifiedBackup};
+use crate::backup::s3::{LocalCopy, S3Object};
+use crate::backup::volumes::{self, RecordedVolumes, SnapshotChoice};
 use crate::backup::{key_error, read_key};
 use crate::cluster::Cluster;
 use crate::error::CtlError;
@@ -27,7 +31,7 @@ const PARTS_MAX: usize = 4;
 
 #[derive(clap::Args)]
 pub(crate) struct BackupArgs {
-    /// Backup file to write
+    /// Backup file to write, or s3:https://HOST/BUCKET/KEY
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Encrypt the backup with the key in this file: 32 random bytes in hex or base64
@@ -39,26 +43,40 @@ pub(crate) struct BackupArgs {
     /// Overwrite the backup file if it exists
     #[arg(long)]
     force: bool,
+    /// First back up and verify the data of all claims, and record their snapshots in the file
+    #[arg(long)]
+    volumes: bool,
+    /// BackupRepository for --volumes [default: the only one in each claim's namespace, or else in kube-system]
+    #[arg(long, value_name = "NAME", requires = "volumes")]
+    repository: Option<String>,
 }
 
 #[derive(clap::Args)]
 pub(crate) struct VerifyArgs {
-    /// Backup file to verify
+    /// Backup file to verify, or s3:https://HOST/BUCKET/KEY
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// File with the backup's encryption key; without it, only the checksums are verified
     #[arg(long, value_name = "KEY")]
     key_file: Option<PathBuf>,
+    /// Also read back all data of the recorded snapshots, through the nodes of the current cluster
+    #[arg(long, requires = "key_file")]
+    volumes: bool,
 }
 
 #[derive(clap::Args)]
 pub(crate) struct RestoreArgs {
-    /// Backup file to restore
+    /// Backup file to restore, or s3:https://HOST/BUCKET/KEY
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// File with the backup's encryption key (required)
     #[arg(long, value_name = "KEY")]
     key_file: Option<PathBuf>,
+    /// Also restore the data of the claims whose volumes are missing or empty
+    #[arg(long, value_name = "SNAPSHOTS", num_args = 0..=1, require_equals = true, default_missing_value = "recorded")]
+    volumes: Option<SnapshotChoice>,
+    #[command(flatten)]
+    wait: WaitArgs,
 }
 
 /// The source of a new backup's key.
@@ -95,15 +113,55 @@ impl<'a> KeySource<'a> {
 
 /// Runs `ctl cluster backup`.
 pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let path = &args.file;
-    if path.exists() && !args.force {
+    let remote = S3Object::parse(&args.file)?;
+    let exists = || remote.as_ref().map_or(Ok(args.file.exists()), S3Object::exists);
+    if exists()? && !args.force {
         return Err(CtlError::rejected(format!(
             "{} exists; use --force to overwrite it",
-            path.display()
+            args.file.display()
         )));
     }
     let source = KeySource::from_args(&args, out)?;
-    let key = source.key();
+    // One failed volume must not leave the cluster without a backup of its state.
+    let volumes = match args.volumes {
+        true => back_up_volumes(&args, cluster, out).await,
+        false => Ok(()),
+    };
+    let checked = write_state(&args, remote.as_ref(), &source, cluster, out).await?;
+    let start = &checked.start;
+    out.line(format_args!(
+        "cluster {} at revision {} is in {}: {} objects, {} bytes, sealed with key {}",
+        start.cluster_id,
+        start.revision,
+        args.file.display(),
+        total_objects(&start.counts),
+        checked.bytes,
+        checked.key
+    ))?;
+    if let Some(warning) = checked.warning() {
+        out.note(warning);
+    }
+    let mut claims = start.counts.iter();
+    if !args.volumes && claims.any(|of| of.kind == Kind::PersistentVolumeClaim.as_str() && of.count > 0) {
+        out.note("the backup contains PersistentVolumeClaims but not their data, which is on the disks of the nodes; --volumes includes it");
+    }
+    volumes
+}
+
+async fn back_up_volumes(args: &BackupArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let backups = volumes::backups(cluster, args.repository.as_deref().unwrap_or_default(), out).await?;
+    follow::submit(cluster, backups, &WaitArgs::default(), out).await
+}
+
+/// Writes the replicated state to a temporary file, verifies that file, and then renames or uploads it.
+async fn write_state(
+    args: &BackupArgs,
+    remote: Option<&S3Object>,
+    source: &KeySource<'_>,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<VerifiedBackup, CtlError> {
+    let (path, key) = (&args.file, source.key());
     let response = cluster
         .call(BackupRequest {}, async |mut api, request| {
             api.backup(request).await
@@ -113,7 +171,7 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
     let Some(Part::Start(start)) = next_part(&mut parts, cluster).await? else {
         return Err(CtlError::rejected("the cluster sent a backup without a header"));
     };
-    if let KeySource::Fresh(fresh, path) = &source {
+    if let KeySource::Fresh(fresh, path) = source {
         fresh.write(path).map_err(key_error)?;
         out.note(format_args!(
             "the key is in {}: store it separately from the backup, which cannot be restored without it",
@@ -121,7 +179,8 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
         ));
     }
     let failed = || format!("failed to write {}", path.display());
-    let (target, file) = AtomicFile::create(path).map_err(CtlError::io(failed()))?;
+    let local = remote.map_or_else(|| path.clone(), S3Object::local_path);
+    let (target, file) = AtomicFile::create(&local).map_err(CtlError::io(failed()))?;
     let writer = Writer::begin(BufWriter::new(file), &key, &start).map_err(CtlError::io(failed()))?;
     let meter = Meter::start();
     let show = |action: &str, bytes| {
@@ -143,29 +202,15 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
         .map_err(CtlError::io(failed()))?;
     // The file is read back, as a restore would read it, before it can replace an older backup.
     let checked = check::verify_file(target.temporary(), Some(&key))?;
-    drop(meter);
-    let placed = match args.force {
-        true => target.replace(),
-        false => target.persist_noclobber(),
-    };
-    placed.map_err(CtlError::io(failed()))?;
-    out.line(format_args!(
-        "cluster {} at revision {} is in {}: {} objects, {} bytes, sealed with key {}",
-        start.cluster_id,
-        start.revision,
-        path.display(),
-        total_objects(&start.counts),
-        checked.bytes,
-        checked.key
-    ))?;
-    if let Some(warning) = checked.warning() {
-        out.note(warning);
+    match remote {
+        Some(remote) => {
+            show("uploading", bytes);
+            remote.upload(target.temporary())?;
+        }
+        None if args.force => target.replace().map_err(CtlError::io(failed()))?,
+        None => target.persist_noclobber().map_err(CtlError::io(failed()))?,
     }
-    let mut claims = start.counts.iter();
-    if claims.any(|of| of.kind == Kind::PersistentVolumeClaim.as_str() && of.count > 0) {
-        out.note("the backup contains PersistentVolumeClaims but not their data, which is on the disks of the nodes");
-    }
-    Ok(())
+    Ok(checked)
 }
 
 /// Writes the chunks that follow the start message to the file, and passes their total size to `report`. Returns the file
@@ -206,13 +251,17 @@ async fn next_part(parts: &mut Streaming<BackupPart>, cluster: &Cluster) -> Resu
     Ok(message.and_then(|message| message.part))
 }
 
-/// Runs `ctl cluster verify`, which needs no cluster.
-pub(crate) fn verify(args: &VerifyArgs, out: &mut Output) -> Result<(), CtlError> {
+/// Runs `ctl cluster verify`, which needs a cluster only for the volumes.
+pub(crate) async fn verify(
+    args: VerifyArgs,
+    open: impl FnOnce() -> Result<Cluster, CtlError>,
+    out: &mut Output,
+) -> Result<(), CtlError> {
     let key = match &args.key_file {
         Some(path) => Some(read_key(path, out)?),
         None => None,
     };
-    let checked = check::verify_file(&args.file, key.as_ref())?;
+    let checked = check::verify_file(LocalCopy::fetch(&args.file)?.path(), key.as_ref())?;
     print_summary(&checked, out)?;
     let verdict = match (key, checked.warning()) {
         (Some(_), None) => {
@@ -224,7 +273,24 @@ pub(crate) fn verify(args: &VerifyArgs, out: &mut Output) -> Result<(), CtlError
         }
         (None, _) => "The checksums are right. Whether it opens, --key-file tells.",
     };
-    out.line(verdict)
+    out.line(verdict)?;
+    if !args.volumes {
+        return Ok(());
+    }
+    let volumes = recorded_volumes(&checked)?;
+    let operations = volumes.operations(RestoreMode::Verify, SnapshotChoice::Recorded);
+    follow::submit(&open()?, operations, &WaitArgs::default(), out).await?;
+    let missing = volumes.without_snapshot.iter();
+    let missing = Vec::from_iter(missing.map(|claim| format!("the backup records no snapshot of the claim {claim}")));
+    match missing.is_empty() {
+        true => out.line(format_args!("Snapshots that were read back: {}", volumes.count())),
+        false => Err(CtlError::Rejected(missing)),
+    }
+}
+
+fn recorded_volumes(checked: &VerifiedBackup) -> Result<&RecordedVolumes, CtlError> {
+    let newer = || CtlError::rejected("--volumes needs a ctl that supports the backup's schema level: upgrade ctl");
+    checked.volumes.as_ref().ok_or_else(newer)
 }
 
 fn print_summary(checked: &VerifiedBackup, out: &mut Output) -> Result<(), CtlError> {
@@ -264,11 +330,14 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     };
     let key = read_key(path, out)?;
     // The whole file is verified before any chunk is sent.
-    let VerifiedBackup { start, .. } = check::verify_file(&args.file, Some(&key))?;
+    let file = LocalCopy::fetch(&args.file)?;
+    let checked = check::verify_file(file.path(), Some(&key))?;
+    let volumes = args.volumes.map(|choice| Ok::<_, CtlError>((recorded_volumes(&checked)?, choice)));
+    let (volumes, start) = (volumes.transpose()?, &checked.start);
     let (parts, stream) = mpsc::channel(PARTS_MAX);
     let stream = ReceiverStream::new(stream);
     let response = cluster.call_once(stream, async |mut api, stream| api.restore(stream).await);
-    let (sent, response) = tokio::join!(send_backup(&args.file, &key, parts), response);
+    let (sent, response) = tokio::join!(send_backup(file.path(), &key, parts), response);
     sent?;
     let restored: RestoreResponse = response.map_err(|status| restore_error(cluster, status))?;
     out.line(format_args!(
@@ -279,7 +348,15 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
         restored.revision
     ))?;
     out.note("Join each node again with a new token and its old name; pods stay pending until then. Certificates of the old cluster are not valid in this one.");
-    Ok(())
+    let Some((volumes, choice)) = volumes else {
+        return Ok(());
+    };
+    for claim in &volumes.without_snapshot {
+        out.note(format_args!("warning: the backup records no snapshot of the claim {claim}, so its data is not restored"));
+    }
+    let operations = volumes.operations(RestoreMode::IfEmpty, choice);
+    let restored = follow::submit(cluster, operations, &args.wait, out).await;
+    restored.inspect_err(|_| out.note("The cluster's objects are restored. `ctl get volumerestores -A` shows the volumes, and `ctl volume restore PVC` repeats one."))
 }
 
 fn restore_error(cluster: &Cluster, status: Status) -> CtlError {

@@ -21,9 +21,9 @@ enum ClusterCommand {
     Members,
     /// Remove a running or failed controller from the cluster; its name can then be reused
     Remove(RemoveArgs),
-    /// Write the cluster's replicated state to an encrypted file. Volume data is not included
+    /// Write the cluster's replicated state to an encrypted file, and with --volumes back up all claims
     Backup(backup::BackupArgs),
-    /// Check the integrity of a backup and summarize it, without contacting a cluster
+    /// Check the integrity of a backup and summarize it; only --volumes contacts a cluster
     Verify(backup::VerifyArgs),
     /// Restore a backup into a new cluster to which nothing has been applied yet
     Restore(backup::RestoreArgs),
@@ -48,7 +48,7 @@ pub(crate) async fn run(
         ClusterCommand::Members => list_members(&open()?, out).await,
         ClusterCommand::Remove(args) => remove(args, &open()?, out).await,
         ClusterCommand::Backup(args) => backup::backup(args, &open()?, out).await,
-        ClusterCommand::Verify(args) => backup::verify(&args, out),
+        ClusterCommand::Verify(args) => backup::verify(args, open, out).await,
         ClusterCommand::Restore(args) => backup::restore(args, &open()?, out).await,
     }
 }

@@ -1,0 +1,117 @@
+//! A cluster backup that is an object on an S3 server: `s3:https://HOST/BUCKET/KEY`. `ctl` works on a temporary local copy.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use backup::atomic_file::AtomicFile;
+use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, SECRET_KEY_ENTRY};
+use s3_client::{Client, Config};
+
+use crate::error::CtlError;
+
+/// The prefix of an S3 location, as in restic.
+pub(crate) const SCHEME: &str = "s3:";
+/// The largest download: the largest state that a cluster restores, with the overhead of the file format.
+const BYTES_MAX: u64 = state::RESTORE_BYTES_MAX as u64 + (64 << 20);
+
+/// The object of a backup.
+pub(crate) struct S3Object {
+    client: Client,
+    key: String,
+    location: String,
+}
+
+/// A backup that can be read from a local path.
+pub(crate) enum LocalCopy<'a> {
+    /// The backup is a local file.
+    Original(&'a Path),
+    /// The backup was downloaded into this temporary file.
+    Downloaded(AtomicFile),
+}
+
+impl S3Object {
+    /// Returns `None` if `file` is a local path. The credentials come from the environment variables of the AWS CLI.
+    pub(crate) fn parse(file: &Path) -> Result<Option<Self>, CtlError> {
+        let Some(url) = file.to_str().and_then(|text| text.strip_prefix(SCHEME)) else {
+            return Ok(None);
+        };
+        // The bucket's URL has at least three slashes.
+        let parts = url.rsplit_once('/');
+        let Some((bucket, key)) = parts.filter(|(bucket, key)| bucket.matches('/').count() >= 3 && !key.is_empty()) else {
+            let message = format!("{SCHEME}{url} is not an S3 object; expected s3:https://HOST/BUCKET/KEY");
+            return Err(CtlError::Usage(message));
+        };
+        let ca_bundle = std::env::var_os("AWS_CA_BUNDLE").map(fs::read).transpose();
+        let ca_bundle = ca_bundle.map_err(CtlError::io("failed to read the file in AWS_CA_BUNDLE"))?;
+        let client = Client::new(&Config {
+            url: bucket,
+            region: &std::env::var("AWS_DEFAULT_REGION").unwrap_or_default(),
+            ca_bundle: &ca_bundle.unwrap_or_default(),
+            access_key_id: &required_variable(ACCESS_KEY_ENTRY)?,
+            secret_access_key: &required_variable(SECRET_KEY_ENTRY)?,
+        });
+        Ok(Some(Self {
+            client: client.map_err(convert)?,
+            key: key.to_owned(),
+            location: format!("{SCHEME}{url}"),
+        }))
+    }
+
+    pub(crate) fn exists(&self) -> Result<bool, CtlError> {
+        Ok(self.client.get_range(&self.key, 0..1).map_err(convert)?.is_some())
+    }
+
+    /// Stores a file atomically, and reads it back.
+    pub(crate) fn upload(&self, path: &Path) -> Result<(), CtlError> {
+        let content = fs::read(path).map_err(CtlError::io(format!("failed to read {}", path.display())))?;
+        self.client.put(&self.key, &content).map_err(convert)?;
+        match self.download()? == content {
+            true => Ok(()),
+            false => Err(CtlError::rejected(format!(
+                "{} differs from the uploaded backup: check the server, and run the backup again",
+                self.location
+            ))),
+        }
+    }
+
+    fn download(&self) -> Result<Vec<u8>, CtlError> {
+        let content = self.client.get(&self.key, BYTES_MAX).map_err(convert)?;
+        content.ok_or_else(|| CtlError::rejected(format!("{} does not exist", self.location)))
+    }
+
+    /// Returns the path beside which the temporary copy is created.
+    pub(crate) fn local_path(&self) -> PathBuf {
+        std::env::temp_dir().join(&self.key)
+    }
+}
+
+impl<'a> LocalCopy<'a> {
+    /// Downloads `file` if it is an S3 object.
+    pub(crate) fn fetch(file: &'a Path) -> Result<Self, CtlError> {
+        let Some(object) = S3Object::parse(file)? else {
+            return Ok(Self::Original(file));
+        };
+        let (content, path) = (object.download()?, object.local_path());
+        let written = AtomicFile::create(&path).and_then(|(copy, mut file)| file.write_all(&content).map(|()| copy));
+        let failed = CtlError::io(format!("failed to write a temporary copy of {}", object.location));
+        written.map(Self::Downloaded).map_err(failed)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        match self {
+            Self::Original(path) => path,
+            Self::Downloaded(copy) => copy.temporary(),
+        }
+    }
+}
+
+/// Returns an environment variable with a credential.
+pub(crate) fn required_variable(name: &str) -> Result<String, CtlError> {
+    let value = std::env::var(name).ok().filter(|value| !value.is_empty());
+    value.ok_or_else(|| CtlError::Usage(format!("an S3 location needs the environment variable {name}")))
+}
+
+fn convert(error: s3_client::Error) -> CtlError {
+    CtlError::rejected(error.to_string())
+}
