@@ -139,7 +139,7 @@ async fn attempt(operation: &Operation) -> Result<String, Failure> {
     match operation.object()?.object {
         Some(Any::VolumeBackup(it)) => backups::back_up(operation, &it.spec.unwrap_or_default()).await,
         Some(Any::VolumeRestore(it)) => backups::restore(operation, &it.spec.unwrap_or_default()).await,
-        Some(Any::VolumeMove(it)) => moves::run(operation, &it.spec.unwrap_or_default()).await,
+        Some(Any::VolumeMove(_)) => moves::run(operation).await,
         _ => Err(Failure::Permanent(format!(
             "{} is not an operation",
             operation.key

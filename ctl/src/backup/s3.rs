@@ -38,7 +38,9 @@ impl S3Object {
         };
         // The bucket's URL has at least three slashes.
         let parts = url.rsplit_once('/');
-        let Some((bucket, key)) = parts.filter(|(bucket, key)| bucket.matches('/').count() >= 3 && !key.is_empty()) else {
+        let Some((bucket, key)) =
+            parts.filter(|(bucket, key)| bucket.matches('/').count() >= 3 && !key.is_empty())
+        else {
             let message = format!("{SCHEME}{url} is not an S3 object; expected s3:https://HOST/BUCKET/KEY");
             return Err(CtlError::Usage(message));
         };
@@ -93,7 +95,8 @@ impl<'a> LocalCopy<'a> {
             return Ok(Self::Original(file));
         };
         let (content, path) = (object.download()?, object.local_path());
-        let written = AtomicFile::create(&path).and_then(|(copy, mut file)| file.write_all(&content).map(|()| copy));
+        let written =
+            AtomicFile::create(&path).and_then(|(copy, mut file)| file.write_all(&content).map(|()| copy));
         let failed = CtlError::io(format!("failed to write a temporary copy of {}", object.location));
         written.map(Self::Downloaded).map_err(failed)
     }

@@ -6,7 +6,9 @@ use client::volume_operations;
 use model::kinds::persistent_volume::is_provisioned;
 use model::kinds::volume_operations::{CLUSTER_TAG, Phase, RestoreMode};
 use model::{Kind, object};
-use proto::v1::{Object, PersistentVolume, PersistentVolumeClaim, VolumeBackup, VolumeBackupSpec, VolumeRestoreSpec};
+use proto::v1::{
+    Object, PersistentVolume, PersistentVolumeClaim, VolumeBackup, VolumeBackupSpec, VolumeRestoreSpec,
+};
 use state::State;
 use state::record::{controller_ref, millis};
 
@@ -37,22 +39,39 @@ impl RecordedVolumes {
     pub(crate) fn from_state(state: &State) -> Self {
         let mut newest = BTreeMap::new();
         for (key, record) in state.entries(Kind::VolumeBackup, None, None) {
-            if let Some(VolumeBackup { spec: Some(spec), status: Some(status), .. }) = record.typed::<VolumeBackup>()
+            if let Some(VolumeBackup {
+                spec: Some(spec),
+                status: Some(status),
+                ..
+            }) = record.typed::<VolumeBackup>()
                 && Phase::from_status(Some(status)) == Phase::Succeeded
             {
-                let found = (millis(status.completion_time.as_ref()), &spec.repository, &status.snapshot);
-                let known = newest.entry((key.namespace(), spec.claim_name.as_str())).or_insert(found);
+                let found = (
+                    millis(status.completion_time.as_ref()),
+                    &spec.repository,
+                    &status.snapshot,
+                );
+                let known = newest
+                    .entry((key.namespace(), spec.claim_name.as_str()))
+                    .or_insert(found);
                 *known = found.max(*known);
             }
         }
         let mut volumes = Self::default();
         for (key, record) in state.entries(Kind::PersistentVolumeClaim, None, None) {
-            let claim = record.typed::<PersistentVolumeClaim>().filter(|claim| is_lasting(claim));
-            if !claim.and_then(|claim| state.bound_volume(claim)).is_some_and(has_local_data) {
+            let claim = record
+                .typed::<PersistentVolumeClaim>()
+                .filter(|claim| is_lasting(claim));
+            if !claim
+                .and_then(|claim| state.bound_volume(claim))
+                .is_some_and(has_local_data)
+            {
                 continue;
             }
             let Some((_, repository, snapshot)) = newest.get(&(key.namespace(), key.name())) else {
-                volumes.without_snapshot.push(format!("{}/{}", key.namespace(), key.name()));
+                volumes
+                    .without_snapshot
+                    .push(format!("{}/{}", key.namespace(), key.name()));
                 continue;
             };
             let spec = VolumeRestoreSpec {
@@ -86,7 +105,11 @@ impl RecordedVolumes {
 }
 
 /// Builds a verified VolumeBackup for each claim that has data on a node, and notes the claims whose data is elsewhere.
-pub(crate) async fn backups(cluster: &Cluster, repository: &str, out: &mut Output) -> Result<Vec<Object>, CtlError> {
+pub(crate) async fn backups(
+    cluster: &Cluster,
+    repository: &str,
+    out: &mut Output,
+) -> Result<Vec<Object>, CtlError> {
     let list = async |kind: Kind| {
         let query = Query {
             kind: kind.as_str().to_owned(),
@@ -96,14 +119,21 @@ pub(crate) async fn backups(cluster: &Cluster, repository: &str, out: &mut Outpu
     };
     let volumes = list(Kind::PersistentVolume).await?;
     let names = |is_selected: fn(&PersistentVolume) -> bool| {
-        let selected = volumes.iter().filter(|it| object::of::<PersistentVolume>(it).is_some_and(is_selected));
+        let selected = volumes
+            .iter()
+            .filter(|it| object::of::<PersistentVolume>(it).is_some_and(is_selected));
         BTreeSet::from_iter(selected.map(|it| object::meta(it).name.as_str()))
     };
     let (local, foreign) = (names(has_local_data), names(|volume| !is_provisioned(volume)));
     let mut backups = Vec::new();
     for listed in list(Kind::PersistentVolumeClaim).await? {
-        let (claim, meta) = (object::of::<PersistentVolumeClaim>(&listed), object::meta(&listed));
-        let spec = claim.filter(|claim| is_lasting(claim)).and_then(|claim| claim.spec.as_ref());
+        let (claim, meta) = (
+            object::of::<PersistentVolumeClaim>(&listed),
+            object::meta(&listed),
+        );
+        let spec = claim
+            .filter(|claim| is_lasting(claim))
+            .and_then(|claim| claim.spec.as_ref());
         let volume = spec.map_or("", |spec| &spec.volume_name);
         if local.contains(volume) {
             let spec = VolumeBackupSpec {

@@ -281,7 +281,8 @@ pub(crate) async fn verify(
     let operations = volumes.operations(RestoreMode::Verify, SnapshotChoice::Recorded);
     follow::submit(&open()?, operations, &WaitArgs::default(), out).await?;
     let missing = volumes.without_snapshot.iter();
-    let missing = Vec::from_iter(missing.map(|claim| format!("the backup records no snapshot of the claim {claim}")));
+    let missing =
+        Vec::from_iter(missing.map(|claim| format!("the backup records no snapshot of the claim {claim}")));
     match missing.is_empty() {
         true => out.line(format_args!("Snapshots that were read back: {}", volumes.count())),
         false => Err(CtlError::Rejected(missing)),
@@ -289,7 +290,8 @@ pub(crate) async fn verify(
 }
 
 fn recorded_volumes(checked: &VerifiedBackup) -> Result<&RecordedVolumes, CtlError> {
-    let newer = || CtlError::rejected("--volumes needs a ctl that supports the backup's schema level: upgrade ctl");
+    let newer =
+        || CtlError::rejected("--volumes needs a ctl that supports the backup's schema level: upgrade ctl");
     checked.volumes.as_ref().ok_or_else(newer)
 }
 
@@ -332,7 +334,9 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     // The whole file is verified before any chunk is sent.
     let file = LocalCopy::fetch(&args.file)?;
     let checked = check::verify_file(file.path(), Some(&key))?;
-    let volumes = args.volumes.map(|choice| Ok::<_, CtlError>((recorded_volumes(&checked)?, choice)));
+    let volumes = args
+        .volumes
+        .map(|choice| Ok::<_, CtlError>((recorded_volumes(&checked)?, choice)));
     let (volumes, start) = (volumes.transpose()?, &checked.start);
     let (parts, stream) = mpsc::channel(PARTS_MAX);
     let stream = ReceiverStream::new(stream);
@@ -352,7 +356,9 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
         return Ok(());
     };
     for claim in &volumes.without_snapshot {
-        out.note(format_args!("warning: the backup records no snapshot of the claim {claim}, so its data is not restored"));
+        out.note(format_args!(
+            "warning: the backup records no snapshot of the claim {claim}, so its data is not restored"
+        ));
     }
     let operations = volumes.operations(RestoreMode::IfEmpty, choice);
     let restored = follow::submit(cluster, operations, &args.wait, out).await;

@@ -3,6 +3,7 @@
 mod backup;
 pub(crate) mod follow;
 mod list;
+mod move_claim;
 mod repository;
 mod restore;
 
@@ -32,6 +33,8 @@ enum VolumeCommand {
     Restore(restore::RestoreArgs),
     /// Read all data of a snapshot back and check it, without writing anything
     Verify(restore::VerifyArgs),
+    /// Move a claim's data and its pods to another node
+    Move(move_claim::MoveArgs),
 }
 
 /// Runs `ctl volume`.
@@ -42,6 +45,7 @@ pub(crate) async fn run(args: VolumeArgs, cluster: &Cluster, out: &mut Output) -
         VolumeCommand::List(args) => list::run(args, cluster, out).await,
         VolumeCommand::Restore(args) => restore::restore(args, cluster, out).await,
         VolumeCommand::Verify(args) => restore::verify(args, cluster, out).await,
+        VolumeCommand::Move(args) => move_claim::run(args, cluster, out).await,
     }
 }
 
