@@ -115,6 +115,11 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
             "Unschedulable pods, on the leader",
             figures.unschedulable_pods(),
         ),
+        (
+            "backup_repositories_failing",
+            "BackupRepositories with a failed or overdue scheduled backup",
+            number(volume_operations::failing_repositories(&state) as u64),
+        ),
     ] {
         gauge(&mut registry, name, help, value);
     }

@@ -42,5 +42,6 @@ pub(crate) mod token;
 pub(crate) mod top;
 pub(crate) mod ui;
 pub(crate) mod version;
+pub(crate) mod volume;
 pub(crate) mod wait;
 pub(crate) mod why;

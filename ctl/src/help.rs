@@ -20,7 +20,7 @@ const GROUPS: &[(&str, &str)] = &[
     ),
     (
         "Cluster management commands",
-        "cluster token auth cordon uncordon drain taint dev",
+        "cluster volume token auth cordon uncordon drain taint dev",
     ),
     ("Advanced commands", "patch wait label annotate"),
     (

@@ -151,6 +151,8 @@ commands! {
     Auth(commands::auth::AuthArgs),
     /// List or remove controllers; back up or restore the cluster
     Cluster(commands::cluster::ClusterArgs),
+    /// Back up, restore, move and import the data of PersistentVolumeClaims
+    Volume(commands::volume::VolumeArgs),
     /// Manage the contexts in the client configuration
     Config(commands::config::ConfigArgs),
     /// Run a development cluster on this machine
@@ -261,6 +263,7 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Token(args) => commands::token::run(args, &open()?, out).await,
         CtlCommand::Auth(args) => commands::auth::run(args, &open()?, &path, used, out).await,
         CtlCommand::Cluster(args) => commands::cluster::run(args, open, out).await,
+        CtlCommand::Volume(args) => commands::volume::run(args, &open()?, out).await,
         CtlCommand::Config(args) => commands::config::run(args, &path, used, out),
         CtlCommand::Dev(args) => dev::run(args, path, out).await,
         CtlCommand::ApiResources(args) => commands::api_resources::run(&args, out),

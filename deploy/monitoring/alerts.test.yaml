@@ -141,6 +141,16 @@ tests:
           - {labels: '{alertname="BulkheadAgentDisconnected", instance="n1"}', value: 1}
           - {labels: '{alertname="BulkheadNodeLost"}', value: 1}
           - {labels: '{alertname="BulkheadPodsUnschedulable"}', value: 1}
+  - name: a scheduled volume backup has failed
+    interval: 1m
+    input_series:
+      - {series: 'bulkhead_raft_leads{instance="c1"}', values: 1x30}
+      - {series: 'bulkhead_backup_repositories_failing{instance="c1"}', values: 1x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="BulkheadVolumeBackupFailing"}', value: 1}
   - name: a node has network problems
     interval: 1m
     input_series:

@@ -89,6 +89,13 @@ groups:
         annotations:
           summary: "Pods that fit on no node: {{ $value }}."
           description: Run `ctl why` on a pending pod.
+      - alert: BulkheadVolumeBackupFailing
+        expr: max(bulkhead_backup_repositories_failing and bulkhead_raft_leads == 1) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "BackupRepositories with a failed or overdue backup: {{ $value }}."
+          description: Run `ctl get backuprepositories -A -o wide`.
       - alert: BulkheadAgentDisconnected
         expr: bulkhead_agent_session_connected == 0
         for: 2m

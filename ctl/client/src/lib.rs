@@ -16,4 +16,5 @@ pub mod object_diff;
 pub mod rollout;
 pub mod unified_diff;
 pub mod volume_claims;
+pub mod volume_operations;
 pub mod write;
