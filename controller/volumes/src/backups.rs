@@ -11,4 +11,5 @@ mod schedule;
 pub(crate) use create::back_up;
 pub use listing::list_snapshots;
 pub(crate) use restore::restore;
+pub use schedule::failing_repositories;
 pub(crate) use schedule::plan_schedules;

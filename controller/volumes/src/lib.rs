@@ -23,6 +23,6 @@ mod replace;
 mod slots;
 mod store;
 
-pub use backups::list_snapshots;
+pub use backups::{failing_repositories, list_snapshots};
 pub use cluster::{Cluster, NodeCall};
 pub use driver::{Changes, run};

@@ -45,6 +45,13 @@ struct ScheduledClaim<'a> {
     backups: &'a [&'a Object],
 }
 
+/// Returns the number of BackupRepositories with a failed or overdue scheduled backup.
+pub fn failing_repositories(state: &State) -> usize {
+    let stored = state.entries(Kind::BackupRepository, None, None);
+    let statuses = stored.filter_map(|(_, record)| record.typed::<BackupRepository>()?.status.as_ref());
+    statuses.filter(|status| !status.failure.is_empty()).count()
+}
+
 pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
     let mut plan = SchedulePlan::default();
     let history = collect_history(state);
