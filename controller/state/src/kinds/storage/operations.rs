@@ -16,7 +16,8 @@ impl State {
         let operations = Vec::from_iter(stored.map(|(key, record)| (key.clone(), record.object(key))));
         for (key, mut operation) in operations {
             let status = volume_operations::status_mut(&mut operation);
-            let Some(status) = status.filter(|status| !Phase::from_status(Some(&**status)).is_finished()) else {
+            let Some(status) = status.filter(|status| !Phase::from_status(Some(&**status)).is_finished())
+            else {
                 continue;
             };
             Phase::Failed.as_str().clone_into(&mut status.phase);

@@ -139,12 +139,19 @@ fn validate_bucket(bucket: &BackupBucket, errors: &mut Errors) {
         errors.check("spec.s3.url", validate_s3_url(&bucket.url));
     }
     if !bucket.region.is_empty() {
-        errors.check("spec.s3.region", crate::name::validate_label_value(&bucket.region));
+        errors.check(
+            "spec.s3.region",
+            crate::name::validate_label_value(&bucket.region),
+        );
     }
     let bundle = String::from_utf8_lossy(&bucket.ca_bundle);
-    let has_only_certificates = bundle.contains("-----BEGIN CERTIFICATE-----") && !bundle.contains("PRIVATE KEY");
+    let has_only_certificates =
+        bundle.contains("-----BEGIN CERTIFICATE-----") && !bundle.contains("PRIVATE KEY");
     if !bundle.is_empty() && !has_only_certificates {
-        errors.add("spec.s3.caBundle", "must contain PEM certificates and no private key");
+        errors.add(
+            "spec.s3.caBundle",
+            "must contain PEM certificates and no private key",
+        );
     }
 }
 
