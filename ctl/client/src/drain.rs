@@ -1,6 +1,7 @@
 //! Cordons nodes, and evicts their pods as far as PodDisruptionBudgets allow.
 
 mod evict;
+pub mod volumes;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -69,13 +70,12 @@ pub async fn set_unschedulable(
         .map_err(|status| cluster.convert_status(status))
 }
 
-/// Evicts the pods of cordoned nodes, and waits until they are deleted. If a pod needs an option that is not set, no pod is evicted.
-pub async fn run(
+/// Returns the pods of the nodes. Fails if one of them needs an option that is not set.
+async fn drainable_pods(
     cluster: &Cluster,
     nodes: &[String],
     options: &Options,
-    report: &mut Report<'_>,
-) -> Result<(), CtlError> {
+) -> Result<Vec<Object>, CtlError> {
     let mut pods = Vec::new();
     for node in nodes {
         pods.extend(cluster.list(&pods_on(node)).await?.items);
@@ -84,9 +84,20 @@ pub async fn run(
         .iter()
         .filter_map(|pod| blocking_reason(pod, options))
         .collect();
-    if !reasons.is_empty() {
-        return Err(CtlError::Rejected(reasons));
+    match reasons.is_empty() {
+        true => Ok(pods),
+        false => Err(CtlError::Rejected(reasons)),
     }
+}
+
+/// Evicts the pods of cordoned nodes, and waits until they are deleted. If a pod needs an option that is not set, no pod is evicted.
+pub async fn run(
+    cluster: &Cluster,
+    nodes: &[String],
+    options: &Options,
+    report: &mut Report<'_>,
+) -> Result<(), CtlError> {
+    let pods = drainable_pods(cluster, nodes, options).await?;
     let (stay, pods): (Vec<Object>, Vec<Object>) = pods.into_iter().partition(is_active_daemon_pod);
     if !stay.is_empty() {
         let names: Vec<String> = stay.iter().map(object::display).collect();

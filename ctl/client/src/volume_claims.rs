@@ -60,7 +60,7 @@ pub async fn local_volume_warnings(cluster: &Cluster, pods: &[Object]) -> Result
         let mut own = homes.iter().filter(|(_, claim)| claim.namespace == meta.namespace);
         let (node, claim) = own.find(|(_, claim)| uses_claim(pod, &claim.name))?;
         Some(format!(
-            "pod/{} (namespace {}) cannot move: the data of pvc/{} is on {node}, so its replacement stays pending until `ctl uncordon {node}`",
+            "pod/{} (namespace {}) cannot move: the data of pvc/{} is on {node}, so its replacement stays pending until `ctl uncordon {node}` or `ctl drain {node} --move-volumes`",
             meta.name, meta.namespace, claim.name
         ))
     });

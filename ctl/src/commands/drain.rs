@@ -5,6 +5,7 @@ use client::drain::{self, Event, Options};
 
 use crate::cluster::Cluster;
 use crate::commands::cordon;
+use crate::commands::volume::follow::{self, WaitArgs};
 use crate::error::CtlError;
 use crate::output::Output;
 use crate::progress::{Meter, Status};
@@ -30,6 +31,9 @@ pub(crate) struct DrainArgs {
     /// Delete pods instead of evicting them, which bypasses PodDisruptionBudgets
     #[arg(long)]
     disable_eviction: bool,
+    /// First move the pods that have PersistentVolumeClaims on the nodes, together with their data
+    #[arg(long)]
+    move_volumes: bool,
     /// How long to wait for PodDisruptionBudgets, and for each pod to terminate; 0 waits forever
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::parse_timeout)]
     timeout: u64,
@@ -47,6 +51,9 @@ pub(crate) async fn run(args: DrainArgs, cluster: &Cluster, out: &mut Output) ->
         disable_eviction: args.disable_eviction,
         timeout: args.timeout,
     };
+    if args.move_volumes {
+        move_volumes(cluster, &nodes, &options, out).await?;
+    }
     let meter = Meter::start();
     let (mut evicted, mut pods) = (0, 0);
     let mut print = |event: Event<'_>| {
@@ -71,4 +78,21 @@ pub(crate) async fn run(args: DrainArgs, cluster: &Cluster, out: &mut Output) ->
         out.line(format_args!("node/{node} drained"))?;
     }
     Ok(())
+}
+
+/// Moves the volumes that pods use away from the nodes. If a move fails, the drain stops before it evicts the other pods.
+async fn move_volumes(
+    cluster: &Cluster,
+    nodes: &[String],
+    options: &Options,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    let plan = drain::volumes::plan(cluster, nodes, options).await?;
+    for note in plan.notes {
+        out.note(note);
+    }
+    match plan.moves.is_empty() {
+        true => Ok(()),
+        false => follow::submit(cluster, plan.moves, &WaitArgs::default(), out).await,
+    }
 }
