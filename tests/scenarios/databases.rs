@@ -3,6 +3,7 @@
 
 mod etcd;
 mod kills;
+mod moves;
 pub(crate) mod postgres;
 mod power_cuts;
 mod replica;

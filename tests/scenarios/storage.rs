@@ -2,4 +2,5 @@
 
 mod backup;
 mod interrupted_restore;
+mod moves;
 mod persistent_volumes;
