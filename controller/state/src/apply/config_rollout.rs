@@ -1,0 +1,66 @@
+//! Raises the generation of the workloads whose configuration a command has changed.
+//!
+//! This happens in the same command, so no client can see new values together with a workload that still counts as rolled out. `kubectl
+//! rollout status` then waits for the rollout, although it knows nothing of ConfigMaps.
+
+use std::collections::BTreeSet;
+
+use model::config_rollout::{self, Workload};
+use model::{Kind, object};
+
+use super::ApplyContext;
+use crate::change::{BeforeAfter, Change};
+use crate::key::ObjectKey;
+use crate::record::Record;
+use crate::schema_level::CONFIG_ROLLOUTS;
+
+impl ApplyContext {
+    /// Marks the users of the ConfigMaps and Secrets whose values this command has changed.
+    pub(super) fn mark_config_users(&mut self) {
+        let index = &self.state.indices.config_users;
+        if index.is_empty() || self.state.level() < CONFIG_ROLLOUTS {
+            return;
+        }
+        let mut users = BTreeSet::new();
+        for source in self.changes.iter().filter_map(changed_source) {
+            users.extend(index.users_of(&source).cloned());
+        }
+        let first_revision = self.changes.first().map_or(0, |change| change.revision);
+        for key in users {
+            self.mark_config_user(key, first_revision);
+        }
+    }
+
+    fn mark_config_user(&mut self, key: ObjectKey, first_revision: u64) {
+        let record = self.state.records.get(&key);
+        let Some(record @ Record::Whole(stored)) = record.filter(|record| !record.is_terminating()) else {
+            return;
+        };
+        let mut status = Workload::from_object(stored).and_then(|workload| workload.status.cloned());
+        // The leader waits briefly for the rest of a change, unless this command has written the workload too.
+        if let Some(status) = &mut status
+            && record.resource_version() < first_revision
+        {
+            status.change_time.get_or_insert(self.time);
+        }
+        let mut marked = stored.as_ref().clone();
+        config_rollout::set_status(&mut marked, status);
+        let meta = object::meta_mut(&mut marked);
+        meta.generation = meta.generation.saturating_add(1);
+        self.store(key, marked);
+    }
+}
+
+/// Returns the key of a ConfigMap or Secret that was created, deleted or given other values.
+fn changed_source(change: &Change) -> Option<ObjectKey> {
+    if !matches!(change.kind(), Some(Kind::ConfigMap | Kind::Secret)) {
+        return None;
+    }
+    match change.before_after() {
+        BeforeAfter::Whole {
+            before: Some(before),
+            after: Some(after),
+        } if config_rollout::has_same_values(before, after) => None,
+        _ => ObjectKey::from_object(change.object()),
+    }
+}
