@@ -4,6 +4,7 @@ mod acme;
 mod admission;
 mod autoscaler;
 mod certificate;
+mod config_rollout;
 mod cron_job;
 mod disruption_budget;
 mod gateway;
@@ -154,6 +155,7 @@ impl Diagnoser<'_> {
                 .diagnose_gateway_api(object)
                 .unwrap_or_else(|| self.generic_causes(object)),
         };
+        causes.extend(config_rollout::causes(object));
         causes.extend(self.blocked_by_finalizers(object));
         causes.extend(self.terminating_namespace(object));
         causes

@@ -1,6 +1,7 @@
 //! Scenarios of pods and their workload controllers.
 
 mod autoscaling;
+mod config_rollouts;
 mod daemon_sets;
 mod debugging;
 mod deployments;

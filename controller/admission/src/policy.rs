@@ -5,7 +5,7 @@
 use model::annotations::encryption;
 use model::kinds::service::{LOAD_BALANCER, uses_built_in_balancer};
 use model::pod_security::{ENFORCE, Level, Policy, SETTINGS_NAMESPACE, Standard};
-use model::{Kind, object};
+use model::{Kind, config_rollout, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Namespace, Object, ObjectMeta, PodSpec, PodTemplateSpec, Service};
 use rpc::v1::{Refusal, Warning};
@@ -107,6 +107,14 @@ impl PolicyCheck<'_> {
     fn check_workload(&mut self, one: &AdmittedItem) {
         if !object::kind(&one.object).creates_pods() {
             return;
+        }
+        if let Some(workload) = config_rollout::Workload::from_object(&one.object)
+            && workload.is_enabled()
+            && let Some(message) =
+                config_rollout::limit_error(config_rollout::sources(workload.template).len())
+        {
+            self.refusals
+                .push(refusal(one.item, "spec.template.spec", Reason::Invalid, message));
         }
         let policy = self.after.pod_security(&object::meta(&one.object).namespace);
         if policy.warn.level.max(policy.audit.level) > Level::Privileged

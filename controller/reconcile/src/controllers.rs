@@ -13,6 +13,7 @@
 
 mod address_pool;
 mod admission_policy;
+mod config_rollout;
 mod crd;
 mod cron_job;
 mod daemon_set;
@@ -115,7 +116,7 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     },
     Controller {
         kinds: &[Kind::Deployment],
-        reconcile: deployment::reconcile,
+        reconcile: |view, key| config_rollout::reconcile_before(deployment::reconcile, view, key),
     },
     Controller {
         kinds: &[Kind::ReplicaSet, Kind::ReplicationController],
@@ -135,11 +136,11 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     },
     Controller {
         kinds: &[Kind::StatefulSet],
-        reconcile: stateful_set::reconcile,
+        reconcile: |view, key| config_rollout::reconcile_before(stateful_set::reconcile, view, key),
     },
     Controller {
         kinds: &[Kind::DaemonSet],
-        reconcile: daemon_set::reconcile,
+        reconcile: |view, key| config_rollout::reconcile_before(daemon_set::reconcile, view, key),
     },
     Controller {
         kinds: &[Kind::CronJob],

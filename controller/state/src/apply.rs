@@ -1,6 +1,7 @@
 //! Applies one Raft command, atomically and identically on every member.
 
 mod check;
+mod config_rollout;
 mod daemon_set;
 mod delete;
 mod evict;
@@ -249,6 +250,7 @@ impl ApplyContext {
         }
         self.drop_abandoned_restore();
         self.dispatch(command)?;
+        self.mark_config_users();
         self.update_quota_status();
         Ok(())
     }

@@ -22,6 +22,7 @@ use crate::fit::NodeInfos;
 use crate::fit::node_load::NodeLoad;
 use crate::key::ObjectKey;
 use crate::kinds::admission_policies;
+use crate::kinds::config_users::ConfigUsers;
 use crate::kinds::crds;
 use crate::kinds::disruption_budgets::Budgets;
 use crate::kinds::pod_cidr::first_address;
@@ -55,6 +56,8 @@ pub(crate) struct Indices {
     pub(crate) budgets: Budgets,
     /// The usage of ResourceQuotas, and the LimitRanges.
     pub(crate) quotas: Quotas,
+    /// The workloads that copy each ConfigMap and Secret.
+    pub(crate) config_users: ConfigUsers,
     /// CustomResourceDefinitions.
     pub(crate) definitions: Definitions,
     /// Admission policies and their bindings.
@@ -78,6 +81,7 @@ impl Indices {
             default_account_bindings,
             budgets,
             quotas,
+            config_users,
             definitions,
             admission_policies: policies,
             node_infos: slots,
@@ -87,6 +91,7 @@ impl Indices {
         default_account_bindings.update(key, old, new);
         budgets.update(records, key, old, new);
         quotas.update(records, key, old, new);
+        config_users.update(key, old, new);
         crds::update_index(definitions, key, new);
         admission_policies::update_index(policies, key, new);
         slots.update(key, new);

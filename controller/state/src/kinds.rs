@@ -3,6 +3,7 @@
 pub mod address_pools;
 pub(crate) mod admission_policies;
 pub mod api_access;
+pub(crate) mod config_users;
 pub(crate) mod crds;
 pub mod disruption_budgets;
 pub mod encryption;

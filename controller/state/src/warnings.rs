@@ -2,6 +2,7 @@
 //! fails later, so the warning is the user's only notice.
 
 mod acme;
+mod config_rollout;
 mod ingress;
 mod misleading;
 mod other_controllers;
@@ -212,6 +213,7 @@ impl WarningContext<'_> {
         warnings.extend(other_controllers::warnings(self.state, object));
         warnings.extend(runtime_class::class_warning(object));
         warnings.extend(misleading::warning(object));
+        warnings.extend(self.pin_warnings(object));
         warnings.extend(self.rbac_and_priority_warnings(object));
         warnings
     }

@@ -192,6 +192,12 @@ impl Cluster {
 
     /// Returns all matching objects at one revision.
     pub async fn list(&self, query: &Query) -> Result<ListResponse, CtlError> {
+        let listed = self.fetch_list(query).await;
+        listed.map_err(|status| self.convert_status(status))
+    }
+
+    /// As [`Self::list`], for callers that distinguish errors by their code.
+    pub async fn fetch_list(&self, query: &Query) -> Result<ListResponse, Status> {
         let mut all = ListResponse::default();
         let mut restarts = 0;
         loop {
@@ -218,7 +224,7 @@ impl Cluster {
                     all = ListResponse::default();
                     continue;
                 }
-                Err(status) => return Err(self.convert_status(status)),
+                Err(status) => return Err(status),
             };
             all.items.extend(page.items);
             all.revision = page.revision;

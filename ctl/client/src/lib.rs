@@ -7,6 +7,7 @@ pub mod age;
 pub mod bearer;
 pub mod cluster;
 pub mod config;
+pub mod config_rollout;
 pub mod custom;
 pub mod drain;
 pub mod error;

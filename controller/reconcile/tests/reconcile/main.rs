@@ -10,6 +10,7 @@ mod apply;
 mod autoscaler;
 mod ca_rotation;
 mod claims;
+mod config_rollout;
 mod cron_job;
 mod daemon_set;
 mod deletion;

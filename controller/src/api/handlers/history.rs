@@ -179,6 +179,7 @@ fn restore_item(state: &State, wanted: Past, applied: &[LastApply]) -> ApplyItem
         .unwrap_or_default();
     let mut object = wanted.object;
     if let Some(object) = &mut object {
+        model::config_rollout::keep_live_versions(object, live.as_ref());
         let meta = object::meta_mut(object);
         // Drop references to deleted owners, or the garbage collector would delete the object again.
         meta.owner_references

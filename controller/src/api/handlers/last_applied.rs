@@ -141,7 +141,9 @@ fn find_template<'a>(past: &'a [Past], template: &PodTemplateSpec) -> Option<&'a
         .iter()
         .rposition(|past| past.created || past.object.is_none());
     let mut own = past.iter().skip(first.unwrap_or(0));
-    own.rfind(|past| past.object.as_ref().and_then(template_of) == Some(template))
+    // The history has a client's write as it was before the leader updated the configuration versions.
+    let is_same = |recorded| model::config_rollout::equal_without_versions(recorded, template);
+    own.rfind(|past| past.object.as_ref().and_then(template_of).is_some_and(is_same))
 }
 
 fn empty_last_applied(one: &LastApply, live: &Object) -> LastApply {

@@ -17,6 +17,7 @@ use super::{Rejection, RejectionReason, reject};
 use crate::key::ObjectKey;
 use crate::kinds::job;
 use crate::record::{Record, Template, controller_ref};
+use crate::schema_level::CONFIG_ROLLOUTS;
 use crate::store::State;
 
 impl State {
@@ -56,8 +57,21 @@ impl State {
         Ok(create.admitted.clone().unwrap_or(own))
     }
 
-    /// Returns the template of an owner's new pods.
+    /// Returns the template of an owner's new pods, with references to the copies of their configuration.
     fn owner_template(
+        &self,
+        owner: &ObjectKey,
+        record: &Record,
+        revision: &str,
+    ) -> Result<PodTemplateSpec, Rejection> {
+        let mut template = self.stored_owner_template(owner, record, revision)?;
+        if self.level() >= CONFIG_ROLLOUTS {
+            model::config_rollout::use_copies(&mut template);
+        }
+        Ok(template)
+    }
+
+    fn stored_owner_template(
         &self,
         owner: &ObjectKey,
         record: &Record,

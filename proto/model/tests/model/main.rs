@@ -6,6 +6,7 @@ mod admission_policies;
 mod at_most_once;
 mod autoscalers;
 mod cel_rules;
+mod config_rollouts;
 mod crds;
 mod cron_jobs;
 mod daemon_sets;
