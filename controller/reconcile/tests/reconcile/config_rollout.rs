@@ -1,10 +1,11 @@
 //! Configuration rollouts in a simulated cluster: copies, pins and their removal, for each kind of workload.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::config_rollout::{self, ANNOTATION, Versions, Workload};
 use model::rules::Progress;
 use model::{Kind, object};
+use proptest::prelude::*;
 use proto::state::v1::DeleteOp;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ConfigMap, Object, Pod, PodTemplateSpec, Secret, env_from_source};
@@ -338,4 +339,81 @@ fn nothing_is_copied_below_the_schema_level() {
     ]);
     fixture.assert_values("1");
     assert_eq!(fixture.copies(Kind::ConfigMap), []);
+}
+
+/// One event of the property test.
+#[derive(Clone, Debug)]
+enum Incident {
+    Value(u8),
+    Image(u8),
+    /// Restores one of the templates so far, whose revision may have been pruned.
+    Rollback(prop::sample::Index),
+    DeletePod(prop::sample::Index),
+    NewLeader,
+}
+
+fn any_incident() -> impl Strategy<Value = Incident> {
+    prop_oneof![
+        3 => (1..4_u8).prop_map(Incident::Value),
+        1 => (1..3_u8).prop_map(Incident::Image),
+        2 => any::<prop::sample::Index>().prop_map(Incident::Rollback),
+        1 => any::<prop::sample::Index>().prop_map(Incident::DeletePod),
+        1 => Just(Incident::NewLeader),
+    ]
+}
+
+impl Fixture {
+    fn inject(&mut self, incident: &Incident, templates: &[PodTemplateSpec]) {
+        match incident {
+            Incident::Value(value) => self.cluster.put(config_map("app", &value.to_string())),
+            Incident::Image(tag) => self.cluster.put(workload(self.kind, &format!("web:{tag}"))),
+            Incident::Rollback(index) => {
+                let mut workload = self.workload();
+                *object::workload_mut(&mut workload).unwrap().template = Some(index.get(templates).clone());
+                self.cluster.put(workload);
+            }
+            Incident::DeletePod(index) => {
+                let pods = self.cluster.pods();
+                if !pods.is_empty() {
+                    let name = &index.get(&pods).metadata.as_ref().unwrap().name;
+                    self.cluster
+                        .apply(&transaction(self.cluster.now, vec![delete("Pod", name)]));
+                }
+            }
+            // The simulation rebuilds a reconciler that has missed a change.
+            Incident::NewLeader => {
+                let unseen = config_map("unseen", &self.cluster.state.revision().to_string());
+                run(&mut self.cluster.state, self.cluster.now, vec![put(unseen)]);
+                self.cluster.step();
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn value_of_a_pod_never_changes_or_disappears(
+        kind in prop::sample::select(KINDS.to_vec()),
+        incidents in prop::collection::vec((any_incident(), 0..10_usize), 1..10),
+    ) {
+        let mut fixture = Fixture::new(kind);
+        let (mut templates, mut values) = (Vec::new(), BTreeMap::new());
+        for (incident, steps) in incidents {
+            templates.push(fixture.template());
+            fixture.inject(&incident, &templates);
+            for _ in 0..steps {
+                fixture.cluster.step();
+                for pod in fixture.cluster.pods() {
+                    let value = fixture.value(&pod);
+                    let first = values.entry(pod.metadata.unwrap().uid).or_insert_with(|| value.clone());
+                    prop_assert_eq!(&value, &*first);
+                }
+            }
+        }
+        fixture.set_value("last");
+        fixture.assert_values("last");
+        prop_assert!(fixture.copies(Kind::ConfigMap).len() <= fixture.revision_count());
+    }
 }
