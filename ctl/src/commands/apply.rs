@@ -101,8 +101,10 @@ pub(crate) async fn run(
     print_warnings(&manifests, &response, out);
     let suffix = if dry_run { " (server dry run)" } else { "" };
     let revision = response.revision;
-    let applied = print_results(&args, response, suffix, out)?;
+    let mut applied = print_results(&args, response, suffix, out)?;
     if args.wait && !dry_run {
+        let users = client::config_rollout::users(cluster, &applied).await?;
+        applied.extend(users);
         watch_until::until_all_ready(cluster, applied, revision, args.timeout, out).await?;
     }
     Ok(())
