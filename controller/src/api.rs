@@ -62,6 +62,7 @@ pub(crate) struct Service {
     audit: Audit,
     /// One permit for each concurrent backup.
     backups: Arc<Semaphore>,
+    simulations: rpc::load::Quota,
     /// True when this member stops.
     stopped: tokio::sync::watch::Receiver<bool>,
 }
@@ -109,6 +110,7 @@ impl Service {
             authorities,
             audit,
             backups: Arc::new(Semaphore::new(handlers::backup::BACKUPS_MAX)),
+            simulations: handlers::simulate::quota(),
             stopped,
         }
     }

@@ -37,6 +37,7 @@ pub(crate) mod run;
 pub(crate) mod scale;
 pub(crate) mod seccomp;
 pub(crate) mod set;
+pub(crate) mod simulate;
 pub(crate) mod taint;
 pub(crate) mod token;
 pub(crate) mod top;

@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Basic commands", "get create run expose set edit delete explain"),
     (
         "Deploy commands",
-        "apply diff check rollout scale autoscale history undo image",
+        "apply diff check simulate rollout scale autoscale history undo image",
     ),
     (
         "Troubleshooting and debugging commands",

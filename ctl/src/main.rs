@@ -77,6 +77,8 @@ commands! {
     Diff(commands::diff::DiffArgs),
     /// Report how manifests or an existing Kubernetes cluster would behave on Bulkhead
     Check(commands::check::CheckArgs),
+    /// Predict the effect of manifests, a drain, or lost or added nodes, without changing anything
+    Simulate(commands::simulate::SimulateArgs),
     /// List objects, or print them as YAML or JSON
     Get(commands::get::GetArgs),
     /// Show the details and recent events of objects
@@ -222,6 +224,9 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Get(args) => commands::get::run(args, &open()?, global.namespace.as_deref(), out).await,
         CtlCommand::Check(args) => {
             commands::check::run(args, global.context.as_deref(), global.namespace.as_deref(), out).await
+        }
+        CtlCommand::Simulate(args) => {
+            commands::simulate::run(args, open, global.namespace.as_deref(), out).await
         }
         CtlCommand::Describe(args) => commands::describe::run(args, &open()?, out).await,
         CtlCommand::Delete(args) => {

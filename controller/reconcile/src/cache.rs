@@ -23,6 +23,7 @@ mod queue;
 pub(crate) mod retries;
 mod schedule_at_creation;
 mod scheduling_queue;
+mod settled;
 mod triggers;
 
 pub use batch::Batch;

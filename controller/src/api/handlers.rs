@@ -26,7 +26,7 @@ mod rollback;
 mod rollout;
 mod route_metrics;
 mod scale;
-mod simulate;
+pub(crate) mod simulate;
 mod snapshots;
 mod top;
 mod volume_import;

@@ -15,6 +15,7 @@ pub mod key;
 pub mod logs;
 pub mod object_diff;
 pub mod rollout;
+pub mod simulate;
 pub mod unified_diff;
 pub mod volume_claims;
 pub mod volume_operations;

@@ -169,25 +169,7 @@ impl Service {
                 .await
                 .map(NextStep::Respond);
         }
-        let has_custom = has_custom_resource(request);
-        let mut view = state.clone();
-        if has_custom {
-            view = Box::pin(self.converter.with_requested_versions(&state, &request.items)).await?;
-        }
-        let mut decision = match needs_review(&view, request) {
-            true => {
-                let (dispatcher, now) = (self.dispatcher(), clock::timestamp(clock::now_ms()));
-                Box::pin(dispatcher.admit_apply(&view, request, id, origin, now)).await?
-            }
-            false => admit_without_review(&view, request, id, who).await?,
-        };
-        if has_custom {
-            Box::pin(
-                self.converter
-                    .to_storage_version(&state, &request.items, &mut decision),
-            )
-            .await?;
-        }
+        let decision = self.admit_against(&state, request, id, origin).await?;
         *findings = decision.findings;
         let revision = match request.dry_run {
             true => state.revision(),
@@ -198,6 +180,36 @@ impl Service {
         build_response(after, who, decision.results, revision)
             .await
             .map(NextStep::Respond)
+    }
+
+    /// Runs the whole admission pipeline against a state, and proposes nothing.
+    pub(super) async fn admit_against(
+        &self,
+        state: &State,
+        request: &Arc<ApplyRequest>,
+        id: &str,
+        origin: Origin<'_>,
+    ) -> Result<Decision, Status> {
+        let has_custom = has_custom_resource(request);
+        let mut view = state.clone();
+        if has_custom {
+            view = Box::pin(self.converter.with_requested_versions(state, &request.items)).await?;
+        }
+        let mut decision = match needs_review(&view, request) {
+            true => {
+                let (dispatcher, now) = (self.dispatcher(), clock::timestamp(clock::now_ms()));
+                Box::pin(dispatcher.admit_apply(&view, request, id, origin, now)).await?
+            }
+            false => admit_without_review(&view, request, id, origin.user).await?,
+        };
+        if has_custom {
+            Box::pin(
+                self.converter
+                    .to_storage_version(state, &request.items, &mut decision),
+            )
+            .await?;
+        }
+        Ok(decision)
     }
 }
 
