@@ -1,6 +1,9 @@
 //! Measures the leader's decisions among 150,000 running pods on 5,000 nodes, in CPU time of one thread. Commands are computed and
 //! applied until none follows, but not written to a log. Objects are parsed from manifests and have their defaults.
 
+#[path = "place/simulation.rs"]
+mod simulation;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -119,7 +122,8 @@ fn main() -> ExitCode {
         );
         leader.run_pods();
     }
-    if within_budget {
+    drop(leader);
+    if simulation::measure() && within_budget {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

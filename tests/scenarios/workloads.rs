@@ -8,3 +8,4 @@ mod deployments;
 mod example_applications;
 mod pods;
 mod resize;
+mod simulate;

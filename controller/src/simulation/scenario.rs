@@ -1,6 +1,8 @@
 //! One simulated scenario. A cluster is bootstrapped, suffers the seed's faults under client load, and must converge. It must converge
 //! again after one long fault.
 
+mod predictions;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
