@@ -22,7 +22,7 @@ use crate::rules::Progress;
 use crate::{Kind, object};
 
 /// Enables configuration rollouts for a Deployment, StatefulSet or DaemonSet, with the value `true`.
-pub const ANNOTATION: &str = "bulkhead.io/config-rollout";
+pub const ANNOTATION: &str = crate::annotations::rollout::CONFIG_ROLLOUT;
 /// The template annotation with the version of each source: `configmap/app=x7k2p,secret/db=absent`. The leader writes it.
 pub const VERSIONS_ANNOTATION: &str = "bulkhead.io/config-versions";
 /// The version of an optional source that does not exist. It has no copy, so its pods do not see a source that is created later.
