@@ -8,14 +8,20 @@
 //! The directory can be a separate disk, which a marker file identifies. While that disk is not mounted, no volume is created, and
 //! removals wait until the disk is back.
 //!
-//! This module keeps no files open. Mounts belong to the pods, and an image stays mounted until no pod uses it.
+//! Moves, backups, restores and imports are `jobs`. A job never writes to a volume that pods can use: it fills a new one (`staging`).
+//!
+//! Only jobs keep files open. Mounts belong to the pods, and an image stays mounted until no pod or job uses it.
 
+mod fence;
 mod image;
 mod inherited;
+mod jobs;
 mod metadata;
 pub(crate) mod quota;
+mod removal;
 mod request;
 mod size;
+mod staging;
 mod subvolume;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,22 +30,26 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
+use agent_transfer::tree::is_out_of_space;
 use proto::Message;
 use proto::v1::volume::Source;
 use proto::v1::{BoundVolume, NodeVolume, Pod, PodSpec};
 use tokio::sync::{Notify, watch};
+use tonic::{Code, Status};
 
 use crate::items::ClusterItems;
 use crate::ledger::{Ledger, LedgerError, VolumeState};
 use crate::settings::{LAST_POD_FILE, Settings};
 use crate::util::fs_util::remove_tree;
 
+use self::jobs::Jobs;
+pub(crate) use self::jobs::{Job, spawn_job};
 use self::metadata::VolumeMetadata;
 use self::quota::QuotaSupport;
 pub(crate) use self::request::StorageRequest;
 use self::size::VolumeSize;
+pub(crate) use self::staging::{Resume, Staging};
 
 /// The marker file of the volumes' disk. Its name is not a valid uid.
 const DISK_MARKER: &str = ".disk";
@@ -51,10 +61,6 @@ const REMOVING_PREFIX: &str = ".gone-";
 const DATA: &str = "data";
 /// The maximum number of volumes in a node's status, which would otherwise be too large. Further volumes are kept but not reported.
 const REPORTED_MAX: usize = 1_000;
-/// The pause before a failed removal is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The interval for checking whether a disk with pending removals is back.
-const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reason why a volume is unavailable.
 #[derive(Debug, thiserror::Error)]
@@ -80,10 +86,38 @@ pub(crate) enum VolumeError {
     NoDirectory { path: PathBuf },
     #[error("the volume is still in use by the terminating pod {pod}")]
     InUse { pod: String },
+    #[error("the volume is still in use by a move, backup, restore or import")]
+    Busy,
+    #[error("the volume is being deleted")]
+    Removed,
+    #[error("the volume is being moved to another node, and this pod was evicted for that")]
+    Fenced,
+    #[error(
+        "the node's disk is nearly full, and more data would get its pods evicted; free space, or choose another node"
+    )]
+    DiskPressure,
     #[error("`{uid}` is not a valid uid")]
     Uid { uid: String },
     #[error(transparent)]
     Ledger(#[from] LedgerError),
+}
+
+/// ABORTED and UNAVAILABLE make the controller retry the call.
+impl From<VolumeError> for Status {
+    fn from(error: VolumeError) -> Self {
+        let code = match &error {
+            VolumeError::File { source, .. } if is_out_of_space(source) => Code::ResourceExhausted,
+            VolumeError::DiskPressure => Code::ResourceExhausted,
+            VolumeError::File { .. } | VolumeError::Ledger(_) => Code::Internal,
+            VolumeError::Missing { .. } | VolumeError::NoDirectory { .. } | VolumeError::Removed => {
+                Code::NotFound
+            }
+            VolumeError::DiskNotMounted { .. } | VolumeError::Fenced => Code::FailedPrecondition,
+            VolumeError::InUse { .. } | VolumeError::Busy => Code::Aborted,
+            VolumeError::Uid { .. } => Code::InvalidArgument,
+        };
+        Status::new(code, runtime::monitor::error_chain(&error))
+    }
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError {
@@ -112,6 +146,7 @@ pub struct VolumeStore {
     removal_errors: Mutex<BTreeMap<String, String>>,
     /// Serializes creation and removal, because two pods of one claim may start together.
     operation_lock: Mutex<()>,
+    jobs: Jobs,
     changed: Notify,
 }
 
@@ -137,6 +172,7 @@ impl VolumeStore {
             disk: QuotaSupport::default(),
             removal_errors: Mutex::default(),
             operation_lock: Mutex::default(),
+            jobs: Jobs::default(),
             changed: Notify::new(),
         }
     }
@@ -197,6 +233,13 @@ impl VolumeStore {
         Ok(true)
     }
 
+    fn require_disk(&self, ledger: &Ledger) -> Result<(), VolumeError> {
+        let directory = self.directory.clone();
+        self.has_disk(ledger)?
+            .then_some(())
+            .ok_or(VolumeError::DiskNotMounted { directory })
+    }
+
     /// Prepares a volume for a pod, and creates it if it has never existed. `claim` is NAMESPACE/NAME.
     pub(crate) fn publish(
         &self,
@@ -207,9 +250,7 @@ impl VolumeStore {
     ) -> Result<(), VolumeError> {
         let _turn = lock_ignoring_poison(&self.operation_lock);
         let uid = &volume.uid;
-        if !is_uid(uid) {
-            return Err(VolumeError::Uid { uid: uid.clone() });
-        }
+        check_uid(uid)?;
         if let Some(pod) = self.terminating_pod_using_volume(ledger, uid, pod)? {
             return Err(VolumeError::InUse { pod });
         }
@@ -220,25 +261,19 @@ impl VolumeStore {
                 .then_some(())
                 .ok_or(VolumeError::NoDirectory { path });
         }
-        if !self.has_disk(ledger)? {
-            let directory = self.directory.clone();
-            return Err(VolumeError::DiskNotMounted { directory });
-        }
+        self.require_disk(ledger)?;
         let path = self.directory.join(uid);
         let note = ledger.volume_state(uid)?;
-        if !path.join(DATA).is_dir() && !image::is_image(&path) {
+        if !is_complete(&path) {
             // An existing directory without its data also counts as missing, because a volume is renamed into place only when it is
             // complete.
             if volume.made || note.is_some() || path.exists() {
                 return Err(VolumeError::Missing { path });
             }
-            self.create(claim, volume)?;
+            let new = self.create(claim, volume)?;
+            self.rename_into_place(&new, uid)?;
         }
-        if lock_ignoring_poison(&self.unsynced).contains(uid) {
-            sync(&self.directory)?;
-            lock_ignoring_poison(&self.unsynced).remove(uid);
-            self.changed.notify_one();
-        }
+        self.sync_rename(uid)?;
         if image::is_image(&path) {
             image::mount(&path)?;
         }
@@ -255,7 +290,8 @@ impl VolumeStore {
         Ok(ledger.set_volume_state(uid, VolumeState::Created)?)
     }
 
-    fn create(&self, claim: &str, volume: &BoundVolume) -> Result<(), VolumeError> {
+    /// Builds an empty volume, and returns its temporary path.
+    fn create(&self, claim: &str, volume: &BoundVolume) -> Result<PathBuf, VolumeError> {
         let uid = &volume.uid;
         let new = self.directory.join(format!("{CREATING_PREFIX}{uid}"));
         remove_volume_dir(&new)?; // no pod has ever used it
@@ -278,9 +314,23 @@ impl VolumeStore {
             create_directory(&data, 0o777)?;
         }
         label.write(&new)?; // syncs the directory too
-        lock_ignoring_poison(&self.unsynced).insert(uid.clone());
+        Ok(new)
+    }
+
+    fn rename_into_place(&self, new: &Path, uid: &str) -> Result<(), VolumeError> {
+        lock_ignoring_poison(&self.unsynced).insert(uid.to_owned());
         let path = self.directory.join(uid);
-        fs::rename(&new, &path).map_err(file_error("finish creating", &path))
+        fs::rename(new, &path).map_err(file_error("finish creating", &path))
+    }
+
+    /// Makes `rename_into_place` durable, after which the volume is reported.
+    fn sync_rename(&self, uid: &str) -> Result<(), VolumeError> {
+        if lock_ignoring_poison(&self.unsynced).contains(uid) {
+            sync(&self.directory)?;
+            lock_ignoring_poison(&self.unsynced).remove(uid);
+            self.changed.notify_one();
+        }
+        Ok(())
     }
 
     /// Uids and names of this node's pods that use a volume.
@@ -324,77 +374,6 @@ impl VolumeStore {
         }
         Ok(None)
     }
-
-    /// Executes a removal order. The volume is renamed at once, and its files are deleted later.
-    fn remove(&self, ledger: &Ledger, uid: &str) -> Result<(), VolumeError> {
-        let _turn = lock_ignoring_poison(&self.operation_lock);
-        if !is_uid(uid) {
-            return Err(VolumeError::Uid { uid: uid.to_owned() });
-        }
-        if let Some(pod) = self.terminating_pod_using_volume(ledger, uid, "")? {
-            return Err(VolumeError::InUse { pod });
-        }
-        if ledger.volume_state(uid)?.is_some() && !self.has_disk(ledger)? {
-            // Store the order, because the controller withdraws it before the disk is back.
-            ledger.set_volume_state(uid, VolumeState::PendingRemoval)?;
-            tracing::warn!(uid, "deferring the removal of a volume until its disk is mounted");
-        } else {
-            self.rename_for_removal(uid)?;
-            ledger.remove_volume_state(uid)?;
-        }
-        if self.removed().insert(uid.to_owned()) {
-            self.changed.notify_one();
-        }
-        Ok(())
-    }
-
-    fn rename_for_removal(&self, uid: &str) -> Result<(), VolumeError> {
-        let path = self.directory.join(uid);
-        let gone = self.directory.join(format!("{REMOVING_PREFIX}{uid}"));
-        match fs::rename(&path, &gone) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            renamed => {
-                renamed.map_err(file_error("remove", &path))?;
-                tracing::info!(uid, "removed a volume, as its claim was deleted");
-                sync(&self.directory)
-            }
-        }
-    }
-
-    /// Executes the removals that waited for the disk, and deletes the files of removed or incomplete volumes, also those of an
-    /// earlier agent. Returns whether removals still wait for the disk.
-    fn clean_up(&self, ledger: &Ledger) -> Result<bool, VolumeError> {
-        let late = ledger.volumes_to_remove()?;
-        let waits = !late.is_empty() && !self.has_disk(ledger)?;
-        if !waits {
-            for uid in late {
-                self.rename_for_removal(&uid)?;
-                ledger.remove_volume_state(&uid)?;
-            }
-        }
-        let present = list_directory(&self.directory).map_err(file_error("inspect", &self.directory))?;
-        // Try every entry, so that one failure does not keep the space of the others.
-        let cleared: Vec<_> = present.iter().map(|name| self.clean_up_entry(name)).collect();
-        cleared.into_iter().collect::<Result<(), _>>()?;
-        Ok(waits)
-    }
-
-    /// Deletes an entry of the volumes' directory if it is a removed or incomplete volume.
-    fn clean_up_entry(&self, name: &str) -> Result<(), VolumeError> {
-        let path = self.directory.join(name);
-        if name.starts_with(CREATING_PREFIX) {
-            let _turn = lock_ignoring_poison(&self.operation_lock); // wait for a creation in progress to rename it
-            remove_volume_dir(&path)?;
-        } else if name.starts_with(REMOVING_PREFIX) {
-            let project = quota::project(&path.join(DATA));
-            remove_volume_dir(&path)?;
-            if let Some(project) = project {
-                let given = quota::release_project(&self.directory, project);
-                given.map_err(file_error("release the quota of", &path))?;
-            }
-        }
-        Ok(())
-    }
 }
 
 fn lock_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -422,6 +401,17 @@ pub(crate) fn data_dir(volumes: &Path, volume: &BoundVolume) -> PathBuf {
         "" => volumes.join(&volume.uid).join(DATA),
         path => PathBuf::from(path),
     }
+}
+
+/// Whether a volume's directory has its data.
+fn is_complete(volume: &Path) -> bool {
+    volume.join(DATA).is_dir() || image::is_image(volume)
+}
+
+fn check_uid(uid: &str) -> Result<(), VolumeError> {
+    is_uid(uid)
+        .then_some(())
+        .ok_or_else(|| VolumeError::Uid { uid: uid.to_owned() })
 }
 
 /// Validates a uid, which is used as a directory name.
@@ -471,68 +461,8 @@ pub(crate) async fn run(
     reached: watch::Sender<u64>,
 ) {
     tokio::select! {
-        () = watch_removals(&node_name, &volumes, &ledger, services, reached) => {}
+        () = removal::watch_removals(&node_name, &volumes, &ledger, services, reached) => {}
         () = size::measure(&volumes, &ledger) => {}
-    }
-}
-
-/// Acknowledges each revision at once, because Services do not depend on removals.
-async fn watch_removals(
-    node_name: &str,
-    volumes: &Arc<VolumeStore>,
-    ledger: &Arc<Ledger>,
-    mut services: watch::Receiver<Arc<ClusterItems>>,
-    reached: watch::Sender<u64>,
-) {
-    loop {
-        let items = services.borrow_and_update().clone();
-        reached.send_replace(items.revision);
-        let own = items
-            .removals
-            .values()
-            .filter(|removal| removal.node == node_name);
-        let orders: BTreeSet<String> = own.map(|removal| removal.uid.clone()).collect();
-        let (volumes, ledger) = (volumes.clone(), ledger.clone());
-        let done = tokio::task::spawn_blocking(move || execute_removals(&volumes, &ledger, &orders)).await;
-        let again = done.unwrap_or_else(|error| {
-            tracing::error!(%error, "removing volumes failed");
-            Some(RETRY_DELAY)
-        });
-        tokio::select! {
-            changed = services.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(again.unwrap_or_default()), if again.is_some() => {}
-        }
-    }
-}
-
-/// Returns the delay before a retry, or `None` if all orders were executed.
-fn execute_removals(volumes: &VolumeStore, ledger: &Ledger, orders: &BTreeSet<String>) -> Option<Duration> {
-    // A withdrawn order means that the controller has recorded the removal.
-    volumes.removed().retain(|uid| orders.contains(uid));
-    let mut again = None;
-    // Log each cause once, not at every attempt.
-    let mut kept = lock_ignoring_poison(&volumes.removal_errors);
-    kept.retain(|uid, _| orders.contains(uid));
-    for uid in orders {
-        let Err(error) = volumes.remove(ledger, uid) else {
-            kept.remove(uid);
-            continue;
-        };
-        let cause = runtime::monitor::error_chain(&error);
-        if kept.get(uid) != Some(&cause) {
-            tracing::info!(uid, cause, "a volume is not removed yet");
-            kept.insert(uid.clone(), cause);
-        }
-        again = Some(RETRY_DELAY);
-    }
-    drop(kept);
-    match volumes.clean_up(ledger) {
-        Ok(waits) => again.or(waits.then_some(DISK_CHECK_INTERVAL)),
-        Err(error) => {
-            let cause = runtime::monitor::error_chain(&error);
-            tracing::warn!(cause, "failed to delete the files of removed volumes");
-            Some(RETRY_DELAY)
-        }
     }
 }
 

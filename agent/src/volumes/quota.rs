@@ -140,12 +140,17 @@ fn is_write_rejected(scratch: &Path, limit: impl Fn(u64) -> io::Result<()>) -> i
     }
 }
 
-/// Writes the file in a separate thread that drops CAP_SYS_RESOURCE, because that capability bypasses limits.
+/// Drops the calling thread's CAP_SYS_RESOURCE, because that capability bypasses limits.
+pub(super) fn submit_thread_to_quotas() -> io::Result<()> {
+    let mut own = cred::capget()?;
+    own.effective &= !SYS_RESOURCE;
+    cred::capset(own)
+}
+
+/// Writes the file in a separate thread, to which limits apply.
 fn write_as_a_container(file: &Path) -> io::Result<()> {
     let write = || {
-        let mut own = cred::capget()?;
-        own.effective &= !SYS_RESOURCE;
-        cred::capset(own)?;
+        submit_thread_to_quotas()?;
         let mut file = File::create(file)?;
         file.write_all(&[1; PROBE_BYTES])?;
         file.sync_all()

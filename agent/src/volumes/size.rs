@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -76,6 +77,12 @@ impl VolumeStore {
         }
     }
 
+    /// Returns the last measured size of a volume, or 0.
+    pub(crate) fn measured_bytes(&self, uid: &str) -> u64 {
+        let sizes = lock_ignoring_poison(&self.sizes);
+        sizes.get(uid).map_or(0, |size| size.bytes.unsigned_abs())
+    }
+
     /// Updates the reported size of a volume ahead of the periodic measurement.
     pub(crate) fn record_size(&self, uid: &str, bytes: u64) {
         let mut sizes = lock_ignoring_poison(&self.sizes);
@@ -85,14 +92,14 @@ impl VolumeStore {
         }
     }
 
-    /// Unmounts an image that no pod uses.
+    /// Unmounts an image that no pod or job uses.
     fn unmount_if_unused(&self, uid: &str) -> Result<(), VolumeError> {
         let path = self.directory.join(uid);
         if !image::is_image(&path) {
             return Ok(());
         }
         let _turn = lock_ignoring_poison(&self.operation_lock);
-        match self.pods_using_volume(uid)?.is_empty() {
+        match self.pods_using_volume(uid)?.is_empty() && !self.jobs.uses(uid) {
             true => image::unmount(&path),
             false => Ok(()),
         }
@@ -135,7 +142,7 @@ impl VolumeStore {
             return Ok(());
         };
         let _turn = lock_ignoring_poison(&self.operation_lock);
-        let is_enforced = self.apply_size(&volume.uid, bytes)?;
+        let is_enforced = self.apply_size(&self.directory.join(&volume.uid), &volume.uid, bytes)?;
         let mut sizes = lock_ignoring_poison(&self.sizes);
         let size = sizes.entry(volume.uid.clone()).or_default();
         if size.is_enforced != is_enforced {
@@ -152,9 +159,8 @@ impl VolumeStore {
     }
 
     /// Returns whether the kernel enforces the size.
-    fn apply_size(&self, uid: &str, bytes: u64) -> Result<bool, VolumeError> {
-        let path = self.directory.join(uid);
-        let (data, is_image) = (path.join(DATA), image::is_image(&path));
+    pub(super) fn apply_size(&self, path: &Path, uid: &str, bytes: u64) -> Result<bool, VolumeError> {
+        let (data, is_image) = (path.join(DATA), image::is_image(path));
         if !is_image && !self.disk.enforces_limits(&self.directory) {
             return Ok(false);
         }
@@ -164,17 +170,17 @@ impl VolumeStore {
                 .unwrap_or(Ok(false))
                 .map_err(file_error("set the quota of", &data));
         }
-        let label = VolumeMetadata::read(&path);
+        let label = VolumeMetadata::read(path);
         let has_it = label.held_bytes.is_some_and(|held| held >= bytes);
         match is_image {
             true if has_it => {}
-            true => image::grow(&path, bytes)?,
+            true => image::grow(path, bytes)?,
             // Set the limit every time, because disabling quotas discards it.
             false => subvolume::set_limit(&data, bytes).map_err(file_error("set the quota of", &data))?,
         }
         if !has_it {
             let held_bytes = Some(bytes);
-            VolumeMetadata { held_bytes, ..label }.write(&path)?;
+            VolumeMetadata { held_bytes, ..label }.write(path)?;
         }
         Ok(true)
     }

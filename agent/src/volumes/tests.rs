@@ -1,10 +1,12 @@
 //! Tests the creation, reporting and removal of volumes.
 
 mod size_limit;
+mod staging;
 
 use proto::v1::{ObjectMeta, PersistentVolumeClaimVolumeSource, Volume};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
+use super::removal::{DISK_CHECK_INTERVAL, RETRY_DELAY, execute_removals};
 use super::*;
 use crate::ledger::Change;
 use crate::pod::NodeContext;
@@ -285,6 +287,8 @@ fn terminating_pod_blocks_reuse_and_removal() {
     };
     // The other pod is not desired; it is left from before a restart.
     assert!(matches!(publish(node, true), Err(VolumeError::InUse { .. })));
+    let fenced = node.volumes.fence(UID, 1, || true);
+    assert!(matches!(fenced, Err(VolumeError::InUse { .. })));
     assert_eq!(
         execute_removals(&node.volumes, &node.ledger, &orders()),
         Some(RETRY_DELAY)
@@ -296,6 +300,8 @@ fn terminating_pod_blocks_reuse_and_removal() {
     going.metadata.as_mut().unwrap().deletion_timestamp = Some(crate::events::now());
     commit(&going);
     assert!(matches!(publish(node, true), Err(VolumeError::InUse { .. })));
+    let fenced = node.volumes.fence(UID, 1, || true);
+    assert!(matches!(fenced, Err(VolumeError::InUse { .. })));
     fs::remove_dir_all(directory).unwrap();
     publish(node, true).unwrap();
     assert_eq!(execute_removals(&node.volumes, &node.ledger, &orders()), None);
@@ -325,7 +331,8 @@ fn new_volume_is_reported_only_after_it_is_synced() {
     let node = &stub.node;
     assert!(node.volumes.has_disk(&node.ledger).unwrap());
     // The volume is renamed into place, but the rename is not synced yet.
-    node.volumes.create("shop/db", &volume(false)).unwrap();
+    let new = node.volumes.create("shop/db", &volume(false)).unwrap();
+    node.volumes.rename_into_place(&new, UID).unwrap();
     assert!(data(node).is_dir());
     assert_eq!(node.volumes.statuses(), []);
     publish(node, false).unwrap();
