@@ -309,9 +309,9 @@ impl CallHandler {
             open::Call::BackupJob(job) => backup::run(job),
             open::Call::ImportImage(start) => images::import(&self.node, start, up, down).await,
             open::Call::ListImages(_) => images::list(&self.node, up).await,
-            open::Call::SendVolume(_) | open::Call::ReceiveVolume(_) | open::Call::ImportVolume(_) => {
-                transfer::refuse()
-            }
+            open::Call::SendVolume(request) => transfer::send(&self.node, request, up, down).await,
+            open::Call::ReceiveVolume(request) => transfer::receive(&self.node, request, up, down).await,
+            open::Call::ImportVolume(volume) => transfer::import(&self.node, volume, up, down).await,
         }
     }
 

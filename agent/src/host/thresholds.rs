@@ -57,9 +57,14 @@ pub(crate) struct Threshold {
 
 impl Threshold {
     pub(crate) fn is_crossed(&self, supply: Availability) -> bool {
+        supply.free < self.minimum_free(supply.total)
+    }
+
+    /// The least free amount that does not cross the threshold.
+    pub(crate) fn minimum_free(&self, total: u64) -> u64 {
         match self.minimum {
-            MinimumFree::Amount(least) => supply.free < least,
-            MinimumFree::Percent(least) => (supply.free as f64) < supply.total as f64 * least / 100.0,
+            MinimumFree::Amount(least) => least,
+            MinimumFree::Percent(least) => (total as f64 * least / 100.0).ceil() as u64,
         }
     }
 }

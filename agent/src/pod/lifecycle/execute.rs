@@ -226,6 +226,7 @@ impl Actor {
             let mut as_before = Vec::new();
             for (name, volume) in wanted.spec.iter().flat_map(volumes::bound_volumes_by_claim) {
                 let claim = format!("{namespace}/{name}");
+                node.volumes.check_fence(&node.ledger, &volume.uid, &wanted)?;
                 node.volumes.publish(&node.ledger, &uid, &claim, volume)?;
                 if let Err(error) = node.volumes.enforce_size(volume) {
                     let cause = runtime::monitor::error_chain(&error);
