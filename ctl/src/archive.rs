@@ -1,12 +1,14 @@
-//! Tar archives for copying files to and from containers.
+//! Tar archives for copying files to and from containers, and for imports.
 //!
 //! The container controls the content of an archive, so unpacking never leaves the target directory. Names with `..` are rejected,
 //! no symlink is followed, and symlinks that point outside are skipped.
 
 mod pack;
+mod source;
 mod unpack;
 
 pub(crate) use pack::pack;
+pub(crate) use source::ArchiveSource;
 pub(crate) use unpack::{Destination, UnpackReport, unpack};
 
 #[cfg(test)]

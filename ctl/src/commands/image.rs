@@ -1,16 +1,16 @@
 //! `ctl image import FILE|DIR` and `ctl image ls`: manages images without a registry.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Subcommand;
 use rpc::v1::import_input::Input;
 use rpc::v1::{ImportInput, ImportStart, ListImagesRequest};
-use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::age;
+use crate::archive::ArchiveSource;
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::{Output, Table};
@@ -62,7 +62,7 @@ pub(crate) async fn run(args: ImageArgs, cluster: &Cluster, out: &mut Output) ->
 }
 
 async fn import(args: ImportArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let source = open(&args.source)?;
+    let source = ArchiveSource::open(&args.source, &[])?;
     let (input, messages) = mpsc::channel(CHUNKS_MAX);
     let start = ImportStart {
         reference: args.reference.unwrap_or_default(),
@@ -138,74 +138,6 @@ async fn upload(
         sent += count as u64;
         buffer.truncate(count);
         message = Input::Data(buffer);
-    }
-}
-
-/// The source of an archive. A directory is packed by tar(1), which preserves owners, links and extended attributes.
-enum ArchiveSource {
-    File(tokio::fs::File),
-    Stdin(tokio::fs::File),
-    Tar {
-        child: tokio::process::Child,
-        stdout: tokio::process::ChildStdout,
-    },
-}
-
-fn open(path: &Path) -> Result<ArchiveSource, CtlError> {
-    let what = format!("failed to read {}", path.display());
-    if path == Path::new("-") {
-        let stdin = std::fs::File::open("/dev/stdin").map_err(CtlError::io(what))?;
-        return Ok(ArchiveSource::Stdin(tokio::fs::File::from_std(stdin)));
-    }
-    let meta = std::fs::metadata(path).map_err(CtlError::io(what.clone()))?;
-    if !meta.is_dir() {
-        let file = std::fs::File::open(path).map_err(CtlError::io(what))?;
-        return Ok(ArchiveSource::File(tokio::fs::File::from_std(file)));
-    }
-    let mut child = tokio::process::Command::new("tar")
-        .args(["--create", "--numeric-owner", "--xattrs", "--directory"])
-        .arg(path)
-        .arg(".")
-        .stdin(std::process::Stdio::null())
-        .stdout(std::process::Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(CtlError::io("failed to run tar"))?;
-    let stdout = child
-        .stdout
-        .take()
-        .ok_or_else(|| CtlError::rejected("tar has no output"))?;
-    Ok(ArchiveSource::Tar { child, stdout })
-}
-
-impl ArchiveSource {
-    /// Returns the size of a regular file. The size of a pipe is unknown.
-    async fn size(&self) -> Option<u64> {
-        let (Self::File(file) | Self::Stdin(file)) = self else {
-            return None;
-        };
-        let meta = file.metadata().await.ok()?;
-        meta.is_file().then_some(meta.len())
-    }
-
-    async fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        match self {
-            Self::File(file) | Self::Stdin(file) => file.read(buffer).await,
-            Self::Tar { stdout, .. } => stdout.read(buffer).await,
-        }
-    }
-
-    /// Fails if `tar` failed, because the archive is then incomplete. Call it after the last read.
-    async fn finish(self) -> std::io::Result<()> {
-        let Self::Tar { mut child, .. } = self else {
-            return Ok(());
-        };
-        let status = child.wait().await?;
-        if status.success() {
-            Ok(())
-        } else {
-            Err(std::io::Error::other(format!("tar failed with {status}")))
-        }
     }
 }
 
