@@ -4,3 +4,4 @@ mod backup;
 mod interrupted_restore;
 mod moves;
 mod persistent_volumes;
+mod volume_import;

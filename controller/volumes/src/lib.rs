@@ -1,7 +1,7 @@
 //! The leader's loop that backs up, restores and moves volumes.
 //!
 //! The leader calls [`run`]. Each operation is a stored object whose status records its progress, and every step can be repeated, so a new
-//! leader continues where its predecessor stopped. The data never passes through this crate, except for the relayed stream of a move.
+//! leader continues where its predecessor stopped. The data never passes through this crate, except for the relayed stream of a move or an import.
 //!
 //! | module | job |
 //! |---|---|
@@ -11,11 +11,13 @@
 //! | `slots` | limits the concurrent operations of a node and of the cluster |
 //! | `backups` | backups, restores, schedules and the listing of snapshots |
 //! | `moves` | moves between nodes |
+//! | `import` | imports of tar archives, which any member runs for its client |
 //! | `replace` | aborts the volume replacements whose operation has finished |
 
 mod backups;
 mod cluster;
 mod driver;
+mod import;
 mod moves;
 mod operation;
 mod queue;
@@ -26,3 +28,4 @@ mod store;
 pub use backups::{failing_repositories, list_snapshots};
 pub use cluster::{Cluster, NodeCall};
 pub use driver::{Changes, run};
+pub use import::{Import, ImportHost};

@@ -2,6 +2,7 @@
 
 mod backup;
 pub(crate) mod follow;
+mod import;
 mod list;
 mod move_claim;
 mod repository;
@@ -35,6 +36,8 @@ enum VolumeCommand {
     Verify(restore::VerifyArgs),
     /// Move a claim's data and its pods to another node
     Move(move_claim::MoveArgs),
+    /// Fill a claim from a directory or a tar archive
+    Import(import::ImportArgs),
 }
 
 /// Runs `ctl volume`.
@@ -46,6 +49,7 @@ pub(crate) async fn run(args: VolumeArgs, cluster: &Cluster, out: &mut Output) -
         VolumeCommand::Restore(args) => restore::restore(args, cluster, out).await,
         VolumeCommand::Verify(args) => restore::verify(args, cluster, out).await,
         VolumeCommand::Move(args) => move_claim::run(args, cluster, out).await,
+        VolumeCommand::Import(args) => import::run(args, cluster, out).await,
     }
 }
 

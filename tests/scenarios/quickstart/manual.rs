@@ -141,7 +141,7 @@ fn k3s_migration_guide_copies_a_volume_and_installs_a_chart() {
         ("CHART", "./chart"),
         ("CLAIM", "app-data"),
         ("SIZE", "16Mi"),
-        ("IMAGE", "hello:1"),
+        ("NODE", "node-1"),
         ("K3S_KUBECONFIG", "k3s.kubeconfig"),
     ];
     run_page(&cluster, "docs/getting-started/migrating-from-k3s.md", &variables);
