@@ -1,6 +1,7 @@
 //! Real databases on PersistentVolumeClaims, in images built from this machine's packages. No fault of their pods or machines may lose
 //! an acknowledged write.
 
+mod disaster_recovery;
 mod etcd;
 mod kills;
 mod moves;

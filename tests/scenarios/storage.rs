@@ -5,3 +5,4 @@ mod interrupted_restore;
 mod moves;
 mod persistent_volumes;
 mod volume_import;
+pub(crate) mod volume_backups;
