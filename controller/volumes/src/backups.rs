@@ -7,6 +7,8 @@ mod placement;
 mod repository;
 mod restore;
 mod schedule;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use create::back_up;
 pub use listing::list_snapshots;

@@ -1,0 +1,203 @@
+//! Runs the leader's loop on the real state machine. `sleep` only advances the paused clock.
+
+mod cluster;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use model::kinds::volume_operations;
+use model::rules::Progress;
+use model::{Kind, object};
+use proto::v1::VolumeOperationStatus;
+use rpc::v1::backup_job::Action;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::placement::{LocalVolume, local_volume};
+use crate::{Cluster, store};
+use cluster::TestCluster;
+
+const MINUTE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+const HOURLY: &str = "schedule: '@hourly', retention: {keepLast: 2}";
+
+fn with_repository(settings: &str) -> Arc<TestCluster> {
+    let cluster = TestCluster::new();
+    let spec = format!("directory: /backups, secretName: key, {settings}");
+    cluster.create_own(
+        Kind::BackupRepository,
+        "name: main, namespace: kube-system",
+        &spec,
+    );
+    cluster
+}
+
+fn status(cluster: &TestCluster, kind: Kind, name: &str) -> VolumeOperationStatus {
+    volume_operations::status(&cluster.get(kind, name))
+        .unwrap()
+        .clone()
+}
+
+fn count_jobs(cluster: &TestCluster, is_counted: fn(&Action) -> bool) -> usize {
+    let jobs = cluster.jobs.lock().unwrap();
+    jobs.iter().filter(|(_, action)| is_counted(action)).count()
+}
+
+fn count_backups(cluster: &TestCluster) -> usize {
+    count_jobs(cluster, |action| matches!(action, Action::Create(_)))
+}
+
+fn volume_of(cluster: &TestCluster, claim: &str) -> LocalVolume {
+    let state = cluster.state();
+    local_volume(&state, state.claim("default", claim).unwrap())
+        .unwrap()
+        .unwrap()
+}
+
+fn repository_progress(cluster: &TestCluster) -> Progress {
+    object::progress(&cluster.get(Kind::BackupRepository, "main"), 0)
+}
+
+#[tokio::test(start_paused = true)]
+async fn schedule_backs_up_claims_with_data_and_bounds_the_history() {
+    let cluster = with_repository(HOURLY);
+    cluster.create_claim("unused");
+    cluster.create_own(
+        Kind::VolumeBackup,
+        "name: from-git",
+        "claimName: db, tag: scheduled",
+    );
+    cluster.lead();
+    sleep(6 * HOUR).await;
+    assert_eq!(count_backups(&cluster), 1 + 6);
+    let is_retention =
+        |action: &Action| matches!(action, Action::Forget(it) if it.keep_last == 2 && it.tag == "scheduled");
+    assert_eq!(count_jobs(&cluster, is_retention), 1 + 6);
+    assert!(
+        cluster
+            .jobs
+            .lock()
+            .unwrap()
+            .iter()
+            .all(|(path, _)| path == "default/db")
+    );
+    assert_eq!(cluster.state().count(Kind::VolumeBackup), 1 + 3);
+    assert_eq!(
+        status(&cluster, Kind::VolumeBackup, "from-git").phase,
+        "Succeeded"
+    );
+    assert_eq!(repository_progress(&cluster), Progress::Reached);
+}
+
+#[tokio::test(start_paused = true)]
+async fn missed_times_cause_one_backup() {
+    let cluster = with_repository(HOURLY);
+    sleep(100 * HOUR).await;
+    for _ in 0..2 {
+        let leader = cluster.lead();
+        sleep(MINUTE).await;
+        leader.abort();
+    }
+    assert_eq!(count_backups(&cluster), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn repository_reports_a_failure_until_the_next_success() {
+    let cluster = with_repository(HOURLY);
+    *cluster.failure.lock().unwrap() = Some(Status::unavailable("S3 timed out"));
+    cluster.lead();
+    sleep(HOUR + 10 * MINUTE).await;
+    assert_eq!(count_backups(&cluster), 11);
+    assert_eq!(*cluster.events.lock().unwrap(), ["VolumeBackupFailed"]);
+    let progress = repository_progress(&cluster);
+    assert!(
+        matches!(&progress, Progress::Failed(why) if why.contains("S3 timed out")),
+        "{progress:?}"
+    );
+
+    *cluster.failure.lock().unwrap() = None;
+    cluster.create_own(Kind::VolumeBackup, "name: manual", "claimName: db");
+    sleep(MINUTE).await;
+    assert_eq!(repository_progress(&cluster), Progress::Reached);
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_backup_is_not_duplicated_and_becomes_overdue() {
+    let cluster = with_repository(HOURLY);
+    cluster.create_own(
+        Kind::VolumeRestore,
+        "name: stuck",
+        "claimName: db, mode: Verify, nodeName: absent",
+    );
+    cluster.lead();
+    sleep(2 * HOUR + MINUTE).await;
+    assert_eq!(
+        (count_backups(&cluster), cluster.state().count(Kind::VolumeBackup)),
+        (0, 1)
+    );
+    assert!(matches!(repository_progress(&cluster), Progress::Failed(_)));
+
+    cluster.write(store::delete(&cluster.get(Kind::VolumeRestore, "stuck")));
+    sleep(MINUTE).await;
+    assert_eq!(
+        (count_backups(&cluster), repository_progress(&cluster)),
+        (1, Progress::Reached)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_switches_once_whichever_reply_is_lost() {
+    for lost in 0..7 {
+        let cluster = with_repository("");
+        *cluster.lost_reply.lock().unwrap() = Some(lost);
+        cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: db, mode: Overwrite");
+        let leader = cluster.lead();
+        sleep(Duration::from_millis(10)).await;
+        leader.abort();
+        let leader = cluster.lead();
+        sleep(MINUTE).await;
+        leader.abort();
+        let status = status(&cluster, Kind::VolumeRestore, "r");
+        assert_eq!(status.phase, "Succeeded", "reply {lost}: {status:?}");
+        assert_ne!(volume_of(&cluster, "db").volume.uid, "original");
+        assert_eq!(
+            cluster.state().count(Kind::PersistentVolume),
+            2,
+            "the new and the retired volume"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_restore_keeps_the_volume_and_releases_the_claim() {
+    let cluster = with_repository("");
+    *cluster.failure.lock().unwrap() = Some(Status::already_exists("has files"));
+    cluster.create_own(
+        Kind::VolumeRestore,
+        "name: r",
+        "claimName: db, snapshot: abababab",
+    );
+    cluster.lead();
+    sleep(MINUTE).await;
+    assert!(
+        status(&cluster, Kind::VolumeRestore, "r")
+            .message
+            .contains("--overwrite")
+    );
+    let is_guarded = |action: &Action| matches!(action, Action::Restore(it) if it.require_empty.is_some());
+    assert_eq!(count_jobs(&cluster, is_guarded), 1);
+    assert_eq!(volume_of(&cluster, "db").volume.uid, "original");
+    assert_eq!(cluster.state().staged_volumes().count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovered_cluster_resumes_no_operation() {
+    let cluster = with_repository("");
+    cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: db, mode: Overwrite");
+    let recovered = cluster.state().recovered();
+    *cluster.state.lock().unwrap() = recovered;
+    cluster.lead();
+    sleep(MINUTE).await;
+    assert_eq!(status(&cluster, Kind::VolumeRestore, "r").phase, "Failed");
+    assert_eq!(count_jobs(&cluster, |_| true), 0);
+}

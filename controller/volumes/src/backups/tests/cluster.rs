@@ -1,0 +1,218 @@
+//! A cluster of one state machine, whose nodes only record their jobs. Its clock is tokio's paused clock.
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::{BoxFuture, ready};
+use futures_util::{FutureExt, StreamExt, stream};
+use model::{Kind, default, object, read};
+use proto::state::v1::command::Kind as Body;
+use proto::state::v1::{
+    ClusterSettings, Command, NodeJoin, NodeStatusUpdate, RaiseLevel, StatusBatch, Transaction,
+};
+use proto::v1::{Event, NodeStatus, NodeSystemInfo, Object};
+use rpc::v1::backup_job::Action;
+use rpc::v1::backup_job_output::Output;
+use rpc::v1::{BackupJobOutput, BackupJobResult, CarryUp, ResticSnapshot, carry_up, open};
+use state::kinds::storage::replacement::{Owner, Pods, Replacement};
+use state::record::timestamp;
+use state::{SCHEMA_LEVEL, State, identity};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::{Cluster, NodeCall, store};
+
+/// Half a minute past the start of 2030.
+const START_MS: i64 = 1_893_456_030_000;
+const OBJECTS: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: default}}
+---
+{apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}
+---
+{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: local}, provisioner: bulkhead.io/local,
+ volumeBindingMode: WaitForFirstConsumer}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: key, namespace: kube-system}, data: {RESTIC_PASSWORD: c2VjcmV0}}
+";
+
+pub(super) struct TestCluster {
+    pub(super) state: Mutex<State>,
+    started: Instant,
+    changed: watch::Sender<()>,
+    /// The repository path and the action of every job so far.
+    pub(super) jobs: Mutex<Vec<(String, Action)>>,
+    /// The error of every job.
+    pub(super) failure: Mutex<Option<Status>>,
+    /// The number of commits after which one is applied but reported as failed.
+    pub(super) lost_reply: Mutex<Option<usize>>,
+    pub(super) events: Mutex<Vec<String>>,
+}
+
+impl TestCluster {
+    /// Creates a cluster with the node n1 and the claim `db`, which has data there.
+    pub(super) fn new() -> Arc<Self> {
+        let cluster = Arc::new(Self {
+            state: Mutex::default(),
+            started: Instant::now(),
+            changed: watch::Sender::new(()),
+            jobs: Mutex::default(),
+            failure: Mutex::default(),
+            lost_reply: Mutex::default(),
+            events: Mutex::default(),
+        });
+        let settings = ClusterSettings {
+            cluster_id: "c1".to_owned(),
+            pod_cidr: "10.244.0.0/16".to_owned(),
+            node_prefix: 24,
+            ..ClusterSettings::default()
+        };
+        cluster.execute(Body::Settings(settings)).unwrap();
+        cluster
+            .execute(Body::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }))
+            .unwrap();
+        cluster.create(OBJECTS);
+        cluster.join("n1");
+        cluster.create_claim("db");
+        let replacement = Replacement {
+            claim_uid: object::meta(&cluster.get(Kind::PersistentVolumeClaim, "db"))
+                .uid
+                .clone(),
+            volume_uid: "original".to_owned(),
+        };
+        let stage = replacement.stage("n1", Owner::Until(timestamp(START_MS)));
+        let bind = [stage, replacement.hold(Pods::Refuse), replacement.switch()];
+        cluster.write(store::transaction(bind));
+        cluster
+    }
+
+    /// Starts a leader, which stops when the handle is aborted.
+    pub(super) fn lead(self: &Arc<Self>) -> JoinHandle<()> {
+        let changes = stream::unfold(self.changed.subscribe(), |mut changed| async {
+            changed.changed().await.ok().map(|()| (None, changed))
+        });
+        tokio::spawn(crate::run(self.clone(), changes.boxed()))
+    }
+
+    pub(super) fn join(&self, name: &str) {
+        let mut node = object::with_key(Kind::Node, "", name);
+        name.clone_into(&mut object::meta_mut(&mut node).uid);
+        let node = object::into(node);
+        self.execute(Body::NodeJoin(NodeJoin { node })).unwrap();
+        let node_info = Some(NodeSystemInfo {
+            schema_level: SCHEMA_LEVEL,
+            ..NodeSystemInfo::default()
+        });
+        let report = NodeStatusUpdate {
+            name: name.to_owned(),
+            status: Some(NodeStatus {
+                node_info,
+                ..NodeStatus::default()
+            }),
+        };
+        let batch = StatusBatch {
+            nodes: vec![report],
+            ..StatusBatch::default()
+        };
+        self.execute(Body::Status(batch)).unwrap();
+    }
+
+    pub(super) fn create_claim(&self, name: &str) {
+        self.create(&format!(
+            "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}}}, \
+             spec: {{storageClassName: local, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}}}}}"
+        ));
+    }
+
+    /// Creates an object of `storage.bulkhead.io`.
+    pub(super) fn create_own(&self, kind: Kind, metadata: &str, spec: &str) {
+        let version = kind.api_version();
+        self.create(&format!(
+            "{{apiVersion: {version}, kind: {kind}, metadata: {{{metadata}}}, spec: {{{spec}}}}}"
+        ));
+    }
+
+    fn create(&self, manifests: &str) {
+        for manifest in read::manifests("test", manifests.as_bytes()).unwrap() {
+            let mut new = manifest.object;
+            default::apply_defaults(&mut new);
+            object::meta_mut(&mut new).uid = identity::uid(&[&self.state().revision().to_string()]);
+            self.write(store::create(&new));
+        }
+    }
+
+    pub(super) fn get(&self, kind: Kind, name: &str) -> Object {
+        let state = self.state();
+        let found = state
+            .entries(kind, None, None)
+            .find(|(key, _)| key.name() == name);
+        found.map(|(key, record)| record.object(key)).unwrap()
+    }
+
+    pub(super) fn write(&self, transaction: Transaction) {
+        self.execute(Body::Transaction(transaction)).unwrap();
+    }
+
+    fn execute(&self, body: Body) -> Result<(), String> {
+        let outcome = self.state.lock().unwrap().apply(&Command {
+            time: Some(timestamp(self.now_ms())),
+            kind: Some(body),
+            ..Command::default()
+        });
+        self.changed.send_replace(());
+        outcome
+            .is_applied()
+            .then_some(())
+            .ok_or_else(|| format!("{:?}", outcome.reply))
+    }
+}
+
+impl Cluster for TestCluster {
+    fn state(&self) -> State {
+        self.state.lock().unwrap().clone()
+    }
+
+    fn now_ms(&self) -> i64 {
+        START_MS + i64::try_from(self.started.elapsed().as_millis()).unwrap()
+    }
+
+    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
+        let result = self.execute(Body::Transaction(transaction));
+        let mut remaining = self.lost_reply.lock().unwrap();
+        let is_lost = *remaining == Some(0);
+        *remaining = remaining.and_then(|count| count.checked_sub(1));
+        ready(if is_lost {
+            Err("no reply".to_owned())
+        } else {
+            result
+        })
+        .boxed()
+    }
+
+    fn call<'a>(&'a self, _: &'a str, call: open::Call) -> BoxFuture<'a, Result<NodeCall, Status>> {
+        let open::Call::BackupJob(job) = call else {
+            panic!("{call:?}")
+        };
+        let mut jobs = self.jobs.lock().unwrap();
+        jobs.push((job.repository.unwrap().path, job.action.unwrap()));
+        let result = BackupJobResult {
+            snapshots: vec![ResticSnapshot {
+                id: "ab".repeat(32),
+                ..ResticSnapshot::default()
+            }],
+            ..BackupJobResult::default()
+        };
+        let output = Some(Output::Result(result));
+        let frame = Some(carry_up::Frame::BackupJob(BackupJobOutput { output }));
+        let ((sender, up), (down, _)) = (mpsc::channel(1), mpsc::channel(1));
+        let failure = self.failure.lock().unwrap().clone();
+        sender
+            .try_send(failure.map_or(Ok(CarryUp { frame }), Err))
+            .unwrap();
+        ready(Ok(NodeCall { up, down })).boxed()
+    }
+
+    fn record(&self, event: Event) {
+        self.events.lock().unwrap().push(event.reason);
+    }
+}
