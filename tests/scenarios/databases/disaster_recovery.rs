@@ -78,7 +78,10 @@ fn cluster_and_postgres_are_restored_from_s3_after_all_machines_are_wiped() {
     writer.wait_for_progress("after the backup");
     drop(writer);
     let verified = run_documented(&old, PAGE, "ctl cluster verify s3:").stdout;
-    assert!(verified.contains("Snapshots that were read back: 3"), "{verified}");
+    assert!(
+        verified.contains("Snapshots that were read back: 3"),
+        "{verified}"
+    );
     let key = fs::read_to_string(old.directory().join("backup.key")).expect("the key");
     drop(server);
     drop(old);
@@ -90,7 +93,15 @@ fn cluster_and_postgres_are_restored_from_s3_after_all_machines_are_wiped() {
     new.write_file("backup.key", &key);
     let backup = format!("s3:{BUCKET_URL}/monday.backup");
     let restored = run(new
-        .command(&["cluster", "restore", &backup, "--key-file", "backup.key", "--volumes", "--wait=false"])
+        .command(&[
+            "cluster",
+            "restore",
+            &backup,
+            "--key-file",
+            "backup.key",
+            "--volumes",
+            "--wait=false",
+        ])
         .env("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID)
         .env("AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY));
     assert_eq!(restored.code, 0, "{restored:?}");

@@ -45,7 +45,8 @@ spec:
 const FILL: &str = "head -c 4000000 /dev/urandom > big; echo one > small; chown 7:8 small; chmod 640 small; \
                     ln small link; ln -s /etc/passwd outside; mkdir empty";
 /// Prints the names, metadata and contents of all files.
-const DIGEST: &str = "for f in *; do stat -c '%N %F %a %u:%g' $f; done; stat -c %h small; sha256sum big small";
+const DIGEST: &str =
+    "for f in *; do stat -c '%N %F %a %u:%g' $f; done; stat -c %h small; sha256sum big small";
 
 /// Runs a command line of a manual page in the cluster's directory, against the test's S3 server.
 #[track_caller]
@@ -53,7 +54,11 @@ pub(crate) fn run_documented(cluster: &Cluster, page: &str, start: &str) -> Outp
     let mut lines = page.lines().filter_map(|line| line.strip_prefix("    "));
     let line = lines.find(|line| line.starts_with(start));
     let line = line.unwrap_or_else(|| panic!("the page has no command `{start}`"));
-    let path = format!("{}:{}", machine::binaries().display(), std::env::var("PATH").expect("PATH"));
+    let path = format!(
+        "{}:{}",
+        machine::binaries().display(),
+        std::env::var("PATH").expect("PATH")
+    );
     let output = run(Command::new("timeout")
         .args(["300", "sh", "-c", &line.replace(EXAMPLE_BUCKET, BUCKET_URL)])
         .current_dir(cluster.directory())
@@ -95,7 +100,10 @@ fn status_of(cluster: &Cluster, printed: &str) -> Value {
 #[track_caller]
 fn assert_fails(cluster: &Cluster, line: &str, cause: &str) {
     let output = cluster.ctl(&Vec::from_iter(line.split(' ')));
-    assert!(output.code == 1 && output.stderr.contains(cause), "{line}: {output:?}");
+    assert!(
+        output.code == 1 && output.stderr.contains(cause),
+        "{line}: {output:?}"
+    );
 }
 
 fn set_secret(cluster: &Cluster, target: [&str; 2], entry: &str, value: &str) {
@@ -127,7 +135,11 @@ fn s3_backups_are_incremental_and_restore_with_ctl_and_restic() {
     assert!(ids.iter().all(|id| listed.contains(&id[..8])), "{listed}");
     assert!(documented("ctl volume verify").contains("is intact"));
 
-    let damaged = in_volume(&cluster, "db-0", &format!("echo lost > big; echo new > extra; {DIGEST}"));
+    let damaged = in_volume(
+        &cluster,
+        "db-0",
+        &format!("echo lost > big; echo new > extra; {DIGEST}"),
+    );
     assert_fails(&cluster, "volume restore data-db-0", "--overwrite");
     assert_eq!(in_volume(&cluster, "db-0", DIGEST), damaged);
     documented("ctl volume restore data-db-0 --overwrite");
@@ -140,13 +152,23 @@ fn s3_backups_are_incremental_and_restore_with_ctl_and_restic() {
     assert!(documented("ctl get volumebackups").contains("Succeeded"));
 
     documented("restic");
-    let sums = run(Command::new("sha256sum").args(["big", "small"]).current_dir(cluster.directory().join("restored/data")));
+    let sums = run(Command::new("sha256sum")
+        .args(["big", "small"])
+        .current_dir(cluster.directory().join("restored/data")));
     assert!(sums.code == 0 && changed.ends_with(&sums.stdout), "{sums:?}");
 
-    set_secret(&cluster, ["secret/backup-main", "kube-system"], "AWS_SECRET_ACCESS_KEY", "wrong");
+    set_secret(
+        &cluster,
+        ["secret/backup-main", "kube-system"],
+        "AWS_SECRET_ACCESS_KEY",
+        "wrong",
+    );
     assert_fails(&cluster, "volume backup data-db-0", "status 403");
     assert_fails(&cluster, "volume list -A", "status 403");
-    let manifest = PAGE.split("```").nth(1).and_then(|block| block.strip_prefix("yaml"));
+    let manifest = PAGE
+        .split("```")
+        .nth(1)
+        .and_then(|block| block.strip_prefix("yaml"));
     let manifest = manifest.expect("a manifest").replace(EXAMPLE_BUCKET, BUCKET_URL);
     cluster.apply(&manifest);
     assert_fails(&cluster, "volume list", "--repository");
@@ -154,7 +176,10 @@ fn s3_backups_are_incremental_and_restore_with_ctl_and_restic() {
 
 #[test]
 fn directory_backups_expire_and_a_bad_repository_changes_no_volume() {
-    if !can_run("directory_backups_expire_and_a_bad_repository_changes_no_volume", &["ip", "nft"]) {
+    if !can_run(
+        "directory_backups_expire_and_a_bad_repository_changes_no_volume",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
@@ -170,11 +195,24 @@ fn directory_backups_expire_and_a_bad_repository_changes_no_volume() {
     assert!(second.contains("expired snapshots: 1"), "{second}");
     if machine::chaos_rounds().is_some() {
         // The shortest schedule takes up to a minute.
-        cluster.ctl_ok(&["patch", "backuprepository/local", "-p", r#"{"spec": {"schedule": "* * * * *"}}"#]);
+        cluster.ctl_ok(&[
+            "patch",
+            "backuprepository/local",
+            "-p",
+            r#"{"spec": {"schedule": "* * * * *"}}"#,
+        ]);
         wait_for("a scheduled snapshot", TIMEOUT, || {
-            cluster.ctl_ok(&["volume", "list"]).contains("scheduled").then_some(())
+            cluster
+                .ctl_ok(&["volume", "list"])
+                .contains("scheduled")
+                .then_some(())
         });
-        cluster.ctl_ok(&["patch", "backuprepository/local", "-p", r#"{"spec": {"schedule": null}}"#]);
+        cluster.ctl_ok(&[
+            "patch",
+            "backuprepository/local",
+            "-p",
+            r#"{"spec": {"schedule": null}}"#,
+        ]);
     }
 
     let secret = ["secret/backup-local", "default"];
@@ -189,7 +227,12 @@ fn directory_backups_expire_and_a_bad_repository_changes_no_volume() {
 }
 
 fn damage_largest_pack(data: &Path) {
-    let entries = |directory: &Path| fs::read_dir(directory).expect("a directory").flatten().map(|it| it.path());
+    let entries = |directory: &Path| {
+        fs::read_dir(directory)
+            .expect("a directory")
+            .flatten()
+            .map(|it| it.path())
+    };
     let packs = entries(data).flat_map(|directory| Vec::from_iter(entries(&directory)));
     let pack = packs.max_by_key(|pack| fs::metadata(pack).expect("a pack").len());
     let pack = pack.expect("a pack");
@@ -207,25 +250,36 @@ fn wait_for_one_volume(cluster: &Cluster) {
 
 /// Starts an operation, kills a process while it runs, and waits for its success.
 fn complete_despite_kill(cluster: &Cluster, line: &str, victim: &str, delay: Duration) {
-
     let created = cluster.ctl_ok(&Vec::from_iter(line.split(' ').chain(["--wait=false"])));
     let wait_until = |phases: &[&str]| {
         wait_for(line, 2 * TIMEOUT, || {
             let status = status_of(cluster, &created);
-            assert_ne!(status["phase"], "Failed", "{line}, with {victim} killed: {status}");
-            phases.iter().any(|phase| status["phase"] == *phase).then_some(status)
+            assert_ne!(
+                status["phase"], "Failed",
+                "{line}, with {victim} killed: {status}"
+            );
+            phases
+                .iter()
+                .any(|phase| status["phase"] == *phase)
+                .then_some(status)
         })
     };
     wait_until(&["Running", "Succeeded"]);
     std::thread::sleep(delay); // selects the moment of the fault
     cluster.kill(victim);
     cluster.bring_up();
-    println!("{line}, with {victim} killed after {delay:?}: {}", wait_until(&["Succeeded"]));
+    println!(
+        "{line}, with {victim} killed after {delay:?}: {}",
+        wait_until(&["Succeeded"])
+    );
 }
 
 #[test]
 fn backup_and_restore_survive_a_killed_agent_and_leader() {
-    if !can_run("backup_and_restore_survive_a_killed_agent_and_leader", &["ip", "nft"]) {
+    if !can_run(
+        "backup_and_restore_survive_a_killed_agent_and_leader",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let directory = tempfile::tempdir().expect("a directory");
@@ -234,7 +288,14 @@ fn backup_and_restore_survive_a_killed_agent_and_leader() {
     start_with_data(&cluster);
     cluster.write_file("password", "right");
     let location = directory.path().display().to_string();
-    cluster.ctl_ok(&["volume", "repository", "local", &location, "--password-file", "password"]);
+    cluster.ctl_ok(&[
+        "volume",
+        "repository",
+        "local",
+        &location,
+        "--password-file",
+        "password",
+    ]);
     // A regular run kills the agent during the backup, and the leader during the restore. The chaos lane also swaps them.
     for round in 0..rounds.unwrap_or(1) {
         let victim = |turn: usize| match (round + turn) % 2 {
@@ -242,10 +303,19 @@ fn backup_and_restore_survive_a_killed_agent_and_leader() {
             _ => cluster.leader(),
         };
         let delay = Duration::from_millis(150) * u32::try_from(round).expect("a small number");
-        let digest = in_volume(&cluster, "db-0", &format!("head -c 30000000 /dev/urandom > big; {DIGEST}"));
+        let digest = in_volume(
+            &cluster,
+            "db-0",
+            &format!("head -c 30000000 /dev/urandom > big; {DIGEST}"),
+        );
         complete_despite_kill(&cluster, "volume backup data-db-0", &victim(0), delay);
         in_volume(&cluster, "db-0", "rm big; echo new > extra");
-        complete_despite_kill(&cluster, "volume restore data-db-0 --overwrite", &victim(1), delay);
+        complete_despite_kill(
+            &cluster,
+            "volume restore data-db-0 --overwrite",
+            &victim(1),
+            delay,
+        );
         assert_eq!(in_volume(&cluster, "db-0", DIGEST), digest);
     }
     let listed = cluster.ctl_ok(&["volume", "list", "data-db-0"]);

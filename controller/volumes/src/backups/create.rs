@@ -4,6 +4,7 @@ use model::kinds::volume_operations::{LIVE, short_id};
 use proto::v1::{BackupRetention, BoundVolume, VolumeBackupSpec, VolumeOperationStatus};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotQuery};
+use state::kinds::storage;
 use state::{State, format_bytes};
 
 use super::job::Worker;
@@ -96,6 +97,13 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
     });
     operation.begin_step("Copying").await?;
     let (snapshot, result) = plan.worker.run_for_snapshot(operation, create).await?;
+    // A node deletes a volume as soon as its claim is deleted or an import replaces it, also while a backup reads it.
+    if !is_bound(&operation.cluster.state(), &plan.volume.uid) {
+        return Err(Failure::Permanent(format!(
+            "the volume was deleted or replaced during the backup, so snapshot {} may be incomplete: run another backup",
+            short_id(&snapshot.id)
+        )));
+    }
     let record = |status: &mut VolumeOperationStatus| {
         status.snapshot = snapshot.id;
         status.consistency = snapshot.consistency;
@@ -104,6 +112,12 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
         status.paused_milliseconds = saturate(result.frozen_milliseconds);
     };
     operation.update(record).await
+}
+
+fn is_bound(state: &State, volume_uid: &str) -> bool {
+    let key = state.object_key_by_uid(volume_uid);
+    key.and_then(|key| state.volume(key.name()))
+        .is_some_and(storage::is_bound)
 }
 
 fn summarize(status: &VolumeOperationStatus) -> String {

@@ -54,9 +54,7 @@ impl Worker {
             repository: Some(self.repository.clone()),
             action: Some(action),
         };
-        let mut call = cluster
-            .call(&self.node, open::Call::BackupJob(job.into()))
-            .await?;
+        let mut call = cluster.call(&self.node, open::Call::BackupJob(job)).await?;
         while let Some(Frame::BackupJob(BackupJobOutput { output: Some(output) })) = call.next_frame().await?
         {
             match (output, operation) {

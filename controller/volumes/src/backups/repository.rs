@@ -19,7 +19,7 @@ pub(super) struct Repository<'a> {
 
 impl<'a> Repository<'a> {
     /// Returns the repository that a name refers to in a namespace. An empty name refers to the only repository.
-    pub(super) fn resolve(state: &'a State, namespace: &str, name: &str) -> Result<Self, String> {
+    pub(super) fn resolve(state: &'a State, namespace: &'a str, name: &str) -> Result<Self, String> {
         for home in [namespace, SHARED_NAMESPACE]
             .into_iter()
             .filter(|it| !it.is_empty())

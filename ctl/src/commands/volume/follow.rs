@@ -66,10 +66,16 @@ pub(crate) async fn until_finished(
     let has_one_namespace = created.iter().all(|it| object::meta(it).namespace == *namespace);
     let query = Query {
         kind: object::kind(first).as_str().to_owned(),
-        namespace: if has_one_namespace { namespace.clone() } else { String::new() },
+        namespace: if has_one_namespace {
+            namespace.clone()
+        } else {
+            String::new()
+        },
         ..Query::default()
     };
-    let versions = created.iter().map(|it| object::meta(it).resource_version.parse().unwrap_or(0));
+    let versions = created
+        .iter()
+        .map(|it| object::meta(it).resource_version.parse().unwrap_or(0));
     let mut tracker = Tracker::new(created, &cluster.namespace);
     let finished = Notify::new();
     let watch = cluster.watch_forever(&query, &[], versions.min().unwrap_or(0), |changed, is_deleted| {
@@ -107,7 +113,9 @@ struct Tracker<'a> {
 
 impl<'a> Tracker<'a> {
     fn new(created: &'a [Object], namespace: &'a str) -> Self {
-        let uids = created.iter().map(|it| (object::meta(it).uid.as_str(), String::new()));
+        let uids = created
+            .iter()
+            .map(|it| (object::meta(it).uid.as_str(), String::new()));
         Self {
             unfinished: uids.collect(),
             failures: Vec::new(),
@@ -118,7 +126,9 @@ impl<'a> Tracker<'a> {
 
     fn observe(&mut self, changed: &Object, is_deleted: bool, out: &mut Output) -> Result<(), CtlError> {
         let uid = object::meta(changed).uid.as_str();
-        let (Some(printed), Some(status)) = (self.unfinished.get_mut(uid), volume_operations::status(changed)) else {
+        let (Some(printed), Some(status)) =
+            (self.unfinished.get_mut(uid), volume_operations::status(changed))
+        else {
             return Ok(());
         };
         let name = display(changed, self.namespace);
@@ -127,7 +137,9 @@ impl<'a> Tracker<'a> {
         match Phase::from_status(Some(status)) {
             Phase::Succeeded => out.line(line)?,
             Phase::Failed => self.failures.push(line),
-            Phase::Pending | Phase::Running if is_deleted => self.failures.push(format!("{name} was cancelled")),
+            Phase::Pending | Phase::Running if is_deleted => {
+                self.failures.push(format!("{name} was cancelled"))
+            }
             Phase::Pending | Phase::Running => {
                 if !status.message.is_empty() && *printed != status.message {
                     out.note(line);

@@ -24,13 +24,22 @@ pub(super) struct ListArgs {
 
 pub(super) async fn run(args: ListArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let request = ListSnapshotsRequest {
-        namespace: if args.all_namespaces { String::new() } else { cluster.namespace.clone() },
+        namespace: if args.all_namespaces {
+            String::new()
+        } else {
+            cluster.namespace.clone()
+        },
         repository: args.repository.unwrap_or_default(),
         claim: args.claim.unwrap_or_default(),
     };
     // A listing takes seconds, so `call` would repeat it on the other controllers.
-    let response = cluster.call_once(request, async |mut api, request| api.list_snapshots(request).await);
-    let snapshots = response.await.map_err(|status| cluster.convert_status(status))?.snapshots;
+    let response = cluster.call_once(request, async |mut api, request| {
+        api.list_snapshots(request).await
+    });
+    let snapshots = response
+        .await
+        .map_err(|status| cluster.convert_status(status))?
+        .snapshots;
     if snapshots.is_empty() {
         out.note("no snapshots found");
         return Ok(());

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY};
 use model::object;
 use proto::v1::backup_repository_spec::Location;
-use proto::v1::{BackupBucket, BackupRepository, BackupRepositorySpec, BackupRetention, Object, ObjectMeta, Secret};
+use proto::v1::{
+    BackupBucket, BackupRepository, BackupRepositorySpec, BackupRetention, Object, ObjectMeta, Secret,
+};
 
 use crate::backup::s3::{SCHEME, required_variable};
 use crate::cluster::Cluster;
@@ -55,7 +57,9 @@ pub(super) struct RepositoryArgs {
 pub(super) async fn run(args: RepositoryArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let (objects, namespace) = (args.build()?, Some(cluster.namespace.as_str()));
     let open = || Ok(cluster.clone());
-    args.options.create("create", objects, open, namespace, out).await?;
+    args.options
+        .create("create", objects, open, namespace, out)
+        .await?;
     Ok(())
 }
 
@@ -105,7 +109,12 @@ impl RepositoryArgs {
             Some(url) => Ok(Location::S3(BackupBucket {
                 url: url.to_owned(),
                 region: self.region.clone().unwrap_or_default(),
-                ca_bundle: self.ca_bundle.as_deref().map(read).transpose()?.unwrap_or_default(),
+                ca_bundle: self
+                    .ca_bundle
+                    .as_deref()
+                    .map(read)
+                    .transpose()?
+                    .unwrap_or_default(),
             })),
             None if !self.location.starts_with('/') => {
                 usage("the location must be s3:https://HOST/BUCKET[/PREFIX] or an absolute path")
@@ -118,8 +127,15 @@ impl RepositoryArgs {
     }
 
     fn retention(&self) -> Option<BackupRetention> {
-        let rules = [self.keep_last, self.keep_hourly, self.keep_daily, self.keep_weekly, self.keep_monthly];
-        let [keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly] = rules.map(|rule| rule.map_or(0, i32::from));
+        let rules = [
+            self.keep_last,
+            self.keep_hourly,
+            self.keep_daily,
+            self.keep_weekly,
+            self.keep_monthly,
+        ];
+        let [keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly] =
+            rules.map(|rule| rule.map_or(0, i32::from));
         rules.iter().any(Option::is_some).then_some(BackupRetention {
             keep_last,
             keep_hourly,
