@@ -161,7 +161,7 @@ fn services(sandbox: &Sandbox, viewer: &Viewer) -> Vec<ServicePrediction> {
     let outages = sandbox.journal.ready.iter().filter(|(key, ready)| {
         let is_outage = key.kind == Kind::Service && ready.before > 0 && ready.lowest == 0;
         is_outage
-            && sandbox.state.records().contains_key(key)
+            && sandbox.state.records().contains_key(*key)
             && viewer.may_read(key)
             && viewer.may_list(Kind::Pod, key.namespace()) // the numbers count pods
     });
