@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `queue` | selects the operations to run and the finished ones to delete. Pure |
 //! | `driver` | runs one task for each selected operation, repeats failed attempts, and writes the result |
-//! | `operation` | the handle through which a task reads the state, calls nodes and writes its status |
+//! | `operation` | the handle through which a task reads the state and writes its status |
 //! | `slots` | limits the concurrent operations of a node and of the cluster |
 //! | `backups` | backups, restores, schedules and the listing of snapshots |
 //! | `moves` | moves between nodes |

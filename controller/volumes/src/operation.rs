@@ -1,4 +1,4 @@
-//! The handle through which an operation reads the state, calls nodes and writes its status.
+//! The handle through which an operation reads the state and writes its status.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -8,7 +8,6 @@ use model::kinds::volume_operations::{self, Phase};
 use model::object;
 use proto::state::v1::Transaction;
 use proto::v1::{Object, VolumeOperationStatus};
-use rpc::v1::open;
 use state::State;
 use state::key::ObjectKey;
 use state::record::timestamp;
@@ -16,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use crate::cluster::{Cluster, NodeCall};
+use crate::cluster::Cluster;
 use crate::slots::{Slot, Slots};
 use crate::store;
 
@@ -200,11 +199,6 @@ impl Operation {
             }
         };
         timeout(limit, waiting).await.ok().flatten()
-    }
-
-    /// Opens a call to a node.
-    pub(crate) async fn call(&self, node: &str, call: open::Call) -> Result<NodeCall, Failure> {
-        Ok(self.cluster.call(node, call).await?)
     }
 }
 
