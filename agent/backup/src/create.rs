@@ -1,0 +1,259 @@
+//! Creates a snapshot of a volume whose pods may be running.
+//!
+//! A live backup is one pass over the files. A frozen backup first uploads the settled files while the pods run, then freezes the pods for
+//! a `Capture` of the differences, and uploads those afterwards. Only the snapshot of the last pass is published.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use agent_transfer::tree::{Entry, Kind, Reader};
+use rpc::v1::{BackupJobResult, CreateSnapshot};
+use rustic_core::jiff::Zoned;
+use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use rustic_core::{BackupOptions, ParentOptions};
+
+use crate::capture::{Baseline, Capture};
+use crate::error::Error;
+use crate::lock::Mode;
+use crate::node::VOLUME_PATH;
+use crate::repository::Repository;
+use crate::snapshots::{self, CONSISTENCY_TAG, OPERATION_TAG};
+use crate::source::{Content, Item, Items, Source};
+use crate::tracker::lock;
+
+/// The host name in all snapshots. restic groups snapshots by host, and a volume can move between nodes.
+const HOSTNAME: &str = "bulkhead";
+/// The passes before a freeze. Each uploads the changes during the previous one.
+const LIVE_PASSES_MAX: usize = 3;
+/// A pass this short leaves too few changes to be worth another.
+const SHORT_PASS: Duration = Duration::from_secs(10);
+
+/// The pods that use the volume.
+pub(crate) trait Pods {
+    /// Runs the pre hooks, and freezes the pods if the job requests that.
+    fn pause(&self) -> Result<Pause, Error>;
+    /// Thaws the pods and runs the post hooks. Returns the time for which the pods were frozen.
+    fn resume(&self) -> Result<Duration, Error>;
+}
+
+/// The terms of a pause.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pause {
+    pub(crate) started: Instant,
+    pub(crate) freeze_limit: Duration,
+    pub(crate) has_hooks: bool,
+}
+
+/// The directories and pods of the volume.
+pub(crate) struct Volume<'a> {
+    pub(crate) root: Arc<OwnedFd>,
+    /// An empty directory for a `Capture`.
+    pub(crate) scratch: &'a Path,
+    pub(crate) pods: &'a dyn Pods,
+}
+
+/// The state between the passes of one backup.
+struct Backup<'a> {
+    repository: &'a Repository,
+    volume: &'a Volume<'a>,
+    /// The snapshot of the last pass, or the previous backup.
+    last: Option<SnapshotFile>,
+    bytes_added: u64,
+}
+
+/// The description of a finished backup.
+struct Outcome {
+    time: Zoned,
+    pause: Pause,
+    frozen: Duration,
+    summary: String,
+}
+
+pub(crate) fn create(
+    repository: &Repository,
+    request: &CreateSnapshot,
+    volume: &Volume<'_>,
+) -> Result<BackupJobResult, Error> {
+    let _lock = repository.lock(Mode::Shared)?;
+    let operation = format!("{OPERATION_TAG}{}", request.operation_uid);
+    let existing = snapshots::read_all(repository)?;
+    if let Some(snapshot) = existing
+        .iter()
+        .find(|snapshot| snapshot.tags.contains(&operation))
+    {
+        return Ok(snapshots::result(
+            repository,
+            snapshot,
+            "an earlier attempt saved the snapshot".to_owned(),
+        ));
+    }
+    let last = existing
+        .into_iter()
+        .rfind(|snapshot| snapshot.hostname == HOSTNAME);
+    let previous = last.as_ref().map(|snapshot| snapshot.id);
+    let mut backup = Backup {
+        repository,
+        volume,
+        last,
+        bytes_added: 0,
+    };
+    let (outcome, consistency) = match request.freeze {
+        true => (backup.run_frozen()?, "Frozen"),
+        false => (backup.run_live()?, "Live"),
+    };
+    let hooks = if outcome.pause.has_hooks { "+Hooks" } else { "" };
+    let tags = [
+        request.tag.clone(),
+        operation,
+        format!("{CONSISTENCY_TAG}{consistency}{hooks}"),
+    ];
+    let snapshot = backup.publish(outcome.time, previous, tags)?;
+    Ok(BackupJobResult {
+        frozen_milliseconds: u64::try_from(outcome.frozen.as_millis()).unwrap_or(u64::MAX),
+        ..snapshots::result(repository, &snapshot, outcome.summary)
+    })
+}
+
+impl Backup<'_> {
+    fn run_live(&mut self) -> Result<Outcome, Error> {
+        let pause = self.volume.pods.pause()?;
+        let time = Zoned::now();
+        let baseline = Baseline::begin(self.volume.root.as_fd())?;
+        self.run_pass(Box::new(Reader::new(self.volume.root.as_fd())?.map(
+            move |entry| {
+                let entry = entry?;
+                Ok(Item {
+                    path: entry.path.clone(),
+                    node: baseline.node(&entry)?,
+                    content: Content::Volume(Box::new(entry)),
+                })
+            },
+        )))?;
+        let summary = match pause.has_hooks {
+            true => "the files were read between the pre and post hooks, while the pods kept running",
+            false => "the pods kept running, so files that changed during the backup may be inconsistent",
+        };
+        let (frozen, summary) = (self.volume.pods.resume()?, summary.to_owned());
+        Ok(Outcome {
+            time,
+            pause,
+            frozen,
+            summary,
+        })
+    }
+
+    fn run_frozen(&mut self) -> Result<Outcome, Error> {
+        let tracker = &self.repository.tracker;
+        let baseline = self.upload_settled_files()?;
+        tracker.begin_step("Freezing", 0);
+        let pause = self.volume.pods.pause()?;
+        let time = Zoned::now();
+        let capture = Capture::record(
+            self.volume.root.as_fd(),
+            &lock(&baseline),
+            self.volume.scratch,
+            pause,
+            tracker,
+        );
+        let resumed = self.volume.pods.resume(); // also after a failure
+        let (capture, frozen) = (capture?, resumed?);
+        drop(baseline);
+        if capture.has_changes {
+            self.run_pass(capture.items()?)?;
+        }
+        let summary = format!(
+            "the snapshot has the files of one instant, as after a power failure; changed files captured: {} by reflink, {} by copy",
+            capture.files_cloned, capture.files_copied
+        );
+        Ok(Outcome {
+            time,
+            pause,
+            frozen,
+            summary,
+        })
+    }
+
+    /// Returns the baseline of the last pass.
+    fn upload_settled_files(&mut self) -> Result<Arc<Mutex<Baseline>>, Error> {
+        let mut passes = 0;
+        loop {
+            let baseline = Arc::new(Mutex::new(Baseline::begin(self.volume.root.as_fd())?));
+            let started = Instant::now();
+            self.run_pass(settled_items(
+                Reader::new(self.volume.root.as_fd())?,
+                baseline.clone(),
+            ))?;
+            passes += 1;
+            if passes == LIVE_PASSES_MAX || started.elapsed() < SHORT_PASS {
+                return Ok(baseline);
+            }
+        }
+    }
+
+    /// Uploads the items that differ from the last snapshot.
+    fn run_pass(&mut self, items: Items) -> Result<(), Error> {
+        let tracker = &self.repository.tracker;
+        tracker.begin_step("Copying", 0);
+        let parents = Vec::from_iter(self.last.iter().map(|last| last.id.to_hex().as_str().to_owned()));
+        // rustic_core 0.13 inverts `ignore_inode`: it compares inodes only if that is set (archiver/parent.rs, `is_parent`).
+        let parent = ParentOptions::default()
+            .force(parents.is_empty())
+            .parents(parents)
+            .ignore_inode(true);
+        let options = BackupOptions::default().parent_opts(parent);
+        let source = Source::new(items, self.volume.root.clone(), tracker.clone());
+        let indexed = self.repository.rustic.clone().to_indexed_ids()?;
+        let snapshot = indexed.archive(&options, &source, SnapshotFile::default(), &[VOLUME_PATH.into()])?;
+        tracker.check()?;
+        self.bytes_added += snapshot
+            .summary
+            .as_ref()
+            .map_or(0, |summary| summary.data_added_packed);
+        self.last = Some(snapshot);
+        Ok(())
+    }
+
+    fn publish(
+        self,
+        time: Zoned,
+        parent: Option<SnapshotId>,
+        tags: [String; 3],
+    ) -> Result<SnapshotFile, Error> {
+        let mut snapshot = SnapshotFile {
+            time,
+            parent,
+            parents: Vec::new(),
+            hostname: HOSTNAME.to_owned(),
+            ..self.last.ok_or_else(|| Error::invalid("no pass has run"))?
+        };
+        for tag in tags.into_iter().filter(|tag| !tag.is_empty()) {
+            snapshot.tags.add(tag);
+        }
+        if let Some(summary) = &mut snapshot.summary {
+            summary.data_added_packed = self.bytes_added;
+        }
+        self.repository.rustic.save_snapshots(vec![snapshot.clone()])?;
+        snapshot.id = self.repository.backend.publish_snapshot()?.into();
+        Ok(snapshot)
+    }
+}
+
+/// Returns the entries without the unsettled files, which the capture copies anyway, and adds the settled ones to the baseline.
+fn settled_items(reader: Reader, baseline: Arc<Mutex<Baseline>>) -> Items {
+    let to_item = move |entry: Entry| {
+        let mut baseline = lock(&baseline);
+        if baseline.is_settled(&entry) {
+            baseline.insert(&entry);
+        } else if entry.kind == Kind::File {
+            return Ok(None);
+        }
+        Ok(Some(Item {
+            path: entry.path.clone(),
+            node: baseline.node(&entry)?,
+            content: Content::Volume(Box::new(entry)),
+        }))
+    };
+    Box::new(reader.filter_map(move |entry| entry.map_err(Error::from).and_then(&to_item).transpose()))
+}

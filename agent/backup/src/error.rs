@@ -1,0 +1,126 @@
+//! The failures of a job, each with the next step for the user.
+
+use std::io;
+use std::path::Path;
+
+use agent_transfer::tree::{self, TreeError};
+use runtime::monitor::error_chain;
+use rustic_core::RusticError;
+use tonic::Code;
+
+/// A failed job. Causes are strings, because several threads may report the same failure.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    S3(#[from] s3_client::Error),
+    #[error("the backup directory {path} does not exist on the node; create or mount it")]
+    NoDirectory { path: String },
+    #[error("{cause}")]
+    File { cause: String },
+    #[error("{cause}; free space there or enlarge it, then try again")]
+    NoSpace { cause: String },
+    #[error(
+        "the password does not open the repository; set RESTIC_PASSWORD to the one that it was created with"
+    )]
+    Password,
+    #[error(
+        "the repository is damaged: {cause}; run `restic check --read-data` on it, or use another snapshot"
+    )]
+    Damaged { cause: String },
+    #[error(
+        "there is no backup at {path}; check the location, and list its snapshots with `ctl volume list`"
+    )]
+    NoRepository { path: String },
+    #[error("the snapshot `{id}` does not exist or is ambiguous; list the snapshots with `ctl volume list`")]
+    NoSnapshot { id: String },
+    #[error(
+        "the repository is locked by {holder}; wait for that process, or run `restic unlock` if it has exited"
+    )]
+    Locked { holder: String },
+    #[error("the job has lost its lock on the repository; try again")]
+    LockLost,
+    #[error(
+        "copying the recently changed files {cause}, so the pods were resumed and no snapshot was made; \
+         {remedy}, keep volumes on XFS or btrfs, or use the consistency Live with hooks"
+    )]
+    Capture { cause: String, remedy: &'static str },
+    #[error("failed to freeze or thaw a pod: {cause}; try again, or use the consistency Live")]
+    Freeze { cause: String },
+    #[error("the job exceeds the limit of {limit} {unit}; use restic directly for this repository")]
+    Limit { limit: u64, unit: &'static str },
+    #[error("invalid backup job: {cause}")]
+    Invalid { cause: String },
+    #[error("the job was cancelled")]
+    Cancelled,
+}
+
+impl Error {
+    /// The gRPC code. The controller repeats a job that fails with UNAVAILABLE.
+    pub(crate) fn code(&self) -> Code {
+        match self {
+            Self::S3(error) if error.is_transient() => Code::Unavailable,
+            Self::Locked { .. } | Self::LockLost | Self::Freeze { .. } | Self::Cancelled => Code::Unavailable,
+            Self::Damaged { .. } => Code::DataLoss,
+            Self::NoRepository { .. } | Self::NoSnapshot { .. } => Code::NotFound,
+            Self::Invalid { .. } => Code::InvalidArgument,
+            Self::S3(_)
+            | Self::NoDirectory { .. }
+            | Self::File { .. }
+            | Self::NoSpace { .. }
+            | Self::Password
+            | Self::Capture { .. }
+            | Self::Limit { .. } => Code::FailedPrecondition,
+        }
+    }
+
+    pub(crate) fn check_limit(amount: u64, limit: u64, unit: &'static str) -> Result<(), Self> {
+        match amount <= limit {
+            true => Ok(()),
+            false => Err(Self::Limit { limit, unit }),
+        }
+    }
+
+    pub(crate) fn damaged(cause: impl ToString) -> Self {
+        Self::Damaged {
+            cause: cause.to_string(),
+        }
+    }
+
+    pub(crate) fn invalid(cause: impl ToString) -> Self {
+        Self::Invalid {
+            cause: cause.to_string(),
+        }
+    }
+
+    pub(crate) fn file(action: &str, path: &Path, error: impl Into<io::Error>) -> Self {
+        let error = error.into();
+        let cause = format!("failed to {action} {}: {error}", path.display());
+        match tree::is_out_of_space(&error) {
+            true => Self::NoSpace { cause },
+            false => Self::File { cause },
+        }
+    }
+}
+
+impl From<TreeError> for Error {
+    fn from(error: TreeError) -> Self {
+        let cause = error_chain(&error);
+        match error.is_out_of_space() {
+            true => Self::NoSpace { cause },
+            false => Self::File { cause },
+        }
+    }
+}
+
+/// Failures of the storage and of the volume reach the `Tracker` first. The remaining ones concern the repository's content.
+impl From<Box<RusticError>> for Error {
+    fn from(error: Box<RusticError>) -> Self {
+        if error.is_incorrect_password() {
+            return Self::Password;
+        }
+        // The rest of the line is meant for rustic's developers.
+        let line = error.display_log();
+        let message = line.split(" (kind: ").next().unwrap_or_default();
+        Self::damaged(message.trim_start_matches("Error: ").trim_end_matches('.'))
+    }
+}

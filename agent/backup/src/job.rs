@@ -1,0 +1,87 @@
+//! Executes a job in the current process.
+
+use std::fs::File;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
+
+use agent_transfer::tree::{Origin, Writer};
+use rpc::v1::backup_job::Action;
+use rpc::v1::{BackupJobResult, SnapshotQuery};
+
+use crate::create::{self, Pods, Volume};
+use crate::error::Error;
+use crate::protocol::Start;
+use crate::repository::Repository;
+use crate::store::Store;
+use crate::tracker::Tracker;
+use crate::{restore, snapshots};
+
+/// Returns the job's result or its first failure.
+pub(crate) fn execute(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJobResult, Error> {
+    tracker.begin_step("Opening", 0);
+    dispatch(start, pods, tracker).map_err(|error| tracker.fail(error))
+}
+
+fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJobResult, Error> {
+    let parts = start
+        .job
+        .as_ref()
+        .and_then(|job| job.repository.as_ref().zip(job.action.as_ref()));
+    let (location, action) =
+        parts.ok_or_else(|| Error::invalid("it lacks a repository or a known action"))?;
+    let (store, password) = (Store::open(location)?, &location.password);
+    if password.is_empty() {
+        return Err(Error::invalid("RESTIC_PASSWORD is empty"));
+    }
+    let open = || {
+        let path = store.path.clone();
+        Repository::open(&store, password, tracker)?.ok_or(Error::NoRepository { path })
+    };
+    match action {
+        Action::Create(request) => {
+            let volume = Volume {
+                root: open_directory(&start.volume)?.into(),
+                scratch: Path::new(&start.scratch),
+                pods,
+            };
+            create::create(
+                &Repository::open_or_create(&store, password, tracker)?,
+                request,
+                &volume,
+            )
+        }
+        Action::Restore(request) => {
+            let (repository, query) = (open()?, request.snapshot.clone().unwrap_or_default());
+            if start.volume.is_empty() {
+                let snapshot = snapshots::find(&repository, &query.id)?;
+                return Ok(snapshots::result(
+                    &repository,
+                    &snapshot,
+                    "an earlier attempt restored the files".to_owned(),
+                ));
+            }
+            let writer = Writer::new(open_directory(&start.volume)?.as_fd(), Origin::User)?;
+            read(&repository, &query, Some(writer))
+        }
+        Action::Verify(query) => read(&open()?, query, None),
+        Action::List(listing) => snapshots::list(store.clone(), listing.depth, password, tracker),
+        Action::Forget(rules) => snapshots::forget(&open()?, rules),
+    }
+}
+
+fn read(
+    repository: &Repository,
+    query: &SnapshotQuery,
+    writer: Option<Writer>,
+) -> Result<BackupJobResult, Error> {
+    let _lock = repository.lock_for_reading()?;
+    let snapshot = snapshots::find(repository, &query.id)?;
+    let summary = restore::read_snapshot(repository, &snapshot, writer)?;
+    Ok(snapshots::result(repository, &snapshot, summary))
+}
+
+fn open_directory(path: &str) -> Result<OwnedFd, Error> {
+    Ok(File::open(path)
+        .map_err(|error| Error::file("open", "the volume".as_ref(), error))?
+        .into())
+}

@@ -1,0 +1,89 @@
+//! The messages between the agent and a worker process, on the worker's standard input and output.
+//!
+//! Each is a big-endian 32-bit length and a protobuf message. The agent sends `Start`, and then one `Reply` to each `Pause` and `Resume`. Closing the
+//! worker's input cancels the job. Both sides run the same executable, so the format has no version.
+
+use std::io::{self, Read};
+
+use prost::Message;
+use rpc::v1::{BackupJob, BackupJobOutput, CallError};
+
+/// The size limit of a message, which is that of gRPC.
+pub const MESSAGE_BYTES_MAX: u32 = 4 << 20;
+
+/// The first message to the worker.
+#[derive(Clone, PartialEq, Message)]
+pub struct Start {
+    /// The job, with its credentials.
+    #[prost(message, optional, tag = "1")]
+    pub job: Option<BackupJob>,
+    /// The directory to back up or to fill. Empty for a restore whose volume is complete already.
+    #[prost(string, tag = "2")]
+    pub volume: String,
+    /// For a backup: an empty directory, preferably on the volume's file system.
+    #[prost(string, tag = "3")]
+    pub scratch: String,
+}
+
+/// The agent's reply to `Pause` or `Resume`. If a hook fails, the agent cancels the job instead.
+#[derive(Clone, PartialEq, Message)]
+pub struct Reply {
+    /// The cgroups that the worker must freeze until it sends `Resume`.
+    #[prost(string, repeated, tag = "1")]
+    pub cgroups: Vec<String>,
+    /// The time limit for the freeze.
+    #[prost(uint64, tag = "2")]
+    pub freeze_limit_ms: u64,
+    /// Whether any pod has a hook.
+    #[prost(bool, tag = "3")]
+    pub has_hooks: bool,
+}
+
+/// A message from the worker.
+#[derive(Clone, PartialEq, Message)]
+pub struct Report {
+    /// The content.
+    #[prost(oneof = "Event", tags = "1, 2, 3, 4")]
+    pub event: Option<Event>,
+}
+
+/// The content of a `Report`.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub enum Event {
+    /// Progress, or the result, which is the last message.
+    #[prost(message, tag = "1")]
+    Output(BackupJobOutput),
+    /// The job has failed. This is the last message.
+    #[prost(message, tag = "2")]
+    Failure(CallError),
+    /// Requests the pre hooks, and the cgroups to freeze.
+    #[prost(message, tag = "3")]
+    Pause(()),
+    /// Reports that the cgroups are thawed, and requests the post hooks.
+    #[prost(message, tag = "4")]
+    Resume(()),
+}
+
+/// Returns a message with its length.
+pub fn encode(message: &impl Message) -> Vec<u8> {
+    let length = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
+    [&length.to_be_bytes()[..], &message.encode_to_vec()].concat()
+}
+
+/// Returns a buffer for a message of this length.
+pub fn allocate(length: u32) -> io::Result<Vec<u8>> {
+    match length <= MESSAGE_BYTES_MAX {
+        true => Ok(vec![0; length as usize]),
+        false => Err(io::Error::other(format!(
+            "a message has {length} bytes, the limit is {MESSAGE_BYTES_MAX}"
+        ))),
+    }
+}
+
+pub(crate) fn read<M: Message + Default>(input: &mut impl Read) -> io::Result<M> {
+    let mut length = [0; 4];
+    input.read_exact(&mut length)?;
+    let mut message = allocate(u32::from_be_bytes(length))?;
+    input.read_exact(&mut message)?;
+    Ok(M::decode(&message[..])?)
+}

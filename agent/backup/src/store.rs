@@ -1,0 +1,127 @@
+//! The files of a location: objects in a bucket, or files in a directory.
+
+mod directory;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rpc::v1::ResticRepository;
+use s3_client::{Client, Config, Listing};
+
+use self::directory::Directory;
+use crate::error::Error;
+
+/// The size limit of a file that is read whole. restic and rustic write index files of less than 50 MiB.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+
+/// A directory of a location. Names are relative to it.
+#[derive(Clone)]
+pub(crate) struct Store {
+    location: Arc<Location>,
+    /// The path below the location. It may be empty.
+    pub(crate) path: String,
+}
+
+enum Location {
+    S3(Box<Client>),
+    Directory(Directory),
+}
+
+impl Store {
+    pub(crate) fn open(repository: &ResticRepository) -> Result<Self, Error> {
+        let path = repository.path.clone();
+        if !path.is_empty() && path.split('/').any(|part| matches!(part, "" | "." | "..")) {
+            return Err(Error::invalid(format!("`{path}` is not a plain relative path")));
+        }
+        let location = match &repository.s3 {
+            Some(bucket) => Location::S3(Box::new(Client::new(&Config {
+                url: &bucket.url,
+                region: &bucket.region,
+                ca_bundle: &bucket.ca_bundle,
+                access_key_id: &bucket.access_key_id,
+                secret_access_key: &bucket.secret_access_key,
+            })?)),
+            None => Location::Directory(Directory::open(repository.directory.as_ref())?),
+        };
+        let location = Arc::new(location);
+        Ok(Self { location, path })
+    }
+
+    /// Returns the subdirectories.
+    pub(crate) fn children(&self) -> Result<Vec<Self>, Error> {
+        let listing = match &*self.location {
+            Location::S3(client) => client.list_directory(&self.path)?,
+            Location::Directory(directory) => directory.list(&self.path)?,
+        };
+        let child = |name: &String| Self {
+            location: self.location.clone(),
+            path: self.key(name),
+        };
+        Ok(listing.directories.iter().map(child).collect())
+    }
+
+    /// Returns the names and sizes of the files in a directory and in its subdirectories.
+    pub(crate) fn list(&self, directory: &str) -> Result<Vec<(String, u64)>, Error> {
+        let key = self.key(directory);
+        let Listing { objects, .. } = match &*self.location {
+            Location::S3(client) => client.list_recursively(&key)?,
+            Location::Directory(directory) => directory.list_two_levels(&key)?,
+        };
+        let with_directory = |(name, size)| (format!("{directory}/{name}"), size);
+        Ok(objects.into_iter().map(with_directory).collect())
+    }
+
+    /// Returns `None` if the file does not exist.
+    pub(crate) fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        match &*self.location {
+            Location::S3(client) => Ok(client.get(&self.key(name), FILE_BYTES_MAX)?),
+            Location::Directory(directory) => directory.read(&self.key(name), 0..FILE_BYTES_MAX),
+        }
+    }
+
+    /// Returns the part of a file that lies in the range, or `None` if the file does not exist.
+    pub(crate) fn read_range(&self, name: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, Error> {
+        match &*self.location {
+            Location::S3(client) => Ok(client.get_range(&self.key(name), range)?),
+            Location::Directory(directory) => directory.read(&self.key(name), range),
+        }
+    }
+
+    /// Writes a file atomically and durably.
+    pub(crate) fn write(&self, name: &str, content: &[u8]) -> Result<(), Error> {
+        match &*self.location {
+            Location::S3(client) => Ok(client.put(&self.key(name), content)?),
+            Location::Directory(directory) => directory.write(&self.key(name), content),
+        }
+    }
+
+    /// Removes a file, if it exists.
+    pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
+        match &*self.location {
+            Location::S3(client) => Ok(client.delete(&self.key(name))?),
+            Location::Directory(directory) => directory.remove(&self.key(name)),
+        }
+    }
+
+    /// Removes the files of interrupted writes. The caller must have the exclusive lock.
+    pub(crate) fn remove_partial_files(&self) -> Result<(), Error> {
+        if let Location::S3(_) = &*self.location {
+            return Ok(());
+        }
+        for directory in ["data", "index", "snapshots"] {
+            let files = self.list(directory)?;
+            let mut partial = files
+                .iter()
+                .filter(|(name, _)| name.ends_with(directory::PARTIAL_SUFFIX));
+            partial.try_for_each(|(name, _)| self.remove(name))?;
+        }
+        Ok(())
+    }
+
+    fn key(&self, name: &str) -> String {
+        match self.path.as_str() {
+            "" => name.to_owned(),
+            path => format!("{path}/{name}"),
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Pauses the pods of a volume for a backup: pre hooks, freeze, thaw, post hooks.
+//!
+//! The worker process freezes and thaws. This module thaws again after the worker has exited, and leaves a marker file for each frozen pod,
+//! so that the next agent thaws it if both processes were killed.
+
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use agent_backup::protocol::Reply;
+use runtime::cgroup::{Cgroup, Layout};
+use runtime::monitor::error_chain;
+use tonic::Status;
+
+use super::hooks::{FREEZE_SECONDS, Hooks};
+use crate::pod::{NodeContext, PauseTurn, PodHandle};
+use crate::pod_manager::PodManager;
+use crate::settings::Settings;
+use crate::volumes::bound_volumes;
+
+/// The pause of one backup. The owner must call `end` after the worker has thawed the pods or has exited.
+pub(super) struct Pause<'a> {
+    node: &'a NodeContext,
+    pods: &'a PodManager,
+    volume_uid: String,
+    freezes: bool,
+    paused: Vec<PausedPod>,
+}
+
+struct PausedPod {
+    uid: String,
+    name: String,
+    handle: PodHandle,
+    hooks: Hooks,
+    turn: PauseTurn,
+    /// The pre hook was started, or there is none. The post hook must then run.
+    needs_post_hook: bool,
+}
+
+impl<'a> Pause<'a> {
+    pub(super) fn new(node: &'a NodeContext, pods: &'a PodManager, volume_uid: String, freezes: bool) -> Self {
+        Self { node, pods, volume_uid, freezes, paused: Vec::new() }
+    }
+
+    /// Runs the pre hooks, and returns the cgroups to freeze.
+    pub(super) async fn begin(&mut self) -> Result<Reply, Status> {
+        for (uid, handle) in self.users() {
+            self.add(uid, handle).await?;
+        }
+        let mut reply = Reply::default();
+        for pod in &mut self.paused {
+            pod.needs_post_hook = true;
+            let has_run = pod.run_hook("pre", &pod.hooks.pre).await?;
+            reply.has_hooks |= has_run || (pod.hooks.pre.is_empty() && !pod.hooks.post.is_empty());
+        }
+        let limit = self.paused.iter().map(|pod| pod.hooks.freeze_limit).min();
+        reply.freeze_limit_ms = limit.unwrap_or(Duration::from_secs(FREEZE_SECONDS.1)).as_secs() * 1_000;
+        for pod in self.paused.iter().filter(|_| self.freezes) {
+            let markers = markers_dir(&self.node.settings);
+            let marked = fs::create_dir_all(&markers).and_then(|()| fs::write(markers.join(&pod.uid), ""));
+            marked.map_err(|error| Status::internal(format!("failed to write to {}: {error}", markers.display())))?;
+            pod.turn.set_frozen(true);
+            reply.cgroups.push(self.node.settings.pod_cgroup(&pod.uid).display().to_string());
+        }
+        Ok(reply)
+    }
+
+    /// Fails if a pod that was not frozen has started to use the volume.
+    pub(super) fn check_no_new_user(&self) -> Result<(), Status> {
+        let is_paused = |uid: &String| self.paused.iter().any(|pod| pod.uid == *uid);
+        match !self.freezes || self.users().iter().all(|(uid, _)| is_paused(uid)) {
+            true => Ok(()),
+            false => Err(Status::unavailable("a pod started with the volume while it was being captured; try again")),
+        }
+    }
+
+    /// Thaws all pods and runs all post hooks. Returns the first failure. If this is interrupted, the next call completes it.
+    pub(super) async fn end(&mut self) -> Result<(), Status> {
+        for pod in self.paused.iter().filter(|_| self.freezes) {
+            thaw(&self.node.settings, &self.node.layout, &pod.uid);
+            pod.turn.set_frozen(false);
+        }
+        let mut result = Ok(());
+        for pod in self.paused.iter_mut().filter(|pod| pod.needs_post_hook) {
+            let ran = pod.run_hook("post", &pod.hooks.post).await;
+            pod.needs_post_hook = false;
+            if let Err(failure) = &ran {
+                self.pods.record_warning(&pod.uid, "FailedBackupHook", failure.message().to_owned());
+            }
+            result = result.and(ran.map(drop));
+        }
+        self.paused.clear();
+        result
+    }
+
+    async fn add(&mut self, uid: String, handle: PodHandle) -> Result<(), Status> {
+        let meta = handle.last_pod().and_then(|pod| pod.metadata.clone()).unwrap_or_default();
+        let name = meta.name;
+        let hooks = Hooks::parse(&meta.annotations);
+        let hooks = hooks.map_err(|error| Status::failed_precondition(format!("pod {name}: {error}")))?;
+        if self.freezes || !hooks.is_empty() {
+            let turn = handle.wait_for_pause_turn().await;
+            self.paused.push(PausedPod { uid, name, handle, hooks, turn, needs_post_hook: false });
+        }
+        Ok(())
+    }
+
+    /// Returns the pods that may have processes with access to the volume. The order prevents deadlocks between backups.
+    fn users(&self) -> Vec<(String, PodHandle)> {
+        let mut uids = self.pods.uids();
+        uids.sort_unstable();
+        let user = |uid: String| {
+            let handle = self.pods.handle(&uid)?;
+            let pod = handle.last_pod()?;
+            let is_user = bound_volumes(pod.spec.as_ref()?).any(|volume| volume.uid == self.volume_uid);
+            let cgroup = Cgroup::open(&self.node.layout, &self.node.settings.pod_cgroup(&uid)).ok()?;
+            (is_user && cgroup.exists()).then_some((uid, handle))
+        };
+        uids.into_iter().filter_map(user).collect()
+    }
+}
+
+impl PausedPod {
+    /// Returns whether the hook exists and its container is running.
+    async fn run_hook(&self, kind: &str, command: &[String]) -> Result<bool, Status> {
+        if command.is_empty() {
+            return Ok(false);
+        }
+        let ran = self.handle.run_hook(&self.hooks.container, command, self.hooks.timeout).await;
+        ran.map_err(|cause| {
+            Status::failed_precondition(format!(
+                "the {kind} hook of pod {} failed: {cause}; correct bulkhead.io/backup-{kind}-hook, or raise bulkhead.io/backup-hook-timeout",
+                self.name
+            ))
+        })
+    }
+}
+
+/// Thaws the pods that an earlier agent has left frozen.
+pub(crate) fn thaw_abandoned_pods(settings: &Settings, layout: &Layout) {
+    match fs::read_dir(markers_dir(settings)).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Ok(markers) => {
+            for marker in markers {
+                thaw(settings, layout, &marker.file_name().to_string_lossy());
+            }
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => tracing::error!(%error, "failed to list the pods that a backup has frozen"),
+    }
+}
+
+/// Thaws a pod and removes its marker. The kernel thaws at once, so this does not block.
+fn thaw(settings: &Settings, layout: &Layout, uid: &str) {
+    let cgroup = Cgroup::open(layout, &settings.pod_cgroup(uid));
+    if let Err(error) = cgroup.and_then(|cgroup| if cgroup.exists() { cgroup.thaw() } else { Ok(()) }) {
+        let cause = error_chain(&error);
+        tracing::error!(uid, cause, "failed to thaw a pod; the next start of the agent retries");
+    } else if let Err(error) = fs::remove_file(markers_dir(settings).join(uid))
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(uid, %error, "failed to remove the marker of a frozen pod");
+    }
+}
+
+fn markers_dir(settings: &Settings) -> PathBuf {
+    settings.run_dir.join("frozen-pods")
+}
