@@ -306,7 +306,7 @@ impl CallHandler {
                 let metrics = self.collector.traffic().query(&request);
                 up.send(carry_up::Frame::RouteMetrics(metrics)).await
             }
-            open::Call::BackupJob(job) => backup::run(job),
+            open::Call::BackupJob(job) => backup::run(&self.node, &self.pods, &job, up, down).await,
             open::Call::ImportImage(start) => images::import(&self.node, start, up, down).await,
             open::Call::ListImages(_) => images::list(&self.node, up).await,
             open::Call::SendVolume(request) => transfer::send(&self.node, request, up, down).await,

@@ -57,6 +57,9 @@ enum AgentCommand {
         /// Empty directory that becomes the server's root directory
         directory: PathBuf,
     },
+    /// Run one job on a backup repository (started by the agent)
+    #[command(hide = true)]
+    Backup,
     /// Mount an NFS export (started by the agent)
     #[command(hide = true)]
     Share {
@@ -309,6 +312,7 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
         AgentCommand::Metrics { directory } => agent_metrics::server::serve(&directory)
             .await
             .context("failed to serve the kubelet's port"),
+        AgentCommand::Backup => Ok(agent::backups::serve().await?),
         AgentCommand::Share {
             target,
             server,

@@ -169,6 +169,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let layout = runtime::cgroup::Layout::detect()?;
     // The ledger also locks the data directory against a second agent.
     let ledger = Ledger::open(&settings.ledger_file(), Path::new(ledger::CLAIMS_DIR))?;
+    crate::backups::thaw_abandoned_pods(&settings, &layout);
     let recovered = recover::rebuild_ledger(&ledger, &settings)?;
     ledger.enter_cluster(&identity.cluster_id)?;
     let images = Arc::new(Store::open(&settings.images_dir())?);

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use attempt::ProbeOutcome;
-pub(super) use attempt::{Target, call_http_hook};
+pub(super) use attempt::{Target, call_http_hook, run_command};
 
 use super::measurements::ProbeCounts;
 use crate::events::Events;
@@ -101,6 +101,7 @@ pub(super) struct Prober {
     pub(super) target: Target,
     pub(super) results: watch::Sender<ProbeResults>,
     pub(super) counts: ProbeCounts,
+    pub(super) pause: Arc<super::pause::PauseState>,
     pub(super) wake: Arc<Notify>,
     /// How long ago the run began.
     pub(super) age: Duration,
@@ -166,7 +167,8 @@ impl Prober {
         let first = Instant::now();
         loop {
             let attempt_start = Instant::now();
-            let answer = attempt::probe_once(probe, &self.container, &self.target, timeout).await;
+            let attempt = || attempt::probe_once(probe, &self.container, &self.target, timeout);
+            let answer = self.pause.outside_freeze(attempt).await;
             let success = matches!(answer, ProbeOutcome::Success | ProbeOutcome::Warning(_));
             if !success && is_early_failure(retry_delay, first.elapsed(), period) {
                 tokio::time::sleep_until(attempt_start + retry_delay).await;

@@ -113,6 +113,25 @@ pub(in crate::pod) async fn call_http_hook(
     }
 }
 
+/// Executes the command of a backup hook, which must exit with 0.
+pub(in crate::pod) async fn run_command(
+    command: &[String],
+    monitor: PathBuf,
+    run: String,
+    timeout: Duration,
+) -> Result<(), String> {
+    let target = Target {
+        address: std::net::Ipv4Addr::UNSPECIFIED.into(),
+        monitor,
+        run,
+    };
+    let outcome = tokio::time::timeout(timeout + KILL_TIMEOUT, probe_exec(command, &target, timeout));
+    match outcome.await.map_err(|_| timeout_message(timeout))? {
+        ProbeOutcome::Success | ProbeOutcome::Warning(_) => Ok(()),
+        ProbeOutcome::Failed(reason) | ProbeOutcome::Unknown(reason) => Err(reason),
+    }
+}
+
 pub(super) fn timeout_message(timeout: Duration) -> String {
     format!("no answer within {} s", timeout.as_secs())
 }

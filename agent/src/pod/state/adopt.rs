@@ -239,6 +239,7 @@ impl Actor {
                     },
                     results: sender,
                     counts: self.view.probe_counts.clone(),
+                    pause: Arc::clone(&self.view.pause),
                     wake: Arc::clone(&self.view.wake),
                     age: std::time::Duration::from_millis(age),
                 };

@@ -90,6 +90,7 @@ pub(crate) struct View {
     /// Wakes the actor.
     pub(crate) wake: Arc<Notify>,
     pub(crate) probe_counts: crate::pod::measurements::ProbeCounts,
+    pub(crate) pause: Arc<crate::pod::pause::PauseState>,
     /// The pod has terminated, and its files are removed.
     pub(crate) cleared: watch::Sender<bool>,
     /// The pod has finished, and its actor has no work left.
