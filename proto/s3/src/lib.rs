@@ -71,8 +71,9 @@ impl Client {
     pub fn new(config: &Config<'_>) -> Result<Self, Error> {
         let url = config.url.trim_end_matches('/').to_owned();
         let (bucket, prefix) = parse_url(&url, config.region).ok_or(Error::Url { url: url.clone() })?;
-        let mut tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        #[expect(deprecated, reason = "the workspace uses ring; see `rpc::tls::crypto_provider`")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
         if bucket.base_url().scheme() == "https" {
             let roots = load_roots(config.ca_bundle).map_err(|cause| Error::Certificate {
                 url: url.clone(),
