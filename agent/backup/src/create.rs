@@ -204,7 +204,7 @@ impl Backup<'_> {
             .ignore_inode(true);
         let options = BackupOptions::default().parent_opts(parent);
         let source = Source::new(items, self.volume.root.clone(), tracker.clone());
-        let indexed = self.repository.rustic.clone().to_indexed_ids()?;
+        let indexed = self.repository.reopen()?.to_indexed_ids()?;
         let snapshot = indexed.archive(&options, &source, SnapshotFile::default(), &[VOLUME_PATH.into()])?;
         tracker.check()?;
         self.bytes_added += snapshot

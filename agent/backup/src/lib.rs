@@ -23,3 +23,6 @@ mod source;
 mod store;
 mod tracker;
 pub mod worker;
+
+#[cfg(test)]
+mod tests;

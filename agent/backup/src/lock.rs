@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use aes256ctr_poly1305aes::Aes256CtrPoly1305Aes;
-use aes256ctr_poly1305aes::aead::{Aead, NewAead};
+use aes256ctr_poly1305aes::aead::Aead;
 use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::MasterKey;
 use rustix::io::Errno;
@@ -52,12 +52,13 @@ pub(crate) struct LockFiles {
 
 impl LockFiles {
     pub(crate) fn new(store: Store, key: &MasterKey) -> Result<Self, Error> {
-        let key = [&key.encrypt[..], &key.mac.k, &key.mac.r].concat();
+        let key = <[u8; 64]>::try_from([&key.encrypt[..], &key.mac.k, &key.mac.r].concat());
+        let key = key.map_err(|_| Error::damaged("its key has the wrong length"))?;
         let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname");
         let hostname = hostname.map_err(|error| Error::file("read", "the host name".as_ref(), error))?;
         Ok(Self {
             store,
-            cipher: Aes256CtrPoly1305Aes::new_from_slice(&key).map_err(Error::damaged)?,
+            cipher: Aes256CtrPoly1305Aes::new(&key.into()),
             hostname: hostname.trim().to_owned(),
         })
     }

@@ -26,7 +26,8 @@ pub(crate) struct Repository {
 impl Repository {
     /// Returns `None` if there is no repository.
     pub(crate) fn open(store: &Store, password: &str, tracker: &Tracker) -> Result<Option<Self>, Error> {
-        let (closed, backend) = connect(store, tracker)?;
+        let backend = Arc::new(Backend::new(store.clone(), tracker.clone()));
+        let closed = connect(&backend, tracker)?;
         if closed.config_id()?.is_none() {
             return match backend.list(FileType::Snapshot)?.is_empty()
                 && backend.list(FileType::Index)?.is_empty()
@@ -46,7 +47,8 @@ impl Repository {
         if let Some(repository) = Self::open(store, password, tracker)? {
             return Ok(repository);
         }
-        let (closed, backend) = connect(store, tracker)?;
+        let backend = Arc::new(Backend::new(store.clone(), tracker.clone()));
+        let closed = connect(&backend, tracker)?;
         // An interrupted creation leaves a key. The password would open it, but it does not decrypt the new repository.
         for key in backend.list(FileType::Key)? {
             backend.remove(FileType::Key, &key, false)?;
@@ -61,6 +63,11 @@ impl Repository {
             backend,
             tracker: tracker.clone(),
         })
+    }
+
+    /// Returns another handle, without the cost of a key derivation. Loading the index consumes a handle.
+    pub(crate) fn reopen(&self) -> Result<rustic_core::Repository<OpenStatus>, Error> {
+        Ok(connect(&self.backend, &self.tracker)?.open(&Credentials::Masterkey(self.rustic.key()))?)
     }
 
     pub(crate) fn lock_files(&self) -> Result<LockFiles, Error> {
@@ -83,11 +90,13 @@ impl Repository {
     }
 }
 
-fn connect(store: &Store, tracker: &Tracker) -> Result<(rustic_core::Repository<()>, Arc<Backend>), Error> {
-    let backend = Arc::new(Backend::new(store.clone(), tracker.clone()));
+fn connect(backend: &Arc<Backend>, tracker: &Tracker) -> Result<rustic_core::Repository<()>, Error> {
     let backends = RepositoryBackends::new(backend.clone(), None);
     // A cache would be one more thing on the node's disk that needs a size limit and an owner.
     let options = RepositoryOptions::default().no_cache(true);
-    let closed = rustic_core::Repository::new_with_progress(&options, &backends, tracker.clone())?;
-    Ok((closed, backend))
+    Ok(rustic_core::Repository::new_with_progress(
+        &options,
+        &backends,
+        tracker.clone(),
+    )?)
 }

@@ -40,7 +40,7 @@ pub(crate) fn read_snapshot(
 ) -> Result<String, Error> {
     let tracker = &repository.tracker;
     let mut restore = Restore {
-        repository: repository.rustic.clone().to_indexed()?,
+        repository: repository.reopen()?.to_indexed()?,
         tracker,
         writer,
         links: HashMap::new(),

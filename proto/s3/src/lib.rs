@@ -71,9 +71,7 @@ impl Client {
     pub fn new(config: &Config<'_>) -> Result<Self, Error> {
         let url = config.url.trim_end_matches('/').to_owned();
         let (bucket, prefix) = parse_url(&url, config.region).ok_or(Error::Url { url: url.clone() })?;
-        #[expect(deprecated, reason = "the workspace uses ring; see `rpc::tls::crypto_provider`")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
+        let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(crypto_provider());
         if bucket.base_url().scheme() == "https" {
             let roots = load_roots(config.ca_bundle).map_err(|cause| Error::Certificate {
                 url: url.clone(),
@@ -255,6 +253,14 @@ fn parse_url(url: &str, region: &str) -> Option<(Bucket, String)> {
     ))
 }
 
+#[expect(
+    deprecated,
+    reason = "the workspace uses ring; see `rpc::tls::crypto_provider`"
+)]
+fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 fn load_roots(ca_bundle: &[u8]) -> Result<RootCerts, String> {
     let mut roots = Vec::new();
     if ca_bundle.is_empty() {
@@ -278,3 +284,6 @@ fn missing_as_none(response: Result<Vec<u8>, Error>) -> Result<Option<Vec<u8>>, 
         response => response.map(Some),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,91 @@
+//! A frozen backup has the files of the freeze, whatever changes before and after it.
+
+use std::cell::{Cell, RefCell};
+
+use super::*;
+use crate::capture::Baseline;
+
+/// Waits until a backup trusts the ctime of every entry.
+fn wait_until_settled(root: &Path) {
+    let root = File::open(root).unwrap();
+    wait_until("the files to settle", || {
+        let baseline = Baseline::begin(root.as_fd()).unwrap();
+        Reader::new(root.as_fd())
+            .unwrap()
+            .all(|entry| baseline.is_settled(&entry.unwrap()))
+    });
+}
+
+/// Returns the summary of a backup whose pods change the volume around the freeze.
+fn back_up_changing_volume(fixture: &Fixture) -> String {
+    let path = |name: &str| fixture.volume.join(name);
+    for directory in ["a", "b"] {
+        fs::create_dir(path(directory)).unwrap();
+    }
+    // The first two files usually get the same times, and then differ only in their inodes.
+    for name in ["a/same", "b/same", "changed", "deleted", "unchanged"] {
+        fs::write(path(name), name).unwrap();
+    }
+    wait_until_settled(&fixture.volume);
+    let at_freeze = RefCell::default();
+    let pods = FakePods {
+        before_freeze: &|| {
+            for (from, to) in [("a", "c"), ("b", "a"), ("c", "b")] {
+                fs::rename(path(from), path(to)).unwrap();
+            }
+            fs::write(path("changed"), "CHANGED").unwrap();
+            fs::remove_file(path("deleted")).unwrap();
+            File::create(path("hole")).unwrap().set_len(100_000).unwrap();
+            at_freeze.replace(describe(&fixture.volume));
+        },
+        after_thaw: &|| {
+            for name in ["changed", "unchanged", "a/same", "late"] {
+                fs::write(path(name), "too late").unwrap();
+            }
+        },
+        ..IDLE_PODS
+    };
+    let result = fixture.run_on(create(true), &fixture.volume, &pods).unwrap();
+    assert_eq!(result.snapshots[0].consistency, "Frozen");
+    assert_eq!(fixture.files("snapshots").len(), 1);
+    assert_eq!(describe(&fixture.restore()), at_freeze.take());
+    result.summary
+}
+
+#[test]
+fn frozen_snapshot_has_the_files_of_the_freeze() {
+    let summary = back_up_changing_volume(&Fixture::new());
+    assert!(summary.ends_with("0 by reflink, 4 by copy"), "{summary}");
+}
+
+#[test]
+fn changed_files_are_captured_by_reflink_on_xfs() {
+    let mut fixture = Fixture::new();
+    let (image, disk) = (tempfile::NamedTempFile::new().unwrap(), fixture.new_dir());
+    image.as_file().set_len(300 << 20).unwrap();
+    let script = format!("mkfs.xfs -q {0} && mount -o loop {0} $0", image.path().display());
+    let Some(_mount) = Mount::new("changed_files_are_captured_by_reflink_on_xfs", &disk, &script) else {
+        return;
+    };
+    fixture.volume = disk.join("volume");
+    fs::create_dir(&fixture.volume).unwrap();
+    let summary = back_up_changing_volume(&fixture);
+    assert!(summary.ends_with("4 by reflink, 0 by copy"), "{summary}");
+}
+
+#[test]
+fn capture_over_the_time_limit_resumes_the_pods_and_saves_no_snapshot() {
+    let (fixture, is_resumed) = (Fixture::new(), Cell::new(false));
+    let pods = FakePods {
+        after_thaw: &|| is_resumed.set(true),
+        freeze_limit: Duration::ZERO,
+        ..IDLE_PODS
+    };
+    let error = fixture.run_on(create(true), &fixture.volume, &pods).unwrap_err();
+    assert!(
+        error.to_string().contains("bulkhead.io/backup-freeze-limit"),
+        "{error}"
+    );
+    assert!(is_resumed.get());
+    assert!(fixture.files("snapshots").is_empty() && fixture.files("locks").is_empty());
+}

@@ -1,0 +1,201 @@
+//! Tests against a scripted server on loopback. The scenarios use a real one.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::sync::mpsc;
+
+use super::*;
+
+/// The response of a server that never responds.
+const STALL: String = String::new();
+
+/// Serves one response per connection. Returns the client, and the first line of each request.
+fn serve(responses: Vec<String>) -> (Client, mpsc::Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = client(
+        &format!("http://{}/bucket/prefix/", listener.local_addr().unwrap()),
+        b"",
+    );
+    let (sender, requests) = mpsc::channel();
+    std::thread::spawn(move || {
+        let mut stalled = Vec::new();
+        for response in responses {
+            let (mut stream, _) = listener.accept().unwrap();
+            sender.send(read_head(&mut stream).unwrap()).unwrap();
+            stream.write_all(response.as_bytes()).unwrap();
+            if response == STALL {
+                stalled.push(stream);
+            }
+        }
+    });
+    (client.unwrap(), requests)
+}
+
+fn client(url: &str, ca_bundle: &[u8]) -> Result<Client, Error> {
+    let config = Config {
+        url,
+        region: "",
+        ca_bundle,
+        access_key_id: "id",
+        secret_access_key: "secret",
+    };
+    Ok(Client {
+        first_retry_delay: Duration::ZERO,
+        ..Client::new(&config)?
+    })
+}
+
+fn read_head(stream: &mut impl Read) -> std::io::Result<String> {
+    let lines = BufReader::new(stream).lines();
+    let head = lines.take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
+    Ok(head.collect::<Result<Vec<_>, _>>()?.remove(0))
+}
+
+fn response(status: u16, body: &str) -> String {
+    let headers = format!(
+        "connection: close\r\nlocation: /elsewhere\r\ncontent-length: {}",
+        body.len()
+    );
+    format!("HTTP/1.1 {status} Status\r\n{headers}\r\n\r\n{body}")
+}
+
+fn failure(status: u16, code: &str) -> String {
+    response(
+        status,
+        &format!("<Error><Code>{code}</Code><Message>private</Message></Error>"),
+    )
+}
+
+#[test]
+fn server_errors_and_truncated_responses_are_retried_a_bounded_number_of_times() {
+    let truncated = response(200, "content").replace("\r\n\r\ncontent", "\r\n\r\nco");
+    let mut responses = vec![failure(503, "SlowDown"), truncated, response(200, "content")];
+    responses.extend(vec![failure(500, "InternalError"); ATTEMPTS_MAX as usize]);
+    let (client, requests) = serve(responses);
+    assert_eq!(client.get("a b", 7).unwrap().unwrap(), b"content");
+    assert!(
+        requests
+            .recv()
+            .unwrap()
+            .starts_with("GET /bucket/prefix/a%20b?X-Amz-")
+    );
+    let error = client.delete("key").unwrap_err();
+    assert!(
+        error.is_transient() && error.to_string().contains("500 InternalError"),
+        "{error}"
+    );
+}
+
+#[test]
+fn stalled_server_times_out() {
+    // The additional response keeps the server, and with it the connections, open.
+    let (mut client, _requests) = serve(vec![STALL; ATTEMPTS_MAX as usize + 1]);
+    client.stall_timeout = Duration::from_millis(100);
+    let error = client.get("key", 1).unwrap_err();
+    assert!(
+        error.is_transient() && error.to_string().contains("timeout"),
+        "{error}"
+    );
+}
+
+#[test]
+fn refusals_name_the_next_step_and_are_neither_retried_nor_followed() {
+    for (response, advice) in [
+        (failure(403, "SignatureDoesNotMatch"), "AWS_SECRET_ACCESS_KEY"),
+        (failure(404, "NoSuchBucket"), "create the bucket"),
+        (failure(307, "TemporaryRedirect"), "own endpoint"),
+        (response(404, "private"), "check the URL"),
+        (response(200, "private and too large"), "that of an S3 server"),
+    ] {
+        let (client, _requests) = serve(vec![response]);
+        let error = client.get("key", 10).unwrap_err().to_string();
+        assert!(
+            error.contains(advice) && !error.contains("private") && !error.contains("X-Amz"),
+            "{error}"
+        );
+    }
+    let (client, _requests) = serve(vec![failure(404, "NoSuchKey"), response(200, "whole")]);
+    assert_eq!(client.get("key", 10).unwrap(), None);
+    assert!(
+        client
+            .get_range("key", 2..9)
+            .unwrap_err()
+            .to_string()
+            .contains("Range")
+    );
+}
+
+#[test]
+fn listing_follows_continuation_tokens() {
+    let page = |content: &str| {
+        let namespace = "http://s3.amazonaws.com/doc/2006-03-01/";
+        response(
+            200,
+            &format!("<ListBucketResult xmlns=\"{namespace}\">{content}</ListBucketResult>"),
+        )
+    };
+    let (client, requests) = serve(vec![
+        page(
+            "<NextContinuationToken>next</NextContinuationToken><Contents><Key>prefix/a/one</Key><Size>1</Size></Contents>",
+        ),
+        page("<CommonPrefixes><Prefix>prefix/a/two/</Prefix></CommonPrefixes>"),
+    ]);
+    let listing = client.list_directory("a").unwrap();
+    assert_eq!(listing.objects, [("one".to_owned(), 1)]);
+    assert!(listing.directories.iter().eq(["two"]));
+    assert!(
+        requests
+            .iter()
+            .nth(1)
+            .unwrap()
+            .contains("continuation-token=next")
+    );
+}
+
+#[test]
+fn only_the_given_ca_verifies_the_server() {
+    let [own, other] =
+        [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+    let config = rustls::ServerConfig::builder_with_provider(crypto_provider());
+    let config = config
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
+    let config = Arc::new(
+        config
+            .with_single_cert(vec![own.cert.der().clone()], key.into())
+            .unwrap(),
+    );
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://{}/bucket", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for stream in listener.incoming().take(2) {
+            let connection = rustls::ServerConnection::new(config.clone()).unwrap();
+            let mut stream = rustls::StreamOwned::new(connection, stream.unwrap());
+            // The first client aborts the handshake.
+            if stream.conn.complete_io(&mut stream.sock).is_ok() {
+                read_head(&mut stream).unwrap();
+                stream.write_all(response(200, "ok").as_bytes()).unwrap();
+            }
+        }
+    });
+    let get = |ca: String| client(&url, ca.as_bytes())?.get("key", 2);
+    assert!(matches!(get(other.cert.pem()), Err(Error::Certificate { .. })));
+    assert_eq!(get(own.cert.pem()).unwrap().unwrap(), b"ok");
+    assert!(matches!(get("no PEM".to_owned()), Err(Error::Certificate { .. })));
+}
+
+#[test]
+fn url_must_name_a_bucket_and_nothing_else() {
+    for url in [
+        "host/bucket",
+        "ftp://host/b",
+        "http://host",
+        "http://u:p@host/b",
+        "http://host/b/../c",
+        "http://host/b?x",
+    ] {
+        assert!(matches!(client(url, b""), Err(Error::Url { .. })), "{url}");
+    }
+}
