@@ -59,13 +59,20 @@ pub async fn serve() -> Result<(), Status> {
 impl JobRunner<'_> {
     /// Runs the job. Do not drop the future: cancel the job and await it, because it must thaw pods and release the volume.
     pub(crate) async fn run(&self) -> Result<BackupJobResult, Status> {
-        let permits = if matches!(self.job.action, Some(Action::List(_))) { &LISTINGS } else { &DATA_JOBS };
+        let permits = if matches!(self.job.action, Some(Action::List(_))) {
+            &LISTINGS
+        } else {
+            &DATA_JOBS
+        };
         let permit = self.cancellation.run_until_cancelled(permits.acquire()).await;
         let _permit = permit.ok_or_else(cancelled)?;
         match &self.job.action {
             Some(Action::Create(request)) => self.create(request).await,
             Some(Action::Restore(request)) => self.restore(request).await,
-            _ => self.run_worker(Start::default(), Role::None, &CancellationToken::new()).await,
+            _ => {
+                self.run_worker(Start::default(), Role::None, &CancellationToken::new())
+                    .await
+            }
         }
     }
 
@@ -83,7 +90,9 @@ impl JobRunner<'_> {
             scratch: descriptor_path(&scratch),
             job: None,
         };
-        let result = self.run_worker(start, Role::Source(&mut pause), &reader.job().cancellation()).await;
+        let result = self
+            .run_worker(start, Role::Source(&mut pause), &reader.job().cancellation())
+            .await;
         let resumed = pause.end().await;
         drop_on_thread((scratch, reader)).await?;
         result.and_then(|result| resumed.map(|()| result))
@@ -96,17 +105,26 @@ impl JobRunner<'_> {
                 require_empty(&node, volume)?;
             }
             let BoundVolume { uid, size, image, .. } = request.volume.unwrap_or_default();
-            let staged = StagedVolume { uid, claim: request.claim, size, image };
+            let staged = StagedVolume {
+                uid,
+                claim: request.claim,
+                size,
+                image,
+            };
             Ok(node.volumes.stage(&node.ledger, &staged, Resume::No)?)
         });
         let Some(staging) = staging.await? else {
-            return self.run_worker(Start::default(), Role::None, &CancellationToken::new()).await;
+            return self
+                .run_worker(Start::default(), Role::None, &CancellationToken::new())
+                .await;
         };
         let start = Start {
             volume: descriptor_path(staging.root()),
             ..Start::default()
         };
-        let result = self.run_worker(start, Role::Target(&staging), &staging.job().cancellation()).await;
+        let result = self
+            .run_worker(start, Role::Target(&staging), &staging.job().cancellation())
+            .await;
         let node = self.node.clone();
         spawn_job(move || {
             let result = result?; // after a failure, dropping `staging` deletes the files
@@ -117,7 +135,12 @@ impl JobRunner<'_> {
     }
 
     /// Returns after the worker has exited. `revocation` is cancelled when the volume is no longer available to the job.
-    async fn run_worker(&self, mut start: Start, role: Role<'_, '_>, revocation: &CancellationToken) -> Result<BackupJobResult, Status> {
+    async fn run_worker(
+        &self,
+        mut start: Start,
+        role: Role<'_, '_>,
+        revocation: &CancellationToken,
+    ) -> Result<BackupJobResult, Status> {
         start.job = Some(self.job.clone());
         let mut worker = Worker::spawn()?;
         let result = tokio::select! {
@@ -129,7 +152,12 @@ impl JobRunner<'_> {
         result
     }
 
-    async fn converse(&self, worker: &mut Worker, start: &Start, mut role: Role<'_, '_>) -> Result<BackupJobResult, Status> {
+    async fn converse(
+        &self,
+        worker: &mut Worker,
+        start: &Start,
+        mut role: Role<'_, '_>,
+    ) -> Result<BackupJobResult, Status> {
         worker.send(start).await?;
         let mut thaw_deadline = None;
         loop {
@@ -150,7 +178,9 @@ impl JobRunner<'_> {
                         None => {}
                     }
                 }
-                (Event::Failure(failure), _) => return Err(Status::new(failure.code.into(), failure.message)),
+                (Event::Failure(failure), _) => {
+                    return Err(Status::new(failure.code.into(), failure.message));
+                }
                 (Event::Pause(()), Role::Source(pause)) => {
                     let reply = pause.begin().await?;
                     let limit = Duration::from_millis(reply.freeze_limit_ms) + THAW_TIMEOUT;
@@ -163,7 +193,9 @@ impl JobRunner<'_> {
                     pause.end().await?;
                     worker.send(&Reply::default()).await?;
                 }
-                (Event::Pause(()) | Event::Resume(()), _) => return Err(Status::internal("only a backup pauses pods")),
+                (Event::Pause(()) | Event::Resume(()), _) => {
+                    return Err(Status::internal("only a backup pauses pods"));
+                }
             }
         }
     }
@@ -177,15 +209,24 @@ fn require_empty(node: &NodeContext, volume: &BoundVolume) -> Result<(), Status>
     };
     // The first entry is the root.
     let entry = Reader::new(reader.root()).and_then(|entries| entries.take(2).collect::<Result<Vec<_>, _>>());
-    match entry.map_err(|error| Status::internal(runtime::monitor::error_chain(&error)))?.len() {
+    match entry
+        .map_err(|error| Status::internal(runtime::monitor::error_chain(&error)))?
+        .len()
+    {
         0 | 1 => Ok(()),
-        _ => Err(Status::already_exists("the volume has data; restore into a new claim, or pass --overwrite to replace the data")),
+        _ => Err(Status::already_exists(
+            "the volume has data; restore into a new claim, or pass --overwrite to replace the data",
+        )),
     }
 }
 
 /// Returns a path with which the worker opens the same directory, even if that is renamed meanwhile.
 fn descriptor_path(directory: impl AsFd) -> String {
-    format!("/proc/{}/fd/{}", std::process::id(), directory.as_fd().as_raw_fd())
+    format!(
+        "/proc/{}/fd/{}",
+        std::process::id(),
+        directory.as_fd().as_raw_fd()
+    )
 }
 
 /// Drops a value whose destructor deletes files.

@@ -4,5 +4,5 @@ mod backup;
 mod interrupted_restore;
 mod moves;
 mod persistent_volumes;
-mod volume_import;
 pub(crate) mod volume_backups;
+mod volume_import;

@@ -48,20 +48,28 @@ fn parse_command(annotations: &BTreeMap<String, String>, key: &str) -> Result<Ve
     };
     match serde_json::from_str(text) {
         Ok(command) => Ok(command),
-        Err(error) if text.starts_with("[\"") => Err(format!("{key} is not a JSON array of strings: {error}")),
+        Err(error) if text.starts_with("[\"") => {
+            Err(format!("{key} is not a JSON array of strings: {error}"))
+        }
         Err(_) => Ok(["/bin/sh", "-c", text].map(str::to_owned).into()),
     }
 }
 
-fn parse_duration(annotations: &BTreeMap<String, String>, key: &str, (default, max): (u64, u64)) -> Result<Duration, String> {
+fn parse_duration(
+    annotations: &BTreeMap<String, String>,
+    key: &str,
+    (default, max): (u64, u64),
+) -> Result<Duration, String> {
     let Some(text) = annotations.get(key) else {
         return Ok(Duration::from_secs(default));
     };
-    let seconds = [('s', 1), ('m', 60), ('h', 3600)].into_iter().find_map(|(unit, factor)| {
-        text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor)
-    });
+    let seconds = [('s', 1), ('m', 60), ('h', 3600)]
+        .into_iter()
+        .find_map(|(unit, factor)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor));
     let seconds = seconds.filter(|seconds| (1..=max).contains(seconds));
-    seconds.map(Duration::from_secs).ok_or_else(|| format!("{key} must be a duration from 1s to {max}s, such as {default}s"))
+    seconds
+        .map(Duration::from_secs)
+        .ok_or_else(|| format!("{key} must be a duration from 1s to {max}s, such as {default}s"))
 }
 
 #[cfg(test)]
@@ -75,7 +83,10 @@ mod tests {
     #[test]
     fn hook_is_an_argument_list_or_a_shell_command() {
         assert_eq!(parse(PRE_HOOK, r#"["sync", "-f"]"#).unwrap().pre, ["sync", "-f"]);
-        assert_eq!(parse(POST_HOOK, "[ -e a ]").unwrap().post, ["/bin/sh", "-c", "[ -e a ]"]);
+        assert_eq!(
+            parse(POST_HOOK, "[ -e a ]").unwrap().post,
+            ["/bin/sh", "-c", "[ -e a ]"]
+        );
         assert!(parse(PRE_HOOK, r#"["sync""#).unwrap_err().contains(PRE_HOOK));
     }
 
@@ -83,7 +94,12 @@ mod tests {
     fn freeze_limit_is_bounded() {
         assert_eq!(parse(FREEZE_LIMIT, "1m").unwrap().freeze_limit.as_secs(), 60);
         for invalid in ["61s", "0s", "10", "18446744073709551615h"] {
-            assert!(parse(FREEZE_LIMIT, invalid).unwrap_err().contains("from 1s to 60s"), "{invalid}");
+            assert!(
+                parse(FREEZE_LIMIT, invalid)
+                    .unwrap_err()
+                    .contains("from 1s to 60s"),
+                "{invalid}"
+            );
         }
     }
 }

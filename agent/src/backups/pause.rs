@@ -39,8 +39,19 @@ struct PausedPod {
 }
 
 impl<'a> Pause<'a> {
-    pub(super) fn new(node: &'a NodeContext, pods: &'a PodManager, volume_uid: String, freezes: bool) -> Self {
-        Self { node, pods, volume_uid, freezes, paused: Vec::new() }
+    pub(super) fn new(
+        node: &'a NodeContext,
+        pods: &'a PodManager,
+        volume_uid: String,
+        freezes: bool,
+    ) -> Self {
+        Self {
+            node,
+            pods,
+            volume_uid,
+            freezes,
+            paused: Vec::new(),
+        }
     }
 
     /// Runs the pre hooks, and returns the cgroups to freeze.
@@ -59,9 +70,13 @@ impl<'a> Pause<'a> {
         for pod in self.paused.iter().filter(|_| self.freezes) {
             let markers = markers_dir(&self.node.settings);
             let marked = fs::create_dir_all(&markers).and_then(|()| fs::write(markers.join(&pod.uid), ""));
-            marked.map_err(|error| Status::internal(format!("failed to write to {}: {error}", markers.display())))?;
+            marked.map_err(|error| {
+                Status::internal(format!("failed to write to {}: {error}", markers.display()))
+            })?;
             pod.turn.set_frozen(true);
-            reply.cgroups.push(self.node.settings.pod_cgroup(&pod.uid).display().to_string());
+            reply
+                .cgroups
+                .push(self.node.settings.pod_cgroup(&pod.uid).display().to_string());
         }
         Ok(reply)
     }
@@ -71,7 +86,9 @@ impl<'a> Pause<'a> {
         let is_paused = |uid: &String| self.paused.iter().any(|pod| pod.uid == *uid);
         match !self.freezes || self.users().iter().all(|(uid, _)| is_paused(uid)) {
             true => Ok(()),
-            false => Err(Status::unavailable("a pod started with the volume while it was being captured; try again")),
+            false => Err(Status::unavailable(
+                "a pod started with the volume while it was being captured; try again",
+            )),
         }
     }
 
@@ -86,7 +103,8 @@ impl<'a> Pause<'a> {
             let ran = pod.run_hook("post", &pod.hooks.post).await;
             pod.needs_post_hook = false;
             if let Err(failure) = &ran {
-                self.pods.record_warning(&pod.uid, "FailedBackupHook", failure.message().to_owned());
+                self.pods
+                    .record_warning(&pod.uid, "FailedBackupHook", failure.message().to_owned());
             }
             result = result.and(ran.map(drop));
         }
@@ -95,13 +113,23 @@ impl<'a> Pause<'a> {
     }
 
     async fn add(&mut self, uid: String, handle: PodHandle) -> Result<(), Status> {
-        let meta = handle.last_pod().and_then(|pod| pod.metadata.clone()).unwrap_or_default();
+        let meta = handle
+            .last_pod()
+            .and_then(|pod| pod.metadata.clone())
+            .unwrap_or_default();
         let name = meta.name;
         let hooks = Hooks::parse(&meta.annotations);
         let hooks = hooks.map_err(|error| Status::failed_precondition(format!("pod {name}: {error}")))?;
         if self.freezes || !hooks.is_empty() {
             let turn = handle.wait_for_pause_turn().await;
-            self.paused.push(PausedPod { uid, name, handle, hooks, turn, needs_post_hook: false });
+            self.paused.push(PausedPod {
+                uid,
+                name,
+                handle,
+                hooks,
+                turn,
+                needs_post_hook: false,
+            });
         }
         Ok(())
     }
@@ -127,7 +155,10 @@ impl PausedPod {
         if command.is_empty() {
             return Ok(false);
         }
-        let ran = self.handle.run_hook(&self.hooks.container, command, self.hooks.timeout).await;
+        let ran = self
+            .handle
+            .run_hook(&self.hooks.container, command, self.hooks.timeout)
+            .await;
         ran.map_err(|cause| {
             Status::failed_precondition(format!(
                 "the {kind} hook of pod {} failed: {cause}; correct bulkhead.io/backup-{kind}-hook, or raise bulkhead.io/backup-hook-timeout",
@@ -155,7 +186,11 @@ fn thaw(settings: &Settings, layout: &Layout, uid: &str) {
     let cgroup = Cgroup::open(layout, &settings.pod_cgroup(uid));
     if let Err(error) = cgroup.and_then(|cgroup| if cgroup.exists() { cgroup.thaw() } else { Ok(()) }) {
         let cause = error_chain(&error);
-        tracing::error!(uid, cause, "failed to thaw a pod; the next start of the agent retries");
+        tracing::error!(
+            uid,
+            cause,
+            "failed to thaw a pod; the next start of the agent retries"
+        );
     } else if let Err(error) = fs::remove_file(markers_dir(settings).join(uid))
         && error.kind() != io::ErrorKind::NotFound
     {

@@ -24,7 +24,9 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn spawn() -> Result<Self, Status> {
-        let environment = ENVIRONMENT.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+        let environment = ENVIRONMENT
+            .iter()
+            .filter_map(|name| Some((name, std::env::var_os(name)?)));
         let spawned = Command::new("/proc/self/exe") // works even if the path was replaced
             .arg0("bulkhead-agent")
             .arg("backup")
@@ -34,14 +36,18 @@ impl Worker {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn();
-        let mut child = spawned.map_err(|error| Status::unavailable(format!("failed to start a backup process: {error}")))?;
+        let mut child = spawned
+            .map_err(|error| Status::unavailable(format!("failed to start a backup process: {error}")))?;
         let pipes = child.stdin.take().zip(child.stdout.take());
         let (input, output) = pipes.ok_or_else(|| Status::internal("the backup process has no pipes"))?;
         Ok(Self { child, input, output })
     }
 
     pub(super) async fn send(&mut self, message: &impl Message) -> Result<(), Status> {
-        self.input.write_all(&protocol::encode(message)).await.map_err(lost)
+        self.input
+            .write_all(&protocol::encode(message))
+            .await
+            .map_err(lost)
     }
 
     /// Returns the next event. After a failure or a cancellation, only `stop` may follow.
@@ -49,7 +55,9 @@ impl Worker {
         let read = async {
             let mut message = protocol::allocate(self.output.read_u32().await?)?;
             self.output.read_exact(&mut message).await?;
-            Report::decode(&message[..])?.event.ok_or(io::ErrorKind::InvalidData.into())
+            Report::decode(&message[..])?
+                .event
+                .ok_or(io::ErrorKind::InvalidData.into())
         };
         let event = tokio::time::timeout(SILENCE_TIMEOUT, read).await;
         event.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(lost)
@@ -58,7 +66,11 @@ impl Worker {
     /// Cancels the job unless it has finished, and waits until the process has exited.
     pub(super) async fn stop(self) {
         // The output stays open for the worker's last report.
-        let Self { mut child, input, output: _output } = self;
+        let Self {
+            mut child,
+            input,
+            output: _output,
+        } = self;
         drop(input);
         let exited = match tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await {
             Ok(status) => status.map(drop),

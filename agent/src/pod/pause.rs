@@ -40,7 +40,9 @@ impl PauseState {
 
 impl PauseTurn {
     pub(crate) fn set_frozen(&self, is_frozen: bool) {
-        self.state.is_frozen.send_if_modified(|old| std::mem::replace(old, is_frozen) != is_frozen);
+        self.state
+            .is_frozen
+            .send_if_modified(|old| std::mem::replace(old, is_frozen) != is_frozen);
     }
 }
 
@@ -64,7 +66,12 @@ impl PodHandle {
     }
 
     /// Executes a command in a container. Returns false if the container is not running, and an error unless the command succeeds.
-    pub(crate) async fn run_hook(&self, container: &str, command: &[String], timeout: Duration) -> Result<bool, String> {
+    pub(crate) async fn run_hook(
+        &self,
+        container: &str,
+        command: &[String],
+        timeout: Duration,
+    ) -> Result<bool, String> {
         let found = self.container(container);
         let found = found.ok_or_else(|| format!("the pod has no container {container}"))?;
         let Some(run) = found.id.filter(|_| found.running) else {
