@@ -156,7 +156,8 @@ async fn supervise(operation: &Operation, meters: &[Meter], memory: &Memory) -> 
             .iter()
             .map(|it| it.total.load(Ordering::Relaxed))
             .fold(0, u64::saturating_add);
-        if done > 0 && memory.is_stalled() {
+        if done > 0 {
+            // The message announced the step or explained a delay. Without one, clients show the progress.
             operation.update(|status| status.message.clear()).await?;
         }
         operation.report_progress(done, total).await;

@@ -111,10 +111,6 @@ impl Memory {
         }
     }
 
-    pub(super) fn is_stalled(&self) -> bool {
-        self.stall.is_some()
-    }
-
     pub(super) fn record_stall(&mut self, reason: &str, now: i64) {
         let since = self.stall.as_ref().map_or(now, |(since, _)| *since);
         self.stall = Some((since, reason.to_owned()));

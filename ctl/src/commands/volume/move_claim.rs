@@ -12,7 +12,7 @@ use crate::output::Output;
 #[derive(clap::Args)]
 pub(crate) struct MoveArgs {
     /// PersistentVolumeClaim to move; the other claims of its pods move with it
-    #[arg(value_name = "PVC")]
+    #[arg(value_name = "PVC", value_parser = super::parse_claim)]
     claim: String,
     /// Target node [default: the node with the most free storage on which the pods fit]
     #[arg(long, value_name = "NODE")]
@@ -31,15 +31,14 @@ pub(crate) struct MoveArgs {
 }
 
 pub(super) async fn run(args: MoveArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let claim = args.claim.strip_prefix("pvc/").unwrap_or(&args.claim);
     let node = args
         .to
         .as_deref()
         .map_or("", |to| to.strip_prefix("node/").unwrap_or(to));
     let request = VolumeMove {
-        metadata: Some(volume_operations::metadata(&cluster.namespace, claim)),
+        metadata: Some(volume_operations::metadata(&cluster.namespace, &args.claim)),
         spec: Some(VolumeMoveSpec {
-            claim_name: claim.to_owned(),
+            claim_name: args.claim.clone(),
             to_node: node.to_owned(),
             from_node: String::new(),
             force: args.force,
