@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
 use model::kinds::persistent_volume::{is_provisioned, node_name};
-use proto::v1::{PersistentVolume, PersistentVolumeClaim, VolumeMoveSpec};
+use proto::v1::{PersistentVolume, PersistentVolumeClaim, StatefulSet, VolumeMoveSpec};
 use reconcile::scheduler::relocation;
 use state::State;
 use state::fields::conditions;
 use state::fit::NodeInfo;
 use state::key::ObjectKey;
+use state::kinds::pod_ordinal;
 use state::kinds::storage::{self, format_nodes, replacement};
 use state::record::{PodRecord, controller_ref};
 use state::schema_level::{VOLUME_OPERATIONS, agent_level};
+
+use crate::store;
 
 /// The most claims that move together. Each needs a connection to both nodes.
 pub(super) const CLAIMS_MAX: usize = 16;
@@ -86,6 +89,24 @@ fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
     owner.is_some_and(|owner| owner.kind == Kind::Pod.as_str())
 }
 
+/// Returns all claims of the StatefulSet pod that has this claim. That pod may not exist at the moment.
+fn sibling_claims(state: &State, namespace: &str, claim: &str) -> Vec<String> {
+    let siblings = pod_ordinal::candidate_sets_of_claim(claim).find_map(|set| {
+        let spec = store::find::<StatefulSet>(state, namespace, set)?.spec.as_ref()?;
+        let templates = spec.volume_claim_templates.iter().flat_map(|it| &it.metadata);
+        let mut pods = templates
+            .clone()
+            .filter_map(|it| claim.strip_prefix(&it.name)?.strip_prefix('-'));
+        let pod = pods.find(|pod| pod_ordinal::set_name_of_pod(pod) == Some(set))?;
+        Some(
+            templates
+                .map(|it| pod_ordinal::claim_name(&it.name, pod))
+                .collect(),
+        )
+    });
+    siblings.unwrap_or_default()
+}
+
 impl<'a> Group<'a> {
     /// Collects a claim, its pods, their other claims on the same node, the pods of those claims, and so on.
     pub(super) fn collect(state: &'a State, namespace: &'a str, claim: &str) -> Result<Self, String> {
@@ -111,6 +132,8 @@ impl<'a> Group<'a> {
                 group.pods.push((key, pod));
                 unvisited.extend(claims.into_iter().filter(|name| group.add_claim(namespace, name)));
             }
+            let siblings = sibling_claims(state, namespace, &visited).into_iter();
+            unvisited.extend(siblings.filter(|name| group.add_claim(namespace, name)));
             if group.volumes.len() > CLAIMS_MAX {
                 return Err(format!(
                     "the pods of pvc/{claim} mount more than {CLAIMS_MAX} claims, the limit of one move: scale their workloads to 0, and \

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::kinds::persistent_volume::node_name;
 use model::kinds::volume_operations::Phase;
 use model::{Kind, default, object};
-use proto::node::v1::item::Item;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{
@@ -18,8 +17,9 @@ use proto::v1::{
     VolumeOperationStatus,
 };
 use reconcile::Reconciler;
+use state::kinds::storage::needs_data_deletion;
 use state::record::timestamp;
-use state::{SCHEMA_LEVEL, State, node_view};
+use state::{SCHEMA_LEVEL, State};
 
 use crate::moves::plan::{self, Memory, Next, Pass};
 use crate::operation::Failure;
@@ -335,19 +335,18 @@ impl World {
 
     /// Executes removal orders, and reports the volumes.
     fn sync_volumes(&mut self, name: &str) {
-        let report = |uid: &String, removed| NodeVolume {
-            uid: uid.clone(),
+        let report = |uid: &str, removed| NodeVolume {
+            uid: uid.to_owned(),
             removed,
             ..NodeVolume::default()
         };
         let directories = &mut self.machines.get_mut(name).unwrap().directories;
         let mut volumes = Vec::new();
-        for item in node_view::items(&self.state, name) {
-            if let Some(Item::Removal(order)) = item.item
-                && order.node == name
-            {
-                directories.remove(&order.uid);
-                volumes.push(report(&order.uid, true));
+        for (_, record) in self.state.entries(Kind::PersistentVolume, None, None) {
+            let volume = record.typed().unwrap();
+            if needs_data_deletion(volume) && node_name(volume) == Some(name) {
+                directories.remove(record.uid());
+                volumes.push(report(record.uid(), true));
             }
         }
         volumes.extend(
