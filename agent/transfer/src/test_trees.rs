@@ -22,6 +22,17 @@ pub(crate) fn set_xattr(path: &Path, name: &str, value: &[u8]) -> bool {
     rustix::fs::lsetxattr(path, name, value, XattrFlags::empty()).is_ok()
 }
 
+/// Gives new entries of a directory an ACL for the user 7. The copies of its existing entries must not inherit it.
+pub(crate) fn set_default_acl(directory: &Path) {
+    // linux/posix_acl_xattr.h: the version, then a tag, permissions and an id for the owner, a user, the group, the mask and others.
+    let entries = [1, 2, 4, 0x10, 0x20].map(|tag| [tag, 0, 7, 0, 7, 0, 0, 0]);
+    set_xattr(
+        directory,
+        "system.posix_acl_default",
+        &[&[2, 0, 0, 0], entries.as_flattened()].concat(),
+    );
+}
+
 /// Fills a directory with every kind of entry that needs no privileges.
 pub(crate) fn fill(root: &Path) {
     let long = root.join("d".repeat(120)).join("e".repeat(120));

@@ -38,9 +38,15 @@ struct Lease(Child);
 impl Lease {
     fn take(path: &Path) -> Self {
         let script = r#"$SIG{IO} = "IGNORE"; $| = 1; open(F, ">", shift) && fcntl(F, 1024, 1) or die $!; print "held\n"; sleep"#;
-        let spawned = Command::new("perl").args(["-e", script]).arg(path).stdout(Stdio::piped()).spawn();
+        let spawned = Command::new("perl")
+            .args(["-e", script])
+            .arg(path)
+            .stdout(Stdio::piped())
+            .spawn();
         let mut lease = Self(spawned.expect("perl"));
-        let line = BufReader::new(lease.0.stdout.take().expect("a pipe")).lines().next();
+        let line = BufReader::new(lease.0.stdout.take().expect("a pipe"))
+            .lines()
+            .next();
         assert_eq!(line.and_then(Result::ok).as_deref(), Some("held"));
         lease
     }
@@ -54,13 +60,15 @@ impl Drop for Lease {
 
 fn is_frozen(cluster: &Cluster, pod: &serde_json::Value) -> bool {
     let cgroup = cluster.pod_cgroup(pod, "freezer");
-    let state = fs::read_to_string(cgroup.join("freezer.state")).or_else(|_| fs::read_to_string(cgroup.join("cgroup.freeze")));
+    let state = fs::read_to_string(cgroup.join("freezer.state"))
+        .or_else(|_| fs::read_to_string(cgroup.join("cgroup.freeze")));
     !matches!(state.expect("the freezer").trim(), "THAWED" | "0")
 }
 
 fn find_worker(agent: i32) -> i32 {
     let is_worker = |pid: &i32| {
-        kernel::command_line(*pid) == ["bulkhead-agent", "backup"] && kernel::status(*pid).get("PPid") == Some(&agent.to_string())
+        kernel::command_line(*pid) == ["bulkhead-agent", "backup"]
+            && kernel::status(*pid).get("PPid") == Some(&agent.to_string())
     };
     kernel::processes().into_iter().find(is_worker).expect("a worker")
 }
@@ -71,7 +79,10 @@ fn send(pid: i32, signal: Signal) {
 
 #[test]
 fn hooks_surround_the_freeze_and_no_crash_leaves_a_pod_frozen() {
-    if !can_run("hooks_surround_the_freeze_and_no_crash_leaves_a_pod_frozen", &["ip", "nft", "perl"]) {
+    if !can_run(
+        "hooks_surround_the_freeze_and_no_crash_leaves_a_pod_frozen",
+        &["ip", "nft", "perl"],
+    ) {
         return;
     }
     let location = tempfile::tempdir().expect("a directory");
@@ -83,13 +94,25 @@ fn hooks_surround_the_freeze_and_no_crash_leaves_a_pod_frozen() {
     let volume = PathBuf::from(format!("/var/lib/bulkhead/{}/node-1/data/{path}", cluster.name));
     cluster.write_file("password", "password");
     let directory = location.path().display().to_string();
-    cluster.ctl_ok(&["volume", "repository", "local", &directory, "--password-file", "password"]);
+    cluster.ctl_ok(&[
+        "volume",
+        "repository",
+        "local",
+        &directory,
+        "--password-file",
+        "password",
+    ]);
     let take_file = |name: &str| wait_for(name, TIMEOUT, || fs::remove_file(volume.join(name)).ok());
     let finish_hook = |code: &str| fs::write(volume.join("continue"), code).expect("a file");
 
     finish_hook("3");
     let failed = cluster.ctl(&["volume", "backup", "data"]);
-    assert!(failed.stderr.contains("the pre hook of pod db failed: exit code 3: why"), "{failed:?}");
+    assert!(
+        failed
+            .stderr
+            .contains("the pre hook of pod db failed: exit code 3: why"),
+        "{failed:?}"
+    );
     take_file("waiting");
     take_file("resumed");
 
@@ -113,10 +136,14 @@ fn hooks_surround_the_freeze_and_no_crash_leaves_a_pod_frozen() {
             drop(lease);
             assert!(is_frozen(&cluster, &pod));
             cluster.bring_up();
-            wait_for("the next agent to thaw the pod", TIMEOUT, || (!is_frozen(&cluster, &pod)).then_some(()));
+            wait_for("the next agent to thaw the pod", TIMEOUT, || {
+                (!is_frozen(&cluster, &pod)).then_some(())
+            });
         } else {
             // The kernel breaks the lease after 45 seconds.
-            wait_for("the survivor to thaw the pod", Duration::from_secs(30), || (!is_frozen(&cluster, &pod)).then_some(()));
+            wait_for("the survivor to thaw the pod", Duration::from_secs(30), || {
+                (!is_frozen(&cluster, &pod)).then_some(())
+            });
             drop(lease);
             cluster.bring_up();
         }

@@ -110,7 +110,10 @@ impl<'a> Members<'a> {
     }
 
     fn read_extension(&mut self, header: &Header, budget: &mut u64) -> Result<Vec<u8>, ArchiveError> {
-        let size = header.entry_size().map_err(|error| self.invalid(error))?;
+        let size = match header.as_old().linkflag {
+            [b'V'] => 0, // a label leaves the field empty
+            _ => header.entry_size().map_err(|error| self.invalid(error))?,
+        };
         let too_large = || {
             self.invalid(format!(
                 "a member has more than {EXTENSION_BYTES_MAX} bytes of headers"

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::test_trees::{describe, fill, open, set_xattr, temporary};
+use crate::test_trees::{describe, fill, open, set_default_acl, set_xattr, temporary};
 
 fn tar(root: &Path, options: &str) -> Vec<u8> {
     let mut command = Command::new("tar");
@@ -70,11 +70,16 @@ fn pax_preserves_exact_times_and_binary_attributes() {
     let source = temporary();
     fill(source.path());
     set_xattr(&source.path().join("program"), "user.a=b%", b"line\n9 x=\0\xff");
+    set_default_acl(source.path());
     let before_1970 = std::time::UNIX_EPOCH - std::time::Duration::from_millis(1250);
     open(&source.path().join("empty"))
         .set_modified(before_1970)
         .unwrap();
-    let copy = unpack_new(&tar(source.path(), "--format=pax --sparse --xattrs .")).unwrap();
+    let copy = unpack_new(&tar(
+        source.path(),
+        "--format=pax --sparse --xattrs --xattrs-include=* .",
+    ))
+    .unwrap();
     assert_eq!(describe(copy.path()), describe(source.path()));
 }
 
@@ -106,7 +111,7 @@ fn invalid_archives_are_refused_with_the_reason() {
             small_archive("-P --transform=s,one,../one, one"),
             "leads out of the volume",
         ),
-        (small_archive("--listed-incremental=/dev/null ."), "incremental"),
+        (small_archive("--incremental ."), "incremental"),
         (b"\x28\xb5\x2f\xfd".to_vec(), "zstd -dc"),
         (b"BZh91AY&SY".to_vec(), "bzip2 -dc"),
         (huge.as_bytes().to_vec(), "bytes of headers"),

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::blocks::{BLOCK_BYTES, CHUNK_BYTES};
 use super::*;
-use crate::test_trees::{describe, fill, list, open, set_xattr, temporary};
+use crate::test_trees::{describe, fill, list, open, set_default_acl, set_xattr, temporary};
 use crate::tree::Time;
 use crate::{Counts, Progress};
 
@@ -95,6 +95,7 @@ fn every_kind_of_entry_is_copied() {
     let trees = Trees::new();
     fill(trees.source.path());
     set_xattr(&trees.source.path().join("empty"), "user.colour", b"blue");
+    set_default_acl(trees.source.path());
     drop(std::os::unix::net::UnixListener::bind(trees.source.path().join("socket")).unwrap());
     trees.synchronize();
     let sparse = fs::metadata(trees.target.path().join("sparse")).unwrap();

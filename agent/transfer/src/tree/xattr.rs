@@ -29,8 +29,8 @@ pub(super) fn is_portable(name: &[u8]) -> bool {
 }
 
 fn portable_names(list: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Vec<Vec<u8>>, Errno> {
-    // An empty buffer queries the length. Most files have no attributes.
-    if matches!(list(&mut []), Ok(0) | Err(Errno::OPNOTSUPP)) {
+    // Most files have no attributes, and need no buffer.
+    if matches!(list(&mut [0]), Ok(0) | Err(Errno::OPNOTSUPP)) {
         return Ok(Vec::new());
     }
     let mut buffer = vec![0; BUFFER_BYTES];
