@@ -9,13 +9,14 @@ use std::time::Duration;
 use rpc::v1::api_client::ApiClient;
 use serde_json::Value;
 use tests::cluster::string_at;
-use tests::{Access, Cluster, can_run, wait_for};
+use tests::{Access, Cluster, can_run, machine, wait_for};
 
 use self::oracle::{Case, Machines, Oracle};
 
 const MANUAL: &str = include_str!("../../../docs/operations/simulate.md");
 const TIMEOUT: Duration = Duration::from_secs(90);
-const CASES: usize = 10;
+/// A case mostly waits.
+const CONCURRENT_CLUSTERS: usize = 4;
 
 const TENANT: &str = "
 {apiVersion: v1, kind: Namespace, metadata: {name: shop}}
@@ -144,31 +145,45 @@ impl Machines for RealMachines<'_> {
     }
 }
 
-/// The first cases of the controller's simulation that add no node.
+fn check_in_new_cluster(seed: u64) -> Result<(), String> {
+    let cluster = Cluster::up(1, 4);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let report = runtime.enable_all().build().unwrap().block_on(async {
+        let api = ApiClient::new(Access::for_admin(&cluster).channel(0).unwrap());
+        Oracle(api).check(seed, &mut RealMachines(&cluster)).await
+    })?;
+    println!("seed {seed}: {} pods as predicted", report.pods.len());
+    Ok(())
+}
+
+/// Runs the first `BULKHEAD_PREDICTIONS` cases of the controller's simulation that add no node. Each takes about a minute.
 #[test]
-#[ignore = "takes ten minutes; `tests/run predictions` runs it"]
 fn predictions_equal_the_outcomes_in_a_real_cluster() {
-    if !can_run("predictions_equal_the_outcomes_in_a_real_cluster", &["ip", "nft"]) {
+    let name = "predictions_equal_the_outcomes_in_a_real_cluster";
+    let Ok(count) = std::env::var("BULKHEAD_PREDICTIONS") else {
+        machine::skip(name, "runs in `tests/run predictions`");
+        return;
+    };
+    if !can_run(name, &["ip", "nft"]) {
         return;
     }
     let nodes = ["a", "b", "c", "d"].map(str::to_owned);
     let seeds = (0..).filter(|seed| Case::generate(*seed, &nodes, 1_000).scenario.add_nodes.is_empty());
-    let failures = seeds.take(CASES).filter_map(|seed| {
-        let cluster = Cluster::up(1, 4);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        let result = runtime.block_on(async {
-            let api = ApiClient::new(Access::for_admin(&cluster).channel(0).unwrap());
-            Oracle(api).check(seed, &mut RealMachines(&cluster)).await
-        });
-        eprintln!(
-            "seed {seed}: {:?}",
-            result.as_ref().map(|report| report.pods.len())
+    let seeds = Vec::from_iter(seeds.take(count.parse().expect("a number")));
+    let mut failures = Vec::new();
+    for seeds in seeds.chunks(CONCURRENT_CLUSTERS) {
+        let threads = Vec::from_iter(
+            seeds
+                .iter()
+                .map(|&seed| std::thread::spawn(move || check_in_new_cluster(seed))),
         );
-        result.err()
-    });
-    let failures = Vec::from_iter(failures);
+        // Every thread must remove its cluster before a failure ends the process.
+        let results = threads.into_iter().map(|thread| {
+            thread
+                .join()
+                .unwrap_or_else(|_| Err("a case panicked".to_owned()))
+        });
+        failures.extend(results.filter_map(Result::err));
+    }
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
