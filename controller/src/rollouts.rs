@@ -1,3 +1,188 @@
-//! Collects the evidence for rollouts with automatic rollback or a canary.
+//! The leader's loop that collects evidence for managed rollouts from the nodes: the requests of canaries, and the logs of failed pods.
+//!
+//! It only writes the evidence into `status.rollout`. The reconcilers decide ([`reconcile::rollout`]), and they never wait long for it.
 
 pub(crate) mod log_cipher;
+mod logs;
+mod traffic;
+
+use std::collections::BTreeSet;
+
+use model::rollout::{self, Phase};
+use model::{Kind, object};
+use proto::state::v1::command_reply::Reply;
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::precondition::Expect;
+use proto::state::v1::{Command, Operation, Precondition, SetStatus, Transaction, command};
+use proto::v1::{Object, RolloutStatus};
+use rpc::v1::open;
+use state::key::ObjectKey;
+use state::rbac::{ADMINS, RbacUser};
+use state::record::Record;
+use state::schema_level::MANAGED_ROLLOUTS;
+use state::{BeforeAfter, State};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::watch;
+use tonic::Status;
+
+use crate::clock;
+use crate::events::Events;
+use crate::node_calls::{Call, NodeCalls};
+use crate::raft::{Node, StateChange};
+use crate::security::authorities::Authorities;
+use crate::security::new_uuid;
+
+/// The attempts to write evidence while the reconciler keeps changing the status.
+const ATTEMPTS_MAX: u32 = 4;
+/// The caller of the calls to nodes, which a relaying member authorizes again.
+const USER: &str = "system:bulkhead:rollout-controller";
+
+/// The workloads whose rollout is in one phase.
+type Workloads = BTreeSet<ObjectKey>;
+
+/// The handles that the loop uses.
+pub(crate) struct EvidenceCollector {
+    pub(crate) node: Node,
+    pub(crate) calls: NodeCalls,
+    pub(crate) authorities: Authorities,
+    pub(crate) events: Events,
+}
+
+impl EvidenceCollector {
+    /// Runs the loop in every term that this member leads, until Raft stops.
+    pub(crate) async fn run(self) {
+        let mut leadership = self.node.leadership();
+        while let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) {
+            let [canaries, failed] = std::array::from_fn(|_| watch::Sender::new(Workloads::new()));
+            tokio::select! {
+                biased;
+                ended = leadership.wait_for(|now| !now.is_me || now.term != term) => if ended.is_err() { return },
+                () = self.track([(Phase::Canary, &canaries), (Phase::Failed, &failed)]) => return,
+                () = self.count_canary_requests(canaries.subscribe()) => return,
+                () = self.collect_logs(failed.subscribe()) => return,
+            }
+        }
+    }
+
+    /// Keeps each set equal to the workloads in its phase, until Raft stops.
+    async fn track(&self, sets: [(Phase, &watch::Sender<Workloads>); 2]) {
+        // Subscribe before reading the state, so that no change is missed.
+        let mut changes = self.node.changes();
+        let mut received = Ok(StateChange::Replaced);
+        loop {
+            match received {
+                Ok(StateChange::Transactions(all)) => {
+                    for change in all.iter().flatten() {
+                        if let BeforeAfter::Whole { before, after } = change.before_after() {
+                            sets.iter()
+                                .for_each(|(phase, set)| record_change(set, *phase, before, after));
+                        }
+                    }
+                }
+                Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {
+                    let state = self.node.local_state();
+                    for (phase, set) in sets {
+                        set.send_replace(workloads_in_phase(&state, phase));
+                    }
+                }
+                Err(RecvError::Closed) => return,
+            }
+            received = changes.recv().await;
+        }
+    }
+
+    async fn call_node(&self, node: &str, call: open::Call, pod_uid: &str) -> Result<Call, Status> {
+        let user = RbacUser::authenticated(USER, &[ADMINS.to_owned()]);
+        self.calls.open(&user, node, call, pod_uid).await
+    }
+
+    /// Changes `status.rollout` of a workload. `change` returns false if the evidence no longer applies.
+    async fn update_status(&self, key: &ObjectKey, change: &(dyn Fn(&mut RolloutStatus) -> bool + Sync)) {
+        for _ in 0..ATTEMPTS_MAX {
+            let Some(mut workload) = self.node.local_state().get(&key.to_proto()) else {
+                return;
+            };
+            let status = rollout::status_mut(&mut workload).and_then(|status| status.as_deref_mut());
+            if !status.is_some_and(change) {
+                return;
+            }
+            match self
+                .node
+                .propose(status_command(&workload))
+                .await
+                .map(|reply| reply.reply)
+            {
+                Ok(Some(Reply::Applied(_))) => return,
+                Ok(reply) => tracing::debug!(%key, ?reply, "the evidence for a rollout was rejected"),
+                Err(cause) => {
+                    return tracing::info!(%key, %cause, "the evidence for a rollout was not confirmed");
+                }
+            }
+        }
+    }
+}
+
+fn is_in_phase(object: &Object, phase: Phase) -> bool {
+    rollout::status(object).is_some_and(|status| Phase::from_status(status) == phase)
+}
+
+fn workloads_in_phase(state: &State, phase: Phase) -> Workloads {
+    let kinds = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
+    let all = kinds.into_iter().flat_map(|kind| state.entries(kind, None, None));
+    let found =
+        all.filter(|(_, record)| matches!(record, Record::Whole(object) if is_in_phase(object, phase)));
+    found.map(|(key, _)| key.clone()).collect()
+}
+
+fn record_change(
+    set: &watch::Sender<Workloads>,
+    phase: Phase,
+    before: Option<&Object>,
+    after: Option<&Object>,
+) {
+    let [was, is] = [before, after].map(|side| side.filter(|object| is_in_phase(object, phase)));
+    if let Some(key) = is.or(was).and_then(ObjectKey::from_object) {
+        set.send_if_modified(|set| {
+            if is.is_some() {
+                set.insert(key)
+            } else {
+                set.remove(&key)
+            }
+        });
+    }
+}
+
+/// Returns the rollout status of a workload.
+fn stored_status<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a RolloutStatus> {
+    match state.records().get(key)? {
+        Record::Whole(object) => rollout::status(object),
+        Record::Pod(_) => None,
+    }
+}
+
+/// Returns the command that stores a workload's status, unless the workload has changed since it was read.
+fn status_command(workload: &Object) -> Command {
+    let unchanged = Precondition {
+        key: Some(object::key(workload)),
+        expect: Some(Expect::ResourceVersion(
+            object::meta(workload).resource_version.clone(),
+        )),
+    };
+    let write = Op::SetStatus(Box::new(SetStatus {
+        object: Some(rollout::status_update(workload)),
+        remove_conditions: Vec::new(),
+    }));
+    Command {
+        request_id: new_uuid(),
+        time: Some(clock::timestamp(clock::now_ms())),
+        level: MANAGED_ROLLOUTS,
+        kind: Some(command::Kind::Transaction(Transaction {
+            preconditions: vec![unchanged],
+            operations: vec![Operation {
+                operation: Some(write),
+            }],
+            ..Transaction::default()
+        })),
+        ..Command::default()
+    }
+}

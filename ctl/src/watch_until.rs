@@ -10,6 +10,7 @@ use rpc::v1::ListResponse;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::{Cluster, Query};
+use crate::commands::rollout::evidence;
 use crate::error::{CtlError, is_connection_lost};
 use crate::output::Output;
 use crate::progress::pulls;
@@ -64,9 +65,7 @@ async fn until_from(
         };
         match evaluate(now.items.first()) {
             Progress::Reached => return Ok(()),
-            Progress::Failed(why) => {
-                return Err(CtlError::rejected(format!("{}: {why}", target::display_key(key))));
-            }
+            Progress::Failed(why) => return Err(failure(cluster, key, now.items.first(), &why).await),
             Progress::Waiting(text) => report(text, out),
         }
         let mut events = cluster.watch(&query, now.revision).await?;
@@ -89,9 +88,7 @@ async fn until_from(
             let object = event.object.filter(|_| event.r#type != "DELETED");
             match evaluate(object.as_ref()) {
                 Progress::Reached => return Ok(()),
-                Progress::Failed(why) => {
-                    return Err(CtlError::rejected(format!("{}: {why}", target::display_key(key))));
-                }
+                Progress::Failed(why) => return Err(failure(cluster, key, object.as_ref(), &why).await),
                 Progress::Waiting(text) => report(text, out),
             }
         }
@@ -99,6 +96,15 @@ async fn until_from(
             return Err(timed_out());
         }
     }
+}
+
+/// Returns the error for an object that cannot reach its state, with the evidence if it was rolled back.
+async fn failure(cluster: &Cluster, key: &Key, object: Option<&Object>, why: &str) -> CtlError {
+    let evidence = match object {
+        Some(object) => evidence::describe_rollback(cluster, object).await,
+        None => String::new(),
+    };
+    CtlError::rejected(format!("{}: {why}{evidence}", target::display_key(key)))
 }
 
 /// Waits until an object is ready by the rules of its kind: a pod is ready or has succeeded, a rollout is complete.

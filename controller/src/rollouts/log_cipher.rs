@@ -10,9 +10,23 @@ use ring::hkdf::{HKDF_SHA256, Salt};
 
 use crate::security::authorities::Authorities;
 use crate::security::ca::Authority;
+use crate::security::random_bytes;
 
 /// The HKDF context, which separates this key from keys for other purposes.
 const PURPOSE: &[u8] = b"bulkhead rollout logs";
+
+/// Returns `None` if the CA's key is unusable.
+pub(super) fn encrypt(authorities: &Authorities, namespace: &str, text: &str) -> Option<Vec<u8>> {
+    let (nonce, mut sealed) = (random_bytes::<NONCE_LEN>(), text.as_bytes().to_vec());
+    let key = derive_key(&authorities.newest())?;
+    key.seal_in_place_append_tag(
+        Nonce::assume_unique_for_key(nonce),
+        Aad::from(namespace),
+        &mut sealed,
+    )
+    .ok()?;
+    Some([&nonce[..], &sealed].concat())
+}
 
 /// Returns `None` if no current CA has encrypted these bytes for this namespace.
 pub(crate) fn decrypt(authorities: &Authorities, namespace: &str, bytes: &[u8]) -> Option<String> {

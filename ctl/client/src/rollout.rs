@@ -1,11 +1,13 @@
-//! Restarts workloads and lists their revisions.
+//! Restarts workloads, lists their revisions, and controls canaries and automatic rollbacks.
 
+use model::rollout::Action;
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
 use proto::v1::{Deployment, Object, ObjectMeta, PodTemplateSpec, TemplateContent};
 use rpc::apply_mode::ApplyMode;
-use rpc::v1::ApplyResponse;
+use rpc::v1::{ApplyResponse, ControlRolloutRequest, GetRequest, RolloutLog};
+use tonic::Status;
 
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
@@ -124,6 +126,31 @@ pub async fn restart(cluster: &Cluster, key: &Key) -> Result<ApplyResponse, CtlE
                 display_key(key)
             ))
         })
+}
+
+/// Promotes, aborts or retries the rollout of a workload that has automatic rollback or a canary.
+pub async fn control(cluster: &Cluster, key: &Key, action: Action) -> Result<(), CtlError> {
+    let request = ControlRolloutRequest {
+        key: Some(key.clone()),
+        action: action.as_str().to_owned(),
+        revision: String::new(),
+    };
+    let sent = cluster.call_once(request, async |mut api, request| {
+        api.control_rollout(request).await
+    });
+    sent.await
+        .map(drop)
+        .map_err(|status| cluster.convert_status(status))
+}
+
+/// Returns the log lines of a workload's failed rollouts. The caller needs the permission to read pod logs.
+pub async fn failure_logs(cluster: &Cluster, key: &Key) -> Result<Vec<RolloutLog>, Status> {
+    let request = GetRequest {
+        key: Some(key.clone()),
+        stale: false,
+    };
+    let response = cluster.call(request, async |mut api, request| api.rollout_logs(request).await);
+    Ok(response.await?.logs)
 }
 
 /// Returns the error for a response that has another kind than the request.

@@ -1,7 +1,11 @@
-//! `ctl rollout status|history|undo|restart|pause|resume deployment/NAME`. Only `pause` and `resume` are limited to Deployments.
+//! `ctl rollout` and its subcommands. Only `pause` and `resume` are limited to Deployments.
+
+pub(crate) mod evidence;
 
 use clap::Subcommand;
 use client::rollout::{self, Revision};
+use model::config_rollout::{changed_sources, pin_notices};
+use model::rollout::Action;
 use model::rules::Progress;
 use model::{Kind, object};
 use proto::state::v1::Key;
@@ -65,6 +69,24 @@ enum RolloutCommand {
         #[arg(long, value_name = "N", default_value_t = 0)]
         to_revision: u32,
     },
+    /// End a canary and roll its revision out to all pods
+    Promote {
+        /// Deployment, StatefulSet or DaemonSet, such as deployment/web
+        #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
+        target: Vec<String>,
+    },
+    /// Roll back a canary, or an unfinished rollout that has automatic rollback
+    Abort {
+        /// Deployment, StatefulSet or DaemonSet, such as deployment/web
+        #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
+        target: Vec<String>,
+    },
+    /// Roll out a revision again that was rolled back automatically or aborted
+    Retry {
+        /// Deployment, StatefulSet or DaemonSet, such as deployment/web
+        #[arg(required = true, value_name = "KIND/NAME", num_args = 1..=2)]
+        target: Vec<String>,
+    },
 }
 
 /// Runs `ctl rollout`.
@@ -89,13 +111,33 @@ pub(crate) async fn run(args: RolloutArgs, cluster: &Cluster, out: &mut Output) 
                 key: Some(key.clone()),
                 revision: to_revision,
             };
-            cluster
+            let workload = cluster
                 .call_once(request, async |mut api, request| api.rollback(request).await)
                 .await
                 .map_err(|status| cluster.convert_status(status))?;
+            pin_notices(&workload).iter().for_each(|notice| out.note(notice));
             out.line(format_args!("{} rolled back", target::display_key(&key)))
         }
+        RolloutCommand::Promote { target } => control(&target, Action::Promote, cluster, out).await,
+        RolloutCommand::Abort { target } => control(&target, Action::Abort, cluster, out).await,
+        RolloutCommand::Retry { target } => control(&target, Action::Retry, cluster, out).await,
     }
+}
+
+async fn control(
+    arguments: &[String],
+    action: Action,
+    cluster: &Cluster,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    let key = parse_workload(arguments, cluster)?;
+    rollout::control(cluster, &key, action).await?;
+    let word = match action {
+        Action::Promote => "promoted",
+        Action::Abort => "aborted",
+        Action::Retry => "retried",
+    };
+    out.line(format_args!("{} {word}", target::display_key(&key)))
 }
 
 fn parse_deployment(arguments: &[String], cluster: &Cluster) -> Result<Key, CtlError> {
@@ -125,6 +167,7 @@ async fn wait_for_rollout(
     cluster: &Cluster,
     out: &mut Output,
 ) -> Result<(), CtlError> {
+    let mut notices = Vec::new();
     watch_until::until(
         cluster,
         key,
@@ -132,11 +175,15 @@ async fn wait_for_rollout(
         timeout,
         out,
         |object| match object {
-            Some(object) => object::progress(object, age::now()),
+            Some(object) => {
+                notices = pin_notices(object);
+                object::progress(object, age::now())
+            }
             None => Progress::Failed("not found".to_owned()),
         },
     )
     .await?;
+    notices.iter().for_each(|notice| out.note(notice));
     out.line(format_args!(
         "{} successfully rolled out",
         target::display_key(key)
@@ -182,20 +229,54 @@ fn row(revision: &Revision) -> Vec<String> {
     row
 }
 
-async fn print_history(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    let mut table = match key.kind == Kind::Deployment.as_str() {
-        true => Table::new([
-            "REVISION",
-            "REPLICASET",
-            "REPLICAS",
-            "AGE",
-            "IMAGES",
-            "CHANGE-CAUSE",
-        ]),
-        false => Table::new(["REVISION", "CONTROLLERREVISION", "AGE", "IMAGES", "CHANGE-CAUSE"]),
+/// Describes a revision's part in a managed rollout.
+fn rollout_state(workload: &Object, revision: &Revision) -> String {
+    let Some(status) = model::rollout::status(workload) else {
+        return String::new();
     };
-    for revision in rollout::list_revisions(cluster, key).await? {
-        table.row(row(&revision));
+    let name = &revision.meta.name;
+    match status
+        .failures
+        .iter()
+        .rfind(|it| it.revision == *name && !it.retried)
+    {
+        Some(failure) => format!("Failed ({})", failure.reason),
+        None if *name == status.revision => status.phase.clone(),
+        None if *name == status.stable_revision => "Stable".to_owned(),
+        None => String::new(),
     }
-    out.table(&table)
+}
+
+async fn print_history(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
+    let workload = cluster.get(key.clone()).await?;
+    let revisions = rollout::list_revisions(cluster, key).await?;
+    let mut heading = match key.kind == Kind::Deployment.as_str() {
+        true => vec!["REVISION", "REPLICASET", "REPLICAS"],
+        false => vec!["REVISION", "CONTROLLERREVISION"],
+    };
+    heading.extend(["AGE", "IMAGES", "CHANGE-CAUSE"]);
+    let mut rows: Vec<Vec<String>> = revisions.iter().map(row).collect();
+    let previous = [None]
+        .into_iter()
+        .chain(revisions.iter().map(|it| Some(&it.template)));
+    let changes = previous
+        .zip(&revisions)
+        .map(|(previous, it)| changed_sources(previous, &it.template).join(","));
+    let states = revisions
+        .iter()
+        .map(|revision| rollout_state(&workload, revision));
+    // These columns appear only for workloads that use their feature.
+    for (name, cells) in [
+        ("CONFIG", changes.collect::<Vec<_>>()),
+        ("STATUS", states.collect()),
+    ] {
+        if cells.iter().any(|cell| !cell.is_empty()) {
+            heading.push(name);
+            rows.iter_mut().zip(cells).for_each(|(row, cell)| row.push(cell));
+        }
+    }
+    let mut table = Table::new(heading);
+    rows.into_iter().for_each(|row| table.row(row));
+    out.table(&table)?;
+    out.text(&evidence::describe_failures(cluster, &workload).await)
 }

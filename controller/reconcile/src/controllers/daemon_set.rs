@@ -11,6 +11,8 @@
 //! Pods are pinned to their node at creation. So cordoned nodes get pods, and the pods of a lost node are not replaced elsewhere.
 //! [`super::revisions`] stores the templates.
 
+mod managed;
+
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,10 +36,9 @@ use super::replica_set::{
     PodAdopter, admitted_pod_count, adopt_object, adoptable, creation_blocker, new_pods, pods,
     with_replica_failure,
 };
-use super::revisions::{RevisionOwner, Revisions};
-use super::{
-    BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status,
-};
+use super::revisions::{RevisionOwner, Revisions, write_status};
+use super::{BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version};
+use crate::rollout::{self, Decision, Target};
 
 /// Finished pods kept per node until a pod is available there. The time between them determines the next backoff.
 const FINISHED_KEPT: usize = 2;
@@ -75,7 +76,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         let Some(revisions) = Revisions::sync(&owner, &mut result, None) else {
             return result; // the template must be stored as a revision before pods are created from it
         };
-        let turn = DaemonSetSync {
+        let mut turn = DaemonSetSync {
             view,
             key,
             set,
@@ -83,15 +84,21 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
             spec,
             template,
             revision: revisions.update,
+            update: revisions.update,
+            canary_nodes: BTreeSet::new(),
         };
-        turn.run(&mut result);
+        let decision = turn.advance_rollout(&mut result, &revisions);
+        let stable = decision
+            .as_ref()
+            .and_then(|it| revisions.find(&it.status.stable_revision));
+        turn.run(&mut result, decision);
         let used = LazyCell::new(|| {
             pods(view.state, &meta.uid)
                 .map(|(_, pod)| revision_label(pod))
                 .collect::<BTreeSet<_>>()
         });
         revisions.prune_history(&owner, &mut result, |name| {
-            used.contains(&Some(revision_hash(name)))
+            stable == Some(name) || used.contains(&Some(revision_hash(name)))
         });
     }
     result
@@ -124,6 +131,18 @@ fn revision_label(pod: &PodRecord) -> Option<&str> {
     pod.template.labels().get(REVISION).map(String::as_str)
 }
 
+/// Returns the node that a pod runs on or waits for.
+fn pod_node(pod: &PodRecord) -> &str {
+    pod.pinned_node.as_deref().unwrap_or(&pod.node)
+}
+
+/// Returns the template as the pods have it, to match it against nodes.
+fn pod_template(template: &PodTemplateSpec) -> Template {
+    let mut template = template.clone();
+    add_default_tolerations(template.spec.get_or_insert_default());
+    Template::new(template)
+}
+
 /// A pod that is neither finished nor terminating.
 #[derive(Clone, Copy)]
 struct ActivePod<'a> {
@@ -139,9 +158,9 @@ struct NodePods<'a> {
     is_wanted: bool,
     /// An existing pod may stay, even if the node would not get a new one.
     may_stay: bool,
-    /// The pod with the current template.
+    /// The pod with the revision that the node should run.
     new: Option<ActivePod<'a>>,
-    /// The pod with an older template.
+    /// The pod with another revision.
     old: Option<ActivePod<'a>>,
     /// A terminating pod may still be running.
     has_terminating: bool,
@@ -153,7 +172,7 @@ struct NodePods<'a> {
 type PodsByNode<'a> = BTreeMap<&'a str, NodePods<'a>>;
 
 impl NodePods<'_> {
-    fn any_pod(&self, what: fn(&ActivePod) -> bool) -> bool {
+    fn any_pod(&self, what: impl Fn(&ActivePod) -> bool) -> bool {
         self.new.iter().chain(&self.old).any(what)
     }
 
@@ -211,40 +230,66 @@ struct DaemonSetSync<'a> {
     set: &'a DaemonSet,
     meta: &'a ObjectMeta,
     spec: &'a DaemonSetSpec,
+    /// The template that the nodes should run: the spec's, or the stable one during a canary or a rollback.
     template: &'a PodTemplateSpec,
-    /// The name of the template's ControllerRevision.
+    /// The name of that template's ControllerRevision.
     revision: &'a str,
+    /// The ControllerRevision of the spec's template.
+    update: &'a str,
+    /// The nodes that run `update` instead of `revision`.
+    canary_nodes: BTreeSet<&'a str>,
 }
 
 impl<'a> DaemonSetSync<'a> {
-    fn run(&self, result: &mut ReconcileResult) {
+    fn run(&self, result: &mut ReconcileResult, decision: Option<Decision>) {
         let mut plan = Plan::default();
         let by_node = self.pods_by_node(result, &mut plan);
         let wanted = by_node.values().filter(|node_pods| node_pods.is_wanted).count();
         let strategy = UpdateStrategy::from_spec(self.spec, wanted);
         self.sync_nodes(result, &by_node, &strategy, &mut plan);
         self.replace_outdated(&by_node, &strategy, &mut plan);
-        let mut failure_message = match plan.create.is_empty() {
-            true => None,
-            false => creation_blocker(self.view.state, self.key, self.template),
-        };
-        if failure_message.is_none() {
-            let missing = plan.create.len();
-            let (allowed_count, why) =
-                admitted_pod_count(self.view, self.key, Some(self.template), result, missing);
-            failure_message = why;
-            self.create(result, plan.create.get(..allowed_count).unwrap_or_default());
+        result.requeue(decision.as_ref().and_then(|it| it.requeue_at));
+        if decision.as_ref().is_some_and(|it| it.target == Target::Hold) {
+            plan = Plan::default();
+        }
+        let (canaries, others): (Vec<&str>, Vec<&str>) = plan
+            .create
+            .iter()
+            .partition(|node| self.canary_nodes.contains(*node));
+        let template = self.spec.template.as_ref().unwrap_or(self.template);
+        let (created, mut failure_message) = self.create_admitted(result, &canaries, self.update, template);
+        // Two sets of new pods in one reconcile would get the same names.
+        if created == 0 {
+            let (_, message) = self.create_admitted(result, &others, self.revision, self.template);
+            failure_message = failure_message.or(message);
         }
         self.delete(result, &plan.delete);
-        self.update_status(result, &by_node, failure_message);
+        self.update_status(result, &by_node, failure_message, decision);
+    }
+
+    /// Creates pods on as many of the nodes as admission allows. Returns their number, and the reason for rejecting the rest.
+    fn create_admitted(
+        &self,
+        result: &mut ReconcileResult,
+        nodes: &[&str],
+        revision: &str,
+        template: &PodTemplateSpec,
+    ) -> (usize, Option<String>) {
+        if nodes.is_empty() {
+            return (0, None);
+        }
+        if let Some(message) = creation_blocker(self.view.state, self.key, template) {
+            return (0, Some(message));
+        }
+        let (count, message) = admitted_pod_count(self.view, self.key, Some(template), result, nodes.len());
+        self.create(result, nodes.get(..count).unwrap_or_default(), revision);
+        (count, message)
     }
 
     /// Groups the pods by node, including matching nodes without pods. If a node has duplicate pods, one stays and `plan` deletes the
     /// others.
     fn pods_by_node(&self, result: &mut ReconcileResult, plan: &mut Plan<'a>) -> PodsByNode<'a> {
-        let mut template = self.template.clone();
-        add_default_tolerations(template.spec.get_or_insert_default());
-        let template = Template::new(template);
+        let template = pod_template(self.template);
         let nodes = self
             .view
             .nodes
@@ -262,9 +307,7 @@ impl<'a> DaemonSetSync<'a> {
         let mut all: Vec<_> = pods(self.view.state, &self.meta.uid).collect();
         all.sort_by_cached_key(|(_, pod)| self.created_at(pod)); // stable: pods of equal age stay in key order
         for (key, pod) in all {
-            let node_pods = by_node
-                .entry(pod.pinned_node.as_deref().unwrap_or(&pod.node))
-                .or_default();
+            let node_pods = by_node.entry(pod_node(pod)).or_default();
             if pod.deleted.is_some() {
                 node_pods.has_terminating |= !pod.status.finished;
                 continue;
@@ -293,7 +336,8 @@ impl<'a> DaemonSetSync<'a> {
     }
 
     fn is_up_to_date(&self, pod: &PodRecord) -> bool {
-        revision_label(pod) == Some(revision_hash(self.revision))
+        let is_canary = self.canary_nodes.contains(pod_node(pod));
+        revision_label(pod) == Some(revision_hash(if is_canary { self.update } else { self.revision }))
     }
 
     /// Whether a pod has been ready for `minReadySeconds` and, if a Service selects it, every node routes to it.
@@ -445,7 +489,7 @@ impl<'a> DaemonSetSync<'a> {
         }
     }
 
-    fn create(&self, result: &mut ReconcileResult, nodes: &[&str]) {
+    fn create(&self, result: &mut ReconcileResult, nodes: &[&str], revision: &str) {
         let nodes = nodes.iter().take(OPERATIONS_MAX);
         let new = nodes
             .zip(new_pods(self.view.state, self.subject()))
@@ -461,7 +505,7 @@ impl<'a> DaemonSetSync<'a> {
                 owner: Some(self.key.to_proto()),
                 uid: self.meta.uid.clone(),
                 pods: pods.to_vec(),
-                revision: self.revision.to_owned(),
+                revision: revision.to_owned(),
                 admitted: None,
             };
             let unchanged = expect_version(self.key, &self.meta.resource_version);
@@ -480,32 +524,49 @@ impl<'a> DaemonSetSync<'a> {
         }
     }
 
-    fn update_status(&self, result: &mut ReconcileResult, by_node: &PodsByNode, failure: Option<String>) {
-        let count = |of: fn(&NodePods) -> bool| {
+    fn update_status(
+        &self,
+        result: &mut ReconcileResult,
+        by_node: &PodsByNode,
+        failure: Option<String>,
+        decision: Option<Decision>,
+    ) {
+        let (rollout, events) = decision.map(|it| (it.status, it.events)).unzip();
+        let count = |of: &dyn Fn(&NodePods) -> bool| {
             let by_node = by_node.values().filter(|node_pods| of(node_pods)).count();
             i32::try_from(by_node).unwrap_or(i32::MAX)
         };
-        let desired = count(|node_pods| node_pods.is_wanted);
-        let available = count(|node_pods| node_pods.is_wanted && node_pods.is_available());
+        let desired = count(&|node_pods| node_pods.is_wanted);
+        let available = count(&|node_pods| node_pods.is_wanted && node_pods.is_available());
         let there = self.set.status.as_ref();
         let there = there.map_or(&[][..], |status| &status.conditions);
-        let status = DaemonSetStatus {
-            current_number_scheduled: count(|node_pods| node_pods.is_wanted && node_pods.any_pod(|_| true)),
-            number_misscheduled: count(|node_pods| {
+        let is_updated = |member: &ActivePod| revision_label(member.pod) == Some(revision_hash(self.update));
+        let mut status = DaemonSetStatus {
+            current_number_scheduled: count(&|node_pods| node_pods.is_wanted && node_pods.any_pod(|_| true)),
+            number_misscheduled: count(&|node_pods| {
                 !node_pods.is_wanted && (node_pods.has_terminating || node_pods.any_pod(|_| true))
             }),
             desired_number_scheduled: desired,
-            number_ready: count(|node_pods| {
+            number_ready: count(&|node_pods| {
                 node_pods.is_wanted && node_pods.any_pod(|member| member.pod.status.ready)
             }),
             config: self.set.status.as_ref().and_then(|it| it.config.clone()),
             observed_generation: self.meta.generation,
-            rollout: None,
-            updated_number_scheduled: count(|node_pods| node_pods.is_wanted && node_pods.new.is_some()),
+            rollout,
+            updated_number_scheduled: count(&|node_pods| {
+                node_pods.is_wanted && node_pods.any_pod(is_updated)
+            }),
             number_available: available,
             number_unavailable: desired - available,
             conditions: with_replica_failure(there, failure, self.view.now),
         };
+        let before = self.set.status.as_ref().and_then(|it| it.rollout.as_deref());
+        rollout::sync_stalled(
+            &mut status.conditions,
+            self.subject(),
+            before,
+            status.rollout.as_deref(),
+        );
         if self.set.status.as_ref() == Some(&status) {
             return;
         }
@@ -520,6 +581,6 @@ impl<'a> DaemonSetSync<'a> {
             status: Some(status),
             ..Default::default()
         };
-        result.add_operation(set_status(object::from(object), Vec::new()), Vec::new());
+        write_status(result, self.subject(), object::from(object), events);
     }
 }

@@ -1,5 +1,6 @@
 //! The Deployment controller: one ReplicaSet per revision of the template, and the replicas of each.
 
+mod managed;
 mod rollout;
 mod status;
 
@@ -7,6 +8,7 @@ use std::cell::LazyCell;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
+use model::annotations::rollout::ANNOTATIONS;
 use model::apply::equality;
 use model::name::SUBDOMAIN_MAX;
 use model::pod_spec::template_hash;
@@ -15,7 +17,8 @@ use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put, Scale};
 use proto::v1::{
-    Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec, Spelling,
+    Deployment, DeploymentSpec, ObjectMeta, PodTemplateSpec, ReplicaSet, ReplicaSetSpec, RolloutStatus,
+    Spelling,
 };
 use state::REVISION_ANNOTATION;
 use state::event::{EventSubject, PendingEvent};
@@ -131,8 +134,12 @@ fn reconcile_deployment(
         events: Vec::new(),
         changed: Vec::new(),
         requeue_at: None,
+        rollout_status: None,
     };
-    let created = sync.rollout(&mut old, &mut current, template);
+    let created = match crate::rollout::policy(view.state, meta) {
+        Some(policy) => sync.managed_rollout(policy, &mut old, &mut current, template),
+        None => sync.rollout(&mut old, &mut current, template),
+    };
     sync.update_status(&old, current.as_ref(), created.as_deref());
     result.requeue(sync.requeue_at);
     if !sync.operations.is_empty() {
@@ -228,14 +235,37 @@ struct DeploymentSync<'a> {
     changed: Vec<ObjectKey>,
     /// When the status will next change without any other event, for example at the progress deadline.
     requeue_at: Option<i64>,
+    /// The new `status.rollout`.
+    rollout_status: Option<Box<RolloutStatus>>,
 }
 
-impl DeploymentSync<'_> {
+impl<'a> DeploymentSync<'a> {
+    fn subject(&self) -> EventSubject<'a> {
+        EventSubject {
+            key: self.key,
+            uid: &self.meta.uid,
+            version: &self.meta.resource_version,
+            now: self.view.now,
+        }
+    }
+
+    /// Copies the annotations that control rollouts to those of a ReplicaSet. `kubectl rollout undo` replaces the Deployment's annotations
+    /// with the ReplicaSet's, which would otherwise turn these features off.
+    fn copy_rollout_annotations(&self, annotations: &mut BTreeMap<String, String>) {
+        for key in ANNOTATIONS {
+            match self.meta.annotations.get(key) {
+                Some(value) => annotations.insert(key.to_owned(), value.clone()),
+                None => annotations.remove(key),
+            };
+        }
+    }
+
     /// Writes the replicas of each ReplicaSet and the number of the current revision.
     fn commit(&mut self, revisions: &[&Revision], current: Option<(&Revision, u64)>) {
         for revision in revisions {
             let Some(meta) = revision.meta() else { continue };
             let mut annotations = meta.annotations.clone();
+            self.copy_rollout_annotations(&mut annotations);
             if let Some((_, number)) = current.filter(|(current, _)| current.key == revision.key) {
                 annotations.insert(REVISION_ANNOTATION.to_owned(), number.to_string());
                 let before = revisions.iter().filter(|other| other.key != revision.key);
@@ -256,10 +286,12 @@ impl DeploymentSync<'_> {
                 let mut set = revision.set.clone();
                 set.metadata.get_or_insert_default().annotations = annotations;
                 let spec = set.spec.get_or_insert_default();
-                spec.min_ready_seconds = self.spec.min_ready_seconds;
                 spec.replicas = Some(revision.target_replicas);
-                if let Some(pods) = spec.template.as_mut().and_then(|template| template.spec.as_mut()) {
-                    pods.spellings = wanted.to_vec();
+                if is_current {
+                    spec.min_ready_seconds = self.spec.min_ready_seconds;
+                    if let Some(pods) = spec.template.as_mut().and_then(|template| template.spec.as_mut()) {
+                        pods.spellings = wanted.to_vec();
+                    }
                 }
                 self.operations.push(Op::Put(Box::new(Put {
                     object: Some(object::from(set)),
@@ -295,14 +327,9 @@ impl DeploymentSync<'_> {
             Ordering::Greater => "down",
             Ordering::Equal => return,
         };
-        let subject = EventSubject {
-            key: self.key,
-            uid: &self.meta.uid,
-            version: &self.meta.resource_version,
-            now: self.view.now,
-        };
         let message = format!("Scaled {direction} replica set {set} from {from} to {to}");
-        self.events.push(subject.normal("ScalingReplicaSet", message));
+        self.events
+            .push(self.subject().normal("ScalingReplicaSet", message));
     }
 
     /// Records the current revision on the Deployment.
@@ -347,6 +374,7 @@ impl DeploymentSync<'_> {
         if let Some(cause) = self.meta.annotations.get(CHANGE_CAUSE) {
             annotations.insert(CHANGE_CAUSE.to_owned(), cause.clone());
         }
+        self.copy_rollout_annotations(&mut annotations);
         let set = ReplicaSet {
             metadata: Some(ObjectMeta {
                 namespace: self.meta.namespace.clone(),
@@ -379,6 +407,7 @@ impl DeploymentSync<'_> {
         let mut idle: Vec<&Revision> = old
             .iter()
             .filter(|old| old.current_replicas == 0 && old.target_replicas == 0 && old.counts.running == 0)
+            .filter(|old| !self.is_stable(old))
             .collect();
         idle.sort_by_key(|old| old.number());
         let surplus = idle.len().saturating_sub(usize::try_from(limit).unwrap_or(0));

@@ -8,14 +8,16 @@ use model::pod_spec::template_hash;
 use model::{Kind, object};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
-use proto::v1::{ControllerRevision, ControllerRevisionData, ObjectMeta, PodTemplateSpec};
+use proto::v1::{ControllerRevision, ControllerRevisionData, Object, ObjectMeta, PodTemplateSpec};
+use state::event::{EventSubject, PendingEvent};
 use state::identity;
 use state::key::ObjectKey;
 use state::record::controller_ref;
 use state::schema_level::OTHER_CONTROLLERS;
 
 use super::replica_set::controller_reference;
-use super::{ReconcileContext, ReconcileResult, delete, expect_absent};
+use super::{ReconcileContext, ReconcileResult, delete, expect_absent, expect_version, set_status};
+use crate::rollout::RevisionCounts;
 
 /// The user's note on the cause of a change. The revision keeps it for `rollout history`.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
@@ -108,6 +110,35 @@ impl<'a> Revisions<'a> {
         })
     }
 
+    /// Returns the name if such a revision exists.
+    pub(super) fn find(&self, name: &str) -> Option<&'a str> {
+        self.all
+            .iter()
+            .map(|(key, _)| key.name())
+            .find(|own| *own == name)
+    }
+
+    /// Counts pods by revision. Each pod is its revision label and its availability, and `label` maps a revision's name to that label.
+    pub(super) fn count_pods(
+        &self,
+        pods: &mut dyn Iterator<Item = (&str, bool)>,
+        label: fn(&str) -> &str,
+    ) -> Vec<RevisionCounts<'a>> {
+        let all = self.all.iter().map(|(key, kept)| RevisionCounts {
+            name: key.name(),
+            number: kept.revision,
+            ..RevisionCounts::default()
+        });
+        let mut all: Vec<_> = all.collect();
+        for (revision, is_available) in pods {
+            if let Some(counts) = all.iter_mut().rfind(|it| label(it.name) == revision) {
+                counts.active += 1;
+                counts.available += i32::from(is_available);
+            }
+        }
+        all
+    }
+
     /// Deletes the oldest unused revisions above the history limit.
     pub(super) fn prune_history(
         &self,
@@ -125,6 +156,25 @@ impl<'a> Revisions<'a> {
             result.add_operation(delete(key, uid, "Background"), Vec::new());
         }
     }
+}
+
+/// Adds the step that writes the status of a StatefulSet or DaemonSet. `rollout_events` is `None` unless the rollout is managed. Users and
+/// the evidence collector also write the status of a managed rollout, so that step needs a precondition.
+pub(super) fn write_status(
+    result: &mut ReconcileResult,
+    subject: EventSubject,
+    object: Object,
+    rollout_events: Option<Vec<PendingEvent>>,
+) {
+    let unchanged = rollout_events
+        .iter()
+        .map(|_| expect_version(subject.key, subject.version))
+        .collect();
+    result.add_step(
+        unchanged,
+        vec![set_status(object, Vec::new())],
+        rollout_events.unwrap_or_default(),
+    );
 }
 
 /// Returns the label that holds a revision's hash. For a DaemonSet, its pods have the same label (Kubernetes, pkg/controller/daemon/update.go

@@ -4,6 +4,7 @@
 //! So an ordinal never has two pods. [`order`] picks the next pods, and [`super::revisions`] stores the templates.
 
 mod claims;
+mod managed;
 mod order;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +23,10 @@ use state::node_view::endpoints::is_selected_by_service;
 use state::record::{PodRecord, ROUTING_WAIT_MS_MAX, is_recently_ready, may_be_unrouted, millis};
 
 use super::replica_set::{PodAdopter, admitted_pod_count, adopt_object, adoptable, pods};
-use super::revisions::{RevisionOwner, Revisions};
-use super::{BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_version, set_status};
-use order::{ObservedPod, OrderingRules, PodStage};
+use super::revisions::{RevisionOwner, Revisions, write_status};
+use super::{BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_version};
+use crate::rollout::{self, Decision, Target};
+use order::{ObservedPod, OrderingRules, OrdinalPlan, PodStage};
 
 /// Shortest time from the creation of a pod that has finished, for example because its node rejected it, to its replacement.
 const BACKOFF_MS: i64 = 10_000;
@@ -88,10 +90,10 @@ impl StatefulSetSync<'_> {
         let current_name = current_name
             .filter(|current_name| !current_name.is_empty())
             .or(lowest);
-        let Some(revisions) = Revisions::sync(&owner, result, current_name) else {
+        let Some(mut revisions) = Revisions::sync(&owner, result, current_name) else {
             return; // the template must be stored as a revision before pods are created from it
         };
-        let observed: BTreeMap<i32, ObservedPod> = pods
+        let mut observed: BTreeMap<i32, ObservedPod> = pods
             .iter()
             .map(|(ordinal, (key, pod))| {
                 let observed = ObservedPod {
@@ -102,20 +104,35 @@ impl StatefulSetSync<'_> {
             })
             .collect();
         let rules = self.ordering_rules();
-        let next = rules.plan(&observed);
+        let decision = self.advance_rollout(&rules, &observed, &pods, &revisions);
+        let split = decision
+            .as_ref()
+            .and_then(|it| managed::split_revisions(it, &rules, &mut observed, &pods, &revisions));
+        revisions.current = split.map_or(revisions.current, |split| split.lower);
+        result.requeue(decision.as_ref().and_then(|it| it.requeue_at));
+        let next = match decision.as_ref().map(|it| it.target) {
+            Some(Target::Hold) => OrdinalPlan::default(),
+            _ => rules.plan(&observed),
+        };
         if self.sync_claims(result, &rules, &pods, &next) {
             return; // the claims' owners must be updated before their pods are deleted
         }
         self.delete(result, &next.deleted, &pods);
+        let first_updated = split.map_or(rules.updated.start, |split| split.first_updated);
         let (old, new): (Vec<i32>, Vec<i32>) = next
             .created
             .into_iter()
-            .partition(|ordinal| !is_on_delete(self.spec) && *ordinal < rules.updated.start);
+            .partition(|ordinal| !is_on_delete(self.spec) && *ordinal < first_updated);
         self.create(result, &old, revisions.current);
         self.create(result, &new, revisions.update);
-        let used: BTreeSet<&str> = pods.values().map(|(_, pod)| revision_of(pod)).collect();
+        let stable = decision.iter().map(|it| it.status.stable_revision.as_str());
+        let used: BTreeSet<&str> = pods
+            .values()
+            .map(|(_, pod)| revision_of(pod))
+            .chain(stable)
+            .collect();
         revisions.prune_history(&owner, result, |name| used.contains(name));
-        self.update_status(result, &rules, &observed, &pods, &revisions);
+        self.update_status(result, &rules, &observed, &pods, &revisions, decision);
     }
 
     fn ordering_rules(&self) -> OrderingRules {
@@ -294,7 +311,9 @@ impl StatefulSetSync<'_> {
         observed: &BTreeMap<i32, ObservedPod>,
         pods: &Pods,
         revisions: &Revisions,
+        decision: Option<Decision>,
     ) {
+        let (rollout, events) = decision.map(|it| (it.status, it.events)).unzip();
         let count = |counts: &dyn Fn(&PodRecord) -> bool| {
             let active = pods.values().filter(|(_, pod)| pod.is_active() && counts(pod));
             i32::try_from(active.count()).unwrap_or(i32::MAX)
@@ -304,7 +323,7 @@ impl StatefulSetSync<'_> {
         let mut status = StatefulSetStatus {
             config: self.set.status.as_ref().and_then(|it| it.config.clone()),
             observed_generation: self.meta.generation,
-            rollout: None,
+            rollout,
             replicas: count(&|_| true),
             ready_replicas: count(&|pod| pod.status.ready),
             available_replicas: i32::try_from(available.count()).unwrap_or(i32::MAX),
@@ -320,7 +339,11 @@ impl StatefulSetSync<'_> {
                 .collect(),
         };
         let wanted = i32::try_from(rules.wanted.len()).unwrap_or(i32::MAX);
-        if [status.replicas, status.updated_replicas, status.ready_replicas] == [wanted; 3] {
+        let before = self.set.status.as_ref().and_then(|it| it.rollout.as_deref());
+        let after = status.rollout.as_deref();
+        rollout::sync_stalled(&mut status.conditions, self.subject(), before, after);
+        let is_accepted = after.is_none_or(|it| !rollout::has_failed(it) && it.canary.is_none());
+        if is_accepted && [status.replicas, status.updated_replicas, status.ready_replicas] == [wanted; 3] {
             status.current_revision.clone_from(&status.update_revision);
             status.current_replicas = status.updated_replicas;
         }
@@ -337,7 +360,7 @@ impl StatefulSetSync<'_> {
             status: Some(status),
             ..Default::default()
         };
-        result.add_operation(set_status(object::from(object), Vec::new()), Vec::new());
+        write_status(result, self.subject(), object::from(object), events);
     }
 }
 

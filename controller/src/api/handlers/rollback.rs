@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::pod_spec::template_hash;
-use model::{Kind, object};
+use model::{Kind, object, rollout};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Key, Operation, Put, Transaction, Undo};
 use proto::v1::object::Object as Any;
@@ -58,8 +58,11 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
     let revisions = revisions(state, &meta.uid);
     let wanted = match revision {
         0 => {
+            // A revision that was rolled back automatically would be rejected again.
+            let failures = rollout::status(&object).map_or(&[][..], |status| &status.failures);
+            let is_rejected = |name: &str| failures.iter().any(|it| it.revision == name && !it.retried);
             let mut earlier = revisions.iter().rev().skip(1);
-            earlier.next().ok_or_else(|| {
+            earlier.find(|(_, (name, _))| !is_rejected(name)).ok_or_else(|| {
                 reject(
                     Reason::NotFound,
                     format!("{subject} has no revision before the current one"),
@@ -78,7 +81,7 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
             )
         })?,
     };
-    let template = without_template_hash(wanted.1);
+    let template = without_template_hash(&wanted.1.1);
     let live = object.clone();
     let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
     let mut transaction = Transaction::default();
@@ -113,14 +116,18 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
     })
 }
 
-/// Returns a workload's pod templates by revision. A Deployment keeps them in ReplicaSets.
-fn revisions(state: &State, uid: &str) -> BTreeMap<u64, PodTemplateSpec> {
+/// Returns the name and the pod template of a workload's revisions, by number. A Deployment keeps them in ReplicaSets.
+fn revisions(state: &State, uid: &str) -> BTreeMap<u64, (String, PodTemplateSpec)> {
     let numbered = state.owned_by(uid).filter_map(|object| match object.object? {
         Any::ReplicaSet(set) => {
-            let number = set.metadata?.annotations.get(REVISION_ANNOTATION)?.parse().ok()?;
-            Some((number, set.spec?.template?))
+            let meta = set.metadata?;
+            let number = meta.annotations.get(REVISION_ANNOTATION)?.parse().ok()?;
+            Some((number, (meta.name, set.spec?.template?)))
         }
-        Any::ControllerRevision(kept) => Some((u64::try_from(kept.revision).ok()?, kept.data?.template?)),
+        Any::ControllerRevision(kept) => Some((
+            u64::try_from(kept.revision).ok()?,
+            (kept.metadata?.name, kept.data?.template?),
+        )),
         _ => None,
     });
     numbered.collect()

@@ -48,7 +48,7 @@ impl RolloutBounds {
 }
 
 /// Whether the strategy is Recreate.
-fn is_recreate(spec: &DeploymentSpec) -> bool {
+pub(super) fn is_recreate(spec: &DeploymentSpec) -> bool {
     let strategy = spec.strategy.as_ref();
     strategy.is_some_and(|strategy| strategy.r#type == "Recreate")
 }
@@ -123,14 +123,19 @@ impl DeploymentSync<'_> {
         None
     }
 
-    fn start_revision(&mut self, template: &PodTemplateSpec, replicas: i32, newest: u64) -> String {
+    pub(super) fn start_revision(
+        &mut self,
+        template: &PodTemplateSpec,
+        replicas: i32,
+        newest: u64,
+    ) -> String {
         let number = newest.saturating_add(1);
         let name = self.create(template, replicas, number);
         self.annotate_revision(number);
         name
     }
 
-    fn commit_all(&mut self, old: &[Revision], current: Option<&Revision>, newest: u64) {
+    pub(super) fn commit_all(&mut self, old: &[Revision], current: Option<&Revision>, newest: u64) {
         // A template that is used again becomes the newest revision.
         let numbered = current.map(|current| {
             let number = current.number();
@@ -250,7 +255,7 @@ fn scale_paused<'a>(old: &mut [Revision<'a>], current: Option<&mut Revision<'a>>
     }
 }
 
-fn sum(revisions: &[Revision], of: impl Fn(&Revision) -> i32) -> i32 {
+pub(super) fn sum(revisions: &[Revision], of: impl Fn(&Revision) -> i32) -> i32 {
     revisions.iter().map(of).fold(0, i32::saturating_add)
 }
 

@@ -1,5 +1,6 @@
 //! A Deployment's status: counts, and the conditions Available and Progressing with Kubernetes' reasons.
 
+use model::rollout::Phase;
 use model::status::conditions::foreign;
 use model::{Kind, object};
 use proto::v1::{Condition, Deployment, DeploymentStatus, ObjectMeta};
@@ -11,9 +12,10 @@ use super::rollout::RolloutBounds;
 use super::{DeploymentSync, Revision};
 use crate::controllers::replica_set::REPLICA_FAILURE;
 use crate::controllers::set_status;
+use crate::rollout::{self, DEADLINE_SECONDS};
 
-/// The default of `progressDeadlineSeconds`.
-const DEADLINE_SECONDS: i32 = 600;
+/// The reason of the condition Progressing while a canary runs.
+const CANARY_RUNNING: &str = "CanaryRunning";
 
 impl DeploymentSync<'_> {
     /// Updates the status. `created` is the ReplicaSet that this reconcile creates.
@@ -30,7 +32,7 @@ impl DeploymentSync<'_> {
         let mut status = DeploymentStatus {
             config: before.config.clone(),
             observed_generation: self.meta.generation,
-            rollout: None,
+            rollout: self.rollout_status.clone(),
             replicas,
             updated_replicas: current.map_or(0, |current| current.counts.active),
             ready_replicas: sum(|revision| revision.counts.ready),
@@ -82,6 +84,8 @@ impl DeploymentSync<'_> {
         status
             .conditions
             .extend(foreign(Kind::Deployment, &before.conditions).cloned());
+        let (was, is) = (before.rollout.as_deref(), status.rollout.as_deref());
+        rollout::sync_stalled(&mut status.conditions, self.subject(), was, is);
         if status == before {
             return;
         }
@@ -125,6 +129,17 @@ impl DeploymentSync<'_> {
         if self.spec.paused {
             return condition("Unknown", "DeploymentPaused", "Deployment is paused".to_owned());
         }
+        let managed = status.rollout.as_deref();
+        match managed {
+            // kubectl, Helm and Flux recognize a failed rollout only by this reason.
+            Some(it) if rollout::has_failed(it) => {
+                return condition("False", "ProgressDeadlineExceeded", it.message.clone());
+            }
+            Some(it) if Phase::from_status(it) == Phase::Canary && desired > 0 => {
+                return condition("True", CANARY_RUNNING, it.message.clone());
+            }
+            _ => {}
+        }
         if reason_before == "DeploymentPaused" {
             return condition("Unknown", "DeploymentResumed", "Deployment is resumed".to_owned());
         }
@@ -155,7 +170,13 @@ impl DeploymentSync<'_> {
             None => before.observed_generation != status.observed_generation,
         };
         let retried = reason_before == "ProgressDeadlineExceeded" && another();
-        if retried || has_progressed(before, status) || reason_before == "NewReplicaSetAvailable" {
+        let was_held =
+            reason_before == CANARY_RUNNING || before.rollout.as_deref().is_some_and(rollout::has_failed);
+        // A rollout that can be rolled back has its own deadline.
+        let is_guarded = managed.is_some_and(rollout::can_roll_back)
+            && rollout::policy(self.view.state, self.meta).is_some_and(|policy| policy.auto_rollback);
+        let is_restarted = retried || was_held || reason_before == "NewReplicaSetAvailable";
+        if is_restarted || is_guarded || has_progressed(before, status) {
             return condition(
                 "True",
                 "ReplicaSetUpdated",
@@ -180,7 +201,7 @@ impl DeploymentSync<'_> {
                     let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
                     return condition("False", "ProgressDeadlineExceeded", message);
                 }
-                self.requeue_at = Some(end.saturating_add(1));
+                self.requeue_at = self.requeue_at.into_iter().chain([end.saturating_add(1)]).min();
                 there.clone()
             }
         }

@@ -1,0 +1,131 @@
+//! Executes a managed rollout ([`crate::rollout`]) by scaling a Deployment's ReplicaSets.
+
+use model::annotations::rollout::RolloutPolicy;
+use proto::v1::PodTemplateSpec;
+
+use super::rollout::{RolloutBounds, is_recreate, sum};
+use super::{DeploymentSync, Revision};
+use crate::rollout::{self, DEADLINE_SECONDS, Observation, RevisionCounts, Target};
+
+impl DeploymentSync<'_> {
+    /// Like [`DeploymentSync::rollout`], with automatic rollback or a canary.
+    pub(super) fn managed_rollout<'r>(
+        &mut self,
+        policy: RolloutPolicy,
+        old: &mut [Revision<'r>],
+        current: &mut Option<Revision<'r>>,
+        template: &PodTemplateSpec,
+    ) -> Option<String> {
+        let newest = old.iter().map(Revision::number).max().unwrap_or(0);
+        let next_number = newest.saturating_add(1);
+        let Some(revision) = current else {
+            if self.spec.paused {
+                self.rollout_status = self.deployment.status.as_ref().and_then(|it| it.rollout.clone());
+                return self.rollout(old, current, template);
+            }
+            // The ReplicaSet starts empty, because the revision may be rejected or begin with a canary.
+            let name = self.start_revision(template, 0, newest);
+            let created = RevisionCounts {
+                name: &name,
+                number: to_i32(next_number),
+                ..RevisionCounts::default()
+            };
+            self.advance(policy, old, created);
+            return Some(name);
+        };
+        let counts = RevisionCounts {
+            number: to_i32(revision.number().max(next_number)),
+            ..counts(revision)
+        };
+        match self.advance(policy, old, counts) {
+            Target::Template => return self.rollout(old, current, template),
+            _ if self.spec.paused => return self.rollout(old, current, template),
+            Target::Hold => {}
+            Target::Canary(replicas) => self.scale_beside_stable(old, revision, replicas),
+            Target::Stable => self.scale_beside_stable(old, revision, 0),
+        }
+        self.commit_all(old, current.as_ref(), newest);
+        None
+    }
+
+    /// Decides the phase, and stores its status for [`DeploymentSync::update_status`].
+    fn advance(&mut self, policy: RolloutPolicy, old: &[Revision], current: RevisionCounts) -> Target {
+        let status = self.deployment.status.as_ref();
+        let desired = RolloutBounds::from_spec(self.spec).desired;
+        let seen = Observation {
+            state: self.view.state,
+            subject: self.subject(),
+            policy,
+            deadline_seconds: self
+                .spec
+                .progress_deadline_seconds
+                .unwrap_or(DEADLINE_SECONDS)
+                .into(),
+            revision: current.name,
+            revisions: old.iter().map(counts).chain([current]).collect(),
+            desired,
+            covered: desired,
+            is_paused: self.spec.paused,
+            conditions: status.map_or(&[], |status| &status.conditions),
+        };
+        let decision = rollout::advance(status.and_then(|status| status.rollout.as_deref()), &seen);
+        self.events.extend(decision.events);
+        self.requeue_at = decision.requeue_at;
+        self.rollout_status = Some(decision.status);
+        decision.target
+    }
+
+    /// Whether a ReplicaSet is the one that a rollback restores.
+    pub(super) fn is_stable(&self, revision: &Revision) -> bool {
+        let status = self.rollout_status.as_ref();
+        status.is_some_and(|status| status.stable_revision == revision.key.name())
+    }
+
+    /// Moves towards `replicas` pods of the current revision and none of other unstable ones, within the strategy's bounds. The stable
+    /// revision keeps as many pods as `maxSurge` allows, so that an abort needs few new ones.
+    fn scale_beside_stable<'r>(&self, old: &mut [Revision<'r>], current: &mut Revision<'r>, replicas: i32) {
+        let mut bounds = RolloutBounds::from_spec(self.spec);
+        let stable_replicas = bounds.desired.min(bounds.max_pods - replicas);
+        let available = sum(old, |it| it.available()).saturating_add(current.available());
+        let mut held = sum(old, |it| it.surge_count()).saturating_add(current.surge_count());
+        let goal = |it: &Revision| if self.is_stable(it) { stable_replicas } else { 0 };
+        if is_recreate(self.spec) {
+            bounds.min_available = 0;
+            let mut others = old.iter().chain([&*current]).filter(|it| !self.is_stable(it));
+            if others.any(|it| it.counts.running > 0 || it.current_replicas > 0) {
+                held = bounds.max_pods;
+            }
+        }
+        let mut spare = available.saturating_sub(bounds.min_available).max(0);
+        let mut capacity = bounds.max_pods.saturating_sub(held).max(0);
+        // The current revision is first in both directions, and the stable revision is last.
+        let mut all: Vec<_> = old.iter_mut().map(|it| (goal(it), it)).collect();
+        all.sort_by_key(|(goal, _)| *goal);
+        for (goal, revision) in [(replicas, current)].into_iter().chain(all) {
+            if revision.current_replicas <= goal {
+                let more = capacity.min(goal - revision.current_replicas);
+                revision.target_replicas += more;
+                capacity -= more;
+            } else {
+                // A ReplicaSet deletes its unavailable pods first, which costs no availability.
+                let kept = revision.available().max(goal);
+                let fewer = spare.min(kept - goal);
+                revision.target_replicas = kept - fewer;
+                spare -= fewer;
+            }
+        }
+    }
+}
+
+fn counts<'a>(revision: &Revision<'a>) -> RevisionCounts<'a> {
+    RevisionCounts {
+        name: revision.key.name(),
+        number: to_i32(revision.number()),
+        active: revision.counts.active,
+        available: revision.counts.available,
+    }
+}
+
+fn to_i32(number: u64) -> i32 {
+    i32::try_from(number).unwrap_or(i32::MAX)
+}

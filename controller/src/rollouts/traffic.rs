@@ -1,0 +1,172 @@
+//! Sums the nodes' request counts for each canary, and stores them in the workload's status.
+//!
+//! The nodes' counts are cumulative, so the loop has no state that a new leader would need.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use proto::Timestamp;
+use proto::v1::{CanaryTraffic, RolloutStatus};
+use reconcile::rollout::{is_canary_worse, revision_pods};
+use rpc::v1::carry_up::Frame;
+use rpc::v1::{CanaryEndpoints, CanaryTrafficRequest, open};
+use state::State;
+use state::key::ObjectKey;
+use state::record::millis;
+use state::schema_level::{MANAGED_ROLLOUTS, agent_level};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+
+use super::{EvidenceCollector, Workloads, stored_status};
+
+/// The shortest time between two queries of a node. Agents fetch the proxy's counts once per second.
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The interval grows with the cluster, so that the leader opens at most 50 calls per second.
+const INTERVAL_PER_NODE: Duration = Duration::from_millis(20);
+/// Counts that do not abort a canary are only informative, and are stored at most this often.
+const WRITE_INTERVAL: Duration = Duration::from_secs(10);
+/// The time limit for one node, which reads only its memory.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of nodes that are queried concurrently.
+const CONCURRENT_NODES_MAX: usize = 32;
+/// The number of pods per group whose requests count, and the number of canaries. Together they keep a query below 1 MiB.
+const PODS_MAX: usize = 128;
+const CANARIES_MAX: usize = 500;
+
+/// One attempt to roll out a revision.
+struct Canary {
+    key: ObjectKey,
+    start_time: Option<Timestamp>,
+    endpoints: CanaryEndpoints,
+}
+
+impl EvidenceCollector {
+    pub(super) async fn count_canary_requests(&self, mut workloads: watch::Receiver<Workloads>) {
+        let mut next_write = Instant::now();
+        while let Ok(keys) = workloads
+            .wait_for(|keys| !keys.is_empty())
+            .await
+            .map(|keys| keys.clone())
+        {
+            let state = self.node.local_state();
+            let canaries = keys.into_iter().filter_map(|key| Canary::find(&state, key));
+            let canaries: Vec<Canary> = canaries.take(CANARIES_MAX).collect();
+            let nodes = if canaries.is_empty() {
+                Vec::new()
+            } else {
+                counting_nodes(&state)
+            };
+            drop(state); // a slow node must not keep an old state in memory
+            let interval = INTERVAL_PER_NODE * u32::try_from(nodes.len()).unwrap_or(u32::MAX);
+            let sums = self.sum_traffic(nodes, &canaries).await;
+            let is_write_due = next_write <= Instant::now();
+            for (canary, traffic) in canaries.iter().zip(sums) {
+                if is_write_due || is_canary_worse(&traffic) {
+                    self.update_status(&canary.key, &|status| canary.store(status, traffic))
+                        .await;
+                }
+            }
+            if is_write_due {
+                next_write = Instant::now() + WRITE_INTERVAL;
+            }
+            sleep(interval.max(INTERVAL_MIN)).await;
+        }
+    }
+
+    /// Returns the traffic of each canary. A node that does not respond is missing from both groups, so their rates stay comparable.
+    async fn sum_traffic(&self, nodes: Vec<String>, canaries: &[Canary]) -> Vec<CanaryTraffic> {
+        let request = &CanaryTrafficRequest {
+            canaries: canaries.iter().map(|canary| canary.endpoints.clone()).collect(),
+        };
+        let queries = stream::iter(nodes).map(|node| async move {
+            let response = timeout(NODE_TIMEOUT, self.query_traffic(&node, request)).await;
+            (
+                node,
+                response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response"))),
+            )
+        });
+        let mut responses = queries.buffer_unordered(CONCURRENT_NODES_MAX);
+        let mut sums = vec![CanaryTraffic::default(); canaries.len()];
+        while let Some((node, response)) = responses.next().await {
+            match response {
+                Ok(parts) => sums.iter_mut().zip(parts).for_each(|(sum, part)| add(sum, part)),
+                Err(status) => {
+                    tracing::debug!(node, %status, "cannot read a node's request counts for canaries")
+                }
+            }
+        }
+        sums
+    }
+
+    async fn query_traffic(
+        &self,
+        node: &str,
+        request: &CanaryTrafficRequest,
+    ) -> Result<Vec<CanaryTraffic>, Status> {
+        let mut call = self
+            .call_node(node, open::Call::CanaryTraffic(request.clone()), "")
+            .await?;
+        drop(call.down);
+        match call.up.recv().await.transpose()?.and_then(|it| it.frame) {
+            Some(Frame::CanaryTraffic(response)) => Ok(response.canaries),
+            _ => Err(Status::internal("the node sent no request counts")),
+        }
+    }
+}
+
+impl Canary {
+    /// Returns `None` while no canary pod has an address.
+    fn find(state: &State, key: ObjectKey) -> Option<Canary> {
+        let status = stored_status(state, &key)?;
+        let addresses = |revision: &str| -> Vec<u32> {
+            // A pod in the host's network shares its address with other workloads.
+            let pods = revision_pods(state, &key, revision);
+            let own = pods.filter(|(_, pod)| pod.template.spec().is_some_and(|spec| !spec.host_network));
+            let addresses =
+                own.filter_map(|(_, pod)| pod.status.decoded().pod_ip.parse::<std::net::Ipv4Addr>().ok());
+            addresses.map(u32::from).take(PODS_MAX).collect()
+        };
+        let endpoints = CanaryEndpoints {
+            id: format!(
+                "{}/{}",
+                state.records().get(&key)?.uid(),
+                millis(status.start_time.as_ref())
+            ),
+            canary: addresses(&status.revision),
+            stable: addresses(&status.stable_revision),
+        };
+        (!endpoints.canary.is_empty()).then_some(Canary {
+            key,
+            start_time: status.start_time,
+            endpoints,
+        })
+    }
+
+    /// Returns whether the status has changed.
+    fn store(&self, status: &mut RolloutStatus, traffic: CanaryTraffic) -> bool {
+        let canary = status
+            .canary
+            .as_mut()
+            .filter(|_| status.start_time == self.start_time);
+        canary.is_some_and(|canary| canary.traffic.replace(traffic).unwrap_or_default() != traffic)
+    }
+}
+
+/// Returns the nodes whose agents can count requests.
+fn counting_nodes(state: &State) -> Vec<String> {
+    let nodes = state.nodes().filter(|node| agent_level(node) >= MANAGED_ROLLOUTS);
+    let names = nodes.filter_map(|node| Some(&node.metadata.as_ref()?.name));
+    names.filter(|name| state.is_node_alive(name)).cloned().collect()
+}
+
+fn add(sum: &mut CanaryTraffic, part: CanaryTraffic) {
+    for (total, count) in [
+        (&mut sum.canary_requests, part.canary_requests),
+        (&mut sum.canary_errors, part.canary_errors),
+        (&mut sum.stable_requests, part.stable_requests),
+        (&mut sum.stable_errors, part.stable_errors),
+    ] {
+        *total = total.saturating_add(count.max(0));
+    }
+}
