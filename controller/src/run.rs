@@ -370,6 +370,13 @@ impl Components {
             Aggregator::new(node.clone(), self.calls.tunnel(), authorities.clone()),
             self.events.clone(),
         ));
+        let evidence = crate::rollouts::EvidenceCollector {
+            node: node.clone(),
+            calls: self.calls.clone(),
+            authorities: authorities.clone(),
+            events: self.events.clone(),
+        };
+        loops.spawn(evidence.run());
         loops.spawn(self.metrics.clone().observe_pod_starts(node.clone()));
         loops.spawn(leases::forward(renewed, node.clone(), self.leases.clone()));
         loops.spawn(self.sessions.reports().clone().propose(node.clone()));

@@ -7,6 +7,7 @@
 //! - `network`, `member`, `agent`, `volumes` and `fence` simulate the machines.
 //! - `client`, `deployments`, `workloads`, `constraints`, `webhooks` and `membership` generate load.
 //! - `history` records the run, and `check` and `workload_checks` verify it.
+//! - `rollouts` is a scenario of its own for rollbacks and canaries.
 //!
 //! `leader_loop/retry_check.rs` checks in every scenario that rejected steps back off and do not delay other objects.
 //!
@@ -27,6 +28,7 @@ mod long_faults;
 mod member;
 mod membership;
 mod network;
+mod rollouts;
 mod scenario;
 mod volumes;
 pub(crate) mod webhooks;

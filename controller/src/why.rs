@@ -21,6 +21,7 @@ mod node_certificate;
 mod other_controllers;
 mod pod;
 mod quota;
+mod rollout;
 mod service;
 mod stateful_set;
 mod storage;
@@ -156,6 +157,7 @@ impl Diagnoser<'_> {
                 .unwrap_or_else(|| self.generic_causes(object)),
         };
         causes.extend(config_rollout::causes(object));
+        rollout::explain(object, &mut causes);
         causes.extend(self.blocked_by_finalizers(object));
         causes.extend(self.terminating_namespace(object));
         causes

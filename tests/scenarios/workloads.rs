@@ -6,6 +6,7 @@ mod daemon_sets;
 mod debugging;
 mod deployments;
 mod example_applications;
+mod managed_rollouts;
 mod pods;
 mod resize;
 mod simulate;

@@ -9,6 +9,7 @@
 pub mod autoscaler;
 mod cache;
 mod controllers;
+pub mod rollout;
 pub mod scheduler;
 
 pub use cache::pod_admission::{PodAdmissionOutcome, PodAdmissionRequest};

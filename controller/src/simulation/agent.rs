@@ -61,6 +61,8 @@ struct SimulatedPod {
     /// For a Job's pod: its run time, and whether it succeeds.
     job_run: Option<(Duration, bool)>,
     volumes: Vec<BoundVolume>,
+    /// For a pod with a bad image: its status instead of a ready one.
+    bad_status: Option<PodStatus>,
 }
 
 /// The state that persists on a node's disk.
@@ -332,6 +334,7 @@ impl Agent {
                 fenced: None,
                 job_run: is_work.then(|| (self.random.millis(50, 2500), !self.random.per_mille(150))),
                 volumes: Vec::new(),
+                bad_status: super::rollouts::bad_status(&pod),
             });
             pod_state.volumes = volumes;
             pod_state.fenced = deployment_of(&pod);
@@ -449,6 +452,9 @@ fn pod_summary(pod: &Pod) -> (String, String, bool) {
 }
 
 fn status(pod_state: &SimulatedPod) -> PodStatus {
+    if let (Phase::Running, Some(status)) = (&pod_state.phase, &pod_state.bad_status) {
+        return status.clone();
+    }
     let (phase, ready) = match pod_state.phase {
         Phase::Starting(_) => ("Pending", "False"),
         Phase::Running | Phase::Working(_) => ("Running", "True"),

@@ -133,7 +133,7 @@ pub(super) async fn measure_failover_after_inbound_cut(
 }
 
 impl Scenario {
-    fn new(seed: u64, authority: Arc<Authority>) -> Self {
+    pub(super) fn new(seed: u64, authority: Arc<Authority>) -> Self {
         let mut random = Random::new(seed);
         let (ends, ended) = mpsc::channel(64);
         let (order, orders) = mpsc::channel(1);
@@ -200,7 +200,7 @@ impl Scenario {
     }
 
     /// Bootstraps the cluster as an operator would: the first member, the other members, then the agents.
-    async fn bootstrap(&mut self, size: usize) -> Result<MembershipOperator, String> {
+    pub(super) async fn bootstrap(&mut self, size: usize) -> Result<MembershipOperator, String> {
         let (name, id) = FIRST;
         self.execute(MachineCommand::Start { id });
         let started = async {

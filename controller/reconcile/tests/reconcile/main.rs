@@ -30,6 +30,7 @@ mod ingress_features;
 mod job;
 mod join_token;
 mod lost_nodes;
+mod managed_rollout;
 mod namespace_deletion;
 mod namespaces;
 mod pod_admission;

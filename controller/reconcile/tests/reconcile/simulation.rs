@@ -27,6 +27,8 @@ pub(crate) struct Cluster {
     pub termination_ms: i64,
     /// Images whose pods never become ready.
     pub broken_images: BTreeSet<String>,
+    /// The status that the pods of an image report instead of the usual one.
+    pub image_statuses: BTreeMap<String, proto::v1::PodStatus>,
     /// When the agents first saw each pod, and when they saw its deletion.
     started_at: BTreeMap<String, i64>,
     terminating_since: BTreeMap<String, i64>,
@@ -47,6 +49,7 @@ impl Cluster {
             start_ms: 1000,
             termination_ms: 0,
             broken_images: BTreeSet::new(),
+            image_statuses: BTreeMap::new(),
             started_at: BTreeMap::new(),
             terminating_since: BTreeMap::new(),
         };
@@ -78,6 +81,11 @@ impl Cluster {
         let command = transaction(self.now, vec![put(object)]);
         let mut copy = self.state.clone();
         assert!(self.apply(&command), "{:?}", copy.apply(&command).reply);
+    }
+
+    /// Discards everything that only the leader knows.
+    pub(crate) fn change_leader(&mut self) {
+        self.reconciler = Reconciler::from_state(&self.state);
     }
 
     pub(crate) fn stop_heartbeats(&mut self, node: &str) {
@@ -164,15 +172,14 @@ impl Cluster {
             return;
         }
         let seen = *self.started_at.entry(metadata.uid.clone()).or_insert(self.now);
-        let broken = self
-            .broken_images
-            .contains(&pod.spec.as_ref().unwrap().containers[0].image);
-        let ready = self.now >= seen + self.start_ms && !broken;
+        let image = &pod.spec.as_ref().unwrap().containers[0].image;
+        let ready = self.now >= seen + self.start_ms && !self.broken_images.contains(image);
+        let status = self.image_statuses.get(image).cloned();
         self.apply(&report_by_uid(
             self.now,
             &metadata.uid,
             node,
-            Some(running(ready)),
+            status.or(Some(running(ready))),
             false,
         ));
     }

@@ -29,6 +29,7 @@ mod quotas;
 mod rbac;
 mod replication_controllers;
 mod resources;
+mod rollout_annotations;
 mod scheduling;
 mod secrets;
 mod services;
