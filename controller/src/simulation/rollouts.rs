@@ -55,7 +55,10 @@ pub(super) fn bad_status(pod: &Pod) -> Option<PodStatus> {
 }
 
 fn image(pod: &Pod) -> &str {
-    pod.spec.as_ref().and_then(|spec| spec.containers.first()).map_or("", |it| &it.image)
+    pod.spec
+        .as_ref()
+        .and_then(|spec| spec.containers.first())
+        .map_or("", |it| &it.image)
 }
 
 fn manifest(kind: Kind, image: &str, has_canary: bool) -> String {
@@ -65,7 +68,10 @@ fn manifest(kind: Kind, image: &str, has_canary: bool) -> String {
         _ => ("bulkhead.io/progress-deadline: 60s,", ""),
     };
     let canary = match has_canary {
-        true => format!("bulkhead.io/canary: '1', bulkhead.io/canary-duration: {}s,", CANARY_MS / 1000),
+        true => format!(
+            "bulkhead.io/canary: '1', bulkhead.io/canary-duration: {}s,",
+            CANARY_MS / 1000
+        ),
         false => String::new(),
     };
     format!(
@@ -92,7 +98,8 @@ impl Scenario {
             (CRASHING, false, Phase::RolledBack),
             ("app:2", true, Phase::Complete),
         ] {
-            self.apply_until_confirmed(manifest(kind, image, has_canary)).await?;
+            self.apply_until_confirmed(manifest(kind, image, has_canary))
+                .await?;
             self.crash_leaders_until(kind, image, phase).await?;
         }
         self.heal_and_converge(Vec::new(), Vec::new(), &goal).await?;
@@ -139,7 +146,9 @@ impl Scenario {
             }
             seen = status;
         }
-        Err(format!("the rollout of {image} does not reach {phase:?}: {seen:?}"))
+        Err(format!(
+            "the rollout of {image} does not reach {phase:?}: {seen:?}"
+        ))
     }
 }
 
@@ -154,30 +163,42 @@ fn is_observed(workload: &Object, image: &str) -> bool {
 fn check_history(history: &HistorySnapshot) -> Result<(), String> {
     let mut images: BTreeMap<&str, &str> = BTreeMap::new();
     let mut last = RolloutStatus::default();
-    let count = |images: &BTreeMap<&str, &str>, image: &str| images.values().filter(|it| **it == image).count();
+    let count =
+        |images: &BTreeMap<&str, &str>, image: &str| images.values().filter(|it| **it == image).count();
     let (mut available_since, mut canary_ms) = (None, None);
     for (revision, change) in &history.changes {
         if let Some(pod) = object::of::<Pod>(&change.object) {
             let meta = object::meta(&change.object);
             let is_new = images.insert(&meta.uid, image(pod)).is_none();
             if is_new && image(pod) == "app:2" && count(&images, "app:2") == 2 {
-                canary_ms = available_since.map(|since| millis(meta.creation_timestamp.as_ref()) - millis(Some(&since)));
+                canary_ms = available_since
+                    .map(|since| millis(meta.creation_timestamp.as_ref()) - millis(Some(&since)));
             }
         }
         let Some(status) = rollout::status(&change.object) else {
             continue;
         };
         if last.phase == "Canary" && status.phase == "Progressing" && count(&images, "app:2") != 1 {
-            return Err(format!("at revision {revision} a canary had the wrong size: {last:?}"));
+            return Err(format!(
+                "at revision {revision} a canary had the wrong size: {last:?}"
+            ));
         }
-        available_since = status.canary.and_then(|canary| canary.available_since).or(available_since);
+        available_since = status
+            .canary
+            .and_then(|canary| canary.available_since)
+            .or(available_since);
         last = status.clone();
     }
     let reasons: Vec<&str> = last.failures.iter().map(|it| it.reason.as_str()).collect();
     let bad_pods = [CRASHING, UNREADY].map(|image| count(&images, image));
-    match reasons == ["CrashLoop", "ProgressDeadlineExceeded"] && bad_pods == [1, 1] && canary_ms >= Some(CANARY_MS) {
+    match reasons == ["CrashLoop", "ProgressDeadlineExceeded"]
+        && bad_pods == [1, 1]
+        && canary_ms >= Some(CANARY_MS)
+    {
         true => Ok(()),
-        false => Err(format!("{bad_pods:?} bad pods were created, the canary lasted {canary_ms:?} ms: {last:?}")),
+        false => Err(format!(
+            "{bad_pods:?} bad pods were created, the canary lasted {canary_ms:?} ms: {last:?}"
+        )),
     }
 }
 
@@ -189,7 +210,11 @@ fn rollbacks_and_canaries_survive_leader_changes() {
             let failure = scenario.run_rollouts(kind).await.err();
             let leaders = scenario.world.history.terms();
             let too_calm = (leaders < 10).then(|| format!("only {leaders} terms had a leader"));
-            [scenario.world.history.violations(), failure.into_iter().chain(too_calm).collect()].concat()
+            [
+                scenario.world.history.violations(),
+                failure.into_iter().chain(too_calm).collect(),
+            ]
+            .concat()
         });
         assert_eq!(violations, Vec::<String>::new(), "seed {seed}, {kind}");
     }

@@ -40,7 +40,10 @@ spec:
 
 #[test]
 fn bad_revisions_are_rolled_back_while_clients_are_served() {
-    if !can_run("bad_revisions_are_rolled_back_while_clients_are_served", &["ip", "nft"]) {
+    if !can_run(
+        "bad_revisions_are_rolled_back_while_clients_are_served",
+        &["ip", "nft"],
+    ) {
         return;
     }
     let cluster = Cluster::up(1, 2);
@@ -57,14 +60,24 @@ fn bad_image_misses_its_deadline(app: &App) {
     let failures = app.failed_responses(&good, || {
         app.apply(&bad, &[]);
         // The deadline is shortened only now, so that the evidence does not depend on the machine's speed.
-        wait_for("the failed pull", TIMEOUT, || app.ctl(&["why"]).stdout.contains("ImagePull").then_some(()));
+        wait_for("the failed pull", TIMEOUT, || {
+            app.ctl(&["why"]).stdout.contains("ImagePull").then_some(())
+        });
         let bad = bad.replace("progressDeadlineSeconds: 120", "progressDeadlineSeconds: 1");
-        let evidence = ["revision 2 failed (ProgressDeadlineExceeded)", "ImagePull", "absent:1"];
+        let evidence = [
+            "revision 2 failed (ProgressDeadlineExceeded)",
+            "ImagePull",
+            "absent:1",
+        ];
         assert_output(&app.apply(&bad, &["--wait"]), 1, &evidence);
         app.wait_for_phase("RolledBack");
         // A GitOps tool applies the manifest again.
         let pods = app.pods();
-        assert_output(&app.apply(&bad, &["--wait"]), 1, &["unchanged", "rolled back to revision 1"]);
+        assert_output(
+            &app.apply(&bad, &["--wait"]),
+            1,
+            &["unchanged", "rolled back to revision 1"],
+        );
         assert_output(&app.ctl(&["rollout", "status"]), 1, &evidence);
         assert_output(&app.ctl(&["rollout", "undo"]), 0, &[]);
         assert_output(&app.ctl(&["rollout", "status"]), 0, &[]);
@@ -74,11 +87,16 @@ fn bad_image_misses_its_deadline(app: &App) {
 }
 
 fn bad_config_map_crash_loops(app: &App) {
-    let settings = |port: &str| format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: settings}}, data: {{PORT: '{port}'}}}}");
+    let settings = |port: &str| {
+        format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: settings}}, data: {{PORT: '{port}'}}}}")
+    };
     let workload = example("automatic-rollback")
         .replace("web", app.name)
         .replace(COMMAND, CONFIGURED_COMMAND)
-        .replace("  annotations:\n", "  annotations:\n    bulkhead.io/config-rollout: 'true'\n");
+        .replace(
+            "  annotations:\n",
+            "  annotations:\n    bulkhead.io/config-rollout: 'true'\n",
+        );
     let failures = app.failed_responses(&format!("{workload}---\n{}\n", settings("8080")), || {
         app.apply(&settings("eighty"), &[]);
         let evidence = ["revision 2 failed (CrashLoop)", "times, last with code 1"];
@@ -95,15 +113,31 @@ fn bad_config_map_crash_loops(app: &App) {
 
 fn log_needs_its_own_permission(app: &App, line: &str) {
     let (cluster, target) = (app.cluster, format!("deployment/{}", app.name));
-    assert_output(&app.ctl(&["rollout", "history"]), 0, &["Stable", "Failed (CrashLoop)", line]);
-    cluster.ctl_ok(&["create", "role", "ann", "--verb", "get,list", "--resource", "deployments,replicasets"]);
+    assert_output(
+        &app.ctl(&["rollout", "history"]),
+        0,
+        &["Stable", "Failed (CrashLoop)", line],
+    );
+    cluster.ctl_ok(&[
+        "create",
+        "role",
+        "ann",
+        "--verb",
+        "get,list",
+        "--resource",
+        "deployments,replicasets",
+    ]);
     cluster.ctl_ok(&["create", "rolebinding", "ann", "--role", "ann", "--user", "ann"]);
     cluster.ctl_ok(&["auth", "issue", "ann"]);
     let history = cluster.ctl_as("ann.yaml", &["rollout", "history", &target]);
     assert_output(&history, 0, &["(CrashLoop)", "cannot read the log", "pods/log"]);
     let stored = cluster.ctl_as("ann.yaml", &["get", &target, "-o", "yaml"]);
     assert!(!history.stdout.contains(line) && !stored.stdout.contains(line));
-    assert_output(&cluster.ctl_as("ann.yaml", &["rollout", "retry", &target]), 1, &["may not patch"]);
+    assert_output(
+        &cluster.ctl_as("ann.yaml", &["rollout", "retry", &target]),
+        1,
+        &["may not patch"],
+    );
 }
 
 fn canary_with_errors_is_aborted(app: &App) {
@@ -112,24 +146,40 @@ fn canary_with_errors_is_aborted(app: &App) {
         let aborted = app.apply(&good.replace(COMMAND, FAILING_COMMAND), &["--wait"]);
         assert_output(&aborted, 1, &["revision 2 failed (ErrorRate)", "against 0 of"]);
         app.wait_for_phase("RolledBack");
-        assert_output(&app.ctl(&["rollout", "promote"]), 1, &["has no canary to promote"]);
+        assert_output(
+            &app.ctl(&["rollout", "promote"]),
+            1,
+            &["has no canary to promote"],
+        );
         app.apply(&good.replace("-f, ", "-f, -v, "), &[]);
         app.wait_for_phase("Canary");
         assert_output(&app.ctl(&["rollout", "abort"]), 0, &["aborted"]);
-        assert_output(&app.ctl(&["rollout", "status"]), 1, &["revision 3 failed (Aborted)"]);
+        assert_output(
+            &app.ctl(&["rollout", "status"]),
+            1,
+            &["revision 3 failed (Aborted)"],
+        );
         assert_output(&app.ctl(&["rollout", "retry"]), 0, &["retried"]);
-        wait_for("an available canary", TIMEOUT, || app.ctl(&["why"]).stdout.contains("1 of 1 pods").then_some(()));
+        wait_for("an available canary", TIMEOUT, || {
+            app.ctl(&["why"]).stdout.contains("1 of 1 pods").then_some(())
+        });
         assert_output(&app.ctl(&["rollout", "promote"]), 0, &["promoted"]);
         assert_output(&app.ctl(&["rollout", "status"]), 0, &["successfully rolled out"]);
     });
-    assert!(!failures.is_empty() && failures.iter().all(|it| it.ends_with("canary")), "{failures:?}");
+    assert!(
+        !failures.is_empty() && failures.iter().all(|it| it.ends_with("canary")),
+        "{failures:?}"
+    );
 }
 
 /// Returns the first manifest of a page of the manual.
 fn example(page: &str) -> String {
     let path = tests::machine::root().join(format!("docs/workloads/{page}.md"));
     let text = std::fs::read_to_string(path).expect("the manual");
-    let block = text.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
+    let block = text
+        .split("```yaml\n")
+        .nth(1)
+        .and_then(|rest| rest.split("```").next());
     block.expect("a manifest").to_owned()
 }
 
@@ -137,7 +187,11 @@ fn example(page: &str) -> String {
 fn assert_output(output: &Output, code: i32, parts: &[&str]) {
     let text = format!("{}{}", output.stdout, output.stderr);
     let is_expected = output.code == code && parts.iter().all(|part| text.contains(part));
-    assert!(is_expected, "expected {code} and {parts:?}, got {}: {text}", output.code);
+    assert!(
+        is_expected,
+        "expected {code} and {parts:?}, got {}: {text}",
+        output.code
+    );
 }
 
 /// A Deployment with a Service and an Ingress of the same name.
@@ -153,12 +207,14 @@ impl<'a> App<'a> {
 
     /// Runs a command on the Deployment.
     fn ctl(&self, command: &[&str]) -> Output {
-        self.cluster.ctl(&[command, &[&format!("deployment/{}", self.name)]].concat())
+        self.cluster
+            .ctl(&[command, &[&format!("deployment/{}", self.name)]].concat())
     }
 
     fn apply(&self, manifest: &str, flags: &[&str]) -> Output {
         let path = self.cluster.write_file(&format!("{}.yaml", self.name), manifest);
-        self.cluster.ctl(&[&["apply", "-f", &path.display().to_string()], flags].concat())
+        self.cluster
+            .ctl(&[&["apply", "-f", &path.display().to_string()], flags].concat())
     }
 
     fn wait_for_phase(&self, phase: &str) {
@@ -180,7 +236,11 @@ impl<'a> App<'a> {
         let exchange = || {
             let mut stream = TcpStream::connect(INGRESS)?;
             stream.set_read_timeout(Some(TIMEOUT))?;
-            write!(stream, "GET / HTTP/1.0\r\nHost: {}.example.com\r\n\r\n", self.name)?;
+            write!(
+                stream,
+                "GET / HTTP/1.0\r\nHost: {}.example.com\r\n\r\n",
+                self.name
+            )?;
             let mut response = String::new();
             stream.read_to_string(&mut response).map(|_| response)
         };

@@ -70,7 +70,11 @@ impl Workload {
             _ => object::from(daemon_set_variant(image, 0)),
         };
         let annotations = &mut object::meta_mut(&mut workload).annotations;
-        annotations.extend(self.annotations.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())));
+        annotations.extend(
+            self.annotations
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned())),
+        );
         if self.kind != Kind::Deployment && !annotations.is_empty() {
             annotations.insert(PROGRESS_DEADLINE.to_owned(), format!("{DEADLINE_SECONDS}s"));
         }
@@ -97,7 +101,9 @@ impl Workload {
 
     fn request(&mut self, action: Action) {
         assert_eq!(action.obstacle(&self.status()), None);
-        self.change_status(|it| (it.request, it.requested_by) = (action.as_str().to_owned(), "ann".to_owned()));
+        self.change_status(|it| {
+            (it.request, it.requested_by) = (action.as_str().to_owned(), "ann".to_owned())
+        });
     }
 
     fn run_for(&mut self, seconds: i64) {
@@ -123,7 +129,8 @@ impl Workload {
 
     fn count(&self, image: &str) -> usize {
         let pods = self.cluster.pods().into_iter();
-        pods.filter(|pod| pod.spec.as_ref().unwrap().containers[0].image == image).count()
+        pods.filter(|pod| pod.spec.as_ref().unwrap().containers[0].image == image)
+            .count()
     }
 
     /// Asserts that only the good pods run, that nothing changes any more, and that clients see a failure with this text.
@@ -133,10 +140,15 @@ impl Workload {
         let (kind, workload) = (self.kind, self.object());
         assert_eq!((self.count(GOOD), self.cluster.pods().len()), (3, 3), "{kind}");
         let progress = object::progress(&workload, 0);
-        assert!(matches!(&progress, Progress::Failed(why) if why.contains(text)), "{kind}: {progress:?}");
+        assert!(
+            matches!(&progress, Progress::Failed(why) if why.contains(text)),
+            "{kind}: {progress:?}"
+        );
         let conditions = object::conditions(&workload);
         assert!(conditions.iter().any(|it| it.r#type == STALLED), "{kind}");
-        let has_timed_out = conditions.iter().any(|it| it.reason == "ProgressDeadlineExceeded");
+        let has_timed_out = conditions
+            .iter()
+            .any(|it| it.reason == "ProgressDeadlineExceeded");
         assert_eq!(has_timed_out, kind == Kind::Deployment);
     }
 
@@ -147,7 +159,11 @@ impl Workload {
         let (kind, workload) = (self.kind, self.object());
         assert_eq!((self.count(image), self.cluster.pods().len()), (3, 3), "{kind}");
         assert_eq!(object::progress(&workload, 0), Progress::Reached, "{kind}");
-        assert!(object::conditions(&workload).iter().all(|it| it.r#type != STALLED && it.status == "True"));
+        assert!(
+            object::conditions(&workload)
+                .iter()
+                .all(|it| it.r#type != STALLED && it.status == "True")
+        );
     }
 }
 
@@ -187,11 +203,16 @@ fn crash_loop_is_rolled_back_and_its_revision_stays_rejected() {
         let lowest = workload.run_until(Phase::RolledBack);
         assert_eq!(lowest, if kind == Kind::Deployment { 3 } else { 2 }, "{kind}");
         workload.assert_rolled_back("exited 4 times, last with code 137 (OOMKilled)");
-        assert!(!format!("{:?}", workload.object()).contains("hunter2"), "output needs pods/log");
+        assert!(
+            !format!("{:?}", workload.object()).contains("hunter2"),
+            "output needs pods/log"
+        );
         // A GitOps tool applies the same template, possibly after its own rollback.
         for image in [CRASHING, GOOD, CRASHING] {
             workload.apply(image);
-            workload.cluster.converge(|cluster| assert_eq!(cluster.images().len(), 1, "{kind}"));
+            workload
+                .cluster
+                .converge(|cluster| assert_eq!(cluster.images().len(), 1, "{kind}"));
         }
         workload.assert_rolled_back("CrashLoop");
         assert_eq!(workload.status().failures.len(), 1);
@@ -229,7 +250,11 @@ fn revision_that_was_never_healthy_is_not_restored() {
             workload.apply(image);
             workload.run_for(40);
             let status = workload.status();
-            assert_eq!((&*status.phase, &*status.stable_revision), ("Progressing", ""), "{kind}");
+            assert_eq!(
+                (&*status.phase, &*status.stable_revision),
+                ("Progressing", ""),
+                "{kind}"
+            );
         }
     }
 }
@@ -245,10 +270,17 @@ fn crash_loop_fails_a_completed_rollout_only_for_two_minutes() {
             workload.assert_complete(NEXT);
             workload.run_for(seconds);
             // These pods were ready once, so an ordered StatefulSet would wait for them.
-            workload.cluster.image_statuses.insert(NEXT.to_owned(), crash_loop());
+            workload
+                .cluster
+                .image_statuses
+                .insert(NEXT.to_owned(), crash_loop());
             workload.run_for(40);
             assert_eq!(workload.status().phase, phase, "{kind} after {seconds} s");
-            assert_eq!(workload.count(GOOD), if phase == "Complete" { 0 } else { 3 }, "{kind}");
+            assert_eq!(
+                workload.count(GOOD),
+                if phase == "Complete" { 0 } else { 3 },
+                "{kind}"
+            );
         }
     }
 }
@@ -270,10 +302,13 @@ fn lost_node_does_not_fail_a_rollout() {
 #[test]
 fn recreate_rolls_back_without_running_two_revisions() {
     let mut workload = Workload::running(Kind::Deployment, AUTO);
-    workload.adjust = |it| "Recreate".clone_into(&mut it.spec.as_mut().unwrap().strategy.get_or_insert_default().r#type);
+    workload.adjust =
+        |it| "Recreate".clone_into(&mut it.spec.as_mut().unwrap().strategy.get_or_insert_default().r#type);
     workload.cluster.termination_ms = 2000;
     workload.apply(CRASHING);
-    workload.cluster.converge(|cluster| assert!(cluster.images().len() <= 1));
+    workload
+        .cluster
+        .converge(|cluster| assert!(cluster.images().len() <= 1));
     workload.assert_rolled_back("CrashLoop");
 }
 
@@ -284,15 +319,28 @@ fn canary_waits_for_a_promotion_or_an_abort() {
         workload.apply(NEXT);
         workload.run_for(2 * i64::from(DEADLINE_SECONDS));
         let stable = if kind == Kind::Deployment { 3 } else { 2 };
-        assert_eq!((workload.count(NEXT), workload.count(GOOD)), (1, stable), "{kind}");
-        assert!(matches!(object::progress(&workload.object(), 0), Progress::Waiting(_)));
+        assert_eq!(
+            (workload.count(NEXT), workload.count(GOOD)),
+            (1, stable),
+            "{kind}"
+        );
+        assert!(matches!(
+            object::progress(&workload.object(), 0),
+            Progress::Waiting(_)
+        ));
         // Deleted pods return with their revision.
         for pod in workload.cluster.pods() {
             let deletion = delete("Pod", &pod.metadata.unwrap().name);
-            workload.cluster.apply(&transaction(workload.cluster.now, vec![deletion]));
+            workload
+                .cluster
+                .apply(&transaction(workload.cluster.now, vec![deletion]));
         }
         workload.run_for(15);
-        assert_eq!((workload.count(NEXT), workload.count(GOOD)), (1, stable), "{kind}");
+        assert_eq!(
+            (workload.count(NEXT), workload.count(GOOD)),
+            (1, stable),
+            "{kind}"
+        );
         workload.request(Action::Abort);
         workload.assert_rolled_back("ann aborted the rollout");
         workload.request(Action::Retry);
@@ -300,7 +348,11 @@ fn canary_waits_for_a_promotion_or_an_abort() {
         // A newer template replaces the canary and leaves the stable pods alone.
         workload.apply("app:3");
         workload.run_for(10);
-        assert_eq!([GOOD, NEXT, "app:3"].map(|image| workload.count(image)), [stable, 0, 1], "{kind}");
+        assert_eq!(
+            [GOOD, NEXT, "app:3"].map(|image| workload.count(image)),
+            [stable, 0, 1],
+            "{kind}"
+        );
         workload.request(Action::Promote);
         workload.assert_complete("app:3");
     }
@@ -317,7 +369,11 @@ fn canary_is_promoted_after_its_duration_across_leader_changes() {
         for _ in 0..19 {
             workload.cluster.change_leader();
             workload.run_for(1);
-            assert_eq!((workload.status().phase.as_str(), workload.count(NEXT)), ("Canary", 2), "{kind}");
+            assert_eq!(
+                (workload.status().phase.as_str(), workload.count(NEXT)),
+                ("Canary", 2),
+                "{kind}"
+            );
         }
         workload.run_for(2);
         assert_ne!(workload.status().phase, "Canary", "{kind}");
@@ -327,7 +383,11 @@ fn canary_is_promoted_after_its_duration_across_leader_changes() {
 
 #[test]
 fn failing_canary_is_aborted_without_auto_rollback() {
-    for (image, text) in [(CRASHING, "CrashLoop"), (UNREADY, "no progress"), (NEXT, "30 of 30 requests")] {
+    for (image, text) in [
+        (CRASHING, "CrashLoop"),
+        (UNREADY, "no progress"),
+        (NEXT, "30 of 30 requests"),
+    ] {
         let mut workload = Workload::running(Kind::Deployment, MANUAL_CANARY);
         workload.apply(image);
         workload.run_until(Phase::Canary);
@@ -348,7 +408,11 @@ fn only_the_last_five_failures_are_kept() {
         workload.request(Action::Abort);
         workload.run_until(Phase::RolledBack);
     }
-    let numbers = workload.status().failures.into_iter().map(|it| it.revision_number);
+    let numbers = workload
+        .status()
+        .failures
+        .into_iter()
+        .map(|it| it.revision_number);
     assert_eq!(Vec::from_iter(numbers), [4, 5, 6, 7, 8]);
 }
 
@@ -365,7 +429,9 @@ fn traffic([canary_requests, canary_errors, stable_requests, stable_errors]: [i6
 fn aborted_canaries(canary_per_mille: u64, stable_per_mille: u64) -> usize {
     let mut seed = 1_u64;
     let mut fails = |per_mille: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        seed = seed
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         i64::from((seed >> 33) % 1000 < per_mille)
     };
     let mut is_aborted = || {
@@ -382,10 +448,21 @@ fn aborted_canaries(canary_per_mille: u64, stable_per_mille: u64) -> usize {
 #[test]
 fn error_rates_abort_a_canary_only_if_they_differ() {
     for (canary, stable) in [(0, 0), (5, 5), (100, 100), (500, 500), (1000, 1000), (0, 500)] {
-        assert_eq!(aborted_canaries(canary, stable), 0, "{canary} and {stable} per mille");
+        assert_eq!(
+            aborted_canaries(canary, stable),
+            0,
+            "{canary} and {stable} per mille"
+        );
     }
     for (canary, stable) in [(30, 0), (80, 10), (1000, 500)] {
-        assert_eq!(aborted_canaries(canary, stable), 200, "{canary} and {stable} per mille");
+        assert_eq!(
+            aborted_canaries(canary, stable),
+            200,
+            "{canary} and {stable} per mille"
+        );
     }
-    assert!(!is_canary_worse(&traffic([19, 19, 1000, 0])), "the sample is too small");
+    assert!(
+        !is_canary_worse(&traffic([19, 19, 1000, 0])),
+        "the sample is too small"
+    );
 }
