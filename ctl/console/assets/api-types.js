@@ -148,6 +148,55 @@
  */
 
 /**
+ * @typedef {'Promote' | 'Abort' | 'Retry'} RolloutAction
+ * @typedef {{revision: string, time: number, text: string}} FailureLog The revision and the time identify the failed rollout.
+ *
+ * @typedef {object} BackupOptions
+ * @property {string} namespace
+ * @property {string} claim
+ * @property {string} repository Empty for the default.
+ * @property {string} consistency Empty for that of the repository.
+ * @property {boolean} verify
+ *
+ * @typedef {{namespace: string, claim: string, id: string, time: number, tag: string, bytes: number}} Snapshot
+ * @typedef {{newest: Snapshot[], total: number}} Snapshots
+ */
+
+/**
+ * The reports of a simulation have the fields of proto/schema/simulation.proto, which describes them.
+ *
+ * @typedef {object} Scenario
+ * @property {string[]} loseNodes
+ * @property {string[]} loseZones
+ * @property {string[]} drainNodes
+ * @property {string[]} drainZones
+ * @property {{like: string, count: number}} [addNodes]
+ * @property {Draft} [manifests]
+ * @property {boolean} eachNode
+ *
+ * @typedef {{done: number, total: number}} SimulationProgress
+ *
+ * @typedef {object} Prediction
+ * @property {Report} report
+ * @property {{node: string, report: Report}[]} [nodes] With `eachNode`.
+ * @property {Problem[]} warnings
+ *
+ * @typedef {object} Report
+ * @property {PodPrediction[]} pods
+ * @property {WorkloadPrediction[]} workloads
+ * @property {{namespace: string, name: string, endpointsBefore: number, endpointsAfter: number}[]} services
+ * @property {{namespace: string, name: string, reason: string}[]} budgets
+ * @property {{namespace: string, claim: string, node: string}[]} volumes
+ * @property {string[]} notes
+ * @property {number} problems
+ * @property {number} omitted
+ *
+ * @typedef {{namespace: string, workload: string, reason: string, problem: boolean}} Effect `workload` is such as `deployment/web`.
+ * @typedef {Effect & Record<'name' | 'cause' | 'outcome' | 'fromNode' | 'toNode', string>} PodPrediction
+ * @typedef {Effect & Record<'readyBefore' | 'readyLowest' | 'readyAfter', number>} WorkloadPrediction
+ */
+
+/**
  * @typedef {object} DrainOptions DaemonSet pods always keep running.
  * @property {string} node
  * @property {boolean} [force] Also evicts pods without a controller.

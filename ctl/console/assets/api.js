@@ -138,6 +138,27 @@ export const getRevisions = (ref) => read('revisions', ref);
 /** @type {(ref: T.Ref, revision?: number) => Promise<void>} Restores a revision of `getRevisions`, by default the previous one. */
 export const rollback = (ref, revision = 0) => write('rollback', { ref, revision });
 
+/** @type {(ref: T.Ref, action: T.RolloutAction, revision: string) => Promise<void>} It fails if another revision has started. */
+export const controlRollout = (ref, action, revision) => write('controlRollout', { ref, action, revision });
+
+/** @type {(ref: T.Ref) => Promise<T.FailureLog[]>} It needs the permission to read the logs of pods. */
+export const getFailureLogs = (ref) => read('failureLogs', ref);
+
+/** @type {(options: T.BackupOptions) => Promise<void>} Creates a VolumeBackup. */
+export const backUp = (options) => write('backUp', options);
+
+/** @type {(query: {namespace: string, repository?: string, claim?: string}) => Promise<T.Snapshots>} */
+export const getSnapshots = (query) => read('snapshots', query);
+
+/**
+ * Runs `ctl simulate`. The observer receives the progress of `eachNode`, and then the prediction.
+ * @param {T.Scenario} scenario
+ * @param {T.Observer<T.SimulationProgress | T.Prediction>} observer
+ */
+export function simulate(scenario, observer) {
+  openStream('simulate', scenario, observer, 'fail');
+}
+
 /** @type {(ref: T.Ref, replicas: number) => Promise<void>} */
 export const scale = (ref, replicas) => write('scale', { ref, replicas });
 

@@ -1,10 +1,13 @@
 //! The methods that a tab can call. `assets/api.js` has one function for each.
 
 mod actions;
+mod backups;
 mod cluster;
 mod edit;
 mod objects;
 mod pods;
+mod rollouts;
+mod simulate;
 mod traffic;
 
 use std::rc::Rc;
@@ -112,6 +115,7 @@ pub(crate) async fn run(
         "table" => live::watch_table(&backend.caches, from_value(params)?, output).await,
         "objects" => live::watch_objects(&backend.caches, from_value(params)?, output).await,
         "drain" => actions::drain(cluster, from_value(params)?, output).await,
+        "simulate" => simulate::run(cluster, from_value(params)?, output).await,
         _ => {
             output.send(call(backend, method, params).await?).await;
             Ok(())
@@ -138,6 +142,10 @@ async fn call(backend: &Backend, method: &str, params: Value) -> Result<Value, A
         "delete" => actions::delete(cluster, from_value(params)?).await,
         "undo" => actions::undo(cluster, from_value(params)?).await,
         "rollback" => actions::rollback(cluster, from_value(params)?).await,
+        "controlRollout" => rollouts::control(cluster, from_value(params)?).await,
+        "failureLogs" => rollouts::failure_logs(cluster, from_value(params)?).await,
+        "backUp" => backups::back_up(cluster, from_value(params)?).await,
+        "snapshots" => backups::snapshots(cluster, from_value(params)?).await,
         "scale" => actions::scale(cluster, from_value(params)?).await,
         "restart" => actions::restart(cluster, from_value(params)?).await,
         "cordon" => actions::cordon(cluster, from_value(params)?).await,

@@ -1,5 +1,6 @@
 // Manifests and locators that the tests of several pages share.
 
+import { get } from 'node:http';
 import { ctl, shellPod } from './harness.js';
 
 export const SLEEP = 'exec sleep 3600';
@@ -56,6 +57,16 @@ export function configMap(name, data = {}, metadata = {}) {
  */
 export function read(namespace, object) {
   return JSON.parse(ctl(`get -n ${namespace} ${object} -o json`));
+}
+
+/** Resolves to the status of a request, or to 0 while the node does not listen. */
+export function request(address, host) {
+  return new Promise((resolve) => {
+    get({ host: address, headers: { host }, agent: false }, (response) => resolve(response.resume().statusCode)).on(
+      'error',
+      () => resolve(0),
+    );
+  });
 }
 
 /** @param {import('playwright-core').Page | import('playwright-core').Locator} scope */

@@ -1,8 +1,7 @@
 // Gateways, load balancer addresses, request metrics and certificates.
 
-import { get } from 'node:http';
 import { test } from 'node:test';
-import { deployment, link, read, row, section, visit } from './fixtures.js';
+import { deployment, link, read, request, row, section, visit } from './fixtures.js';
 import { apply, setUp, waitFor } from './harness.js';
 
 const GROUP = 'gateway.networking.k8s.io';
@@ -56,16 +55,6 @@ const { namespace, open } = setUp('network', (namespace) => {
 
 const firstAddress = (name) =>
   waitFor(`an address of ${name}`, () => read(namespace, name).status?.loadBalancer?.ingress?.[0]?.ip);
-
-/** Resolves to the status of a request, or to 0 while the node does not listen. */
-function request(address, host) {
-  return new Promise((resolve) => {
-    get({ host: address, headers: { host }, agent: false }, (response) => resolve(response.resume().statusCode)).on(
-      'error',
-      () => resolve(0),
-    );
-  });
-}
 
 test('the graph shows Gateways, their routes and the addresses of load balancers', async (t) => {
   const page = await open(t, `/network?ns=${namespace}`);

@@ -154,7 +154,17 @@ test('every page fits a narrow window and is reachable through the menu', async 
   };
   await heading(page, 'idle');
   await fits();
-  for (const name of ['Overview', 'Workloads', 'Pods', 'Network', 'Storage', 'Nodes', 'Events', 'All kinds']) {
+  for (const name of [
+    'Overview',
+    'Workloads',
+    'Pods',
+    'Network',
+    'Storage',
+    'Nodes',
+    'Events',
+    'Simulate',
+    'All kinds',
+  ]) {
     await button(page, 'Menu').click();
     await link(page.getByRole('navigation', { name: 'Main' }), name).click();
     await heading(page, name);

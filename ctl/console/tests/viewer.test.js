@@ -43,6 +43,8 @@ test('the cluster rejects the calls behind disabled controls', async (t) => {
       api.deleteObject(pod),
       api.apply({ namespace, yaml: 'apiVersion: v1\nkind: ConfigMap\nmetadata: {name: new}' }),
       api.revealSecret({ namespace, name: 'db' }, 'password'),
+      api.controlRollout({ resource: 'deployments', namespace, name: 'app' }, 'Promote', ''),
+      api.backUp({ namespace, claim: 'data', repository: '', consistency: '', verify: false }),
       api.cordon('node-1', true),
       new Promise((next, error) => api.openTerminal(terminal, { next, error, signal: new AbortController().signal })),
     ];

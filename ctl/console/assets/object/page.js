@@ -48,6 +48,10 @@ const DELETE_WARNINGS = {
   namespaces: 'Every object in the namespace is deleted with it.',
   customresourcedefinitions: 'Every object of this kind is deleted with it.',
   persistentvolumeclaims: 'If the reclaim policy of its volume is Delete, the data is deleted too.',
+  backuprepositories: 'Its schedule stops. The snapshots stay in their location.',
+  volumebackups: 'A running backup is cancelled. The snapshot of a finished backup stays in its repository.',
+  volumerestores: 'A running restore is cancelled.',
+  volumemoves: 'A running move is cancelled, unless the claim has already switched to the new node.',
   nodes: 'Its pods are deleted too. Drain the node first to move them without an outage.',
 };
 

@@ -14,6 +14,9 @@ import { requestsTab } from '../object/requests.js';
 import { stack } from '../ui/layout.js';
 import { tableCard } from '../ui/table-card.js';
 import { columnLabel, isEmptyCell } from '../ui/table-columns.js';
+import { claimActions } from './storage/back-up.js';
+import { claimOperations, operationCard } from './storage/operations.js';
+import { snapshotsTab } from './storage/snapshots.js';
 
 /** @import { Table } from '../api-types.js' */
 /** @import { PageContext } from '../lib/router.js' */
@@ -27,11 +30,17 @@ const EXTRA_SECTIONS = {
   services: servicePods,
   ingresses: certificatesCard,
   [GATEWAYS]: certificatesCard,
+  persistentvolumeclaims: claimOperations,
+  volumebackups: operationCard,
+  volumerestores: operationCard,
+  volumemoves: operationCard,
 };
 
 /** @param {PageContext} context */
 export default function genericObjectPage(context) {
-  return objectPage(context, { resource: context.params.resource, tabs: listTabs });
+  const { resource } = context.params;
+  const actions = resource === 'persistentvolumeclaims' ? claimActions : undefined;
+  return objectPage(context, { resource, tabs: listTabs, actions });
 }
 
 /** @param {Subject} subject */
@@ -40,6 +49,8 @@ function listTabs(subject) {
   const tabs = [{ id: 'overview', label: 'Overview', render: (signal) => overview(subject, signal) }];
   if (ROUTE_KINDS[subject.ref.resource])
     tabs.push({ id: 'requests', label: 'Requests', render: (signal) => requestsTab(subject, signal) });
+  if (['persistentvolumeclaims', 'backuprepositories'].includes(subject.ref.resource))
+    tabs.push({ id: 'snapshots', label: 'Snapshots', render: (signal) => snapshotsTab(subject, signal) });
   return tabs;
 }
 

@@ -1,4 +1,4 @@
-// PersistentVolumeClaims with their usage, PersistentVolumes and StorageClasses.
+// PersistentVolumeClaims with their usage, volume operations, BackupRepositories, PersistentVolumes and StorageClasses.
 
 import { watchObjects } from '../api.js';
 import { h } from '../lib/dom.js';
@@ -14,6 +14,9 @@ import { card, pageHeader } from '../ui/layout.js';
 import { emptyState, whenLoaded } from '../ui/states.js';
 import { tableCard } from '../ui/table-card.js';
 import { table, truncationNote } from '../ui/table.js';
+import { backupButtons } from './storage/back-up.js';
+import { operationsCard } from './storage/operations.js';
+import { repositoriesCard } from './storage/repositories.js';
 
 /** @import { Item } from '../api-types.js' */
 /** @import { PageContext } from '../lib/router.js' */
@@ -33,18 +36,23 @@ export default function storagePage({ signal }) {
     signal,
   );
   const nodes = watched(watchObjects, { resource: 'nodes', select: ['status.volumes'] }, signal);
+  const backups = backupButtons(signal);
   return h(
     'div',
     { class: 'page' },
     pageHeader({ title: 'Storage' }),
-    region([claims, volumes, nodes], signal, () => {
+    region([claims, volumes, nodes, backups.changes], signal, () => {
       const usage = measure(volumes.value ?? [], nodes.value ?? []);
       const note = (volumes.error || nodes.error) && 'Usage needs permission to list nodes and PersistentVolumes';
       return card(
         { title: 'PersistentVolumeClaims', note, flush: true },
-        whenLoaded(claims, (items) => (items.length > 0 ? claimTable(items, usage) : noClaims(namespace))),
+        whenLoaded(claims, (items) =>
+          items.length > 0 ? claimTable(items, usage, backups.render) : noClaims(namespace),
+        ),
       );
     }),
+    operationsCard({ namespace }, signal),
+    repositoriesCard(namespace, signal),
     tableCard(
       'PersistentVolumes',
       'persistentvolumes',
@@ -85,8 +93,9 @@ function noClaims(namespace) {
 /**
  * @param {Item[]} claims
  * @param {UsageByVolume} usage
+ * @param {(claim: Item) => Node} backupButton
  */
-function claimTable(claims, usage) {
+function claimTable(claims, usage, backupButton) {
   const fullness = (/** @type {Item} */ claim) => {
     const { used = 0, capacity = 0 } = usage.get(claim.object.spec.volumeName) ?? {};
     return capacity && used / capacity;
@@ -122,6 +131,7 @@ function claimTable(claims, usage) {
             spec.volumeName && objectLink({ resource: 'persistentvolumes', name: spec.volumeName }),
         },
         { label: 'Age', className: 'number optional', cell: (claim) => age(claim.time * 1000) },
+        { label: 'Actions', className: 'row-actions', cell: backupButton },
       ],
     }),
     truncationNote(rows.length, claims.length, 'claims', listUrl(CLAIMS)),

@@ -32,6 +32,7 @@ const ROUTES = [
   { pattern: '/storage', load: () => import('../pages/storage.js') },
   { pattern: '/nodes', load: () => import('../pages/nodes.js') },
   { pattern: '/events', load: () => import('../pages/events.js') },
+  { pattern: '/simulate', load: () => import('../pages/simulate.js') },
   { pattern: '/kinds', load: () => import('../pages/kinds.js') },
   { pattern: '/create', load: () => import('../pages/create.js') },
   { pattern: '/nodes/:name', load: () => import('../pages/nodes/node.js') },

@@ -116,10 +116,20 @@ export function age(timestamp) {
   return h('time', { class: 'age', datetime: time.toJSON(), title: time.toJSON() }, formatAge(time));
 }
 
-/** Updates every age on the page. */
+/**
+ * The time until `timestamp`. {@link refreshAges} keeps it current.
+ * @param {string} timestamp RFC 3339.
+ */
+export function timeLeft(timestamp) {
+  const time = new Date(timestamp);
+  return h('time', { class: 'age left', datetime: time.toJSON(), title: time.toJSON() }, formatTimeLeft(time));
+}
+
+/** Updates every age and remaining time on the page. */
 export function refreshAges() {
   for (const element of document.querySelectorAll('time.age')) {
-    const text = formatAge(new Date(element.getAttribute('datetime') ?? ''));
+    const format = element.classList.contains('left') ? formatTimeLeft : formatAge;
+    const text = format(new Date(element.getAttribute('datetime') ?? ''));
     if (element.firstChild && element.firstChild.nodeValue !== text) element.firstChild.nodeValue = text;
   }
 }
@@ -127,4 +137,9 @@ export function refreshAges() {
 /** @param {Date} time */
 function formatAge(time) {
   return formatDuration((Date.now() - time.getTime()) / 1000);
+}
+
+/** @param {Date} time */
+function formatTimeLeft(time) {
+  return formatDuration((time.getTime() - Date.now()) / 1000);
 }

@@ -70,6 +70,22 @@ export function facts(entries) {
   );
 }
 
+/** @typedef {[label: string, value: Child, detail?: string]} Counter */
+
+/**
+ * A row of large figures.
+ * @param {Counter[]} entries
+ */
+export function counters(entries) {
+  return h(
+    'dl',
+    { class: 'counters' },
+    entries.map(([label, value, detail]) =>
+      h('div', null, h('dt', null, label), h('dd', null, value, detail && h('span', { class: 'subtitle' }, detail))),
+    ),
+  );
+}
+
 /**
  * Arranges sections vertically.
  * @param {Children} children

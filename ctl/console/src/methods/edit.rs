@@ -8,7 +8,7 @@ use model::{default, object};
 use proto::Message;
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
-use rpc::v1::{ApplyRequest, ApplyResponse, Refusals};
+use rpc::v1::{ApplyRequest, ApplyResponse, Refusals, Warning};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -59,10 +59,7 @@ pub(super) async fn apply(cluster: &Cluster, draft: Draft) -> Result<Value, ApiE
             "diff": diff,
         }));
     }
-    let warnings = response.warnings.iter();
-    let warnings =
-        warnings.filter_map(|warning| locate(&manifests, warning.item, &warning.path, &warning.message));
-    Ok(json!({ "results": results, "warnings": warnings.collect::<Vec<_>>() }))
+    Ok(json!({ "results": results, "warnings": locate_warnings(&manifests, &response.warnings) }))
 }
 
 fn render_editable(resource: &Resource, object: Object) -> String {
@@ -147,7 +144,10 @@ async fn apply_documents(
     Ok((manifests, response))
 }
 
-fn parse_documents(draft: &Draft, mut definitions: Definitions) -> Result<Vec<Manifest>, ApiError> {
+pub(super) fn parse_documents(
+    draft: &Draft,
+    mut definitions: Definitions,
+) -> Result<Vec<Manifest>, ApiError> {
     read::collect_definitions(FILE, draft.yaml.as_bytes(), &mut definitions);
     let mut manifests = read::manifests_with(FILE, draft.yaml.as_bytes(), &definitions)?;
     for manifest in &mut manifests {
@@ -190,7 +190,12 @@ async fn diff_with_live(
     Ok(unified_diff::diff("live", "edited", &old, &new))
 }
 
-fn locate_refusals(manifests: &[Manifest], status: Status) -> ApiError {
+pub(super) fn locate_warnings(manifests: &[Manifest], warnings: &[Warning]) -> Vec<Problem> {
+    let located = |warning: &Warning| locate(manifests, warning.item, &warning.path, &warning.message);
+    warnings.iter().filter_map(located).collect()
+}
+
+pub(super) fn locate_refusals(manifests: &[Manifest], status: Status) -> ApiError {
     // A status without details has only its message.
     let refusals = Refusals::decode(status.details()).unwrap_or_default().refusals;
     let problems = refusals

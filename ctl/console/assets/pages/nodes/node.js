@@ -3,8 +3,10 @@
 import { getUsage } from '../../api.js';
 import { h } from '../../lib/dom.js';
 import { polled, region } from '../../lib/live.js';
+import { listUrl } from '../../lib/urls.js';
 import { conditionsCard, metadataCard, whyCard } from '../../object/cards.js';
 import { objectPage } from '../../object/page.js';
+import { icon } from '../../ui/icons.js';
 import { columns, stack } from '../../ui/layout.js';
 import { tableCard } from '../../ui/table-card.js';
 import { nodeButtons, nodeDenials } from './actions.js';
@@ -22,9 +24,17 @@ export default function nodePage(context) {
     tabs: (subject) => [{ id: 'overview', label: 'Overview', render: (signal) => overview(subject, signal) }],
     actions: (subject, signal) => {
       const denied = nodeDenials();
-      return region([subject.changes, denied.cordon, denied.drain], signal, () => nodeButtons(subject.item, denied));
+      return region([subject.changes, denied.cordon, denied.drain], signal, () => [
+        simulateLink(subject.ref.name),
+        nodeButtons(subject.item, denied),
+      ]);
     },
   });
+}
+
+/** @param {string} name */
+function simulateLink(name) {
+  return h('a', { class: 'button', href: listUrl('simulate', { loseNodes: name }) }, icon('flask'), 'Simulate loss');
 }
 
 /**

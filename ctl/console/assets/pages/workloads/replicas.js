@@ -8,6 +8,13 @@ import { formatSelector } from '../../lib/selector.js';
 /** @typedef {{ desired: number, current: number, updated: number, ready: number, available: number }} Replicas */
 /** @typedef {{ name: string, image: string, resources?: Record<'requests' | 'limits', Record<string, string> | undefined> }} Container */
 
+/** @type {Record<string, { label: string, tone: Tone } | undefined>} By `status.rollout.phase`. */
+const PHASE_STATES = {
+  Canary: { label: 'Canary', tone: 'info' },
+  RollingBack: { label: 'Rolling back', tone: 'error' },
+  RolledBack: { label: 'Rolled back', tone: 'error' },
+};
+
 /**
  * Returns the counts of a kind that keeps replicas running, and undefined for Jobs and CronJobs.
  * @param {string} resource
@@ -42,6 +49,8 @@ export function replicaCounts(resource, { spec = {}, status = {} }) {
  */
 export function workloadState(resource, { health, object }) {
   const counts = replicaCounts(resource, object);
+  const phase = health === 'terminating' ? undefined : PHASE_STATES[object.status?.rollout?.phase];
+  if (phase) return phase;
   if (health === 'error' || health === 'terminating') return HEALTH[health];
   if (object.spec?.paused) return { label: 'Paused', tone: 'neutral' };
   if (object.spec?.suspend) return { label: 'Suspended', tone: 'neutral' };

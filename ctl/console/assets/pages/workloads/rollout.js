@@ -7,7 +7,7 @@ import { HEALTH } from '../../lib/health.js';
 import { Live, region, watched } from '../../lib/live.js';
 import { objectLink } from '../../lib/urls.js';
 import { progressBar, status } from '../../ui/badge.js';
-import { card } from '../../ui/layout.js';
+import { card, counters } from '../../ui/layout.js';
 import { containersOf, podSelector, replicaCounts } from './replicas.js';
 
 /** @import { Item } from '../../api-types.js' */
@@ -44,7 +44,7 @@ export function rolloutCard(subject, signal) {
       h(
         'div',
         { class: 'rollout' },
-        counters(counts),
+        replicaCounters(counts),
         active.length > 0
           ? active.map((set) => replicaSetRow(set, counts.desired))
           : podBar(name, counts, counts.desired),
@@ -64,19 +64,14 @@ function rolloutStatus({ health, message, object }) {
 }
 
 /** @param {Replicas} counts */
-function counters({ desired, current, updated, ready, available }) {
-  const values = {
-    Desired: desired,
-    'Up to date': updated,
-    Outdated: Math.max(0, current - updated),
-    Ready: ready,
-    Available: available,
-  };
-  return h(
-    'dl',
-    { class: 'counters' },
-    Object.entries(values).map(([label, value]) => h('div', null, h('dt', null, label), h('dd', null, value))),
-  );
+function replicaCounters({ desired, current, updated, ready, available }) {
+  return counters([
+    ['Desired', desired],
+    ['Up to date', updated],
+    ['Outdated', Math.max(0, current - updated)],
+    ['Ready', ready],
+    ['Available', available],
+  ]);
 }
 
 /**

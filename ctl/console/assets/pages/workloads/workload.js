@@ -13,8 +13,11 @@ import { emptyState, whenLoaded } from '../../ui/states.js';
 import { tableCard } from '../../ui/table-card.js';
 import { table } from '../../ui/table.js';
 import { workloadActions } from './actions.js';
+import { canaryCard } from './canary.js';
+import { configurationCard } from './configuration.js';
 import { containersOf, podSelector, workloadState } from './replicas.js';
 import { revisionsTab } from './revisions.js';
+import { rollbackCard } from './rollback.js';
 import { rolloutCard } from './rollout.js';
 
 /** @import { Item, KubeObject } from '../../api-types.js' */
@@ -58,7 +61,10 @@ function overview(subject, signal) {
   };
   return stack(
     rolloutCard(subject, signal),
+    canaryCard(subject, signal),
+    rollbackCard(subject, signal),
     whyCard(subject, signal),
+    configurationCard(subject, signal),
     resource === 'cronjobs' ? jobsCard(subject, signal) : tableCard('Pods', 'pods', pods, signal),
     region([subject.changes], signal, () =>
       columns(
