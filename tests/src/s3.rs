@@ -1,12 +1,13 @@
 //! A real S3 server, SeaweedFS, in the network namespace of a test's cluster.
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::cluster::{Output, run};
-use crate::machine::{can_run, skip, wait_for};
+use crate::machine::{can_run, wait_for};
+use crate::tools::{conda_prefix, install_conda_packages};
 
 /// The access key that the server accepts.
 pub const ACCESS_KEY_ID: &str = "test-access-key";
@@ -20,10 +21,9 @@ pub const BUCKET_URL: &str = "http://10.89.0.1:8333/backups";
 pub struct S3Server(Child);
 
 impl S3Server {
-    /// Returns whether `test` has SeaweedFS and restic. If not, it records the test as skipped.
+    /// Installs SeaweedFS if necessary, and returns whether `test` has it and restic. Call this before the cluster starts.
     pub fn can_run(test: &str) -> bool {
-        let has_server = program().is_some() || skip(test, "needs SeaweedFS in BULKHEAD_WEED");
-        has_server && can_run(test, &["curl", "restic"])
+        can_run(test, &["curl", "restic"]) && install_conda_packages(test, "seaweedfs", &["seaweedfs=4.18"])
     }
 
     /// Starts a server with the data in `directory`, which may be that of an earlier server. Call this on the thread of a `Cluster`, whose
@@ -49,7 +49,7 @@ impl S3Server {
                 "mount --bind . /tmp && cd /tmp && exec \"$@\"",
                 "sh",
             ])
-            .arg(program().expect("BULKHEAD_WEED"))
+            .arg(conda_prefix("seaweedfs").join("bin/weed"))
             .args([
                 "-logtostderr",
                 "server",
@@ -112,11 +112,6 @@ impl Drop for S3Server {
             eprintln!("failed to stop SeaweedFS: {error}");
         }
     }
-}
-
-fn program() -> Option<PathBuf> {
-    let path = PathBuf::from(std::env::var_os("BULKHEAD_WEED")?);
-    path.is_file().then_some(path)
 }
 
 /// Sends a signed PUT request, and returns the HTTP status.

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use rustic_core::repofile::KeyFile;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 
 use crate::error::Error;
+use crate::key;
 use crate::store::Store;
 use crate::tracker::{Tracker, lock};
 
@@ -15,8 +15,6 @@ use crate::tracker::{Tracker, lock};
 const BLOCK_BYTES: u64 = 2 << 20;
 /// The cached blocks.
 const BLOCKS_MAX: usize = 16;
-/// The limit for scrypt's N × r × p, which bounds its time and memory. restic and rustic choose about a million.
-const KEY_COST_MAX: u64 = 1 << 23;
 /// The limit for the key files, each of which costs one key derivation. restic has the same limit.
 const KEYS_MAX: u64 = 20;
 
@@ -84,7 +82,7 @@ impl Backend {
             )));
         }
         if kind == FileType::Key {
-            check_key_cost(&name, &content)?;
+            key::check_cost(&name, &content)?;
         }
         Ok(content.into())
     }
@@ -187,16 +185,4 @@ fn file_name(kind: FileType, id: &Id) -> String {
 
 fn missing(name: &str) -> Error {
     Error::damaged(format!("{name} is missing"))
-}
-
-/// Key files are not authenticated, so anyone who can write to the location chooses their parameters.
-fn check_key_cost(name: &str, content: &[u8]) -> Result<(), Error> {
-    let key = serde_json::from_slice::<KeyFile>(content).ok();
-    let cost = key.map(|key| (u64::from(key.n) * u64::from(key.r)).saturating_mul(key.p.into()));
-    match cost {
-        Some(1..=KEY_COST_MAX) => Ok(()),
-        _ => Err(Error::damaged(format!(
-            "{name} has no acceptable scrypt parameters"
-        ))),
-    }
 }

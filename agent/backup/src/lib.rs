@@ -13,6 +13,7 @@ mod capture;
 mod create;
 mod error;
 mod job;
+mod key;
 mod lock;
 mod node;
 pub mod protocol;

@@ -8,8 +8,6 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use aes256ctr_poly1305aes::Aes256CtrPoly1305Aes;
-use aes256ctr_poly1305aes::aead::Aead;
 use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::MasterKey;
 use rustix::io::Errno;
@@ -18,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::backend::{hash, parse_id};
 use crate::error::Error;
+use crate::key::Cipher;
 use crate::store::Store;
 use crate::tracker::Tracker;
 
@@ -32,7 +31,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const LOCK_BYTES_MAX: u64 = 4096;
 /// Attempts to read all locks while other processes remove theirs.
 const LISTINGS_MAX: usize = 3;
-const NONCE_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -46,19 +44,17 @@ pub(crate) struct Lock(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 /// The directory `locks` of a repository.
 pub(crate) struct LockFiles {
     store: Store,
-    cipher: Aes256CtrPoly1305Aes,
+    cipher: Cipher,
     hostname: String,
 }
 
 impl LockFiles {
     pub(crate) fn new(store: Store, key: &MasterKey) -> Result<Self, Error> {
-        let key = <[u8; 64]>::try_from([&key.encrypt[..], &key.mac.k, &key.mac.r].concat());
-        let key = key.map_err(|_| Error::damaged("its key has the wrong length"))?;
         let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname");
         let hostname = hostname.map_err(|error| Error::file("read", "the host name".as_ref(), error))?;
         Ok(Self {
             store,
-            cipher: Aes256CtrPoly1305Aes::new(&key.into()),
+            cipher: Cipher::new(&key.encrypt, &key.mac.k, &key.mac.r)?,
             hostname: hostname.trim().to_owned(),
         })
     }
@@ -85,10 +81,7 @@ impl LockFiles {
             "username": "bulkhead",
             "pid": std::process::id(),
         });
-        let random = ring::rand::generate::<[u8; NONCE_BYTES]>(&ring::rand::SystemRandom::new());
-        let nonce = random.map_err(Error::invalid)?.expose();
-        let encrypted = self.cipher.encrypt(&nonce.into(), lock.to_string().as_bytes());
-        let content = [&nonce[..], &encrypted.map_err(Error::invalid)?].concat();
+        let content = self.cipher.encrypt(lock.to_string().as_bytes())?;
         let name = format!("locks/{}", hash(&content).to_hex().as_str());
         self.store.write(&name, &content)?;
         Ok(name)
@@ -136,8 +129,7 @@ impl LockFiles {
     }
 
     fn decode(&self, content: &[u8]) -> Option<(Timestamp, Value)> {
-        let (nonce, encrypted) = content.split_first_chunk::<NONCE_BYTES>()?;
-        let plain = self.cipher.decrypt(&(*nonce).into(), encrypted).ok()?;
+        let plain = self.cipher.decrypt(content)?;
         // restic, "Unpacked Data Format": the byte 2 precedes compressed JSON.
         let lock: Value = match &plain[..] {
             [2, compressed @ ..] => {

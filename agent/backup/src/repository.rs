@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use rustic_core::repofile::MasterKey;
 use rustic_core::{
     ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, ReadBackend, RepositoryBackends,
     RepositoryOptions, WriteBackend,
 };
 
-use crate::backend::Backend;
+use crate::backend::{Backend, hash};
 use crate::error::Error;
+use crate::key;
 use crate::lock::{Lock, LockFiles, Mode};
 use crate::store::Store;
 use crate::tracker::Tracker;
@@ -53,13 +55,16 @@ impl Repository {
         for key in backend.list(FileType::Key)? {
             backend.remove(FileType::Key, &key, false)?;
         }
+        let master = MasterKey::new();
+        let key_file = key::create_file(&master, password)?;
+        backend.write_bytes(FileType::Key, &hash(&key_file), false, key_file.into())?;
         let config = ConfigOptions::default()
             .set_datapack_size(Some(PACK_BYTES.parse().map_err(Error::invalid)?))
             .set_datapack_growfactor(0_u32)
             .set_treepack_growfactor(0_u32)
             .set_extra_verify(false);
         Ok(Self {
-            rustic: closed.init(&Credentials::password(password), &KeyOptions::default(), &config)?,
+            rustic: closed.init(&Credentials::Masterkey(master), &KeyOptions::default(), &config)?,
             backend,
             tracker: tracker.clone(),
         })

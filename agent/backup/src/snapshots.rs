@@ -3,7 +3,7 @@
 use rpc::v1::{BackupJobResult, ForgetSnapshots, ResticSnapshot};
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
-use rustic_core::{KeepOptions, PruneOptions};
+use rustic_core::{KeepOptions, LimitOption, PruneOptions};
 
 use crate::error::Error;
 use crate::lock::Mode;
@@ -129,7 +129,9 @@ pub(crate) fn forget(repository: &Repository, rules: &ForgetSnapshots) -> Result
     repository.rustic.delete_snapshots(&ids)?;
     // This runs even if no snapshot has expired, because an earlier prune or backup may have been interrupted. The exclusive lock replaces
     // rustic's deletion in two phases, which restic does not understand.
-    let options = PruneOptions::default().instant_delete(true);
+    let options = PruneOptions::default()
+        .instant_delete(true)
+        .max_repack(LimitOption::Unlimited);
     repository
         .rustic
         .prune(&options, repository.rustic.prune_plan(&options)?)?;
