@@ -48,6 +48,7 @@ struct SimulatedMachines {
 
 impl Machines for SimulatedMachines {
     async fn join(&mut self, name: &str, labels: &BTreeMap<String, String>) {
+        let member = self.scenario.node(FIRST.1).expect("the first member runs");
         let Scenario { world, random, .. } = &mut self.scenario;
         let mut machine = SimulatedNode::new(NODES + 1, random);
         name.clone_into(&mut machine.name);
@@ -60,9 +61,6 @@ impl Machines for SimulatedMachines {
             }),
             ..Node::default()
         });
-        let member = self.scenario.machines[&FIRST.1]
-            .node()
-            .expect("the first member runs");
         let join = async move { write(&member, Body::NodeJoin(NodeJoin { node })).await };
         world.network.spawn(FIRST.1, join).await.unwrap().unwrap();
         machine.start(world, random);
