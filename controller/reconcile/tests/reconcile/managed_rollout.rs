@@ -120,7 +120,9 @@ impl Workload {
         for _ in 0..300 {
             self.cluster.step();
             lowest = lowest.min(self.cluster.active_and_ready().1);
-            if self.status().phase == phase.as_str() {
+            let progress = object::progress(&self.object(), 0);
+            let is_stale = matches!(progress, Progress::Waiting(text) if text.ends_with("to be observed"));
+            if self.status().phase == phase.as_str() && !is_stale {
                 return lowest;
             }
         }
