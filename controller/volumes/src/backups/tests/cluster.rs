@@ -26,8 +26,6 @@ use crate::{Cluster, NodeCall, store};
 /// Half a minute past the start of 2030.
 const START_MS: i64 = 1_893_456_030_000;
 const OBJECTS: &str = "
-{apiVersion: v1, kind: Namespace, metadata: {name: default}}
----
 {apiVersion: v1, kind: Namespace, metadata: {name: kube-system}}
 ---
 {apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: local}, provisioner: bulkhead.io/local,
@@ -137,7 +135,10 @@ impl TestCluster {
             let mut new = manifest.object;
             default::apply_defaults(&mut new);
             object::meta_mut(&mut new).uid = identity::uid(&[&self.state().revision().to_string()]);
-            self.write(store::create(&new));
+            // The settings create some of the default objects.
+            if !self.state().contains(&object::key(&new)) {
+                self.write(store::create(&new));
+            }
         }
     }
 
