@@ -147,7 +147,9 @@ impl Machines for RealMachines<'_> {
 
 fn check_in_new_cluster(seed: u64) -> Result<(), String> {
     let cluster = Cluster::up(1, 4);
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    // A worker keeps the connection alive while this thread waits for `ctl drain`.
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(1);
     let report = runtime.enable_all().build().unwrap().block_on(async {
         let api = ApiClient::new(Access::for_admin(&cluster).channel(0).unwrap());
         Oracle(api).check(seed, &mut RealMachines(&cluster)).await

@@ -55,6 +55,8 @@ pub(crate) struct PodFacts {
     pub(crate) node: String,
     is_ready: bool,
     is_active: bool,
+    /// Its node is not lost, and has yet to start or to remove it.
+    is_in_transit: bool,
     pub(crate) is_evictable: bool,
     scheduler_message: String,
 }
@@ -246,7 +248,7 @@ where
             assert!(began.elapsed() < SETTLE_MAX, "the pods keep changing: {pods:?}");
             sleep(POLL).await;
             let current = self.pods().await;
-            if current != pods {
+            if current != pods || current.iter().any(|pod| pod.is_in_transit) {
                 (pods, changed) = (current, Instant::now());
             }
         }
@@ -315,16 +317,19 @@ fn pod_facts(object: &Object) -> PodFacts {
         .conditions
         .iter()
         .find(|condition| condition.r#type == "PodScheduled");
+    let node = pod
+        .spec
+        .as_ref()
+        .map(|spec| spec.node_name.clone())
+        .unwrap_or_default();
+    let is_on_live_node = !node.is_empty() && status.conditions.iter().all(|it| it.reason != "NodeLost");
     PodFacts {
+        is_in_transit: is_on_live_node
+            && (meta.deletion_timestamp.is_some() || (is_active && !is_ready(object))),
         app: meta.labels["app"].clone(),
         name: meta.name.clone(),
         uid: meta.uid.clone(),
-        // An unscheduled DaemonSet pod has no node here.
-        node: pod
-            .spec
-            .as_ref()
-            .map(|spec| spec.node_name.clone())
-            .unwrap_or_default(),
+        node,
         is_ready: is_ready(object),
         is_active,
         is_evictable: is_active
