@@ -141,6 +141,9 @@ impl<'a> Group<'a> {
                 ));
             }
         }
+        for name in group.volumes.keys() {
+            movable_volume(state, namespace, name)?;
+        }
         Ok(group)
     }
 
@@ -185,7 +188,9 @@ impl<'a> Group<'a> {
         if !requested.is_empty() {
             let unavailable = unavailable_reason(self.state, requested);
             return match unavailable.or(rejected.get(requested).map(String::as_str)) {
-                Some(reason) => Err(format!("node {requested} cannot be the target: {reason}")),
+                Some(reason) => Err(format!(
+                    "node {requested} cannot be the target: {reason}; change that, or choose another node"
+                )),
                 None => Ok(requested.to_owned()),
             };
         }
@@ -210,7 +215,10 @@ impl<'a> Group<'a> {
             let reasons: Vec<String> = others.map(|(name, why)| format!("{name}: {why}")).collect();
             match reasons.is_empty() {
                 true => "the cluster has no other node".to_owned(),
-                false => format!("no other node can be the target ({})", reasons.join("; ")),
+                false => format!(
+                    "no other node can be the target ({}); change that, or add a node",
+                    reasons.join("; ")
+                ),
             }
         })
     }
