@@ -133,11 +133,13 @@ impl NodeCalls {
         open: Open,
     ) -> Result<Call, Status> {
         let unusable = || Status::not_found(format!("controller {id} can't be reached"));
-        let channel: Channel = self
-            .node
-            .peer_channel(id)
-            .and_then(Result::ok)
-            .ok_or_else(unusable)?;
+        let channel = match open.call {
+            Some(open::Call::SendVolume(_) | open::Call::ReceiveVolume(_)) => {
+                self.node.dedicated_peer_channel(id)
+            }
+            _ => self.node.peer_channel(id),
+        };
+        let channel: Channel = channel.and_then(Result::ok).ok_or_else(unusable)?;
         let open = CallOpen {
             node: node.to_owned(),
             open: Some(open),

@@ -390,6 +390,13 @@ impl<D: Dir> Node<D> {
         self.inner.peers.channel(id, Lane::Calls)
     }
 
+    /// Like [`Node::peer_channel`], for bulk data. On the shared connection, unread data would fill the flow-control window and delay
+    /// the renewal of leases.
+    pub(crate) fn dedicated_peer_channel(&self, id: MemberId) -> Option<Result<Channel, TlsError>> {
+        let member = self.members().into_iter().find(|member| member.id == id)?.member;
+        Some(self.inner.peers.dedicated_channel(id, &member))
+    }
+
     /// Makes new calls reconnect, so that they present a certificate that was replaced early.
     pub(crate) fn renew_channels(&self) {
         self.inner.peers.reset_channels();

@@ -99,6 +99,11 @@ impl Peers {
         }))
     }
 
+    /// Returns a channel with a connection of its own, which closes after the channel's last call.
+    pub fn dedicated_channel(&self, id: MemberId, member: &Member) -> Result<Channel, TlsError> {
+        self.transport.channel(id, member, Lane::Calls)
+    }
+
     /// Makes later calls open new connections, which present the current certificate. Open calls continue.
     pub fn reset_channels(&self) {
         for entries in self.lock_channels().values_mut() {

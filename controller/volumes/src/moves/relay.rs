@@ -1,7 +1,8 @@
 //! Relays one pass of a copy between the agents of two nodes.
 //!
 //! The relay holds one frame per direction and reads the next only after it has passed that one on, so HTTP/2 flow control slows the
-//! sender to the receiver's speed. An agent opens a separate connection for each call, so the data never queues in front of a heartbeat.
+//! sender to the receiver's speed. Each call has its own connection, from the agent and between members, so the data never queues in front of a
+//! heartbeat.
 
 use std::future::pending;
 use std::sync::atomic::Ordering;
@@ -11,6 +12,7 @@ use futures_util::future::try_join;
 use rpc::v1::transfer_input::Input;
 use rpc::v1::transfer_output::Output;
 use rpc::v1::{CarryDown, CarryUp, TransferInput, TransferProgress, carry_down, carry_up, open};
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Receiver, Sender};
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -22,9 +24,24 @@ use crate::operation::{Failure, Operation};
 
 /// The longest silence of a node during a pass. A working node reports its progress every second.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The most live passes, and separately the most final passes, that run at once. A pass opens up to two connections to each member, and
+/// at least half of a member's 256 connections must remain for Raft.
+const PASSES_MAX: usize = 32;
+
+static LIVE_PASSES: Semaphore = Semaphore::const_new(PASSES_MAX);
+static FINAL_PASSES: Semaphore = Semaphore::const_new(PASSES_MAX);
 
 /// Runs a pass, and returns the number of changed bytes. Only the target's confirmation completes it.
 pub(super) async fn run(operation: &Operation, pass: &Pass, meter: &Meter) -> Result<u64, Failure> {
+    let permits = if pass.send.final_pass {
+        &FINAL_PASSES
+    } else {
+        &LIVE_PASSES
+    };
+    let _permit = permits
+        .acquire()
+        .await
+        .map_err(|closed| Failure::Transient(closed.to_string()))?;
     let (mut source, mut target) = try_join(
         call(operation, &pass.source, open::Call::SendVolume(pass.send.clone())),
         call(
@@ -74,7 +91,9 @@ async fn forward_frames(
             Output::Progress(progress) => {
                 if let Some(meter) = meter {
                     meter.done.store(progress.bytes, Ordering::Relaxed);
-                    meter.total.store(progress.total_bytes, Ordering::Relaxed);
+                    // The total is the last measurement, which the volume may have outgrown.
+                    let total = (progress.total_bytes > 0).then(|| progress.total_bytes.max(progress.bytes));
+                    meter.total.store(total.unwrap_or(0), Ordering::Relaxed);
                 }
             }
             Output::Done(progress) => return Ok(progress),
