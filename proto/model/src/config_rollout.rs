@@ -25,6 +25,8 @@ use crate::{Kind, object};
 pub const ANNOTATION: &str = crate::annotations::rollout::CONFIG_ROLLOUT;
 /// The template annotation with the version of each source: `configmap/app=x7k2p,secret/db=absent`. The leader writes it.
 pub const VERSIONS_ANNOTATION: &str = "bulkhead.io/config-versions";
+/// The annotation of a copy with the name of its source.
+pub const SOURCE_ANNOTATION: &str = "bulkhead.io/copy-of";
 /// The version of an optional source that does not exist. It has no copy, so its pods do not see a source that is created later.
 pub const ABSENT: &str = "absent";
 /// Most sources of one workload. With the longest names they fill a third of the limit of a status.

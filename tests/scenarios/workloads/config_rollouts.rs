@@ -127,6 +127,17 @@ fn config_map_is_rolled_out_and_pinned(cluster: &Cluster) {
     assert_contains(&again, "deployment/greeter was rolled back to earlier values");
     assert_eq!(text(), "hello");
 
+    // Objects with the annotations that the leader writes remain valid manifests.
+    let copy = string_at(
+        &cluster.list("configmaps", "bulkhead.io/config-copy")[0],
+        "/metadata/name",
+    );
+    for target in ["deployment/greeter", &format!("configmap/{copy}")] {
+        let exported = ctl(cluster, &format!("get {target} -o yaml"));
+        let path = cluster.write_file("exported.yaml", &exported);
+        ctl(cluster, &format!("apply --dry-run=client -f {}", path.display()));
+    }
+
     // One apply of the values and the template is one revision, and removes the pin.
     let both = example
         .replace("text: hello", "text: fixed")

@@ -151,7 +151,7 @@ impl<'a> ConfigSync<'a> {
         let sources = config_rollout::sources(self.workload.template);
         match config_rollout::limit_error(sources.len()) {
             None => (sources, String::new()),
-            // Admission refuses this, but an earlier version may have stored the annotation.
+            // Admission refuses this, but a rollback may restore such a template from before the annotation was set.
             Some(message) => (BTreeMap::new(), message),
         }
     }

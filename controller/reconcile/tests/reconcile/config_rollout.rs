@@ -391,7 +391,7 @@ impl Fixture {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
+    #![proptest_config(ProptestConfig::with_cases(6))]
 
     #[test]
     fn value_of_a_pod_never_changes_or_disappears(

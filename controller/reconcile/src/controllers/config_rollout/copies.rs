@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::config_rollout::{Source, has_same_values};
+use model::config_rollout::{SOURCE_ANNOTATION, Source, has_same_values};
 use model::name::SUFFIX_LEN;
 use model::{Kind, default, object};
 use proto::state::v1::command::Kind as Body;
@@ -26,8 +26,6 @@ use crate::controllers::{
 
 /// The label of every copy, for selectors.
 const LABEL: &str = "bulkhead.io/config-copy";
-/// The annotation with the name of a copy's source.
-const SOURCE_ANNOTATION: &str = "bulkhead.io/copy-of";
 
 /// The copies of one workload.
 pub(super) struct Copies<'a> {
