@@ -326,7 +326,8 @@ fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
 
 /// The prefix of Bulkhead's annotations. Unknown keys are rejected, because a misspelled one would be ignored silently.
 const ANNOTATION_PREFIX: &str = "bulkhead.io/";
-const POD_ANNOTATIONS: [&str; 4] = [
+const POD_ANNOTATIONS: [&str; 5] = [
+    crate::config_rollout::VERSIONS_ANNOTATION,
     at_most_once::ANNOTATION,
     oom_kill::ANNOTATION,
     isolation::PIDS_LIMIT,
@@ -356,7 +357,9 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
             format!("{path}.annotations[{key}]"),
             name::validate_label_key(&key.to_ascii_lowercase()),
         );
-        let is_of_object = path == "metadata" && (key == POOL || CLUSTER_ANNOTATIONS.contains(&key.as_str()));
+        let is_of_object = path == "metadata"
+            && ([POOL, crate::config_rollout::SOURCE_ANNOTATION].contains(&key.as_str())
+                || CLUSTER_ANNOTATIONS.contains(&key.as_str()));
         if rollout::ANNOTATIONS.contains(&key.as_str()) {
             if path != "metadata" {
                 errors.add(format!("{path}.annotations[{key}]"), rollout::misplaced_message());
