@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use tests::cluster::{is_ready, run, string_at};
-use tests::s3::{ACCESS_KEY_ID, BUCKET_URL, S3Server, SECRET_ACCESS_KEY};
+use tests::cluster::is_ready;
+use tests::s3::S3Server;
 use tests::{Cluster, wait_for};
 
 use super::postgres::{self, PRIMARY};
@@ -91,28 +91,17 @@ fn cluster_and_postgres_are_restored_from_s3_after_all_machines_are_wiped() {
     let _server = S3Server::start(bucket.path());
     postgres::import_image(&new);
     new.write_file("backup.key", &key);
-    let backup = format!("s3:{BUCKET_URL}/monday.backup");
-    let restored = run(new
-        .command(&[
-            "cluster",
-            "restore",
-            &backup,
-            "--key-file",
-            "backup.key",
-            "--volumes",
-            "--wait=false",
-        ])
-        .env("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID)
-        .env("AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY));
-    assert_eq!(restored.code, 0, "{restored:?}");
-    wait_for("the restore to wait for the lost node", TIMEOUT, || {
-        let listed = new.ctl_ok(&["get", "volumerestores", "-n", "shop", "-o", "wide"]);
-        listed.contains("ctl delete node/node-2").then_some(())
+    std::thread::scope(|scope| {
+        let restore = scope.spawn(|| run_documented(&new, PAGE, "ctl cluster restore s3:").stdout);
+        wait_for("the restore to wait for the lost node", TIMEOUT, || {
+            let listed = new.ctl(&["get", "volumerestores", "-n", "shop", "-o", "wide"]);
+            (listed.stdout.contains("ctl delete node/node-2") || restore.is_finished()).then_some(())
+        });
+        new.ctl_ok(&["delete", "node/node-2"]);
+        let printed = restore.join().expect("the restore succeeds");
+        assert_eq!(printed.matches("is restored into").count(), 3, "{printed}");
     });
-    new.ctl_ok(&["delete", "node/node-2"]);
     wait_for("the database", 2 * TIMEOUT, || {
-        let restore = &new.get("volumerestores")["items"][0];
-        assert_ne!(string_at(restore, "/status/phase"), "Failed", "{restore}");
         is_ready(&new.get("pod/db-0")).then_some(())
     });
     assert_eq!(pod_field(&new, "db-0", "/spec/nodeName"), "node-1");

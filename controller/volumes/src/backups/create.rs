@@ -46,8 +46,13 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
             .run(operation, forget_action(retention, &spec.tag))
             .await;
         let context = format!("snapshot {id} was written, but old snapshots were not deleted");
-        let deleted = forgotten.map_err(|it| it.with_context(&context))?.snapshots.len();
-        summary.push_str(&format!("; expired snapshots: {deleted}"));
+        let deleted = forgotten.map_err(|it| it.with_context(&context))?.snapshots;
+        if deleted.iter().any(|expired| expired.id == status.snapshot) {
+            return Err(Failure::Permanent(format!(
+                "the retention deleted the new snapshot {id}, because others have later times: check the clocks of the nodes"
+            )));
+        }
+        summary.push_str(&format!("; expired snapshots: {}", deleted.len()));
     }
     Ok(summary)
 }

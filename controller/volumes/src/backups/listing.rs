@@ -33,7 +33,8 @@ pub async fn list_snapshots(
     let listed = listed.map_err(|status| Status::failed_precondition(status.message()))?;
     let mut snapshots = Vec::from_iter(listed.snapshots.into_iter().filter_map(convert));
     snapshots.sort_by_cached_key(|it| (it.namespace.clone(), it.claim.clone(), millis(it.time.as_ref())));
-    Ok(ListSnapshotsResponse { snapshots })
+    let warning = listed.summary;
+    Ok(ListSnapshotsResponse { snapshots, warning })
 }
 
 /// Returns the path to list, and the number of levels between it and the restic repositories.

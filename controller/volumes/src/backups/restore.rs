@@ -8,12 +8,12 @@ use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{ResticRepository, RestoreSnapshot, SnapshotListing, SnapshotQuery};
 use state::kinds::storage::replacement::{Owner, Pods, Replacement};
-use state::{State, format_bytes, identity};
+use state::{State, identity};
 
 use super::job::Worker;
 use super::placement::{self, find_claim, local_volume};
 use super::repository::Repository;
-use crate::operation::{Failure, Operation, saturate};
+use crate::operation::{Failure, Operation};
 use crate::store::transaction;
 
 /// The time after which a restore reports that pods are still terminating.
@@ -28,13 +28,14 @@ pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> 
     if RestoreMode::from_spec(spec) == RestoreMode::Verify {
         return verify(operation, spec).await;
     }
-    if operation.status()?.step != SWITCHED {
-        replace_volume(operation, spec).await?;
-    }
+    let report = match operation.status()?.step.as_str() {
+        SWITCHED => "an earlier attempt restored the files".to_owned(),
+        _ => replace_volume(operation, spec).await?,
+    };
     let status = operation.status()?;
     let (id, claim) = (short_id(&status.snapshot), &spec.claim_name);
     Ok(format!(
-        "snapshot {id} is restored into pvc/{claim} on node {}",
+        "snapshot {id} is restored into pvc/{claim} on node {}; {report}",
         status.node
     ))
 }
@@ -52,17 +53,18 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
         id: spec.snapshot.clone(),
     };
     let worker = Worker { node, repository };
-    let (snapshot, _) = worker.run_for_snapshot(operation, Action::Verify(query)).await?;
-    let (id, bytes) = (short_id(&snapshot.id), format_bytes(saturate(snapshot.bytes)));
+    let (snapshot, result) = worker.run_for_snapshot(operation, Action::Verify(query)).await?;
     let summary = format!(
-        "snapshot {id} is intact: {} files, {bytes} read back",
-        snapshot.files
+        "snapshot {} is intact; {}",
+        short_id(&snapshot.id),
+        result.summary
     );
     operation.update(|status| status.snapshot = snapshot.id).await?;
     Ok(summary)
 }
 
-async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(), Failure> {
+/// Returns the node's report, which names the entries and attributes that it could not restore.
+async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
     let (namespace, name) = (operation.key.namespace(), spec.claim_name.as_str());
     let repository = source(&operation.cluster.state(), namespace, spec)?;
     let (replacement, node) = stage(operation, spec).await?;
@@ -71,7 +73,7 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     let worker = Worker { node, repository };
     let id = pin_snapshot(operation, spec, &worker).await?;
     let fill = || fill_action(&operation.cluster.state(), namespace, spec, &replacement, &id);
-    let (snapshot, _) = worker.run_for_snapshot(operation, fill()?).await?;
+    let (snapshot, result) = worker.run_for_snapshot(operation, fill()?).await?;
 
     let hold = transaction([replacement.hold(Pods::Delete)]);
     let held = operation.commit(hold, |status| {
@@ -94,7 +96,8 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     let switch = transaction([replacement.switch()]);
     operation
         .commit(switch, |status| SWITCHED.clone_into(&mut status.step))
-        .await
+        .await?;
+    Ok(result.summary)
 }
 
 fn source(state: &State, namespace: &str, spec: &VolumeRestoreSpec) -> Result<ResticRepository, Failure> {

@@ -1,12 +1,12 @@
 //! `ctl volume list`: the snapshots in a BackupRepository.
 
 use model::kinds::volume_operations::short_id;
-use rpc::v1::ListSnapshotsRequest;
+use rpc::v1::{ListSnapshotsRequest, ListSnapshotsResponse};
 
 use crate::age;
 use crate::cluster::Cluster;
 use crate::error::CtlError;
-use crate::output::{Output, Table};
+use crate::output::{Output, Table, sanitize_cell};
 use crate::progress::format_transfer;
 
 #[derive(clap::Args)]
@@ -36,10 +36,11 @@ pub(super) async fn run(args: ListArgs, cluster: &Cluster, out: &mut Output) -> 
     let response = cluster.call_once(request, async |mut api, request| {
         api.list_snapshots(request).await
     });
-    let snapshots = response
-        .await
-        .map_err(|status| cluster.convert_status(status))?
-        .snapshots;
+    let response = response.await.map_err(|status| cluster.convert_status(status));
+    let ListSnapshotsResponse { snapshots, warning } = response?;
+    if !warning.is_empty() {
+        out.note(format_args!("warning: {}", sanitize_cell(&warning)));
+    }
     if snapshots.is_empty() {
         out.note("no snapshots found");
         return Ok(());

@@ -194,11 +194,12 @@ impl Cluster for TestCluster {
         let open::Call::BackupJob(job) = call else {
             panic!("{call:?}")
         };
+        let is_forget = matches!(job.action, Some(Action::Forget(_)));
         let mut jobs = self.jobs.lock().unwrap();
         jobs.push((job.repository.unwrap().path, job.action.unwrap()));
         let result = BackupJobResult {
             snapshots: vec![ResticSnapshot {
-                id: "ab".repeat(32),
+                id: if is_forget { "cd" } else { "ab" }.repeat(32),
                 ..ResticSnapshot::default()
             }],
             ..BackupJobResult::default()
