@@ -65,7 +65,7 @@ pub(super) fn split_revisions<'a>(
             .status
             .failures
             .iter()
-            .any(|it| it.revision == revision_of(pod));
+            .any(|it| it.revision == revision_of(pod) && !it.retried);
         if has_failed && seen.stage == PodStage::Unready {
             seen.stage = PodStage::Starting;
         }
