@@ -2,12 +2,14 @@
 
 use model::object;
 use model::rollout::{self, Phase};
-use proto::v1::Object;
+use proto::v1::{Object, RolloutStatus};
+use reconcile::rollout::describe_traffic;
 
-use super::{Cause, Severity, cause};
+use super::{Cause, Severity, cause, format_duration};
+use crate::events::millis;
 
 /// Replaces the general reasons for an unfinished rollout with the phase of a managed one.
-pub(super) fn explain(workload: &Object, causes: &mut Vec<Cause>) {
+pub(super) fn explain(workload: &Object, causes: &mut Vec<Cause>, now_ms: i64) {
     let Some(status) = rollout::status(workload) else {
         return;
     };
@@ -18,9 +20,7 @@ pub(super) fn explain(workload: &Object, causes: &mut Vec<Cause>) {
         Phase::Progressing | Phase::Complete => return,
         Phase::Verifying | Phase::Failed => found(Severity::Waiting, status.message.clone()),
         Phase::Canary => {
-            let traffic = status.canary.and_then(|canary| canary.traffic);
-            let traffic = traffic.map(|it| format!("; {}", reconcile::rollout::describe_traffic(&it)));
-            found(Severity::Waiting, format!("{}{}", status.message, traffic.unwrap_or_default())).hint(format!(
+            found(Severity::Waiting, describe_canary(status, now_ms)).hint(format!(
                 "`ctl rollout promote {subject}` continues the rollout, `ctl rollout abort {subject}` rolls it back"
             ))
         }
@@ -31,4 +31,18 @@ pub(super) fn explain(workload: &Object, causes: &mut Vec<Cause>) {
     let is_general = |it: &Cause| matches!(it.reason.as_str(), "RollingOut" | "ProgressDeadlineExceeded");
     causes.retain(|it| it.subject != subject || !is_general(it));
     causes.insert(0, own);
+}
+
+fn describe_canary(status: &RolloutStatus, now_ms: i64) -> String {
+    let canary = status.canary.unwrap_or_default();
+    let left = canary
+        .promote_at
+        .map(|time| millis(Some(&time)).saturating_sub(now_ms).max(0));
+    let left = left.map(|left| format!(" ({} left)", format_duration(left)));
+    let traffic = match canary.traffic.filter(|it| it.canary_requests > 0) {
+        Some(traffic) => describe_traffic(&traffic),
+        None => "no request has reached it through the ingress controller, so 5xx rates are not compared"
+            .to_owned(),
+    };
+    format!("{}{}; {traffic}", status.message, left.unwrap_or_default())
 }
