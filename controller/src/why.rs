@@ -157,7 +157,7 @@ impl Diagnoser<'_> {
                 .unwrap_or_else(|| self.generic_causes(object)),
         };
         causes.extend(config_rollout::causes(object));
-        rollout::explain(object, &mut causes);
+        rollout::explain(object, &mut causes, self.now_ms);
         causes.extend(self.blocked_by_finalizers(object));
         causes.extend(self.terminating_namespace(object));
         causes
