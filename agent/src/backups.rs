@@ -163,7 +163,7 @@ impl JobRunner<'_> {
         loop {
             let event = match thaw_deadline {
                 Some(deadline) => tokio::time::timeout_at(deadline, worker.receive()).await.map_err(|_| {
-                    Status::unavailable("the backup process exceeded the freeze limit, so the pods were resumed; check the node's disk")
+                    Status::failed_precondition("the backup process exceeded the freeze limit, so the pods were resumed; check the node's disk")
                 })?,
                 None => worker.receive().await,
             };

@@ -113,9 +113,12 @@ impl<'a> Pause<'a> {
     }
 
     async fn add(&mut self, uid: String, handle: PodHandle) -> Result<(), Status> {
+        let unobserved = || Status::unavailable("the agent has not observed a pod of the volume yet");
         let meta = handle
             .last_pod()
-            .and_then(|pod| pod.metadata.clone())
+            .ok_or_else(unobserved)?
+            .metadata
+            .clone()
             .unwrap_or_default();
         let name = meta.name;
         let hooks = Hooks::parse(&meta.annotations);
@@ -140,7 +143,7 @@ impl<'a> Pause<'a> {
         uids.sort_unstable();
         let user = |uid: String| {
             let handle = self.pods.handle(&uid)?;
-            let pod = handle.last_pod()?;
+            let pod = self.pods.pod(&uid).or_else(|| handle.last_pod())?;
             let is_user = bound_volumes(pod.spec.as_ref()?).any(|volume| volume.uid == self.volume_uid);
             let cgroup = Cgroup::open(&self.node.layout, &self.node.settings.pod_cgroup(&uid)).ok()?;
             (is_user && cgroup.exists()).then_some((uid, handle))
