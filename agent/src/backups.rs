@@ -2,7 +2,6 @@
 //!
 //! This module provides the volume and its pods. The crate `agent-backup` does the work.
 
-mod hooks;
 mod pause;
 mod process;
 

@@ -72,15 +72,15 @@ pub(crate) fn list(
         stores = children;
     }
     let mut result = BackupJobResult::default();
-    let mut skipped = None;
+    let mut skipped = Vec::new();
     for store in stores {
         tracker.check()?;
         match list_repository(&store, password) {
             Ok(snapshots) => result.snapshots.extend(snapshots),
             // One repository must not hide the others.
             Err(error @ (Error::Password | Error::Damaged { .. })) if depth > 0 => {
-                result.summary = format!("the list is incomplete: {}: {error}", store.path);
-                skipped = Some(error);
+                skipped.push(error.clone());
+ result.summary = format!("the list omits {} repositories, such as {}: {error}", skipped.len(), store.path);
             }
             Err(error) => return Err(error),
         }
@@ -90,7 +90,7 @@ pub(crate) fn list(
             "snapshots in one listing",
         )?;
     }
-    match skipped {
+    match skipped.pop() {
         Some(error) if result.snapshots.is_empty() => Err(error),
         _ => Ok(result),
     }
@@ -119,8 +119,10 @@ pub(crate) fn forget(repository: &Repository, rules: &ForgetSnapshots) -> Result
     let _lock = repository.lock(Mode::Exclusive)?;
     repository.tracker.begin_step("Pruning", 0);
     let mut tagged = read_all(repository)?;
-    tagged.retain(|snapshot| snapshot.tags.contains(&rules.tag));
-    let verdicts = keep.apply(tagged, &Zoned::now())?.into_iter().rev();
+    // A snapshot from a node with a wrong clock must not displace the one that was just written.
+    let now = Zoned::now();
+    tagged.retain(|snapshot| snapshot.tags.contains(&rules.tag) && snapshot.time <= now);
+    let verdicts = keep.apply(tagged, &now)?.into_iter().rev();
     let expired: Vec<_> = verdicts
         .filter(|verdict| !verdict.keep)
         .map(|verdict| verdict.snapshot)

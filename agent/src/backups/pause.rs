@@ -6,14 +6,14 @@
 use std::fs;
 use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+
 
 use agent_backup::protocol::Reply;
+use model::annotations::backup::{FREEZE_LIMIT_MAX, Hooks};
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::monitor::error_chain;
 use tonic::Status;
 
-use super::hooks::{FREEZE_SECONDS, Hooks};
 use crate::pod::{NodeContext, PauseTurn, PodHandle};
 use crate::pod_manager::PodManager;
 use crate::settings::Settings;
@@ -66,7 +66,7 @@ impl<'a> Pause<'a> {
             reply.has_hooks |= has_run || (pod.hooks.pre.is_empty() && !pod.hooks.post.is_empty());
         }
         let limit = self.paused.iter().map(|pod| pod.hooks.freeze_limit).min();
-        reply.freeze_limit_ms = limit.unwrap_or(Duration::from_secs(FREEZE_SECONDS.1)).as_secs() * 1_000;
+        reply.freeze_limit_ms = limit.unwrap_or(FREEZE_LIMIT_MAX).as_secs() * 1_000;
         for pod in self.paused.iter().filter(|_| self.freezes) {
             let markers = markers_dir(&self.node.settings);
             let marked = fs::create_dir_all(&markers).and_then(|()| fs::write(markers.join(&pod.uid), ""));
@@ -122,7 +122,7 @@ impl<'a> Pause<'a> {
             .unwrap_or_default();
         let name = meta.name;
         let hooks = Hooks::parse(&meta.annotations);
-        let hooks = hooks.map_err(|error| Status::failed_precondition(format!("pod {name}: {error}")))?;
+        let hooks = hooks.map_err(|(key, defect)| Status::failed_precondition(format!("pod {name}: {key} {defect}")))?;
         if self.freezes || !hooks.is_empty() {
             let turn = handle.wait_for_pause_turn().await;
             self.paused.push(PausedPod {
