@@ -80,7 +80,11 @@ pub(crate) fn list(
             // One repository must not hide the others.
             Err(error @ (Error::Password | Error::Damaged { .. })) if depth > 0 => {
                 skipped.push(error.clone());
- result.summary = format!("the list omits {} repositories, such as {}: {error}", skipped.len(), store.path);
+                result.summary = format!(
+                    "the list omits {} repositories, such as {}: {error}",
+                    skipped.len(),
+                    store.path
+                );
             }
             Err(error) => return Err(error),
         }

@@ -7,7 +7,6 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 
-
 use agent_backup::protocol::Reply;
 use model::annotations::backup::{FREEZE_LIMIT_MAX, Hooks};
 use runtime::cgroup::{Cgroup, Layout};
@@ -122,7 +121,8 @@ impl<'a> Pause<'a> {
             .unwrap_or_default();
         let name = meta.name;
         let hooks = Hooks::parse(&meta.annotations);
-        let hooks = hooks.map_err(|(key, defect)| Status::failed_precondition(format!("pod {name}: {key} {defect}")))?;
+        let hooks = hooks
+            .map_err(|(key, defect)| Status::failed_precondition(format!("pod {name}: {key} {defect}")))?;
         if self.freezes || !hooks.is_empty() {
             let turn = handle.wait_for_pause_turn().await;
             self.paused.push(PausedPod {

@@ -7,7 +7,7 @@
 //! The effect of a command may differ between versions only if the cluster's level selects the behaviour. The constants here name those
 //! levels.
 
-use model::annotations::{compatibility, isolation, rollout};
+use model::annotations::{backup, compatibility, isolation, rollout};
 use model::encoding::level;
 use model::kinds::horizontal_pod_autoscaler::scales_custom_resource;
 use model::kinds::ingress::pattern::has_patterns;
@@ -179,6 +179,7 @@ pub fn for_encoded_command(command: &Command, bytes: &[u8]) -> u32 {
 pub fn for_object(object: &Object) -> u32 {
     let own = match &object.object {
         Some(_) if rollout::is_annotated(model::object::meta(object)) => MANAGED_ROLLOUTS,
+        _ if backup::is_used_by(object) => VOLUME_OPERATIONS,
         _ if isolation::is_used_by(object) => ISOLATION_DIAGNOSIS,
         Some(Any::Secret(secret)) if secret.r#type == model::kinds::secret::TOKEN_TYPE => SIGNED_TOKENS,
         Some(Any::Namespace(namespace))

@@ -1,6 +1,7 @@
 //! Labels, annotations and taints that have a defined meaning in Kubernetes or Bulkhead.
 
 pub mod at_most_once;
+pub mod backup;
 pub mod compatibility;
 pub mod encryption;
 pub mod isolation;

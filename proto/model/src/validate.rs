@@ -25,7 +25,7 @@ use proto::v1::{Object, ObjectMeta};
 
 use crate::annotations::load_balancer::POOL;
 use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
-use crate::annotations::{at_most_once, encryption, isolation, oom_kill, rollout};
+use crate::annotations::{at_most_once, backup, encryption, isolation, oom_kill, rollout};
 use crate::apply::merge;
 use crate::kinds::each;
 use crate::rules::KindRules;
@@ -309,7 +309,7 @@ fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
     if kind == Kind::Pod {
         return;
     }
-    for annotation in POD_ANNOTATIONS {
+    for annotation in POD_ANNOTATIONS.into_iter().chain(backup::ANNOTATIONS) {
         if !meta.annotations.contains_key(annotation) {
             continue;
         }
@@ -364,6 +364,10 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
             if path != "metadata" {
                 errors.add(format!("{path}.annotations[{key}]"), rollout::misplaced_message());
             }
+        } else if backup::ANNOTATIONS.contains(&key.as_str()) {
+            if let Err(defect) = backup::validate(key, value) {
+                errors.add(format!("{path}.annotations[{key}]"), defect);
+            }
         } else if key.starts_with(ANNOTATION_PREFIX)
             && !POD_ANNOTATIONS.contains(&key.as_str())
             && !is_of_object
@@ -372,6 +376,7 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
                 &POD_ANNOTATIONS[..],
                 &CLUSTER_ANNOTATIONS,
                 &rollout::ANNOTATIONS,
+                &backup::ANNOTATIONS,
                 &[POOL],
             ]
             .concat();

@@ -69,24 +69,38 @@ pub(crate) fn validate(key: &str, value: &str) -> Result<(), String> {
 }
 
 /// A JSON array is a program with its arguments. Any other text is a shell command, which may start with the test command `[ `.
-fn parse_command(annotations: &BTreeMap<String, String>, key: &'static str) -> Result<Vec<String>, (&'static str, String)> {
+fn parse_command(
+    annotations: &BTreeMap<String, String>,
+    key: &'static str,
+) -> Result<Vec<String>, (&'static str, String)> {
     let Some(text) = annotations.get(key).map(|text| text.trim()) else {
         return Ok(Vec::new());
     };
     match serde_json::from_str(text) {
         Ok(command) => Ok(command),
-        Err(error) if text.starts_with("[\"") => Err((key, format!("is not a JSON array of strings: {error}"))),
+        Err(error) if text.starts_with("[\"") => {
+            Err((key, format!("is not a JSON array of strings: {error}")))
+        }
         Err(_) => Ok(["/bin/sh", "-c", text].map(str::to_owned).into()),
     }
 }
 
-fn parse_duration(annotations: &BTreeMap<String, String>, key: &'static str, (default, max): (u64, u64)) -> Result<Duration, (&'static str, String)> {
+fn parse_duration(
+    annotations: &BTreeMap<String, String>,
+    key: &'static str,
+    (default, max): (u64, u64),
+) -> Result<Duration, (&'static str, String)> {
     let Some(text) = annotations.get(key) else {
         return Ok(Duration::from_secs(default));
     };
     let seconds = super::rollout::parse_seconds(text).ok().map(i64::unsigned_abs);
     let seconds = seconds.filter(|seconds| *seconds <= max);
-    let defect = || (key, format!("must be a duration from 1s to {max}s, such as {default}s"));
+    let defect = || {
+        (
+            key,
+            format!("must be a duration from 1s to {max}s, such as {default}s"),
+        )
+    };
     seconds.map(Duration::from_secs).ok_or_else(defect)
 }
 

@@ -46,7 +46,7 @@ pub fn is_used_by(object: &Object) -> bool {
         .is_some_and(is_annotated)
 }
 
-fn pod_metadata(object: &Any) -> Option<&ObjectMeta> {
+pub(super) fn pod_metadata(object: &Any) -> Option<&ObjectMeta> {
     let template = match object {
         Any::Pod(pod) => return pod.metadata.as_ref(),
         Any::Deployment(it) => &it.spec.as_ref()?.template,

@@ -165,7 +165,7 @@ fn path(key: &str) -> String {
 }
 
 /// Parses a duration of whole hours, minutes and seconds, such as `1h30m`.
-fn parse_seconds(text: &str) -> Result<i64, String> {
+pub(super) fn parse_seconds(text: &str) -> Result<i64, String> {
     let mut parts = text.split_inclusive(['h', 'm', 's']);
     let total = parts.try_fold(0_i64, |total, part| {
         let units = [('h', 3600), ('m', 60), ('s', 1)];
