@@ -4,6 +4,7 @@ mod link;
 
 use std::io::{self, Read};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use agent_transfer::archive::{self, ArchiveError};
 use agent_transfer::copy::{self, CopyError, Pass, Target};
@@ -24,7 +25,6 @@ pub(super) async fn send(
     down: &mut FromClient,
 ) -> Result<(), CallAbort> {
     let (node, volume) = (node.clone(), request.volume.unwrap_or_default());
-    let total_bytes = node.volumes.measured_bytes(&volume.uid);
     let work = move |mut link: Link| {
         let reader = node.volumes.open_for_reading(&node.ledger, &volume)?;
         link.stop_with(reader.job().cancellation());
@@ -34,12 +34,16 @@ pub(super) async fn send(
             node.volumes
                 .fence(&volume.uid, request.held_since, is_cancelled)?;
             pass = Pass::Final;
+        } else {
+            link.total_bytes
+                .store(node.volumes.estimate_bytes(&volume.uid), Relaxed);
         }
+        let total_bytes = link.total_bytes.load(Relaxed);
         let (input, output) = (&mut link.input, &mut link.output);
         copy::send(reader.root(), pass, total_bytes, input, output, &link.progress).map_err(copy_status)?;
         Ok(Vec::new())
     };
-    run(Box::new(work), total_bytes, up, down).await
+    run(Box::new(work), up, down).await
 }
 
 /// Runs the target's side of a pass.
@@ -64,7 +68,7 @@ pub(super) async fn receive(
         }
         Ok(Vec::new())
     };
-    run(Box::new(work), 0, up, down).await
+    run(Box::new(work), up, down).await
 }
 
 /// Fills a new volume from an archive, and commits it.
@@ -87,7 +91,7 @@ pub(super) async fn import(
             .record_size(&volume.uid, link.progress.counts().bytes);
         Ok(warnings)
     };
-    run(Box::new(work), 0, up, down).await
+    run(Box::new(work), up, down).await
 }
 
 fn receive_pass(node: &NodeContext, staging: &Staging, link: Link) -> Result<(), Status> {
@@ -158,6 +162,7 @@ fn archive_status(error: ArchiveError) -> Status {
         ArchiveError::Tree(error) if error.is_out_of_space() => out_of_space(&message),
         ArchiveError::Cancelled(_) | ArchiveError::Read(_) => Status::aborted(message),
         ArchiveError::Tree(_)
+        | ArchiveError::Empty
         | ArchiveError::Truncated { .. }
         | ArchiveError::Invalid { .. }
         | ArchiveError::Compression { .. } => Status::invalid_argument(message),

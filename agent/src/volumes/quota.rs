@@ -147,6 +147,15 @@ pub(super) fn submit_thread_to_quotas() -> io::Result<()> {
     cred::capset(own)
 }
 
+/// Runs `work` with CAP_SYS_RESOURCE if the thread may have it. Growing a mounted ext4 file system needs that capability.
+pub(super) fn with_resource_capability<T>(work: impl FnOnce() -> T) -> io::Result<T> {
+    let (before, mut raised) = (cred::capget()?, cred::capget()?);
+    raised.effective |= raised.permitted & SYS_RESOURCE;
+    cred::capset(raised)?;
+    let result = work();
+    cred::capset(before).map(|()| result)
+}
+
 /// Writes the file in a separate thread, to which limits apply.
 fn write_as_a_container(file: &Path) -> io::Result<()> {
     let write = || {

@@ -77,10 +77,10 @@ impl VolumeStore {
         }
     }
 
-    /// Returns the last measured size of a volume, or 0.
-    pub(crate) fn measured_bytes(&self, uid: &str) -> u64 {
-        let sizes = lock_ignoring_poison(&self.sizes);
-        sizes.get(uid).map_or(0, |size| size.bytes.unsigned_abs())
+    /// Measures a volume now. Returns 0 if that is not possible.
+    pub(crate) fn estimate_bytes(&self, uid: &str) -> u64 {
+        let size = self.measure_volume(uid).unwrap_or_default(); // the periodic measurement logs the error
+        size.map_or(0, |size| size.bytes.unsigned_abs())
     }
 
     /// Updates the reported size of a volume ahead of the periodic measurement.

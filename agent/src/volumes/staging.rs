@@ -16,7 +16,7 @@ use rpc::v1::StagedVolume;
 
 use super::{
     DATA, Job, VolumeError, VolumeStore, check_uid, create_directory, file_error, image, is_complete,
-    lock_ignoring_poison, request,
+    lock_ignoring_poison, quota, request,
 };
 use crate::host::thresholds::Signal;
 use crate::ledger::{Ledger, VolumeState};
@@ -118,7 +118,9 @@ impl VolumeStore {
             image::mount(directory)?;
         }
         if let Some(bytes) = request::requested_bytes(&volume) {
-            self.apply_size(directory, &volume.uid, bytes)?;
+            // The claim may have been expanded since an earlier job.
+            let resized = quota::with_resource_capability(|| self.apply_size(directory, &volume.uid, bytes));
+            resized.map_err(file_error("set the size of", directory))??;
         }
         Ok(match is_image {
             true => image::data_dir(directory),

@@ -44,6 +44,8 @@ pub enum ArchiveError {
     Truncated { offset: u64 },
     #[error("the archive is invalid at byte {offset}: {reason}")]
     Invalid { offset: u64, reason: String },
+    #[error("the archive has no entries; check the program that wrote it")]
+    Empty,
     #[error("the archive is compressed with {program}; pipe it through `{program} -dc`")]
     Compression { program: &'static str },
 }
@@ -77,6 +79,10 @@ pub fn unpack(
             Content::HardLink(first) => writer.hard_link(&path, &relative(first))?,
             Content::Other(kind) => writer.create(&path, kind, &member.attributes)?,
         }
+    }
+    // tar(1) writes such an archive if none of its arguments exists. It must not replace a volume.
+    if progress.counts().files == 0 {
+        return Err(ArchiveError::Empty);
     }
     Ok(writer.finish()?)
 }

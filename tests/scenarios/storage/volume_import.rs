@@ -5,6 +5,8 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tests::cluster::{run, string_at};
 use tests::{Cluster, Output, can_run, machine, wait_for};
 
@@ -168,7 +170,8 @@ fn failed_imports_keep_the_data(cluster: &Cluster) {
     let mut client = cluster.command(&["volume", "import", "data-db-0", "-", "--overwrite"]);
     let mut client = client.stdin(Stdio::piped()).spawn().expect("ctl");
     let mut input = client.stdin.take().expect("a pipe");
-    input.write_all(&[0; 1 << 20]).expect("an empty archive");
+    let archive = succeeds(cluster, "tar c -C postgres link");
+    input.write_all(archive.as_bytes()).expect("ctl reads its input");
     wait_for("the staged volume", TIMEOUT, || {
         cluster
             .list("pv", "")
@@ -184,7 +187,9 @@ fn failed_imports_keep_the_data(cluster: &Cluster) {
             .contains("an import")
             .then_some(())
     });
-    client.kill().and_then(|()| client.wait()).expect("ctl is killed");
+    // timeout(1) runs ctl, and forwards the signal.
+    kill(Pid::from_raw(client.id().cast_signed()), Signal::SIGTERM).expect("ctl is running");
+    client.wait().expect("ctl exits");
     assert_eq!(read(cluster, "cat /data/base/rows").1, "first\n");
     cluster.ctl_ok(&["delete", "pod/reader"]);
 }

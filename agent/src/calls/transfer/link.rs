@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use agent_transfer::Progress;
@@ -30,6 +31,8 @@ pub(super) struct Link {
     pub(super) input: FrameReader,
     pub(super) output: FrameWriter,
     pub(super) progress: Arc<Progress>,
+    /// The size of the volume, for progress reports. 0: unknown.
+    pub(super) total_bytes: Arc<AtomicU64>,
     cancellation: Option<oneshot::Sender<CancellationToken>>,
 }
 
@@ -88,16 +91,12 @@ impl Write for FrameWriter {
 }
 
 /// Runs the work on its own thread, and sends `done` after all of its output.
-pub(super) async fn run(
-    work: Work,
-    total_bytes: u64,
-    up: &ToClient,
-    down: &mut FromClient,
-) -> Result<(), CallAbort> {
+pub(super) async fn run(work: Work, up: &ToClient, down: &mut FromClient) -> Result<(), CallAbort> {
     let (input, frames) = mpsc::channel(QUEUED_FRAMES_MAX);
     let (output, written) = mpsc::channel(QUEUED_FRAMES_MAX);
     let (cancellation, token) = oneshot::channel();
     let progress = Arc::new(Progress::default());
+    let total_bytes = Arc::new(AtomicU64::new(0));
     let link = Link {
         input: FrameReader {
             frames,
@@ -106,6 +105,7 @@ pub(super) async fn run(
         },
         output: FrameWriter(output),
         progress: progress.clone(),
+        total_bytes: total_bytes.clone(),
         cancellation: Some(cancellation),
     };
     let report = |warnings| {
@@ -114,7 +114,7 @@ pub(super) async fn run(
             bytes: counts.bytes,
             changed_bytes: counts.changed_bytes,
             files: counts.files,
-            total_bytes,
+            total_bytes: total_bytes.load(Ordering::Relaxed),
             warnings,
         }
     };

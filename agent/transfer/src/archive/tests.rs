@@ -105,6 +105,7 @@ fn invalid_archives_are_refused_with_the_reason() {
     huge.set_size(1 << 40);
     huge.set_cksum();
     for (archive, reason) in [
+        (vec![0; 1024], "no entries"),
         (vec![b'x'; 1024], "at byte 0: this is not a tar header"),
         (small_archive("one").repeat(2), "data follows the end"),
         (

@@ -10,7 +10,7 @@ use rpc::v1::volume_import_input::Input;
 use rpc::v1::{VolumeImportInput, VolumeImportProgress, open};
 use state::State;
 use state::rbac::RbacUser;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use volume_operations::{Import, ImportHost, NodeCall};
@@ -24,6 +24,8 @@ use crate::clock;
 use crate::node_calls::Call;
 use crate::security::new_uuid;
 
+/// Concurrent imports on one member. Each buffers a few MiB, and may have its own connection to another member.
+pub(crate) const IMPORTS_MAX: usize = 16;
 /// Progress messages that are queued for the client.
 const QUEUED_PROGRESS_MAX: usize = 4;
 
@@ -31,6 +33,7 @@ const QUEUED_PROGRESS_MAX: usize = 4;
 struct Host {
     service: Service,
     who: RbacUser,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Service {
@@ -55,11 +58,19 @@ impl Service {
         let authorized = self
             .authorize(CallInfo::writes("ImportVolume"), requester, |_| Ok(needs))
             .await?;
-        let host = Box::new(Host {
-            service: self.clone(),
-            who: authorized.who.clone(),
-        });
-        let begun = Import::begin(host, &start, new_uuid()).await;
+        let begun = match self.imports.clone().try_acquire_owned() {
+            Ok(permit) => {
+                let host = Host {
+                    service: self.clone(),
+                    who: authorized.who.clone(),
+                    _permit: permit,
+                };
+                Import::begin(Box::new(host), &start, new_uuid()).await
+            }
+            Err(_) => Err(Status::resource_exhausted(format!(
+                "{IMPORTS_MAX} imports are already running on this controller; try again when one has finished"
+            ))),
+        };
         let (import, call) = authorized.finish(begun).await?;
         let (responses, progress) = mpsc::channel(QUEUED_PROGRESS_MAX);
         tokio::spawn(import.run(call, input.boxed(), responses));
