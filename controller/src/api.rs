@@ -62,6 +62,8 @@ pub(crate) struct Service {
     audit: Audit,
     /// One permit for each concurrent backup.
     backups: Arc<Semaphore>,
+    /// One permit for each concurrent volume import.
+    imports: Arc<Semaphore>,
     simulations: rpc::load::Quota,
     /// True when this member stops.
     stopped: tokio::sync::watch::Receiver<bool>,
@@ -110,6 +112,7 @@ impl Service {
             authorities,
             audit,
             backups: Arc::new(Semaphore::new(handlers::backup::BACKUPS_MAX)),
+            imports: Arc::new(Semaphore::new(handlers::volume_import::IMPORTS_MAX)),
             simulations: handlers::simulate::quota(),
             stopped,
         }

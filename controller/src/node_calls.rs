@@ -134,7 +134,7 @@ impl NodeCalls {
     ) -> Result<Call, Status> {
         let unusable = || Status::not_found(format!("controller {id} can't be reached"));
         let channel = match open.call {
-            Some(open::Call::SendVolume(_) | open::Call::ReceiveVolume(_)) => {
+            Some(open::Call::SendVolume(_) | open::Call::ReceiveVolume(_) | open::Call::ImportVolume(_)) => {
                 self.node.dedicated_peer_channel(id)
             }
             _ => self.node.peer_channel(id),

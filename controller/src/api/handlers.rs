@@ -29,5 +29,5 @@ mod scale;
 pub(crate) mod simulate;
 mod snapshots;
 mod top;
-mod volume_import;
+pub(super) mod volume_import;
 mod watch;
