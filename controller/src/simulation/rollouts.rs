@@ -15,12 +15,16 @@ use tokio::time::Instant;
 use super::client::Client;
 use super::history::HistorySnapshot;
 use super::scenario::{MEMBERSHIP_CLIENT, Scenario};
-use super::{authority, run_in_simulation};
+use super::{SEEDS, authority, env_number, run_in_simulation};
 use crate::events::millis;
 
 const KINDS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
 const CRASHING: &str = "app:crashing";
 const UNREADY: &str = "app:unready";
+const STATEFUL_SPEC: &str = "replicas: 3, volumeClaimTemplates: \
+    [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}],";
+/// This scenario runs once for this many seeds of the general one, because it is several times longer.
+const GENERAL_SEEDS_PER_RUN: u64 = 32;
 const CANARY_MS: i64 = 15_000;
 /// The time limit for reaching a phase.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -64,7 +68,7 @@ fn image(pod: &Pod) -> &str {
 fn manifest(kind: Kind, image: &str, has_canary: bool) -> String {
     let (deadline, spec) = match kind {
         Kind::Deployment => ("", "replicas: 3, progressDeadlineSeconds: 60,"),
-        Kind::StatefulSet => ("bulkhead.io/progress-deadline: 60s,", "replicas: 3,"),
+        Kind::StatefulSet => ("bulkhead.io/progress-deadline: 60s,", STATEFUL_SPEC),
         _ => ("bulkhead.io/progress-deadline: 60s,", ""),
     };
     let canary = match has_canary {
@@ -204,7 +208,9 @@ fn check_history(history: &HistorySnapshot) -> Result<(), String> {
 
 #[test]
 fn rollbacks_and_canaries_survive_leader_changes() {
-    for (seed, kind) in (0..9).zip(KINDS.into_iter().cycle()) {
+    let runs = env_number("BULKHEAD_SEEDS").unwrap_or(SEEDS) / GENERAL_SEEDS_PER_RUN;
+    let mut failed = Vec::new();
+    for (seed, kind) in (0..runs).zip(KINDS.into_iter().cycle()) {
         let violations = run_in_simulation(seed, async {
             let mut scenario = Scenario::new(seed, authority());
             let failure = scenario.run_rollouts(kind).await.err();
@@ -216,6 +222,7 @@ fn rollbacks_and_canaries_survive_leader_changes() {
             ]
             .concat()
         });
-        assert_eq!(violations, Vec::<String>::new(), "seed {seed}, {kind}");
+        failed.extend(violations.iter().map(|it| format!("seed {seed}, {kind}: {it}")));
     }
+    assert!(failed.is_empty(), "{failed:#?}");
 }
