@@ -126,7 +126,7 @@ function claimTable(claims, usage, backupButton) {
         { label: 'Class', className: 'optional', cell: ({ object }) => object.spec.storageClassName },
         {
           label: 'Volume',
-          className: 'optional',
+          className: 'optional flexible',
           cell: ({ object: { spec } }) =>
             spec.volumeName && objectLink({ resource: 'persistentvolumes', name: spec.volumeName }),
         },

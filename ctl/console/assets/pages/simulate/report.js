@@ -50,7 +50,7 @@ function verdict({ problems, omitted }, critical, simulated) {
     problems > 0 && ` The scenario causes ${countOf(problems, 'problem')}.`,
     simulated > 0 && ` Single points of failure: ${formatCount(critical)} of ${countOf(simulated, 'node')}.`,
     omitted > 0 && ` The report omits ${countOf(omitted, 'entry', 'entries')}.`,
-    ' It covers only the objects that you may read.',
+    ' The report covers only the objects that you may read.',
   );
 }
 
@@ -86,7 +86,7 @@ function outages({ services, volumes, budgets }) {
 /** @param {Report} report */
 function changes({ workloads, pods }) {
   /** @type {(text: string, effect: Effect) => Node} */
-  const outcome = (text, { problem }) => status(text, problem ? 'error' : 'ok');
+  const outcome = (text, { problem, reason }) => status(text, problem ? 'error' : reason ? 'neutral' : 'ok');
   return [
     section('Workloads', workloads, [
       { label: 'Workload', cell: ({ workload, namespace }) => subjectLink(workload, namespace) },
@@ -97,7 +97,11 @@ function changes({ workloads, pods }) {
       REASON,
     ]),
     section('Pods', pods, [
-      { label: 'Pod', cell: (pod) => [pod.name || 'A new pod', h('span', { class: 'subtitle' }, pod.workload)] },
+      {
+        label: 'Pod',
+        className: 'wrap',
+        cell: (pod) => [pod.name || 'A new pod', h('span', { class: 'subtitle' }, pod.workload)],
+      },
       NAMESPACE,
       { label: 'Cause', className: 'optional', cell: ({ cause }) => cause },
       { label: 'Outcome', cell: (pod) => outcome(pod.outcome, pod) },

@@ -60,19 +60,15 @@ export function claimOperations({ ref }, signal) {
  */
 export function operationCard(subject, signal) {
   return region([subject.changes], signal, () => {
-    const { startTime, completionTime, bytesAdded, pausedMilliseconds, consistency, targetNode } =
+    const { phase, startTime, completionTime, bytesAdded, pausedMilliseconds, consistency } =
       subject.item.object.status ?? {};
+    if (!startTime) return null;
     return card(
       { title: NOUNS[subject.ref.resource] },
       facts([
-        ['Claim', claimLink(subject.item)],
-        ['Progress', progress(subject.item)],
-        ['Target node', targetNode && objectLink({ resource: 'nodes', name: targetNode })],
-        ['Started', startTime && [age(startTime), ' ago']],
-        [
-          'Duration',
-          startTime && completionTime && formatDuration((Date.parse(completionTime) - Date.parse(startTime)) / 1000),
-        ],
+        ['Progress', phase === 'Running' && progress(subject.item)],
+        ['Started', [age(startTime), ' ago']],
+        ['Duration', completionTime && formatDuration((Date.parse(completionTime) - Date.parse(startTime)) / 1000)],
         ['Consistency', consistency],
         ['Pods paused for', pausedMilliseconds && `${pausedMilliseconds / 1000} s`],
         ['Added to the repository', bytesAdded && formatBytes(bytesAdded)],

@@ -26,20 +26,26 @@ export function workloadActions(subject, signal) {
       button('Scale', { icon: 'scale', disabledReason: scaleDenied.value, onClick: () => confirmScale(subject) }),
     resource.rollsOut && [
       button('Restart', { icon: 'restart', disabledReason: patchDenied.value, onClick: () => confirmRestart(ref) }),
-      button('Undo', { icon: 'undo', disabledReason: patchDenied.value, onClick: () => undoLastRollout(ref) }),
+      button('Undo', { icon: 'undo', disabledReason: patchDenied.value, onClick: () => undoLastRollout(subject) }),
     ],
   ]);
 }
 
 /**
- * @param {Ref} ref
+ * @param {Subject} subject
  * @param {Revision} revision
  */
-export async function confirmRollback(ref, { number, images, cause }) {
+export async function confirmRollback({ ref, item }, { number, images, cause }) {
   const confirmed = await confirmAction({
     title: `Roll ${ref.name} back to revision ${number}?`,
     body: [
       h('p', null, 'The pods are replaced with pods from the template of that revision.'),
+      item.object.status?.config &&
+        h(
+          'p',
+          null,
+          'They also get its ConfigMap and Secret values, from pinned copies. The shared objects are not changed.',
+        ),
       facts([
         ['Images', h('code', null, images.join(', '))],
         ['Change cause', cause],
@@ -51,10 +57,11 @@ export async function confirmRollback(ref, { number, images, cause }) {
   if (confirmed) toast(`Rolling ${ref.name} back to revision ${number}`);
 }
 
-/** @param {Ref} ref */
-async function undoLastRollout(ref) {
+/** @param {Subject} subject */
+async function undoLastRollout(subject) {
+  const { ref } = subject;
   const previous = (await getRevisions(ref)).at(-2);
-  if (previous) await confirmRollback(ref, previous);
+  if (previous) await confirmRollback(subject, previous);
   else toast(`${ref.name} has no earlier revision.`, 'neutral');
 }
 

@@ -9,7 +9,7 @@ import { formatSelector } from '../../lib/selector.js';
 /** @typedef {{ name: string, image: string, resources?: Record<'requests' | 'limits', Record<string, string> | undefined> }} Container */
 
 /** @type {Record<string, { label: string, tone: Tone } | undefined>} By `status.rollout.phase`. */
-const PHASE_STATES = {
+export const PHASE_STATES = {
   Canary: { label: 'Canary', tone: 'info' },
   RollingBack: { label: 'Rolling back', tone: 'error' },
   RolledBack: { label: 'Rolled back', tone: 'error' },

@@ -39,7 +39,7 @@ export function revisionsTab(subject, signal) {
         button('Roll back to this revision', {
           icon: 'undo',
           disabledReason: denied.value,
-          onClick: () => confirmRollback(ref, selected),
+          onClick: () => confirmRollback(subject, selected),
         });
       const rollout = rolloutOf(subject);
       const failureOf = (/** @type {string} */ name) =>

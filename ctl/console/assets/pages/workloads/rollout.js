@@ -8,7 +8,7 @@ import { Live, region, watched } from '../../lib/live.js';
 import { objectLink } from '../../lib/urls.js';
 import { progressBar, status } from '../../ui/badge.js';
 import { card, counters } from '../../ui/layout.js';
-import { containersOf, podSelector, replicaCounts } from './replicas.js';
+import { containersOf, PHASE_STATES, podSelector, replicaCounts } from './replicas.js';
 
 /** @import { Item } from '../../api-types.js' */
 /** @import { Subject } from '../../object/page.js' */
@@ -56,6 +56,9 @@ export function rolloutCard(subject, signal) {
 /** @param {Item} workload */
 function rolloutStatus({ health, message, object }) {
   if (object.spec?.paused) return status('Paused', 'neutral');
+  // These phases have their own sections, with the details.
+  const phase = PHASE_STATES[object.status?.rollout?.phase];
+  if (phase) return status(phase.label, phase.tone);
   // The message starts with the workload's name, which the page already shows.
   return status(
     message.replace(/^\S+\/\S+: /, '') || (health === 'ok' ? 'Complete' : HEALTH[health].label),
