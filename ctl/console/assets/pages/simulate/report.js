@@ -50,7 +50,6 @@ function verdict({ problems, omitted }, critical, simulated) {
     problems > 0 && ` The scenario causes ${countOf(problems, 'problem')}.`,
     simulated > 0 && ` Single points of failure: ${formatCount(critical)} of ${countOf(simulated, 'node')}.`,
     omitted > 0 && ` The report omits ${countOf(omitted, 'entry', 'entries')}.`,
-    ' The report covers only the objects that you may read.',
   );
 }
 

@@ -83,8 +83,8 @@ function scheduleCell({ object: { spec, status: { failure = '' } = {} } }) {
   if (!spec.schedule) return h('span', { class: 'muted' }, 'None');
   return [
     h('code', null, spec.schedule),
-    ` ${spec.timeZone ?? 'UTC'} `,
-    failure && [status('Failing', 'error'), h('span', { class: 'subtitle' }, inlineCode(failure))],
+    ` ${spec.timeZone ?? 'UTC'}`,
+    failure && [h('div', null, status('Failing', 'error')), h('span', { class: 'subtitle' }, inlineCode(failure))],
   ];
 }
 
