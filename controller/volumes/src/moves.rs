@@ -86,9 +86,14 @@ fn stored_move(operation: &Operation) -> Result<VolumeMove, Failure> {
 async fn commit(operation: &Operation, transition: Transition) -> Result<(), Failure> {
     let transaction = store::transaction(transition.operations);
     let message = transition.status.message.clone();
-    operation
-        .commit(transaction, |status| *status = transition.status)
-        .await?;
+    let committed = operation.commit(transaction, |status| *status = transition.status);
+    if let Err(failure) = committed.await {
+        // The command may still be applied. A later write of the status breaks its precondition, so the next plan sees its outcome.
+        while let Err(Failure::Transient(_)) = operation.update(|status| status.retries += 1).await {
+            sleep(RETRY_PAUSE).await;
+        }
+        return Err(failure);
+    }
     if let Some(reason) = transition.event {
         let subject = EventSubject {
             key: &operation.key,

@@ -39,6 +39,10 @@ const PASS_INTERVAL_MS: i64 = 1200;
 const PASS_AGE_MS_MAX: i64 = 5000;
 /// The longest time without progress while the pods run.
 pub(super) const STALL_MS_MAX: i64 = 15 * 60_000;
+/// A pass that fails after this time has probably copied some data.
+const LONG_PASS_MS: i64 = 2000;
+/// The most consecutive such passes that count as progress. Further ones probably fail at the same file.
+const LONG_FAILURES_MAX: u32 = 10;
 /// The longest time for which stopped pods wait for a target that is not ready. They can run on the source at once.
 pub(super) const TARGET_OUTAGE_MS_MAX: i64 = 30_000;
 
@@ -87,6 +91,8 @@ pub(super) struct Memory {
     sealed: BTreeSet<String>,
     /// The start of the current stall, and its latest reason.
     stall: Option<(i64, String)>,
+    /// The passes since the last success that failed after [`LONG_PASS_MS`] or more.
+    long_failures: u32,
 }
 
 impl Memory {
@@ -101,12 +107,17 @@ impl Memory {
         self.live_passes += 1;
         self.changed_bytes = [self.changed_bytes[1], changed_bytes];
         (self.last_pass_started_ms, self.last_pass_ended_ms) = (started_ms, now);
-        self.stall = None;
+        (self.stall, self.long_failures) = (None, 0);
     }
 
-    /// Records passes that have failed or were interrupted. The next ones continue their work, so their time is not part of a stall.
+    /// Records passes that have failed or were interrupted. The next ones continue their work, so at first their time is not part of a stall.
     pub(super) fn record_incomplete_passes(&mut self, duration_ms: i64) {
-        if let Some((since, _)) = &mut self.stall {
+        self.long_failures += u32::from(duration_ms >= LONG_PASS_MS);
+        if let Some((since, _)) = self
+            .stall
+            .as_mut()
+            .filter(|_| self.long_failures <= LONG_FAILURES_MAX)
+        {
             *since += duration_ms;
         }
     }
@@ -205,6 +216,7 @@ impl<'a> Planner<'a> {
                 "the data of pvc/{name} cannot be read from node {source}: {reason}"
             ));
         }
+        self.check_stall()?;
         group.check_pods(spec)?;
         let target = group.select_target(&spec.to_node)?;
         if !self.memory.has_slot {
@@ -258,13 +270,8 @@ impl<'a> Planner<'a> {
         }
         let volumes = self.volumes()?;
         let held_at = hold_time_ms(&volumes);
-        if let (None, Some((since, reason))) = (held_at, &self.memory.stall)
-            && self.now - since > STALL_MS_MAX
-        {
-            let minutes = STALL_MS_MAX / 60_000;
-            return Err(format!(
-                "no progress for {minutes} minutes ({reason}); fix that, and start the move again"
-            ));
+        if held_at.is_none() {
+            self.check_stall()?;
         }
         if let Some(reason) = self.check_health(&volumes)? {
             return Ok(Next::Wait(Some(reason)));
@@ -272,6 +279,16 @@ impl<'a> Planner<'a> {
         match held_at {
             Some(held_at) => Ok(self.finalize(&volumes, held_at)),
             None => self.copy_live(&volumes),
+        }
+    }
+
+    fn check_stall(&self) -> Result<(), String> {
+        match &self.memory.stall {
+            Some((since, reason)) if self.now - since > STALL_MS_MAX => Err(format!(
+                "no progress for {} minutes ({reason}); fix that, and start the move again",
+                STALL_MS_MAX / 60_000
+            )),
+            _ => Ok(()),
         }
     }
 

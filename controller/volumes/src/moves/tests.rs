@@ -324,7 +324,6 @@ fn move_waits_for_an_import_until_that_expires() {
         "waiting for an import, which uses pvc/wal-db-0"
     );
     world.now += 60_000;
-    world.change_leader();
     assert_recovers(&mut world);
     assert_eq!(world.writer(), Some("n2"));
     world.start_move("fromNode: n1");

@@ -417,7 +417,10 @@ impl World {
         match plan::next(&self.state, &stored, &self.memory, self.now) {
             Next::AcquireSlot(_) => self.memory.has_slot = true,
             Next::Sleep(_) | Next::Wait(None) => {}
-            Next::Wait(Some(reason)) | Next::Finish(Err(Failure::Wait(reason))) => {
+            Next::Finish(Err(Failure::Wait(reason))) => {
+                (self.memory, status.message) = (Memory::default(), reason)
+            }
+            Next::Wait(Some(reason)) => {
                 self.memory.record_stall(&reason, self.now);
                 status.message = reason;
             }
