@@ -46,7 +46,7 @@ pub(crate) enum Detail {
 pub(crate) fn build(sandbox: &Sandbox, viewer: &Viewer, detail: Detail) -> SimulationReport {
     let mut lists = ListLimiter {
         detail,
-        problems: 0,
+        problems: usize::from(has_hidden_blocker(sandbox, viewer)),
         omitted: 0,
     };
     SimulationReport {
@@ -94,13 +94,17 @@ fn workloads(sandbox: &Sandbox, viewer: &Viewer) -> Vec<WorkloadPrediction> {
     let affected = sandbox.journal.ready.iter();
     let affected = affected.filter(|(key, _)| key.kind != Kind::Service && viewer.may_read(key));
     let predictions = affected.filter_map(|(key, ready)| {
-        let (reason, problem) = match progress(&sandbox.state, key, viewer, sandbox.now) {
-            Progress::Reached => (String::new(), false),
+        let [before, after] =
+            [&sandbox.journal.before, &sandbox.state].map(|state| progress(state, key, viewer, sandbox.now));
+        let is_new = has_new_spec(sandbox, key);
+        let (reason, problem) = match after {
             Progress::Waiting(reason) => (reason, false),
-            Progress::Failed(reason) => (reason, is_new_failure(sandbox, key, viewer)),
+            // An earlier failure is no effect of the events.
+            Progress::Failed(reason) if is_new || !matches!(before, Progress::Failed(_)) => (reason, true),
+            Progress::Failed(_) | Progress::Reached => (String::new(), false),
         };
         let has_changed = ready.lowest != ready.before || ready.now != ready.before;
-        let is_stalled = !reason.is_empty() && has_new_spec(sandbox, key);
+        let is_stalled = is_new && !reason.is_empty();
         (has_changed || is_stalled || problem).then(|| WorkloadPrediction {
             workload: Some(key.to_proto()),
             ready_before: ready.before,
@@ -117,11 +121,6 @@ fn workloads(sandbox: &Sandbox, viewer: &Viewer) -> Vec<WorkloadPrediction> {
 fn has_new_spec(sandbox: &Sandbox, key: &ObjectKey) -> bool {
     let generation = |state: &State| Some(object::meta(&state.get(&key.to_proto())?).generation);
     generation(&sandbox.state) != generation(&sandbox.journal.before)
-}
-
-fn is_new_failure(sandbox: &Sandbox, key: &ObjectKey, viewer: &Viewer) -> bool {
-    let before = progress(&sandbox.journal.before, key, viewer, sandbox.now);
-    !matches!(before, Progress::Failed(_)) || has_new_spec(sandbox, key)
 }
 
 /// Returns a workload's progress. A workload that cannot create its pods has failed, and a deleted one has nothing left to do.
@@ -186,6 +185,12 @@ fn budgets(sandbox: &Sandbox, viewer: &Viewer) -> Vec<BudgetPrediction> {
     predictions.collect()
 }
 
+/// Whether the drain fails although the viewer sees no blocking PodDisruptionBudget. The failure concerns the node, which the viewer
+/// may read.
+fn has_hidden_blocker(sandbox: &Sandbox, viewer: &Viewer) -> bool {
+    !sandbox.journal.blocked.is_empty() && budgets(sandbox, viewer).is_empty()
+}
+
 fn volumes(sandbox: &Sandbox, viewer: &Viewer) -> Vec<VolumePrediction> {
     let (state, lost) = (&sandbox.state, &sandbox.journal.lost_nodes);
     if lost.is_empty() {
@@ -229,6 +234,10 @@ fn notes(sandbox: &Sandbox, viewer: &Viewer, detail: Detail) -> Vec<String> {
         (
             journal.is_drain_refused,
             "the drain cordons the nodes and then fails without evicting any pod, because a PodDisruptionBudget never allows an eviction",
+        ),
+        (
+            has_hidden_blocker(sandbox, viewer),
+            "a PodDisruptionBudget that you may not read blocks the drain",
         ),
         (
             journal.skipped_pod_admission,

@@ -286,6 +286,31 @@ fn added_node_takes_the_pods_that_the_spread_keeps_pending() {
 }
 
 #[test]
+fn pod_that_is_pending_today_is_reported_only_if_it_starts() {
+    let cluster = Cluster::with(&[&deployment("web", 7, "")]);
+    let mut scenario = SimulationScenario::default();
+    assert_eq!(cluster.apply(""), SimulationReport::default());
+    scenario.add_nodes.push(SimulatedNodes {
+        like: "n1".to_owned(),
+        count: 1,
+        ..SimulatedNodes::default()
+    });
+    assert_eq!(
+        pods(&cluster.predict("", scenario)),
+        ["web Waiting Running >simulated-1"]
+    );
+}
+
+#[test]
+fn drain_that_a_hidden_budget_blocks_is_a_problem() {
+    let mut cluster = Cluster::with(&[&deployment("web", 1, ""), &budget("minAvailable: 1")]);
+    cluster.user = RbacUser::authenticated("ann", &[]);
+    let report = cluster.predict("", drain_n1());
+    assert_eq!(report.problems, 1);
+    assert!(!format!("{report:?}").contains("web"), "{report:?}");
+}
+
+#[test]
 fn drain_follows_the_disruption_budgets() {
     let pinned = "nodeSelector: {topology.kubernetes.io/zone: a},";
     let report =

@@ -22,7 +22,7 @@ use crate::simulation::{SEEDS, authority, env_number, run_in_simulation};
 /// The attempts to evict a pod, one per second.
 const EVICTION_ATTEMPTS: usize = 30;
 /// Each must occur in some prediction.
-const COVERAGE_GOALS: [&str; 16] = [
+const COVERAGE_GOALS: [&str; 15] = [
     "Created Running",
     "Created Pending",
     "Deleted Running",
@@ -34,7 +34,6 @@ const COVERAGE_GOALS: [&str; 16] = [
     "NodeLost Pending",
     "NodeLost Unreachable",
     "Preempted Pending",
-    "Waiting Running",
     "temporary outage",
     "lasting outage",
     "budget",

@@ -104,7 +104,10 @@ fn pod_table(pods: &[PodPrediction]) -> Table {
                 pod.cause.clone(),
                 pod.outcome.clone(),
                 node(|pod| &pod.from_node),
-                node(|pod| &pod.to_node),
+                match pod.outcome == "Running" {
+                    true => node(|pod| &pod.to_node),
+                    false => String::new(),
+                },
                 pod.reason.clone(),
             ]);
         }
