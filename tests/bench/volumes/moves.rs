@@ -19,7 +19,8 @@ use tests::{Cluster, SetOnDrop, wait_for};
 const BUDGET: f64 = 0.1;
 /// The allowed factor between the peak memory at ten times the data and at the small size.
 const MEMORY_GROWTH_MAX: f64 = 1.25;
-const DATA_BYTES: u64 = 2 << 30;
+/// The size of the data, unless the environment variable `MOVE_MIB` sets it.
+const DEFAULT_MIB: u64 = 2048;
 /// The unit of scattered changes: a page of PostgreSQL.
 const PAGE_BYTES: u64 = 8 << 10;
 /// Live moves of each layout.
@@ -44,6 +45,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
 spec:
+  strategy: {type: Recreate}
   selector: {matchLabels: {app: web}}
   template:
     metadata: {labels: {app: web}}
@@ -87,12 +89,12 @@ pub(crate) fn run() -> bool {
     let cluster = Cluster::up(1, 2);
     cluster.apply(WORKLOAD);
     cluster.wait_all_ready("app=web", 1, LIMIT);
-    fill(&cluster, LAYOUTS[0], DATA_BYTES / 10);
-    let (small_peak, _) = move_cold_with_memory(&cluster, DATA_BYTES / 10);
+    fill(&cluster, LAYOUTS[0], data_bytes() / 10);
+    let (small_peak, _) = move_cold_with_memory(&cluster, data_bytes() / 10);
     let mut is_met = true;
     for layout in LAYOUTS {
-        fill(&cluster, layout, DATA_BYTES);
-        let (peak, cold) = move_cold_with_memory(&cluster, DATA_BYTES);
+        fill(&cluster, layout, data_bytes());
+        let (peak, cold) = move_cold_with_memory(&cluster, data_bytes());
         let cold = cold.as_secs_f64();
         let mut live = [0; ROUNDS].map(|_| move_live(&cluster, layout).as_secs_f64());
         live.sort_by(f64::total_cmp);
@@ -100,13 +102,17 @@ pub(crate) fn run() -> bool {
         println!(
             "move, {} changed ({} files)  downtime {best:.2} to {worst:.2} s, cold copy {cold:.2} s, ratio {:.3} to {:.3} (budget {BUDGET})",
             layout.name,
-            DATA_BYTES / layout.file_bytes,
+            data_bytes() / layout.file_bytes,
             best / cold,
             worst / cold
         );
         is_met &= worst / cold <= BUDGET && peak <= small_peak * MEMORY_GROWTH_MAX;
     }
     is_met
+}
+
+fn data_bytes() -> u64 {
+    std::env::var("MOVE_MIB").map_or(DEFAULT_MIB, |text| text.parse().expect("MOVE_MIB is a number")) << 20
 }
 
 /// Returns the volume's directory, and the other node.
@@ -151,7 +157,7 @@ fn fill(cluster: &Cluster, layout: Layout, bytes: u64) {
 
 /// Changes one unit at a random place in each hundred.
 fn change(volume: &Path, layout: Layout) {
-    let units = DATA_BYTES / layout.change_bytes;
+    let units = data_bytes() / layout.change_bytes;
     let data = random_bytes(layout.change_bytes);
     for (hundred, random) in (0..).zip(random_bytes(units / 100)) {
         let offset = (hundred * 100 + u64::from(random) % 100) * layout.change_bytes;
