@@ -213,8 +213,14 @@ fn fill_action(
         .filter(|it| it.uid == replacement.volume_uid);
     let staged = staged.ok_or_else(cancelled)?;
     let is_guarded = RestoreMode::from_spec(spec) == RestoreMode::IfEmpty;
-    // The old volume is on another node only if that node was deleted, which abandons its data.
-    let old = local_volume(state, claim)?.filter(|old| is_guarded && old.node == staged.node);
+    // The deletion of a node abandons its data, unless the machine joins again before the switch, which would order it to delete that data.
+    let old = local_volume(state, claim)?.filter(|old| is_guarded && state.node(&old.node).is_some());
+    if let Some(returned) = old.as_ref().filter(|old| old.node != staged.node) {
+        return Err(Failure::Permanent(format!(
+            "node {} has joined again and may have newer data, so nothing was restored: start another restore if its volume is missing",
+            returned.node
+        )));
+    }
     Ok(Action::Restore(RestoreSnapshot {
         snapshot: Some(SnapshotQuery { id: id.to_owned() }),
         volume: Some(BoundVolume {

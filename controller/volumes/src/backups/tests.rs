@@ -201,3 +201,22 @@ async fn recovered_cluster_resumes_no_operation() {
     assert_eq!(status(&cluster, Kind::VolumeRestore, "r").phase, "Failed");
     assert_eq!(count_jobs(&cluster, |_| true), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn restore_spares_a_deleted_node_that_joins_again() {
+    let cluster = with_repository("");
+    cluster.join("n2");
+    cluster.write(store::delete(&cluster.get(Kind::Node, "n1")));
+    *cluster.failure.lock().unwrap() = Some(Status::unavailable("S3 timed out"));
+    cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: db");
+    cluster.lead();
+    sleep(MINUTE).await;
+    assert_eq!(status(&cluster, Kind::VolumeRestore, "r").node, "n2");
+
+    cluster.join("n1");
+    *cluster.failure.lock().unwrap() = None;
+    sleep(2 * MINUTE).await;
+    let message = status(&cluster, Kind::VolumeRestore, "r").message;
+    assert!(message.contains("has joined again"), "{message}");
+    assert_eq!(volume_of(&cluster, "db").volume.uid, "original");
+}
