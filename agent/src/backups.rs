@@ -27,7 +27,7 @@ use crate::pod::NodeContext;
 use crate::pod_manager::PodManager;
 use crate::volumes::{Resume, Staging, VolumeError, spawn_job};
 
-/// Concurrent jobs that read or write data, each with about 200 MiB of memory. Further jobs wait.
+/// Concurrent jobs that read or write data, each with about 100 MiB of memory. Further jobs wait.
 static DATA_JOBS: Semaphore = Semaphore::const_new(3);
 /// Concurrent listings. They are short, and a user waits for them.
 static LISTINGS: Semaphore = Semaphore::const_new(2);
@@ -65,6 +65,8 @@ impl JobRunner<'_> {
         };
         let permit = self.cancellation.run_until_cancelled(permits.acquire()).await;
         let _permit = permit.ok_or_else(cancelled)?;
+        self.progress
+            .send_modify(|progress| "Opening".clone_into(&mut progress.step));
         match &self.job.action {
             Some(Action::Create(request)) => self.create(request).await,
             Some(Action::Restore(request)) => self.restore(request).await,

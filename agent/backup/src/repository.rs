@@ -15,8 +15,8 @@ use crate::lock::{Lock, LockFiles, Mode};
 use crate::store::Store;
 use crate::tracker::Tracker;
 
-/// The size of data packs, as in restic. By default rustic's packs, and with them its memory, grow with the repository.
-const PACK_BYTES: &str = "16MiB";
+/// The size of data packs, several of which are in memory at once. By default rustic's packs grow with the repository.
+const PACK_BYTES: &str = "8MiB";
 
 /// An open repository.
 pub(crate) struct Repository {
@@ -62,6 +62,7 @@ impl Repository {
             .set_datapack_size(Some(PACK_BYTES.parse().map_err(Error::invalid)?))
             .set_datapack_growfactor(0_u32)
             .set_treepack_growfactor(0_u32)
+            // Decrypting each blob again costs CPU time and misses faults of the storage, which a verification finds.
             .set_extra_verify(false);
         Ok(Self {
             rustic: closed.init(&Credentials::Masterkey(master), &KeyOptions::default(), &config)?,

@@ -27,7 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() * ATTEMPTS_MAX as u64);
 /// The size limit of an error response and of one page of a listing, which has 1,000 keys of at most 1 KiB.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
-/// The pages of one listing: two million objects, or 30 TiB of a repository.
+/// The pages of one listing: two million objects, or 15 TiB of a repository.
 const PAGES_MAX: usize = 2_000;
 
 /// The location of a bucket and the credentials for it.
