@@ -1,14 +1,15 @@
 //! Rollbacks and canaries across leader changes. A workload gets two bad revisions and a good one, while every leader is crashed after a
 //! few seconds.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::rollout::{self, Phase};
 use model::{Kind, object};
 use proto::v1::{
-    ContainerState, ContainerStateWaiting, ContainerStatus, Object, Pod, PodStatus, RolloutStatus,
+    ContainerState, ContainerStateWaiting, ContainerStatus, Node, Object, Pod, PodStatus, RolloutStatus,
 };
+use state::kinds::nodes::is_lost;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -19,6 +20,7 @@ use super::{SEEDS, authority, env_number, run_in_simulation};
 use crate::events::millis;
 
 const KINDS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
+const GOOD: &str = "app:2";
 const CRASHING: &str = "app:crashing";
 const UNREADY: &str = "app:unready";
 const STATEFUL_SPEC: &str = "replicas: 3, volumeClaimTemplates: \
@@ -100,7 +102,7 @@ impl Scenario {
             (UNREADY, !canary_first, Phase::RolledBack),
             // A GitOps tool applies a rejected revision again.
             (CRASHING, false, Phase::RolledBack),
-            ("app:2", true, Phase::Complete),
+            (GOOD, true, Phase::Complete),
         ] {
             self.apply_until_confirmed(manifest(kind, image, has_canary))
                 .await?;
@@ -163,45 +165,60 @@ fn is_observed(workload: &Object, image: &str) -> bool {
         && json["status"]["observedGeneration"] == json["metadata"]["generation"]
 }
 
-/// Checks that each bad image got one pod and one failure, and that the canary kept its size and its duration.
-fn check_history(history: &HistorySnapshot) -> Result<(), String> {
-    let mut images: BTreeMap<&str, &str> = BTreeMap::new();
-    let mut last = RolloutStatus::default();
-    let count =
-        |images: &BTreeMap<&str, &str>, image: &str| images.values().filter(|it| **it == image).count();
-    let (mut available_since, mut canary_ms) = (None, None);
-    for (revision, change) in &history.changes {
-        if let Some(pod) = object::of::<Pod>(&change.object) {
-            let meta = object::meta(&change.object);
-            let is_new = images.insert(&meta.uid, image(pod)).is_none();
-            if is_new && image(pod) == "app:2" && count(&images, "app:2") == 2 {
-                canary_ms = available_since
-                    .map(|since| millis(meta.creation_timestamp.as_ref()) - millis(Some(&since)));
-            }
+/// Returns the image of each new pod with its creation time and the rollout's status at that time, and the final status.
+fn created_pods(history: &HistorySnapshot) -> (Vec<(&str, i64, RolloutStatus)>, RolloutStatus) {
+    let (mut created, mut last) = (Vec::new(), RolloutStatus::default());
+    let mut uids = BTreeSet::new();
+    for change in history.changes.values() {
+        let meta = object::meta(&change.object);
+        if let Some(pod) = object::of::<Pod>(&change.object).filter(|_| uids.insert(&meta.uid)) {
+            created.push((image(pod), millis(meta.creation_timestamp.as_ref()), last.clone()));
         }
-        let Some(status) = rollout::status(&change.object) else {
-            continue;
-        };
-        if last.phase == "Canary" && status.phase == "Progressing" && count(&images, "app:2") != 1 {
+        if let Some(status) = rollout::status(&change.object) {
+            last = status.clone();
+        }
+    }
+    (created, last)
+}
+
+/// Checks that each bad image failed once and never returned, and that the canary kept its size and its duration.
+fn check_history(history: &HistorySnapshot) -> Result<(), String> {
+    let (created, last) = created_pods(history);
+    let reasons: Vec<&str> = last.failures.iter().map(|it| it.reason.as_str()).collect();
+    if reasons != ["CrashLoop", "ProgressDeadlineExceeded"] {
+        return Err(format!("the failures are {reasons:?}"));
+    }
+    let objects = || history.changes.values().map(|change| &change.object);
+    // A node whose agent is connected to a crashed member may miss its lease, and its pods are then replaced.
+    let has_lost_node = objects().filter_map(object::of::<Node>).any(is_lost);
+    let pods = |image: &'static str| created.iter().filter(move |(own, ..)| *own == image);
+    for (earlier_failures, image) in [CRASHING, UNREADY].into_iter().enumerate() {
+        let is_late =
+            |status: &RolloutStatus| status.failures.len() > earlier_failures && status.phase != "Failed";
+        if pods(image).any(|(.., status)| is_late(status)) || (!has_lost_node && pods(image).count() != 1) {
+            let phases: Vec<_> = pods(image)
+                .map(|(_, time, status)| (time, &status.phase))
+                .collect();
             return Err(format!(
-                "at revision {revision} a canary had the wrong size: {last:?}"
+                "pods of {image} were created in {phases:?}; lost node: {has_lost_node}"
             ));
         }
-        available_since = status
-            .canary
-            .and_then(|canary| canary.available_since)
-            .or(available_since);
-        last = status.clone();
     }
-    let reasons: Vec<&str> = last.failures.iter().map(|it| it.reason.as_str()).collect();
-    let bad_pods = [CRASHING, UNREADY].map(|image| count(&images, image));
-    match reasons == ["CrashLoop", "ProgressDeadlineExceeded"]
-        && bad_pods == [1, 1]
-        && canary_ms >= Some(CANARY_MS)
-    {
+    let is_canary = |status: &RolloutStatus| status.phase == "Canary";
+    let canaries = pods(GOOD).filter(|(.., status)| is_canary(status)).count();
+    let promoted = pods(GOOD)
+        .find(|(.., status)| !is_canary(status))
+        .map(|(_, time, _)| *time);
+    let available = objects()
+        .filter_map(|it| rollout::status(it)?.canary?.available_since)
+        .next_back();
+    let lasted = promoted
+        .zip(available)
+        .map(|(end, start)| end - millis(Some(&start)));
+    match (canaries == 1 || (has_lost_node && canaries > 1)) && lasted >= Some(CANARY_MS) {
         true => Ok(()),
         false => Err(format!(
-            "{bad_pods:?} bad pods were created, the canary lasted {canary_ms:?} ms: {last:?}"
+            "the canary had {canaries} pods and lasted {lasted:?} ms; lost node: {has_lost_node}"
         )),
     }
 }
