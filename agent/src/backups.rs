@@ -16,7 +16,7 @@ use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::{BackupJob, BackupJobProgress, BackupJobResult, CreateSnapshot, RestoreSnapshot, StagedVolume};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -163,9 +163,9 @@ impl JobRunner<'_> {
         let mut thaw_deadline = None;
         loop {
             let event = match thaw_deadline {
-                Some(deadline) => tokio::time::timeout_at(deadline, worker.receive()).await.map_err(|_| {
-                    Status::failed_precondition("the backup process exceeded the freeze limit, so the pods were resumed; check the node's disk")
-                })?,
+                Some(deadline) => timeout_at(deadline, worker.receive())
+                    .await
+                    .map_err(|_| blocked_freeze())?,
                 None => worker.receive().await,
             };
             match (event?, &mut role) {
@@ -241,4 +241,11 @@ async fn drop_on_thread(value: impl Send + 'static) -> Result<(), Status> {
 
 fn cancelled() -> Status {
     Status::cancelled("the job was cancelled")
+}
+
+fn blocked_freeze() -> Status {
+    Status::failed_precondition(
+        "reading the volume blocked beyond the freeze limit, so the pods were resumed and no snapshot was made; \
+         check the node's disk, or use the consistency Live",
+    )
 }

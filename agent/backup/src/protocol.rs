@@ -1,7 +1,7 @@
 //! The messages between the agent and a worker process, on the worker's standard input and output.
 //!
-//! Each is a big-endian 32-bit length and a protobuf message. The agent sends `Start`, and then one `Reply` to each `Pause` and `Resume`. Closing the
-//! worker's input cancels the job. Both sides run the same executable, so the format has no version.
+//! Each is a big-endian 32-bit length and a protobuf message. The agent sends `Start`, and then one `Reply` to each `Pause` and `Resume`.
+//! Closing the worker's input cancels the job. Both sides run the same executable, so the format has no version.
 
 use std::io::{self, Read};
 

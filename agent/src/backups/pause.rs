@@ -164,7 +164,8 @@ impl PausedPod {
             .await;
         ran.map_err(|cause| {
             Status::failed_precondition(format!(
-                "the {kind} hook of pod {} failed: {cause}; correct bulkhead.io/backup-{kind}-hook, or raise bulkhead.io/backup-hook-timeout",
+                "the {kind} hook of pod {} failed: {cause}; \
+                 correct bulkhead.io/backup-{kind}-hook, or raise bulkhead.io/backup-hook-timeout",
                 self.name
             ))
         })

@@ -1,8 +1,9 @@
 //! Compares `ctl volume backup` with `restic backup` of the same directory, and measures the memory of a backup at two sizes.
 //!
-//! Both write to a directory on the same disk, with their defaults. The time of `ctl` includes the freeze of the pod and, in a first backup,
-//! the creation of the repository; `restic init` is not counted. Half of the data is in 64 KiB files and half in four large files. Half of each
-//! file is random, and half is text. Before an incremental backup, 1 % of the small files and one page in each large file change.
+//! Both write to a directory on the same disk, with their defaults. The time of `ctl` includes the freeze of the pod and, in a first
+//! backup, the creation of the repository; `restic init` is not counted. Half of the data is in 64 KiB files and half in four large files.
+//! Half of each file is random, and half is text. Before an incremental backup, 1 % of the small files and one page in each large file
+//! change.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -27,7 +28,10 @@ const FILE_AGE: Duration = Duration::from_millis(2100);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const WORKLOAD: &str = "
-{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 4Gi}}}}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ---
 apiVersion: v1
 kind: Pod

@@ -15,14 +15,19 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The pre hook waits for the test, and then exits with the code in the file `continue`.
 const WORKLOAD: &str = r#"
-{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ---
 apiVersion: v1
 kind: Pod
 metadata:
   name: db
   annotations:
-    bulkhead.io/backup-pre-hook: 'cd /data; : >waiting; until [ -s continue ]; do usleep 20000; done; code=$(cat continue); rm continue; echo why; exit $code'
+    bulkhead.io/backup-pre-hook: |
+      cd /data; : >waiting; until [ -s continue ]; do usleep 20000; done
+      code=$(cat continue); rm continue; echo why; exit $code
     bulkhead.io/backup-post-hook: '["touch", "/data/resumed"]'
     bulkhead.io/backup-hook-timeout: 5m
     bulkhead.io/backup-freeze-limit: 60s
