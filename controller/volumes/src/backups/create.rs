@@ -131,7 +131,7 @@ fn summarize(status: &VolumeOperationStatus) -> String {
         milliseconds => format!(" (pods frozen for {milliseconds} ms)"),
     };
     format!(
-        "snapshot {}: {} added, consistency {}{frozen}",
+        "snapshot {}: {}B added, consistency {}{frozen}",
         short_id(&status.snapshot),
         format_bytes(status.bytes_added),
         status.consistency
