@@ -12,7 +12,7 @@ use super::writer::wait_for_all_rows;
 use super::{SeededRng, TIMEOUT, claim_data_dir, pod_field, volumes_root};
 
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
-/// The moves of each round in the chaos lane. A regular run has one move.
+/// The moves of each round in the chaos lane. `storage::moves` is the short variant for a regular run.
 const MOVES_PER_ROUND: usize = 2;
 /// A fixed seed makes the order of the faults reproducible.
 const SEED: u64 = 0x5eed_1e55;
@@ -124,9 +124,13 @@ fn postgres_loses_no_committed_row_when_it_is_moved_under_kills() {
     if !can_run(name, &["ip", "nft", "ldd"]) || !postgres::is_installed(name) {
         return;
     }
-    let moves = match std::env::var("BULKHEAD_MOVES") {
-        Ok(moves) => moves.parse().expect("BULKHEAD_MOVES is a number"),
-        Err(_) => machine::chaos_rounds().map_or(1, |rounds| MOVES_PER_ROUND * rounds),
+    let moves = match (std::env::var("BULKHEAD_MOVES"), machine::chaos_rounds()) {
+        (Ok(moves), _) => moves.parse().expect("BULKHEAD_MOVES is a number"),
+        (Err(_), Some(rounds)) => MOVES_PER_ROUND * rounds,
+        (Err(_), None) => {
+            machine::skip(name, "runs only in the chaos lane, or with BULKHEAD_MOVES");
+            return;
+        }
     };
     let cluster = Cluster::up_with(3, 3, &[]);
     postgres::import_image(&cluster);
