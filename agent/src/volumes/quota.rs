@@ -37,7 +37,7 @@ const PROBE_DIR: &str = ".trial";
 /// limit of a quarter of this size.
 const PROBE_BYTES: usize = 256 << 10;
 /// CAP_SYS_RESOURCE, which lets a process exceed ext4 quotas (capabilities(7)). Containers in a user namespace never have it on the host.
-const SYS_RESOURCE: u64 = 1 << 24;
+pub(super) const SYS_RESOURCE: u64 = 1 << 24;
 
 /// The cached result of the probe: a disk's device number, and whether it enforces limits.
 #[derive(Debug, Default)]

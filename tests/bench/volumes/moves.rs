@@ -19,7 +19,7 @@ use tests::{Cluster, SetOnDrop, wait_for};
 const BUDGET: f64 = 0.1;
 /// The allowed factor between the peak memory at ten times the data and at the small size.
 const MEMORY_GROWTH_MAX: f64 = 1.25;
-/// The size of the data, unless the environment variable `MOVE_MIB` sets it.
+/// The size of the data, unless the environment variable `BULKHEAD_MOVE_MIB` sets it.
 const DEFAULT_MIB: u64 = 2048;
 /// The unit of scattered changes: a page of PostgreSQL.
 const PAGE_BYTES: u64 = 8 << 10;
@@ -89,7 +89,8 @@ pub(crate) fn run() -> bool {
     let cluster = Cluster::up(1, 2);
     cluster.apply(WORKLOAD);
     cluster.wait_all_ready("app=web", 1, LIMIT);
-    fill(&cluster, LAYOUTS[0], data_bytes() / 10);
+    // Large files fill the most buffers.
+    fill(&cluster, LAYOUTS[1], data_bytes() / 10);
     let (small_peak, _) = move_cold_with_memory(&cluster, data_bytes() / 10);
     let mut is_met = true;
     for layout in LAYOUTS {
@@ -112,7 +113,9 @@ pub(crate) fn run() -> bool {
 }
 
 fn data_bytes() -> u64 {
-    std::env::var("MOVE_MIB").map_or(DEFAULT_MIB, |text| text.parse().expect("MOVE_MIB is a number")) << 20
+    std::env::var("BULKHEAD_MOVE_MIB").map_or(DEFAULT_MIB, |text| {
+        text.parse().expect("BULKHEAD_MOVE_MIB is a number")
+    }) << 20
 }
 
 /// Returns the volume's directory, and the other node.

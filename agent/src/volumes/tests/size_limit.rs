@@ -5,6 +5,7 @@ use std::process::Command;
 
 use crate::pod::NodeContext;
 use crate::tests::stub_node::StubNode;
+use crate::volumes::removal::execute_removals;
 use crate::volumes::*;
 use skip::skip;
 
@@ -144,4 +145,27 @@ fn btrfs_enforces_the_size_once_quotas_are_enabled() {
     write(&data.join("more"), 32).unwrap_err();
     remove(node);
     sh(&format!("umount {place}")).unwrap();
+}
+
+#[test]
+fn staged_image_grows_with_its_claim() {
+    let may_resize = sys::cred::capget().is_ok_and(|own| own.effective & quota::SYS_RESOURCE != 0);
+    if !may_resize || !enter_mount_namespace() || sh("command -v mkfs.ext4").is_none() {
+        return skip("staged_image_grows_with_its_claim", IMAGES_NEED);
+    }
+    let stub = StubNode::new();
+    let node = &stub.node;
+    quota::submit_thread_to_quotas().unwrap(); // as in a job
+    for (size, fits) in [(16 * MIB, false), (48 * MIB, true)] {
+        let volume = rpc::v1::StagedVolume {
+            uid: UID.to_owned(),
+            size,
+            image: true,
+            ..Default::default()
+        };
+        let staging = node.volumes.stage(&node.ledger, &volume, Resume::Yes);
+        let file = staging.unwrap().unwrap().directory().join("data/file");
+        assert_eq!(write(&file, 20).is_ok(), fits);
+    }
+    remove(node);
 }
