@@ -24,7 +24,7 @@ use crate::sandbox::Sandbox;
 use crate::viewer::Viewer;
 
 /// Most steps in the simulation of a scenario or of one node's loss. A step is a changed object, an eviction attempt or a turn of the
-/// reconcilers. It bounds the memory too, and suffices to lose a third of 150,000 pods.
+/// reconcilers. It bounds the memory too.
 pub const STEPS_MAX: usize = if cfg!(test) { 20_000 } else { 500_000 };
 /// The size at which a response takes no further nodes.
 const PAGE_BYTES_MAX: usize = 4 << 20;

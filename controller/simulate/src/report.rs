@@ -129,13 +129,19 @@ fn progress(state: &State, key: &ObjectKey, viewer: &Viewer, now: i64) -> Progre
         return Progress::Reached;
     };
     let Some(failure) = creation_failure(state, &workload) else {
+        // The details after the first colon may quote the scheduler, as the evidence of a failed rollout does.
+        let visible = |text: &str| match text.split_once(':') {
+            Some((summary, _)) if !viewer.may_see_scheduler_messages() => summary.to_owned(),
+            _ => text.to_owned(),
+        };
         return match object::progress(&workload, now / 1_000) {
             Progress::Waiting(_) if key.kind == Kind::Job => Progress::Reached, // no Job finishes in a simulation
             Progress::Waiting(text) => {
                 let prefix = format!("{}: ", object::display(&workload));
-                Progress::Waiting(text.strip_prefix(&prefix).unwrap_or(&text).to_owned())
+                Progress::Waiting(visible(text.strip_prefix(&prefix).unwrap_or(&text)))
             }
-            progress => progress,
+            Progress::Failed(text) => Progress::Failed(visible(&text)),
+            Progress::Reached => Progress::Reached,
         };
     };
     // The message may quote a ResourceQuota with its usage, or a LimitRange.

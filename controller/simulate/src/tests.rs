@@ -397,6 +397,19 @@ fn tenant_sees_no_object_of_another_namespace_and_no_node() {
 
     let mut cluster = Cluster::with(&[binding, namespace, HIGH, &deployment("web", 6, "")]);
     cluster.user = RbacUser::authenticated("ann", &[]);
+    let annotated = "metadata: {annotations: {bulkhead.io/auto-rollback: 'true'}, name:";
+    let too_big = deployment("web", 6, "")
+        .replace("cpu: 1", "cpu: 9")
+        .replace("metadata: {name:", annotated);
+    let scenario = SimulationScenario {
+        settle_seconds: 900,
+        ..SimulationScenario::default()
+    };
+    let failed = cluster.predict(&too_big, scenario).workloads.remove(0);
+    assert!(
+        failed.problem && !failed.reason.contains("nodes fit"),
+        "{failed:?}"
+    );
     let report = cluster.apply(&hidden("victor", 1, "priorityClassName: high,"));
     assert!(
         report.pods[0]

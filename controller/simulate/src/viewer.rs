@@ -48,6 +48,11 @@ impl<'a> Viewer<'a> {
         kinds.iter().all(|kind| self.may_list(*kind, ""))
     }
 
+    /// Whether the user may see the scheduler's messages, which name nodes, volumes, and the workloads of any namespace.
+    pub(crate) fn may_see_scheduler_messages(&self) -> bool {
+        self.may_list_all(&[Kind::Node, Kind::Pod, Kind::PersistentVolumeClaim])
+    }
+
     fn may(&self, verb: &str, key: &ObjectKey) -> bool {
         let access = Access::for_object(verb, key.kind, key.namespace(), key.name());
         rbac::authorize(self.state, self.user, &access).is_some()

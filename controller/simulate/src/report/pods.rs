@@ -224,9 +224,7 @@ impl Describer<'_> {
         else {
             return "it waits for its scheduling gates, or for another scheduler".to_owned();
         };
-        // The scheduler's message names nodes, volumes, and the workloads of any namespace.
-        let mentioned = [Kind::Node, Kind::Pod, Kind::PersistentVolumeClaim];
-        if self.viewer.may_list_all(&mentioned) {
+        if self.viewer.may_see_scheduler_messages() {
             return message.clone();
         }
         let obstacles = OBSTACLES.iter().filter(|(phrase, _)| message.contains(phrase));
