@@ -193,7 +193,7 @@ impl ChunkLoader {
     }
 }
 
-/// Evicts a synced file from the page cache, so that the next read comes from the disk.
+/// Evicts a synced file from the page cache, so that the next read comes from the disk. For dirty pages, it starts the writeback.
 pub(super) fn drop_cache(file: &File) -> io::Result<()> {
     Ok(rustix::fs::fadvise(file, 0, None, Advice::DontNeed)?)
 }

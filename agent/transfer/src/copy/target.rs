@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::blocks::{BLOCK_BYTES, CHUNK_BYTES, Run};
+use super::blocks::{BLOCK_BYTES, CHUNK_BYTES, Run, drop_cache};
 use super::record::{Action, Head, Record, RecordReader, RecordWriter, as_path, damaged};
 use super::{CopyError, source, verify};
 use crate::Progress;
@@ -143,6 +143,10 @@ impl Update<'_, '_> {
             (Action::Patch, _) => self.writer.open_file(path)?,
         };
         self.apply_chunks(&head, Some(&file))?;
+        if head.action() == Action::Patch {
+            // This starts the writeback, so the disk works while the source hashes the next file.
+            drop_cache(&file).map_err(file_error("write", path))?;
+        }
         Ok(self
             .writer
             .finish_file(path, &file, head.size, &head.attributes())?)
