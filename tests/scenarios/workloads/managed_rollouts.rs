@@ -64,10 +64,11 @@ fn bad_image_misses_its_deadline(app: &App) {
             app.ctl(&["why"]).stdout.contains("ImagePull").then_some(())
         });
         let bad = bad.replace("progressDeadlineSeconds: 120", "progressDeadlineSeconds: 1");
+        // During another attempt to pull, the waiting reason is ContainerCreating.
         let evidence = [
             "revision 2 failed (ProgressDeadlineExceeded)",
-            "ImagePull",
-            "absent:1",
+            "container web of pod",
+            "is waiting",
         ];
         assert_output(&app.apply(&bad, &["--wait"]), 1, &evidence);
         app.wait_for_phase("RolledBack");
