@@ -92,7 +92,8 @@ impl Members {
         let key = PrivateKeyDer::from_pem_file(self.directory.join("key.pem"))?;
         let mut roots = RootCertStore::empty();
         roots.add(certificate("ca.pem")?)?;
-        let mut tls = ClientConfig::builder()
+        let mut tls = ClientConfig::builder_with_provider(Arc::new(rpc::tls::crypto_provider()))
+            .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_client_auth_cert(vec![certificate("cert.pem")?], key)?;
         tls.alpn_protocols = vec![b"h2".to_vec()];

@@ -119,7 +119,10 @@ impl Client {
     /// The Service `three` is headless. Port 81 of each Service uses HTTP/2.
     pub(super) fn fixtures(&self, namespaces: &[&str]) -> Vec<Value> {
         let key = PrivatePkcs8KeyDer::from(self.key_pair.signing_key.serialize_der());
-        let tls = ServerConfig::builder().with_no_client_auth();
+        let tls = ServerConfig::builder_with_provider(Arc::new(rpc::tls::crypto_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("the default TLS versions")
+            .with_no_client_auth();
         let tls = tls.with_single_cert(vec![self.key_pair.cert.der().clone()], key.into());
         let tls = Arc::new(tls.expect("a TLS configuration"));
         let mut objects = Vec::new();
