@@ -150,8 +150,8 @@ fn check_in_new_cluster(seed: u64) -> Result<(), String> {
     // A worker keeps the connection alive while this thread waits for `ctl drain`.
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(1);
-    let report = runtime.enable_all().build().unwrap().block_on(async {
-        let api = ApiClient::new(Access::for_admin(&cluster).channel(0).unwrap());
+    let report = runtime.enable_all().build().expect("a runtime").block_on(async {
+        let api = ApiClient::new(Access::for_admin(&cluster).channel(0).expect("a channel"));
         Oracle(api).check(seed, &mut RealMachines(&cluster)).await
     })?;
     println!("seed {seed}: {} pods as predicted", report.pods.len());

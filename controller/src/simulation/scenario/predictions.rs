@@ -61,7 +61,12 @@ impl Machines for SimulatedMachines {
             ..Node::default()
         });
         let join = async move { write(&member, Body::NodeJoin(NodeJoin { node })).await };
-        world.network.spawn(FIRST.1, join).await.unwrap().unwrap();
+        world
+            .network
+            .spawn(FIRST.1, join)
+            .await
+            .expect("the task completes")
+            .expect("the node joins");
         machine.start(world, random);
         self.scenario.nodes.push(machine);
     }
@@ -71,7 +76,7 @@ impl Machines for SimulatedMachines {
             nodes: vec![node.to_owned()],
             unschedulable: true,
         };
-        self.api.0.set_schedulable(cordon).await.unwrap();
+        self.api.0.set_schedulable(cordon).await.expect("the node exists");
         // Like `ctl drain`, it begins with a dry run, and gives up if a budget can never allow an eviction.
         for attempt in 0..EVICTION_ATTEMPTS {
             let mut is_hopeless = false;
@@ -93,7 +98,9 @@ impl Machines for SimulatedMachines {
 
     async fn power_off(&mut self, node: &str) {
         let mut machines = self.scenario.nodes.iter_mut();
-        let machine = machines.find(|machine| machine.name == node).unwrap();
+        let machine = machines
+            .find(|machine| machine.name == node)
+            .expect("the node exists");
         machine.reboot(&self.scenario.world);
     }
 }
