@@ -47,9 +47,13 @@ fn secret(password: &str) -> String {
 
 /// Returns the first manifest of the manual's page.
 fn example() -> String {
-    let page = std::fs::read_to_string(machine::root().join("docs/workloads/config-rollouts.md")).unwrap();
-    let (_, rest) = page.split_once("```yaml\n").unwrap();
-    rest.split_once("```").unwrap().0.to_owned()
+    let page =
+        std::fs::read_to_string(machine::root().join("docs/workloads/config-rollouts.md")).expect("the page");
+    let (_, rest) = page.split_once("```yaml\n").expect("a manifest");
+    rest.split_once("```")
+        .expect("the end of the manifest")
+        .0
+        .to_owned()
 }
 
 /// Runs `ctl`, which must succeed, and returns both of its outputs.
@@ -101,7 +105,7 @@ fn configuration_is_rolled_out_and_back_with_the_template() {
 fn config_map_is_rolled_out_and_pinned(cluster: &Cluster) {
     let text = || exec(cluster, "greeter", "echo $TEXT");
     let example = example();
-    let (config_map, _) = example.split_once("---\n").unwrap();
+    let (config_map, _) = example.split_once("---\n").expect("two documents");
     apply_and_wait(cluster, &example);
     assert_eq!(text(), "hello");
 
@@ -109,7 +113,7 @@ fn config_map_is_rolled_out_and_pinned(cluster: &Cluster) {
     assert_eq!(text(), "typo");
     let history = ctl(cluster, "rollout history deployment/greeter");
     assert_eq!(history.lines().count(), 3, "{history}");
-    assert_contains(history.lines().last().unwrap(), "configmap/greeting");
+    assert_contains(history.lines().last().expect("a revision"), "configmap/greeting");
 
     assert_contains(
         &ctl(cluster, "rollout undo deployment/greeter"),
