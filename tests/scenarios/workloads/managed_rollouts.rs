@@ -13,8 +13,6 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const INGRESS: &str = "10.89.0.11:80";
 /// The pause between two requests of a client, which leaves CPU time for the cluster.
 const REQUEST_PAUSE: Duration = Duration::from_millis(10);
-/// A request that arrives while the first route is being set up may get no response, and is repeated after this time.
-const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const COMMAND: &str = r#"command: [httpd, -f, -p, "8080", -h, /www]"#;
 /// A server that is ready, but responds to every request with status 500.
@@ -235,10 +233,10 @@ impl<'a> App<'a> {
     }
 
     /// Returns the response unless its status is 200.
-    fn request(&self, timeout: Duration) -> Result<(), String> {
+    fn request(&self) -> Result<(), String> {
         let exchange = || {
             let mut stream = TcpStream::connect(INGRESS)?;
-            stream.set_read_timeout(Some(timeout))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             write!(
                 stream,
                 "GET / HTTP/1.0\r\nHost: {}.example.com\r\n\r\n",
@@ -258,15 +256,13 @@ impl<'a> App<'a> {
     fn failed_responses(&self, good: &str, changes: impl FnOnce()) -> Vec<String> {
         let deployed = self.apply(&format!("{good}{}", ROUTE.replace("APP", self.name)), &["--wait"]);
         assert_output(&deployed, 0, &[]);
-        wait_for("the first response", TIMEOUT, || {
-            self.request(FIRST_REQUEST_TIMEOUT).ok()
-        });
+        wait_for("the first response", TIMEOUT, || self.request().ok());
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let client = scope.spawn(|| {
                 let mut failures = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
-                    failures.extend(self.request(TIMEOUT).err());
+                    failures.extend(self.request().err());
                     std::thread::sleep(REQUEST_PAUSE);
                 }
                 failures
