@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rustic_core::repofile::MasterKey;
+use rustic_core::repofile::{Chunker, MasterKey};
 use rustic_core::{
     ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, ReadBackend, RepositoryBackends,
     RepositoryOptions, WriteBackend,
@@ -59,6 +59,8 @@ impl Repository {
         let key_file = key::create_file(&master, password)?;
         backend.write_bytes(FileType::Key, &hash(&key_file), false, key_file.into())?;
         let config = ConfigOptions::default()
+            // Chunks of 1 MiB. Content-defined chunking more than doubles the CPU time of reading a changed file.
+            .set_chunker(Chunker::FixedSize)
             .set_datapack_size(Some(PACK_BYTES.parse().map_err(Error::invalid)?))
             .set_datapack_growfactor(0_u32)
             .set_treepack_growfactor(0_u32)
