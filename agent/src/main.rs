@@ -249,7 +249,10 @@ fn parse_interface(text: &str) -> Result<String, String> {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let log = daemon::log::init("info");
-    if let Err(cause) = sys::memory::tune_allocator() {
+    // A backup allocates buffers for every chunk. Returning each to the kernel would cost it a tenth of its CPU time in page faults.
+    if !matches!(cli.verb, AgentCommand::Backup)
+        && let Err(cause) = sys::memory::tune_allocator()
+    {
         tracing::warn!(%cause, "failed to tune the allocator; the agent may use more memory");
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
