@@ -249,7 +249,7 @@ fn parse_interface(text: &str) -> Result<String, String> {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let log = daemon::log::init("info");
-    // A backup allocates buffers for every chunk. Returning each to the kernel would cost it a tenth of its CPU time in page faults.
+    // A backup process gets its allocator settings from its environment.
     if !matches!(cli.verb, AgentCommand::Backup)
         && let Err(cause) = sys::memory::tune_allocator()
     {
