@@ -249,10 +249,7 @@ fn parse_interface(text: &str) -> Result<String, String> {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let log = daemon::log::init("info");
-    // A backup process gets its allocator settings from its environment.
-    if !matches!(cli.verb, AgentCommand::Backup)
-        && let Err(cause) = sys::memory::tune_allocator()
-    {
+    if let Err(cause) = sys::memory::tune_allocator() {
         tracing::warn!(%cause, "failed to tune the allocator; the agent may use more memory");
     }
     let runtime = tokio::runtime::Builder::new_current_thread()

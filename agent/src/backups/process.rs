@@ -11,13 +11,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tonic::Status;
 
-/// Makes glibc reuse the buffers of chunks and return those of packs to the kernel (mallopt(3)). With its adaptive thresholds, freed packs
-/// accumulate. With the agent's own thresholds, page faults take a tenth of the CPU time.
-const ALLOCATOR_SETTINGS: [(&str, &str); 3] = [
-    ("MALLOC_ARENA_MAX", "2"),
-    ("MALLOC_MMAP_THRESHOLD_", "3145728"),
-    ("MALLOC_TRIM_THRESHOLD_", "4194304"),
-];
 /// The environment variables that the worker inherits. They configure logging and the root certificates.
 const ENVIRONMENT: [&str; 4] = ["BULKHEAD_LOG", "JOURNAL_STREAM", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 /// A worker reports every second. This much silence means that it is stopped or stuck.
@@ -39,7 +32,6 @@ impl Worker {
             .arg("backup")
             .env_clear()
             .envs(environment)
-            .envs(ALLOCATOR_SETTINGS)
             .current_dir("/")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
