@@ -318,7 +318,7 @@ mod tests {
     #[test]
     fn failed_mount_suggests_the_next_step() {
         if !nix::unistd::geteuid().is_root() {
-            skip::skip("failed_mount_suggests_the_next_step", "needs root");
+            testkit::skip("failed_mount_suggests_the_next_step", "needs root");
             return;
         }
         // The mount runs in an empty network namespace.

@@ -150,7 +150,7 @@ impl Mount {
             .output()
             .unwrap();
         if !output.status.success() {
-            skip::skip(
+            testkit::skip(
                 test,
                 String::from_utf8_lossy(&output.stderr)
                     .lines()

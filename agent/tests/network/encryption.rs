@@ -149,7 +149,7 @@ fn can_encrypt(test: &str) -> bool {
         made.is_ok_and(|made| made.status.success())
     });
     if !can {
-        skip::skip(test, "this kernel has no WireGuard");
+        testkit::skip(test, "this kernel has no WireGuard");
     }
     can
 }

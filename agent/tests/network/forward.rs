@@ -7,7 +7,7 @@ use super::*;
 fn node_port_reaches_other_machines_when_the_forward_policy_is_drop() {
     if Command::new("iptables").arg("--version").output().is_err() {
         let name = "node_port_reaches_other_machines_when_the_forward_policy_is_drop";
-        return skip::skip(name, "needs the program iptables");
+        return testkit::skip(name, "needs the program iptables");
     }
     for backend in [Backend::Vxlan, Backend::HostGateway] {
         let cluster = Cluster::new(backend);

@@ -304,7 +304,7 @@ fn pods_cannot_reach_the_nodes_loopback_or_vxlan_port() {
 #[test]
 fn pod_traffic_passes_an_iptables_drop_policy() {
     if Command::new("iptables").arg("--version").output().is_err() {
-        skip::skip(
+        testkit::skip(
             "pod_traffic_passes_an_iptables_drop_policy",
             "needs the program iptables",
         );

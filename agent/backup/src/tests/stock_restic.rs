@@ -17,7 +17,7 @@ const SPARSE_BYTES: u64 = 3 << 20;
 fn has_restic(test: &str) -> bool {
     let is_installed = Command::new("restic").arg("version").output().is_ok();
     if !is_installed {
-        skip::skip(test, "needs the program restic");
+        testkit::skip(test, "needs the program restic");
     }
     is_installed
 }
@@ -59,7 +59,7 @@ fn fill(root: &Path) {
         fs::set_permissions(root.join(path), fs::Permissions::from_mode(mode)).unwrap();
     }
     if rustix::fs::setxattr(root.join("a/big"), "user.binary", b"\0\xff", XattrFlags::empty()).is_err() {
-        skip::skip(
+        testkit::skip(
             "extended attributes in backups",
             "tmpfs has none before Linux 6.6",
         );

@@ -496,7 +496,7 @@ fn fuzz_corpus_never_escapes_or_creates_forbidden_files() {
 #[test]
 fn remove_stops_at_a_mount_point() {
     if !nix::unistd::geteuid().is_root() {
-        skip::skip("remove_stops_at_a_mount_point", "needs root");
+        testkit::skip("remove_stops_at_a_mount_point", "needs root");
         return;
     }
     // Use a private mount namespace, so that the mount disappears with the thread.

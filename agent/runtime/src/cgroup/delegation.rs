@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn delegation_chowns_only_listed_files_that_exist() {
         if !nix::unistd::geteuid().is_root() {
-            return skip::skip("delegation_chowns_only_listed_files_that_exist", "not root");
+            return testkit::skip("delegation_chowns_only_listed_files_that_exist", "not root");
         }
         assert_eq!(
             delegated_files(None),

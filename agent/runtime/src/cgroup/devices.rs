@@ -231,7 +231,7 @@ mod tests {
         match sys::bpf::load_device_program(&program) {
             Ok(_) => {}
             Err(error) if error.raw_os_error() == Some(nix::libc::EPERM) => {
-                skip::skip(
+                testkit::skip(
                     "last_matching_device_rule_wins",
                     "no permission to load eBPF programs",
                 );

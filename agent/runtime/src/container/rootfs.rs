@@ -312,7 +312,7 @@ mod tests {
                 _ => mount_overlay_by_paths(&layers, &upper, &work, None),
             };
             if tree.as_ref().is_err_and(is_unsupported_by_kernel) && way == "descriptors" {
-                skip::skip(
+                testkit::skip(
                     "overlay_merges_layers_when_mounted_by_fd_or_by_path",
                     "partly: the kernel does not accept overlay layers as descriptors",
                 );

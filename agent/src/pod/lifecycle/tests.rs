@@ -308,7 +308,7 @@ pub(crate) fn run_in_netns<F: Future<Output = ()>>(
     work: impl FnOnce(PathBuf) -> F + Send + 'static,
 ) {
     let Some(program) = runtime_path().filter(|_| nix::unistd::geteuid().is_root()) else {
-        skip::skip(name, "needs root and a built bulkhead-runtime");
+        testkit::skip(name, "needs root and a built bulkhead-runtime");
         return;
     };
     let thread = std::thread::spawn(move || {

@@ -55,7 +55,7 @@ fn quota_limits_a_volume_until_it_is_expanded() {
     // Without `prjquota`, usage is counted, but limits apply only after enforcement is enabled.
     for options in ["prjquota", "rw"] {
         let Some(disk) = Ext4::mounted(options) else {
-            skip::skip(
+            testkit::skip(
                 "a_volume_holds_what_it_was_asked_for",
                 "needs root and a kernel with quotas (CONFIG_QFMT_V2)",
             );

@@ -7,7 +7,7 @@ use crate::pod::NodeContext;
 use crate::tests::stub_node::StubNode;
 use crate::volumes::removal::execute_removals;
 use crate::volumes::*;
-use skip::skip;
+use testkit::skip;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
 const MIB: i64 = 1 << 20;

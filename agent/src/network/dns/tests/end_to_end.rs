@@ -35,7 +35,7 @@ struct TestServer {
 /// Runs a test in a network namespace that has only loopback, with a paused clock.
 fn in_isolated_netns<F: Future<Output = ()>>(name: &str, work: impl FnOnce() -> F + Send + 'static) {
     if !nix::unistd::geteuid().is_root() {
-        skip::skip(name, "needs root");
+        testkit::skip(name, "needs root");
         return;
     }
     let thread = std::thread::spawn(move || {

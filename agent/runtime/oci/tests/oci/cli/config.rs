@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use skip::skip;
+use testkit::skip;
 
 use crate::support::bundle::Bundle;
 

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value, json};
-use skip::skip;
+use testkit::skip;
 
 use crate::support::bundle::{self, Bundle};
 

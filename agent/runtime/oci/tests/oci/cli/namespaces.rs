@@ -321,7 +321,7 @@ fn network_devices_are_moved_with_their_addresses() {
             .unwrap()
     };
     if !run(set_up).status.success() {
-        skip::skip(
+        testkit::skip(
             "network_devices_are_moved_with_their_addresses",
             "no veth interfaces, or no ip",
         );

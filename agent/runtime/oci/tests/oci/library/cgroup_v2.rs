@@ -11,7 +11,7 @@ use runtime::container::{self, Stdio};
 use runtime::inspect;
 use runtime::spec::CgroupSpec;
 use serde_json::json;
-use skip::skip;
+use testkit::skip;
 
 use crate::support::bundle::Bundle;
 use crate::support::sandbox::SandboxFixture;

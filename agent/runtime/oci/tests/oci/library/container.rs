@@ -294,7 +294,7 @@ fn container_frozen_in_another_v1_cgroup_is_killed() {
         .controller("freezer")
         .filter(|path| path.join("freezer.state").exists())
     else {
-        return skip::skip(
+        return testkit::skip(
             "container_frozen_in_another_v1_cgroup_is_killed",
             "needs the cgroup v1 freezer",
         );

@@ -17,11 +17,11 @@ const FILE_LABEL: &str = "system_u:object_r:container_file_t:s0:c1,c2";
 /// Whether SELinux enforces a policy that knows the label. Reports a skip otherwise.
 fn is_enforcing(test: &str) -> bool {
     if fs::read_to_string("/sys/fs/selinux/enforce").ok().as_deref() != Some("1") {
-        skip::skip(test, "SELinux is not enforcing");
+        testkit::skip(test, "SELinux is not enforcing");
         return false;
     }
     if fs::write("/sys/fs/selinux/context", PROCESS_LABEL).is_err() {
-        skip::skip(test, "the policy has no container_t");
+        testkit::skip(test, "the policy has no container_t");
         return false;
     }
     true

@@ -40,7 +40,7 @@ pub(crate) fn are_installed(test: &str, programs: &[&str]) -> bool {
     let Some(missing) = programs.iter().find(|program| !here(program)) else {
         return true;
     };
-    skip::skip(test, &format!("{missing} is not installed"));
+    testkit::skip(test, &format!("{missing} is not installed"));
     false
 }
 
