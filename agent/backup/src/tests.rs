@@ -198,14 +198,3 @@ fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
     });
     described.collect()
 }
-
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(
-            started.elapsed() < Duration::from_secs(120),
-            "timed out waiting for {what}"
-        );
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}

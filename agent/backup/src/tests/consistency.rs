@@ -2,6 +2,8 @@
 
 use std::cell::{Cell, RefCell};
 
+use testkit::wait_until;
+
 use super::*;
 use crate::capture::Baseline;
 

@@ -8,6 +8,7 @@ use std::process::Stdio;
 use rpc::v1::{ForgetSnapshots, SnapshotListing};
 use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustix::fs::{CWD, FileType, XattrFlags};
+use testkit::wait_until;
 
 use super::*;
 use crate::lock::Mode;

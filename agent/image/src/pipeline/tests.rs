@@ -4,16 +4,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
+use testkit::TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Barrier;
 
 use crate::mock_registry::{Reply, Server, TestNode, build_tar, content_with_layers};
 use crate::{Digest, Store};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn serve(layers: &[Vec<u8>]) -> Server {
     let content = content_with_layers(layers);

@@ -109,7 +109,7 @@ mod tests {
             .collect();
         let (mut inbox, mut received) = (ReceiveBuffer::new(), Vec::new());
         while received.last() != wanted.last() {
-            let some = tokio::time::timeout(std::time::Duration::from_secs(30), inbox.receive(&receiver));
+            let some = tokio::time::timeout(testkit::TIMEOUT, inbox.receive(&receiver));
             let some = some.await.expect("the last datagram arrives").unwrap();
             received.extend(some.map(|(bytes, from)| (Bytes::copy_from_slice(bytes), from)));
         }

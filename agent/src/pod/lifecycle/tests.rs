@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,6 +15,7 @@ use proto::v1::{
 };
 use runtime::monitor::frame::StreamFrame;
 use runtime::monitor::protocol::Request;
+use testkit::{TIMEOUT, eventually, eventually_true};
 use tokio::sync::watch;
 
 use crate::auth::identity::Identity;
@@ -24,14 +25,11 @@ use crate::configs::Configs;
 use crate::ledger::Ledger;
 use crate::network::{Backend, Network, NetworkConfig};
 use crate::pod::context::NodeContext;
-use crate::pod::monitor::Client;
+use crate::pod::monitor::{Client, find_processes};
 use crate::pod::tests::test_image;
 use crate::pod::{DesiredPod, PodHandle, spawn};
 use crate::settings::Settings;
 use agent_image::{Registries, Store};
-
-/// The timeout of a wait, long enough for a busy machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 static NUMBER: AtomicU32 = AtomicU32::new(0);
 
@@ -188,7 +186,7 @@ impl Drop for TestNode {
             .into_iter()
             .flatten();
         for directory in directories.flatten().map(|entry| entry.path()) {
-            for pid in crate::pod::monitor::find_processes(&directory).unwrap_or_default() {
+            for pid in find_processes(&directory).unwrap_or_default() {
                 eprintln!("ending monitor {pid}");
                 let pid = nix::unistd::Pid::from_raw(pid);
                 if let Err(error) = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL) {
@@ -199,7 +197,7 @@ impl Drop for TestNode {
         drop(crate::pod::files::unmount_below(self.temp.path()));
         if let Ok(group) = runtime::cgroup::Cgroup::open(&self.node.layout, &self.top) {
             drop(group.kill());
-            drop(group.remove(Duration::from_secs(10)));
+            drop(group.remove(TIMEOUT));
         }
     }
 }
@@ -276,7 +274,7 @@ pub(crate) async fn exec_output(handle: &PodHandle, words: &[&str]) -> String {
         stdin: false,
         tty: false,
         size: None,
-        timeout_ms: Some(10_000),
+        timeout_ms: Some(TIMEOUT.as_millis().try_into().unwrap()),
     };
     let mut session = client.stream(&request).await.unwrap();
     let mut text = Vec::new();
@@ -287,6 +285,31 @@ pub(crate) async fn exec_output(handle: &PodHandle, words: &[&str]) -> String {
             _ => {}
         }
     }
+}
+
+/// Repeats a command in the pod's container until it prints `wanted`.
+pub(crate) async fn wait_for_exec_output(handle: &PodHandle, words: &[&str], wanted: &str) {
+    let what = format!("{words:?} to print {wanted:?}");
+    eventually(&what, async || {
+        (exec_output(handle, words).await == wanted).then_some(())
+    })
+    .await;
+}
+
+pub(crate) async fn wait_for_monitor_exit(directory: &Path) {
+    eventually_true("the pod's monitor to exit", || {
+        find_processes(directory).unwrap().is_empty()
+    })
+    .await;
+}
+
+/// Waits until the process is a zombie or has been reaped.
+pub(crate) async fn wait_for_exit(pid: impl std::fmt::Display) {
+    let is_running = |stat: String| !stat.contains(") Z ") && !stat.contains(") X ");
+    eventually_true(&format!("process {pid} to exit"), || {
+        !fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(is_running)
+    })
+    .await;
 }
 
 pub(crate) async fn delete(sender: &watch::Sender<DesiredPod>, handle: PodHandle) {
@@ -403,10 +426,7 @@ fn pod_survives_agent_and_monitor_restarts_and_is_removed_cleanly() {
                 [("default/settings".to_owned(), settings_map("red"))].into(),
             ));
         });
-        let began = Instant::now();
-        while exec_output(&handle, &["cat", "/settings/colour"]).await != "red" {
-            assert!(began.elapsed() < TIMEOUT, "the volume does not change");
-        }
+        wait_for_exec_output(&handle, &["cat", "/settings/colour"], "red").await;
 
         // Restart the agent. The new agent adopts the pod and has a ConfigMap with the original colour.
         drop(sender);
@@ -415,41 +435,25 @@ fn pod_survives_agent_and_monitor_restarts_and_is_removed_cleanly() {
         let adopted = wait_for_status(&handle, "adopted", is_ready).await;
         assert_eq!(adopted.container_statuses[0].restart_count, 0);
         assert_eq!(handle.inspect().await.unwrap().containers[0].pid, pid);
-        let began = Instant::now();
-        while exec_output(&handle, &["cat", "/settings/colour"]).await != "green" {
-            assert!(began.elapsed() < TIMEOUT, "the volume stays as it was");
-        }
+        wait_for_exec_output(&handle, &["cat", "/settings/colour"], "green").await;
 
         // Killing the monitor causes one restart.
         let uid = &wanted.metadata.as_ref().unwrap().uid;
         let directory = fixture.node.settings.monitor_dir(uid);
-        let began = Instant::now();
         // A forked child that has not yet executed its probe has the monitor's command line.
-        let monitor = loop {
-            match crate::pod::monitor::find_processes(&directory)
-                .unwrap()
-                .as_slice()
-            {
-                [monitor] => break nix::unistd::Pid::from_raw(*monitor),
-                monitors => assert!(began.elapsed() < TIMEOUT, "{monitors:?}"),
-            }
-            tokio::task::yield_now().await;
-        };
+        let monitor = eventually("a single monitor process", async || {
+            let monitors = find_processes(&directory).unwrap();
+            (monitors.len() == 1).then(|| nix::unistd::Pid::from_raw(monitors[0]))
+        })
+        .await;
         nix::sys::signal::kill(monitor, nix::sys::signal::Signal::SIGKILL).unwrap();
         let back = wait_for_status(&handle, "back again", |status| {
             is_ready(status) && status.container_statuses[0].restart_count == 1
         })
         .await;
         assert_eq!(back.pod_ip, running.pod_ip);
-        let began = Instant::now();
         // The killed container takes a moment to exit, and its new parent reaps it.
-        while fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| {
-            let state = status.lines().find_map(|line| line.strip_prefix("State:"));
-            state.is_some_and(|state| !state.trim_start().starts_with(['Z', 'X']))
-        }) {
-            assert!(began.elapsed() < TIMEOUT, "the orphaned container goes on");
-            tokio::task::yield_now().await;
-        }
+        wait_for_exit(pid).await;
         assert_eq!(
             exec_output(&handle, &["cat", "/scratch/x"]).await,
             "x",
@@ -488,14 +492,7 @@ fn termination_reason_is_kept_and_finished_pod_has_no_monitor() {
             .node
             .settings
             .monitor_dir(&wanted.metadata.as_ref().unwrap().uid);
-        let began = Instant::now();
-        while !crate::pod::monitor::find_processes(&directory)
-            .unwrap()
-            .is_empty()
-        {
-            assert!(began.elapsed() < TIMEOUT, "a finished pod has a monitor");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_for_monitor_exit(&directory).await;
         delete(&sender, handle).await;
 
         // A missing program counts as a crash, and is restarted with a growing back-off.

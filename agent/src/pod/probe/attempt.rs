@@ -235,6 +235,7 @@ async fn exec_and_wait(
 mod tests {
     use super::*;
     use proto::v1::{ContainerPort, EnvVar, ExecAction, TcpSocketAction};
+    use testkit::TIMEOUT;
     use tokio::net::TcpListener;
 
     fn local_target() -> Target {
@@ -244,8 +245,6 @@ mod tests {
             run: "x-0".into(),
         }
     }
-
-    const TIMEOUT: Duration = Duration::from_secs(5);
 
     fn tcp(port: &str) -> Probe {
         Probe {

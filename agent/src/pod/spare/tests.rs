@@ -1,15 +1,12 @@
 //! Tests pods that start in the spare and pods that cannot use it, with the real runtime.
 
-use std::fs;
-use std::time::{Duration, Instant};
-
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use proto::v1::Pod;
 use runtime::cgroup::Cgroup;
 
 use crate::pod::lifecycle::tests::{
-    TIMEOUT, TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status,
+    TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_exit, wait_for_status,
 };
 use crate::pod::{monitor, spare};
 
@@ -37,14 +34,6 @@ async fn run_pod(fixture: &TestNode, pod: &Pod) -> (Vec<i32>, String) {
     let seen = exec_output(&handle, &["sh", "-c", INSPECT_SCRIPT]).await;
     delete(&sender, handle).await;
     (monitors, seen)
-}
-
-async fn wait_for_exit(pid: i32) {
-    let deadline = Instant::now() + TIMEOUT;
-    while fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z ")) {
-        assert!(Instant::now() < deadline, "{pid} goes on");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }
 
 #[test]

@@ -5,9 +5,10 @@ use std::os::unix::fs::MetadataExt;
 
 use proto::v1::volume::Source;
 use proto::v1::{BoundVolume, PersistentVolumeClaimVolumeSource, Pod, PodStatus, Volume, VolumeMount};
+use testkit::TIMEOUT;
 
 use crate::pod::lifecycle::tests::{
-    TIMEOUT, TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status,
+    TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status,
 };
 
 const UID: &str = "6d2e1f60-0000-4000-9000-000000000001";

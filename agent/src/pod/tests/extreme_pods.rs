@@ -9,16 +9,15 @@ use proto::v1::{
     Volume, VolumeMount, probe, volume,
 };
 use runtime::monitor::CONTAINERS_MAX;
+use testkit::{TIMEOUT, patient};
 use tokio::sync::watch;
 
 use crate::pod::context::NodeContext;
 use crate::pod::{DesiredPod, spawn};
 use crate::tests::stub_node::StubNode;
 
-/// The longest time that another task may be starved on a busy machine. Heartbeats tolerate more.
+/// The longest time that another task may be starved by optimized code. Heartbeats tolerate more.
 const STARVATION_MAX: Duration = Duration::from_secs(5);
-/// The timeout for a pod's first status or its removal. A pod backs off for a second after a failure.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn containers(count: usize, ports: usize, mounts: usize) -> Vec<Container> {
     let one = |number: usize| Container {
@@ -130,7 +129,11 @@ async fn run_pod(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
     });
     let handle = spawn(node, uid, desired);
     let mut report = handle.report();
-    let actual = tokio::time::timeout(TIMEOUT, report.wait_for(|report| report.status.is_some())).await;
+    let actual = tokio::time::timeout(
+        patient(TIMEOUT),
+        report.wait_for(|report| report.status.is_some()),
+    )
+    .await;
     let status = actual
         .expect("the pod reports a status")
         .unwrap()
@@ -146,7 +149,7 @@ async fn run_pod(node: Arc<NodeContext>, uid: String, mut pod: Pod) {
     );
     sender.send_modify(|desired| desired.pod = None);
     let mut report = handle.report();
-    let gone = tokio::time::timeout(TIMEOUT, report.wait_for(|report| report.gone)).await;
+    let gone = tokio::time::timeout(patient(TIMEOUT), report.wait_for(|report| report.gone)).await;
     assert!(gone.is_ok(), "it can be deleted");
 }
 
@@ -178,10 +181,10 @@ async fn actor_yields_between_non_blocking_steps() {
         looked_for = waiting.filter(|it| it.reason == "ErrImageNeverPull").count();
         looked_for > 0
     });
-    assert!(tokio::time::timeout(TIMEOUT, first).await.is_ok());
+    assert!(tokio::time::timeout(patient(TIMEOUT), first).await.is_ok());
     assert!(looked_for <= 2, "{looked_for} steps ran without yielding");
     sender.send_modify(|desired| desired.pod = None);
-    let gone = tokio::time::timeout(TIMEOUT, report.wait_for(|report| report.gone)).await;
+    let gone = tokio::time::timeout(patient(TIMEOUT), report.wait_for(|report| report.gone)).await;
     assert!(gone.is_ok(), "it can be deleted");
 }
 
@@ -193,7 +196,7 @@ proptest! {
         let (sender, turns) = mpsc::channel();
         let lives = spawn_pods(pods, sender);
         loop {
-            match turns.recv_timeout(STARVATION_MAX) {
+            match turns.recv_timeout(patient(STARVATION_MAX)) {
                 Ok(()) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
                 Err(mpsc::RecvTimeoutError::Timeout) => prop_assert!(false, "other tasks are starved"),

@@ -9,7 +9,7 @@ use proto::v1::{
 };
 
 use crate::pod::lifecycle::tests::{
-    TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status,
+    TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_exec_output, wait_for_status,
 };
 
 #[test]
@@ -89,13 +89,7 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
                 [("default/settings".to_owned(), map)].into(),
             ));
         });
-        let began = std::time::Instant::now();
-        while sh("cat /etc/nginx/colour").await != "red" {
-            assert!(
-                began.elapsed() < crate::pod::lifecycle::tests::TIMEOUT,
-                "the volume does not change"
-            );
-        }
+        wait_for_exec_output(&handle, &["cat", "/etc/nginx/colour"], "red").await;
         assert_eq!(
             sh("busybox stat -c %a /etc/nginx/conf.d; cat /etc/nginx/conf.d/x").await,
             "777\nx"

@@ -3,18 +3,20 @@
 use std::time::Instant;
 
 use runtime::monitor::protocol::Request;
+use testkit::eventually_true;
 
-use crate::pod::lifecycle::tests::{TIMEOUT, TestNode, delete, is_ready, pod, run_in_netns, wait_for_status};
+use crate::pod::lifecycle::tests::{
+    TestNode, delete, is_ready, pod, run_in_netns, wait_for_monitor_exit, wait_for_status,
+};
 use crate::pod::monitor::Client;
 use crate::pod::state::view::ContainerHandle;
 
 /// Waits until the first process has installed its trap. Before that, the kernel discards SIGTERM for PID 1.
 async fn wait_for_trap(container: &ContainerHandle) {
-    let began = Instant::now();
-    while !read_log(container).contains("begun") {
-        assert!(began.elapsed() < TIMEOUT, "it does not begin");
-        tokio::task::yield_now().await;
-    }
+    eventually_true("the container to install its trap", || {
+        read_log(container).contains("begun")
+    })
+    .await;
 }
 
 fn read_log(container: &ContainerHandle) -> String {
@@ -45,14 +47,7 @@ fn shutdown_stops_containers_gracefully_and_boot_restarts_them() {
         sender.send_modify(|desired| desired.shutdown_since = Some(Instant::now()));
         handle.clone().join().await;
         // The monitor responds before it exits.
-        let began = Instant::now();
-        while !crate::pod::monitor::find_processes(&container.monitor_dir)
-            .unwrap()
-            .is_empty()
-        {
-            assert!(began.elapsed() < TIMEOUT, "the pod's monitor does not end");
-            tokio::task::yield_now().await;
-        }
+        wait_for_monitor_exit(&container.monitor_dir).await;
         assert!(read_log(&container).contains("saved"), "{}", read_log(&container));
         assert!(!handle.report().borrow().gone, "the pod stays the node's");
         drop(sender);

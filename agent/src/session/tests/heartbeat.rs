@@ -11,6 +11,7 @@ use rpc::v1::{
     RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
     ServingCertificateResponse,
 };
+use testkit::TIMEOUT;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -24,9 +25,6 @@ use crate::pod_manager::Inventory;
 use crate::session::*;
 use crate::tests::stub_node::StubNode;
 use daemon::runtime_thread::RuntimeThread;
-
-/// A timeout that is long enough for a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 type ResponseStream = ReceiverStream<Result<ControllerMessage, Status>>;
 

@@ -104,7 +104,7 @@ async fn requests_use_the_configured_proxy() {
 
     let dir = temp.path().to_owned();
     let tls = Registries { dir }.tls_config("registry.test").unwrap();
-    let mut http = HttpClient::new(tls, Duration::from_secs(20));
+    let mut http = HttpClient::new(tls, testkit::TIMEOUT);
     http.proxies = Matcher::builder().all(proxy).build();
     for url in ["http://registry.test/a", "https://registry.test/b?c"] {
         let answer = http

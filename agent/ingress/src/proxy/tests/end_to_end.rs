@@ -11,6 +11,7 @@ use hyper::header::{CONNECTION, HeaderValue, LOCATION, UPGRADE};
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+use testkit::patient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -272,6 +273,7 @@ async fn draining_proxy_closes_idle_connections() {
     assert_eq!(read_response(response).await.0, StatusCode::OK);
     proxy.server.draining.send_replace(true);
     let drained = proxy.server.clients.drained();
-    let all = tokio::time::timeout(Duration::from_secs(5), drained).await;
+    // The limit must stay below `IDLE_TIMEOUT`, which also closes the connection.
+    let all = tokio::time::timeout(patient(Duration::from_secs(5)), drained).await;
     assert!(all.is_ok(), "an idle connection ends at once");
 }

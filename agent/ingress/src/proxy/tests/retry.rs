@@ -8,6 +8,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use http::{Request, Response};
 use rpc::v1::{Desired, Item, item};
+use testkit::TIMEOUT;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -260,7 +261,7 @@ async fn open_streams_and_slow_clients_do_not_block_other_requests_to_a_backend(
     for number in 0..101 {
         let mut slow = slow.clone().ready().await.unwrap();
         let response = slow.send_request(request("GET", "/").body(()).unwrap(), true);
-        let next = tokio::time::timeout(Duration::from_secs(20), calls.recv());
+        let next = tokio::time::timeout(TIMEOUT, calls.recv());
         let (_, mut respond) = next.await.expect("a free stream").unwrap();
         let mut download = respond.send_response(Response::new(()), false).unwrap();
         if number < 4 {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::client::SendRequest;
+use testkit::{TIMEOUT, eventually_true};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -139,14 +140,9 @@ async fn response_counts_as_a_request_while_an_http2_client_withholds_its_window
     let unread = response.await.unwrap();
     assert_eq!(proxy.server.clients.load(), 1);
     drop(unread);
-    let released = async {
-        while proxy.server.clients.load() > 0 {
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
-    timeout(Duration::from_secs(60), released)
-        .await
-        .expect("a reset frees the data");
+    // The limit must stay below the proxy's idle timeout, which also frees the data.
+    let released = eventually_true("the reset to free the data", || proxy.server.clients.load() == 0);
+    timeout(TIMEOUT, released).await.expect("a reset frees the data");
 }
 
 #[tokio::test]

@@ -3,9 +3,8 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
-use testkit::skip;
+use testkit::{eventually, skip};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::{Child, Command};
@@ -129,14 +128,8 @@ impl Proxy {
             Self::Bulkhead(address) => return Box::new(TcpStream::connect(address).await.unwrap()),
             Self::Nginx { directory, .. } => directory.path().join(socket),
         };
-        let mut attempts = tokio::time::interval(Duration::from_millis(5));
-        for _ in 0..4_000 {
-            attempts.tick().await;
-            if let Ok(stream) = UnixStream::connect(&path).await {
-                return Box::new(stream);
-            }
-        }
-        panic!("nginx does not listen");
+        let connect = async || UnixStream::connect(&path).await.ok();
+        Box::new(eventually("nginx to listen", connect).await)
     }
 
     /// Returns `STATUS BODY` for an HTTP/1.1 request that consists of `start`, a few fields, and `rest`.

@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::os::fd::OwnedFd;
-use std::time::Duration;
 
+use testkit::TIMEOUT;
 use tokio::net::TcpStream;
 
 use super::harness::listener;
@@ -65,7 +65,7 @@ async fn draining_proxy_completes_the_requests_in_progress_of_both_versions() {
             .await
             .contains("Connection: close\r\n")
     );
-    let drained = tokio::time::timeout(Duration::from_secs(60), proxy.server.clients.drained());
+    let drained = tokio::time::timeout(TIMEOUT, proxy.server.clients.drained());
     drained.await.expect("the proxy closes both connections");
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use proto::v1::{
     ConfigMapEnvSource, ContainerPort, EnvFromSource, EnvVar, Pod, Quantity, ResourceRequirements, Volume,
@@ -10,11 +10,12 @@ use proto::v1::{
 };
 use runtime::cgroup::Cgroup;
 use runtime::monitor::SPEC_FILE;
+use testkit::eventually_true;
 
 use crate::configs::Configs;
 use crate::pod::files::Paths;
 use crate::pod::lifecycle::tests::{
-    TIMEOUT, TestNode, delete, exec_output, is_ready, pod, run_in_netns, settings_map, wait_for_status,
+    TestNode, delete, exec_output, is_ready, pod, run_in_netns, settings_map, wait_for_status,
 };
 use crate::pod::monitor::Client;
 use crate::pod::oci::container;
@@ -37,14 +38,6 @@ fn is_built(fixture: &TestNode, pod: &Pod) -> bool {
     group.unwrap().exists()
 }
 
-async fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let end = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < end, "{what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
-}
-
 #[test]
 fn files_are_created_during_the_ledger_sync_and_the_monitor_after() {
     run_in_netns("files_are_made", |program| async move {
@@ -52,7 +45,7 @@ fn files_are_created_during_the_ledger_sync_and_the_monitor_after() {
         let (wanted, writing) = (pod("exec sleep 3600"), fixture.node.ledger.block_writes());
         let paths = Paths::new(&fixture.node.settings, uid(&wanted));
         let (sender, handle) = fixture.start(&wanted);
-        wait_until("its directories", || paths.data.exists()).await;
+        eventually_true("its directories", || paths.data.exists()).await;
         assert!(!paths.monitor.join(SPEC_FILE).exists());
         drop(writing);
         wait_for_status(&handle, "ready", is_ready).await;
@@ -72,7 +65,7 @@ fn container_is_built_during_network_setup_and_starts_after_it() {
             let wanted = pod("cat /proc/net/route; echo end; exec sleep 3600");
             let attaching = network.block_attach().await;
             let (sender, handle) = fixture.start(&wanted);
-            wait_until("its group", || is_built(&fixture, &wanted)).await;
+            eventually_true("its group", || is_built(&fixture, &wanted)).await;
             if outlasts_the_monitors_patience {
                 let directory = fixture.node.settings.monitor_dir(uid(&wanted));
                 let mut client = Client::connect(&directory).await.unwrap();
@@ -86,7 +79,7 @@ fn container_is_built_during_network_setup_and_starts_after_it() {
             })
             .await;
             assert_eq!(status.container_statuses[0].restart_count, 0);
-            wait_until("its output", || log(&fixture, &wanted).contains("F end")).await;
+            eventually_true("its output", || log(&fixture, &wanted).contains("F end")).await;
             let routes = log(&fixture, &wanted);
             assert_eq!(routes.matches("eth0\t00000000").count(), 1, "{routes}");
             delete(&sender, handle).await;
@@ -149,7 +142,7 @@ fn resize_during_a_hold_starts_once_with_the_new_size() {
         };
         let attaching = network.block_attach().await;
         let (sender, handle) = fixture.start(&sized("32Mi"));
-        wait_until("its group", || is_built(&fixture, &small)).await;
+        eventually_true("its group", || is_built(&fixture, &small)).await;
         sender.send_modify(|desired| desired.pod = Some(Arc::new(sized("48Mi"))));
         drop(attaching);
         let status = wait_for_status(&handle, "ready, and larger", |status| {
@@ -164,7 +157,7 @@ fn resize_during_a_hold_starts_once_with_the_new_size() {
         let script = "cat /sys/fs/cgroup/memory.max || cat /sys/fs/cgroup/memory/memory.limit_in_bytes";
         let limit = exec_output(&handle, &["sh", "-c", &format!("({script}) 2>/dev/null")]).await;
         assert_eq!(limit, (48 << 20).to_string());
-        wait_until("its output", || !log(&fixture, &small).is_empty()).await;
+        eventually_true("its output", || !log(&fixture, &small).is_empty()).await;
         assert_eq!(log(&fixture, &small).lines().count(), 1);
         delete(&sender, handle).await;
         fixture.assert_clean();
@@ -185,7 +178,7 @@ fn spec_larger_than_the_socket_buffer_is_held() {
         wanted.spec.as_mut().unwrap().containers[0].env = (0..8).map(variable).collect();
         let attaching = network.block_attach().await;
         let (sender, handle) = fixture.start(&wanted);
-        wait_until("its group", || is_built(&fixture, &wanted)).await;
+        eventually_true("its group", || is_built(&fixture, &wanted)).await;
         drop(attaching);
         wait_for_status(&handle, "ready", is_ready).await;
         assert_eq!(exec_output(&handle, &["sh", "-c", "echo ${#V7}"]).await, "100000");

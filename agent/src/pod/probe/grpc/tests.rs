@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::task::{Context, Poll};
 
+use testkit::TIMEOUT;
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -15,7 +16,6 @@ use tonic::transport::Server;
 use super::*;
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A health server. The service `slow` never responds, `ill` is not serving, and `other` is unknown.
 #[derive(Clone)]

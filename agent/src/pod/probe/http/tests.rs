@@ -6,13 +6,13 @@ use proto::v1::HttpHeader;
 use rustls::SignatureScheme;
 use rustls::sign::{CertifiedKey, Signer, SigningKey, SingleCertAndKey};
 use rustls::{ServerConfig, SignatureAlgorithm};
+use testkit::{TIMEOUT, patient};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A server that responds according to the request's path, and records the requests.
 struct Server {
@@ -214,7 +214,8 @@ async fn timeout_covers_the_whole_probe_and_long_bodies_are_cut() {
     })
     .await;
     assert_eq!(server.probe(&health(), TIMEOUT).await, ProbeOutcome::Success);
-    let short = Duration::from_millis(50);
+    // The response head must arrive within this time.
+    let short = patient(Duration::from_millis(200));
     let server = Server::new(|_| "HTTP/1.1 200 OK\r\nX-Hang: 1\r\n\r\nhalf".to_owned()).await;
     let answer = server.probe(&health(), short).await;
     assert!(matches!(answer, ProbeOutcome::Unknown(_)), "{answer:?}");

@@ -1,16 +1,16 @@
 //! Tests hooks and sidecars with real containers, whose logs record the order of events.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use proto::v1::lifecycle_handler::Handler;
 use proto::v1::{
     Container, EmptyDirVolumeSource, ExecAction, Lifecycle, LifecycleHandler, Pod, PodStatus, SleepAction,
     Volume, VolumeMount, volume,
 };
+use testkit::{TIMEOUT, eventually};
 
 use crate::pod::lifecycle::tests::{
-    TIMEOUT, TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_status,
+    TestNode, delete, exec_output, is_ready, pod, run_in_netns, wait_for_exec_output, wait_for_status,
 };
 use crate::pod::state::view::ContainerHandle;
 
@@ -53,10 +53,7 @@ fn event_message(fixture: &TestNode, reason: &str) -> String {
 }
 
 async fn wait_for_notes(handle: &crate::pod::PodHandle, wanted: &str) {
-    let began = Instant::now();
-    while exec_output(handle, &["cat", "/notes/all"]).await != wanted {
-        assert!(began.elapsed() < TIMEOUT, "{wanted:?} is not noted");
-    }
+    wait_for_exec_output(handle, &["cat", "/notes/all"], wanted).await;
 }
 
 #[test]
@@ -230,19 +227,22 @@ fn hooks_run_once_if_the_agent_restarts_at_every_step() {
         let mut container = None;
         for is_deleted in [false, true] {
             wanted.metadata.as_mut().unwrap().deletion_timestamp = is_deleted.then(crate::events::now);
-            let (began, mut is_there) = (Instant::now(), false);
-            while !is_there {
-                assert!(began.elapsed() < TIMEOUT, "the pod makes no progress");
+            eventually("the pod to become ready or be removed", async || {
                 let (sender, handle) = fixture.start(&wanted);
                 let mut report = handle.report();
                 let actual = tokio::time::timeout(TIMEOUT, report.changed());
                 actual.await.unwrap().unwrap();
                 drop(sender);
-                container = handle.container("").filter(|it| it.run.is_some()).or(container);
+                container = handle
+                    .container("")
+                    .filter(|it| it.run.is_some())
+                    .or(container.take());
                 handle.join().await;
                 let report = report.borrow();
-                is_there = report.gone || !is_deleted && report.status.as_ref().is_some_and(is_ready);
-            }
+                let is_done = report.gone || !is_deleted && report.status.as_ref().is_some_and(is_ready);
+                is_done.then_some(())
+            })
+            .await;
         }
         assert_eq!(log_lines(&container.unwrap()), ["post", "pre", "over"]);
         fixture.assert_clean();

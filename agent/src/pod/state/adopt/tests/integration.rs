@@ -1,15 +1,15 @@
 //! Tests how a restarted agent adopts pods, with the real runtime.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use proto::v1::volume::Source;
 use proto::v1::{ConfigMapVolumeSource, Volume};
+use testkit::{TIMEOUT, eventually};
 use tokio::sync::watch;
 
 use crate::configs::Configs;
 use crate::pod::lifecycle::tests::{
-    TIMEOUT, TestNode, delete, is_ready, pod, run_in_netns, settings_map, wait_for_status,
+    TestNode, delete, is_ready, pod, run_in_netns, settings_map, wait_for_status,
 };
 use crate::pod::monitor::Client;
 use crate::pod::{DesiredPod, spawn};
@@ -51,11 +51,10 @@ fn restarted_agent_prepares_missing_volumes() {
         let (sender, handle) = fixture.start(&wanted);
         let uid = &wanted.metadata.as_ref().unwrap().uid;
         let directory = fixture.node.settings.monitor_dir(uid);
-        let began = Instant::now();
-        while Client::connect(&directory).await.is_err() {
-            assert!(began.elapsed() < TIMEOUT, "no monitor answers");
-            tokio::task::yield_now().await;
-        }
+        eventually("the monitor to accept a connection", async || {
+            Client::connect(&directory).await.ok().map(drop)
+        })
+        .await;
         drop(sender);
         handle.join().await;
 
