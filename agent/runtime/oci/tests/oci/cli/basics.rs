@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use oci_spec::runtime::Spec;
 use runtime::cgroup::{Cgroup, Layout};
+use testkit::wait_until;
 
 use crate::support::bundle::Bundle;
 
@@ -33,10 +34,7 @@ fn container_completes_its_lifecycle() {
     bundle.wait_status("running");
     assert!(!bundle.call(&["start", "c"]).status.success());
     assert!(!bundle.call(&["delete", "c"]).status.success());
-    let begin = Instant::now();
-    while bundle.output() != "hello\n" {
-        assert!(begin.elapsed() < Duration::from_secs(30), "{}", bundle.output());
-    }
+    wait_until("the greeting", || bundle.output() == "hello\n");
     assert_eq!(
         bundle.expect_success(&["ps", "--format", "json", "c"]).trim(),
         format!("[{pid}]")

@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use testkit::wait_until;
 
 use crate::support::bundle::Bundle;
 
@@ -311,13 +311,8 @@ fn sigkill_kills_all_processes_without_a_pid_namespace() {
     bundle.expect_success(&["start", "c"]);
     let pids =
         || -> Vec<i32> { serde_json::from_str(&bundle.expect_success(&["ps", "-f", "json", "c"])).unwrap() };
-    let begin = Instant::now();
-    while pids().len() != 2 {
-        assert!(begin.elapsed() < Duration::from_secs(30));
-    }
+    wait_until("both processes to start", || pids().len() == 2);
     bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
-    while !pids().is_empty() {
-        assert!(begin.elapsed() < Duration::from_secs(30));
-    }
+    wait_until("both processes to exit", || pids().is_empty());
 }

@@ -9,6 +9,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use runtime::cgroup::{Cgroup, Layout};
+use testkit::{patient, wait_until};
 
 use crate::support::bundle::Bundle;
 
@@ -55,16 +56,16 @@ fn list_resources(bundle: &Bundle) -> BTreeSet<String> {
 /// parent.
 #[track_caller]
 fn assert_no_leaks(bundle: &Bundle, before: &BTreeSet<String>, context: &str) {
-    let begin = Instant::now();
-    loop {
+    let mut last = before.clone();
+    wait_until(&format!("the resources of {context} to be released"), || {
         let now = list_resources(bundle);
-        if now == *before {
-            return;
+        let is_clean = now == *before;
+        if !is_clean && now != last {
+            eprintln!("{context}: {:?}", now.symmetric_difference(before));
         }
-        let late = begin.elapsed() > Duration::from_secs(10);
-        assert!(!late, "{context}: {:?}", now.symmetric_difference(before));
-        std::thread::sleep(Duration::from_millis(2));
-    }
+        last = now;
+        is_clean
+    });
 }
 
 fn contains(bytes: &[u8], text: &str) -> bool {
@@ -142,7 +143,7 @@ fn randomly_killed_commands_leak_nothing_after_force_delete() {
             // Adapt the range, so that it covers the whole command even on a slow host.
             longest = longest.mul_f64(0.9).max(Duration::from_millis(5));
         } else {
-            longest = longest.mul_f64(1.1).min(Duration::from_millis(100));
+            longest = longest.mul_f64(1.1).min(patient(Duration::from_millis(100)));
         }
         bundle.expect_success(&["delete", "--force", "c"]);
         let context = format!("cycle {cycle} of seed {seed}: {verb:?} killed after {moment:?}");

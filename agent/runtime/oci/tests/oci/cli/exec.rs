@@ -7,6 +7,7 @@ use std::os::unix::net::UnixListener;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use testkit::wait_until;
 
 use crate::support::bundle::{self, Bundle};
 
@@ -95,7 +96,7 @@ fn process_file_inherits_unset_fields_from_the_container() {
     });
     bundle.create(&["create", "c"]);
     bundle.expect_success(&["start", "c"]);
-    bundle.wait_until("the program's output", || bundle.output().ends_with("77\n"));
+    wait_until("the program's output", || bundle.output().ends_with("77\n"));
     let process = bundle.path().join("process.json");
     let silent = json!({ "user": { "uid": 0, "gid": 0 }, "cwd": "/", "args": ["/bin/sh", "-c", probe] });
     fs::write(&process, silent.to_string()).unwrap();

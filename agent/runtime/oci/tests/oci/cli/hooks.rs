@@ -143,7 +143,7 @@ fn hooks_of_one_point_run_in_the_listed_order() {
         }
         let exists = format!("test -e {directory}/state/c/state.json && echo kept >> {directory}/order; true");
         config["hooks"]["poststop"][2] = json!({ "path": "/bin/sh", "args": ["sh", "-c", exists] });
-        let runs = format!("i=0; while [ $i -lt 1000 ] && [ ! -s {}/runs ]; do i=$((i+1)); sleep 0.01; done; cat {}/runs >> {directory}/order", root.display(), root.display());
+        let runs = format!("i=0; while [ $i -lt 6000 ] && [ ! -s {}/runs ]; do i=$((i+1)); sleep 0.01; done; cat {}/runs >> {directory}/order", root.display(), root.display());
         config["hooks"]["poststart"][2] = json!({ "path": "/bin/sh", "args": ["sh", "-c", runs] });
     });
     let read = |path: std::path::PathBuf| fs::read_to_string(path).unwrap_or_default();

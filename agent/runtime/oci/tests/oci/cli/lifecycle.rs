@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
+use testkit::wait_until;
 
 use crate::support::bundle::Bundle;
 
@@ -95,7 +96,7 @@ fn config_changes_after_create_have_no_effect() {
     let ran = bundle.path().join("rootfs/ran");
     assert!(!ran.exists());
     bundle.expect_success(&["start", "c"]);
-    bundle.wait_until("it runs", || {
+    wait_until("it runs", || {
         fs::read_to_string(&ran).is_ok_and(|text| text == "first\n")
     });
     assert_eq!(bundle.output(), "before\n");
@@ -132,14 +133,14 @@ fn operations_in_the_wrong_state_have_no_effect() {
     );
     bundle.create(&["create", "c"]);
     bundle.expect_success(&["start", "c"]);
-    bundle.wait_until("it is ready", || bundle.output() == "ready\n");
+    wait_until("it is ready", || bundle.output() == "ready\n");
     let running = state(&bundle);
     bundle.expect_failure(&["start", "c"]);
     bundle.expect_failure(&["delete", "c"]);
     assert_eq!(state(&bundle), running);
     // Kill: "MUST send the specified signal to the container process".
     bundle.expect_success(&["kill", "c", "USR1"]);
-    bundle.wait_until("the signal arrives", || bundle.output() == "ready\ngot\n");
+    wait_until("the signal arrives", || bundle.output() == "ready\ngot\n");
     assert_eq!(state(&bundle), running);
     bundle.expect_success(&["kill", "c", "KILL"]);
     bundle.wait_status("stopped");
@@ -198,7 +199,7 @@ fn sigkill_reaches_processes_that_outlive_init() {
             .contains("container not running")
     );
     bundle.expect_success(&["kill", "c", "KILL"]);
-    bundle.wait_until("all processes have exited", || !left());
+    wait_until("all processes have exited", || !left());
     assert!(
         bundle
             .expect_failure(&["kill", "c", "KILL"])

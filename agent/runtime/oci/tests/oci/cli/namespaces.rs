@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use testkit::wait_until;
 
 use crate::support::bundle::{self, Bundle};
 
@@ -231,7 +232,7 @@ fn a_user_namespace_need_not_map_root() {
     bundle.create(&["create", "c"]);
     bundle.expect_success(&["start", "c"]);
     let seen = "1000\n1001\n1000:1001\n1000:1001\n";
-    bundle.wait_until("the output of id", || bundle.output() == seen);
+    wait_until("the output of id", || bundle.output() == seen);
     let exec = ["exec", "c", "/bin/sh", "-c", "id -u; id -g"];
     assert_eq!(bundle.expect_success(&exec), "1000\n1001\n");
     // Another container in the same namespace.

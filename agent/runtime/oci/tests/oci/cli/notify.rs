@@ -7,9 +7,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use serde_json::{Value, json};
+use testkit::{TIMEOUT, wait_until};
 
 use crate::support::bundle::Bundle;
 
@@ -32,7 +32,7 @@ impl MockServiceManager {
     }
 
     fn from_socket(socket: UnixDatagram, name: String) -> MockServiceManager {
-        socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         MockServiceManager { socket, name }
     }
 
@@ -91,7 +91,7 @@ fn detached_start_waits_for_readiness_and_sends_mainpid() {
             assert_succeeds(command);
             command = manager.command(&bundle, &["start", "c"]).spawn().unwrap();
         }
-        bundle.wait_until("its program runs", || bundle.output().contains("up"));
+        wait_until("its program runs", || bundle.output().contains("up"));
         assert_eq!(command.try_wait().unwrap(), None, "{verbs:?} before it is ready");
         open_gate(&bundle);
         assert_succeeds(command);

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use testkit::wait_until;
 
 use crate::support::bundle::{self, Bundle};
 
@@ -291,7 +292,7 @@ fn caller_cpu_affinity_is_not_inherited() {
         .stdout(out.try_clone().unwrap())
         .stderr(out);
     assert!(run.status().expect("taskset is installed").success());
-    bundle.wait_until("the program's output", || bundle.output() == format!("{own}\n"));
+    wait_until("the program's output", || bundle.output() == format!("{own}\n"));
     let exec = pinned(&[
         "exec",
         "c",

@@ -7,10 +7,11 @@ use std::process::{Output, Stdio};
 
 use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value, json};
+use testkit::wait_until;
 
 use crate::support::engine::{
     self, Daemon, OOM_SCRIPT, SERVICE_SCRIPT, exit_code_and_output, grpc, parse_capability_mask,
-    runtime_binary, wait_for,
+    runtime_binary,
 };
 
 const IMAGE: &str = "docker.io/library/hello:1";
@@ -105,7 +106,7 @@ impl Containerd {
         all.extend(flags);
         let (code, text) = self.run(&all, name, &["sh", "-c", SERVICE_SCRIPT]);
         assert_eq!(code, 0, "{text}");
-        wait_for("the program's first output", || self.logs(name) == "started\n");
+        wait_until("the program's first output", || self.logs(name) == "started\n");
     }
 
     /// Reads a limit from the container's cgroup, using the v1 or v2 file name.
@@ -262,7 +263,7 @@ fn containerd_manages_the_container_lifecycle() {
         "{code} {text}"
     );
     assert_eq!(exec("e", &["--detach", "life", "touch", "/detached"]).0, 0);
-    wait_for("a detached exec", || {
+    wait_until("a detached exec", || {
         exec("f", &["life", "ls", "/detached"]).0 == 0
     });
     ctr.succeed(&["tasks", "pause", "life"]);
@@ -276,13 +277,13 @@ fn containerd_manages_the_container_lifecycle() {
     assert!(metrics["pids"]["current"].as_u64().unwrap() >= 1, "{metrics}");
     assert_eq!(ctr.logs("life"), "started\n");
     ctr.succeed(&["tasks", "kill", "--signal", "TERM", "life"]);
-    wait_for("the container to exit", || ctr.status("life") == "STOPPED");
+    wait_until("the container to exit", || ctr.status("life") == "STOPPED");
     let (_, text) = exit_code_and_output(ctr.call(&["tasks", "delete", "life"]));
     assert!(text.contains("non-zero exit code 5"), "{text}");
     ctr.succeed(&["containers", "delete", "life"]);
     ctr.run_detached("killed", &[]);
     ctr.succeed(&["tasks", "kill", "--all", "--signal", "KILL", "killed"]);
-    wait_for("the container to exit", || ctr.status("killed") == "STOPPED");
+    wait_until("the container to exit", || ctr.status("killed") == "STOPPED");
     let (_, text) = exit_code_and_output(ctr.call(&["tasks", "delete", "killed"]));
     assert!(text.contains("non-zero exit code 137"), "{text}");
     ctr.run_detached("hungry", &["--memory-limit", "33554432"]);
@@ -345,7 +346,7 @@ fn containerd_sets_and_updates_limits() {
         "limits",
     ];
     ctr.succeed(&[&flags[..], &more].concat());
-    wait_for("the program's first output", || ctr.logs("limits") == "started\n");
+    wait_until("the program's first output", || ctr.logs("limits") == "started\n");
     let pids = || ctr.read_cgroup_limit("limits", "pids", ["pids.max", "pids.max"]);
     assert_eq!(pids(), "33");
     let resources = json!({ "pids": { "limit": 44 }, "memory": { "limit": 64 << 20 } });
@@ -365,6 +366,6 @@ fn containerd_sets_and_updates_limits() {
     );
     assert_eq!(ctr.status("limits"), "RUNNING");
     ctr.succeed(&["tasks", "kill", "--signal", "KILL", "limits"]);
-    wait_for("the container to exit", || ctr.status("limits") == "STOPPED");
+    wait_until("the container to exit", || ctr.status("limits") == "STOPPED");
     ctr.succeed(&["tasks", "delete", "--force", "limits"]);
 }

@@ -5,10 +5,10 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Output;
 
 use serde_json::{Value, json};
+use testkit::wait_until;
 
 use crate::support::engine::{
     self, Daemon, OOM_SCRIPT, SERVICE_SCRIPT, exit_code_and_output, parse_capability_mask, runtime_binary,
-    wait_for,
 };
 
 /// The absolute path of Debian's docker client, because another client may come first in PATH.
@@ -85,7 +85,7 @@ impl Docker {
         all.extend(flags);
         let (code, text) = self.run(&all, &["sh", "-c", SERVICE_SCRIPT]);
         assert_eq!(code, 0, "{text}");
-        wait_for("the program's first output", || {
+        wait_until("the program's first output", || {
             self.succeed(&["logs", name]) == "started\n"
         });
     }
@@ -227,7 +227,7 @@ fn docker_manages_the_container_lifecycle() {
     let terminal = exec(&["--tty", "life", "sh", "-c", "test -t 1 && echo terminal"]);
     assert_eq!(terminal, (0, "terminal\r\n".to_owned()));
     assert_eq!(exec(&["--detach", "life", "touch", "/detached"]).0, 0);
-    wait_for("a detached exec", || exec(&["life", "ls", "/detached"]).0 == 0);
+    wait_until("a detached exec", || exec(&["life", "ls", "/detached"]).0 == 0);
     docker.succeed(&["pause", "life"]);
     assert_eq!(docker.inspect("life", "{{.State.Status}}"), "paused");
     docker.succeed(&["unpause", "life"]);
@@ -263,7 +263,7 @@ fn docker_manages_the_container_lifecycle() {
     docker.run_detached("hungry", &["--memory", "32m", "--memory-swap", "32m"]);
     let (code, text) = exec(&["hungry", "sh", "-c", OOM_SCRIPT]);
     assert_eq!(code, 137, "{text}");
-    wait_for("the OOM event", || {
+    wait_until("the OOM event", || {
         docker.events().lines().any(|line| line == "oom")
     });
     docker.succeed(&["stop", "--time", "30", "hungry"]);

@@ -5,13 +5,13 @@ use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::{TIMEOUT, wait_until};
 
 use crate::support::engine::{
-    self, SERVICE_SCRIPT, exit_code_and_output, parse_capability_mask, runtime_binary, wait_for,
+    self, SERVICE_SCRIPT, exit_code_and_output, parse_capability_mask, runtime_binary,
 };
 
 struct Podman {
@@ -117,7 +117,7 @@ impl Podman {
         all.extend(flags);
         let (code, text) = self.run(&all, &["sh", "-c", SERVICE_SCRIPT]);
         assert_eq!(code, 0, "{text}");
-        wait_for("the program's first output", || {
+        wait_until("the program's first output", || {
             self.succeed(&["logs", name]).contains("started")
         });
     }
@@ -212,7 +212,7 @@ fn podman_forwards_sd_notify_readiness() {
     };
     let path = podman.path("manager");
     let manager = UnixDatagram::bind(&path).unwrap();
-    manager.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    manager.set_read_timeout(Some(TIMEOUT)).unwrap();
     // syslog(3) sends a datagram for each message.
     let script = "ln -sf $NOTIFY_SOCKET /dev/log; logger 'x\nREADY=1'; exec sleep 1000";
     let parent = podman.cgroup.to_str().unwrap();
@@ -278,7 +278,7 @@ fn podman_manages_the_container_lifecycle() {
             .contains("terminal")
     );
     podman.succeed(&["exec", "-d", "life", "touch", "/detached"]);
-    wait_for("a detached exec", || {
+    wait_until("a detached exec", || {
         podman.call(&["exec", "life", "ls", "/detached"]).status.success()
     });
     podman.succeed(&["pause", "life"]);

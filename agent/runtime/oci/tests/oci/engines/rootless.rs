@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde_json::{Value, json};
+use testkit::wait_until;
 
-use crate::support::engine::{self, Daemon, SERVICE_SCRIPT, runtime_binary, wait_for};
+use crate::support::engine::{self, Daemon, SERVICE_SCRIPT, runtime_binary};
 
 /// A UID that no other user or test has.
 const USER: u32 = 64_901;
@@ -50,7 +51,7 @@ impl RootlessUser {
                       for file in passwd group subuid subgid; do \
                       mount --bind $file /etc/$file || exit 1; done && touch ready && sleep 1000000";
         let user = RootlessUser(Daemon::new(test, temp, script));
-        wait_for("the user's files", || user.0.path("ready").exists());
+        wait_until("the user's files", || user.0.path("ready").exists());
         Some(user)
     }
 
@@ -153,7 +154,7 @@ fn unprivileged_user_runs_containers_with_a_single_id() {
     let state = || -> Value { serde_json::from_str(&user.succeed(&["state", "c"])).unwrap() };
     assert_eq!(state()["status"], "created");
     user.succeed(&["start", "c"]);
-    wait_for("the container", || state()["status"] == "running");
+    wait_until("the container", || state()["status"] == "running");
     assert_eq!(
         user.succeed(&["exec", "c", "/bin/sh", "-c", "id"]),
         "uid=0(root) gid=0(root)\n"
@@ -177,12 +178,12 @@ fn unprivileged_user_runs_containers_with_a_single_id() {
     user.assert_rejected(&["update", "--pids-limit", "5", "c"], "has no cgroup");
     user.assert_rejected(&["events", "--stats", "c"], "has no cgroup");
     user.succeed(&["kill", "c", "TERM"]);
-    wait_for("the container to exit", || state()["status"] == "stopped");
+    wait_until("the container to exit", || state()["status"] == "stopped");
     user.succeed(&["delete", "c"]);
     user.succeed(&["create", "c"]);
     user.succeed(&["start", "c"]);
     user.succeed(&["kill", "--all", "c", "KILL"]);
-    wait_for("the container to exit", || state()["status"] == "stopped");
+    wait_until("the container to exit", || state()["status"] == "stopped");
     user.succeed(&["delete", "c"]);
     user.succeed(&["create", "c"]);
     user.succeed(&["delete", "--force", "c"]);
@@ -341,7 +342,7 @@ fn podman_runs_without_root() {
         SERVICE_SCRIPT,
     ]);
     assert_eq!(code, 0, "{text}");
-    wait_for("the program's first output", || {
+    wait_until("the program's first output", || {
         call(&["logs", "life"]).1 == "started"
     });
     assert_eq!(call(&["exec", "life", "id", "-u"]), (0, "0".to_owned()));
@@ -351,7 +352,7 @@ fn podman_runs_without_root() {
     assert_eq!(code, (0, "5".to_owned()));
     assert_eq!(call(&["rm", "life"]).0, 0);
     // podman cleans up auto-removed containers in a concurrent process.
-    wait_for("nothing is left", || {
+    wait_until("nothing is left", || {
         fs::read_dir(user.path("run/bulkhead/oci")).unwrap().count() == 0
     });
 }
@@ -379,7 +380,7 @@ fn systemd_user_instance_creates_the_container_scope() {
          mkdir -p /run/systemd/system {group}/own {group}/caller && chown -R {USER} {group} && \
          {{ (echo 0 >{group}/own/cgroup.procs && exec {own} systemd --user) >systemd.log 2>&1 & }}"
     ));
-    wait_for("the user's systemd", || user.path("run/systemd/private").exists());
+    wait_until("the user's systemd", || user.path("run/systemd/private").exists());
     user.configure("cat /proc/self/cgroup", |config| {
         config["linux"]["cgroupsPath"] = json!("user.slice:test:c");
         let namespaces = config["linux"]["namespaces"].as_array_mut().unwrap();

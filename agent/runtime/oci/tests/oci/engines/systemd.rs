@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use oci::systemd::wire::{Message, MessageKind, PREFIX_BYTES, Properties, Value, Writer};
 use runtime::cgroup::{Cgroup, Layout};
 use serde_json::{Value as Json, json};
+use testkit::wait_until;
 
 use crate::support::bundle::Bundle;
 use crate::support::engine::{self, Daemon};
@@ -216,7 +217,7 @@ impl SystemdFixture {
             .path_in_namespace("/run/dbus/system_bus_socket");
         // Skip the host's own socket, which is visible until the script has mounted over it.
         let theirs = fs::metadata("/run/dbus/system_bus_socket").map(|socket| (socket.dev(), socket.ino()));
-        engine::wait_for("the bus", || {
+        wait_until("the bus", || {
             let ours = fs::metadata(&socket).map(|socket| (socket.dev(), socket.ino()));
             ours.is_ok_and(|ours| theirs.as_ref().ok() != Some(&ours)) && UnixStream::connect(&socket).is_ok()
         });

@@ -11,7 +11,7 @@ use runtime::container::{self, Stdio};
 use runtime::inspect;
 use runtime::spec::CgroupSpec;
 use serde_json::json;
-use testkit::skip;
+use testkit::{TIMEOUT, skip, wait_until};
 
 use crate::support::bundle::Bundle;
 use crate::support::sandbox::SandboxFixture;
@@ -126,7 +126,7 @@ fn threaded_cgroup_is_listed_killed_and_removed() {
     assert!(matches!(busy, CgroupError::Busy { .. }), "{busy:?}");
     group.kill().unwrap();
     sleeper.wait().unwrap();
-    group.remove(Duration::from_secs(10)).unwrap();
+    group.remove(TIMEOUT).unwrap();
     assert!(!group.exists());
 }
 
@@ -155,7 +155,7 @@ fn exec_joins_init_cgroup_when_controllers_are_delegated() {
     });
     bundle.create(&["create", "c"]);
     bundle.expect_success(&["start", "c"]);
-    bundle.wait_until("its group is divided", || bundle.output() == "divided\n");
+    wait_until("its group is divided", || bundle.output() == "divided\n");
     assert_eq!(
         bundle.expect_success(&["exec", "c", "cat", "/proc/self/cgroup"]),
         "0::/init\n"

@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::time::Duration;
 
 use oci_spec::runtime::LinuxNamespaceType;
 use runtime::cgroup::Cgroup;
@@ -13,6 +12,7 @@ use runtime::sandbox::{Sandbox, SandboxError};
 use runtime::spec::{ContainerSpec, PidNamespaceMode};
 use runtime::{capability, inspect};
 use serde_json::json;
+use testkit::TIMEOUT;
 
 use crate::support::sandbox::{POD_ID_RANGE, SandboxFixture, wait_with_output};
 
@@ -109,7 +109,7 @@ fn observed_isolation_matches_the_spec_and_drift_is_reported() {
     );
     cgroup.kill().unwrap();
     assert_eq!(sys::process::wait(running.pidfd.as_fd()).unwrap().code(), 128 + 9);
-    cgroup.remove(Duration::from_secs(5)).unwrap();
+    cgroup.remove(TIMEOUT).unwrap();
     sandbox.destroy().unwrap();
 }
 
@@ -245,7 +245,7 @@ fn limits_are_written_and_enforced() {
     assert_eq!(code, 128 + 9);
     assert!(cgroup.oom_kills().unwrap() > 0);
     if let Some(event) = event {
-        assert!(sys::fd::wait_readable(event.as_fd(), Some(Duration::from_secs(5))).unwrap());
+        assert!(sys::fd::wait_readable(event.as_fd(), Some(TIMEOUT)).unwrap());
     }
     assert!(cgroup.memory_peak().unwrap().unwrap() > 16 << 20);
     let spec = fixture.container(
@@ -275,9 +275,9 @@ fn frozen_container_is_killed_and_its_cgroup_removed() {
     assert!(cgroup.is_frozen().unwrap());
     cgroup.kill().unwrap();
     assert_eq!(sys::process::wait(running.pidfd.as_fd()).unwrap().code(), 128 + 9);
-    cgroup.remove(Duration::from_secs(5)).unwrap();
+    cgroup.remove(TIMEOUT).unwrap();
     assert!(!cgroup.exists());
-    cgroup.remove(Duration::from_secs(5)).unwrap();
+    cgroup.remove(TIMEOUT).unwrap();
     cgroup.kill().unwrap();
     sandbox.destroy().unwrap();
 }
@@ -306,12 +306,12 @@ fn container_frozen_in_another_v1_cgroup_is_killed() {
     fs::write(freezer.join("cgroup.procs"), running.pid.to_string()).unwrap();
     other.freeze().unwrap();
     cgroup.kill().unwrap();
-    let ended = sys::fd::wait_readable(running.pidfd.as_fd(), Some(Duration::from_secs(30))).unwrap();
+    let ended = sys::fd::wait_readable(running.pidfd.as_fd(), Some(TIMEOUT)).unwrap();
     other.thaw().unwrap();
     assert!(ended, "it is frozen");
     assert_eq!(sys::process::wait(running.pidfd.as_fd()).unwrap().code(), 128 + 9);
-    cgroup.remove(Duration::from_secs(5)).unwrap();
-    other.remove(Duration::from_secs(5)).unwrap();
+    cgroup.remove(TIMEOUT).unwrap();
+    other.remove(TIMEOUT).unwrap();
     sandbox.destroy().unwrap();
 }
 
@@ -323,7 +323,9 @@ fn shared_pid_namespace_init_exposes_no_host_files() {
     let sandbox = Sandbox::create(&pod, &fixture.layout).unwrap();
     let cgroup = fixture.cgroup("web", json!({}));
     let script = "cat /proc/1/comm; ls /proc/1/root/ 2>&1; readlink /proc/1/exe || echo hidden; \
-        sh -c 'sleep 0.2 & ' ; sleep 0.5; ps -o stat,comm | grep -c '^Z'; grep CapEff /proc/1/status; echo $$";
+        orphan=$(sh -c 'sleep 0.2 >/dev/null & echo $!'); \
+        i=0; while [ -e /proc/$orphan ] && [ $i -lt 600 ]; do i=$((i+1)); sleep 0.1; done; \
+        ps -o stat,comm | grep -c '^Z'; grep CapEff /proc/1/status; echo $$";
     let mut spec = fixture.container("web", script);
     let namespaces = spec
         .config

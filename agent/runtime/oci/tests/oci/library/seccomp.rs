@@ -2,6 +2,7 @@
 //! number.
 
 use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
 
 use oci_spec::runtime::Capability;
 use runtime::capability;
@@ -9,6 +10,7 @@ use runtime::container::{self, Stdio};
 use runtime::seccomp::{default_profile, prepare};
 use serde_json::json;
 use sys::seccomp::Instruction;
+use testkit::assert_faster_than;
 
 use crate::support::filter::{self, Data, I386, X86_64, number, run};
 use crate::support::sandbox::SandboxFixture;
@@ -361,9 +363,9 @@ fn profiles_too_complex_to_compile_are_rejected() {
         assert!(refused.is_err(), "{count} rules of {arguments} arguments");
     }
     for (count, arguments) in [(1, 6), (8, 3), (4, 4), (20, 2), (500, 1)] {
-        let begin = std::time::Instant::now();
+        let begin = Instant::now();
         prepared(rules(count, arguments)).unwrap();
-        let took = begin.elapsed().as_secs();
-        assert!(took < 20, "{count} rules of {arguments} arguments: {took} s");
+        let what = format!("compiling {count} rules of {arguments} arguments");
+        assert_faster_than(&what, begin.elapsed(), Duration::from_secs(20));
     }
 }

@@ -7,6 +7,7 @@ use std::process::Command;
 use runtime::container::{self, Stdio};
 use runtime::inspect;
 use serde_json::json;
+use testkit::wait_until;
 
 use crate::support::bundle::Bundle;
 use crate::support::sandbox::SandboxFixture;
@@ -70,7 +71,7 @@ fn selinux_label_is_applied_and_enforced() {
     bundle.create(&["create", "c"]);
     bundle.expect_success(&["start", "c"]);
     let said = |name: &str| fs::read_to_string(root.join("tmp").join(name)).unwrap_or_default();
-    bundle.wait_until("the other's file was tried", || !said("theirs").is_empty());
+    wait_until("the other's file was tried", || !said("theirs").is_empty());
     assert_eq!(said("current").trim_end_matches('\0'), PROCESS_LABEL);
     assert_eq!(said("writes"), "writes\n");
     assert!(said("theirs").contains("Permission denied"), "{}", said("theirs"));

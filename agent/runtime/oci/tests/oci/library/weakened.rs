@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::fd::AsFd;
-use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::CloneFlags;
@@ -14,6 +13,7 @@ use runtime::sandbox::Sandbox;
 use runtime::spec::{CgroupSpec, ContainerSpec, IdRange, NamespaceMode, PidNamespaceMode, SandboxSpec};
 use runtime::{capability, defaults, inspect};
 use serde_json::json;
+use testkit::TIMEOUT;
 
 use crate::support::sandbox::{POD_ID_RANGE, SandboxFixture};
 
@@ -115,7 +115,7 @@ impl WeakenedContainer {
     fn tear_down(self) {
         self.cgroup.kill().unwrap();
         sys::process::wait(self.running.pidfd.as_fd()).unwrap();
-        self.cgroup.remove(Duration::from_secs(5)).unwrap();
+        self.cgroup.remove(TIMEOUT).unwrap();
         self.sandbox.destroy().unwrap();
         drop(self.fixture);
     }
@@ -225,7 +225,7 @@ fn process_in_another_cgroup_is_reported() {
     enter(&other);
     assert_eq!(weak.reported_layers(), BTreeSet::from(["cgroup"]));
     enter(&weak.cgroup);
-    other.remove(Duration::from_secs(5)).unwrap();
+    other.remove(TIMEOUT).unwrap();
     assert_eq!(weak.reported_layers(), BTreeSet::new());
     weak.tear_down();
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use runtime::monitor::client::ClientError;
+use testkit::wait_until;
 
 use crate::support::pod::Pod;
 
@@ -24,7 +25,7 @@ fn fenced_container_runs_only_while_the_fence_is_renewed() {
     assert!(client.state(None, Duration::ZERO).unwrap().containers.is_empty());
     client.renew(now_ms() + 5000).unwrap();
     client.start(pod.container("a", script)).unwrap();
-    pod.wait_until("ready", || {
+    wait_until("ready", || {
         pod.client().renew(now_ms() + 2000).unwrap();
         fs::read_to_string(pod.log_path("a")).is_ok_and(|log| log.contains("ready"))
     });
@@ -46,7 +47,7 @@ fn late_renewal_does_not_prevent_the_kill() {
     client
         .start(pod.container("a", "trap '' TERM; while :; do sleep 0.05; done"))
         .unwrap();
-    pod.wait_until("the fence to expire", || {
+    wait_until("the fence to expire", || {
         pod.monitor_log()
             .contains("no controller has confirmed the node in time")
     });
@@ -66,7 +67,7 @@ fn fence_kills_containers_even_if_the_monitor_is_stopped() {
         .start(pod.container("a", "sleep 9753 & sleep 9754; true"))
         .unwrap();
     sys::process::kill(i32::try_from(pod.monitor_pid()).unwrap(), 19).unwrap();
-    pod.wait_until("its processes have exited", || !pod.has_process("975"));
+    wait_until("its processes have exited", || !pod.has_process("975"));
     assert_eq!(pod.monitor_exit(), None, "the kernel killed it");
 }
 

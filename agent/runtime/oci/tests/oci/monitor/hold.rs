@@ -7,6 +7,7 @@ use runtime::monitor::NOT_RELEASED;
 use runtime::monitor::client::Client;
 use runtime::monitor::protocol::{Reply, Request};
 use runtime::spec::ContainerSpec;
+use testkit::wait_until;
 
 use crate::support::pod::{self, Pod};
 
@@ -21,7 +22,7 @@ fn send_hold(pod: &Pod, spec: ContainerSpec) -> Client {
 /// Sends a `Hold` request and waits until the container has a process.
 fn hold_and_wait(pod: &Pod) -> Client {
     let client = send_hold(pod, pod.container("a", SCRIPT));
-    pod.wait_until("a process of the pod", || pod.has_process(""));
+    wait_until("a process of the pod", || pod.has_process(""));
     client
 }
 
@@ -90,7 +91,7 @@ fn held_container_dies_with_its_monitor() {
     let pod = Pod::start("killed");
     let _holder = hold_and_wait(&pod);
     pod.kill_monitor();
-    pod.wait_until("no process of the pod", || !pod.has_process(""));
+    wait_until("no process of the pod", || !pod.has_process(""));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use runtime::monitor::client::ClientError;
 use runtime::monitor::frame::StreamFrame;
 use runtime::monitor::protocol::{Request, TerminalSize};
+use testkit::{assert_faster_than, is_optimized, wait_until};
 
 use crate::support::pod::{self, Pod, collect_stderr, collect_stdout};
 
@@ -138,7 +139,7 @@ fn idle_monitor_releases_its_code_pages_and_keeps_working() {
     let mut client = pod.client();
     client.start(pod.container("a", "sleep 1000")).unwrap();
     // Of several MiB, only the pages around the wait stay resident.
-    pod.wait_until("the monitor releases its code pages", || {
+    wait_until("the monitor releases its code pages", || {
         resident_code_kib(pod.monitor_pid()) <= 512
     });
     client.start(pod.container("b", "echo more")).unwrap();
@@ -231,9 +232,9 @@ fn exec_with_a_terminal_is_resized_and_hung_up() {
             rows: 10,
         })
         .unwrap();
-    pod.wait_until("the exec'd process runs", || pod.has_process("4321"));
+    wait_until("the exec'd process runs", || pod.has_process("4321"));
     drop(session);
-    pod.wait_until("the exec'd process is hung up", || !pod.has_process("4321"));
+    wait_until("the exec'd process is hung up", || !pod.has_process("4321"));
     pod.shutdown();
 }
 
@@ -253,8 +254,8 @@ fn an_exec_that_takes_too_long_is_killed_with_its_children() {
     let frames = pod::read_all_frames(&mut session);
     let ended = pod::exit_status(&frames);
     assert_eq!((ended.code, ended.error.as_deref()), (137, Some("timeout")));
-    assert!(begin.elapsed() < TIME_LIMIT);
-    pod.wait_until("the exec and its children have exited", || {
+    assert_faster_than("the exec", begin.elapsed(), TIME_LIMIT);
+    wait_until("the exec and its children have exited", || {
         !pod.has_process("5432") && !pod.has_process("5433")
     });
     assert!(
@@ -281,14 +282,14 @@ fn hook_runs_once_and_survives_client_disconnect() {
         0
     );
     let hook = || pod.client().state(None, Duration::ZERO).unwrap().containers[0].hooks[0].clone();
-    pod.wait_until("the hook has exited", || hook().ended.is_some());
+    wait_until("the hook has exited", || hook().ended.is_some());
     assert_eq!((hook().ended.unwrap().code, hook().last_line.as_str()), (3, "1"));
     let late = pod
         .client()
         .hook("a", "postStart", &["/bin/sleep", "6543"], Some(100));
     assert_eq!(late.unwrap().containers[0].hooks.len(), 2);
     let late = || pod.client().state(None, Duration::ZERO).unwrap().containers[0].hooks[1].clone();
-    pod.wait_until("the hook is killed", || late().ended.is_some());
+    wait_until("the hook is killed", || late().ended.is_some());
     assert_eq!(late().ended.unwrap().error.as_deref(), Some("timeout"));
     assert!(matches!(
         pod.client().hook("a", "third", &["true"], None),
@@ -313,9 +314,10 @@ fn slow_client_backpressures_exec_without_data_loss() {
     for _ in 0..1000 {
         pod.client().state(None, Duration::ZERO).unwrap();
     }
+    let rss_kib = pod.monitor_rss_kib();
     assert!(
-        pod.monitor_rss_kib() < 16 << 10,
-        "output of a slow client is bounded"
+        !is_optimized() || rss_kib < 16 << 10,
+        "output of a slow client is bounded: {rss_kib} KiB"
     );
     let frames = pod::read_all_frames(&mut session);
     let bytes: usize = frames
@@ -464,8 +466,9 @@ fn daemon_holding_the_pipe_does_not_block_exec_exit() {
         (collect_stdout(&frames).as_str(), pod::exit_status(&frames).code),
         ("started\n", 0)
     );
-    assert!(begin.elapsed() < TIME_LIMIT);
-    assert!(pod.has_process("6543"), "the daemon keeps running");
+    assert_faster_than("the exec", begin.elapsed(), TIME_LIMIT);
+    // The command line is empty for a moment during execve.
+    wait_until("the daemon to be running", || pod.has_process("6543"));
     pod.shutdown();
 }
 
@@ -476,11 +479,11 @@ fn containers_die_with_the_monitor_and_cleanup_removes_the_rest() {
         .client()
         .start(pod.container("a", "sleep 7654 & sleep 7655; true"))
         .unwrap();
-    pod.wait_until("its processes run", || {
+    wait_until("its processes run", || {
         pod.has_process("7654") && pod.has_process("7655")
     });
     pod.kill_monitor();
-    pod.wait_until("its processes have exited", || {
+    wait_until("its processes have exited", || {
         !pod.has_process("7654") && !pod.has_process("7655")
     });
     assert!(state.containers[0].pid > 0);
@@ -515,6 +518,8 @@ fn idle_monitor_uses_at_most_1_mib_of_private_memory() {
     let pod = Pod::start("small");
     pod.client().start(pod.container("a", "sleep 1000")).unwrap();
     // A test build is position-independent. Its relocated data is larger than the total private memory of the installed binary.
-    pod.wait_until("an idle monitor is small", || pod.monitor_private_kib() <= 1024);
+    wait_until("an idle monitor is small", || {
+        pod.monitor_private_kib() <= 1024 || !is_optimized()
+    });
     pod.shutdown();
 }

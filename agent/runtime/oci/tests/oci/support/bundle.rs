@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use oci_spec::runtime::{LinuxNamespace, LinuxNamespaceType, Spec};
 use runtime::cgroup::{Cgroup, Layout};
 use serde_json::Value;
 use tempfile::TempDir;
+use testkit::{TIMEOUT, wait_until};
 
 pub(crate) use super::program::runtime_binary;
 
@@ -147,29 +147,19 @@ impl Bundle {
 
     #[track_caller]
     pub(crate) fn wait_status(&self, status: &str) {
-        self.wait_until(status, || self.status() == status);
-    }
-
-    #[track_caller]
-    pub(crate) fn wait_until(&self, what: &str, reached: impl Fn() -> bool) {
-        let begin = Instant::now();
-        while !reached() {
-            assert!(
-                begin.elapsed() < Duration::from_secs(30),
-                "{what}: not yet, the container is {}, its output {:?}",
-                self.status(),
-                self.output()
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until(status, || self.status() == status);
     }
 }
 
 impl Drop for Bundle {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("the container's state: {:?}", self.call(&["state", "c"]));
+            eprintln!("the container's output: {:?}", self.output());
+        }
         let forced = self.call(&["delete", "--force", "c"]);
         assert!(forced.status.success());
         let cgroup = Cgroup::open(&Layout::detect().unwrap(), &self.cgroup).unwrap();
-        cgroup.remove(Duration::from_secs(10)).unwrap();
+        cgroup.remove(TIMEOUT).unwrap();
     }
 }

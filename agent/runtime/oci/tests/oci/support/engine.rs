@@ -6,13 +6,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use runtime::cgroup::{Cgroup, Layout};
 use tempfile::TempDir;
-
-/// Timeout for operations that take an engine about a second on an idle host.
-const TIMEOUT: Duration = Duration::from_secs(60);
+use testkit::{TIMEOUT, wait_for, wait_until};
 
 pub(crate) mod grpc;
 
@@ -69,25 +66,14 @@ pub(crate) fn remove_cgroup(cgroup: &Path) -> io::Result<()> {
     Ok(())
 }
 
-#[track_caller]
-pub(crate) fn wait_for(what: &str, mut reached: impl FnMut() -> bool) {
-    let begin = Instant::now();
-    while !reached() {
-        assert!(begin.elapsed() < TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// Repeats a call until its output contains `words`, because the expected state may not be reached yet.
 #[track_caller]
 pub(crate) fn wait_for_output(words: &str, mut call: impl FnMut() -> Output) -> Output {
-    let mut last = None;
-    wait_for(words, || {
-        let output = last.insert(call());
-        let text = String::from_utf8_lossy(&output.stdout);
-        text.contains(words)
-    });
-    last.unwrap()
+    wait_for(words, TIMEOUT, || {
+        let output = call();
+        let has_words = String::from_utf8_lossy(&output.stdout).contains(words);
+        has_words.then_some(output)
+    })
 }
 
 /// Builds a root file system archive with busybox, its symlinks and a user.
@@ -157,7 +143,7 @@ impl Daemon {
         };
         // Newer kernels (seen on 7.3) let a client join the namespace before the shell. The client would become PID 1, and its
         // exit would kill the daemon.
-        wait_for("the daemon's namespaces", || daemon.path("entered").exists());
+        wait_until("the daemon's namespaces", || daemon.path("entered").exists());
         daemon
     }
 
@@ -190,15 +176,13 @@ impl Daemon {
 
     /// Waits until this call to the daemon succeeds.
     pub(crate) fn wait_ready(&self, mut call: impl FnMut() -> Output) {
-        let mut last = None;
-        let begin = Instant::now();
-        while !last
-            .as_ref()
-            .is_some_and(|output: &Output| output.status.success())
-        {
-            assert!(begin.elapsed() < TIMEOUT, "{last:?}: {}", self.log());
-            last = Some(call());
-        }
+        wait_until("the daemon to respond", || {
+            let output = call();
+            if !output.status.success() {
+                eprintln!("the daemon is not ready: {output:?}");
+            }
+            output.status.success()
+        });
     }
 
     fn kill(&mut self) -> io::Result<()> {

@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::monitor::READY;
@@ -20,9 +20,7 @@ use runtime::spec::{
     SandboxSpec,
 };
 use tempfile::TempDir;
-
-/// How long a condition may take to come true on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use testkit::{TIMEOUT, wait_for, wait_until};
 
 /// A pod with its monitor.
 pub(crate) struct Pod {
@@ -168,46 +166,28 @@ impl Pod {
     }
 
     #[track_caller]
-    pub(crate) fn wait_until(&self, what: &str, condition: impl Fn() -> bool) {
-        let begin = Instant::now();
-        while !condition() {
-            assert!(
-                begin.elapsed() < TIMEOUT,
-                "{what}: not within {TIMEOUT:?}\n{}",
-                self.monitor_log()
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-
     pub(crate) fn wait_log(&self, id: &str, text: &str) {
-        self.wait_until(text, || {
+        wait_until(text, || {
             fs::read_to_string(self.log_path(id)).is_ok_and(|log| log.contains(text))
         });
     }
 
+    #[track_caller]
     pub(crate) fn wait_exit(&self, id: &str) -> Exit {
         let mut client = self.client();
-        let begin = Instant::now();
         let mut seen = None;
-        loop {
+        wait_for(&format!("container {id} to exit"), TIMEOUT, || {
             let state = client.state(seen, Duration::from_secs(5)).unwrap();
             let container = state
                 .containers
                 .iter()
                 .find(|container| container.id == id)
                 .unwrap();
-            if let Some(exit) = &container.exit {
-                assert_eq!(container.pid, 0);
-                return exit.clone();
-            }
-            assert!(
-                begin.elapsed() < TIMEOUT,
-                "{id} has not ended\n{}",
-                self.monitor_log()
-            );
             seen = Some(state.revision);
-        }
+            let exit = container.exit.clone()?;
+            assert_eq!(container.pid, 0);
+            Some(exit)
+        })
     }
 
     fn cgroup(&self) -> Cgroup {

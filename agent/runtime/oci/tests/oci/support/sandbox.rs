@@ -5,7 +5,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use oci_spec::runtime::Spec;
 use runtime::cgroup::{Cgroup, Layout};
@@ -15,6 +14,7 @@ use runtime::sandbox::Sandbox;
 use runtime::spec::{
     CgroupSpec, ContainerSpec, IdRange, NamespaceMode, PidNamespaceMode, Rootfs, SandboxSpec,
 };
+use testkit::TIMEOUT;
 
 /// Verifies in every test that no code allocates between clone and exec.
 #[global_allocator]
@@ -155,7 +155,7 @@ pub(crate) fn set_script(config: &mut Spec, script: &str) {
 impl Drop for SandboxFixture {
     fn drop(&mut self) {
         let killed = self.parent.kill();
-        let removed = self.parent.remove(Duration::from_secs(10));
+        let removed = self.parent.remove(TIMEOUT);
         if !std::thread::panicking() {
             killed.unwrap();
             removed.unwrap();
