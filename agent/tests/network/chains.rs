@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rpc::v1::ServiceView;
 
-use super::services::{Agent, Cluster, POD_A, VIP, service, socket_address};
+use super::services::{Agent, Cluster, VIP, service, socket_address};
 use super::*;
 
 /// Returns all rules with their handles.

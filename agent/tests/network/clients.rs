@@ -8,10 +8,12 @@ use std::time::Duration;
 use agent::items::ClusterItems;
 use agent::network::{Backend, conntrack_cleanup};
 use rpc::v1::ServiceView;
+use testkit::TIMEOUT;
 use tokio::sync::watch;
 
-use super::services::{Agent, Cluster, POD_A, POD_B, POD_C, VIP, service, socket_address};
-use super::tcp_request;
+use super::item_task::ItemTask;
+use super::services::{Agent, Cluster, VIP, service, socket_address};
+use super::{POD_A, POD_B, POD_C, tcp_request};
 
 #[test]
 fn clients_outside_source_ranges_are_dropped() {
@@ -24,31 +26,31 @@ fn clients_outside_source_ranges_are_dropped() {
         ..service("TCP", &[(POD_A, one)])
     };
     let to = socket_address(one.config.node_address, 80);
-    let is_let_in = || {
-        cluster.external_host.run(move || {
-            match TcpStream::connect_timeout(&to.into(), Duration::from_millis(300)) {
+    let is_let_in = |timeout: Duration| {
+        cluster
+            .external_host
+            .run(move || match TcpStream::connect_timeout(&to.into(), timeout) {
                 Ok(_) => true,
                 Err(error) => {
                     assert_eq!(error.kind(), ErrorKind::TimedOut);
                     false
                 }
-            }
-        })
+            })
     };
     agent.set_services(&[&only_for(&[])]);
-    assert!(is_let_in());
+    assert!(is_let_in(TIMEOUT));
     agent.set_services(&[&only_for(&["198.51.100.0/24"])]);
-    assert!(!is_let_in());
+    assert!(!is_let_in(Duration::from_millis(300)));
     // The ranges apply neither to the cluster IP nor to the node itself.
     tcp_request(&cluster.c, socket_address(VIP, 80)).expect("from inside");
     tcp_request(&one.netns, to).expect("from the node");
     // Users may write overlapping ranges.
     agent.set_services(&[&only_for(&["198.51.100.0/24", "192.0.0.0/16", "192.0.2.9/24"])]);
-    assert!(is_let_in());
+    assert!(is_let_in(TIMEOUT));
     agent.set_services(&[&only_for(&["198.51.100.0/24"])]);
-    assert!(!is_let_in());
+    assert!(!is_let_in(Duration::from_millis(300)));
     agent.set_services(&[&only_for(&[])]);
-    assert!(is_let_in());
+    assert!(is_let_in(TIMEOUT));
 }
 
 #[test]
@@ -58,11 +60,7 @@ fn reused_source_port_avoids_a_terminated_pod() {
         terminating_pods: [("Pod/default/a".to_owned(), POD_A)].into(),
         ..ClusterItems::default()
     };
-    let ended = ClusterItems {
-        revision: 2,
-        ..ClusterItems::default()
-    };
-    assert_conntrack_is_flushed(ending, ended);
+    assert_conntrack_is_flushed(ending, ClusterItems::default());
 }
 
 #[test]
@@ -73,7 +71,6 @@ fn reused_source_port_avoids_a_force_deleted_pod() {
     };
     let gone = (POD_A, "uid-a".to_owned());
     let gone = ClusterItems {
-        revision: 2,
         deleted_pods: [("Gone/10.244.1.2".to_owned(), gone)].into(),
         ..ClusterItems::default()
     };
@@ -85,25 +82,11 @@ fn assert_conntrack_is_flushed(before: ClusterItems, gone: ClusterItems) {
     let cluster = Cluster::new(Backend::Vxlan);
     let (one, two) = (&cluster.one, &cluster.two);
     let mut agent = Agent::start(one);
-    let (sender, services) = watch::channel(Arc::new(before));
-    let (reach, mut reached) = watch::channel(0);
-    let forgetting = one.netns.run(move || {
-        std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().build();
-            runtime
-                .unwrap()
-                .block_on(conntrack_cleanup::delete_stale_entries(services, &reach));
-        })
+    let items = watch::Sender::new(Arc::new(before));
+    let mut cleanup = ItemTask::start(&one.netns, items, |items, applied| async move {
+        conntrack_cleanup::delete_stale_entries(items, &applied).await;
     });
-    let mut wait = |revision| {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.unwrap().block_on(async {
-            let reached = reached.wait_for(|reached| *reached == revision);
-            let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
-            drop(reached.expect("in time").expect("it lives"));
-        });
-    };
-    wait(1);
+    cleanup.wait_for_revision(1);
     // The server resets each connection by closing it with unread data.
     cluster.a.run(|| {
         let listener = TcpListener::bind((POD_A, 9000)).unwrap();
@@ -137,9 +120,6 @@ fn assert_conntrack_is_flushed(before: ClusterItems, gone: ClusterItems) {
     assert_eq!(reset.kind(), ErrorKind::ConnectionReset);
     agent.set_services(&[&service("TCP", &[(POD_B, two)])]);
     from_the_same_port().expect_err("the stale conntrack entry still points to the old pod");
-    sender.send_replace(Arc::new(gone));
-    wait(2);
+    cleanup.apply(gone);
     assert_eq!(from_the_same_port().expect("the other pod answers"), b'b');
-    drop(sender);
-    forgetting.join().unwrap();
 }

@@ -1,9 +1,9 @@
 //! Which clients can reach the node's DNS addresses.
 
 use std::net::{Ipv4Addr, UdpSocket};
-use std::time::Duration;
 
 use agent::network::Backend;
+use testkit::TIMEOUT;
 
 use super::{Netns, pod, two_nodes};
 
@@ -16,7 +16,7 @@ fn only_the_node_and_its_pods_reach_its_dns_addresses() {
     let listen = |port: u16| {
         one.netns.run(move || {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).expect("bind");
-            socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             socket
         })
     };

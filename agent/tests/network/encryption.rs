@@ -1,15 +1,10 @@
 //! Pod traffic between two nodes is encrypted or dropped. Counters on the link between the nodes detect plaintext.
 
-use std::sync::Arc;
-
 use agent::network::encryption::{EncryptionConfig, EncryptionMode, RemoteNode};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
 use super::*;
-
-const POD_A: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
-const POD_B: Ipv4Addr = Ipv4Addr::new(10, 244, 2, 2);
 
 /// Two nodes with one pod each, and the link between them.
 struct Cluster {
@@ -40,14 +35,7 @@ RULES");
         let open = |index: usize, address| {
             let peer = nodes[1 - index].peer();
             let spec = pod(&pods[index], &format!("uid-{index}"), address);
-            let config = nodes[index].config.clone();
-            let network = nodes[index].netns.block_on(move || async move {
-                let network = Network::open(config).await.expect("open");
-                network.set_peers(&[peer]).await.expect("peers");
-                network.attach(&spec).await.expect("attach");
-                network
-            });
-            Arc::new(network)
+            nodes[index].open_network(peer, vec![spec])
         };
         let networks = [open(0, POD_A), open(1, POD_B)];
         for pod in &pods {
@@ -168,9 +156,8 @@ fn node_that_cannot_encrypt_drops_all_cross_node_traffic() {
     // Its own pods still reach each other.
     let beside = Netns::new();
     let spec = pod(&beside, "uid-beside", Ipv4Addr::new(10, 244, 1, 3));
-    let network = cluster.networks[0].clone();
+    cluster.nodes[0].attach(&cluster.networks[0], spec);
     let netns = &cluster.nodes[0].netns;
-    netns.block_on(move || async move { network.attach(&spec).await.expect("attach") });
     assert!(tcp_request(&beside, SocketAddrV4::new(POD_A, 80)).is_ok());
     assert!(tcp_request(netns, SocketAddrV4::new(POD_A, 80)).is_ok());
     let before = cluster.packet_count("clear");
@@ -191,10 +178,7 @@ fn node_that_cannot_encrypt_drops_all_cross_node_traffic() {
     let dropped = "nft list chain inet bulkhead guard | grep -c 'ip saddr 10.244.0.0/16 drop'";
     assert_eq!(one.netns.sh(dropped).trim(), "1");
     cluster.set_mode(0, EncryptionMode::Plain, false);
-    let network = cluster.networks[1].clone();
-    let report = cluster.nodes[1]
-        .netns
-        .block_on(move || async move { network.repair().await });
+    let report = cluster.nodes[1].repair(&cluster.networks[1]);
     assert!(report.into_result().is_ok());
     assert!(cluster.pods_are_connected());
 }
@@ -257,10 +241,7 @@ fn deleted_wireguard_interfaces_and_routes_are_restored() {
         assert!(cluster.pods_are_connected(), "before: {damage}");
         cluster.nodes[0].netns.sh(damage);
         assert!(!cluster.pods_are_connected(), "during: {damage}");
-        let network = cluster.networks[0].clone();
-        let report = cluster.nodes[0]
-            .netns
-            .block_on(move || async move { network.repair().await });
+        let report = cluster.nodes[0].repair(&cluster.networks[0]);
         assert!(report.into_result().is_ok(), "{damage}");
     }
     assert!(cluster.pods_are_connected());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::services::{Agent, Cluster, POD_A, POD_B, POD_C, VIP, service, socket_address};
+use super::services::{Agent, Cluster, VIP, service, socket_address};
 use super::*;
 
 #[test]

@@ -1,6 +1,6 @@
 //! Services beside a host firewall such as Docker's or ufw.
 
-use super::services::{Agent, Cluster, NODE_PORT, POD_B, service, socket_address};
+use super::services::{Agent, Cluster, NODE_PORT, service, socket_address};
 use super::*;
 
 #[test]

@@ -71,25 +71,31 @@ pub(crate) struct Node {
     pub(crate) config: NetworkConfig,
 }
 
+/// Connects a new machine with the address 192.0.2.`number` to the link.
+pub(crate) fn add_host(link: &Netns, number: u8) -> Netns {
+    let netns = Netns::new();
+    link.sh(&format!(
+        "ip link add v{number} type veth peer name eth0 netns {}; ip link set v{number} master br0 up",
+        netns.path().display()
+    ));
+    netns.sh(&format!(
+        "ip link set lo up; ip addr add 192.0.2.{number}/24 dev eth0; ip link set eth0 up"
+    ));
+    // The kernel drops packets until it has processed a new carrier, which takes up to a second.
+    for name in [format!("v{number}"), "br0".to_owned()] {
+        link.sh(&format!(
+            "timeout 60 sh -c 'until ip link show {name} | grep -q \"state UP\"; do sleep 0.01; done'"
+        ));
+    }
+    netns
+}
+
 /// Two nodes on one link: 192.0.2.1 and .2, pods in 10.244.1.0/24 and 10.244.2.0/24.
 pub(crate) fn two_nodes(backend: Backend) -> (Netns, [Node; 2]) {
     let link = Netns::new();
     link.sh("ip link add br0 type bridge; ip link set br0 up");
     let node = |number: u8| {
-        let netns = Netns::new();
-        link.sh(&format!(
-            "ip link add v{number} type veth peer name eth0 netns {}; ip link set v{number} master br0 up",
-            netns.path().display()
-        ));
-        netns.sh(&format!(
-            "ip link set lo up; ip addr add 192.0.2.{number}/24 dev eth0; ip link set eth0 up"
-        ));
-        // The kernel drops packets until it has processed a new carrier, which takes up to a second.
-        for name in [format!("v{number}"), "br0".to_owned()] {
-            link.sh(&format!(
-                "timeout 10 sh -c 'until ip link show {name} | grep -q \"state UP\"; do :; done'"
-            ));
-        }
+        let netns = add_host(&link, number);
         let config = NetworkConfig {
             bridge: "bulkhead0".to_owned(),
             backend,

@@ -1,8 +1,6 @@
 //! Tests NetworkPolicies in the kernel by checking which packets arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use agent::items::{ClusterItems, Policies};
 use agent::network::policy::LocalPod;
@@ -13,6 +11,7 @@ use proto::v1::{IntOrString, IpBlock, LabelSelector, NetworkPolicyPort};
 use rpc::v1::{PeerRule, PolicyView, SelectedPods, Selection};
 use tokio::sync::watch;
 
+use super::item_task::ItemTask;
 use super::*;
 
 /// How long to wait for a packet that must not arrive.
@@ -23,10 +22,8 @@ const PORTS: [u16; 3] = [5001, 5002, 5003];
 
 /// The policy task of an agent. It stops when this value is dropped.
 pub(super) struct Agent {
-    services: Option<watch::Sender<Arc<ClusterItems>>>,
-    reached: watch::Receiver<u64>,
+    task: ItemTask,
     network: Arc<Network>,
-    thread: Option<JoinHandle<()>>,
 }
 
 impl Agent {
@@ -42,10 +39,9 @@ impl Agent {
             policies: Arc::new(policies),
             ..ClusterItems::default()
         };
-        let (sender, mut receiver) = watch::channel(Arc::new(first));
-        let (reach, reached) = watch::channel(0);
+        let items = watch::Sender::new(Arc::new(first));
         let config = node.config.clone();
-        let received = receiver.clone();
+        let received = items.subscribe();
         let network = node.netns.block_on(move || async move {
             let network = Network::open(config).await.expect("open");
             network.start_policies(pods, received, "n").await.expect("guard");
@@ -53,53 +49,18 @@ impl Agent {
             Arc::new(network)
         });
         let kept = network.clone();
-        let thread = node.netns.run(move || {
-            std::thread::spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                runtime
-                    .unwrap()
-                    .block_on(kept.enforce_policies(&mut receiver, &reach));
-            })
+        let task = ItemTask::start(&node.netns, items, move |mut items, applied| async move {
+            kept.enforce_policies(&mut items, &applied).await;
         });
-        Self {
-            services: Some(sender),
-            reached,
-            network,
-            thread: Some(thread),
-        }
-    }
-
-    fn attach(&self, node: &Node, spec: PodNet) {
-        let network = self.network.clone();
-        node.netns
-            .block_on(move || async move { network.attach(&spec).await.expect("attach") });
+        Self { task, network }
     }
 
     /// Sends policies, and waits until the kernel enforces them.
     fn set_policies(&mut self, policies: Policies) {
-        let sender = self.services.as_ref().unwrap();
-        let revision = sender.borrow().revision + 1;
-        sender.send_replace(Arc::new(ClusterItems {
-            revision,
+        self.task.apply(ClusterItems {
             policies: Arc::new(policies),
             ..ClusterItems::default()
-        }));
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.unwrap().block_on(async {
-            let reached = self.reached.wait_for(|reached| *reached == revision);
-            let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
-            reached
-                .expect("the revision is applied in time")
-                .expect("the agent lives");
         });
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        drop(self.services.take());
-        let ended = self.thread.take().unwrap().join();
-        assert!(ended.is_ok() || std::thread::panicking());
     }
 }
 
@@ -180,7 +141,7 @@ impl TestCluster {
                 ..pod(&netns, &format!("uid-{third}-{last}"), address)
             };
             let node = usize::from(third) - 1;
-            agents[node].attach(&nodes[node], spec);
+            nodes[node].attach(&agents[node].network, spec);
             (address, app, netns)
         });
         Self {
@@ -449,12 +410,13 @@ fn new_policy_blocks_an_established_connection() {
     let server = to.2.run(move || TcpListener::bind(at).expect("listen"));
     let mut client = from.2.run(move || TcpStream::connect(at).expect("connect"));
     let (mut served, _) = server.accept().expect("accept");
-    let wait = Some(Duration::from_millis(300));
-    served.set_read_timeout(wait).unwrap();
-    client.set_read_timeout(wait).unwrap();
+    served.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut text = [0; 1];
     client.write_all(b"1").unwrap();
     served.read_exact(&mut text).expect("it is open");
+    let wait = Some(Duration::from_millis(300));
+    served.set_read_timeout(wait).unwrap();
+    client.set_read_timeout(wait).unwrap();
     cluster.set_policies(&policies(vec![deny_ingress("c")], &BTreeMap::new()));
     client.write_all(b"2").unwrap();
     served.write_all(b"3").unwrap();
@@ -464,7 +426,7 @@ fn new_policy_blocks_an_established_connection() {
     client.read_exact(&mut text).expect_err("in neither direction");
     cluster.set_policies(&Policies::default());
     for stream in [&mut served, &mut client] {
-        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.read_exact(&mut text).expect("the connection resumes");
     }
 }
@@ -527,7 +489,7 @@ fn flushed_tables_fail_closed_and_are_restored() {
         for node in &cluster.nodes {
             node.netns.sh("nft flush ruleset");
         }
-        tcp_request(&from.2, open).expect("allowed traffic resumes");
+        wait_until("allowed traffic to resume", || tcp_request(&from.2, open).is_ok());
     }
     drop(stop);
     assert!(sends.join().expect("it sends") > 100);

@@ -1,9 +1,6 @@
 //! The agent restores objects that other programs remove, and deleted pods become unreachable.
 
 use std::os::unix::fs::PermissionsExt;
-use std::sync::Arc;
-
-use agent::network::RepairReport;
 
 use super::*;
 
@@ -14,23 +11,14 @@ struct TestNetwork {
 
 impl TestNetwork {
     fn new(node: &Node, peer: Peer, pods: Vec<PodNet>) -> Self {
-        let config = node.config.clone();
-        let network = node.netns.block_on(move || async move {
-            let network = Network::open(config).await.expect("open");
-            network.set_peers(&[peer]).await.expect("peers");
-            for pod in &pods {
-                network.attach(pod).await.expect("attach");
-            }
-            network
-        });
-        let network = Arc::new(network);
-        Self { network }
+        Self {
+            network: node.open_network(peer, pods),
+        }
     }
 
     /// Runs one repair pass.
     fn repair(&self, node: &Node) -> RepairReport {
-        let network = self.network.clone();
-        let report = node.netns.block_on(move || async move { network.repair().await });
+        let report = node.repair(&self.network);
         assert!(report.errors.is_empty(), "{:?}", report.errors);
         assert!(
             report.disconnected_pods.is_empty(),

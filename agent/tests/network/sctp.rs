@@ -30,8 +30,8 @@ pub(super) fn request(netns: &Netns, to: SocketAddrV4) -> io::Result<String> {
         route.connect(to)?;
         let mut socket = socket()?;
         socket.bind(&std::net::SocketAddr::new(route.local_addr()?.ip(), 0).into())?;
-        socket.connect_timeout(&to.into(), Duration::from_secs(5))?;
-        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+        socket.connect_timeout(&to.into(), TIMEOUT)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         let mut text = [0; 64];
         let length = socket.read(&mut text)?;
         Ok(String::from_utf8_lossy(&text[..length]).into_owned())

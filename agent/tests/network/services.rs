@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::sync::Arc;
-use std::thread::JoinHandle;
 
 use agent::items::ClusterItems;
 use agent::network::services::reconcile_services;
 use rpc::v1::{Endpoint, ServiceView, ServiceViewPort};
 use tokio::sync::watch;
 
+use super::item_task::ItemTask;
+use super::lab::add_host;
 use super::*;
 
 pub(super) const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 20);
@@ -18,56 +18,30 @@ pub(super) const NODE_PORT: u16 = 30080;
 const TARGET_PORT: u16 = 8080;
 
 /// The Service task of an agent. It stops when this value is dropped.
-pub(super) struct Agent {
-    services: Option<watch::Sender<Arc<ClusterItems>>>,
-    reached: watch::Receiver<u64>,
-    thread: Option<JoinHandle<()>>,
-}
+pub(super) struct Agent(ItemTask);
 
 impl Agent {
     pub(super) fn start(node: &Node) -> Self {
-        let (services, receiver) = watch::channel(Arc::new(ClusterItems::default()));
-        let (reach, reached) = watch::channel(0);
-        let config = node.config.clone();
-        let name = node_name(node);
-        let thread = node.netns.run(move || {
-            std::thread::spawn(move || {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                runtime
-                    .unwrap()
-                    .block_on(reconcile_services(&config, &name, receiver, &reach));
-            })
-        });
-        Self {
-            services: Some(services),
-            reached,
-            thread: Some(thread),
-        }
+        let (config, name) = (node.config.clone(), node_name(node));
+        let items = watch::Sender::new(Arc::new(ClusterItems::default()));
+        Self(ItemTask::start(
+            &node.netns,
+            items,
+            move |items, applied| async move {
+                reconcile_services(&config, &name, items, &applied).await;
+            },
+        ))
     }
 
     /// Sends the list of Services, and waits until the kernel has them.
     pub(super) fn set_services(&mut self, services: &[&ServiceView]) {
-        let sender = self.services.as_ref().unwrap();
-        let revision = sender.borrow().revision + 1;
         let by_key = services
             .iter()
             .map(|view| (view.name.clone(), Arc::new((*view).clone())))
             .collect();
-        sender.send_replace(Arc::new(ClusterItems {
-            revision,
+        self.0.apply(ClusterItems {
             services: by_key,
             ..ClusterItems::default()
-        }));
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        runtime.block_on(async {
-            let reached = self.reached.wait_for(|reached| *reached == revision);
-            let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
-            reached
-                .expect("the revision is applied in time")
-                .expect("the agent lives");
         });
     }
 
@@ -77,14 +51,6 @@ impl Agent {
         sctp.name = "SCTP".to_owned();
         sctp.ports[0].protocol = "SCTP".to_owned();
         self.set_services(&[tcp, udp, &sctp]);
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        drop(self.services.take());
-        let ended = self.thread.take().unwrap().join();
-        assert!(ended.is_ok() || std::thread::panicking());
     }
 }
 
@@ -153,7 +119,7 @@ fn udp_request(netns: &Netns, to: SocketAddrV4) -> io::Result<String> {
 
 fn udp_request_on(socket: &UdpSocket) -> io::Result<String> {
     let mut text = [0; 64];
-    socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send(b"?")?;
     let length = socket.recv(&mut text)?;
     Ok(String::from_utf8_lossy(&text[..length]).into_owned())
@@ -179,18 +145,10 @@ fn set<const N: usize>(answers: [&str; N]) -> BTreeSet<String> {
 
 /// A machine on the nodes' network that belongs to no cluster: 192.0.2.9.
 fn external_host(link: &Netns) -> Netns {
-    let netns = Netns::new();
-    link.sh(&format!(
-        "ip link add v9 type veth peer name eth0 netns {}; ip link set v9 master br0 up",
-        netns.path().display()
-    ));
-    netns.sh("ip link set lo up; ip addr add 192.0.2.9/24 dev eth0; ip link set eth0 up; ip route add 203.0.113.7 via 192.0.2.1");
+    let netns = add_host(link, 9);
+    netns.sh("ip route add 203.0.113.7 via 192.0.2.1");
     netns
 }
-
-pub(super) const POD_A: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 2);
-pub(super) const POD_B: Ipv4Addr = Ipv4Addr::new(10, 244, 2, 2);
-pub(super) const POD_C: Ipv4Addr = Ipv4Addr::new(10, 244, 1, 3);
 
 /// Two nodes, the first with the pods a and c, the second with b. Every pod and node runs a server.
 pub(super) struct Cluster {
@@ -352,6 +310,12 @@ fn endpoints_may_be_host_network_processes() {
     );
 }
 
+/// Returns the namespace's TCP counter `RetransSegs`, which includes SYNs.
+fn retransmitted_segments(netns: &Netns) -> u64 {
+    let count = netns.sh("awk '/^Tcp: [0-9]/ { print $13 }' /proc/net/snmp");
+    count.trim().parse().unwrap()
+}
+
 #[test]
 fn service_without_endpoints_rejects_immediately() {
     let cluster = Cluster::new(Backend::Vxlan);
@@ -373,7 +337,7 @@ fn service_without_endpoints_rejects_immediately() {
         refused.push((netns, socket_address(node, NODE_PORT)));
     }
     for (netns, to) in refused {
-        let begun = Instant::now();
+        let retransmitted = retransmitted_segments(netns);
         assert_eq!(
             tcp_request(netns, to).expect_err("no endpoint").kind(),
             ErrorKind::ConnectionRefused,
@@ -386,7 +350,7 @@ fn service_without_endpoints_rejects_immediately() {
             "{to}: {kind}"
         );
         // The refusal arrives before the first retransmission.
-        assert!(begun.elapsed() < Duration::from_secs(1), "{to}");
+        assert_eq!(retransmitted_segments(netns), retransmitted, "{to}");
     }
     let tcp = service("TCP", &[(POD_A, &cluster.one)]);
     agent.set_all_protocols(&tcp, &udp);
@@ -596,10 +560,12 @@ fn services_are_restored_after_a_ruleset_flush() {
         "nft flush ruleset; nft 'add table ip bh-svc; add set ip bh-svc fronts { type ipv4_addr; }'",
     ] {
         one.netns.sh(damage);
-        let end = Instant::now() + Duration::from_secs(10);
-        while let Err(error) = tcp_request(&cluster.c, socket_address(VIP, 80)) {
-            assert!(Instant::now() < end, "{damage}: {error}");
-        }
+        wait_until(&format!("the Service to respond after `{damage}`"), || {
+            let response = tcp_request(&cluster.c, socket_address(VIP, 80));
+            response
+                .inspect_err(|error| eprintln!("{damage}: {error}"))
+                .is_ok()
+        });
     }
 }
 
