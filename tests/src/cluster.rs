@@ -1,5 +1,8 @@
 //! A cluster of the built binaries for one test.
 
+mod shared;
+mod waits;
+
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -13,14 +16,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
+use self::shared::Tenant;
 use crate::leaks::{self, HostResources};
-use crate::{kernel, machine, wait_for};
+use crate::{kernel, machine, patient_seconds, wait_for};
 
 /// The number of lines of each log that are printed after a failure.
 const LOG_LINES: usize = 60;
 
 /// The time limit of a `ctl` call. The slowest call is a deletion that waits for its pods.
-const CTL_SECONDS_MAX: &str = "180";
+const CTL_SECONDS_MAX: u64 = 180;
 
 static CLUSTER_COUNT: AtomicU32 = AtomicU32::new(0);
 
@@ -61,6 +65,8 @@ pub struct Cluster {
     /// The thread's network namespace before the cluster was created.
     original_netns: OwnedFd,
     initial_resources: HostResources,
+    /// Set if this value is a handle of the shared cluster.
+    tenant: Option<Tenant>,
 }
 
 impl Cluster {
@@ -81,7 +87,7 @@ impl Cluster {
         // One process may create several clusters, so the name ends with a counter of up to two base-36 digits.
         let count = CLUSTER_COUNT.fetch_add(1, Ordering::Relaxed) % 1296;
         let name = format!("{}{}", base36(std::process::id()), base36(count));
-        let outside = File::open("/proc/thread-self/ns/net").expect("own network namespace");
+        let outside = current_netns();
         nix::sched::unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace (run as root)");
         let status = Command::new("ip")
             .args(["link", "set", "lo", "up"])
@@ -97,6 +103,7 @@ impl Cluster {
             programs: programs.canonicalize().expect("the programs"),
             directory: tempfile::tempdir().expect("a directory"),
             original_netns: outside.into(),
+            tenant: None,
         };
         let output = cluster.run_dev_up(programs, &[]);
         assert_eq!(output.code, 0, "ctl dev up\n{}{}", output.stdout, output.stderr);
@@ -123,6 +130,7 @@ impl Cluster {
     fn run_dev_up(&self, ctl: &Path, settings: &[(&str, &str)]) -> Output {
         let (controllers, nodes) = (self.controllers.to_string(), self.nodes.to_string());
         let binaries = self.programs.display().to_string();
+        let timeout = patient_seconds(120);
         let mut args = vec!["dev", "up", "--name", &self.name, "--bin-dir", &binaries];
         args.extend([
             "--controllers",
@@ -130,7 +138,7 @@ impl Cluster {
             "--nodes",
             &nodes,
             "--timeout",
-            "120",
+            &timeout,
         ]);
         args.extend(self.arguments.iter().map(String::as_str));
         run(self.command_from(ctl, &args).envs(settings.iter().copied()))
@@ -173,11 +181,22 @@ impl Cluster {
 
     /// As [`Cluster::command`], with the `ctl` in `programs`.
     pub fn command_from(&self, programs: &Path, args: &[&str]) -> Command {
+        // The global flag precedes the subcommand, so it is never part of a command after `--`.
+        let namespace = self
+            .tenant
+            .as_ref()
+            .map(|tenant| format!("--namespace={}", tenant.namespace));
         // `timeout` turns a hanging call into a test failure with logs.
         let mut command = Command::new("timeout");
         command
-            .args(["--foreground", "--kill-after", "5", CTL_SECONDS_MAX])
+            .args([
+                "--foreground",
+                "--kill-after",
+                "5",
+                &patient_seconds(CTL_SECONDS_MAX),
+            ])
             .arg(programs.join("ctl"))
+            .args(namespace)
             .args(args)
             .env("BULKHEAD_CONFIG", self.directory().join("config.yaml"))
             .env("HOME", self.directory())
@@ -278,25 +297,6 @@ impl Cluster {
             _ if list["kind"].is_string() => vec![list],
             other => panic!("no list: {other}"),
         }
-    }
-
-    /// Waits until a pod is ready and returns it.
-    #[track_caller]
-    pub fn wait_ready(&self, pod: &str) -> Value {
-        wait_for(&format!("{pod} ready"), Duration::from_secs(60), || {
-            let pod = self.get(&format!("pod/{pod}"));
-            is_ready(&pod).then_some(pod)
-        })
-    }
-
-    /// Waits until exactly `count` pods match the selector and all are ready and not terminating. Returns them.
-    #[track_caller]
-    pub fn wait_all_ready(&self, selector: &str, count: usize, limit: Duration) -> Vec<Value> {
-        wait_for(&format!("{count} ready pods {selector}"), limit, || {
-            let pods = self.list("pods", selector);
-            let whole = pods.len() == count && pods.iter().all(is_ready);
-            whole.then_some(pods)
-        })
     }
 
     /// Returns all controller and agent processes.
@@ -464,6 +464,10 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
+        if let Some(tenant) = self.tenant.take() {
+            self.leave(tenant);
+            return;
+        }
         let failed = std::thread::panicking();
         if failed {
             self.print_diagnostics();
@@ -510,6 +514,10 @@ pub fn run(command: &mut Command) -> Output {
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
     }
+}
+
+fn current_netns() -> File {
+    File::open("/proc/thread-self/ns/net").expect("the thread's network namespace")
 }
 
 fn kill_and_wait(pid: i32) {

@@ -1,16 +1,7 @@
-//! Checks the prerequisites of tests, and waits for conditions.
+//! Checks the prerequisites of tests.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-
-/// The initial polling interval. Most conditions depend on other processes, which send no notification.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The longest polling interval. Most polls start `ctl`, so frequent polls in a long wait take CPU time from concurrent tests.
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// The polling interval grows to the time waited so far divided by this number. It stays at its initial value for two seconds.
-const BACK_OFF_DIVISOR: u32 = 40;
 
 /// Returns the root of the repository that the tests were built from.
 pub fn root() -> PathBuf {
@@ -42,17 +33,7 @@ pub fn can_run(test: &str, programs: &[&str]) -> bool {
 
 /// Records `test` as skipped, with the reason. Returns false, so that callers can return the result.
 pub fn skip(test: &str, reason: &str) -> bool {
-    let line = format!("skipped: {test}: {reason}");
-    println!("{line}");
-    if let Some(path) = std::env::var_os("BULKHEAD_SKIPS") {
-        let mut options = std::fs::OpenOptions::new();
-        let mut file = options
-            .create(true)
-            .append(true)
-            .open(path)
-            .expect("the list of skips");
-        writeln!(file, "{line}").expect("the list of skips");
-    }
+    testkit::skip(test, reason);
     false
 }
 
@@ -68,23 +49,6 @@ pub fn which(program: &str) -> Option<PathBuf> {
     std::env::split_paths(&path)
         .map(|directory| directory.join(program))
         .find(|candidate| candidate.is_file())
-}
-
-/// Polls until `condition` returns a value, and returns it. Panics after `limit`.
-#[track_caller]
-pub fn wait_for<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(value) = condition() {
-            return value;
-        }
-        assert!(
-            started.elapsed() < limit,
-            "timed out after {} s waiting for: {what}",
-            limit.as_secs()
-        );
-        std::thread::sleep((started.elapsed() / BACK_OFF_DIVISOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
-    }
 }
 
 /// Sets a flag when it is dropped, so that threads which poll the flag also stop after a panic.

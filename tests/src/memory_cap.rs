@@ -3,7 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::kernel;
+use crate::{is_optimized, kernel};
+
+/// Memory limits apply only to optimized programs. Unoptimized programs get this multiple, which only protects the test machine.
+const UNOPTIMIZED_FACTOR: u64 = 4;
 
 /// Limits the memory of a process until it is dropped. Above the limit the kernel kills the process, not the test machine.
 ///
@@ -16,7 +19,7 @@ pub struct MemoryCap {
 }
 
 impl MemoryCap {
-    /// Moves the process `pid` into a new cgroup that allows `mib` MiB and no swap.
+    /// Moves the process `pid` into a new cgroup that allows `mib` MiB and no swap. An unoptimized program gets more.
     #[track_caller]
     pub fn new(pid: i32, mib: u64) -> Self {
         let previous = memory_cgroup(pid);
@@ -32,6 +35,11 @@ impl MemoryCap {
             pid,
             directory,
             previous,
+        };
+        let mib = if is_optimized() {
+            mib
+        } else {
+            mib * UNOPTIMIZED_FACTOR
         };
         let bytes = (mib << 20).to_string();
         let (limit, swap, swap_limit) = match is_v1 {

@@ -6,8 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::cluster::{Output, run};
-use crate::machine::{can_run, wait_for};
 use crate::tools::{conda_prefix, install_conda_packages};
+use crate::{can_run, patient_seconds, wait_for};
 
 /// The access key that the server accepts.
 pub const ACCESS_KEY_ID: &str = "test-access-key";
@@ -122,7 +122,7 @@ fn put(url: &str, body: &str) -> String {
             "--noproxy",
             "*",
             "--max-time",
-            "10",
+            &patient_seconds(10),
             "--request",
             "PUT",
         ])

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::cluster::run;
-use crate::{Cluster, Output, machine};
+use crate::{Cluster, Output, machine, patient};
 
 /// The time limit of one call. It turns a hang into a failure with logs.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -97,7 +97,7 @@ impl Tools {
     /// Returns a command for `kubectl` or `helm`, with a time limit.
     pub fn command(&self, program: &str, args: &str) -> Command {
         let mut command = Command::new("timeout");
-        command.arg(TIMEOUT.as_secs().to_string());
+        command.arg(patient(TIMEOUT).as_secs().to_string());
         command.arg(self.release.programs().join(program));
         self.configure(command, args)
     }
@@ -189,7 +189,7 @@ impl BackgroundProcess {
     /// Returns the next line that contains `wanted`.
     #[track_caller]
     pub fn wait_for_line(&self, wanted: &str) -> String {
-        let (end, mut others) = (Instant::now() + TIMEOUT, Vec::new());
+        let (end, mut others) = (Instant::now() + patient(TIMEOUT), Vec::new());
         loop {
             match self
                 .lines

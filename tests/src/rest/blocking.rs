@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use super::{RestClient, RestResponse, kubernetes_address};
-use crate::{Access, Cluster, wait_for};
+use crate::{Access, Cluster, patient, wait_for};
 
 /// The time limit of one request, and of waiting for a condition. It turns a hang into a failure with logs.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -208,7 +208,7 @@ impl KubeClient {
         headers: &[(&str, &str)],
         body: impl Into<Vec<u8>>,
     ) -> anyhow::Result<Reply> {
-        run_with_timeout(&self.runtime, TIMEOUT, async {
+        run_with_timeout(&self.runtime, patient(TIMEOUT), async {
             let response = self.open(method, path, headers, body.into()).await?;
             Ok(Reply {
                 code: response.code,
@@ -231,7 +231,11 @@ impl KubeClient {
     /// As [`KubeClient::watch`], but returns the status code and the body of a refusal.
     #[track_caller]
     pub fn try_watch(&self, path: &str) -> Result<Watch, (u16, Value)> {
-        let opened = run_with_timeout(&self.runtime, TIMEOUT, self.open("GET", path, &[], Vec::new()));
+        let opened = run_with_timeout(
+            &self.runtime,
+            patient(TIMEOUT),
+            self.open("GET", path, &[], Vec::new()),
+        );
         let response = opened.expect(path);
         if response.code != 200 {
             return Err((response.code, self.runtime.block_on(response.json()).expect(path)));
@@ -243,8 +247,9 @@ impl KubeClient {
     /// Waits until an object or a list exists and meets the condition, and returns it.
     #[track_caller]
     pub fn wait_until(&self, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
-        let deadline = Instant::now() + TIMEOUT;
-        wait_for(path, Duration::MAX, || {
+        let deadline = Instant::now() + patient(TIMEOUT);
+        // The deadline expires before the limit of `wait_for`, so that the failure shows the last response.
+        wait_for(path, 2 * TIMEOUT, || {
             let reply = self.get(path);
             let found = (reply.code == 200).then(|| reply.json()).filter(&condition);
             let has_time = Instant::now() < deadline;
@@ -346,7 +351,7 @@ impl Watch {
     /// Returns the next event, or `None` if the server has closed the watch.
     #[track_caller]
     pub fn next_event(&mut self) -> Option<Value> {
-        self.try_next_event(TIMEOUT).expect("a watch event")
+        self.try_next_event(patient(TIMEOUT)).expect("a watch event")
     }
 
     /// As [`Watch::next_event`], but returns an error if no event arrives within the time limit.
@@ -358,7 +363,7 @@ impl Watch {
     /// Returns the next event that meets the condition.
     #[track_caller]
     pub fn wait_until(&mut self, condition: impl Fn(&Value) -> bool) -> Value {
-        let (deadline, mut last) = (Instant::now() + TIMEOUT, Value::Null);
+        let (deadline, mut last) = (Instant::now() + patient(TIMEOUT), Value::Null);
         loop {
             match self.try_next_event(deadline.saturating_duration_since(Instant::now())) {
                 Ok(Some(event)) if condition(&event) => return event,
