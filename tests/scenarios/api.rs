@@ -1,6 +1,5 @@
-//! Scenarios of the API and `ctl`: applying, patching and validating manifests, and quotas.
+//! Scenarios of the API and `ctl`: applying, patching and validating manifests.
 
-mod apply;
+pub(crate) mod apply;
 mod check;
-mod quotas;
-mod validation;
+pub(crate) mod validation;

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tests::cluster::{is_ready, string_at};
-use tests::{Cluster, wait_for};
+use tests::{Cluster, timeout_flag, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -71,7 +71,7 @@ fn roll_out(cluster: &Cluster, name: &str, manifest: &str) {
     };
     let before = uids();
     cluster.apply(manifest);
-    cluster.ctl_ok(&["rollout", "status", &format!("sts/{name}"), "--timeout", "120s"]);
+    cluster.ctl_ok(&["rollout", "status", &format!("sts/{name}"), &timeout_flag(120)]);
     let after = uids();
     assert_eq!(after.len(), before.len());
     assert!(!after.iter().any(|uid| before.contains(uid)), "{after:?}");

@@ -1,4 +1,4 @@
-//! Jobs and CronJobs: failed pods stay available for inspection, and each index runs exactly once.
+//! Jobs and CronJobs: each index runs exactly once, also with restarts, garbage collection and clock jumps.
 
 use std::process::Command;
 use std::time::Duration;
@@ -13,7 +13,7 @@ const COMPLETIONS: usize = 20;
 /// The completions for each round of the chaos lane.
 const COMPLETIONS_PER_ROUND: usize = 100;
 
-fn job(name: &str, restart: &str, more: &str, script: &str) -> String {
+pub(crate) fn job(name: &str, restart: &str, more: &str, script: &str) -> String {
     format!(
         "apiVersion: batch/v1
 kind: Job
@@ -30,7 +30,7 @@ spec:
 }
 
 /// Waits until a Job is complete or has failed, and returns the condition's reason.
-fn wait_for_job_end(cluster: &Cluster, name: &str) -> String {
+pub(crate) fn wait_for_job_end(cluster: &Cluster, name: &str) -> String {
     wait_for("the Job to finish", 2 * MINUTE, || {
         let job = cluster.get(&format!("job/{name}"));
         let conditions = job["status"]["conditions"].as_array()?.clone();
@@ -38,55 +38,6 @@ fn wait_for_job_end(cluster: &Cluster, name: &str) -> String {
         let end = conditions.iter().find(is_end)?;
         Some(string_at(end, "/reason"))
     })
-}
-
-#[test]
-fn failed_job_keeps_its_logs_and_cron_job_can_be_triggered() {
-    let name = "failed_job_keeps_its_logs_and_cron_job_can_be_triggered";
-    if !can_run(name, &["ip", "nft"]) {
-        return;
-    }
-    let cluster = Cluster::up(1, 1);
-    cluster.apply(&job(
-        "broken",
-        "OnFailure",
-        "backoffLimit: 1",
-        "echo no such table; exit 3",
-    ));
-    cluster.apply(&job(
-        "slow",
-        "Never",
-        "activeDeadlineSeconds: 2",
-        "echo begun; sleep 3600",
-    ));
-    for (name, reason, last_line) in [
-        ("broken", "BackoffLimitExceeded", "no such table"),
-        ("slow", "DeadlineExceeded", "begun"),
-    ] {
-        assert_eq!(wait_for_job_end(&cluster, name), reason);
-        assert_eq!(
-            cluster.ctl_ok(&["logs", &format!("job/{name}")]).trim(),
-            last_line
-        );
-        let pods = cluster.list("pods", &format!("job-name={name}"));
-        let [pod] = &pods[..] else { panic!("{pods:?}") };
-        assert_eq!(
-            (string_at(pod, "/status/phase"), string_at(pod, "/status/reason")),
-            ("Failed".into(), reason.into())
-        );
-        assert!(cluster.container_pids(pod).is_empty(), "{name} still runs");
-    }
-
-    // Trigger the CronJob manually instead of waiting for its schedule.
-    let dump = job("dump", "Never", "backoffLimit: 0", "echo dumped");
-    let template: Vec<String> = dump.lines().skip(3).map(|line| format!("    {line}")).collect();
-    cluster.apply(&format!(
-        "apiVersion: batch/v1\nkind: CronJob\nmetadata: {{name: dump}}\nspec:\n  schedule: '30 2 * * *'\n  jobTemplate:\n{}\n",
-        template.join("\n")
-    ));
-    cluster.ctl_ok(&["create", "job", "now", "--from", "cronjob/dump"]);
-    assert_eq!(wait_for_job_end(&cluster, "now"), "CompletionsReached");
-    assert_eq!(cluster.ctl_ok(&["logs", "job/now"]).trim(), "dumped");
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod differential;
 mod jobs;
 mod kubectl;
 mod kubernetes;
+mod namespaced;
 mod networking;
 mod node;
 mod quickstart;

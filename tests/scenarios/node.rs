@@ -15,8 +15,7 @@ mod security_contexts;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tests::cluster::string_at;
-use tests::{Cluster, leaks, wait_for};
+use tests::{Cluster, leaks};
 
 const TOOLS: &[&str] = &["ip", "nft"];
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,13 +32,4 @@ fn pod(name: &str, spec: &str, container: &str, script: &str) -> String {
         "---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 0, {spec} \
          containers: [{{name: main, image: 'hello:1', {container} command: [sh, -c, '{script}']}}]}}}}\n"
     )
-}
-
-#[track_caller]
-fn wait_for_field(cluster: &Cluster, object: &str, pointer: &str, expected: &str) {
-    wait_for(
-        &format!("{pointer} of {object} to be {expected}"),
-        TIMEOUT,
-        || (string_at(&cluster.get(object), pointer) == expected).then_some(()),
-    );
 }

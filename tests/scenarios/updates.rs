@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tests::{Cluster, ImageRoot, SetOnDrop, can_run, wait_for};
+use tests::{Cluster, ImageRoot, SetOnDrop, can_run, patient, timeout_flag, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// Requests per second of all clients together.
@@ -52,8 +52,8 @@ type Connection = BufReader<TcpStream>;
 
 fn connect(target: &str) -> io::Result<Connection> {
     let address: SocketAddr = target.parse().expect("an address");
-    let stream = TcpStream::connect_timeout(&address, Duration::from_secs(5))?;
-    stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+    let stream = TcpStream::connect_timeout(&address, patient(Duration::from_secs(5)))?;
+    stream.set_read_timeout(Some(patient(Duration::from_secs(5))))?;
     Ok(BufReader::new(stream))
 }
 
@@ -142,7 +142,7 @@ fn run_client(
 fn replace_pods(cluster: &Cluster, rounds: usize, now: &Mutex<&'static str>) {
     let begin = |what| *now.lock().expect("no client panics") = what;
     let complete = || {
-        cluster.ctl_ok(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
+        cluster.ctl_ok(&["rollout", "status", "deployment/web", &timeout_flag(60)]);
         cluster.wait_all_ready("app=web", 4, MINUTE);
     };
     for round in 1..=rounds {
@@ -194,7 +194,7 @@ fn no_request_fails_on_other_nodes_while_one_agent_is_stalled() {
         let agent = Pid::from_raw(cluster.process("node-3").pid);
         kill(agent, Signal::SIGSTOP).expect("it runs");
         cluster.apply(&manifest(1));
-        let rolled = cluster.ctl(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
+        let rolled = cluster.ctl(&["rollout", "status", "deployment/web", &timeout_flag(60)]);
         kill(agent, Signal::SIGCONT).expect("the agent exists");
         assert_eq!(rolled.code, 0, "{rolled:?}");
         cluster.wait_all_ready("app=web", 4, MINUTE);

@@ -1,12 +1,11 @@
 //! Scenarios of pods and their workload controllers.
 
 mod autoscaling;
-mod config_rollouts;
 mod daemon_sets;
 mod debugging;
-mod deployments;
+pub(crate) mod deployments;
 mod example_applications;
 mod managed_rollouts;
-mod pods;
+pub(crate) mod pods;
 mod resize;
 mod simulate;

@@ -8,7 +8,7 @@ use tests::{Cluster, can_run, kernel, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn web_deployment(further: &str) -> String {
+pub(crate) fn web_deployment(further: &str) -> String {
     format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: web}}\nspec:\n{further}  \
          selector: {{matchLabels: {{app: web}}}}\n  template:\n    metadata: {{labels: {{app: web}}}}\n    \
@@ -21,7 +21,7 @@ fn config_map(name: &str, value: &str) -> String {
 }
 
 /// Returns a field of an object; null if it is absent.
-fn get_field(cluster: &Cluster, object: &str, path: &str) -> Value {
+pub(crate) fn get_field(cluster: &Cluster, object: &str, path: &str) -> Value {
     let json = cluster.ctl_ok(&["get", object, "-o", "json"]);
     let json: Value = serde_json::from_str(&json).expect("JSON");
     json.pointer(path).cloned().unwrap_or_default()
@@ -270,78 +270,6 @@ fn deletion_waits_for_finalizers() {
     let word = r#"{"metadata": {"finalizers": null}}"#;
     cluster.ctl_ok(&["patch", "pod/kept", "-p", word]);
     gone("pod/kept");
-}
-
-#[test]
-fn patch_changes_only_the_given_fields() {
-    if !can_run("patch_changes_only_the_given_fields", &["ip", "nft"]) {
-        return;
-    }
-    let cluster = Cluster::up_with(1, 1, &[]);
-    cluster.apply(&web_deployment("  replicas: 0\n"));
-    let patch = |words: &[&str]| cluster.ctl(&[&["patch", "deployment/web"], words].concat());
-    let strategic = r#"{"spec": {"template": {"spec": {"containers": [{"name": "main", "env": [{"name": "A", "value": "1"}]}]}}}}"#;
-    let patched = patch(&["-p", strategic]);
-    assert_eq!(
-        (patched.code, patched.stdout.as_str()),
-        (0, "deployment/web patched\n"),
-        "{}",
-        patched.stderr
-    );
-    let container = "/spec/template/spec/containers/0";
-    assert_eq!(
-        get_field(&cluster, "deployment/web", &format!("{container}/image")),
-        "hello:1"
-    );
-    assert_eq!(
-        get_field(&cluster, "deployment/web", &format!("{container}/env/0/name")),
-        "A"
-    );
-    assert!(patch(&["-p", strategic]).stdout.contains("no change"));
-    let steps =
-        r#"[{"op": "replace", "path": "/spec/template/spec/containers/0/image", "value": "hello:2"}]"#;
-    assert!(
-        patch(&["--type", "json", "-p", steps, "--dry-run", "server"])
-            .stdout
-            .contains("dry run")
-    );
-    assert_eq!(
-        get_field(&cluster, "deployment/web", &format!("{container}/image")),
-        "hello:1"
-    );
-    let file = cluster.write_file(
-        "patch.yaml",
-        "metadata:\n  labels: {team: red}\nspec: {minReadySeconds: 2}\n",
-    );
-    cluster.ctl_ok(&[
-        "patch",
-        "deployment",
-        "web",
-        "--type",
-        "merge",
-        "--patch-file",
-        &file.display().to_string(),
-    ]);
-    assert_eq!(
-        get_field(&cluster, "deployment/web", "/metadata/labels/team"),
-        "red"
-    );
-    assert_eq!(get_field(&cluster, "deployment/web", "/spec/minReadySeconds"), 2);
-    for (patch_text, words) in [
-        (r#"{"spec": {"replica": 1}}"#, "did you mean `replicas`"),
-        (
-            r#"{"metadata": {"name": "other"}}"#,
-            "the kind, namespace and name of",
-        ),
-        (r#"{"status": {"replicas": 1}}"#, "only the cluster writes it"),
-        ("[1", "neither JSON nor YAML"),
-    ] {
-        let refused = patch(&["-p", patch_text]);
-        assert_ne!(refused.code, 0, "{patch_text}");
-        assert!(refused.stderr.contains(words), "{patch_text}: {}", refused.stderr);
-    }
-    let history = cluster.ctl_ok(&["history", "deployment/web"]);
-    assert!(history.contains("patch"), "{history}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use tests::leaks::HostResources;
-use tests::{Cluster, can_run};
+use tests::{Cluster, can_run, patient_seconds, timeout_flag};
 
 #[test]
 fn dev_down_removes_all_host_resources() {
@@ -12,7 +12,7 @@ fn dev_down_removes_all_host_resources() {
     }
     let cluster = Cluster::up(1, 2);
     cluster.apply_example("web.yaml");
-    cluster.ctl_ok(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
+    cluster.ctl_ok(&["rollout", "status", "deployment/web", &timeout_flag(60)]);
     let name = cluster.name.clone();
     let during = cluster.host_resources();
     for kind in ["process", "mount", "cgroup", "interface", "directory"] {
@@ -59,7 +59,7 @@ fn assert_second_cluster_is_independent(cluster: &Cluster) {
         "--bin-dir",
         &binaries,
         "--timeout",
-        "120",
+        &patient_seconds(120),
     ];
     let refused = cluster.ctl(&up);
     assert!(refused.stderr.contains("--subnet"), "{}", refused.stderr);

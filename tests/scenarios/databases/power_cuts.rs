@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tests::cluster::string_at;
-use tests::{Cluster, PowerCut, kernel, machine, power, wait_for};
+use tests::{Cluster, PowerCut, kernel, machine, patient, power, wait_for};
 
 use super::postgres::{self, PRIMARY};
 use super::writer::wait_for_all_rows;
@@ -230,7 +230,7 @@ fn start_operation(
     let pause = if work == VolumeOperation::Expand || seeded.below(3) == 0 {
         seeded.below(TIMED_DELAY_US_MAX)
     } else {
-        let end = Instant::now() + TIMEOUT;
+        let end = Instant::now() + patient(TIMEOUT);
         while list_volumes(cluster) == before {
             assert!(Instant::now() < end, "the node does not begin to {work:?}");
             std::thread::sleep(POLL_INTERVAL);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use tests::rest::{KubeClient, PatchType, Reply};
-use tests::wait_for;
+use tests::{patient, wait_for};
 
 use super::compare::{self, Difference};
 use super::requests::{Sequence, Step, overlay};
@@ -160,13 +160,13 @@ impl Client<'_> {
             body => self.substitute(&body.to_string()),
         };
         let started = Instant::now();
-        let reply = wait_for(&send, Duration::MAX, || {
+        let reply = wait_for(&send, 2 * TIMEOUT, || {
             let reply = match method {
                 "EDIT" => self.edit(path, step, &body),
                 _ => self.send(method, path, step, &body),
             };
             let is_final = step.until.is_none_or(|code| code == reply.code);
-            (is_final || started.elapsed() > TIMEOUT).then_some(reply)
+            (is_final || started.elapsed() > patient(TIMEOUT)).then_some(reply)
         });
         let body = serde_json::from_slice(&reply.bytes).unwrap_or_else(|_| Value::from(reply.text()));
         let mut response = json!({ "code": reply.code, "body": body });
@@ -260,7 +260,7 @@ impl Client<'_> {
         };
         let mut events: Vec<Value> = Vec::new();
         loop {
-            let event = match watch.try_next_event(TIMEOUT) {
+            let event = match watch.try_next_event(patient(TIMEOUT)) {
                 Ok(Some(event)) => event,
                 Ok(None) => break,
                 Err(cause) => json!({ "type": "ERROR", "object": cause.to_string() }),

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use tests::cluster::{run, string_at};
-use tests::{Cluster, ImageRoot, Release, Tools, can_run, machine, wait_for};
+use tests::{Cluster, ImageRoot, Release, Tools, can_run, machine, patient_seconds, timeout_flag, wait_for};
 
 use super::MINUTE;
 
@@ -16,7 +16,11 @@ struct Chart<'a> {
 
 impl Chart<'_> {
     fn helm_arguments(&self, verb: &str, more: &str) -> String {
-        format!("{verb} {0} {more} --namespace {0} --timeout 80s", self.name)
+        format!(
+            "{verb} {0} {more} --namespace {0} {1}",
+            self.name,
+            timeout_flag(80)
+        )
     }
 
     fn path(&self) -> String {
@@ -116,7 +120,7 @@ fn check_web_chart(chart: &Chart) {
         wait_for(&format!("the page `{page}`"), MINUTE, || {
             let node = chart.kubectl("get ingress web -o jsonpath={.status.loadBalancer.ingress[0].ip}");
             let mut curl = Command::new("curl");
-            curl.args(["-sS", "--max-time", "10", "--resolve"]);
+            curl.args(["-sS", "--max-time", &patient_seconds(10), "--resolve"]);
             curl.args([&format!("shop.example.com:80:{node}"), "http://shop.example.com/"]);
             (!node.is_empty() && run(&mut curl).stdout == page).then_some(())
         });
@@ -151,7 +155,8 @@ fn check_operator_chart(chart: &Chart) {
     // The operator that reconciled the object holds the Lease, which was free or belonged to a deleted pod.
     let greets = |words: &str| {
         chart.kubectl(&format!(
-            "wait greeting/ann '--for=jsonpath={{.status.text}}={words}' --timeout=60s"
+            "wait greeting/ann '--for=jsonpath={{.status.text}}={words}' {}",
+            timeout_flag(60)
         ));
         assert_eq!(chart.kubectl("get configmap ann -o jsonpath={.data.text}"), words);
         let by = string_at(&chart.tools.get("greeting ann -n operator"), "/status/by");
@@ -173,5 +178,5 @@ fn check_operator_chart(chart: &Chart) {
     chart.tools.assert_fails("get clusterrole operator", "NotFound");
     // helm keeps CRDs. Deleting the CRD deletes its objects and their dependents.
     chart.kubectl("delete crd greetings.example.com");
-    chart.kubectl("wait --for=delete configmap/ann --timeout=60s");
+    chart.kubectl(&format!("wait --for=delete configmap/ann {}", timeout_flag(60)));
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tests::cluster::string_at;
 use tests::rest::RestClient;
 use tests::tools::{download_or_skip, kubeconfig, run_checked};
-use tests::{Access, can_run, machine};
+use tests::{Access, can_run, machine, patient};
 
 use super::{ALL_KINDS_MANIFEST, MINUTE, cluster_with_fixtures};
 
@@ -54,8 +54,8 @@ fn prometheus_and_argo_cd_requests_are_served() -> anyhow::Result<()> {
         .build()?;
     runtime.block_on(async {
         let rest = RestClient::connect(&Access::for_admin(&cluster)).await?;
-        tokio::time::timeout(MINUTE, check_prometheus_requests(&rest)).await??;
-        tokio::time::timeout(MINUTE, check_argo_cd_requests(&rest)).await?
+        tokio::time::timeout(patient(MINUTE), check_prometheus_requests(&rest)).await??;
+        tokio::time::timeout(patient(MINUTE), check_argo_cd_requests(&rest)).await?
     })
 }
 

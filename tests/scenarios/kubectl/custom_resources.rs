@@ -1,6 +1,6 @@
 //! CustomResourceDefinitions and custom resources, with kubectl and `ctl`.
 
-use tests::{Cluster, Release, Tools, can_run};
+use tests::{Cluster, Release, Tools, can_run, timeout_flag};
 
 const WIDGET_CRD: &str = "\
 apiVersion: apiextensions.k8s.io/v1
@@ -49,7 +49,10 @@ fn kubectl_and_ctl_manage_custom_resources() {
     cluster.write_file("widget.yaml", WIDGET);
 
     assert!(kubectl("apply -f crd.yaml").contains("created"));
-    kubectl("wait --for=condition=established crd/widgets.example.com --timeout=50s");
+    kubectl(&format!(
+        "wait --for=condition=established crd/widgets.example.com {}",
+        timeout_flag(50)
+    ));
     assert!(kubectl("apply -f widget.yaml").contains("widget.example.com/one created"));
     assert!(kubectl("apply -f widget.yaml").contains("unchanged"));
     let table = kubectl("get wd");
@@ -65,7 +68,10 @@ fn kubectl_and_ctl_manage_custom_resources() {
     assert!(kubectl("apply -f widget.yaml").contains("configured"));
     kubectl("apply --server-side --force-conflicts -f widget.yaml");
     kubectl(r#"patch widget one --subresource=status --type=merge -p {"status":{"size":3}}"#);
-    kubectl("wait --for=jsonpath={.status.size}=3 widget/one --timeout=50s");
+    kubectl(&format!(
+        "wait --for=jsonpath={{.status.size}}=3 widget/one {}",
+        timeout_flag(50)
+    ));
     tools.assert_fails(
         r#"patch widget one --type=merge -p {"spec":{"size":10}}"#,
         "must be at most 9",
@@ -94,7 +100,7 @@ fn kubectl_and_ctl_manage_custom_resources() {
             .ctl_ok(&["explain", "widget.spec.size"])
             .contains("size <integer>")
     );
-    kubectl("delete crd widgets.example.com --timeout=50s");
+    kubectl(&format!("delete crd widgets.example.com {}", timeout_flag(50)));
     assert_eq!(tools.run("get widgets").code, 1);
 
     // `ctl` applies a CRD and its custom resource from one file, in any order.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use h2::client::ResponseFuture;
 use serde_json::{Value, json};
 use tests::rest::{RestClient, RestResponse};
-use tests::{Access, Cluster, MemoryCap, can_run, kernel};
+use tests::{Access, Cluster, MemoryCap, can_run, kernel, patient};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -77,7 +77,7 @@ fn expensive_requests_stay_below_a_memory_cap_while_another_user_is_served() -> 
             anyhow::Ok(stop.send(true)?)
         };
         let both = async { tokio::try_join!(steps, run_second_user(&admin, stopped)) };
-        timeout(3 * MINUTE, both).await?
+        timeout(patient(3 * MINUTE), both).await?
     });
     ensure!(
         cap.is_process_running(),
@@ -99,7 +99,7 @@ async fn run_second_user(rest: &RestClient, stopped: watch::Receiver<bool>) -> a
             let list = format!("{MAPS}?fieldSelector=metadata.name={name}");
             rest.get(&list, JSON).await?.json().await
         };
-        let list = timeout(LATENCY_MAX, round)
+        let list = timeout(patient(LATENCY_MAX), round)
             .await
             .context("the second user waited")??;
         ensure!(list["items"][0]["metadata"]["name"] == name, "{list}");

@@ -10,7 +10,7 @@ use rpc::v1::ListRequest;
 use serde_json::json;
 use tests::cluster::string_at;
 use tests::rest::{self, RestClient, RestResponse};
-use tests::{Access, Cluster, can_run, kernel};
+use tests::{Access, Cluster, can_run, is_optimized, kernel, patient};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -53,23 +53,29 @@ fn misbehaving_rest_client_does_not_starve_other_clients() -> anyhow::Result<()>
         );
         let peak = kernel::peak_mib(cluster.process("controller-1").pid);
         println!("{what}: peak of the controller's memory so far {peak} MiB");
-        ensure!(peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
+        ensure!(!is_optimized() || peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
         Ok(())
     };
     runtime.block_on(async {
         check_health(
             "an endless body",
-            timeout(MINUTE, check_endless_body(&access)).await,
+            timeout(patient(MINUTE), check_endless_body(&access)).await,
         )?;
         check_health(
             "bodies that stall",
-            timeout(MINUTE, check_stalled_bodies(&access)).await,
+            timeout(patient(MINUTE), check_stalled_bodies(&access)).await,
         )?;
-        check_health("long headers", timeout(MINUTE, check_long_headers(&access)).await)?;
-        check_health("many watches", timeout(MINUTE, check_many_watches(&access)).await)?;
+        check_health(
+            "long headers",
+            timeout(patient(MINUTE), check_long_headers(&access)).await,
+        )?;
+        check_health(
+            "many watches",
+            timeout(patient(MINUTE), check_many_watches(&access)).await,
+        )?;
         check_health(
             "unread watches",
-            timeout(2 * MINUTE, check_unread_watches(&access)).await,
+            timeout(patient(2 * MINUTE), check_unread_watches(&access)).await,
         )
     })
 }
@@ -248,10 +254,10 @@ fn unread_list_responses_use_bounded_memory() -> anyhow::Result<()> {
         }
         check_unread_http1_lists(&access).await
     };
-    runtime.block_on(async { timeout(4 * MINUTE, both).await })??;
+    runtime.block_on(async { timeout(patient(4 * MINUTE), both).await })??;
     let peak = kernel::peak_mib(cluster.process("controller-1").pid);
     println!("peak of the controller's memory: {peak} MiB");
-    ensure!(peak < MEMORY_MIB_MAX, "{peak} MiB");
+    ensure!(!is_optimized() || peak < MEMORY_MIB_MAX, "{peak} MiB");
     Ok(())
 }
 

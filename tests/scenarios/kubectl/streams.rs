@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::process::Stdio;
 
 use tests::tools::BackgroundProcess;
-use tests::{Tools, wait_for};
+use tests::{Tools, patient, timeout_flag, wait_for};
 
 use super::{Check, MINUTE};
 
@@ -42,7 +42,10 @@ fn check_logs(tools: &Tools) {
 /// kubectl prefers running pods, so it must not mistake other pods for the Job's.
 fn check_job_logs(tools: &Tools) {
     tools.kubectl("create job report --image=hello:1 -- echo reported");
-    tools.kubectl("wait --for=condition=Complete job/report --timeout=50s");
+    tools.kubectl(&format!(
+        "wait --for=condition=Complete job/report {}",
+        timeout_flag(50)
+    ));
     assert_eq!(tools.kubectl("logs job/report"), "reported\n");
     tools.kubectl("label job report read=yes");
     tools.kubectl_with_input("replace -f -", &tools.kubectl("get job report -o yaml"));
@@ -98,7 +101,10 @@ fn check_attach(tools: &Tools) {
 
 fn check_debug(tools: &Tools) {
     tools.kubectl("run looked --image=hello:1 --command -- sleep 4321");
-    tools.kubectl("wait --for=condition=Ready pod/looked --timeout=50s");
+    tools.kubectl(&format!(
+        "wait --for=condition=Ready pod/looked {}",
+        timeout_flag(50)
+    ));
     let printed = tools.kubectl_with_input(
         "debug looked -i --image=hello:1 --target=looked -- sh",
         "ps\nexit\n",
@@ -112,7 +118,7 @@ fn connector(forwarding: &BackgroundProcess) -> impl Fn() -> TcpStream + use<> {
     let address = line.split(' ').nth(2).expect("an address").to_owned();
     move || {
         let stream = TcpStream::connect(&address).expect("a connection");
-        stream.set_read_timeout(Some(MINUTE)).expect("a limit");
+        stream.set_read_timeout(Some(patient(MINUTE))).expect("a limit");
         stream
     }
 }

@@ -1,8 +1,8 @@
 //! A tenant's namespace from its first pod to its deletion, with kubectl and ctl.
 
-use tests::{Cluster, Release, Tools, can_run, wait_for};
+use tests::{Cluster, Release, Tools, can_run, timeout_flag};
 
-use super::{MINUTE, deployment};
+use super::deployment;
 
 const SHOP: &str = "\
 apiVersion: v1
@@ -34,13 +34,6 @@ spec:
     command: [sh, -c, 'printf "\033]0;title\007" | tee /dev/termination-log; exit 1']
 "#;
 
-/// Waits until the output of ctl contains a string, and returns the output.
-fn wait_for_output(cluster: &Cluster, words: &[&str], expected: &str) -> String {
-    wait_for(expected, MINUTE, || {
-        Some(cluster.ctl_ok(words)).filter(|output| output.contains(expected))
-    })
-}
-
 #[test]
 fn pod_security_confines_a_namespace_and_finalize_removes_it() {
     let test = "pod_security_confines_a_namespace_and_finalize_removes_it";
@@ -50,7 +43,10 @@ fn pod_security_confines_a_namespace_and_finalize_removes_it() {
     let cluster = Cluster::up(1, 1);
     let tools = Tools::new(&cluster, Release::New);
     cluster.apply(SHOP);
-    tools.kubectl("-n shop wait pod/idle --for condition=Ready --timeout 60s");
+    tools.kubectl(&format!(
+        "-n shop wait pod/idle --for condition=Ready {}",
+        timeout_flag(60)
+    ));
     let label = cluster.ctl(&[
         "label",
         "namespace/shop",
@@ -79,21 +75,35 @@ fn pod_security_confines_a_namespace_and_finalize_removes_it() {
         applied.stderr.contains("Warning: would violate PodSecurity"),
         "{applied:?}"
     );
-    wait_for_output(
-        &cluster,
-        &["-n", "shop", "why", "deployment/web"],
-        "violates PodSecurity",
+    assert_eq!(
+        cluster
+            .wait_for_output(
+                &["-n", "shop", "why", "deployment/web"],
+                &["violates PodSecurity"]
+            )
+            .code,
+        0
     );
-    wait_for_output(&cluster, &["-n", "shop", "events"], "FailedCreate");
+    assert_eq!(
+        cluster
+            .wait_for_output(&["-n", "shop", "events"], &["FailedCreate"])
+            .code,
+        0
+    );
 
     tools.kubectl("delete namespace shop --wait=false");
-    wait_for_output(&cluster, &["why", "namespace/shop"], "finalizer example.com/hold");
+    assert_eq!(
+        cluster
+            .wait_for_output(&["why", "namespace/shop"], &["finalizer example.com/hold"])
+            .code,
+        0
+    );
     tools.write(
         "shop.json",
         r#"{"apiVersion":"v1","kind":"Namespace","metadata":{"name":"shop"},"spec":{"finalizers":[]}}"#,
     );
     tools.kubectl("replace --raw /api/v1/namespaces/shop/finalize -f shop.json");
-    tools.kubectl("wait namespace/shop --for delete --timeout 60s");
+    tools.kubectl(&format!("wait namespace/shop --for delete {}", timeout_flag(60)));
 }
 
 #[test]
@@ -106,7 +116,7 @@ fn terminal_escapes_of_pods_and_annotations_are_not_printed() {
     }
     let cluster = Cluster::up(1, 1);
     cluster.apply(NOISY);
-    wait_for_output(&cluster, &["why", "pod/noisy"], "title");
+    assert_eq!(cluster.wait_for_output(&["why", "pod/noisy"], &["title"]).code, 0);
     for words in [
         &["why", "pod/noisy"][..],
         &["describe", "pod/noisy"],

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tests::tools::run_checked;
-use tests::{Release, Tools};
+use tests::{Release, Tools, timeout_flag};
 
 use super::{ALL_KINDS_MANIFEST, Check, deployment};
 
@@ -293,14 +293,17 @@ fn check_scale(tools: &Tools) {
         "Expected replicas to be 2, was 1",
     );
     // Without a timeout, kubectl does not retry, and fails if the status changes between its two requests.
-    tools.kubectl("scale deployment/scaled --current-replicas=1 --replicas=0 --timeout=50s");
+    tools.kubectl(&format!(
+        "scale deployment/scaled --current-replicas=1 --replicas=0 {}",
+        timeout_flag(50)
+    ));
     assert_eq!(tools.get("deployment scaled")["spec"]["replicas"], 0);
 }
 
 fn check_rollout(tools: &Tools) {
     let rolled_out = || {
         tools.assert_prints(
-            "rollout status deployment/rolled --timeout=50s",
+            &format!("rollout status deployment/rolled {}", timeout_flag(50)),
             "successfully rolled out",
         )
     };
@@ -333,11 +336,17 @@ fn check_rollout(tools: &Tools) {
 fn check_wait_and_delete(tools: &Tools) {
     tools.kubectl_with_input("apply -f -", &deployment("deleted", 1));
     tools.assert_prints(
-        "wait --for=condition=Available deployment/deleted --timeout=50s",
+        &format!(
+            "wait --for=condition=Available deployment/deleted {}",
+            timeout_flag(50)
+        ),
         "condition met",
     );
     tools.assert_prints(
-        "wait --for=jsonpath={.status.phase}=Running pod -l app=deleted --timeout=50s",
+        &format!(
+            "wait --for=jsonpath={{.status.phase}}=Running pod -l app=deleted {}",
+            timeout_flag(50)
+        ),
         "condition met",
     );
     tools.assert_fails(
@@ -347,7 +356,10 @@ fn check_wait_and_delete(tools: &Tools) {
     tools.assert_prints("delete deployment deleted --dry-run=server", "server dry run");
     // A foreground deletion waits until the pods are deleted.
     tools.assert_prints(
-        "delete deployment deleted --cascade=foreground --timeout=50s",
+        &format!(
+            "delete deployment deleted --cascade=foreground {}",
+            timeout_flag(50)
+        ),
         "deleted",
     );
     assert_eq!(tools.kubectl("get replicasets,pods -l app=deleted -o name"), "");
@@ -358,7 +370,7 @@ fn check_wait_and_delete(tools: &Tools) {
     deleting.wait_for_line("deleted");
     assert!(tools.get("configmap held")["metadata"]["deletionTimestamp"].is_string());
     tools.kubectl(r#"patch configmap held --type=merge -p {"metadata":{"finalizers":null}}"#);
-    tools.kubectl("wait --for=delete configmap/held --timeout=50s");
+    tools.kubectl(&format!("wait --for=delete configmap/held {}", timeout_flag(50)));
     tools.assert_fails("get configmap held", "NotFound");
 }
 
@@ -418,7 +430,10 @@ pub(crate) fn check_drain(tools: &Tools) {
         .spawn("drain node-1 --pod-selector=app=web")
         .wait_for_line("disruption budget");
     tools.kubectl("delete poddisruptionbudget web");
-    tools.assert_prints("drain node-1 --force --timeout=50s", "pod/echo evicted");
+    tools.assert_prints(
+        &format!("drain node-1 --force {}", timeout_flag(50)),
+        "pod/echo evicted",
+    );
     assert_eq!(
         tools.kubectl("get pods -A --field-selector=spec.nodeName=node-1 -o name"),
         ""

@@ -99,12 +99,6 @@ fn addresses(cluster: &Cluster, namespace: &str, name: &str, count: usize) -> Ve
     })
 }
 
-fn wait_for_diagnosis(cluster: &Cluster, target: &str, text: &str) {
-    wait_for(&format!("`{text}` from ctl why {target}"), MINUTE, || {
-        cluster.ctl(&["why", target]).stdout.contains(text).then_some(())
-    });
-}
-
 #[test]
 fn gateways_pass_the_equivalents_of_the_conformance_tests() {
     if !can_run(
@@ -154,11 +148,10 @@ fn gateway_shares_the_addresses_of_the_nodes_with_ingresses() {
     let cluster = Cluster::up(1, 2);
     install_crds(&cluster);
     cluster.apply(example("kind: HTTPRoute"));
-    wait_for_diagnosis(&cluster, "httproute/shop", "Service default/front does not exist");
-    wait_for_diagnosis(
-        &cluster,
+    cluster.wait_for_diagnosis("httproute/shop", &["Service default/front does not exist"]);
+    cluster.wait_for_diagnosis(
         "gateway/public",
-        "listener https: Secret default/shop-tls does not exist",
+        &["listener https: Secret default/shop-tls does not exist"],
     );
     let mut client = Client::new(&cluster);
     apply_all(&cluster, &[client.secret("default", "shop-tls")]);
@@ -172,7 +165,7 @@ fn gateway_shares_the_addresses_of_the_nodes_with_ingresses() {
         "b http://shop.example.com/cart => 301 | < location: https://shop.example.com/cart",
         "a http://other.test/ => 404",
     ]);
-    wait_for_diagnosis(&cluster, "httproute/shop", "nothing is wrong");
+    cluster.wait_for_diagnosis("httproute/shop", &["nothing is wrong"]);
 
     an_ingress_keeps_its_host(&cluster, &client);
     a_gateway_shares_its_hosts_only_with_consent(&cluster, &client);
@@ -180,7 +173,7 @@ fn gateway_shares_the_addresses_of_the_nodes_with_ingresses() {
 
     let balancer = "{apiVersion: v1, kind: Service, metadata: {name: late}, spec: {type: LoadBalancer, ports: [{port: 80}]}}";
     cluster.apply(balancer);
-    wait_for_diagnosis(&cluster, "service/late", "taken by gateway apps/guest");
+    cluster.wait_for_diagnosis("service/late", &["taken by gateway apps/guest"]);
 }
 
 fn an_ingress_keeps_its_host(cluster: &Cluster, client: &Client) {
@@ -207,14 +200,13 @@ fn an_ingress_keeps_its_host(cluster: &Cluster, client: &Client) {
         "a http://free.test/app/login => 302",
         "a http://site.test/app/login => apps/one",
     ]);
-    wait_for_diagnosis(
-        cluster,
+    cluster.wait_for_diagnosis(
         "httproute/exact",
-        "Ingress apps/site receives the requests for site.test",
+        &["Ingress apps/site receives the requests for site.test"],
     );
     cluster.ctl_ok(&["delete", "ingress/site", "-n", "apps"]);
     client.expect(&["a http://site.test/app/login => 302"]);
-    wait_for_diagnosis(cluster, "httproute/exact", "nothing is wrong");
+    cluster.wait_for_diagnosis("httproute/exact", &["nothing is wrong"]);
 }
 
 fn a_gateway_shares_its_hosts_only_with_consent(cluster: &Cluster, client: &Client) {
@@ -252,9 +244,9 @@ fn network_policies_apply(cluster: &Cluster, client: &Client) {
         ));
     };
     policy("");
-    wait_for_diagnosis(cluster, "httproute/shop", "blocks the ingress controller");
+    cluster.wait_for_diagnosis("httproute/shop", &["blocks the ingress controller"]);
     policy("{from: [{namespaceSelector: {matchLabels: {bulkhead.io/ingress-controller: 'true'}}}]}");
-    wait_for_diagnosis(cluster, "httproute/shop", "nothing is wrong");
+    cluster.wait_for_diagnosis("httproute/shop", &["nothing is wrong"]);
     client.expect(&[
         "a https://shop.example.com/ => 200",
         "b https://shop.example.com/ => 200",

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tests::cluster::{run, string_at};
-use tests::{Cluster, SetOnDrop, can_run, kernel, leaks, wait_for};
+use tests::{Cluster, SetOnDrop, can_run, kernel, leaks, patient_seconds, timeout_flag, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOST: &str = "hello.example.com";
@@ -165,7 +165,14 @@ impl Drop for KeepAliveConnection {
 fn curl(node: &str, scheme: &str, path: &str, more: &[&str]) -> (i32, String) {
     let port = if scheme == "https" { 443 } else { 80 };
     let output = run(Command::new("curl")
-        .args(["-sS", "--max-time", "10", "-w", " %{http_code}", "--resolve"])
+        .args([
+            "-sS",
+            "--max-time",
+            &patient_seconds(10),
+            "-w",
+            " %{http_code}",
+            "--resolve",
+        ])
         .arg(format!("{HOST}:{port}:{node}"))
         .args(more)
         .arg(format!("{scheme}://{HOST}{path}")));
@@ -218,7 +225,7 @@ fn connection_survives_rollout_certificate_change_and_agent_restart() {
         });
         let _ends = SetOnDrop(&stop);
         cluster.ctl_ok(&["rollout", "restart", "deployment/web"]);
-        cluster.ctl_ok(&["rollout", "status", "deployment/web", "--timeout", "60s"]);
+        cluster.ctl_ok(&["rollout", "status", "deployment/web", &timeout_flag(60)]);
         let second = apply_certificate(&cluster, 2);
         wait_for("the new certificate", MINUTE, || {
             let (code, _) = curl(

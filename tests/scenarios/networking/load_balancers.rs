@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::{run, string_at};
-use tests::{Cluster, Output, can_run, machine, wait_for};
+use tests::{Cluster, Output, can_run, machine, patient, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
@@ -221,7 +221,7 @@ fn connect(address: &str, port: u16, limit: Duration) -> io::Result<TcpStream> {
         &SocketAddr::new(address.parse().expect("an address"), port),
         limit,
     )?;
-    stream.set_read_timeout(Some(MINUTE / 4))?;
+    stream.set_read_timeout(Some(patient(MINUTE / 4)))?;
     Ok(stream)
 }
 

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use tests::cluster::string_at;
-use tests::{Cluster, can_run, wait_for};
+use tests::{Cluster, can_run, patient_seconds, wait_for};
 
 /// A server on each node behind a Service. Policies deny all traffic except from pods labelled `is: friend` to the servers.
 const PROTECTED_SERVERS: &str = r#"
@@ -54,19 +54,17 @@ spec:
 /// Returns a pod that requests the server once, immediately after its start. It also reaches DNS over UDP and TCP, which no policy
 /// mentions.
 fn client_pod(name: &str, node: &str, is: &str) -> String {
+    // A blocked client waits for the whole timeout.
+    let seconds = if is == "friend" {
+        patient_seconds(2)
+    } else {
+        "2".to_owned()
+    };
     format!(
         "---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{is: {is}}}}}\nspec:\n  restartPolicy: Never\n  \
          terminationGracePeriodSeconds: 1\n  nodeSelector: {{kubernetes.io/hostname: {node}}}\n  containers:\n  - name: main\n    image: hello:1\n    \
-         command: [sh, -c, 'timeout 2 wget -q -O - http://server:8000/ && nc -w 2 10.96.0.10 53 </dev/null || exit 1']\n"
+         command: [sh, -c, 'timeout {seconds} wget -q -O - http://server:8000/ && nc -w 2 10.96.0.10 53 </dev/null || exit 1']\n"
     )
-}
-
-/// Waits until a client pod has finished, and returns its phase.
-fn wait_for_final_phase(cluster: &Cluster, name: &str) -> String {
-    wait_for("the client pod to finish", Duration::from_secs(30), || {
-        let phase = string_at(&cluster.get(&format!("pod/{name}")), "/status/phase");
-        matches!(phase.as_str(), "Succeeded" | "Failed").then_some(phase)
-    })
 }
 
 #[test]
@@ -93,7 +91,7 @@ fn policies_apply_from_a_pods_first_packet() {
         for (name, _, is) in &all {
             let wanted = if *is == "friend" { "Succeeded" } else { "Failed" };
             assert_eq!(
-                wait_for_final_phase(&cluster, name),
+                cluster.wait_for_final_phase(name),
                 wanted,
                 "{name}: {}",
                 cluster.ctl_ok(&["logs", name])

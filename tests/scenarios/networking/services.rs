@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tests::cluster::{run, string_at};
-use tests::{Cluster, ImageRoot, can_run, kernel, machine, wait_for};
+use tests::{Cluster, ImageRoot, can_run, kernel, machine, patient, wait_for};
 
 /// The response of the shop's front end when it has reached its backends.
 const SHOP_PAGE: &str = "apples: 12\npears: 7";
@@ -158,7 +158,7 @@ spec:
 /// Sends `bytes`, half-closes the connection, and returns the response.
 fn round_trip(port: u16, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+    stream.set_read_timeout(Some(patient(Duration::from_secs(20))))?;
     let mut answer = Vec::new();
     std::thread::scope(|scope| {
         let mut sending = stream.try_clone()?;

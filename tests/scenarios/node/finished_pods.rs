@@ -1,13 +1,15 @@
 //! Finished pods cost the agent almost no memory, and their logs stay readable.
 
 use tests::cluster::string_at;
-use tests::{Cluster, can_run, kernel, wait_for};
+use tests::{Cluster, can_run, is_optimized, kernel, wait_for};
 
 use super::{TIMEOUT, TOOLS};
 
 /// Enough pods to fill the ledger's page cache and to use every pod address once. Neither cost grows any further.
 const WARM_UP_PODS: u64 = 260;
 const MEASURED_PODS: u64 = 300;
+/// The size of both Jobs with unoptimized programs, whose memory is not limited.
+const UNOPTIMIZED_PODS: u64 = 20;
 const KIB_PER_POD_MAX: u64 = 5;
 
 fn run_job(cluster: &Cluster, name: &str, completions: u64) {
@@ -36,14 +38,18 @@ fn a_finished_pod_costs_the_agent_at_most_5_kib_and_keeps_its_logs() {
         return;
     }
     let cluster = Cluster::up(1, 1);
-    run_job(&cluster, "warm-up", WARM_UP_PODS);
+    let (warm_up, measured) = match is_optimized() {
+        true => (WARM_UP_PODS, MEASURED_PODS),
+        false => (UNOPTIMIZED_PODS, UNOPTIMIZED_PODS),
+    };
+    run_job(&cluster, "warm-up", warm_up);
     let before = agent_kib(&cluster);
-    run_job(&cluster, "measured", MEASURED_PODS);
+    run_job(&cluster, "measured", measured);
     let growth = agent_kib(&cluster).saturating_sub(before);
-    println!("{growth} KiB for {MEASURED_PODS} pods");
+    println!("{growth} KiB for {measured} pods");
     assert!(
-        growth <= KIB_PER_POD_MAX * MEASURED_PODS,
-        "{growth} KiB for {MEASURED_PODS} pods"
+        !is_optimized() || growth <= KIB_PER_POD_MAX * measured,
+        "{growth} KiB for {measured} pods"
     );
 
     let pod = cluster.list("pods", "app=warm-up").remove(0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tests::cluster::string_at;
 use tests::registry::{self, Layout, Registry, run_successfully as run};
-use tests::{Cluster, ImageRoot, PowerCut, SmallDisk, can_run, wait_for};
+use tests::{Cluster, ImageRoot, PowerCut, SmallDisk, can_run, patient, wait_for};
 
 const TOOLS: &[&str] = &[
     "ip",
@@ -393,7 +393,7 @@ fn an_image_is_intact_after_a_power_cut_at_the_end_of_its_pull() {
     let index = Path::new(&data).join("node-1/data/images.json");
     cluster.apply(&pod("files", &format!("{}/files:1", registry.host)));
     let cut = PowerCut::after(&cluster, &["node-1"], || {
-        let end = std::time::Instant::now() + Duration::from_secs(60);
+        let end = std::time::Instant::now() + patient(Duration::from_secs(60));
         while !index.exists() {
             assert!(std::time::Instant::now() < end, "the pull did not finish");
             std::thread::yield_now();

@@ -7,7 +7,7 @@ use std::path::Path;
 use tests::cluster::string_at;
 use tests::{Cluster, can_run, wait_for};
 
-use super::{TIMEOUT, TOOLS, data_dir, pod, wait_for_field};
+use super::{TIMEOUT, TOOLS, data_dir, pod};
 
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
                      spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}\n";
@@ -76,7 +76,7 @@ fn a_damaged_ledger_is_rebuilt_without_restarting_or_repeating_any_container() {
         MOUNT,
         "echo once | tee -a /data/runs",
     ));
-    wait_for_field(&cluster, "pod/once", "/status/phase", "Succeeded");
+    cluster.wait_for_field("pod/once", "/status/phase", "Succeeded");
     let processes = cluster.container_pids(&web);
     let ledger = data_dir(&cluster).join("ledger.redb");
     let mut pods = vec!["web"];

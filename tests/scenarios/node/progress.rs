@@ -7,7 +7,7 @@ use std::sync::{Arc, RwLock};
 use std::{fs, thread};
 
 use tests::registry::{self, Layout, Registry, run_successfully};
-use tests::{Cluster, can_run, machine, wait_for};
+use tests::{Cluster, can_run, machine, timeout_flag, wait_for};
 
 use super::TIMEOUT;
 
@@ -67,7 +67,7 @@ fn stalled_pull_and_slow_drain_report_their_progress_on_standard_error() {
 
     let manifest = "{apiVersion: v1, kind: Pod, metadata: {name: big}, spec: {terminationGracePeriodSeconds: 0, \
                     containers: [{name: main, image: 'registry.test/big:1', command: [sleep, '600']}]}}";
-    let mut apply = cluster.command(&["apply", "--wait", "--timeout=60s", "-f"]);
+    let mut apply = cluster.command(&["apply", "--wait", &timeout_flag(60), "-f"]);
     apply.arg(cluster.write_file("big.yaml", manifest));
     let mut apply = apply
         .stdout(Stdio::piped())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tests::{Cluster, can_run, kernel, wait_for};
+use tests::{Cluster, can_run, kernel, timeout_flag, wait_for};
 
 /// The numbers of the kernel objects and files that pods use.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,8 +86,7 @@ fn creating_and_deleting_200_pods_leaks_no_resources() {
             "deployment/many",
             "--cascade",
             "foreground",
-            "--timeout",
-            "2m",
+            &timeout_flag(120),
         ]);
         wait_for("no pods", Duration::from_secs(120), || {
             cluster.list("pods", "app=many").is_empty().then_some(())

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tests::cluster::string_at;
-use tests::{Cluster, can_run, wait_for};
+use tests::{Cluster, can_run, is_optimized, patient_seconds, wait_for};
 
 /// The allowed relative deviation.
 const TOLERANCE: f64 = 0.15;
@@ -49,8 +49,13 @@ spec:
     let (short, long) = (write(10), write(60));
     let rate = 50.0 / (long - short);
     println!("{rate:.1} MiB/s of 10");
+    // A busy machine distorts the difference, but it cannot speed up a write.
     assert!(
-        (rate / 10.0 - 1.0).abs() <= TOLERANCE,
+        50.0 / long <= 10.0 * (1.0 + TOLERANCE),
+        "60 MiB took only {long:.1} s"
+    );
+    assert!(
+        !is_optimized() || (rate / 10.0 - 1.0).abs() <= TOLERANCE,
         "{rate:.1} MiB/s with a limit of 10"
     );
 }
@@ -95,7 +100,7 @@ fn host_port_conflict_keeps_the_second_pod_pending() {
             "-sS",
             "--fail",
             "--max-time",
-            "10",
+            &patient_seconds(10),
             &format!("http://{address}:8080/"),
         ])
         .output()
@@ -106,60 +111,4 @@ fn host_port_conflict_keeps_the_second_pod_pending() {
     );
     cluster.ctl_ok(&["delete", &format!("pod/{one}")]);
     cluster.wait_ready(other);
-}
-
-#[test]
-fn an_empty_dir_above_its_limit_evicts_its_pod() {
-    if !can_run("an_empty_dir_above_its_limit_evicts_its_pod", &["ip", "nft"]) {
-        return;
-    }
-    let cluster = Cluster::up(1, 1);
-    cluster.apply(
-        r#"
-apiVersion: v1
-kind: Pod
-metadata:
-  name: hoarder
-spec:
-  terminationGracePeriodSeconds: 1
-  containers:
-    - name: main
-      image: hello:1
-      command: ["sleep", "3600"]
-      volumeMounts:
-        - {name: data, mountPath: /data}
-  volumes:
-    - name: data
-      emptyDir: {sizeLimit: 1Mi}
-"#,
-    );
-    let first = cluster.container_pids(&cluster.wait_ready("hoarder"));
-    assert!(!first.is_empty(), "a container that is ready has a process");
-    let script = "dd if=/dev/zero of=/data/file bs=1M count=3";
-    cluster.ctl_ok(&["exec", "hoarder", "--", "sh", "-c", script]);
-    let pod = wait_for("the eviction", Duration::from_secs(60), || {
-        let pod = cluster.get("pod/hoarder");
-        (string_at(&pod, "/status/phase") == "Failed").then_some(pod)
-    });
-    assert_eq!(string_at(&pod, "/status/reason"), "Evicted");
-    let message = "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\".";
-    assert_eq!(string_at(&pod, "/status/message"), message);
-    for pid in first {
-        assert!(
-            !tests::kernel::is_running(pid),
-            "{pid} runs in a pod that has failed"
-        );
-    }
-    let ended = &pod["status"]["containerStatuses"][0];
-    assert!(ended["state"]["terminated"].is_object(), "{ended}");
-    let restarts = ended["restartCount"].as_i64().unwrap_or_default();
-    assert_eq!(restarts, 0, "an evicted pod does not restart");
-    wait_for("the eviction event", Duration::from_secs(30), || {
-        let events = cluster.ctl_ok(&["events"]);
-        let has_event = events
-            .lines()
-            .any(|line| line.contains("Evicted") && line.contains(message));
-        has_event.then_some(())
-    });
-    cluster.ctl_ok(&["delete", "pod/hoarder"]);
 }

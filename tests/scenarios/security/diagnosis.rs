@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tests::cluster::{run, string_at};
+use tests::cluster::run;
 use tests::{Cluster, ImageRoot, can_run, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -137,27 +137,9 @@ fn import_tools(cluster: &Cluster) {
     cluster.ctl_ok(&["image", "import", &archive.display().to_string(), "tools:1"]);
 }
 
-/// Waits until the explanation of an object contains all parts, and returns it.
-#[track_caller]
-pub(super) fn wait_for_explanation(cluster: &Cluster, target: &str, parts: &[&str]) -> String {
-    let began = std::time::Instant::now();
-    wait_for("the explanation", 2 * TIMEOUT, || {
-        let why = cluster.ctl(&["why", target]).stdout;
-        let is_complete = parts.iter().all(|part| why.contains(part));
-        assert!(
-            is_complete || began.elapsed() < TIMEOUT,
-            "{target} lacks {parts:?}:\n{why}"
-        );
-        is_complete.then_some(why)
-    })
-}
-
-fn wait_for_phase(cluster: &Cluster, name: &str, expected: &str) {
+fn assert_final_phase(cluster: &Cluster, name: &str, expected: &str) {
     let target = format!("pod/{name}");
-    let phase = wait_for("the pod to finish", TIMEOUT, || {
-        let phase = string_at(&cluster.get(&target), "/status/phase");
-        ["Succeeded", "Failed"].contains(&phase.as_str()).then_some(phase)
-    });
+    let phase = cluster.wait_for_final_phase(name);
     assert_eq!(phase, expected, "{}", cluster.ctl(&["why", &target]).stdout);
 }
 
@@ -185,8 +167,8 @@ fn each_isolation_layer_is_named_with_a_change_that_works() {
         expected,
     } in &FAILURES
     {
-        wait_for_phase(&cluster, name, "Failed");
-        let why = wait_for_explanation(&cluster, &format!("pod/{name}"), expected);
+        assert_final_phase(&cluster, name, "Failed");
+        let why = cluster.wait_for_diagnosis(&format!("pod/{name}"), expected);
         assert!(
             why.contains(&format!("error: pod/{name}: {}", expected[0])),
             "{why}"
@@ -198,7 +180,7 @@ fn each_isolation_layer_is_named_with_a_change_that_works() {
         ));
     }
     for failure in &FAILURES {
-        wait_for_phase(&cluster, &format!("{}-fixed", failure.name), "Succeeded");
+        assert_final_phase(&cluster, &format!("{}-fixed", failure.name), "Succeeded");
     }
     check_running_pods(&cluster);
     check_evidence_survives_the_agent(&cluster);
@@ -227,13 +209,9 @@ fn start_running_pods(cluster: &Cluster) {
 }
 
 fn check_running_pods(cluster: &Cluster) {
-    wait_for_explanation(
-        cluster,
-        "pod/throttled",
-        &["CPUThrottled", "limit of 50m", "nr_throttled"],
-    );
-    wait_for_explanation(cluster, "pod/excessive", &["--pids-limit-max"]);
-    let why = wait_for_explanation(cluster, "pod/flood", &["5000 calls of io_uring_setup", "Fine"]);
+    cluster.wait_for_diagnosis("pod/throttled", &["CPUThrottled", "limit of 50m", "nr_throttled"]);
+    cluster.wait_for_diagnosis("pod/excessive", &["--pids-limit-max"]);
+    let why = cluster.wait_for_diagnosis("pod/flood", &["5000 calls of io_uring_setup", "Fine"]);
     assert!(!why.contains("error:"), "{why}");
 
     wait_for("the output", TIMEOUT, || {
@@ -243,12 +221,12 @@ fn check_running_pods(cluster: &Cluster) {
             .contains("/tmp/a")
             .then_some(())
     });
-    let why = wait_for_explanation(cluster, "pod/healthy", &["Fine"]);
+    let why = cluster.wait_for_diagnosis("pod/healthy", &["Fine"]);
     assert_eq!(why.lines().count(), 1, "{why}");
     // An exec process has its own filter, and a program that cannot be executed writes nothing to the log.
     assert_ne!(cluster.ctl(&["exec", "healthy", "--", "hostname", "a"]).code, 0);
     assert_ne!(cluster.ctl(&["exec", "healthy", "--", PING]).code, 0);
-    wait_for_explanation(cluster, "pod/healthy", &["1 call of sethostname", "NET_RAW"]);
+    cluster.wait_for_diagnosis("pod/healthy", &["1 call of sethostname", "NET_RAW"]);
     assert!(
         cluster
             .ctl_ok(&["inspect", "pod/healthy"])
@@ -259,10 +237,9 @@ fn check_running_pods(cluster: &Cluster) {
 fn check_evidence_survives_the_agent(cluster: &Cluster) {
     cluster.kill("node-1");
     cluster.bring_up();
-    wait_for_explanation(cluster, "pod/flood", &["5000 calls of io_uring_setup"]);
-    wait_for_explanation(cluster, "pod/ping", &["error: pod/ping: MissingCapability"]);
-    wait_for_explanation(
-        cluster,
+    cluster.wait_for_diagnosis("pod/flood", &["5000 calls of io_uring_setup"]);
+    cluster.wait_for_diagnosis("pod/ping", &["error: pod/ping: MissingCapability"]);
+    cluster.wait_for_diagnosis(
         "pod/looping",
         &["CrashLoopBackOff", "error: pod/looping: SyscallDenied"],
     );

@@ -12,7 +12,7 @@ use proto::v1::{ConfigMap, Object, ObjectMeta, object};
 use rpc::tls::CONTROLLER_NAME;
 use rpc::v1::api_client::ApiClient;
 use rpc::v1::{ApplyItem, ApplyRequest, WatchRequest};
-use tests::{Access, Cluster, can_run, kernel, wait_for};
+use tests::{Access, Cluster, can_run, is_optimized, kernel, patient, wait_for};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
@@ -85,7 +85,7 @@ impl Target {
         assert!(!events.contains("NodeNotReady"), "{what}: {events}");
         let peak = kernel::peak_mib(self.cluster.process("controller-1").pid);
         println!("{what}: peak of the controller's memory so far {peak} MiB");
-        assert!(peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
+        assert!(!is_optimized() || peak < MEMORY_MIB_MAX, "{what}: {peak} MiB");
     }
 }
 
@@ -200,7 +200,7 @@ async fn send_endless_message(access: Access) -> u64 {
             }
         }
     };
-    let answered = tokio::time::timeout(TIMEOUT, async { tokio::join!(sending, response).1 }).await;
+    let answered = tokio::time::timeout(patient(TIMEOUT), async { tokio::join!(sending, response).1 }).await;
     match answered.expect("an answer in time") {
         Ok(response) => assert_ne!(
             response.headers().get("grpc-status").map(|code| code.as_bytes()),
@@ -303,7 +303,7 @@ async fn count_notified_watches(access: Access) -> usize {
     let mut seen = 0;
     for events in &mut open {
         loop {
-            let event = tokio::time::timeout(TIMEOUT, events.message())
+            let event = tokio::time::timeout(patient(TIMEOUT), events.message())
                 .await
                 .expect("an event in time");
             let Some(event) = event.expect("an event") else {

@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::string_at;
-use tests::{Cluster, ImageRoot, can_run, machine, wait_for};
+use tests::{Cluster, ImageRoot, can_run, machine, timeout_flag, wait_for};
 
-use super::diagnosis::wait_for_explanation;
 use crate::databases::postgres;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -109,7 +108,7 @@ fn import_servers(cluster: &Cluster) {
 }
 
 fn wait_for_rollout(cluster: &Cluster, target: &str) {
-    let rollout = cluster.ctl(&["rollout", "status", target, "--timeout", "120s"]);
+    let rollout = cluster.ctl(&["rollout", "status", target, &timeout_flag(120)]);
     assert_eq!(rollout.code, 0, "{}", cluster.ctl(&["why", target]).stdout);
 }
 
@@ -144,7 +143,7 @@ fn learn_and_enforce(cluster: &Cluster, server: &Server, native: &BTreeSet<&str>
         assert!(output.contains(server.response), "{name}: {output}");
     };
     wait_for_rollout(cluster, &target);
-    cluster.ctl_ok(&["seccomp", "learn", &target, "--for", "0s", "--timeout", "120s"]);
+    cluster.ctl_ok(&["seccomp", "learn", &target, "--for", "0s", &timeout_flag(120)]);
     // In audit mode, the filter allows or records exactly the calls of the default profile.
     let default = allowed_syscalls(cluster, &pod, native);
     use_server();
@@ -223,7 +222,7 @@ fn check_unlisted_calls(cluster: &Cluster) {
         "SyscallDenied",
         "1 call of sethostname",
     ];
-    wait_for_explanation(cluster, "sts/shell", &parts);
+    cluster.wait_for_diagnosis("sts/shell", &parts);
 }
 
 #[test]

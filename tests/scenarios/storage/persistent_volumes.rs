@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tests::cluster::string_at;
-use tests::{Cluster, can_run, wait_for};
+use tests::{Cluster, can_run, timeout_flag, wait_for};
 
 /// Each pod appends a line to its volume when it starts.
 const STATEFUL_SET: &str = "
@@ -66,7 +66,7 @@ fn stateful_set_data_persists_until_its_claim_is_deleted() {
     assert_eq!(rows(&cluster, "db-1", 1), ["db-1 one"]);
 
     cluster.apply(&STATEFUL_SET.replace("RELEASE", "two"));
-    cluster.ctl_ok(&["rollout", "status", "sts/db", "--timeout", "60s"]);
+    cluster.ctl_ok(&["rollout", "status", "sts/db", &timeout_flag(60)]);
     assert_eq!(rows(&cluster, "db-0", 2), ["db-0 one", "db-0 two"]);
 
     // Kill the agent while the pod is terminating. The restarted agent completes the replacement.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tests::cluster::string_at;
-use tests::{Cluster, ImageRoot, can_run, machine, wait_for};
+use tests::{Cluster, ImageRoot, can_run, machine, timeout_flag, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -110,7 +110,7 @@ fn daemon_set_runs_a_pod_on_every_node_including_new_ones() {
     });
 
     cluster.apply(&manifest(2, &logs));
-    cluster.ctl_ok(&["rollout", "status", "ds/shipper", "--timeout", "60s"]);
+    cluster.ctl_ok(&["rollout", "status", "ds/shipper", &timeout_flag(60)]);
     let second = cluster.wait_all_ready("app=shipper", 3, MINUTE);
     assert!(
         pod_names(&second)
@@ -123,7 +123,7 @@ fn daemon_set_runs_a_pod_on_every_node_including_new_ones() {
             .starts_with("revision 2 on node-")
     );
     cluster.ctl_ok(&["rollout", "undo", "ds/shipper"]);
-    cluster.ctl_ok(&["rollout", "status", "ds/shipper", "--timeout", "60s"]);
+    cluster.ctl_ok(&["rollout", "status", "ds/shipper", &timeout_flag(60)]);
     assert!(
         cluster
             .ctl_ok(&["logs", "ds/shipper"])
@@ -273,7 +273,7 @@ fn rsyslog_daemon_set_loses_no_line_during_a_rolling_update() {
     all_arrives();
     let first = pod_names(&cluster.wait_all_ready("app=rsyslog", 3, MINUTE));
     cluster.ctl_ok(&["rollout", "restart", "ds/rsyslog"]);
-    cluster.ctl_ok(&["rollout", "status", "ds/rsyslog", "--timeout", "60s"]);
+    cluster.ctl_ok(&["rollout", "status", "ds/rsyslog", &timeout_flag(60)]);
     let second = pod_names(&cluster.wait_all_ready("app=rsyslog", 3, MINUTE));
     assert!(second.iter().all(|name| !first.contains(name)), "{second:?}");
     all_arrives();

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use tests::cluster::{run, string_at};
-use tests::{Cluster, can_run, wait_for};
+use tests::{Cluster, can_run, timeout_flag, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const NODES: [&str; 2] = ["10.89.0.11", "10.89.0.12"];
@@ -107,8 +107,7 @@ fn store_example_works_under_network_policies() {
             "-n",
             "store",
             &format!("deployment/{part}"),
-            "--timeout",
-            "1m",
+            &timeout_flag(60),
         ]);
     }
     for node in NODES {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tests::cluster::{Output, string_at};
-use tests::{Cluster, SetOnDrop, can_run, wait_for};
+use tests::{Cluster, SetOnDrop, can_run, patient, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The ingress port of a development cluster's first node.
@@ -219,10 +219,9 @@ impl<'a> App<'a> {
     }
 
     fn wait_for_phase(&self, phase: &str) {
-        wait_for(&format!("{} to be {phase}", self.name), TIMEOUT, || {
-            let deployment = self.cluster.get(&format!("deployment/{}", self.name));
-            (string_at(&deployment, "/status/rollout/phase") == phase).then_some(())
-        });
+        let target = format!("deployment/{}", self.name);
+        self.cluster
+            .wait_for_field(&target, "/status/rollout/phase", phase);
     }
 
     /// Returns the names of the ready pods.
@@ -236,7 +235,7 @@ impl<'a> App<'a> {
     fn request(&self) -> Result<(), String> {
         let exchange = || {
             let mut stream = TcpStream::connect(INGRESS)?;
-            stream.set_read_timeout(Some(TIMEOUT))?;
+            stream.set_read_timeout(Some(patient(TIMEOUT)))?;
             write!(
                 stream,
                 "GET / HTTP/1.0\r\nHost: {}.example.com\r\n\r\n",

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tests::cluster::{run, string_at};
-use tests::{Cluster, can_run, kernel, wait_for};
+use tests::{Cluster, can_run, kernel, patient_seconds, wait_for};
 
 const TOOLS: &[&str] = &["ip", "nft"];
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -84,7 +84,7 @@ fn patch_by_rest(cluster: &Cluster, name: &str, patch: &Value) -> Value {
         "--noproxy",
         "*",
         "--max-time",
-        "20",
+        &patient_seconds(20),
         "-X",
         "PATCH",
         "-d",

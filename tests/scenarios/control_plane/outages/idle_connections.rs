@@ -12,7 +12,7 @@ use rpc::v1::MembersRequest;
 use rpc::v1::api_client::ApiClient;
 use tests::cluster::run;
 use tests::memory_cap::MemoryCap;
-use tests::{Access, Cluster, can_run, wait_for};
+use tests::{Access, Cluster, can_run, patient, wait_for};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -109,7 +109,7 @@ fn get(address: SocketAddr, tls: Option<ClientConfig>) -> std::io::Result<[u8; 1
         stream.read_exact(&mut status).map(|()| status)
     }
     let stream = std::net::TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(Duration::from_secs(4)))?;
+    stream.set_read_timeout(Some(patient(Duration::from_secs(4))))?;
     let Some(mut tls) = tls else {
         return exchange(stream);
     };

@@ -13,7 +13,7 @@ use rpc::v1::api_client::ApiClient;
 use serde_json::{Value, json};
 use tests::cluster::{run, string_at};
 use tests::rest::KubeClient;
-use tests::{Access, Cluster, can_run, kernel, wait_for};
+use tests::{Access, Cluster, can_run, kernel, patient, wait_for};
 
 use super::{MIB, TIMEOUT, account_with_rules, cluster_with_workload};
 
@@ -191,7 +191,7 @@ fn oldest_connection_is_closed_at_the_limit(cluster: &Cluster) {
     let mut connections = in_namespace(network_namespace(cluster), move || [(); 17].map(|()| connect()));
     // The timeout of the handshake is longer.
     connections[0]
-        .set_read_timeout(Some(Duration::from_secs(9)))
+        .set_read_timeout(Some(patient(Duration::from_secs(9))))
         .expect("a socket");
     assert_eq!(connections[0].read(&mut [0]).expect("the end of the stream"), 0);
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tests::cluster::string_at;
 use tests::rest::{KubeClient, PatchType};
-use tests::{Access, Cluster, wait_for};
+use tests::{Access, Cluster, assert_faster_than, wait_for};
 
 use super::server::{PodServer, Received, response, tls_config};
 use super::{CORE, Check, create_service, start_pod, user_with_rule};
@@ -193,7 +193,7 @@ fn server_that_is_down_blocks_nothing_else(cluster: &Cluster, api: &KubeClient) 
     assert_eq!(discovered(api, "flaky.example.com")["freshness"], "Stale");
     api.get("/apis/flaky.example.com/v1")
         .fails(503, "v1.flaky.example.com");
-    assert!(began.elapsed() < MINUTE / 2);
+    assert_faster_than("the rejection", began.elapsed(), MINUTE / 2);
     assert!(
         cluster
             .ctl(&["why", "apiservice/v1.flaky.example.com"])

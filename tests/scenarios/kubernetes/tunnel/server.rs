@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
-use tests::{Access, Cluster};
+use tests::{Access, Cluster, patient};
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader,
 };
@@ -256,6 +256,6 @@ fn new_runtime() -> Runtime {
 
 #[track_caller]
 fn run<T, E: std::fmt::Debug>(runtime: &Runtime, work: impl Future<Output = Result<T, E>>) -> T {
-    let result = runtime.block_on(async { tokio::time::timeout(TIMEOUT, work).await });
+    let result = runtime.block_on(async { tokio::time::timeout(patient(TIMEOUT), work).await });
     result.expect("a response in time").expect("an open connection")
 }

@@ -37,19 +37,6 @@ fn create_service(setup: &Setup, name: &str) {
         .ok();
 }
 
-/// Waits until `ctl why` prints all of the strings.
-#[track_caller]
-fn wait_for_diagnosis(setup: &Setup, target: &str, wanted: &[&str]) {
-    wait_for(
-        &format!("{wanted:?} from ctl why {target}"),
-        Duration::from_secs(60),
-        || {
-            let why = setup.cluster.ctl(&["-n", setup.namespace, "why", target]).stdout;
-            wanted.iter().all(|text| why.contains(text)).then_some(())
-        },
-    );
-}
-
 fn injector_behind_a_service_reaches_every_workload(setup: &Setup) {
     let api = &setup.api;
     let backend = setup.run_pod("injector");
@@ -153,7 +140,10 @@ fn denial_is_reported_and_retried(setup: &Setup) {
         .ok();
     let message = r#"admission webhook "door.example.com" denied the request: closed today"#;
     for target in ["deployment/web", "statefulset/store"] {
-        wait_for_diagnosis(setup, target, &[message, "validatingwebhookconfiguration/denied"]);
+        setup.cluster.wait_for_output(
+            &["-n", setup.namespace, "why", target],
+            &[message, "validatingwebhookconfiguration/denied"],
+        );
     }
     let has_failure = |it: &Value| it["status"]["conditions"].to_string().contains("ReplicaFailure");
     api.wait_until(&setup.apps("deployments/web"), has_failure);
@@ -206,8 +196,14 @@ fn mutation_cannot_detach_a_pod_or_evade_pod_security(setup: &Setup) {
     ] {
         api.post(&setup.apps("deployments"), &deployment).ok();
     }
-    wait_for_diagnosis(setup, "deployment/relabelled", &["no longer match the selector"]);
-    wait_for_diagnosis(setup, "deployment/raised", &["violates PodSecurity"]);
+    setup.cluster.wait_for_output(
+        &["-n", setup.namespace, "why", "deployment/relabelled"],
+        &["no longer match the selector"],
+    );
+    setup.cluster.wait_for_output(
+        &["-n", setup.namespace, "why", "deployment/raised"],
+        &["violates PodSecurity"],
+    );
     api.wait_until(&setup.apps("deployments/lowered"), |it| {
         it["status"]["replicas"] == 1
     });
@@ -234,7 +230,9 @@ fn webhook_that_blocks_its_own_pods_is_named(setup: &Setup) {
         "no endpoints available",
         "blocks its own pods",
     ];
-    wait_for_diagnosis(setup, "deployment/hook", &wanted);
+    setup
+        .cluster
+        .wait_for_output(&["-n", setup.namespace, "why", "deployment/hook"], &wanted);
     setup.remove_webhooks();
     setup.api.wait_until(&setup.apps("deployments/hook"), |it| {
         it["status"]["replicas"] == 1

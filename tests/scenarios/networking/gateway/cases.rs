@@ -9,8 +9,8 @@ use std::time::Instant;
 use rcgen::{CertifiedKey, KeyPair};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tests::Cluster;
 use tests::cluster::run;
+use tests::{Cluster, patient, patient_seconds};
 use tokio::runtime::Runtime;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
@@ -164,7 +164,11 @@ impl Client {
                 true => pending = requests.to_vec(),
                 false => pending = failed,
             }
-            assert!(reports.is_empty() || waited < MINUTE, "\n{}", reports.join("\n"));
+            assert!(
+                reports.is_empty() || waited < patient(MINUTE),
+                "\n{}",
+                reports.join("\n")
+            );
         }
     }
 
@@ -203,7 +207,7 @@ impl Client {
         curl.args([
             "-sSi",
             "--max-time",
-            "10",
+            &patient_seconds(10),
             "--connect-to",
             &format!("::{address}:"),
         ]);
@@ -230,7 +234,7 @@ async fn call(address: &str, url: &str, options: &[&str], count: usize) -> anyho
     let url: http::Uri = url.parse()?;
     let origin = format!("http://{}", url.host().unwrap_or_default()).parse()?;
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?.origin(origin);
-    let mut client = tonic::client::Grpc::new(endpoint.timeout(MINUTE).connect().await?);
+    let mut client = tonic::client::Grpc::new(endpoint.timeout(patient(MINUTE)).connect().await?);
     let mut transcript = String::new();
     for _ in 0..count {
         let mut request = tonic::Request::new(());

@@ -146,19 +146,6 @@ impl Setup<'_> {
         self.cluster.ctl_ok(&arguments);
     }
 
-    /// Waits until `ctl why` prints `text`.
-    fn wait_for_explanation(&self, target: &[&str], text: &str) {
-        let mut last = String::new();
-        wait_for(&format!("`{text}` for {target:?}"), 2 * MINUTE, || {
-            let now = self.cluster.ctl(&[&["why"], target].concat()).stdout;
-            if now != last {
-                eprintln!("{now}");
-            }
-            last = now;
-            last.contains(text).then_some(())
-        });
-    }
-
     fn request_short_lived_certificate(&self, ca: &Pebble) {
         self.dns.add("short.example.com", NODES[1]);
         self.create_issuer("short", ca, ca.port, &["--challenge", "TLS-ALPN-01"]);
@@ -173,12 +160,13 @@ impl Setup<'_> {
             warnings.contains("there is no AcmeIssuer `letsencrypt`"),
             "{warnings}"
         );
-        self.wait_for_explanation(&["ingress/hello"], "there is no AcmeIssuer letsencrypt");
+        self.cluster
+            .wait_for_diagnosis("ingress/hello", &["there is no AcmeIssuer letsencrypt"]);
 
         self.create_issuer("letsencrypt", &self.ca, self.relay.port, &[]);
-        self.wait_for_explanation(
-            &["ingress/hello"],
-            "the certificate is valid; its renewal starts in 59d",
+        self.cluster.wait_for_diagnosis(
+            "ingress/hello",
+            &["the certificate is valid; its renewal starts in 59d"],
         );
         let listing = self
             .cluster
@@ -234,7 +222,10 @@ impl Setup<'_> {
             self.cluster.ctl_ok(&["apply", "-f", "case.yaml", "-n", "other"]);
         }
         for (name, _, explanation) in cases {
-            self.wait_for_explanation(&[&format!("ingress/{name}"), "-n", "other"], explanation);
+            self.cluster.wait_for_output(
+                &["why", &format!("ingress/{name}"), "-n", "other"],
+                &[explanation],
+            );
         }
         let secrets = self
             .cluster
@@ -274,7 +265,8 @@ impl Setup<'_> {
             ];
             (run(Command::new("curl").args(arguments)).code == 0).then_some(())
         });
-        self.wait_for_explanation(&["gateway/public"], "the certificate is valid");
+        self.cluster
+            .wait_for_diagnosis("gateway/public", &["the certificate is valid"]);
     }
 
     /// Sends requests on new connections to both nodes while `work` runs.
@@ -319,7 +311,8 @@ impl Setup<'_> {
             self.relay.set(Mode::Down);
             self.cluster
                 .ctl_ok(&["annotate", "secret/hello-tls", "acme.bulkhead.io/replace=1"]);
-            self.wait_for_explanation(&["acmecertificate/hello-tls"], "cannot reach the CA at 127.0.0.1");
+            self.cluster
+                .wait_for_diagnosis("acmecertificate/hello-tls", &["cannot reach the CA at 127.0.0.1"]);
             self.relay.set(Mode::Open);
         });
     }

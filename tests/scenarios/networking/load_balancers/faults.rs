@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use tests::cluster::run;
-use tests::{Access, Cluster, SetOnDrop, machine, wait_for};
+use tests::{Access, Cluster, SetOnDrop, assert_faster_than, machine, wait_for};
 
 use super::{CONTROL_PLANE, INGRESS, MINUTE, WEB, connect, get, holders, host, on_node, wait_until_served};
 
@@ -81,7 +81,9 @@ pub(super) fn other_node_takes_over_after_a_power_loss(cluster: &Cluster) {
     let outage = start.elapsed();
     println!("outage after a power loss: {outage:.2?}; lease: {LEASE:?}");
     // Other lanes run on a busy machine.
-    assert!(machine::chaos_rounds().is_none() || outage <= LEASE + Duration::from_secs(1));
+    if machine::chaos_rounds().is_some() {
+        assert_faster_than("the takeover", outage, LEASE + Duration::from_secs(1));
+    }
     wait_for("the API at its pool address", MINUTE, || {
         is_api_reachable(cluster).then_some(())
     });

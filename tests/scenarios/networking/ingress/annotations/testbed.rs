@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 
 use serde_json::{Map, Value, json};
 use tests::cluster::run;
-use tests::{Cluster, wait_for};
+use tests::{Cluster, patient, wait_for};
 
 use super::super::{MINUTE, NODE};
 use super::sites::{HTTP_DIRECTIVES, Site};
@@ -149,7 +149,7 @@ impl Proxy {
             Self::Nginx => (OUTSIDE, 81),
         })
         .expect("a connection");
-        stream.set_read_timeout(Some(MINUTE)).expect("a socket");
+        stream.set_read_timeout(Some(patient(MINUTE))).expect("a socket");
         let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
         stream
             .write_all(&[header, request.as_bytes()].concat())

@@ -96,7 +96,7 @@ fn configuration_is_rolled_out_and_back_with_the_template() {
     ) {
         return;
     }
-    let cluster = Cluster::up(1, 1);
+    let cluster = Cluster::shared();
     cluster.apply(&format!("{}---\n{}", secret("first"), secret_users()));
     config_map_is_rolled_out_and_pinned(&cluster);
     restarted_container_keeps_its_secret(&cluster);

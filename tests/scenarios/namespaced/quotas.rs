@@ -1,8 +1,6 @@
 //! ResourceQuota and LimitRange, from the user's point of view.
 
-use std::time::Duration;
-
-use tests::{Cluster, can_run, wait_for};
+use tests::{Cluster, can_run};
 
 #[test]
 fn exceeded_quota_is_reported_by_apply_describe_and_why() {
@@ -12,11 +10,8 @@ fn exceeded_quota_is_reported_by_apply_describe_and_why() {
     ) {
         return;
     }
-    let cluster = Cluster::up(1, 1);
-    // The cluster's own ConfigMap counts towards the quota.
-    wait_for("the root CA", Duration::from_secs(20), || {
-        (cluster.ctl(&["get", "configmap/kube-root-ca.crt"]).code == 0).then_some(())
-    });
+    let cluster = Cluster::shared();
+    // The namespace's ConfigMap with the root CA counts towards the quota.
     cluster.ctl_ok(&["create", "quota", "team", "--hard", "pods=1,configmaps=2"]);
     let map = |name: &str| format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n---\n");
     let both = cluster.write_file("both.yaml", &(map("a") + &map("b")));
@@ -44,9 +39,6 @@ fn exceeded_quota_is_reported_by_apply_describe_and_why() {
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\nspec:\n  replicas: 2\n  selector: {matchLabels: {app: web}}\n  \
          template:\n    metadata: {labels: {app: web}}\n    spec: {containers: [{name: main, image: 'hello:1'}]}\n",
     );
-    let why = wait_for("a reason", Duration::from_secs(20), || {
-        let why = cluster.ctl(&["why", "deployment/web"]).stdout;
-        why.contains("exceeded quota: team").then_some(why)
-    });
+    let why = cluster.wait_for_diagnosis("deployment/web", &["exceeded quota: team"]);
     assert!(why.contains("left: pods=0"), "{why}");
 }

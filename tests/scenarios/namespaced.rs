@@ -1,0 +1,9 @@
+//! Scenarios that need only a Namespace. They run in one process and share a cluster; `Cluster::shared` lists the rules.
+
+mod config_rollouts;
+mod debugging;
+mod deployments;
+mod jobs;
+mod manifests;
+mod pods;
+mod quotas;
