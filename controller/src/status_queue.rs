@@ -227,9 +227,10 @@ fn drop_unchanged(state: &State, batch: &mut StatusBatch) {
 #[cfg(test)]
 mod tests {
     use model::object;
+    use proto::state::v1::Bind;
     use proto::state::v1::operation::Operation as Op;
-    use proto::state::v1::{Bind, ClusterSettings, NodeJoin, Operation, Put, Transaction};
     use proto::v1::{ObjectMeta, Pod, PodSpec, PodStatus};
+    use testkit_state::TestState;
 
     use super::*;
 
@@ -349,14 +350,10 @@ mod tests {
 
     #[test]
     fn unchanged_reports_are_not_proposed() {
-        let mut state = State::new();
+        let mut state = TestState::new(0);
         let mut carry_out = |kind: command::Kind| {
-            let outcome = state.apply(&Command {
-                kind: Some(kind),
-                ..Default::default()
-            });
-            assert!(outcome.is_applied(), "{:?}", outcome.reply);
-            state.clone()
+            state.execute(kind);
+            State::clone(&state)
         };
         let meta = |name: &str| {
             Some(ObjectMeta {
@@ -366,28 +363,8 @@ mod tests {
                 ..Default::default()
             })
         };
-        let operation = |operation: Op| {
-            command::Kind::Transaction(Transaction {
-                operations: vec![Operation {
-                    operation: Some(operation),
-                }],
-                ..Default::default()
-            })
-        };
-        carry_out(command::Kind::Settings(ClusterSettings {
-            cluster_id: "c".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        }));
-        carry_out(command::Kind::NodeJoin(NodeJoin {
-            node: Some(proto::v1::Node {
-                metadata: meta("n1"),
-                ..Default::default()
-            }),
-        }));
+        let operation = |operation: Op| testkit_state::transaction([operation]);
+        carry_out(testkit_state::join(testkit_state::node("n1", "n1")));
         for name in ["a", "b"] {
             let pod = object::from(Pod {
                 metadata: meta(name),
@@ -395,7 +372,7 @@ mod tests {
                 ..Default::default()
             });
             let key = object::key(&pod);
-            carry_out(operation(Op::Put(Box::new(Put { object: Some(pod) }))));
+            carry_out(operation(testkit_state::put(pod)));
             carry_out(operation(Op::Bind(Bind {
                 pod: Some(key),
                 uid: name.to_owned(),

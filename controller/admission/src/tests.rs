@@ -5,12 +5,13 @@ mod merge;
 mod terminating;
 
 use model::Kind;
-use proto::state::v1::{Applied, ClusterSettings, DeleteOp, NodeJoin, RaiseLevel};
+use proto::state::v1::{Applied, DeleteOp};
 use proto::v1::object::Object as Any;
 use proto::v1::{
     ConfigMap, Container, Deployment, DeploymentSpec, LabelSelector, Namespace, Node, Object, ObjectMeta,
     OwnerReference, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent,
 };
+use testkit_state::TestState;
 
 use super::*;
 
@@ -19,33 +20,15 @@ const NOW: Timestamp = Timestamp {
     nanos: 0,
 };
 
-pub(super) struct Cluster(pub(super) State);
+pub(super) struct Cluster(pub(super) TestState);
 
 impl Cluster {
     pub(super) fn new() -> Self {
-        let mut cluster = Self(State::new());
-        cluster.apply_command(Body::Settings(ClusterSettings {
-            cluster_id: "test".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        }));
-        cluster.apply_command(Body::RaiseLevel(RaiseLevel {
-            level: proto::SCHEMA_LEVEL,
-        }));
-        cluster
+        Self(TestState::at_level(NOW.seconds * 1000, proto::SCHEMA_LEVEL))
     }
 
     pub(super) fn apply_command(&mut self, kind: Body) -> Applied {
-        let command = Command {
-            time: Some(NOW),
-            level: 1,
-            kind: Some(kind),
-            ..Default::default()
-        };
-        match self.0.apply(&command).reply.reply {
+        match self.0.execute(kind).reply.reply {
             Some(Reply::Applied(applied)) => applied,
             other => panic!("{other:?}"),
         }
@@ -91,7 +74,7 @@ impl Cluster {
     }
 
     pub(super) fn get(&self, kind: Kind, name: &str) -> Object {
-        self.0.get(&object::make_key(kind, "default", name)).unwrap()
+        self.0.object(kind, name)
     }
 }
 
@@ -446,7 +429,7 @@ fn labelling_a_node_keeps_its_pod_cidr_and_labels() {
         }),
         ..Default::default()
     };
-    cluster.apply_command(Body::NodeJoin(NodeJoin { node: Some(node) }));
+    cluster.apply_command(testkit_state::join(node));
     let mut labelled = object::from(Node {
         metadata: Some(meta("n1", "")),
         ..Default::default()

@@ -3,13 +3,11 @@
 use std::cell::Cell;
 
 use admission::AdmissionRequest;
-use proto::state::v1::command::Kind as Body;
-use proto::state::v1::{ClusterSettings, Command, NodeJoin, RaiseLevel};
-use proto::v1::Node;
 use reconcile::{Lease, NodeLiveness, Reconciler};
 use rpc::v1::{ApplyItem, ApplyRequest, SimulatedNodes, SimulationReport};
 use state::rbac::ADMINS;
 use state::record::timestamp;
+use testkit_state::TestState;
 
 use super::*;
 
@@ -27,39 +25,19 @@ struct Cluster {
 
 impl Cluster {
     fn with(documents: &[&str]) -> Self {
-        let settings = ClusterSettings {
-            cluster_id: "test".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        };
         let level = proto::SCHEMA_LEVEL;
-        let joins = [("n1", "a"), ("n2", "b"), ("n3", "c")].map(|(name, zone)| {
-            let mut node = Node::default();
-            let meta = node.metadata.get_or_insert_default();
-            (meta.name, meta.uid) = (name.to_owned(), name.to_owned());
-            meta.labels
-                .insert("topology.kubernetes.io/zone".to_owned(), zone.to_owned());
+        let mut state = TestState::at_level(NOW, level);
+        for (name, zone) in [("n1", "a"), ("n2", "b"), ("n3", "c")] {
+            let mut node = testkit_state::node(name, name);
+            let labels = &mut node.metadata.get_or_insert_default().labels;
+            labels.insert("topology.kubernetes.io/zone".to_owned(), zone.to_owned());
             let status = node.status.get_or_insert_default();
             status.node_info.get_or_insert_default().schema_level = level;
             let cpus = proto::v1::Quantity { text: "2".to_owned() };
             status.allocatable.insert("cpu".to_owned(), cpus);
-            Body::NodeJoin(NodeJoin { node: Some(node) })
-        });
-        let mut state = State::new();
-        for body in [Body::Settings(settings), Body::RaiseLevel(RaiseLevel { level })]
-            .into_iter()
-            .chain(joins)
-        {
-            let command = Command {
-                time: Some(timestamp(NOW)),
-                kind: Some(body),
-                ..Command::default()
-            };
-            assert!(state.apply(&command).is_applied());
+            state.execute(testkit_state::join(node));
         }
+        let mut state = state.into_state();
         // A full reconcile creates the default objects and marks the nodes ready.
         for _ in 0..4 {
             let mut reconciler = Reconciler::from_state(&state);

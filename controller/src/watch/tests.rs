@@ -1,9 +1,9 @@
 //! Tests of the change ring and of the events that watches receive.
 
 use model::object;
+use proto::state::v1::DeleteOp;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, Put, Transaction};
 use proto::v1::{ConfigMap, ObjectMeta};
 
 use state::State;
@@ -139,41 +139,22 @@ impl RecordedState {
             state: State::new(),
             sets: Vec::new(),
         };
-        recorded.apply_command(Body::Settings(ClusterSettings {
-            cluster_id: "test".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        }));
+        recorded.apply_command(Body::Settings(testkit_state::settings()));
         recorded
     }
 
     fn apply_command(&mut self, kind: Body) {
-        let outcome = self.state.apply(&Command {
-            level: 1,
-            kind: Some(kind),
-            ..Default::default()
-        });
+        let outcome = self.state.apply(&testkit_state::command(0, kind));
         assert!(outcome.is_applied(), "{:?}", outcome.reply);
         self.sets.push((outcome.changes.into(), self.state.clone()));
     }
 
     fn transaction(&mut self, operations: Vec<Op>) {
-        let operations = operations.into_iter().map(|operation| Operation {
-            operation: Some(operation),
-        });
-        self.apply_command(Body::Transaction(Transaction {
-            operations: operations.collect(),
-            ..Default::default()
-        }));
+        self.apply_command(testkit_state::transaction(operations));
     }
 
     fn put(&mut self, name: &str, colour: &str) {
-        self.transaction(vec![Op::Put(Box::new(Put {
-            object: Some(map(name, colour)),
-        }))]);
+        self.transaction(vec![testkit_state::put(map(name, colour))]);
     }
 
     fn delete(&mut self, name: &str) {

@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{
-    Bind, ClusterSettings, Command, DeleteOp, NodeJoin, NodeStatusUpdate, Operation, PodStatusUpdate, Put,
-    RaiseLevel, SetStatus, StatusBatch, Transaction,
-};
+use proto::state::v1::{Bind, DeleteOp, PodStatusUpdate, SetStatus, StatusBatch};
 use proto::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateWaiting, ContainerStatus, Deployment,
     DeploymentSpec, Job, LabelSelector, Namespace, Node, NodeStatus, ObjectMeta, Pod, PodSpec, PodStatus,
@@ -15,6 +12,7 @@ use proto::v1::{
     StatefulSetSpec, TemplateContent,
 };
 use reconcile::Reconciler;
+use testkit_state::{TestState, node_report};
 
 use super::*;
 use crate::clock::timestamp;
@@ -23,29 +21,15 @@ mod workloads;
 
 const NOW_MS: i64 = 1_700_000_000_000;
 
-struct Cluster(State);
+struct Cluster(TestState);
 
 impl Cluster {
     /// Creates a cluster with one ready node of 1 GiB.
     fn new() -> Self {
-        let mut cluster = Self(State::new());
-        cluster.apply_command(Body::Settings(ClusterSettings {
-            cluster_id: "test".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        }));
-        let node = Node {
-            metadata: Some(ObjectMeta {
-                name: "n1".to_owned(),
-                uid: "uid-n1".to_owned(),
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        cluster.apply_command(Body::NodeJoin(NodeJoin { node: Some(node) }));
+        let mut cluster = Self(TestState::new(NOW_MS));
+        cluster
+            .0
+            .execute(testkit_state::join(testkit_state::node("n1", "uid-n1")));
         let quantity = |text: &str| Quantity {
             text: text.to_owned(),
         };
@@ -57,34 +41,9 @@ impl Cluster {
             .into(),
             ..Default::default()
         };
-        cluster.apply_command(Body::Status(StatusBatch {
-            nodes: vec![NodeStatusUpdate {
-                name: "n1".to_owned(),
-                status: Some(status),
-            }],
-            ..Default::default()
-        }));
+        cluster.0.execute(node_report("n1", status));
         cluster.set_node_ready("True", "AgentReady", "the agent answers");
         cluster
-    }
-
-    fn apply_command(&mut self, kind: Body) {
-        let outcome = self.0.apply(&Command {
-            time: Some(timestamp(NOW_MS)),
-            level: 1,
-            kind: Some(kind),
-            ..Default::default()
-        });
-        assert!(outcome.is_applied(), "{:?}", outcome.reply);
-    }
-
-    fn transaction(&mut self, operation: Op) {
-        self.apply_command(Body::Transaction(Transaction {
-            operations: vec![Operation {
-                operation: Some(operation),
-            }],
-            ..Default::default()
-        }));
     }
 
     fn set_node_ready(&mut self, ready: &str, reason: &str, message: &str) {
@@ -105,7 +64,7 @@ impl Cluster {
             }),
             ..Default::default()
         };
-        self.transaction(Op::SetStatus(Box::new(SetStatus {
+        self.0.write(Op::SetStatus(Box::new(SetStatus {
             object: Some(object::from(node)),
             ..Default::default()
         })));
@@ -115,7 +74,7 @@ impl Cluster {
         let meta = object::meta_mut(&mut object);
         meta.uid = format!("uid-{}", meta.name);
         model::default::apply_defaults(&mut object);
-        self.transaction(Op::Put(Box::new(Put { object: Some(object) })));
+        self.0.write(testkit_state::put(object));
     }
 
     fn settle(&mut self) {
@@ -131,7 +90,7 @@ impl Cluster {
 
     fn report(&mut self, pod: &str, status: PodStatus) {
         let uid = object::meta(&self.get(Kind::Pod, pod)).uid.clone();
-        self.apply_command(Body::Status(StatusBatch {
+        self.0.execute(Body::Status(StatusBatch {
             pods: vec![PodStatusUpdate {
                 uid,
                 node: "n1".to_owned(),
@@ -145,7 +104,7 @@ impl Cluster {
     /// A bound pod that reports this state of its container.
     fn running(&mut self, name: &str, container: ContainerStatus) {
         self.put(pod(name, "64Mi"));
-        self.transaction(Op::Bind(Bind {
+        self.0.write(Op::Bind(Bind {
             pod: Some(object::key(&pod(name, ""))),
             uid: String::new(),
             node: "n1".to_owned(),
@@ -162,7 +121,7 @@ impl Cluster {
     }
 
     fn get(&self, kind: Kind, name: &str) -> Object {
-        self.0.get(&object::make_key(kind, "default", name)).unwrap()
+        self.0.object(kind, name)
     }
 
     fn why(&self, kind: Kind, name: &str) -> Vec<Reason> {
@@ -373,7 +332,7 @@ fn overdue_pod_deletion_is_an_error_with_a_hint() {
             ..Default::default()
         },
     );
-    cluster.transaction(Op::Delete(DeleteOp {
+    cluster.0.write(Op::Delete(DeleteOp {
         key: Some(object::key(&pod("polite", ""))),
         ..Default::default()
     }));
@@ -444,7 +403,7 @@ fn terminating_namespace_reports_remaining_objects() {
     let mut there = pod("last", "1Mi");
     object::meta_mut(&mut there).namespace = "old".to_owned();
     cluster.put(there);
-    cluster.transaction(Op::Delete(DeleteOp {
+    cluster.0.write(Op::Delete(DeleteOp {
         key: Some(object::make_key(Kind::Namespace, "", "old")),
         ..Default::default()
     }));
@@ -466,7 +425,7 @@ fn blocked_deletion_names_its_finalizers() {
     object::meta_mut(&mut kept).finalizers = vec!["example.com/backup".to_owned()];
     let key = object::key(&kept);
     cluster.put(kept);
-    cluster.transaction(Op::Delete(DeleteOp {
+    cluster.0.write(Op::Delete(DeleteOp {
         key: Some(key),
         ..Default::default()
     }));
@@ -484,9 +443,7 @@ fn blocked_deletion_names_its_finalizers() {
 #[test]
 fn stateful_set_names_the_pod_that_blocks_the_next() {
     let mut cluster = Cluster::new();
-    cluster.apply_command(Body::RaiseLevel(RaiseLevel {
-        level: state::SCHEMA_LEVEL,
-    }));
+    cluster.0.raise_level(state::SCHEMA_LEVEL);
     let labels: BTreeMap<String, String> = [("app".to_owned(), "db".to_owned())].into();
     cluster.put(object::from(StatefulSet {
         metadata: Some(ObjectMeta {

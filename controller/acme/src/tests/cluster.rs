@@ -2,15 +2,14 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
-use model::{default, object, read};
-use proto::state::v1::{Command, RaiseLevel, Transaction, command};
+use model::object;
+use proto::state::v1::{RaiseLevel, Transaction, command};
 use proto::v1::{AcmeCertificate, AcmeCertificateStatus, Object, Secret};
 use state::State;
-use state::record::timestamp;
+use testkit::TIMEOUT;
 use tokio::sync::{broadcast, watch};
 
 use crate::store::{self, Write};
@@ -18,8 +17,6 @@ use crate::{Changes, Cluster};
 
 /// The start of the clock, and of 2030.
 pub(super) const START: i64 = 1_893_456_000;
-/// Only a failing test waits this long.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct TestCluster {
     state: Mutex<State>,
@@ -55,11 +52,7 @@ impl TestCluster {
         let mut state = self.state.lock().unwrap();
         // Each command has a later time, so that objects differ in age.
         let millis = self.now() * 1000 + i64::try_from(state.revision()).unwrap();
-        let outcome = state.apply(&Command {
-            time: Some(timestamp(millis)),
-            kind: Some(kind),
-            ..Command::default()
-        });
+        let outcome = state.apply(&testkit_state::command(millis, kind));
         if !outcome.is_applied() {
             return Err(format!("{:?}", outcome.reply));
         }
@@ -74,9 +67,7 @@ impl TestCluster {
 
     /// Creates or replaces the objects of a manifest.
     pub(super) fn apply(&self, manifest: &str) {
-        for manifest in read::manifests("test", manifest.as_bytes()).unwrap() {
-            let mut object = manifest.object;
-            default::apply_defaults(&mut object);
+        for object in testkit_state::parse_all(manifest) {
             self.put(object);
         }
     }

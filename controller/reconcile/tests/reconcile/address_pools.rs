@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::kinds::service::{ANNOUNCED, format_external_ips};
-use model::{Kind, default, object, read};
+use model::{Kind, object};
 use proptest::prelude::*;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
@@ -57,14 +57,7 @@ fn send_status(leader: &mut Leader, node: &str, schema_level: u32, announcements
 }
 
 fn write(manifest: &str) -> Op {
-    let mut object = read::manifests("f.yaml", manifest.as_bytes())
-        .unwrap()
-        .remove(0)
-        .object;
-    default::apply_defaults(&mut object);
-    let meta = object::meta_mut(&mut object);
-    meta.uid = uid(&meta.name);
-    put(object)
+    put(testkit_state::parse(manifest))
 }
 
 fn pool(name: &str, spec: &str) -> Op {

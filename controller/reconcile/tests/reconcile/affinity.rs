@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use model::object::{self, from};
 use model::pod_spec::taint;
-use model::{Kind, default, read};
+use model::{Kind, read};
 use proto::v1::{Deployment, Pod};
 use reconcile::scheduler::explain;
 
@@ -331,13 +331,7 @@ fn is_colocated(there: ExistingPod, v: &str, spec: &str) -> bool {
             "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, namespace: {namespace}, labels: {{app: a, v: {v}}}}}, \
              spec: {{containers: [{{name: c, image: i}}], nodeSelector: {{{HOST}: n1}}, {spec}}}}}"
         );
-        let mut pod = read::manifests("f.yaml", text.as_bytes())
-            .unwrap()
-            .remove(0)
-            .object;
-        default::apply_defaults(&mut pod);
-        object::meta_mut(&mut pod).uid = uid(name);
-        assert!(leader.run(vec![put(pod)]));
+        assert!(leader.run(vec![put(testkit_state::parse(&text))]));
         leader.converge();
     };
     let namespace = match there {

@@ -22,14 +22,9 @@ struct Fixture {
     kind: &'static str,
 }
 
-fn parse(text: &str, uid_name: &str) -> Object {
-    let mut object = model::read::manifests("f.yaml", text.as_bytes())
-        .unwrap()
-        .remove(0)
-        .object;
-    model::default::apply_defaults(&mut object);
-    let meta = object::meta_mut(&mut object);
-    (meta.namespace, meta.uid) = ("default".to_owned(), uid(uid_name));
+fn parse(text: &str) -> Object {
+    let mut object = testkit_state::parse(text);
+    "default".clone_into(&mut object::meta_mut(&mut object).namespace);
     object
 }
 
@@ -41,14 +36,14 @@ fn workload(kind: &str, image: &str) -> Object {
           template: {{metadata: {{labels: {{app: web}}}}, spec: {{containers: [{{name: main, image: '{image}',
           envFrom: [{{configMapRef: {{name: app}}}}, {{secretRef: {{name: extra, optional: true}}}}]}}]}}}}}}}}"
     );
-    parse(&text, "web")
+    parse(&text)
 }
 
 fn quota(config_maps: usize) -> Object {
     let text = format!(
         "{{apiVersion: v1, kind: ResourceQuota, metadata: {{name: q}}, spec: {{hard: {{configmaps: {config_maps}}}}}}}"
     );
-    parse(&text, "q")
+    parse(&text)
 }
 
 impl Fixture {
@@ -237,7 +232,7 @@ fn optional_secret_is_copied_once_it_exists() {
     let mut fixture = Fixture::new("Deployment");
     let (without, pods) = (fixture.template(), fixture.pod_uids());
     let text = "{apiVersion: v1, kind: Secret, type: example.com/token, metadata: {name: extra, labels: {a: b}}, stringData: {k: v}}";
-    fixture.change(vec![put(parse(text, "extra"))]);
+    fixture.change(vec![put(parse(text))]);
     assert!(fixture.pod_uids().is_disjoint(&pods));
     let copy: Secret = object::into(fixture.copies(Kind::Secret).remove(0)).unwrap();
     assert_eq!(

@@ -1,7 +1,7 @@
 //! What nodes receive of Ingresses whose annotations restrict access.
 
 use model::kinds::ingress::{IngressOptions, Redirect};
-use model::{default, object, read};
+use model::object;
 use proto::node::v1::item::Item;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{NodeStatusUpdate, StatusBatch};
@@ -11,8 +11,7 @@ use state::{SCHEMA_LEVEL, State, node_view};
 use crate::support::*;
 
 fn parse(name: &str, text: &str) -> Object {
-    let mut object = read::manifests("test", text.as_bytes()).unwrap().remove(0).object;
-    default::apply_defaults(&mut object);
+    let mut object = testkit_state::parse(text);
     object::meta_mut(&mut object).uid = uid(name);
     object
 }

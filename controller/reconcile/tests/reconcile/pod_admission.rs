@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use model::Kind;
 use model::object::{self, from};
-use model::{Kind, read};
 use proto::state::v1::Command;
 use proto::v1::{Object, PodTemplateSpec};
 use reconcile::{PodAdmissionOutcome, PodAdmissionRequest, Reconciler};
@@ -26,8 +26,7 @@ impl Leader {
         let text = "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: w, uid: w}, \
             webhooks: [{name: w.example.com, clientConfig: {url: 'https://w.invalid'}, sideEffects: None, admissionReviewVersions: [v1], \
             objectSelector: {matchLabels: {app: web}}, rules: [{operations: [CREATE], apiGroups: [''], apiVersions: [v1], resources: [pods]}]}]}";
-        let mut webhook = read::manifests("w", text.as_bytes()).unwrap().remove(0).object;
-        model::default::apply_defaults(&mut webhook);
+        let webhook = testkit_state::parse_all(text).remove(0);
         let mut state = cluster();
         raise_level(&mut state, SCHEMA_LEVEL);
         run(&mut state, 1, vec![put(webhook), put(workload)]);

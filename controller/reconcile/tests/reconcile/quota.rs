@@ -1,7 +1,7 @@
 //! ResourceQuotas are enforced for every writer and report their usage at once. LimitRanges apply to each pod.
 
+use model::Kind;
 use model::object::{self, from};
-use model::{Kind, default, read};
 use proto::v1::{
     LimitRange, LimitRangeItem, LimitRangeSpec, ObjectMeta, Pod, PodStatus, Quantity, ReplicaSet,
     ResourceQuota, ResourceQuotaSpec, ResourceRequirements,
@@ -229,13 +229,7 @@ fn objects_are_counted_by_kind_and_namespace() {
 fn create_under_limit_range(item: &str, container: &str, volumes: &str) -> Result<Pod, String> {
     let made = |kind: &str, name: &str, spec: String| {
         let text = format!("{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}, spec: {{{spec}}}}}");
-        let mut object = read::manifests("f.yaml", text.as_bytes())
-            .unwrap()
-            .remove(0)
-            .object;
-        default::apply_defaults(&mut object);
-        object::meta_mut(&mut object).uid = uid(name);
-        put(object)
+        put(testkit_state::parse(&text))
     };
     let mut state = cluster();
     raise_level(&mut state, SCHEMA_LEVEL);

@@ -2,14 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use proto::Timestamp;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{
-    Bind, ClusterSettings, Command, DeleteOp, Key, NodeJoin, NodeStatusUpdate, Operation, PodStatusUpdate,
-    Put, RaiseLevel, SetStatus, StatusBatch, Transaction,
-};
+use proto::state::v1::{Bind, Command, DeleteOp, Key, PodStatusUpdate, RaiseLevel, SetStatus, StatusBatch};
 use proto::v1::object::Object as Any;
 use proto::v1::{
     Condition, ConfigMap, Container, Deployment, DeploymentSpec, Job, JobSpec, LabelSelector, Namespace,
@@ -18,41 +14,20 @@ use proto::v1::{
 };
 use reconcile::{NodeLiveness, Reconciler};
 use state::{Outcome, State, invariant};
+use testkit_state::TestState;
 
-pub(crate) fn time(millis: i64) -> Timestamp {
-    Timestamp {
-        seconds: millis / 1000,
-        nanos: i32::try_from(millis % 1000 * 1_000_000).unwrap(),
-    }
-}
+pub(crate) use state::record::timestamp as time;
+pub(crate) use testkit_state::{put, settings};
 
 pub(crate) fn command(now: i64, kind: Body) -> Command {
     Command {
-        time: Some(time(now)),
         level: 1,
-        kind: Some(kind),
-        ..Default::default()
+        ..testkit_state::command(now, kind)
     }
 }
 
 pub(crate) fn transaction(now: i64, operations: Vec<Op>) -> Command {
-    let operations = operations
-        .into_iter()
-        .map(|operation| Operation {
-            operation: Some(operation),
-        })
-        .collect();
-    command(
-        now,
-        Body::Transaction(Transaction {
-            operations,
-            ..Default::default()
-        }),
-    )
-}
-
-pub(crate) fn put(object: Object) -> Op {
-    Op::Put(Box::new(Put { object: Some(object) }))
+    command(now, testkit_state::transaction(operations))
 }
 
 pub(crate) fn delete(kind: &str, name: &str) -> Op {
@@ -75,22 +50,9 @@ pub(crate) fn key(kind: &str, name: &str) -> Key {
     }
 }
 
-pub(crate) fn settings() -> ClusterSettings {
-    ClusterSettings {
-        cluster_id: "c1".to_owned(),
-        pod_cidr: "10.244.0.0/16".to_owned(),
-        service_cidr: "10.96.0.0/16".to_owned(),
-        cluster_domain: "cluster.local".to_owned(),
-        node_prefix: 24,
-        lease_ms: 0,
-    }
-}
-
 /// Creates a state with settings and the `default` namespace.
 pub(crate) fn cluster() -> State {
-    let mut state = State::new();
-    assert_applied(&state.apply(&command(0, Body::Settings(settings()))));
-    state
+    TestState::new(0).into_state()
 }
 
 /// Derives a readable uid from a name.
@@ -225,19 +187,7 @@ pub(crate) fn stateful_set(name: &str, replicas: i32, image: &str) -> StatefulSe
 }
 
 pub(crate) fn join(now: i64, name: &str) -> Command {
-    let metadata = ObjectMeta {
-        namespace: String::new(),
-        ..meta(name)
-    };
-    command(
-        now,
-        Body::NodeJoin(NodeJoin {
-            node: Some(Node {
-                metadata: Some(metadata),
-                ..Default::default()
-            }),
-        }),
-    )
+    command(now, testkit_state::join(testkit_state::node(name, &uid(name))))
 }
 
 pub(crate) fn node_status(now: i64, name: &str, amounts: &[(&str, &str)]) -> Command {
@@ -257,17 +207,7 @@ pub(crate) fn node_status(now: i64, name: &str, amounts: &[(&str, &str)]) -> Com
         }],
         ..Default::default()
     };
-    let nodes = vec![NodeStatusUpdate {
-        name: name.to_owned(),
-        status: Some(status),
-    }];
-    command(
-        now,
-        Body::Status(StatusBatch {
-            nodes,
-            ..Default::default()
-        }),
-    )
+    command(now, testkit_state::node_report(name, status))
 }
 
 pub(crate) fn report(now: i64, pod: &str, node: &str, status: PodStatus) -> Command {

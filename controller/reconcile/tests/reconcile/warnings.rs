@@ -1,9 +1,10 @@
 //! Warnings for applied objects that have less effect than in Kubernetes.
 
-use model::{default, object, read};
+use model::object;
 use proto::v1::Object;
 use state::rbac::{ADMINS, RbacUser};
 use state::{SCHEMA_LEVEL, State, warnings};
+use testkit_state::parse_all;
 
 use crate::support::*;
 
@@ -42,10 +43,7 @@ fn admin() -> RbacUser {
 
 /// Applies manifests and returns their warnings, each with the index of its object.
 fn apply_and_warn(state: &mut State, who: &RbacUser, manifests: &[&str]) -> Vec<(usize, String)> {
-    let read = read::manifests("a.yaml", manifests.join("---").as_bytes()).unwrap();
-    let objects = read.into_iter().map(|manifest| {
-        let mut object = manifest.object;
-        default::apply_defaults(&mut object);
+    let objects = parse_all(&manifests.join("---")).into_iter().map(|mut object| {
         let uid = object::display(&object);
         object::meta_mut(&mut object).uid = uid;
         object
@@ -122,9 +120,7 @@ fn manifests_get_warnings_without_a_cluster() {
         "{kind: Group, name: \"system:serviceaccounts:default\"}",
     );
     let text = [WEB, ACCOUNT, &group, ROLE].join("---");
-    let objects = read::manifests("a.yaml", text.as_bytes()).unwrap().into_iter();
-    let mut objects: Vec<Object> = objects.map(|manifest| manifest.object).collect();
-    objects.iter_mut().for_each(default::apply_defaults);
+    let objects = parse_all(&text);
     let advice = warnings::for_manifests(&objects);
     assert_eq!((advice.len(), advice[0].item), (1, 0), "{advice:?}");
     // Without a cluster, a missing role may still exist there.

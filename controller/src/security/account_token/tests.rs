@@ -5,14 +5,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{
-    Bind, ClusterSettings, Command, DeleteOp, NodeJoin, Operation, PodStatusUpdate, Put, RaiseLevel,
-    StatusBatch, Transaction,
-};
-use proto::v1::{Container, Node, ObjectMeta, Pod, PodSpec, PodStatus, ServiceAccount};
+use proto::state::v1::{Bind, PodStatusUpdate, StatusBatch};
+use proto::v1::{Container, ObjectMeta, Pod, PodSpec, PodStatus, ServiceAccount};
 use serde_json::{Value, json};
-use state::State;
 use state::schema_level::SIGNED_TOKENS;
+use testkit_state::{TestState, delete, join, node, put};
 
 use super::{AccountKey, AccountTokenError, Claims, IssueError, TOKEN_BYTES_MAX, sign_raw};
 use crate::security::ca::{ADMIN_CERT_LIFETIME, Authority};
@@ -23,7 +20,7 @@ const NOW: u64 = 1_700_000_000;
 const ROBOT: &str = "system:serviceaccount:default:robot";
 
 struct Cluster {
-    state: State,
+    state: TestState,
     key: AccountKey,
 }
 
@@ -31,47 +28,13 @@ impl Cluster {
     /// Creates a cluster with the ServiceAccount `robot` and its pod `web` on n1.
     fn new() -> Self {
         let mut cluster = Self {
-            state: State::new(),
+            state: TestState::new(NOW as i64 * 1000),
             key: AccountKey::derive(b"the CA's key"),
         };
-        cluster.apply_command(Body::Settings(ClusterSettings {
-            cluster_id: "test".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        }));
-        let node = Node {
-            metadata: meta("n1", "uid-n1"),
-            ..Default::default()
-        };
-        cluster.apply_command(Body::NodeJoin(NodeJoin { node: Some(node) }));
+        cluster.state.execute(join(node("n1", "uid-n1")));
         cluster.create_account("uid-robot");
         cluster.create_pod("uid-web");
         cluster
-    }
-
-    fn apply_command(&mut self, kind: Body) {
-        let outcome = self.state.apply(&Command {
-            time: Some(proto::Timestamp {
-                seconds: NOW as i64,
-                nanos: 0,
-            }),
-            level: state::SCHEMA_LEVEL,
-            kind: Some(kind),
-            ..Default::default()
-        });
-        assert!(outcome.is_applied(), "{:?}", outcome.reply);
-    }
-
-    fn apply_operation(&mut self, operation: Op) {
-        self.apply_command(Body::Transaction(Transaction {
-            operations: vec![Operation {
-                operation: Some(operation),
-            }],
-            ..Default::default()
-        }));
     }
 
     fn create_account(&mut self, uid: &str) {
@@ -79,9 +42,7 @@ impl Cluster {
             metadata: meta("robot", uid),
             ..Default::default()
         };
-        self.apply_operation(Op::Put(Box::new(Put {
-            object: Some(object::from(account)),
-        })));
+        self.state.write(put(object::from(account)));
     }
 
     fn create_pod(&mut self, uid: &str) {
@@ -98,10 +59,8 @@ impl Cluster {
             }),
             ..Default::default()
         };
-        self.apply_operation(Op::Put(Box::new(Put {
-            object: Some(object::from(pod)),
-        })));
-        self.apply_operation(Op::Bind(Bind {
+        self.state.write(put(object::from(pod)));
+        self.state.write(Op::Bind(Bind {
             pod: Some(object::make_key(Kind::Pod, "default", "web")),
             uid: uid.to_owned(),
             node: "n1".to_owned(),
@@ -109,15 +68,11 @@ impl Cluster {
     }
 
     fn delete(&mut self, kind: Kind, name: &str) {
-        self.apply_operation(Op::Delete(DeleteOp {
-            key: Some(object::make_key(kind, "default", name)),
-            ..Default::default()
-        }));
+        self.state.write(delete(kind, name));
     }
 
     fn pod(&self) -> Pod {
-        let pod = self.state.get(&object::make_key(Kind::Pod, "default", "web"));
-        pod.and_then(object::into).unwrap()
+        object::into(self.state.object(Kind::Pod, "web")).unwrap()
     }
 
     fn claims(&self, pod: Option<&Pod>) -> Claims {
@@ -146,7 +101,7 @@ impl Cluster {
 fn meta(name: &str, uid: &str) -> Option<ObjectMeta> {
     Some(ObjectMeta {
         name: name.to_owned(),
-        namespace: if name == "n1" { "" } else { "default" }.to_owned(),
+        namespace: "default".to_owned(),
         uid: uid.to_owned(),
         ..Default::default()
     })
@@ -357,16 +312,16 @@ fn bound_token_is_invalid_after_its_pod_terminates() {
             ..Default::default()
         })
     };
-    cluster.apply_command(status("Failed", true));
+    cluster.state.execute(status("Failed", true));
     assert_eq!(cluster.rejection_at(&token, NOW), ended);
     cluster.create_pod("uid-next");
     assert_eq!(cluster.rejection_at(&token, NOW), ended);
 
     let mut cluster = Cluster::new();
     let token = cluster.bound_token();
-    cluster.apply_command(status("Running", false));
+    cluster.state.execute(status("Running", false));
     cluster.validate_at(&token, NOW).unwrap();
-    cluster.apply_command(status("Succeeded", false));
+    cluster.state.execute(status("Succeeded", false));
     assert_eq!(cluster.rejection_at(&token, NOW), ended);
     let again = Claims::new(
         &cluster.state,
@@ -384,7 +339,9 @@ fn bound_token_is_invalid_after_its_pod_terminates() {
 fn revocation_rejects_earlier_tokens_only() {
     let mut cluster = Cluster::new();
     let token = cluster.token();
-    cluster.apply_command(Body::Revocation(revocation(ROBOT, ADMIN_CERT_LIFETIME, NOW)));
+    cluster
+        .state
+        .execute(Body::Revocation(revocation(ROBOT, ADMIN_CERT_LIFETIME, NOW)));
     let revoked = AccountTokenError::Revoked { name: robot_user() };
     assert_eq!(cluster.rejection_at(&token, NOW), revoked);
     cluster.validate_at(&cluster.token(), NOW).unwrap();
@@ -405,9 +362,7 @@ fn token_requires_existing_account_and_matching_pod() {
         metadata: meta("other", "uid-other"),
         ..Default::default()
     };
-    cluster.apply_operation(Op::Put(Box::new(Put {
-        object: Some(object::from(account)),
-    })));
+    cluster.state.write(put(object::from(account)));
     assert!(matches!(
         made(&cluster, "default", "other"),
         Err(IssueError::AccountMismatch { runs_as, .. }) if runs_as == "robot"
@@ -436,7 +391,7 @@ fn token_with_a_mac_stays_valid_after_the_cluster_signs_with_a_public_key() {
     let mut cluster = Cluster::new();
     let ca = Authority::generate("test", NOW).unwrap();
     let old = ca.sign_token(&cluster.claims(None));
-    cluster.apply_command(Body::RaiseLevel(RaiseLevel { level: SIGNED_TOKENS }));
+    cluster.state.raise_level(SIGNED_TOKENS);
     let new = ca.sign_token(&cluster.claims(None));
     let other = Authority::generate("test", NOW).unwrap();
     for (token, algorithm) in [(old, "HS256"), (new, "ES256")] {

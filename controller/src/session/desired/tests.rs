@@ -8,42 +8,25 @@ use proptest::prelude::*;
 use proto::Message;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{
-    Bind, ClusterSettings, Command, DeleteOp, Key, NodeJoin, Operation, PodStatusUpdate, Put, StatusBatch,
-    Transaction,
-};
+use proto::state::v1::{Bind, Command, DeleteOp, Key, PodStatusUpdate, StatusBatch};
 use proto::v1::{
-    ConfigMap, ConfigMapVolumeSource, Container, EnvFromSource, LocalObjectReference, Node, Object,
-    ObjectMeta, Pod, PodSpec, PodStatus, Secret, SecretEnvSource, ServiceAccount, Volume, env_from_source,
-    volume,
+    ConfigMap, ConfigMapVolumeSource, Container, EnvFromSource, LocalObjectReference, Object, ObjectMeta,
+    Pod, PodSpec, PodStatus, Secret, SecretEnvSource, ServiceAccount, Volume, env_from_source, volume,
 };
 use rpc::v1::{Desired, HeldPod, Peer};
 use state::State;
+use testkit_state::{TestState, command};
 
 use super::{AgentView, Peers, look_up};
 
 const NODE: &str = "n1";
 
-fn command(kind: Body) -> Command {
-    Command {
-        level: 1,
-        kind: Some(kind),
-        ..Default::default()
-    }
-}
-
 fn transaction(operation: Op) -> Command {
-    let operation = Operation {
-        operation: Some(operation),
-    };
-    command(Body::Transaction(Transaction {
-        operations: vec![operation],
-        ..Default::default()
-    }))
+    command(0, testkit_state::transaction([operation]))
 }
 
 fn put(object: Object) -> Command {
-    transaction(Op::Put(Box::new(Put { object: Some(object) })))
+    transaction(testkit_state::put(object))
 }
 
 fn named(kind: &str, name: &str) -> Key {
@@ -112,28 +95,11 @@ fn config_map(name: &str, uid: &str, value: &str) -> Object {
 }
 
 fn cluster() -> State {
-    let mut state = State::new();
-    state.apply(&command(Body::Settings(ClusterSettings {
-        cluster_id: "c".to_owned(),
-        pod_cidr: "10.244.0.0/16".to_owned(),
-        service_cidr: "10.96.0.0/16".to_owned(),
-        cluster_domain: "cluster.local".to_owned(),
-        node_prefix: 24,
-        lease_ms: 0,
-    })));
+    let mut state = TestState::new(0);
     for name in [NODE, "n2"] {
-        let metadata = ObjectMeta {
-            name: name.to_owned(),
-            uid: name.to_owned(),
-            ..Default::default()
-        };
-        let node = Node {
-            metadata: Some(metadata),
-            ..Default::default()
-        };
-        state.apply(&command(Body::NodeJoin(NodeJoin { node: Some(node) })));
+        state.execute(testkit_state::join(testkit_state::node(name, name)));
     }
-    state
+    state.into_state()
 }
 
 /// A model of an agent. It applies diffs and drops ConfigMaps that none of its pods use.
@@ -296,10 +262,13 @@ impl World {
             gone,
         };
         let pods = pods.map(update).collect();
-        self.state.apply(&command(Body::Status(StatusBatch {
-            pods,
-            nodes: Vec::new(),
-        })));
+        self.state.apply(&command(
+            0,
+            Body::Status(StatusBatch {
+                pods,
+                nodes: Vec::new(),
+            }),
+        ));
     }
 
     fn compare(&mut self) -> Vec<Desired> {

@@ -9,21 +9,13 @@ const WORK: &str = "template: {spec: {restartPolicy: Never, containers: [{name: 
 /// Returns a cluster at the current schema level, with the default classes.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.apply_command(Body::RaiseLevel(RaiseLevel {
-        level: state::SCHEMA_LEVEL,
-    }));
+    cluster.0.raise_level(state::SCHEMA_LEVEL);
     let mut status = object::into::<Node>(cluster.get(Kind::Node, "n1"))
         .unwrap()
         .status
         .unwrap();
     status.node_info.get_or_insert_default().schema_level = state::SCHEMA_LEVEL;
-    cluster.apply_command(Body::Status(StatusBatch {
-        nodes: vec![NodeStatusUpdate {
-            name: "n1".to_owned(),
-            status: Some(status),
-        }],
-        ..Default::default()
-    }));
+    cluster.0.execute(node_report("n1", status));
     cluster.settle();
     cluster
 }
@@ -143,7 +135,7 @@ fn claim_reports_pending_cause_location_and_users() {
     }
     let mut cluster = cluster_with_claim();
     assert_reason(&why(&cluster), "Fine", &["on n1", "10Gi", "used by pod/db-0"]);
-    cluster.transaction(Op::Delete(DeleteOp {
+    cluster.0.write(Op::Delete(DeleteOp {
         key: Some(object::make_key(Kind::PersistentVolumeClaim, "default", "files")),
         ..Default::default()
     }));

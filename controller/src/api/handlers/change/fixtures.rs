@@ -2,39 +2,24 @@
 
 use model::object;
 use proto::state::v1::command::Kind as Body;
-use proto::state::v1::{ClusterSettings, Command, Key, Transaction};
+use proto::state::v1::{Key, Transaction};
 use proto::v1::{
     Container, Deployment, DeploymentSpec, LabelSelector, Object, ObjectMeta, PodSpec, PodTemplateSpec,
     TemplateContent,
 };
 use reconcile::Reconciler;
 use state::State;
+use testkit_state::TestState;
 
 use super::{Change, put};
 
 pub(crate) fn apply_command(state: &mut State, kind: Body) {
-    let outcome = state.apply(&Command {
-        time: Some(crate::clock::timestamp(1_000)),
-        kind: Some(kind),
-        ..Default::default()
-    });
+    let outcome = state.apply(&testkit_state::command(1_000, kind));
     assert!(outcome.is_applied(), "{:?}", outcome.reply);
 }
 
 pub(crate) fn initial_state() -> State {
-    let mut state = State::new();
-    apply_command(
-        &mut state,
-        Body::Settings(ClusterSettings {
-            cluster_id: "test".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        }),
-    );
-    state
+    TestState::new(1_000).into_state()
 }
 
 pub(crate) fn deployment(image: &str) -> Object {

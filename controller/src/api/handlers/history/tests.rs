@@ -1,64 +1,35 @@
 //! The revision that an undo restores, and the information that the history reveals.
 
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, Put, Transaction};
 use proto::v1::{ConfigMap, ObjectMeta, Secret};
 use rpc::v1::ApplyRequest;
 use rpc::v1::api_server::Api;
+use testkit::eventually_true;
+use testkit_state::TestState;
 
 use super::*;
 use crate::api::tests::service::{TestMember, admin_request, request_as};
 
-struct Cluster(State);
+struct Cluster(TestState);
 
 impl Cluster {
     fn new() -> Self {
-        let mut state = State::new();
-        let settings = ClusterSettings {
-            cluster_id: "test".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        };
-        let outcome = state.apply(&Command {
-            time: Some(clock::timestamp(1_000)),
-            level: 1,
-            kind: Some(Body::Settings(settings)),
-            ..Default::default()
-        });
-        assert!(outcome.is_applied(), "{:?}", outcome.reply);
+        let mut state = TestState::new(1_000);
+        state.now_ms = 2_000;
         Self(state)
     }
 
     /// Applies one operation and returns the new revision.
     fn write(&mut self, actor: &str, operation: Op) -> u64 {
-        let transaction = Transaction {
-            operations: vec![Operation {
-                operation: Some(operation),
-            }],
-            ..Default::default()
-        };
-        self.apply_transaction(actor, transaction)
-    }
-
-    fn apply_transaction(&mut self, actor: &str, transaction: Transaction) -> u64 {
-        let outcome = self.0.apply(&Command {
-            time: Some(clock::timestamp(2_000)),
-            level: 3,
-            kind: Some(Body::Transaction(transaction)),
-            actor: actor.to_owned(),
-            verb: "apply".to_owned(),
-            ..Default::default()
-        });
-        assert!(outcome.is_applied(), "{:?}", outcome.reply);
+        self.0
+            .execute_as(actor, "apply", testkit_state::transaction([operation]));
         self.0.revision()
     }
 
     fn undo(&mut self, request: &UndoRequest) -> Result<u64, Status> {
         let (decision, revision) = admit_undo(&self.0, request, "undo")?;
-        self.apply_transaction("bob", decision.transaction);
+        self.0
+            .execute_as("bob", "apply", Body::Transaction(decision.transaction));
         Ok(revision)
     }
 
@@ -84,16 +55,11 @@ fn put_config_map(value: &str) -> Op {
         data: [("key".to_owned(), value.to_owned())].into(),
         ..Default::default()
     };
-    Op::Put(Box::new(Put {
-        object: Some(object::from(map)),
-    }))
+    testkit_state::put(object::from(map))
 }
 
 fn delete() -> Op {
-    Op::Delete(DeleteOp {
-        key: Some(key()),
-        ..Default::default()
-    })
+    testkit_state::delete(model::Kind::ConfigMap, "a")
 }
 
 fn undo_last_change() -> UndoRequest {
@@ -230,9 +196,8 @@ async fn undo_by_revision_does_not_reveal_forbidden_objects() {
     // The audit log still records the denied access.
     let audit = one.directory().join("audit/audit.log");
     let noted = "user ann may not get secrets db";
-    while !std::fs::read_to_string(&audit).unwrap().contains(noted) {
-        tokio::task::yield_now().await;
-    }
+    let is_logged = || std::fs::read_to_string(&audit).unwrap().contains(noted);
+    eventually_true("the audit entry of the denied access", is_logged).await;
 }
 
 #[test]

@@ -4,9 +4,10 @@ use model::{Kind, read};
 use proptest::prelude::*;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{ClusterSettings, Command, DeleteOp, Operation, RaiseLevel, Scale, Transaction};
+use proto::state::v1::{DeleteOp, Scale};
 use reconcile::Reconciler;
 use rpc::v1::{ApplyItem, Prune, UndoRequest};
+use testkit_state::TestState;
 
 use super::*;
 use crate::admission::{self, AdmissionRequest};
@@ -15,65 +16,30 @@ use crate::clock;
 
 #[derive(Clone)]
 struct Cluster {
-    state: State,
+    state: TestState,
     requests: u32,
 }
 
 impl Cluster {
     fn at_level(level: u32) -> Self {
-        let mut cluster = Self {
-            state: State::new(),
+        Self {
+            state: TestState::at_level(1_000, level),
             requests: 0,
-        };
-        cluster.apply_command(
-            "",
-            Body::Settings(ClusterSettings {
-                cluster_id: "test".to_owned(),
-                pod_cidr: "10.244.0.0/16".to_owned(),
-                service_cidr: "10.96.0.0/16".to_owned(),
-                cluster_domain: "cluster.local".to_owned(),
-                node_prefix: 24,
-                lease_ms: 0,
-            }),
-        );
-        cluster.apply_command("", Body::RaiseLevel(RaiseLevel { level }));
-        cluster
+        }
     }
 
     fn new() -> Self {
         Self::at_level(state::SCHEMA_LEVEL)
     }
 
-    /// Raises the schema level, as after an upgrade of all members.
-    fn upgrade(&mut self) {
-        let level = state::SCHEMA_LEVEL;
-        self.apply_command("", Body::RaiseLevel(RaiseLevel { level }));
-    }
-
     fn apply_command(&mut self, verb: &str, kind: Body) {
-        let command = Command {
-            time: Some(clock::timestamp(1_000)),
-            kind: Some(kind),
-            actor: if verb.is_empty() { "" } else { "ada" }.to_owned(),
-            verb: verb.to_owned(),
-            ..Command::default()
-        };
-        assert!(state::schema_level::for_command(&command) <= self.state.level().max(state::SCHEMA_LEVEL));
-        let outcome = self.state.apply(&command);
-        assert!(outcome.is_applied(), "{:?}", outcome.reply);
+        let needed = state::schema_level::for_command(&testkit_state::command(1_000, kind.clone()));
+        assert!(needed <= self.state.level().max(state::SCHEMA_LEVEL));
+        self.state.execute_as("ada", verb, kind);
     }
 
     fn apply_operation(&mut self, verb: &str, operation: Op) {
-        let operations = vec![Operation {
-            operation: Some(operation),
-        }];
-        self.apply_command(
-            verb,
-            Body::Transaction(Transaction {
-                operations,
-                ..Transaction::default()
-            }),
-        );
+        self.apply_command(verb, testkit_state::transaction([operation]));
     }
 
     fn apply_as(&mut self, manager: &str, yaml: &str, prune: Option<&Prune>) -> Vec<String> {
@@ -187,7 +153,7 @@ fn reapply_after_undo_removes_the_restored_fields() {
             cluster.run_reconcilers();
             cluster.apply(&minimal_manifest());
             cluster.run_reconcilers();
-            cluster.upgrade();
+            cluster.state.raise_level(state::SCHEMA_LEVEL);
             let wanted = cluster.yaml(&web());
             way(&mut cluster);
             assert!(cluster.yaml(&web()).contains("hostNetwork"));
@@ -221,7 +187,7 @@ fn restored_data_and_subjects_are_removed_by_the_next_apply() {
             cluster.apply(&more);
             let with = cluster.yaml(&key);
             cluster.apply(less);
-            cluster.upgrade();
+            cluster.state.raise_level(state::SCHEMA_LEVEL);
             let without = cluster.yaml(&key);
             cluster.undo(&key);
             assert_eq!(cluster.yaml(&key), with);
@@ -276,7 +242,7 @@ fn restored_object_is_pruned_again() {
         cluster.apply(&[map("stays"), map("goes")].concat());
         let outcomes = cluster.apply_as(DEFAULT_MANAGER, &map("stays"), Some(&prune));
         assert_eq!(outcomes, ["unchanged", "pruned"]);
-        cluster.upgrade();
+        cluster.state.raise_level(state::SCHEMA_LEVEL);
         cluster.undo(&object::make_key(Kind::ConfigMap, "default", "goes"));
         let outcomes = cluster.apply_as(DEFAULT_MANAGER, &map("stays"), Some(&prune));
         assert_eq!(outcomes, ["unchanged", "pruned"], "written at level {level}");

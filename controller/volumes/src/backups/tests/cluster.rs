@@ -4,11 +4,9 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::{BoxFuture, ready};
 use futures_util::{FutureExt, StreamExt, stream};
-use model::{Kind, default, object, read};
+use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
-use proto::state::v1::{
-    ClusterSettings, Command, NodeJoin, NodeStatusUpdate, RaiseLevel, StatusBatch, Transaction,
-};
+use proto::state::v1::{ClusterSettings, RaiseLevel, Transaction};
 use proto::v1::{Event, NodeStatus, NodeSystemInfo, Object};
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
@@ -93,26 +91,17 @@ impl TestCluster {
     }
 
     pub(super) fn join(&self, name: &str) {
-        let mut node = object::with_key(Kind::Node, "", name);
-        name.clone_into(&mut object::meta_mut(&mut node).uid);
-        let node = object::into(node);
-        self.execute(Body::NodeJoin(NodeJoin { node })).unwrap();
+        self.execute(testkit_state::join(testkit_state::node(name, name)))
+            .unwrap();
         let node_info = Some(NodeSystemInfo {
             schema_level: SCHEMA_LEVEL,
             ..NodeSystemInfo::default()
         });
-        let report = NodeStatusUpdate {
-            name: name.to_owned(),
-            status: Some(NodeStatus {
-                node_info,
-                ..NodeStatus::default()
-            }),
+        let status = NodeStatus {
+            node_info,
+            ..NodeStatus::default()
         };
-        let batch = StatusBatch {
-            nodes: vec![report],
-            ..StatusBatch::default()
-        };
-        self.execute(Body::Status(batch)).unwrap();
+        self.execute(testkit_state::node_report(name, status)).unwrap();
     }
 
     pub(super) fn create_claim(&self, name: &str) {
@@ -131,9 +120,7 @@ impl TestCluster {
     }
 
     fn create(&self, manifests: &str) {
-        for manifest in read::manifests("test", manifests.as_bytes()).unwrap() {
-            let mut new = manifest.object;
-            default::apply_defaults(&mut new);
+        for mut new in testkit_state::parse_all(manifests) {
             object::meta_mut(&mut new).uid = identity::uid(&[&self.state().revision().to_string()]);
             // The settings create some of the default objects.
             if !self.state().contains(&object::key(&new)) {
@@ -155,11 +142,8 @@ impl TestCluster {
     }
 
     fn execute(&self, body: Body) -> Result<(), String> {
-        let outcome = self.state.lock().unwrap().apply(&Command {
-            time: Some(timestamp(self.now_ms())),
-            kind: Some(body),
-            ..Command::default()
-        });
+        let command = testkit_state::command(self.now_ms(), body);
+        let outcome = self.state.lock().unwrap().apply(&command);
         self.changed.send_replace(());
         outcome
             .is_applied()

@@ -4,13 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::kinds::persistent_volume::node_name;
 use model::kinds::volume_operations::Phase;
-use model::{Kind, default, object};
+use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{
-    ClusterSettings, Command, DeleteOp, NodeJoin, NodeStatusUpdate, PodStatusUpdate, Put, RaiseLevel,
-    SetStatus, StatusBatch,
-};
+use proto::state::v1::{Command, DeleteOp, PodStatusUpdate, RaiseLevel, SetStatus, StatusBatch};
 use proto::v1::volume::Source;
 use proto::v1::{
     Condition, Node, NodeStatus, NodeSystemInfo, NodeVolume, Object, Pod, PodStatus, Quantity, VolumeMove,
@@ -18,7 +15,6 @@ use proto::v1::{
 };
 use reconcile::Reconciler;
 use state::kinds::storage::needs_data_deletion;
-use state::record::timestamp;
 use state::{SCHEMA_LEVEL, State};
 
 use crate::moves::plan::{self, Memory, Next, Pass};
@@ -98,14 +94,7 @@ impl World {
             machines: NODES.map(|name| (name, Machine::default())).into(),
             ..Self::default()
         };
-        world.apply(Body::Settings(ClusterSettings {
-            cluster_id: "c1".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
-        }));
+        world.apply(Body::Settings(testkit_state::settings()));
         world.apply(Body::RaiseLevel(RaiseLevel { level: SCHEMA_LEVEL }));
         world.join("n1", "a");
         world.reconcile();
@@ -117,11 +106,9 @@ impl World {
     }
 
     fn join(&mut self, name: &'static str, zone: &str) {
-        let mut node = object::with_key(Kind::Node, "", name);
-        let meta = object::meta_mut(&mut node);
-        (meta.uid, meta.labels) = (name.to_owned(), [("zone".to_owned(), zone.to_owned())].into());
-        let node = object::into(node);
-        assert!(self.apply(Body::NodeJoin(NodeJoin { node })));
+        let mut node = testkit_state::node(name, name);
+        node.metadata.get_or_insert_default().labels = [("zone".to_owned(), zone.to_owned())].into();
+        assert!(self.apply(testkit_state::join(node)));
         self.report_node(name, SCHEMA_LEVEL, Vec::new());
         self.set_down(name, false);
     }
@@ -136,11 +123,7 @@ impl World {
     }
 
     fn apply(&mut self, body: Body) -> bool {
-        self.apply_command(&Command {
-            time: Some(timestamp(self.now)),
-            kind: Some(body),
-            ..Command::default()
-        })
+        self.apply_command(&testkit_state::command(self.now, body))
     }
 
     pub(super) fn commit(&mut self, operations: impl IntoIterator<Item = Op>) -> bool {
@@ -149,9 +132,7 @@ impl World {
 
     /// Creates the objects of a manifest.
     pub(super) fn put(&mut self, yaml: &str) {
-        for manifest in model::read::manifests("test.yaml", yaml.as_bytes()).unwrap() {
-            let mut new = manifest.object;
-            default::apply_defaults(&mut new);
+        for mut new in testkit_state::parse_all(yaml) {
             object::meta_mut(&mut new).uid = format!("uid-{}", self.state.revision());
             self.put_object(new);
         }
@@ -159,8 +140,7 @@ impl World {
 
     pub(super) fn put_object(&mut self, object: Object) {
         let shown = object::display(&object);
-        let object = Some(object);
-        assert!(self.commit([Op::Put(Box::new(Put { object }))]), "{shown}");
+        assert!(self.commit([testkit_state::put(object)]), "{shown}");
     }
 
     pub(super) fn get(&self, kind: Kind, name: &str) -> Option<Object> {
@@ -234,11 +214,7 @@ impl World {
             volumes,
             ..NodeStatus::default()
         };
-        let (name, status) = (name.to_owned(), Some(status));
-        self.apply(Body::Status(StatusBatch {
-            nodes: vec![NodeStatusUpdate { name, status }],
-            ..StatusBatch::default()
-        }));
+        self.apply(testkit_state::node_report(name, status));
     }
 
     /// Runs rounds without faults.
