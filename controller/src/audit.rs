@@ -292,13 +292,11 @@ mod tests {
         refused.refused = Some("user x may not".to_owned());
         audit.record_unauthenticated(refused);
         let path = directory.path().join("audit.log");
-        let lines = loop {
+        let lines = testkit::eventually("two complete lines", async || {
             let text = std::fs::read_to_string(&path).unwrap();
-            if text.lines().count() == 2 {
-                break text;
-            }
-            tokio::task::yield_now().await;
-        };
+            (text.lines().count() == 2 && text.ends_with('\n')).then_some(text)
+        })
+        .await;
         let lines: Vec<serde_json::Value> = lines
             .lines()
             .map(|line| serde_json::from_str(line).unwrap())

@@ -303,7 +303,6 @@ mod tests {
     use rpc::v1::WatchRequest;
 
     use super::*;
-    use crate::api::guard::body::REQUEST_TIMEOUT;
     use crate::api::tests::service::TestMember;
     use crate::security::ca::Subject;
     use crate::security::identity::ADMINS;
@@ -330,7 +329,7 @@ mod tests {
                 }
             }
         };
-        let ended = tokio::time::timeout(REQUEST_TIMEOUT, ended)
+        let ended = tokio::time::timeout(testkit::TIMEOUT, ended)
             .await
             .expect("it ends");
         assert_eq!(ended.code(), Code::Unauthenticated, "{ended}");

@@ -19,6 +19,7 @@ use rpc::v1::{
     change_members_reply, propose_reply,
 };
 use state::{LEASE_MS, SCHEMA_LEVEL};
+use testkit::{TIMEOUT, eventually};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
@@ -136,7 +137,7 @@ impl Controller {
         let request = ProposeRequest {
             commands: vec![command.encode_to_vec()],
         };
-        eventually(async || {
+        eventually("a committed proposal", async || {
             let reply = self.member(1).propose(request.clone()).await.ok()?.into_inner();
             matches!(reply.reply, Some(propose_reply::Reply::Done(_))).then_some(())
         })
@@ -195,27 +196,12 @@ impl Controller {
 impl Running {
     async fn stop(self) {
         self.stop.send(()).unwrap();
-        tokio::time::timeout(Duration::from_secs(20), self.ended)
+        tokio::time::timeout(TIMEOUT, self.ended)
             .await
             .expect("it stops")
             .unwrap()
             .unwrap();
     }
-}
-
-/// Polls until the closure returns a value.
-async fn eventually<T>(ask: impl AsyncFn() -> Option<T>) -> T {
-    let asking = async {
-        loop {
-            if let Some(answer) = ask().await {
-                return answer;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), asking)
-        .await
-        .expect("the condition is met in time")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -306,7 +292,7 @@ async fn node_name_belongs_to_one_machine() {
     controller.join_node(&bound, "n1").await.unwrap();
     let identity = (old.certificate.as_str(), old.key.as_str());
     let channel = rpc::tls::channel(&[controller.api()], ca.certificate(), Some(identity)).unwrap();
-    eventually(async || {
+    eventually("the rejection of the revoked certificate", async || {
         let request = RenewRequest { csr: Vec::new() };
         let refused = NodeClient::new(channel.clone()).renew(request).await.unwrap_err();
         refused.message().contains("were revoked").then_some(())
@@ -333,7 +319,7 @@ async fn a_second_controller_joins_gets_a_vote_and_leads() {
         schema_level: SCHEMA_LEVEL,
         machine: attempt.secret().to_owned(),
     };
-    let lost = eventually(async || {
+    let lost = eventually("the join of a member", async || {
         let channel = rpc::tls::channel_pinned(&first.api(), parsed.ca_sha256).unwrap();
         JoinClient::new(channel).join_member(request.clone()).await.ok()
     })
@@ -367,7 +353,7 @@ async fn a_second_controller_joins_gets_a_vote_and_leads() {
 
     let running_second = second.run();
     // Only a voter can be handed leadership.
-    eventually(async || {
+    eventually("the leadership transfer", async || {
         let request = ChangeMembersRequest {
             change: Some(Change::TransferTo(identity.id)),
         };

@@ -1,8 +1,10 @@
 //! Formats the difference of two strings as a unified diff, like `diff -u`.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use similar::{Algorithm, TextDiff};
+use similar::algorithms::{Capture, Compact, Replace, myers};
+use similar::udiff::UnifiedHunkHeader;
+use similar::{DiffOp, group_diff_ops};
 
 /// Context lines around a change.
 const CONTEXT_LINES: usize = 3;
@@ -18,15 +20,29 @@ pub fn diff(old_name: &str, new_name: &str, old: &str, new: &str) -> String {
 fn diff_within(limit: Duration, old_name: &str, new_name: &str, old: &str, new: &str) -> String {
     // Line terminators are not compared, so a missing final newline is not a difference.
     let (old, new): (Vec<&str>, Vec<&str>) = (old.lines().collect(), new.lines().collect());
-    TextDiff::configure()
-        .algorithm(Algorithm::RawMyers)
-        .timeout(limit)
-        .diff_slices(&old, &new)
-        .unified_diff()
-        .context_radius(CONTEXT_LINES)
-        .missing_newline_hint(false)
-        .header(old_name, new_name)
-        .to_string()
+    let hunks = group_diff_ops(operations(limit, &old, &new), CONTEXT_LINES);
+    if hunks.is_empty() {
+        return String::new();
+    }
+    let mut text = format!("--- {old_name}\n+++ {new_name}\n");
+    for hunk in hunks {
+        text += &format!("{}\n", UnifiedHunkHeader::new(&hunk));
+        for change in hunk
+            .iter()
+            .flat_map(|operation| operation.iter_changes(&old, &new))
+        {
+            text += &format!("{}{}\n", change.tag(), change.value());
+        }
+    }
+    text
+}
+
+/// Calls one algorithm directly. `similar::TextDiff` selects it at run time, so it would compile all algorithms into this crate.
+fn operations(limit: Duration, old: &[&str], new: &[&str]) -> Vec<DiffOp> {
+    let mut hook = Compact::new(Replace::new(Capture::new()), old, new);
+    let deadline = Some(Instant::now() + limit);
+    let Ok(()) = myers::diff_deadline_raw(&mut hook, old, 0..old.len(), new, 0..new.len(), deadline);
+    hook.into_inner().into_inner().into_ops()
 }
 
 #[cfg(test)]

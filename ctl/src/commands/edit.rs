@@ -232,7 +232,7 @@ mod tests {
         assert!(interrupts.recv().now_or_never().is_none());
         let pid = nix::unistd::Pid::this();
         nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).unwrap();
-        let late = tokio::time::timeout(std::time::Duration::from_secs(5), interrupts.recv());
+        let late = tokio::time::timeout(testkit::TIMEOUT, interrupts.recv());
         assert_eq!(late.await, Ok(Some(())));
         let failed = run_editor("exit 3; true", Path::new("draft"), &mut interrupts).await;
         assert!(

@@ -121,10 +121,11 @@ async fn ca_validates_only_after_all_nodes_have_the_challenge() {
     cluster.are_nodes_prompt.store(false, Ordering::Relaxed);
     let nodes = async {
         // The job subscribes when it starts to wait.
-        while cluster.settled.receiver_count() == 0 {
+        testkit::eventually_true("the job to wait for the nodes", || {
             assert_eq!(ca.count("/challenge"), 0);
-            tokio::task::yield_now().await;
-        }
+            cluster.settled.receiver_count() > 0
+        })
+        .await;
         assert_eq!(
             cluster.status("web").order.unwrap().challenges[0].r#type,
             "HTTP-01"

@@ -511,9 +511,7 @@ mod tests {
         let (mut watch, _stop) = new_watch(&ring, 10, "");
         let listing = InitialObjects::from_state(State::new(), Duration::ZERO);
         if let InitialObjects::State { state, .. } = &listing {
-            while state.strong_count() > 0 {
-                tokio::task::yield_now().await;
-            }
+            testkit::eventually_true("the release of the snapshot", || state.strong_count() == 0).await;
         }
         watch.listing = Some(listing);
         let (ended, watch) = next_event(Some(watch)).await.unwrap();

@@ -1,5 +1,7 @@
 //! Pod Security admission on the write paths of a real member.
 
+use testkit::eventually;
+
 use super::rest::{TestUser, send_request};
 use super::service::TestMember;
 use super::tenant::{
@@ -73,15 +75,12 @@ async fn default_level_is_set_on_kube_system_and_yields_to_a_label() {
 async fn audit_level_annotates_the_audit_log_without_a_warning() {
     let (one, _) = member_with_namespaces("pod-security.kubernetes.io/audit: baseline").await;
     assert_eq!(apply(&one, TENANT, &pod("a", HOST_PID)).await.unwrap(), [""; 0]);
-    let path = one.directory().join("audit/audit.log");
-    let entry: serde_json::Value = loop {
-        let text = std::fs::read_to_string(&path).unwrap();
-        let mut lines = text.split_inclusive('\n');
-        if let Some(line) = lines.find(|line| line.contains(r#""user":"edit""#) && line.ends_with('\n')) {
-            break serde_json::from_str(line).unwrap();
-        }
-        tokio::task::yield_now().await;
-    };
+    let entry = eventually("the audit entry of the apply", async || {
+        one.audit_entries()
+            .into_iter()
+            .find(|entry| entry["user"] == "edit")
+    })
+    .await;
     assert_eq!(
         entry["pod-security.kubernetes.io/audit-violations"][0],
         format!("pod/p would violate {VIOLATION}")

@@ -13,6 +13,7 @@ use rpc::v1::api_server::Api;
 use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, IssueCertificateRequest, ReviewAccessRequest};
 use state::SCHEMA_LEVEL;
 use state::rbac::RbacUser;
+use testkit::eventually;
 use tonic::{Code, Status};
 
 use super::service::{TestMember, admin_request, request_as};
@@ -125,15 +126,11 @@ async fn assert_denied(one: &TestMember, user: &str, objects: Vec<Object>) -> St
 
 /// Waits for at least `count` audit entries and returns all of them.
 async fn wait_for_audit_entries(one: &TestMember, count: usize) -> Vec<serde_json::Value> {
-    let path = one.directory().join("audit/audit.log");
-    loop {
-        let text = std::fs::read_to_string(&path).unwrap();
-        if text.lines().count() >= count {
-            let lines = text.lines().map(|line| serde_json::from_str(line).unwrap());
-            return lines.collect();
-        }
-        tokio::task::yield_now().await;
-    }
+    eventually("the audit entries", async || {
+        let entries = one.audit_entries();
+        (entries.len() >= count).then_some(entries)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,6 +15,7 @@ use rpc::v1::{ApplyItem, ApplyRequest};
 use serde_json::{Value, json};
 use state::SCHEMA_LEVEL;
 use state::rbac::defaults;
+use testkit::eventually;
 use tokio::sync::Notify;
 use tonic::body::Body;
 
@@ -572,18 +573,12 @@ async fn impersonation_uses_only_the_impersonated_permissions() {
     assert_eq!(read(root(), &[("impersonate-group", "a")], maps).await, 400);
 
     // The audit log records both users, even for a read.
-    let path = one.directory().join("audit/audit.log");
-    let noted = loop {
-        let text = std::fs::read_to_string(&path).unwrap();
-        let lines = text
-            .lines()
-            .map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let noted = eventually("the audit entry of the impersonated read", async || {
+        let lines = one.audit_entries().into_iter();
         let mut lines = lines.filter(|line| line["user"] == "root" && line["decision"] == "allowed");
-        if let Some(line) = lines.find(|line| line["impersonatedUser"]["username"] == "view") {
-            break line;
-        }
-        tokio::task::yield_now().await;
-    };
+        lines.find(|line| line["impersonatedUser"]["username"] == "view")
+    })
+    .await;
     assert_eq!(noted["call"], "List");
 }
 

@@ -15,6 +15,7 @@ use rpc::v1::{
     VersionRequest, WatchEvent, WatchRequest,
 };
 use state::SCHEMA_LEVEL;
+use testkit::{TIMEOUT, eventually};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_stream::StreamExt;
@@ -36,9 +37,6 @@ use crate::status_queue::StatusQueue;
 use crate::store::Disk;
 use crate::store::os::OsDir;
 use seal::{Key, Keys};
-
-/// A timeout that is generous even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Builds a request with the identity that the guard would set.
 pub(crate) fn request_as<T>(name: &str, groups: &[&str], message: T) -> Request<T> {
@@ -67,6 +65,13 @@ impl TestMember {
     /// Returns the member's data directory.
     pub(crate) fn directory(&self) -> &std::path::Path {
         self.tmp.path()
+    }
+
+    /// Returns the entries that the audit log's thread has written completely.
+    pub(crate) fn audit_entries(&self) -> Vec<serde_json::Value> {
+        let text = std::fs::read_to_string(self.directory().join("audit/audit.log")).unwrap();
+        let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        lines.map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
     pub(crate) async fn new() -> Self {
@@ -102,11 +107,7 @@ impl TestMember {
         let service = Service::new(node, Events::new(), calls, authorities.clone(), audit, stopped);
         let settings = ClusterSettings {
             cluster_id: "the-cluster".to_owned(),
-            pod_cidr: "10.244.0.0/16".to_owned(),
-            service_cidr: "10.96.0.0/16".to_owned(),
-            cluster_domain: "cluster.local".to_owned(),
-            node_prefix: 24,
-            lease_ms: 0,
+            ..testkit_state::settings()
         };
         let body = command::Kind::Settings(settings);
         let by = Author {
@@ -552,19 +553,18 @@ async fn client_reconnects_with_its_renewed_certificate() {
     let node = Subject::Node {
         name: "n1".to_owned(),
     };
-    let nearly_over = unix_now() + 3 - NODE_CERT_LIFETIME.as_secs();
+    // The first call must arrive before the certificate expires, also on a busy machine.
+    let nearly_over = unix_now() + 10 - NODE_CERT_LIFETIME.as_secs();
     let live = ReloadableCertificate::new(&one.authority.issue(&node, nearly_over).unwrap()).unwrap();
     let tls = Arc::new(live.client_config(one.authorities.trust()));
     let channel = rpc::tls::channel_with(&[one.serve().await], tls, CONTROLLER_NAME).unwrap();
-    let mut client = ApiClient::new(channel);
-    let mut until = async |code: Code| {
-        let answered = async {
-            while client.version(VersionRequest {}).await.unwrap_err().code() != code {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        let waited = tokio::time::timeout(TIMEOUT, answered).await;
-        waited.unwrap_or_else(|_| panic!("never answered {code:?}"));
+    let client = ApiClient::new(channel);
+    let until = |code: Code| {
+        let mut client = client.clone();
+        eventually("the expected status code", async move || {
+            let refused = client.version(VersionRequest {}).await.unwrap_err();
+            (refused.code() == code).then_some(())
+        })
     };
     until(Code::PermissionDenied).await; // authenticated as a node, which may not call the API
     until(Code::Unauthenticated).await;

@@ -1,8 +1,7 @@
 //! Tests of a member with a corrupt or full disk.
 
-use std::time::Duration;
-
 use openraft::async_runtime::watch::WatchReceiver;
+use testkit::{TIMEOUT, eventually, eventually_true};
 
 use crate::raft::log::{LogError, WriteMode};
 use crate::raft::tests::cluster::{
@@ -63,7 +62,7 @@ async fn full_disk_stops_raft_and_restart_keeps_acknowledged_writes() {
     };
     assert!(matches!(full, ProposeError::Stopped { .. }), "{full}");
     assert!(acknowledged.len() >= 10, "{}", acknowledged.len());
-    let cause = tokio::time::timeout(Duration::from_secs(20), node.wait_until_stopped())
+    let cause = tokio::time::timeout(TIMEOUT, node.wait_until_stopped())
         .await
         .expect("Raft stops");
     assert!(cause.contains("failed to write"), "{cause}");
@@ -102,14 +101,8 @@ async fn snapshot_is_deferred_while_disk_is_full() {
             assert_applied(node.propose(token_command(&format!("t{written}"))).await.unwrap());
             written += 1;
         }
-        let made = async {
-            while newest() == before {
-                tokio::task::yield_now().await;
-            }
-        };
         if fault == Fault::None {
-            let made = tokio::time::timeout(Duration::from_secs(20), made).await;
-            made.expect("there is room for a snapshot");
+            eventually_true("a new snapshot", || newest() != before).await;
         }
     }
     node.shutdown().await;
@@ -129,23 +122,18 @@ async fn few_large_entries_do_not_fill_the_disk_for_ever() {
     let snapshots = SimDir::new(Fault::None, 2);
     let node = Node::start(config, log, snapshots, client).await.unwrap();
     node.initialize(Member::default()).await.unwrap();
-    let writes = async {
-        for i in 0..30 {
-            let command = config_map_command(&format!("t{i}"), 900_000);
-            loop {
-                disk::check_free_space(&node.inner.disk_space, &node.inner.directory, 1);
-                match node.propose(command.clone()).await {
-                    Ok(reply) => break assert_applied(reply),
-                    Err(ProposeError::NearlyFull { .. }) => {
-                        tokio::time::sleep(Duration::from_millis(10)).await;
-                    }
-                    Err(cause) => panic!("{cause}"),
-                }
+    for i in 0..30 {
+        let command = config_map_command(&format!("t{i}"), 900_000);
+        let reply = eventually("compaction to free space for a new entry", async || {
+            disk::check_free_space(&node.inner.disk_space, &node.inner.directory, 1);
+            match node.propose(command.clone()).await {
+                Ok(reply) => Some(reply),
+                Err(ProposeError::NearlyFull { .. }) => None,
+                Err(cause) => panic!("{cause}"),
             }
-        }
-    };
-    let written = tokio::time::timeout(Duration::from_secs(60), writes).await;
-    written.expect("compaction frees space for new entries");
+        });
+        assert_applied(reply.await);
+    }
     node.shutdown().await;
 }
 
@@ -165,27 +153,29 @@ async fn leader_rejects_writes_while_quorum_disks_are_nearly_full() {
     let free = usize::try_from(disk.space().unwrap().free).unwrap();
     let of_others = vec![1; free - DISK_BYTES / 20];
     disk.create("of-others").unwrap().write_at(&of_others, 0).unwrap();
-    let until = async |is_full: bool| {
-        for i in 0.. {
-            match first.node.propose(token_command(&format!("{is_full}{i}"))).await {
-                Ok(_) if !is_full => return,
-                Err(ProposeError::NearlyFull { cause }) if is_full => {
-                    return assert!(cause.contains("most controllers"));
-                }
-                Ok(_) | Err(ProposeError::NearlyFull { .. }) => {
-                    tokio::time::sleep(Duration::from_millis(50)).await
-                }
-                Err(cause) => panic!("{cause}"),
-            }
-        }
+    let mut written = 0;
+    let mut next_command = || {
+        written += 1;
+        token_command(&format!("t{written}"))
     };
-    tokio::time::timeout(Duration::from_secs(60), until(true))
-        .await
-        .expect("the leader rejects writes");
+    let cause = eventually("the leader to reject writes", async || {
+        match first.node.propose(next_command()).await {
+            Ok(_) => None,
+            Err(ProposeError::NearlyFull { cause }) => Some(cause),
+            Err(cause) => panic!("{cause}"),
+        }
+    })
+    .await;
+    assert!(cause.contains("most controllers"));
     disk.remove("of-others").unwrap();
-    tokio::time::timeout(Duration::from_secs(60), until(false))
-        .await
-        .expect("the leader accepts writes again");
+    eventually("the leader to accept writes again", async || {
+        match first.node.propose(next_command()).await {
+            Ok(_) => Some(()),
+            Err(ProposeError::NearlyFull { .. }) => None,
+            Err(cause) => panic!("{cause}"),
+        }
+    })
+    .await;
     second.kill().await;
     first.kill().await;
 }
@@ -206,7 +196,7 @@ async fn corrupt_snapshot_is_rebuilt_for_a_new_member() {
             metrics.changed().await.unwrap();
         }
     };
-    let purged = tokio::time::timeout(Duration::from_secs(20), purged).await;
+    let purged = tokio::time::timeout(TIMEOUT, purged).await;
     purged.expect("the log is purged");
     snapshots.damage("snapshot", 200);
     let second = cluster.start(2).await;

@@ -10,6 +10,7 @@ use proto::state::v1::{
     operation, token_change,
 };
 use proto::v1::{ConfigMap, Namespace, Object, ObjectMeta, object};
+use testkit::{TIMEOUT, assert_faster_than, eventually};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -46,21 +47,14 @@ pub(crate) struct Cluster {
 
 /// An upper bound on the number of members in any test.
 const MEMBERS_MAX: usize = 10;
-/// How long a stopped member may need to finish writing a snapshot.
-const UNLOCK_MAX: Duration = Duration::from_secs(10);
 
 /// Waits for the directory lock. In a single test process, the stopped member's worker holds it until its snapshot is written.
 async fn open_dir(path: &Path) -> OsDir {
-    let end = tokio::time::Instant::now() + UNLOCK_MAX;
-    loop {
-        match OsDir::open(path) {
-            Err(cause) if cause.kind() == std::io::ErrorKind::ResourceBusy => {
-                assert!(tokio::time::Instant::now() < end, "{cause}");
-                tokio::task::yield_now().await;
-            }
-            opened => return opened.unwrap(),
-        }
-    }
+    eventually("the directory lock", async || match OsDir::open(path) {
+        Err(cause) if cause.kind() == std::io::ErrorKind::ResourceBusy => None,
+        opened => Some(opened.unwrap()),
+    })
+    .await
 }
 
 pub(crate) async fn open_dirs(path: &Path) -> (OsDir, OsDir) {
@@ -90,9 +84,10 @@ impl Cluster {
             snapshot_entries: self.snapshot_entries,
             keep_entries: self.snapshot_entries / 2,
             segment_bytes: 8 << 20,
-            // Slower than the defaults but in the same ratios, for debug builds on a loaded machine.
-            heartbeat: Duration::from_millis(100),
-            election: (Duration::from_millis(300), Duration::from_millis(600)),
+            // Many tests need the first member to stay the leader, so the lease is twice the default and outlasts the stalls of a busy
+            // machine. Two elections still fit in `LEADER_TIMEOUT`.
+            heartbeat: Duration::from_millis(250),
+            election: (Duration::from_millis(700), Duration::from_millis(1400)),
             schema_level: self.levels.get(&id).copied().unwrap_or(state::SCHEMA_LEVEL),
             ..NodeConfig::new(id, self.keys[id as usize].clone())
         }
@@ -267,7 +262,7 @@ async fn leader(nodes: &[RunningMember]) -> usize {
         now.leader
             .is_some_and(|id| nodes.iter().any(|node| node.node.id() == id))
     });
-    let id = tokio::time::timeout(Duration::from_secs(20), found)
+    let id = tokio::time::timeout(TIMEOUT, found)
         .await
         .expect("someone leads")
         .unwrap()
@@ -279,7 +274,7 @@ async fn leader(nodes: &[RunningMember]) -> usize {
 pub(crate) async fn wait_until_applied(node: &RunningMember, id: &str) {
     let mut applied = node.node.applied();
     let arrived = applied.wait_for(|applied| contains_write(&applied.state, id));
-    tokio::time::timeout(Duration::from_secs(20), arrived)
+    tokio::time::timeout(TIMEOUT, arrived)
         .await
         .expect("the write is applied")
         .unwrap();
@@ -324,8 +319,7 @@ async fn cluster_survives_leader_loss_and_old_leader_rejoins() {
     killed.kill().await;
     let begun = Instant::now();
     assert_applied(nodes[0].node.propose(token_command("after")).await.unwrap());
-    let took = begun.elapsed();
-    assert!(took < Duration::from_secs(8), "{took:?}");
+    assert_faster_than("the failover", begun.elapsed(), Duration::from_secs(8));
     assert!(contains_write(&nodes[1].node.read().await.unwrap(), "before"));
     let back = cluster.start(id).await;
     wait_until_applied(&back, "after").await;
@@ -388,7 +382,7 @@ async fn leader_that_lost_unsynced_entries_does_not_resume_its_term() {
                 metrics.changed().await.unwrap();
             }
         };
-        let reached = tokio::time::timeout(Duration::from_secs(10), reached).await;
+        let reached = tokio::time::timeout(TIMEOUT, reached).await;
         reached.expect("the entry goes to the others before it is on the leader's disk");
     }
     let (log, snapshots) = (log.after_crash(Fault::None), snapshots.after_crash(Fault::None));
@@ -445,7 +439,7 @@ async fn a_late_learner_gets_a_snapshot() {
             metrics.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), purged)
+    tokio::time::timeout(TIMEOUT, purged)
         .await
         .expect("the log is purged");
     let late = cluster.start(7).await;
@@ -460,7 +454,7 @@ async fn a_late_learner_gets_a_snapshot() {
             metrics.changed().await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), listed)
+    tokio::time::timeout(TIMEOUT, listed)
         .await
         .expect("the learner receives the membership");
     assert!(!late.node.members()[1].voter);
@@ -469,7 +463,7 @@ async fn a_late_learner_gets_a_snapshot() {
     late.node.transfer_leadership(7).await.unwrap();
     let mut leadership = late.node.leadership();
     let leads = leadership.wait_for(|now| now.is_me);
-    tokio::time::timeout(Duration::from_secs(20), leads)
+    tokio::time::timeout(TIMEOUT, leads)
         .await
         .expect("it leads")
         .unwrap();

@@ -1,11 +1,10 @@
 //! Tests of mixed-version clusters: a command of a newer schema level is rejected until every member is upgraded.
 
-use std::time::Duration;
-
 use proto::state::v1::command;
 use proto::state::v1::{Operation, Put, RaiseLevel, Transaction, operation};
 use proto::v1::{Object, ObjectMeta, Pod, PodSpec, object};
 use state::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
+use testkit::{TIMEOUT, eventually};
 
 use super::cluster::{Cluster, assert_applied, open_dirs, token_command};
 use crate::raft::*;
@@ -90,7 +89,7 @@ async fn newer_schema_level_is_rejected_until_all_members_upgrade() {
     let cause = match cluster.start_on(3, log, snapshots).await {
         Err(cause) => cause.to_string(),
         Ok(older) => {
-            let ended = tokio::time::timeout(Duration::from_secs(20), older.node.wait_until_stopped()).await;
+            let ended = tokio::time::timeout(TIMEOUT, older.node.wait_until_stopped()).await;
             ended.expect("the older member stops")
         }
     };
@@ -106,11 +105,8 @@ async fn common_level_is_the_minimum_and_unknown_while_a_member_is_down() {
     assert_eq!(leader.common_level().await, Some(SCHEMA_LEVEL_MIN));
     assert_eq!(leader.schema_level(), SCHEMA_LEVEL);
     running.pop().unwrap().kill().await;
-    let gone = async {
-        while leader.common_level().await.is_some() {
-            tokio::task::yield_now().await;
-        }
-    };
-    let gone = tokio::time::timeout(Duration::from_secs(20), gone).await;
-    gone.expect("the level is unknown while a member is down");
+    eventually("an unknown level while a member is down", async || {
+        leader.common_level().await.is_none().then_some(())
+    })
+    .await;
 }

@@ -1,9 +1,8 @@
 //! Concurrent writes during repeated snapshots and purges. Guards against openraft issue 2116, a panic when a purge overtakes an apply.
 
-use std::time::Duration;
-
 use proto::Message;
 use proto::state::v1::Command;
+use testkit::{TIMEOUT, patient};
 
 use super::cluster::{Cluster, assert_applied, token_command};
 use crate::raft::Node;
@@ -45,7 +44,7 @@ async fn writes_continue_through_repeated_snapshots_and_purges() {
         })
     });
     for writer in writers.collect::<Vec<_>>() {
-        tokio::time::timeout(Duration::from_secs(60), writer)
+        tokio::time::timeout(patient(TIMEOUT), writer)
             .await
             .expect("the writers finish")
             .unwrap();

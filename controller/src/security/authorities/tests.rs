@@ -1,12 +1,12 @@
 //! Tests of two CAs during a rotation: trust, the files after a crash, and retirement of the old CA.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use proto::state::v1::CaRotation;
 use rpc::tls::client_config;
 use rustls::pki_types::ServerName;
 use state::rotation::{FINISHED, ISSUING, SPREADING};
+use testkit::TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
@@ -22,9 +22,6 @@ use crate::security::tests::certificate::{
 };
 use crate::security::trust::TrustStore;
 use crate::security::unix_now;
-
-/// Generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn next_ca() -> Authority {
     Authority::generate_next("test", unix_now()).unwrap()

@@ -1,7 +1,6 @@
 //! Tests of TLS handshakes over loopback, and of the contents of issued certificates.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use rustls::ClientConfig;
@@ -127,10 +126,7 @@ async fn dismissed_client_is_disconnected_even_if_it_does_not_read() {
     let mut connection = connections.next().await.unwrap().unwrap();
     connection.connect_info().dismissed.notify_one();
     let mut endless = tokio::io::repeat(0);
-    let writing = tokio::time::timeout(
-        Duration::from_secs(30),
-        tokio::io::copy(&mut endless, &mut connection),
-    );
+    let writing = tokio::time::timeout(testkit::TIMEOUT, tokio::io::copy(&mut endless, &mut connection));
     let cause = writing.await.expect("it ends").unwrap_err();
     assert_eq!(cause.kind(), std::io::ErrorKind::TimedOut);
 }

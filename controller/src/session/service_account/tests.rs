@@ -1,7 +1,5 @@
 //! Tests of authentication with ServiceAccount tokens, over real TLS.
 
-use std::time::Duration;
-
 use model::object;
 use proto::v1::{ConfigMap, Object, PolicyRule, Role, RoleBinding, RoleRef, ServiceAccount, Subject};
 use rpc::v1::api_client::ApiClient;
@@ -9,6 +7,7 @@ use rpc::v1::{
     CreateServiceAccountTokenRequest, GetRequest, RevokeCertificatesRequest, VersionRequest, WatchRequest,
     WhoAmIRequest,
 };
+use testkit::TIMEOUT;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -18,8 +17,6 @@ use crate::security::ca::{Authority, Subject as Certified};
 use crate::security::unix_now;
 use crate::session::tests::cluster::{Controller, cluster, key, meta};
 
-/// Generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 const ROBOT: &str = "system:serviceaccount:default:robot";
 
 fn connect(ca: &Authority, controller: &Controller, admin: bool) -> ApiClient<Channel> {

@@ -19,9 +19,7 @@ use crate::security::account_token::Claims;
 use crate::security::ca::{ADMIN_CERT_LIFETIME, Authority, Subject};
 use crate::security::unix_now;
 use table::table;
-
-/// Generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use testkit::TIMEOUT;
 
 /// The identity of a test client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,6 +19,7 @@ use rpc::v1::{
     PodReports, Welcome, carry_up,
 };
 use state::SCHEMA_LEVEL;
+use testkit::TIMEOUT;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -39,9 +40,6 @@ use crate::security::{new_uuid, unix_now};
 use crate::store::Disk;
 use crate::store::os::OsDir;
 use seal::Keys;
-
-/// Generous enough for a loaded machine.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Controller {
     pub(crate) node: Node,

@@ -10,9 +10,10 @@ use rpc::v1::agent_message::Message as Up;
 use rpc::v1::controller_message::Message as Down;
 use rpc::v1::node_client::NodeClient;
 use rpc::v1::{Heartbeat, HeldPod, Item, Reached, RenewRequest, item};
+use testkit::TIMEOUT;
 use tonic::Code;
 
-use super::cluster::{Agent, TIMEOUT, client, cluster, find_pod, key, meta, pod, spec};
+use super::cluster::{Agent, client, cluster, find_pod, key, meta, pod, spec};
 use crate::security::ca::Subject;
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::unix_now;

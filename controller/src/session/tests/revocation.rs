@@ -1,11 +1,10 @@
 //! Tests of certificate revocation over real TLS, including at a follower.
 
-use std::time::Duration;
-
 use rpc::v1::api_client::ApiClient;
 use rpc::v1::{
     ListRequest, ListRevocationsRequest, RenewRequest, RevokeCertificatesRequest, WatchRequest, WhoAmIRequest,
 };
+use testkit::TIMEOUT;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -14,9 +13,6 @@ use crate::security::ca::{Authority, Subject};
 use crate::security::identity::Identity;
 use crate::security::revocations::issuing_time;
 use crate::security::unix_now;
-
-/// Generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn connect(ca: &Authority, controller: &Controller, name: &str, issued: u64) -> ApiClient<Channel> {
     let subject = Subject::Admin {

@@ -13,6 +13,7 @@ use rpc::v1::{
 };
 use state::SCHEMA_LEVEL;
 use state::rotation::{FINISHED, ISSUING};
+use testkit::TIMEOUT;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -20,9 +21,6 @@ use tonic::{Code, Request, Status};
 use super::cluster::{Agent, Controller, cluster, key, pod};
 use crate::security::ca::{Authority, Subject};
 use crate::security::unix_now;
-
-/// Generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client's certificate, key and trusted CA.
 struct Credentials {

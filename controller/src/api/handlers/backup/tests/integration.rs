@@ -1,7 +1,5 @@
 //! Backs up one single-member cluster and restores the backup into another.
 
-use std::time::Duration;
-
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{ConfigMap, Object, ObjectMeta, Secret};
@@ -9,15 +7,13 @@ use rpc::v1::backup_part::Part;
 use rpc::v1::{ApplyItem, ApplyRequest, BackupEnd, BackupPart, BackupRequest, BackupStart, RestoreResponse};
 use rpc::v1::{WatchRequest, api_server::Api};
 use state::{REVISION_JUMP, State};
+use testkit::{TIMEOUT, eventually};
 use tokio_stream::StreamExt;
 use tonic::{Code, Response, Status};
 
 use crate::api::handlers::backup::BACKUPS_MAX;
 use crate::api::tests::service::{TestMember, admin_request};
 use crate::security::ca::Subject;
-
-/// A timeout that is generous even on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn metadata_named(name: &str) -> Option<ObjectMeta> {
     Some(ObjectMeta {
@@ -233,12 +229,12 @@ async fn concurrent_backups_are_limited() {
     assert_eq!(refused.code(), Code::ResourceExhausted);
     drop(open.pop());
     // The slot is released when the backup task notices the disconnect.
-    let freed = async {
-        while one.service.backup(admin_request(BackupRequest {})).await.is_err() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, freed)
-        .await
-        .expect("the slot of a disconnected client is released");
+    eventually("the release of the disconnected client's slot", async || {
+        one.service
+            .backup(admin_request(BackupRequest {}))
+            .await
+            .ok()
+            .map(drop)
+    })
+    .await;
 }
