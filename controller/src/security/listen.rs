@@ -14,7 +14,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -32,6 +32,8 @@ use super::trust::TrustChanges;
 
 /// The time limit for a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The data that is read from a refused client, within [`HANDSHAKE_TIMEOUT`]. HTTP/2 lets it send 64 KiB before the server's first frame.
+const DISCARDED_BYTES_MAX: u64 = 128 * 1024;
 /// Established connections that wait for the server to take them.
 const HANDOVER_MAX: usize = 32;
 /// The pause after a failed accept, for example when no file descriptors are left.
@@ -238,7 +240,16 @@ impl ListenerState {
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
         let hello = unless_evicted(silent, LazyConfigAcceptor::new(Acceptor::default(), stream)).await?;
         let handshaking = self.connections.handshaking.enter(address.ip());
-        unless_evicted(handshaking, hello.into_stream(config)).await
+        let finish = async {
+            match hello.into_stream(config).into_fallible().await {
+                Ok(stream) => Ok(stream),
+                Err((cause, stream)) => {
+                    close_after_alert(stream).await;
+                    Err(cause)
+                }
+            }
+        };
+        unless_evicted(handshaking, finish).await
     }
 
     /// Identifies the client, counts its connection, and decides when the connection must be closed.
@@ -313,6 +324,22 @@ async fn unless_evicted<T>(slot: Slot, step: impl Future<Output = io::Result<T>>
         biased;
         done = step => done,
         () = slot.evicted() => Err(io::Error::other("newer connections took the place of this handshake")),
+    }
+}
+
+/// Discards a refused client's data until it disconnects. In TLS 1.3 a client sends its request before it learns that its certificate was
+/// refused. Closing at once would reset the connection, and the client would report that instead of the alert (RFC 9112, 9.6).
+async fn close_after_alert(mut stream: TcpStream) {
+    let drain = async {
+        stream.shutdown().await?;
+        tokio::io::copy(
+            &mut (&mut stream).take(DISCARDED_BYTES_MAX),
+            &mut tokio::io::sink(),
+        )
+        .await
+    };
+    if let Err(cause) = drain.await {
+        tracing::debug!(error = %cause, "a refused client did not close its connection cleanly");
     }
 }
 

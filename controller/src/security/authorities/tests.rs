@@ -121,6 +121,11 @@ async fn retiring_a_ca_rejects_and_closes_its_connections() {
     by_new.read_exact(&mut echo).await.unwrap();
     // In TLS 1.3 the client completes its handshake before it learns of the rejection.
     let mut stolen = open(&old).await;
+    // It keeps writing after the alert has arrived. Had the server closed the socket, the second write would fail.
+    stolen.get_ref().0.peek(&mut echo).await.unwrap();
+    for _ in 0..2 {
+        stolen.write_all(b"ping").await.unwrap();
+    }
     let refused = tokio::time::timeout(TIMEOUT, stolen.read_exact(&mut echo)).await;
     let refused = refused.expect("it is refused").unwrap_err().to_string();
     assert!(refused.contains("UnknownCA"), "{refused}");
