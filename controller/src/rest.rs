@@ -165,6 +165,8 @@ impl RestServer {
                 () = tokio::time::sleep(BIND_PAUSE) => {}
             }
         };
+        // A rotation can finish within one check interval, and clients then no longer trust the old CA.
+        let mut trusted = self.authorities.trust().changes();
         let mut certificate =
             Certificate::new(&self).map_err(|cause| RunError::TaskFailed(cause.to_string()))?;
         let tls = certificate
@@ -181,6 +183,7 @@ impl RestServer {
             tokio::select! {
                 () = &mut stop => break,
                 _ = renewal_check.tick() => certificate.renew_if_needed(&self),
+                () = trusted.changed() => certificate.renew_if_needed(&self),
                 connection = incoming.next() => match connection {
                     Some(Ok(connection)) => {
                         let answering = serve_connection(connection, endpoint.clone(), self.api.clone(), stopped.clone());

@@ -54,7 +54,7 @@ impl TrustStore {
     }
 
     /// Subscribes to later changes.
-    pub(super) fn changes(&self) -> TrustChanges {
+    pub(crate) fn changes(&self) -> TrustChanges {
         TrustChanges(self.0.subscribe())
     }
 
@@ -64,9 +64,16 @@ impl TrustStore {
 }
 
 /// A subscription to changes of the trusted CAs.
-pub(super) struct TrustChanges(watch::Receiver<Arc<Verifiers>>);
+pub(crate) struct TrustChanges(watch::Receiver<Arc<Verifiers>>);
 
 impl TrustChanges {
+    /// Resolves when the trusted CAs have changed since the last call.
+    pub(crate) async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            std::future::pending().await // this member is stopping
+        }
+    }
+
     /// Resolves when the client's `chain` no longer verifies.
     pub(super) async fn wait_until_untrusted(mut self, chain: Vec<CertificateDer<'static>>) {
         let taken = UnixTime::since_unix_epoch(crate::clock::now()); // a fixed time, because each call checks the expiry itself
