@@ -52,6 +52,9 @@ test('a drain refuses a pod without a controller until the user allows it', asyn
 // This test is last, because a slow restart of the agent would evict the pods that the other tests need.
 test('the storage page follows the usage that a node reports', async (t) => {
   ctl(`uncordon ${NODE}`);
+  // An agent unmounts a volume that no pod uses, and can measure only a mounted one.
+  apply(namespace, ...podWithVolume('writer', onNode));
+  ctl(`wait -n ${namespace} pod/writer --for condition=Ready --timeout 60s`);
   const page = await open(t, `/storage?ns=${namespace}`);
   await link(section(page, 'PersistentVolumes'), read(namespace, 'pvc/data').spec.volumeName).waitFor();
   // An agent measures its volumes when it starts, and then only once a minute.

@@ -361,10 +361,7 @@ spec:
     let message = "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\".";
     assert_eq!(string_at(&pod, "/status/message"), message);
     for pid in first {
-        assert!(
-            !tests::kernel::is_running(pid),
-            "{pid} runs in a pod that has failed"
-        );
+        assert!(!kernel::is_running(pid), "{pid} runs in a pod that has failed");
     }
     let ended = &pod["status"]["containerStatuses"][0];
     assert!(ended["state"]["terminated"].is_object(), "{ended}");

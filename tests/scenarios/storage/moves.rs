@@ -94,7 +94,12 @@ fn assert_history(cluster: &Cluster, expected: &str, empty_node: &str) {
         }
     }
     wait_for("the obsolete copies to be deleted", TIMEOUT, || {
-        (directories(cluster, empty_node).is_empty() && cluster.list("pv", "").len() == 3).then_some(())
+        let (left, volumes) = (
+            directories(cluster, empty_node),
+            cluster.ctl_ok(&["get", "pv", "--no-headers"]),
+        );
+        println!("directories on {empty_node}: {left:?}\n{volumes}");
+        (left.is_empty() && volumes.lines().count() == 3).then_some(())
     });
 }
 

@@ -114,7 +114,11 @@ fn wait_until_moved(cluster: &Cluster) {
 /// A client without a neighbour entry needs a response to its ARP request.
 fn assert_served_to_a_new_client() {
     for address in [WEB, INGRESS] {
-        host(&["ip", "neighbour", "flush", "to", address]);
+        // `ip neighbour flush` would also delete an entry that is being resolved, which fails a concurrent connection.
+        let entry = host(&["ip", "neighbour", "show", "to", address]);
+        if let [_, "dev", device, "lladdr", ..] = Vec::from_iter(entry.split_whitespace())[..] {
+            host(&["ip", "neighbour", "delete", address, "dev", device]);
+        }
         assert_eq!(
             connect(address, 80, MINUTE).and_then(get).expect("a response"),
             "web"
