@@ -1,4 +1,4 @@
-//! Clusters that mix the programs of a release with today's. `tests/run released` builds the release and sets `BULKHEAD_RELEASED`.
+//! Clusters that mix the programs of a release with today's. `tests/run upgrade` builds the release and sets `BULKHEAD_RELEASED`.
 
 mod node_state;
 mod ownership;
@@ -74,7 +74,9 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80}]}
 ";
 
-/// An object that needs the newest schema level.
+/// The schema level of [`NEWEST_LEVEL_OBJECT`], the highest that added a kind for users.
+const NEWEST_LEVEL: u64 = 17;
+/// An object that older releases do not know.
 const NEWEST_LEVEL_OBJECT: &str = "\
 apiVersion: v1
 kind: PodTemplate
@@ -100,7 +102,7 @@ fn released_binaries(test: &str) -> Option<PathBuf> {
     let Some(directory) = std::env::var_os("BULKHEAD_RELEASED") else {
         machine::skip(
             test,
-            "needs the last release's programs: `tests/run released` builds them",
+            "needs the last release's programs: `tests/run upgrade` builds them",
         );
         return None;
     };
@@ -373,13 +375,14 @@ fn upgrade_controllers(cluster: &Cluster, old: Ctl, new: Ctl) {
         });
     };
     old.ok(&["create", "configmap", "worked"]);
+    let released_level = agent_level(cluster, "node-1");
     thread::scope(|scope| {
         let _end = SetOnDrop(&stop);
         let worker = scope.spawn(work);
         for number in 1..=3 {
-            // While any controller is old, objects of the new schema level are rejected.
-            let refused = new.try_apply(NEWEST_LEVEL_OBJECT);
-            assert_ne!(refused.code, 0, "{refused:?}");
+            // While any controller is old, only objects of its schema level are accepted.
+            let applied = new.try_apply(NEWEST_LEVEL_OBJECT);
+            assert_eq!(applied.code == 0, released_level >= NEWEST_LEVEL, "{applied:?}");
             cluster.upgrade(&format!("controller-{number}"), new.programs);
             wait_for_healthy_members(new);
             more();
