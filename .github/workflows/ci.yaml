@@ -1,4 +1,4 @@
-# The lanes that need neither root nor a particular kernel. .ci/run runs all default lanes on a dedicated machine.
+# The lanes that need neither root nor a particular kernel. .ci/run runs the others too, on a dedicated machine.
 name: CI
 
 on:
@@ -21,13 +21,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        lanes: [lint, unit simulation]
+        lanes: [lint console rustdoc, clippy unit simulation properties]
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - name: Install the C libraries and shellcheck
-        run: sudo apt-get update && sudo apt-get install -y pkg-config libseccomp-dev libjemalloc-dev shellcheck
+      - name: Install the C libraries and tools
+        run: sudo apt-get update && sudo apt-get install -y pkg-config libseccomp-dev libjemalloc-dev shellcheck jq
       - name: Install the oldest supported Rust
         run: |
           version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
+use cargo_metadata::{Dependency, DependencyKind, Metadata, MetadataCommand};
 
 /// Each crate of the workspace, with the workspace crates that it may import.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
@@ -54,18 +54,15 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         ],
     ),
     ("sys", &[]),
-    ("runtime", &["skip", "sys"]),
-    ("oci", &["runtime", "skip", "sys"]),
-    ("agent-image", &["model", "proto", "runtime", "skip", "sys"]),
-    (
-        "agent-ingress",
-        &["daemon", "model", "proto", "rpc", "skip", "sys"],
-    ),
+    ("runtime", &["sys"]),
+    ("oci", &["runtime", "sys"]),
+    ("agent-image", &["model", "proto", "runtime", "sys"]),
+    ("agent-ingress", &["daemon", "model", "proto", "rpc", "sys"]),
     ("agent-metrics", &["rpc", "sys"]),
     ("agent-transfer", &[]),
     (
         "agent-backup",
-        &["agent-transfer", "proto", "rpc", "runtime", "s3-client", "skip"],
+        &["agent-transfer", "proto", "rpc", "runtime", "s3-client"],
     ),
     (
         "agent",
@@ -80,7 +77,6 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "proto",
             "rpc",
             "runtime",
-            "skip",
             "sys",
         ],
     ),
@@ -114,9 +110,14 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     ("client", &["model", "proto", "rpc"]),
     ("console", &["client", "model", "proto", "rpc"]),
-    ("skip", &[]),
+    ("testkit", &[]),
+    ("testkit-state", &["model", "proto", "state"]),
+    ("workspace-features", &[]),
     ("lint", &[]),
 ];
+
+/// The crates that the tests of any crate may import. The product must not depend on them.
+const TEST_SUPPORT: [&str; 3] = ["testkit", "testkit-state", "workspace-features"];
 
 /// The crates that a crate must not depend on, not even indirectly, because they would defeat its purpose.
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
@@ -158,7 +159,8 @@ fn metadata() -> Metadata {
     command.exec().expect("cargo metadata")
 }
 
-/// Returns each workspace crate with the workspace crates that it imports, including development dependencies.
+/// Returns each workspace crate with the workspace crates that it imports, including development dependencies other than
+/// [`TEST_SUPPORT`].
 fn imports(metadata: &Metadata) -> BTreeMap<String, BTreeSet<String>> {
     let members: BTreeSet<&str> = metadata
         .workspace_packages()
@@ -171,8 +173,8 @@ fn imports(metadata: &Metadata) -> BTreeMap<String, BTreeSet<String>> {
             .dependencies
             .iter()
             .map(|dependency| dependency.name.as_str());
-        let of_ours = names.filter(|name| members.contains(name)).map(str::to_owned);
-        imports.insert(package.name.to_string(), of_ours.collect());
+        let of_ours = names.filter(|name| members.contains(name) && !TEST_SUPPORT.contains(name));
+        imports.insert(package.name.to_string(), of_ours.map(str::to_owned).collect());
     }
     imports
 }
@@ -239,6 +241,51 @@ fn pure_crates_have_no_forbidden_transitive_dependencies() {
     let allowed = ["libc", "nix", "bitflags", "cfg-if", "memoffset"];
     for name in &third_party {
         assert!(allowed.contains(&name.as_str()), "sys reaches {name}");
+    }
+}
+
+#[test]
+fn programs_do_not_depend_on_test_support() {
+    let metadata = metadata();
+    for program in ["controller", "agent", "oci", "ctl"] {
+        let reached = transitive_dependencies(&metadata, program);
+        for name in TEST_SUPPORT {
+            assert!(!reached.contains(name), "{program} reaches {name}");
+        }
+    }
+}
+
+/// Otherwise `cargo test -p NAME` would compile dependencies again after `cargo build`.
+#[test]
+fn every_crate_is_tested_with_the_features_of_the_workspace() {
+    const UNIFIER: &str = "workspace-features";
+    let metadata = metadata();
+    let packages = metadata.workspace_packages();
+    let unifier = packages.iter().find(|package| package.name == UNIFIER);
+    let unified = &unifier.expect(UNIFIER).dependencies;
+    for package in packages.iter().filter(|package| package.name != UNIFIER) {
+        let (name, dependencies) = (&package.name, &package.dependencies);
+        assert!(
+            dependencies.iter().any(|dependency| dependency.name == UNIFIER),
+            "{name} needs {UNIFIER} as a development dependency"
+        );
+        for dependency in dependencies.iter().filter(|dependency| dependency.path.is_none()) {
+            // Cargo resolves the features of build dependencies separately.
+            let covers = |entry: &Dependency| {
+                entry.name == dependency.name
+                    && (entry.kind == DependencyKind::Build) == (dependency.kind == DependencyKind::Build)
+                    && dependency
+                        .features
+                        .iter()
+                        .all(|feature| entry.features.contains(feature))
+            };
+            assert!(
+                unified.iter().any(covers),
+                "tests/features/Cargo.toml needs {} with the features {:?}, because {name} uses it",
+                dependency.name,
+                dependency.features
+            );
+        }
     }
 }
 

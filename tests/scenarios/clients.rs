@@ -20,7 +20,7 @@ spec:
 
 #[test]
 fn kube_rs_client_works() {
-    let test = "the_rust_client_works";
+    let test = "kube_rs_client_works";
     let Some(program) = std::env::var_os("BULKHEAD_KUBE_CLIENT") else {
         machine::skip(
             test,

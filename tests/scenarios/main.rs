@@ -1,4 +1,4 @@
-//! End-to-end scenarios on real clusters with real containers. `tests/run` selects the scenarios of each lane by module name.
+//! End-to-end scenarios on real clusters with real containers. `tests/lanes/rust` selects the scenarios of each lane by module name.
 
 mod api;
 mod architecture;

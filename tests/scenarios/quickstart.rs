@@ -14,13 +14,14 @@ const NAME: &str = "dev";
 
 /// Runs `deploy/quickstart` as from a user's shell. Cargo's test environment variables would rerun build scripts and most of the build.
 fn run_quickstart(home: &std::path::Path) -> Output {
-    let is_set_by_cargo = |name: &str| {
-        (name.starts_with("CARGO") && !["CARGO_HOME", "CARGO_TARGET_DIR"].contains(&name))
-            || name.contains("NEXTEST")
-    };
+    let is_set_by_cargo =
+        |name: &str| name.starts_with("CARGO") && !["CARGO_HOME", "CARGO_TARGET_DIR"].contains(&name);
+    // An unoptimized build would compile the workspace again, without the linter of `tests/run`. A release build is up to date.
+    let programs = (!tests::is_optimized()).then(|| ("BIN", machine::binaries()));
     Command::new(machine::root().join("deploy/quickstart"))
         .env_clear()
         .envs(std::env::vars().filter(|(name, _)| !is_set_by_cargo(name)))
+        .envs(programs)
         .env("BULKHEAD_CONFIG", home.join("config.yaml"))
         .output()
         .expect("deploy/quickstart")

@@ -10,7 +10,7 @@ use rpc::tls::CONTROLLER_NAME;
 use serde_json::json;
 
 use crate::rest::{KubeClient, PORT_OFFSET};
-use crate::tools::{conda_prefix, install_conda_packages};
+use crate::tools::{download_directory, install_conda_packages};
 use crate::{Access, Cluster, wait_for};
 
 /// The directory of the programs in the cache of downloads.
@@ -131,7 +131,7 @@ impl Kubernetes {
 
     fn spawn(&mut self, program: &'static str, arguments: &[&str]) {
         let log = File::create(self.directory.join(format!("{program}.log"))).expect("a log file");
-        let child = Command::new(conda_prefix(INSTALLATION).join("bin").join(program))
+        let child = Command::new(download_directory(INSTALLATION).join("bin").join(program))
             .args(arguments)
             .current_dir(&self.directory)
             .stdin(Stdio::null())
@@ -166,7 +166,6 @@ impl Drop for Kubernetes {
     }
 }
 
-/// Returns the directory of the downloaded packages. It is outside the clone, so that a clean clone does not download 600 MB again.
 /// Writes a CA, the server's certificate, the key for tokens and a kubeconfig. The server has the same TLS name as a Bulkhead controller,
 /// so that the same clients reach both.
 fn write_credentials(directory: &std::path::Path) -> anyhow::Result<Access> {

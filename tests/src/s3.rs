@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::cluster::{Output, run};
-use crate::tools::{conda_prefix, install_conda_packages};
+use crate::tools::{download_directory, install_conda_packages};
 use crate::{can_run, patient_seconds, wait_for};
 
 /// The access key that the server accepts.
@@ -49,7 +49,7 @@ impl S3Server {
                 "mount --bind . /tmp && cd /tmp && exec \"$@\"",
                 "sh",
             ])
-            .arg(conda_prefix("seaweedfs").join("bin/weed"))
+            .arg(download_directory("seaweedfs").join("bin/weed"))
             .args([
                 "-logtostderr",
                 "server",

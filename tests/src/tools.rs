@@ -37,21 +37,21 @@ impl Release {
 
     /// Returns the directory of `kubectl` and `helm`.
     pub fn programs(self) -> PathBuf {
-        machine::root().join(format!("target/kubectl/{}", self as u8))
+        download_directory(&format!("kubectl-1.{}", self as u8))
     }
 }
 
-/// Returns the directory in the cache of downloads for programs from conda-forge.
-pub fn conda_prefix(name: &str) -> PathBuf {
+/// Returns a directory in the cache of downloads. It is outside the clone, so that a fresh clone downloads nothing again.
+pub fn download_directory(name: &str) -> PathBuf {
     let cache = std::env::var_os("BULKHEAD_CACHE").unwrap_or_else(|| "/var/cache/bulkhead-tests".into());
     PathBuf::from(cache).join(name)
 }
 
-/// Installs packages from conda-forge in [`conda_prefix`] if necessary, and returns whether they are available. If not, `test` is recorded
+/// Installs packages from conda-forge in [`download_directory`] if necessary, and returns whether they are available. If not, `test` is recorded
 /// as skipped. Call it before the cluster starts: its network namespace has no route to a registry.
 pub fn install_conda_packages(test: &str, name: &str, packages: &[&str]) -> bool {
     let mut script = Command::new(machine::root().join("tests/clients/conda"));
-    download_or_skip(test, name, script.arg(conda_prefix(name)).args(packages))
+    download_or_skip(test, name, script.arg(download_directory(name)).args(packages))
 }
 
 /// Runs a download script, and returns whether it succeeded. If not, `test` is recorded as skipped.

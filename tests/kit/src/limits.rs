@@ -8,17 +8,15 @@ const UNOPTIMIZED_SLOWDOWN: u32 = 10;
 const PATIENT_LIMIT_MAX: Duration = Duration::from_secs(300);
 
 /// Returns whether the code under test is optimized. Only then do tests enforce limits on time and memory.
-///
-/// `tests/run release` sets `BULKHEAD_OPTIMIZED`, because its unoptimized scenarios test the optimized programs.
 pub fn is_optimized() -> bool {
-    !cfg!(debug_assertions) || std::env::var_os("BULKHEAD_OPTIMIZED").is_some()
+    !cfg!(debug_assertions)
 }
 
 /// Converts a timeout that suits optimized programs on an idle machine into the timeout for this run.
 pub fn patient(limit: Duration) -> Duration {
     match is_optimized() {
         true => limit,
-        false => limit.max((limit * UNOPTIMIZED_SLOWDOWN).min(PATIENT_LIMIT_MAX)),
+        false => limit.max(limit.saturating_mul(UNOPTIMIZED_SLOWDOWN).min(PATIENT_LIMIT_MAX)),
     }
 }
 

@@ -19,7 +19,7 @@ fn the_python_client_works() {
     let test = "the_python_client_works";
     let (clients, packages) = (
         machine::root().join("tests/clients"),
-        machine::root().join("target/python"),
+        tests::tools::download_directory("python-client"),
     );
     if !can_run(test, &["ip", "nft", "python3"])
         || !download_or_skip(

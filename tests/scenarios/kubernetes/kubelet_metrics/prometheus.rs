@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use serde_json::{Value, json};
 use tests::cluster::{run, string_at};
 use tests::rest::KubeClient;
-use tests::tools::{conda_prefix, install_conda_packages};
+use tests::tools::{download_directory, install_conda_packages};
 use tests::{Cluster, can_run, kernel, machine, wait_for};
 
 use super::{MIB, TIMEOUT, account_with_rules, cluster_with_workload};
@@ -34,7 +34,7 @@ fn prometheus_reports_the_values_of_the_kernel() {
     start_prometheus(
         &cluster,
         &api,
-        &conda_prefix("prometheus")
+        &download_directory("prometheus")
             .join("bin/prometheus")
             .display()
             .to_string(),
