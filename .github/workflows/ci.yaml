@@ -1,4 +1,4 @@
-# The lanes that need neither root nor a particular kernel. .ci/run runs the others too, on a dedicated machine.
+# The quick lanes that need neither root nor a particular kernel. .ci/run runs the others too, on a dedicated machine.
 name: CI
 
 on:
@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        lanes: [lint console rustdoc, clippy unit simulation properties]
+        lanes: [lint console rustdoc, clippy unit simulation properties benchmarks-build]
     steps:
       - uses: actions/checkout@v4
         with:

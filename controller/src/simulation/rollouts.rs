@@ -225,7 +225,9 @@ fn check_history(history: &HistorySnapshot) -> Result<(), String> {
 
 #[test]
 fn rollbacks_and_canaries_survive_leader_changes() {
-    let runs = env_number("BULKHEAD_SEEDS").unwrap_or(SEEDS) / GENERAL_SEEDS_PER_RUN;
+    let runs = env_number("BULKHEAD_SEEDS")
+        .unwrap_or(SEEDS)
+        .div_ceil(GENERAL_SEEDS_PER_RUN);
     let mut failed = Vec::new();
     for (seed, kind) in (0..runs).zip(KINDS.into_iter().cycle()) {
         let violations = run_in_simulation(seed, async {

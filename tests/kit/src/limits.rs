@@ -7,7 +7,7 @@ const UNOPTIMIZED_SLOWDOWN: u32 = 10;
 /// A slowed-down limit stops growing here, so that a test which hangs still fails soon.
 const PATIENT_LIMIT_MAX: Duration = Duration::from_secs(300);
 
-/// Returns whether the code under test is optimized. Only then do tests enforce limits on time and memory.
+/// Returns whether the code under test is optimized. Only then do tests enforce limits on memory, and exact limits on time.
 pub fn is_optimized() -> bool {
     !cfg!(debug_assertions)
 }

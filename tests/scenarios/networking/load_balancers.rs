@@ -205,7 +205,10 @@ fn wait_until_published(cluster: &Cluster, object: &str, address: &str) {
 fn wait_until_served(address: &str, page: &str) {
     wait_for(&format!("`{page}` at {address}"), MINUTE, || {
         let stream = connect(address, 80, Duration::from_millis(100));
-        stream.and_then(get).ok().filter(|body| body == page)
+        let stream = stream.ok()?;
+        // The proxy may wait for a backend on a dead node, so a new request succeeds sooner than this one.
+        stream.set_read_timeout(Some(MINUTE / 12)).expect("a timeout");
+        get(stream).ok().filter(|body| body == page)
     });
 }
 

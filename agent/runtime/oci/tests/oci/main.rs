@@ -1,7 +1,6 @@
 //! Integration tests of the container runtime. Most need root and a static busybox.
 //!
-//! Run them with nextest, which gives each test its own process, or with `--test-threads 1`: some tests count the descriptors of
-//! their process.
+//! Run them with `--test-threads 1`, as `tests/run` does: some tests count the descriptors of their process.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 

@@ -68,7 +68,7 @@ impl Pod {
             id: format!("{name}-{number}"),
             hostname: Some(name.to_owned()),
             users: Some(IdRange {
-                // Include the PID, because nextest runs tests concurrently in separate processes.
+                // Include the PID, because `tests/run` runs tests concurrently in separate processes.
                 start: 3_000_000 + (std::process::id() % 10_000 + number) * 65_536,
                 count: 65_536,
             }),
