@@ -282,7 +282,14 @@ fn failed_create_leaks_nothing() {
     for (what, change) in changes {
         let bundle = Bundle::new("notrace", "true");
         bundle.edit_config(change);
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
+        // Concurrent tests mount file systems too, so only the mounts in this bundle count.
+        let own_mounts = || {
+            let all = fs::read_to_string("/proc/self/mountinfo").unwrap();
+            let directory = bundle.path().display().to_string();
+            let own = all.lines().filter(|line| line.contains(&directory));
+            Vec::from_iter(own.map(str::to_owned))
+        };
+        let mounts = own_mounts();
         bundle.expect_failure(&["create", "c"]);
         let state = fs::read_dir(bundle.path().join("state"));
         assert_eq!(state.map_or(0, Iterator::count), 0, "{what}");
@@ -292,11 +299,7 @@ fn failed_create_leaks_nothing() {
                 .all(|group| !group.exists()),
             "{what}"
         );
-        assert_eq!(
-            fs::read_to_string("/proc/self/mountinfo").unwrap(),
-            mounts,
-            "{what}"
-        );
+        assert_eq!(own_mounts(), mounts, "{what}");
     }
 }
 
