@@ -214,7 +214,7 @@ fn delete_removes_only_resources_from_create() {
     let volume = bundle.path().join("volume");
     fs::create_dir(&volume).unwrap();
     fs::write(volume.join("kept"), "x").unwrap();
-    let mounts = || fs::read_to_string("/proc/self/mountinfo").unwrap();
+    let mounts = || crate::support::mounts_in(bundle.path());
     let (before, beside) = (mounts(), create_sibling_cgroups(&bundle));
     bundle.edit_config(|config| {
         let mount = json!({ "destination": "/v", "source": volume, "options": ["rbind"] });
@@ -282,14 +282,7 @@ fn failed_create_leaks_nothing() {
     for (what, change) in changes {
         let bundle = Bundle::new("notrace", "true");
         bundle.edit_config(change);
-        // Concurrent tests mount file systems too, so only the mounts in this bundle count.
-        let own_mounts = || {
-            let all = fs::read_to_string("/proc/self/mountinfo").unwrap();
-            let directory = bundle.path().display().to_string();
-            let own = all.lines().filter(|line| line.contains(&directory));
-            Vec::from_iter(own.map(str::to_owned))
-        };
-        let mounts = own_mounts();
+        let mounts = crate::support::mounts_in(bundle.path());
         bundle.expect_failure(&["create", "c"]);
         let state = fs::read_dir(bundle.path().join("state"));
         assert_eq!(state.map_or(0, Iterator::count), 0, "{what}");
@@ -299,7 +292,7 @@ fn failed_create_leaks_nothing() {
                 .all(|group| !group.exists()),
             "{what}"
         );
-        assert_eq!(own_mounts(), mounts, "{what}");
+        assert_eq!(crate::support::mounts_in(bundle.path()), mounts, "{what}");
     }
 }
 

@@ -240,10 +240,10 @@ fn mounts_do_not_propagate_out() {
         &mut spec,
         json!({"destination": "/data/sub", "type": "tmpfs", "source": "tmpfs"}),
     );
-    let before = fs::read_to_string("/proc/self/mountinfo").unwrap();
+    let before = crate::support::mounts_in(fixture.temp.path());
     let (_, output) = fixture.run(&spec, Some(&sandbox), &cgroup).unwrap();
     assert_eq!(output, "inside\n");
-    assert_eq!(fs::read_to_string("/proc/self/mountinfo").unwrap(), before);
+    assert_eq!(crate::support::mounts_in(fixture.temp.path()), before);
     assert_eq!(fs::read_dir(volume.join("sub")).unwrap().count(), 0);
     sandbox.destroy().unwrap();
 }
