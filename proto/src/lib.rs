@@ -17,7 +17,7 @@ pub use wire::{DecodeError, Message};
 ///
 /// The level rises with every change that an older version would not understand. A field's level is its `since` option
 /// (`schema/options.proto`); `state::schema_level` names the levels at which the behaviour of a command changes.
-pub const SCHEMA_LEVEL: u32 = 20;
+pub const SCHEMA_LEVEL: u32 = 21;
 /// The level of members and agents that declare none, and of a cluster before its members agree on a higher one. Versions below this level
 /// are incompatible with this version.
 pub const SCHEMA_LEVEL_MIN: u32 = 3;

@@ -158,6 +158,16 @@ pub const CONFIG_ROLLOUTS: u32 = 20;
 pub const MANAGED_ROLLOUTS: u32 = 20;
 /// The level of volume backups, restores and moves: older agents know none of their calls.
 pub const VOLUME_OPERATIONS: u32 = 20;
+/// From this level on, volumes and their snapshots record their lineage, and backups are verified.
+pub const VOLUME_LINEAGE: u32 = 21;
+/// From this level on, configuration rollouts leave a workload's template unchanged, and canaries count failed attempts.
+pub const ROLLOUTS_IN_STATUS: u32 = 21;
+/// From this level on, the state stores the owner of each host.
+pub const HOST_OWNERS: u32 = 21;
+/// From this level on, an object may be created before the objects that it names, as in Kubernetes.
+pub const ANY_CREATION_ORDER: u32 = 21;
+/// The level of request buffering and upstream retries on Ingresses.
+pub const INGRESS_BUFFERING: u32 = 21;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 
