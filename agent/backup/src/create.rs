@@ -18,6 +18,7 @@ use crate::capture::{Baseline, Capture};
 use crate::error::Error;
 use crate::lock::Mode;
 use crate::node::VOLUME_PATH;
+use crate::origin;
 use crate::repository::Repository;
 use crate::snapshots::{self, CONSISTENCY_TAG, OPERATION_TAG};
 use crate::source::{Content, Item, Items, Source};
@@ -104,11 +105,12 @@ pub(crate) fn create(
         false => (backup.run_live()?, "Live"),
     };
     let hooks = if outcome.pause.has_hooks { "+Hooks" } else { "" };
-    let tags = [
+    let mut tags = vec![
         request.tag.clone(),
         operation,
         format!("{CONSISTENCY_TAG}{consistency}{hooks}"),
     ];
+    tags.extend(request.origin.iter().flat_map(origin::to_tags));
     let snapshot = backup.publish(outcome.time, previous, tags)?;
     Ok(BackupJobResult {
         frozen_milliseconds: u64::try_from(outcome.frozen.as_millis()).unwrap_or(u64::MAX),
@@ -219,7 +221,7 @@ impl Backup<'_> {
         self,
         time: Zoned,
         parent: Option<SnapshotId>,
-        tags: [String; 3],
+        tags: Vec<String>,
     ) -> Result<SnapshotFile, Error> {
         let mut snapshot = SnapshotFile {
             time,

@@ -73,6 +73,10 @@ impl Repository {
         })
     }
 
+    pub(crate) fn id(&self) -> String {
+        self.rustic.config().id.to_hex().as_str().to_owned()
+    }
+
     /// Returns another handle, without the cost of a key derivation. Loading the index consumes a handle.
     pub(crate) fn reopen(&self) -> Result<rustic_core::Repository<OpenStatus>, Error> {
         Ok(connect(&self.backend, &self.tracker)?.open(&Credentials::Masterkey(self.rustic.key()))?)

@@ -3,13 +3,14 @@
 use rpc::v1::{BackupJobResult, ForgetSnapshots, ResticSnapshot};
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
-use rustic_core::{KeepOptions, LimitOption, PruneOptions};
+use rustic_core::{LimitOption, PruneOptions};
 
 use crate::error::Error;
 use crate::lock::Mode;
 use crate::repository::Repository;
 use crate::store::Store;
 use crate::tracker::Tracker;
+use crate::{origin, retention};
 
 /// The start of the tag with a snapshot's consistency.
 pub(crate) const CONSISTENCY_TAG: &str = "consistency=";
@@ -102,35 +103,9 @@ pub(crate) fn list(
 
 /// Deletes the snapshots that no rule keeps, and then the unused data.
 pub(crate) fn forget(repository: &Repository, rules: &ForgetSnapshots) -> Result<BackupJobResult, Error> {
-    let count = |count: u32| (count > 0).then(|| i32::try_from(count).unwrap_or(i32::MAX));
-    let counts = [
-        rules.keep_last,
-        rules.keep_hourly,
-        rules.keep_daily,
-        rules.keep_weekly,
-        rules.keep_monthly,
-    ];
-    let [last, hourly, daily, weekly, monthly] = counts.map(count);
-    if counts == [0; 5] {
-        return Err(Error::invalid("the retention keeps no snapshot"));
-    }
-    let keep = KeepOptions::default()
-        .keep_last(last)
-        .keep_hourly(hourly)
-        .keep_daily(daily);
-    let keep = keep.keep_weekly(weekly).keep_monthly(monthly);
-
     let _lock = repository.lock(Mode::Exclusive)?;
     repository.tracker.begin_step("Pruning", 0);
-    let mut tagged = read_all(repository)?;
-    // A snapshot from a node with a wrong clock must not displace the one that was just written.
-    let now = Zoned::now();
-    tagged.retain(|snapshot| snapshot.tags.contains(&rules.tag) && snapshot.time <= now);
-    let verdicts = keep.apply(tagged, &now)?.into_iter().rev();
-    let expired: Vec<_> = verdicts
-        .filter(|verdict| !verdict.keep)
-        .map(|verdict| verdict.snapshot)
-        .collect();
+    let expired = retention::select_expired(read_all(repository)?, rules, &Zoned::now())?;
     let ids: Vec<_> = expired.iter().map(|snapshot| snapshot.id).collect();
     repository.rustic.delete_snapshots(&ids)?;
     // This runs even if no snapshot has expired, because an earlier prune or backup may have been interrupted. The exclusive lock replaces
@@ -154,7 +129,8 @@ pub(crate) fn result(repository: &Repository, snapshot: &SnapshotFile, summary: 
     BackupJobResult {
         snapshots: vec![describe(repository, snapshot)],
         summary,
-        frozen_milliseconds: 0,
+        repository_id: repository.id(),
+        ..BackupJobResult::default()
     }
 }
 
@@ -182,7 +158,10 @@ fn describe(repository: &Repository, snapshot: &SnapshotFile) -> ResticSnapshot 
             .collect()
     };
     let is_internal = |tag: &str| tag.starts_with(CONSISTENCY_TAG) || tag.starts_with(OPERATION_TAG);
-    let tags = snapshot.tags.iter().filter(|tag| !is_internal(tag));
+    let tags = snapshot
+        .tags
+        .iter()
+        .filter(|tag| !is_internal(tag) && !origin::is_origin_tag(tag));
     let consistency = snapshot
         .tags
         .iter()
@@ -197,5 +176,6 @@ fn describe(repository: &Repository, snapshot: &SnapshotFile) -> ResticSnapshot 
         bytes: summary.total_bytes_processed,
         bytes_added: summary.data_added_packed,
         path: repository.backend.store.path.clone(),
+        origin: origin::read(snapshot),
     }
 }

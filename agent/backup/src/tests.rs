@@ -76,7 +76,7 @@ impl Fixture {
             directory: location.display().to_string(),
             path: "shop/db".to_owned(),
             password: PASSWORD.to_owned(),
-            s3: None,
+            ..ResticRepository::default()
         };
         Self {
             directory,
@@ -175,7 +175,7 @@ fn create(freeze: bool) -> Action {
         operation_uid: Id::random().to_string(),
         tag: "daily".to_owned(),
         freeze,
-        volume: None,
+        ..CreateSnapshot::default()
     })
 }
 

@@ -88,6 +88,7 @@ impl<'a> Repository<'a> {
                     ca_bundle: bucket.ca_bundle.clone(),
                     access_key_id: entry(ACCESS_KEY_ENTRY)?,
                     secret_access_key: entry(SECRET_KEY_ENTRY)?,
+                    ..ResticBucket::default()
                 });
             }
             Some(Location::Directory(directory)) => access.directory.clone_from(directory),
