@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
@@ -25,6 +26,7 @@ pub(crate) struct Backend {
     draft: Mutex<Option<(Id, Bytes)>>,
     /// The pack, the index in the pack and the content of each block, the most recently used first.
     blocks: Mutex<VecDeque<(Id, u64, Bytes)>>,
+    pack_bytes_written: AtomicU64,
 }
 
 impl Backend {
@@ -34,6 +36,7 @@ impl Backend {
             tracker,
             draft: Mutex::default(),
             blocks: Mutex::default(),
+            pack_bytes_written: AtomicU64::default(),
         }
     }
 
@@ -41,9 +44,41 @@ impl Backend {
     pub(crate) fn publish_snapshot(&self) -> Result<Id, Error> {
         self.tracker.check()?;
         let draft = lock(&self.draft).take();
-        let (id, content) = draft.ok_or_else(|| Error::invalid("no snapshot was saved"))?;
-        self.store.write(&file_name(FileType::Snapshot, &id), &content)?;
+        let (_, content) = draft.ok_or_else(|| Error::invalid("no snapshot was saved"))?;
+        self.write_and_read_back(FileType::Snapshot, &content)
+    }
+
+    /// Writes a new file, and returns its ID. If the location returns other bytes for it, the file is removed.
+    pub(crate) fn write_and_read_back(&self, kind: FileType, content: &[u8]) -> Result<Id, Error> {
+        let id = hash(content);
+        self.write_file(kind, &id, content)?;
+        let name = file_name(kind, &id);
+        if self.store.read_range(&name, 0..content.len() as u64)?.as_deref() != Some(content) {
+            self.remove_file(kind, &id)?;
+            return Err(Error::damaged(format!(
+                "{name} differs from the data that was just written"
+            )));
+        }
         Ok(id)
+    }
+
+    pub(crate) fn remove_file(&self, kind: FileType, id: &Id) -> Result<(), Error> {
+        self.tracker.check()?;
+        self.store.remove(&file_name(kind, id))
+    }
+
+    pub(crate) fn pack_bytes_written(&self) -> u64 {
+        self.pack_bytes_written.load(Ordering::Relaxed)
+    }
+
+    fn write_file(&self, kind: FileType, id: &Id, content: &[u8]) -> Result<(), Error> {
+        self.tracker.check()?;
+        self.store.write(&file_name(kind, id), content)?;
+        if kind == FileType::Pack {
+            self.pack_bytes_written
+                .fetch_add(content.len() as u64, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Runs an operation unless the job has failed, and records its failure.
@@ -52,7 +87,7 @@ impl Backend {
         result.map_err(|error| self.tracker.fail_in_rustic(error))
     }
 
-    fn list_files(&self, kind: FileType) -> Result<Vec<(Id, u32)>, Error> {
+    pub(crate) fn list_files(&self, kind: FileType) -> Result<Vec<(Id, u32)>, Error> {
         let clamp = |size: u64| u32::try_from(size).unwrap_or(u32::MAX);
         if kind == FileType::Config {
             let config = self.store.read(kind.dirname())?;
@@ -70,7 +105,7 @@ impl Backend {
         Ok(files)
     }
 
-    fn read_file(&self, kind: FileType, id: &Id) -> Result<Bytes, Error> {
+    pub(crate) fn read_file(&self, kind: FileType, id: &Id) -> Result<Bytes, Error> {
         if let Some((_, content)) = lock(&self.draft).as_ref().filter(|(draft, _)| draft == id) {
             return Ok(content.clone());
         }
@@ -87,7 +122,7 @@ impl Backend {
         Ok(content.into())
     }
 
-    fn read_pack(&self, pack: &Id, mut offset: u64, end: u64) -> Result<Bytes, Error> {
+    pub(crate) fn read_pack(&self, pack: &Id, mut offset: u64, end: u64) -> Result<Bytes, Error> {
         let mut content = Vec::new();
         while offset < end {
             let block = self.read_block(pack, offset / BLOCK_BYTES)?;
@@ -153,11 +188,11 @@ impl WriteBackend for Backend {
             *lock(&self.draft) = Some((*id, joined.into()));
             return Ok(());
         }
-        self.guard(|| self.store.write(&file_name(kind, id), &joined))
+        self.guard(|| self.write_file(kind, id, &joined))
     }
 
     fn remove(&self, kind: FileType, id: &Id, _: bool) -> RusticResult<()> {
-        self.guard(|| self.store.remove(&file_name(kind, id)))
+        self.guard(|| self.remove_file(kind, id))
     }
 }
 
@@ -173,7 +208,7 @@ pub(crate) fn parse_id(name: &str) -> Option<Id> {
     name.rsplit('/').next()?.parse().ok()
 }
 
-fn file_name(kind: FileType, id: &Id) -> String {
+pub(crate) fn file_name(kind: FileType, id: &Id) -> String {
     let hex = id.to_hex();
     let (directory, hex) = (kind.dirname(), hex.as_str());
     match kind {

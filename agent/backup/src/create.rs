@@ -1,7 +1,7 @@
 //! Creates a snapshot of a volume whose pods may be running.
 //!
 //! A live backup is one pass over the files. A frozen backup first uploads the settled files while the pods run, then freezes the pods for
-//! a `Capture` of the differences, and uploads those afterwards. Only the snapshot of the last pass is published.
+//! a `Capture` of the differences, and uploads those afterwards. Only the snapshot of the last pass is published, after `verify`.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -9,13 +9,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use agent_transfer::tree::{Entry, Kind, Reader};
-use rpc::v1::{BackupJobResult, CreateSnapshot};
+use rpc::v1::{BackupJobResult, CreateSnapshot, SnapshotVerification};
 use rustic_core::jiff::Zoned;
-use rustic_core::repofile::{SnapshotFile, SnapshotId};
+use rustic_core::repofile::SnapshotFile;
 use rustic_core::{BackupOptions, ParentOptions};
 
 use crate::capture::{Baseline, Capture};
-use crate::error::Error;
+use crate::error::{Error, damage_as_none};
+use crate::index::Index;
 use crate::lock::Mode;
 use crate::node::VOLUME_PATH;
 use crate::origin;
@@ -23,6 +24,8 @@ use crate::repository::Repository;
 use crate::snapshots::{self, CONSISTENCY_TAG, OPERATION_TAG};
 use crate::source::{Content, Item, Items, Source};
 use crate::tracker::lock;
+use crate::usage::Usage;
+use crate::verify::Structure;
 
 /// The host name in all snapshots. restic groups snapshots by host, and a volume can move between nodes.
 const HOSTNAME: &str = "bulkhead";
@@ -61,6 +64,8 @@ struct Backup<'a> {
     volume: &'a Volume<'a>,
     /// The snapshot of the last pass, or the previous backup.
     last: Option<SnapshotFile>,
+    /// The structure of the last pass.
+    structure: Option<Structure>,
     bytes_added: u64,
 }
 
@@ -79,25 +84,29 @@ pub(crate) fn create(
 ) -> Result<BackupJobResult, Error> {
     let _lock = repository.lock(Mode::Shared)?;
     let operation = format!("{OPERATION_TAG}{}", request.operation_uid);
-    let existing = snapshots::read_all(repository)?;
+    let existing = snapshots::read_all(repository)?.intact;
     if let Some(snapshot) = existing
         .iter()
         .find(|snapshot| snapshot.tags.contains(&operation))
     {
-        return Ok(snapshots::result(
-            repository,
-            snapshot,
-            "an earlier attempt saved the snapshot".to_owned(),
-        ));
+        let (verification, _) =
+            Structure::complete(repository, snapshot)?.read_share(repository, Some(snapshot))?;
+        let summary = "an earlier attempt saved the snapshot".to_owned();
+        return Ok(BackupJobResult {
+            verification: Some(verification),
+            ..snapshots::result(repository, snapshot, summary)
+        });
     }
-    let last = existing
+    // A snapshot from a node with a wrong clock would remain the newest one, and stop the rotation of the verified share.
+    let now = Zoned::now();
+    let previous = existing
         .into_iter()
-        .rfind(|snapshot| snapshot.hostname == HOSTNAME);
-    let previous = last.as_ref().map(|snapshot| snapshot.id);
+        .rfind(|snapshot| snapshot.hostname == HOSTNAME && snapshot.time <= now);
     let mut backup = Backup {
         repository,
         volume,
-        last,
+        last: select_parent(repository, previous.as_ref())?,
+        structure: None,
         bytes_added: 0,
     };
     let (outcome, consistency) = match request.freeze {
@@ -111,11 +120,23 @@ pub(crate) fn create(
         format!("{CONSISTENCY_TAG}{consistency}{hooks}"),
     ];
     tags.extend(request.origin.iter().flat_map(origin::to_tags));
-    let snapshot = backup.publish(outcome.time, previous, tags)?;
+    let (snapshot, verification) = backup.publish(outcome.time, previous.as_ref(), tags)?;
     Ok(BackupJobResult {
+        verification: Some(verification),
         frozen_milliseconds: u64::try_from(outcome.frozen.as_millis()).unwrap_or(u64::MAX),
         ..snapshots::result(repository, &snapshot, outcome.summary)
     })
+}
+
+/// Returns `previous` if all of its trees are intact. rustic does not store a directory that is unchanged since the parent snapshot, even if
+/// the repository has lost its tree (archiver/tree_archiver.rs, `backup_tree`).
+fn select_parent(
+    repository: &Repository,
+    previous: Option<&SnapshotFile>,
+) -> Result<Option<SnapshotFile>, Error> {
+    let Some(previous) = previous else { return Ok(None) };
+    let checked = Usage::default().add(repository, &Index::load(repository)?, previous);
+    Ok(damage_as_none(checked)?.map(|()| previous.clone()))
 }
 
 impl Backup<'_> {
@@ -123,7 +144,7 @@ impl Backup<'_> {
         let pause = self.volume.pods.pause()?;
         let time = Zoned::now();
         let baseline = Baseline::begin(self.volume.root.as_fd())?;
-        self.run_pass(Box::new(Reader::new(self.volume.root.as_fd())?.map(
+        let passed = self.run_pass(Box::new(Reader::new(self.volume.root.as_fd())?.map(
             move |entry| {
                 let entry = entry?;
                 Ok(Item {
@@ -132,12 +153,13 @@ impl Backup<'_> {
                     content: Content::Volume(Box::new(entry)),
                 })
             },
-        )))?;
+        )));
+        let resumed = self.volume.pods.resume(); // also after a failure, because a long repair may follow
         let summary = match pause.has_hooks {
             true => "the files were read between the pre and post hooks, while the pods kept running",
             false => "the pods kept running, so files that changed during the backup may be inconsistent",
         };
-        let (frozen, summary) = (self.volume.pods.resume()?, summary.to_owned());
+        let (frozen, summary) = (passed.and(resumed)?, summary.to_owned());
         Ok(Outcome {
             time,
             pause,
@@ -198,6 +220,7 @@ impl Backup<'_> {
     fn run_pass(&mut self, items: Items) -> Result<(), Error> {
         let tracker = &self.repository.tracker;
         tracker.begin_step("Copying", 0);
+        self.structure = None; // frees its memory
         let parents = Vec::from_iter(self.last.iter().map(|last| last.id.to_hex().as_str().to_owned()));
         // rustic_core 0.13 inverts `ignore_inode`: it compares inodes only if that is set (archiver/parent.rs, `is_parent`).
         let parent = ParentOptions::default()
@@ -213,6 +236,9 @@ impl Backup<'_> {
             .summary
             .as_ref()
             .map_or(0, |summary| summary.data_added_packed);
+        drop(indexed);
+        // The next pass relies on the blobs of this one.
+        self.structure = Some(Structure::complete(self.repository, &snapshot)?);
         self.last = Some(snapshot);
         Ok(())
     }
@@ -220,15 +246,21 @@ impl Backup<'_> {
     fn publish(
         self,
         time: Zoned,
-        parent: Option<SnapshotId>,
+        previous: Option<&SnapshotFile>,
         tags: Vec<String>,
-    ) -> Result<SnapshotFile, Error> {
+    ) -> Result<(SnapshotFile, SnapshotVerification), Error> {
+        let (last, structure) = self
+            .last
+            .zip(self.structure)
+            .ok_or_else(|| Error::invalid("no pass has run"))?;
+        let (verification, description) = structure.read_share(self.repository, previous)?;
         let mut snapshot = SnapshotFile {
             time,
-            parent,
+            parent: previous.map(|previous| previous.id),
             parents: Vec::new(),
             hostname: HOSTNAME.to_owned(),
-            ..self.last.ok_or_else(|| Error::invalid("no pass has run"))?
+            description: Some(description),
+            ..last
         };
         for tag in tags.into_iter().filter(|tag| !tag.is_empty()) {
             snapshot.tags.add(tag);
@@ -238,7 +270,7 @@ impl Backup<'_> {
         }
         self.repository.rustic.save_snapshots(vec![snapshot.clone()])?;
         snapshot.id = self.repository.backend.publish_snapshot()?.into();
-        Ok(snapshot)
+        Ok((snapshot, verification))
     }
 }
 

@@ -19,6 +19,10 @@ pub(crate) enum Error {
     File { cause: String },
     #[error("{cause}; free space there or enlarge it, then try again")]
     NoSpace { cause: String },
+    #[error("{cause}; free space there or enlarge it, then try again")]
+    LocationFull { cause: String },
+    #[error("the repository was repaired, because {cause}; repeat the backup")]
+    Repaired { cause: String },
     #[error(
         "the password does not open the repository; set RESTIC_PASSWORD to the one that it was created with"
     )]
@@ -59,7 +63,11 @@ impl Error {
     pub(crate) fn code(&self) -> Code {
         match self {
             Self::S3(error) if error.is_transient() => Code::Unavailable,
-            Self::Locked { .. } | Self::LockLost | Self::Freeze { .. } | Self::Cancelled => Code::Unavailable,
+            Self::Locked { .. }
+            | Self::LockLost
+            | Self::Freeze { .. }
+            | Self::Repaired { .. }
+            | Self::Cancelled => Code::Unavailable,
             Self::Damaged { .. } => Code::DataLoss,
             Self::NoRepository { .. } | Self::NoSnapshot { .. } => Code::NotFound,
             Self::Invalid { .. } => Code::InvalidArgument,
@@ -67,10 +75,15 @@ impl Error {
             | Self::NoDirectory { .. }
             | Self::File { .. }
             | Self::NoSpace { .. }
+            | Self::LocationFull { .. }
             | Self::Password
             | Self::Capture { .. }
             | Self::Limit { .. } => Code::FailedPrecondition,
         }
+    }
+
+    pub(crate) fn is_location_full(&self) -> bool {
+        matches!(self, Self::LocationFull { .. }) || matches!(self, Self::S3(error) if error.is_bucket_full())
     }
 
     pub(crate) fn check_limit(amount: u64, limit: u64, unit: &'static str) -> Result<(), Self> {
@@ -99,6 +112,17 @@ impl Error {
             true => Self::NoSpace { cause },
             false => Self::File { cause },
         }
+    }
+}
+
+/// Separates damaged content, which a job may work around, from a failure to reach the location.
+pub(crate) fn damage_as_none<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(Error::Damaged { cause }) => {
+            tracing::debug!(%cause, "skipping damaged content");
+            Ok(None)
+        }
+        result => result.map(Some),
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use agent_transfer::tree::{Origin, Writer};
 use rpc::v1::backup_job::Action;
-use rpc::v1::{BackupJobResult, SnapshotQuery};
+use rpc::v1::{BackupJobResult, SnapshotQuery, SnapshotVerification};
 
 use crate::create::{self, Pods, Volume};
 use crate::error::Error;
@@ -14,7 +14,7 @@ use crate::protocol::Start;
 use crate::repository::Repository;
 use crate::store::Store;
 use crate::tracker::Tracker;
-use crate::{restore, snapshots};
+use crate::{repair, restore, snapshots, verify};
 
 /// Returns the job's result or its first failure.
 pub(crate) fn execute(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJobResult, Error> {
@@ -44,16 +44,13 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
                 scratch: Path::new(&start.scratch),
                 pods,
             };
-            create::create(
-                &Repository::open_or_create(&store, password, tracker)?,
-                request,
-                &volume,
-            )
+            let repository = Repository::open_or_create(&store, password, tracker)?;
+            repair::repair_on_failure(&repository, |attempt| create::create(attempt, request, &volume))
         }
         Action::Restore(request) => {
             let (repository, query) = (open()?, request.snapshot.clone().unwrap_or_default());
             if start.volume.is_empty() {
-                let snapshot = snapshots::find(&repository, &query.id)?;
+                let (snapshot, _) = snapshots::find(&repository, &query.id)?;
                 return Ok(snapshots::result(
                     &repository,
                     &snapshot,
@@ -75,9 +72,21 @@ fn read(
     writer: Option<Writer>,
 ) -> Result<BackupJobResult, Error> {
     let _lock = repository.lock_for_reading()?;
-    let snapshot = snapshots::find(repository, &query.id)?;
-    let summary = restore::read_snapshot(repository, &snapshot, writer)?;
-    Ok(snapshots::result(repository, &snapshot, summary))
+    let (snapshot, warning) = snapshots::find(repository, &query.id)?;
+    let mut summary = restore::read_snapshot(repository, &snapshot, writer).inspect_err(|error| {
+        if matches!(error, Error::Damaged { .. }) {
+            verify::record_damage(repository);
+        }
+    })?;
+    summary.extend(warning.map(|warning| format!("; a newer snapshot may exist, because {warning}")));
+    let bytes = repository.tracker.progress().bytes_done;
+    Ok(BackupJobResult {
+        verification: Some(SnapshotVerification {
+            bytes_read: bytes,
+            bytes_total: bytes,
+        }),
+        ..snapshots::result(repository, &snapshot, summary)
+    })
 }
 
 fn open_directory(path: &str) -> Result<OwnedFd, Error> {

@@ -1,8 +1,11 @@
 //! restic's encryption and key files (restic, "References: Design", "Keys, Encryption and MAC"), for the files that rustic does not write.
 
+use std::io::Read;
+
 use aes256ctr_poly1305aes::Aes256CtrPoly1305Aes;
 use aes256ctr_poly1305aes::aead::Aead;
 use rustic_core::repofile::{KeyFile, MasterKey};
+use serde::de::DeserializeOwned;
 
 use crate::error::Error;
 
@@ -15,6 +18,8 @@ const SCRYPT: (u32, u32, u32) = if cfg!(test) {
 };
 /// The limit for N × r × p of an existing key, which bounds its time and memory. restic and rustic choose about a million.
 const COST_MAX: u64 = 1 << 23;
+/// This byte precedes compressed JSON (restic, "Unpacked Data Format").
+pub(crate) const COMPRESSED_JSON: u8 = 2;
 const NONCE_BYTES: usize = 16;
 const SALT_BYTES: usize = 64;
 
@@ -38,6 +43,22 @@ impl Cipher {
     pub(crate) fn decrypt(&self, content: &[u8]) -> Option<Vec<u8>> {
         let (nonce, encrypted) = content.split_first_chunk::<NONCE_BYTES>()?;
         self.0.decrypt(&(*nonce).into(), encrypted).ok()
+    }
+
+    /// Returns `None` unless the content is authentic JSON that decompresses to at most `bytes_max`.
+    pub(crate) fn decrypt_json<T: DeserializeOwned>(&self, content: &[u8], bytes_max: u64) -> Option<T> {
+        match &self.decrypt(content)?[..] {
+            [COMPRESSED_JSON, compressed @ ..] => {
+                let mut json = Vec::new();
+                zstd::Decoder::new(compressed)
+                    .ok()?
+                    .take(bytes_max)
+                    .read_to_end(&mut json)
+                    .ok()?;
+                serde_json::from_slice(&json).ok()
+            }
+            json => serde_json::from_slice(json).ok(),
+        }
     }
 }
 

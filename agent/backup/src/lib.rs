@@ -1,8 +1,9 @@
 //! Volume backups in restic's format, in S3 or a directory.
 //!
-//! The agent runs each job in a process of its own, whose entry point is [`worker::serve`]. `rustic_core` implements the repository format.
-//! This crate adds the storage (`store`, `backend`), restic's locks (`lock`), consistent backups of changing files (`create`), and a
-//! restore that distrusts the repository (`restore`). Volumes are read and written only through `agent_transfer::tree`.
+//! The agent runs each job in a process of its own, whose entry point is [`worker::serve`]. `rustic_core` uploads the files.
+//! This crate adds the storage (`store`, `backend`), restic's locks (`lock`) and consistent backups of changing files (`create`). It has
+//! its own reader of the format (`index`, `pack`), which distrusts the repository and serves `verify`, `restore`, `prune` and `repair`.
+//! Volumes are read and written only through `agent_transfer::tree`.
 //!
 //! docs/internals/volume-operations.md explains the design.
 
@@ -12,12 +13,16 @@ mod backend;
 mod capture;
 mod create;
 mod error;
+mod index;
 mod job;
 mod key;
 mod lock;
 mod node;
 mod origin;
+mod pack;
 pub mod protocol;
+mod prune;
+mod repair;
 mod repository;
 mod restore;
 mod retention;
@@ -25,6 +30,8 @@ mod snapshots;
 mod source;
 mod store;
 mod tracker;
+mod usage;
+mod verify;
 pub mod worker;
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! A process writes its lock and then reads all others, so of two conflicting processes at least one yields. This needs a location whose
 //! listings include completed writes, as those of S3 do.
 
-use std::io::Read;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -129,14 +128,7 @@ impl LockFiles {
     }
 
     fn decode(&self, content: &[u8]) -> Option<(Timestamp, Value)> {
-        let plain = self.cipher.decrypt(content)?;
-        // restic, "Unpacked Data Format": the byte 2 precedes compressed JSON.
-        let lock: Value = match &plain[..] {
-            [2, compressed @ ..] => {
-                serde_json::from_reader(zstd::Decoder::new(compressed).ok()?.take(LOCK_BYTES_MAX)).ok()?
-            }
-            json => serde_json::from_slice(json).ok()?,
-        };
+        let lock: Value = self.cipher.decrypt_json(content, LOCK_BYTES_MAX)?;
         Some((lock["time"].as_str()?.parse().ok()?, lock))
     }
 

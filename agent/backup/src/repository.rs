@@ -1,27 +1,37 @@
 //! Opens, creates and locks a repository.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rustic_core::repofile::{Chunker, MasterKey};
 use rustic_core::{
-    ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, ReadBackend, RepositoryBackends,
+    ConfigOptions, Credentials, FileType, Id, KeyOptions, OpenStatus, ReadBackend, RepositoryBackends,
     RepositoryOptions, WriteBackend,
 };
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use crate::backend::{Backend, hash};
-use crate::error::Error;
-use crate::key;
+use crate::backend::{Backend, file_name};
+use crate::error::{Error, damage_as_none};
+use crate::key::{self, COMPRESSED_JSON, Cipher};
 use crate::lock::{Lock, LockFiles, Mode};
+use crate::pack::PACK_BYTES;
 use crate::store::Store;
 use crate::tracker::Tracker;
 
-/// The size of data packs, several of which are in memory at once. By default rustic's packs grow with the repository.
-const PACK_BYTES: &str = "8MiB";
+/// The size limit of a decompressed index or snapshot file.
+const JSON_BYTES_MAX: u64 = 256 << 20;
+/// The index or snapshot files that are read at once.
+const PARALLEL_READS: usize = 4;
+
+/// The intact files of one type with their content, and the damaged ones.
+type JsonFiles<T> = (Vec<(Id, T)>, Vec<Id>);
 
 /// An open repository.
 pub(crate) struct Repository {
     pub(crate) rustic: rustic_core::Repository<OpenStatus>,
     pub(crate) backend: Arc<Backend>,
+    pub(crate) cipher: Cipher,
     pub(crate) tracker: Tracker,
 }
 
@@ -38,11 +48,7 @@ impl Repository {
                 false => Err(Error::damaged("the file config is missing")),
             };
         }
-        Ok(Some(Self {
-            rustic: closed.open(&Credentials::password(password))?,
-            backend,
-            tracker: tracker.clone(),
-        }))
+        Self::new(closed.open(&Credentials::password(password))?, backend, tracker).map(Some)
     }
 
     pub(crate) fn open_or_create(store: &Store, password: &str, tracker: &Tracker) -> Result<Self, Error> {
@@ -57,20 +63,90 @@ impl Repository {
         }
         let master = MasterKey::new();
         let key_file = key::create_file(&master, password)?;
-        backend.write_bytes(FileType::Key, &hash(&key_file), false, key_file.into())?;
+        backend.write_and_read_back(FileType::Key, &key_file)?;
         let config = ConfigOptions::default()
             // Chunks of 1 MiB. Content-defined chunking more than doubles the CPU time of reading a changed file.
             .set_chunker(Chunker::FixedSize)
-            .set_datapack_size(Some(PACK_BYTES.parse().map_err(Error::invalid)?))
+            // By default rustic's packs grow with the repository.
+            .set_datapack_size(Some(PACK_BYTES.to_string().parse().map_err(Error::invalid)?))
             .set_datapack_growfactor(0_u32)
             .set_treepack_growfactor(0_u32)
             // Decrypting each blob again costs CPU time and misses faults of the storage, which a verification finds.
             .set_extra_verify(false);
+        let rustic = closed.init(&Credentials::Masterkey(master), &KeyOptions::default(), &config)?;
+        Self::new(rustic, backend, tracker)
+    }
+
+    fn new(
+        rustic: rustic_core::Repository<OpenStatus>,
+        backend: Arc<Backend>,
+        tracker: &Tracker,
+    ) -> Result<Self, Error> {
+        let key = rustic.key();
         Ok(Self {
-            rustic: closed.init(&Credentials::Masterkey(master), &KeyOptions::default(), &config)?,
+            rustic,
             backend,
+            cipher: Cipher::new(&key.encrypt, &key.mac.k, &key.mac.r)?,
             tracker: tracker.clone(),
         })
+    }
+
+    /// Returns another handle with the tracker of `Tracker::begin_attempt`.
+    pub(crate) fn begin_attempt(&self) -> Result<Self, Error> {
+        let tracker = self.tracker.begin_attempt();
+        let backend = Arc::new(Backend::new(self.backend.store.clone(), tracker.clone()));
+        let rustic = connect(&backend, &tracker)?.open(&Credentials::Masterkey(self.rustic.key()))?;
+        Self::new(rustic, backend, &tracker)
+    }
+
+    /// Returns the size of each stored pack.
+    pub(crate) fn list_packs(&self) -> Result<BTreeMap<Id, u64>, Error> {
+        let packs = self.backend.list_files(FileType::Pack)?.into_iter();
+        Ok(packs.map(|(id, size)| (id, size.into())).collect())
+    }
+
+    /// Reads all index files or all snapshot files.
+    pub(crate) fn read_all_json<T: DeserializeOwned + Send>(
+        &self,
+        kind: FileType,
+    ) -> Result<JsonFiles<T>, Error> {
+        let (mut intact, mut damaged) = (Vec::new(), Vec::new());
+        for batch in self.backend.list_files(kind)?.chunks(PARALLEL_READS) {
+            self.tracker.check()?;
+            let results = std::thread::scope(|scope| {
+                let readers = Vec::from_iter(
+                    batch
+                        .iter()
+                        .map(|(id, _)| scope.spawn(move || self.read_json(kind, id))),
+                );
+                Vec::from_iter(readers.into_iter().map(|reader| reader.join()))
+            });
+            for ((id, _), result) in batch.iter().zip(results) {
+                match damage_as_none(result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))? {
+                    Some(content) => intact.push((*id, content)),
+                    None => damaged.push(*id),
+                }
+            }
+        }
+        Ok((intact, damaged))
+    }
+
+    pub(crate) fn read_json<T: DeserializeOwned>(&self, kind: FileType, id: &Id) -> Result<T, Error> {
+        let content = self
+            .cipher
+            .decrypt_json(&self.backend.read_file(kind, id)?, JSON_BYTES_MAX);
+        content.ok_or_else(|| Error::damaged(format!("{} is malformed", file_name(kind, id))))
+    }
+
+    pub(crate) fn write_json(&self, kind: FileType, content: &impl Serialize) -> Result<Id, Error> {
+        let mut plain = serde_json::to_vec(content).map_err(Error::invalid)?;
+        // Version 1 of the format has no compression.
+        if self.rustic.config().version > 1 {
+            plain = zstd::bulk::compress(&plain, zstd::DEFAULT_COMPRESSION_LEVEL).map_err(Error::invalid)?;
+            plain.insert(0, COMPRESSED_JSON);
+        }
+        self.backend
+            .write_and_read_back(kind, &self.cipher.encrypt(&plain)?)
     }
 
     pub(crate) fn id(&self) -> String {
@@ -87,6 +163,12 @@ impl Repository {
     }
 
     pub(crate) fn lock(&self, mode: Mode) -> Result<Lock, Error> {
+        // Only jobs that delete files take the exclusive lock.
+        if mode == Mode::Exclusive && self.rustic.config().append_only == Some(true) {
+            return Err(Error::invalid(
+                "the repository is append-only; remove the retention",
+            ));
+        }
         self.lock_files()?.acquire(mode, self.tracker.clone())
     }
 

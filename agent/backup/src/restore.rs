@@ -10,10 +10,10 @@ use agent_transfer::tree::{DEPTH_MAX, Kind, TreeError, Writer};
 use bytes::Bytes;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, Node, SnapshotFile, Tree};
-use rustic_core::{Id, IndexedFullStatus, RusticProgress};
+use rustic_core::{Id, RusticProgress};
 
-use crate::backend::hash;
 use crate::error::Error;
+use crate::index::Index;
 use crate::node;
 use crate::repository::Repository;
 use crate::tracker::Tracker;
@@ -22,7 +22,10 @@ use crate::tracker::Tracker;
 const ENTRIES_MAX: u64 = 50_000_000;
 
 struct Restore<'a> {
-    repository: rustic_core::Repository<IndexedFullStatus>,
+    repository: &'a Repository,
+    index: Index,
+    /// Whether the index also has the packs that no index file lists.
+    has_unlisted_packs: bool,
     tracker: &'a Tracker,
     writer: Option<Writer>,
     /// The first path of each inode with several names, by device, inode and mtime. A live backup can see an inode number being reused.
@@ -40,13 +43,18 @@ pub(crate) fn read_snapshot(
 ) -> Result<String, Error> {
     let tracker = &repository.tracker;
     let mut restore = Restore {
-        repository: repository.reopen()?.to_indexed()?,
+        repository,
+        index: Index::load(repository)?,
+        has_unlisted_packs: false,
         tracker,
         writer,
         links: HashMap::new(),
         last_blob: None,
         entries: 0,
     };
+    if let (None, Some(id)) = (&restore.writer, restore.index.damaged_files.first()) {
+        return Err(Error::damaged(format!("the index file {id} is unreadable")));
+    }
     let step = if restore.writer.is_some() {
         "Restoring"
     } else {
@@ -176,12 +184,12 @@ impl Restore<'_> {
         if let Some((_, blob)) = self.last_blob.as_ref().filter(|(last, _)| last == id) {
             return Ok(blob.clone());
         }
-        let blob = self.repository.cat_blob(kind, id.to_hex().as_str())?;
-        if hash(&blob) != *id {
-            return Err(Error::damaged(format!(
-                "the content of blob {id} does not match its ID"
-            )));
+        // An index file may have been lost. A verification reports that, because restic could not read the snapshot.
+        if self.writer.is_some() && !self.has_unlisted_packs && !self.index.has_blob((kind, *id)) {
+            self.index.insert_unlisted_packs(self.repository)?;
+            self.has_unlisted_packs = true;
         }
+        let blob = self.index.read(self.repository, (kind, *id))?.plain;
         self.last_blob = Some((*id, blob.clone()));
         Ok(blob)
     }

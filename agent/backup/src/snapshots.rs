@@ -1,16 +1,17 @@
 //! Finds, lists and deletes snapshots.
 
 use rpc::v1::{BackupJobResult, ForgetSnapshots, ResticSnapshot};
+use rustic_core::FileType;
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::{SnapshotFile, SnapshotId};
-use rustic_core::{LimitOption, PruneOptions};
 
+use crate::backend::file_name;
 use crate::error::Error;
 use crate::lock::Mode;
 use crate::repository::Repository;
 use crate::store::Store;
 use crate::tracker::Tracker;
-use crate::{origin, retention};
+use crate::{origin, prune, retention};
 
 /// The start of the tag with a snapshot's consistency.
 pub(crate) const CONSISTENCY_TAG: &str = "consistency=";
@@ -26,30 +27,52 @@ const DEPTH_MAX: u32 = 2;
 const TAGS_MAX: usize = 3;
 const TAG_CHARS_MAX: usize = 64;
 
-/// Returns all snapshots, the oldest first. Unlike rustic's functions, it fails on an unreadable one.
-pub(crate) fn read_all(repository: &Repository) -> Result<Vec<SnapshotFile>, Error> {
-    let mut snapshots = Vec::new();
-    for file in repository.rustic.stream_files::<SnapshotFile>()? {
-        let (id, snapshot) = file?;
-        snapshots.push(SnapshotFile { id, ..snapshot });
-    }
-    snapshots.sort();
-    Ok(snapshots)
+/// The snapshots of a repository.
+pub(crate) struct Snapshots {
+    /// The oldest first.
+    pub(crate) intact: Vec<SnapshotFile>,
+    damaged: usize,
+    /// Set if any snapshot file is damaged.
+    pub(crate) warning: Option<String>,
 }
 
-/// Returns the snapshot whose ID starts with `prefix`, or the newest one if `prefix` is empty.
-pub(crate) fn find(repository: &Repository, prefix: &str) -> Result<SnapshotFile, Error> {
+pub(crate) fn read_all(repository: &Repository) -> Result<Snapshots, Error> {
+    let (files, damaged) = repository.read_all_json::<SnapshotFile>(FileType::Snapshot)?;
+    let mut intact = Vec::from_iter(files.into_iter().map(|(id, snapshot)| SnapshotFile {
+        id: id.into(),
+        ..snapshot
+    }));
+    intact.sort();
+    let warning = damaged.first().map(|id| {
+        let (path, name) = (&repository.backend.store.path, file_name(FileType::Snapshot, id));
+        format!("the file {path}/{name} is damaged: replace it from a copy, or delete it")
+    });
+    Ok(Snapshots {
+        intact,
+        damaged: damaged.len(),
+        warning,
+    })
+}
+
+/// Returns the snapshot whose ID starts with `prefix`. If `prefix` is empty, returns the newest intact one, and a warning about damaged ones.
+pub(crate) fn find(repository: &Repository, prefix: &str) -> Result<(SnapshotFile, Option<String>), Error> {
     let not_found = |id: &str| Error::NoSnapshot { id: id.to_owned() };
     if prefix.is_empty() {
-        return read_all(repository)?.pop().ok_or_else(|| not_found("latest"));
+        let mut snapshots = read_all(repository)?;
+        return match snapshots.intact.pop() {
+            Some(newest) => Ok((newest, snapshots.warning)),
+            None => Err(snapshots
+                .warning
+                .map_or_else(|| not_found("latest"), Error::damaged)),
+        };
     }
     let ids = repository.rustic.list::<SnapshotId>()?;
     let ids: Vec<_> = ids.filter(|id| id.to_hex().starts_with(prefix)).collect();
     let [id] = ids[..] else {
         return Err(not_found(prefix));
     };
-    let snapshot: SnapshotFile = repository.rustic.get_file(&id)?;
-    Ok(SnapshotFile { id, ..snapshot })
+    let snapshot: SnapshotFile = repository.read_json(FileType::Snapshot, &id)?;
+    Ok((SnapshotFile { id, ..snapshot }, None))
 }
 
 /// Lists the snapshots of the repositories at `depth` levels below `store`.
@@ -77,7 +100,15 @@ pub(crate) fn list(
     for store in stores {
         tracker.check()?;
         match list_repository(&store, password) {
-            Ok(snapshots) => result.snapshots.extend(snapshots),
+            Ok(listed) => {
+                result.snapshots.extend(listed.snapshots);
+                result.unreadable_snapshots = result
+                    .unreadable_snapshots
+                    .saturating_add(listed.unreadable_snapshots);
+                if result.summary.is_empty() {
+                    result.summary = listed.summary;
+                }
+            }
             // One repository must not hide the others.
             Err(error @ (Error::Password | Error::Damaged { .. })) if depth > 0 => {
                 skipped.push(error.clone());
@@ -105,21 +136,15 @@ pub(crate) fn list(
 pub(crate) fn forget(repository: &Repository, rules: &ForgetSnapshots) -> Result<BackupJobResult, Error> {
     let _lock = repository.lock(Mode::Exclusive)?;
     repository.tracker.begin_step("Pruning", 0);
-    let expired = retention::select_expired(read_all(repository)?, rules, &Zoned::now())?;
+    let expired = retention::select_expired(read_all(repository)?.intact, rules, &Zoned::now())?;
     let ids: Vec<_> = expired.iter().map(|snapshot| snapshot.id).collect();
     repository.rustic.delete_snapshots(&ids)?;
-    // This runs even if no snapshot has expired, because an earlier prune or backup may have been interrupted. The exclusive lock replaces
-    // rustic's deletion in two phases, which restic does not understand.
-    let options = PruneOptions::default()
-        .instant_delete(true)
-        .max_repack(LimitOption::Unlimited);
-    repository
-        .rustic
-        .prune(&options, repository.rustic.prune_plan(&options)?)?;
-    repository.backend.store.remove_partial_files()?;
+    // This runs even if no snapshot has expired, because an earlier prune or backup may have been interrupted.
+    let warning = prune::prune(repository)?;
     let reported = expired.iter().take(LISTED_MAX);
     Ok(BackupJobResult {
         snapshots: reported.map(|snapshot| describe(repository, snapshot)).collect(),
+        summary: warning.unwrap_or_default(),
         ..BackupJobResult::default()
     })
 }
@@ -134,18 +159,28 @@ pub(crate) fn result(repository: &Repository, snapshot: &SnapshotFile, summary: 
     }
 }
 
-fn list_repository(store: &Store, password: &str) -> Result<Vec<ResticSnapshot>, Error> {
+fn list_repository(store: &Store, password: &str) -> Result<BackupJobResult, Error> {
     // With a tracker of its own, the failure of this repository does not stop the listing.
     let tracker = Tracker::default();
     let list = || {
         let Some(repository) = Repository::open(store, password, &tracker)? else {
-            return Ok(Vec::new());
+            return Ok(BackupJobResult::default());
         };
         let snapshots = read_all(&repository)?;
-        Ok(snapshots
-            .iter()
-            .map(|snapshot| describe(&repository, snapshot))
-            .collect())
+        // An empty list would mean that the claim has no backup, and that it may start empty.
+        if let (Some(warning), []) = (&snapshots.warning, &snapshots.intact[..]) {
+            return Err(Error::damaged(warning));
+        }
+        Ok(BackupJobResult {
+            snapshots: snapshots
+                .intact
+                .iter()
+                .map(|snapshot| describe(&repository, snapshot))
+                .collect(),
+            unreadable_snapshots: u32::try_from(snapshots.damaged).unwrap_or(u32::MAX),
+            summary: snapshots.warning.unwrap_or_default(),
+            ..BackupJobResult::default()
+        })
     };
     list().map_err(|error| tracker.fail(error))
 }

@@ -103,7 +103,7 @@ impl Store {
         }
     }
 
-    /// Removes the files of interrupted writes. The caller must have the exclusive lock.
+    /// Removes the files of interrupted writes. Without the exclusive lock, this can make a running write fail.
     pub(crate) fn remove_partial_files(&self) -> Result<(), Error> {
         if let Location::S3(_) = &*self.location {
             return Ok(());

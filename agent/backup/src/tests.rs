@@ -2,6 +2,7 @@
 
 mod consistency;
 mod faults;
+mod recovery;
 mod stock_restic;
 
 use std::collections::BTreeMap;
@@ -13,7 +14,10 @@ use std::time::{Duration, Instant};
 
 use agent_transfer::tree::{Kind, Reader};
 use rpc::v1::backup_job::Action;
-use rpc::v1::{BackupJob, BackupJobResult, CreateSnapshot, ResticRepository, RestoreSnapshot};
+use rpc::v1::{
+    BackupJob, BackupJobResult, CreateSnapshot, ForgetSnapshots, ResticRepository, RestoreSnapshot,
+    SnapshotListing, SnapshotQuery,
+};
 use rustic_core::Id;
 use tempfile::TempDir;
 
@@ -26,6 +30,8 @@ use crate::store::Store;
 use crate::tracker::Tracker;
 
 const PASSWORD: &str = "correct horse";
+/// The content of a file that has the same ID as an empty directory.
+const EMPTY_TREE: &str = "{\"nodes\":[]}\n";
 
 /// A volume and a location. They are in memory, because a backup syncs the volume's whole file system.
 struct Fixture {
@@ -177,6 +183,47 @@ fn create(freeze: bool) -> Action {
         freeze,
         ..CreateSnapshot::default()
     })
+}
+
+fn has_restic(test: &str) -> bool {
+    let is_installed = Command::new("restic").arg("version").output().is_ok();
+    if !is_installed {
+        testkit::skip(test, "needs the program restic");
+    }
+    is_installed
+}
+
+fn restic(fixture: &Fixture) -> Command {
+    let mut command = Command::new("restic");
+    command
+        .args(["--no-cache", "--quiet", "--repo"])
+        .arg(fixture.repository_dir());
+    command.env("RESTIC_PASSWORD", PASSWORD);
+    command
+}
+
+#[track_caller]
+fn succeed(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
+
+fn keep_last() -> Action {
+    Action::Forget(ForgetSnapshots {
+        tag: "daily".to_owned(),
+        keep_last: 1,
+        ..ForgetSnapshots::default()
+    })
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, text: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(text), "{error}");
+}
+
+fn verify_newest() -> Action {
+    Action::Verify(SnapshotQuery::default())
 }
 
 fn random_bytes(length: usize) -> Vec<u8> {

@@ -15,12 +15,29 @@ use crate::error::Error;
 pub(crate) struct Tracker {
     progress: Arc<Mutex<BackupJobProgress>>,
     failure: Arc<OnceLock<Error>>,
+    /// For the tracker of an attempt: the tracker of its job.
+    job: Option<Arc<Self>>,
 }
 
 impl Tracker {
+    /// Returns a tracker for a part of the job. Damage or a full location stops only that part, so that the job can still repair them.
+    pub(crate) fn begin_attempt(&self) -> Self {
+        Self {
+            failure: Arc::default(),
+            job: Some(Arc::new(self.clone())),
+            ..self.clone()
+        }
+    }
+
     /// Records a failure, and returns the job's first one, which is the cause of the others.
     pub(crate) fn fail(&self, error: Error) -> Error {
-        self.failure.get_or_init(|| error).clone()
+        let first = self.failure.get_or_init(|| error).clone();
+        match &self.job {
+            Some(job) if !matches!(first, Error::Damaged { .. }) && !first.is_location_full() => {
+                job.fail(first)
+            }
+            _ => first,
+        }
     }
 
     /// Records a failure that must pass through rustic.
@@ -30,6 +47,7 @@ impl Tracker {
 
     /// Fails if the job has failed or was cancelled.
     pub(crate) fn check(&self) -> Result<(), Error> {
+        self.job.as_deref().map_or(Ok(()), Self::check)?;
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 

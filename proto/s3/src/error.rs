@@ -56,6 +56,11 @@ impl Error {
         matches!(self, Self::Unavailable { .. })
     }
 
+    /// Returns whether the server has no space for an object.
+    pub fn is_bucket_full(&self) -> bool {
+        matches!(self, Self::Refused { status, code, .. } if is_full(*status, code))
+    }
+
     /// Classifies a response that is not a success.
     pub(crate) fn from_response(url: &str, status: u16, body: &[u8]) -> Self {
         let (url, code) = (url.to_owned(), parse_code(body).unwrap_or_default());
@@ -92,6 +97,10 @@ fn parse_code(body: &[u8]) -> Option<String> {
     Some(code.take(CODE_CHARS_MAX).collect())
 }
 
+fn is_full(status: u16, code: &str) -> bool {
+    status == 507 || code.ends_with("QuotaExceeded")
+}
+
 fn advice(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (_, "NoSuchBucket") => "create the bucket, or correct the URL",
@@ -99,7 +108,7 @@ fn advice(status: u16, code: &str) -> &'static str {
         (300..=399, _) | (_, "AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed") => {
             "use the URL and the region of the bucket's own endpoint"
         }
-        (507, _) | (_, "QuotaExceeded") => "free space in the bucket",
+        _ if is_full(status, code) => "free space in the bucket",
         (401 | 403, _) => {
             "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions on the bucket"
         }

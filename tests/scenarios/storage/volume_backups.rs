@@ -224,6 +224,9 @@ fn directory_backups_expire_and_a_bad_repository_changes_no_volume() {
     assert_fails(&cluster, "volume restore data-db-0 --overwrite", "damaged");
     assert_eq!(in_volume(&cluster, "db-0", DIGEST), digest);
     wait_for_one_volume(&cluster);
+    // The first attempt repairs the repository, and the second uploads the lost data.
+    cluster.ctl_ok(&["volume", "backup", "data-db-0"]);
+    cluster.ctl_ok(&["volume", "verify", "data-db-0"]);
 }
 
 fn damage_largest_pack(data: &Path) {

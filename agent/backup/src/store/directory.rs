@@ -78,7 +78,10 @@ impl Directory {
             if let Err(error) = self.remove(&partial) {
                 tracing::warn!(%error, "failed to remove a partial file");
             }
-            Error::file("write", &path, error)
+            match Error::file("write", &path, error) {
+                Error::NoSpace { cause } => Error::LocationFull { cause },
+                error => error,
+            }
         })
     }
 

@@ -8,7 +8,7 @@ use super::*;
 use crate::capture::Baseline;
 
 /// Waits until a backup trusts the ctime of every entry.
-fn wait_until_settled(root: &Path) {
+pub(super) fn wait_until_settled(root: &Path) {
     let root = File::open(root).unwrap();
     wait_until("the files to settle", || {
         let baseline = Baseline::begin(root.as_fd()).unwrap();

@@ -2,19 +2,12 @@
 
 use std::sync::Arc;
 
-use rpc::v1::SnapshotQuery;
 use rustic_core::BackupOptions;
 use rustic_core::repofile::{Metadata, Node, NodeType, SnapshotFile};
 
 use super::*;
 use crate::node::{self, VOLUME_PATH};
 use crate::source::{Content, Item, Source};
-
-#[track_caller]
-fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, text: &str) {
-    let error = result.unwrap_err().to_string();
-    assert!(error.contains(text), "{error}");
-}
 
 /// Saves a snapshot of arbitrary items.
 fn save(fixture: &Fixture, repository: &Repository, items: Vec<Item>) -> Result<Id, Error> {

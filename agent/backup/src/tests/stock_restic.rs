@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::process::Stdio;
 
-use rpc::v1::{ForgetSnapshots, SnapshotListing};
+use rustic_core::ConfigOptions;
 use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustix::fs::{CWD, FileType, XattrFlags};
 use testkit::wait_until;
@@ -14,37 +14,6 @@ use super::*;
 use crate::lock::Mode;
 
 const SPARSE_BYTES: u64 = 3 << 20;
-
-fn has_restic(test: &str) -> bool {
-    let is_installed = Command::new("restic").arg("version").output().is_ok();
-    if !is_installed {
-        testkit::skip(test, "needs the program restic");
-    }
-    is_installed
-}
-
-fn restic(fixture: &Fixture) -> Command {
-    let mut command = Command::new("restic");
-    command
-        .args(["--no-cache", "--quiet", "--repo"])
-        .arg(fixture.repository_dir());
-    command.env("RESTIC_PASSWORD", PASSWORD);
-    command
-}
-
-#[track_caller]
-fn succeed(command: &mut Command) {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {output:?}");
-}
-
-fn keep_last() -> Action {
-    Action::Forget(ForgetSnapshots {
-        tag: "daily".to_owned(),
-        keep_last: 1,
-        ..ForgetSnapshots::default()
-    })
-}
 
 fn fill(root: &Path) {
     fs::create_dir_all(root.join("a/empty")).unwrap();
@@ -192,4 +161,28 @@ fn locks_exclude_restic_and_the_reverse() {
         .unwrap();
     drop(repository.lock(Mode::Exclusive).unwrap());
     assert!(fixture.files("locks").is_empty());
+}
+
+#[test]
+fn file_with_the_bytes_of_a_tree_survives_backups_and_prunes() {
+    if !has_restic("file_with_the_bytes_of_a_tree_survives_backups_and_prunes") {
+        return;
+    }
+    let fixture = Fixture::new();
+    // With one pack for each blob, rustic has indexed the file before it reaches the directory.
+    let tiny_packs = ConfigOptions::default().set_datapack_size(Some("1".parse().unwrap()));
+    fixture.open().rustic.apply_config(&tiny_packs).unwrap();
+    fs::write(fixture.volume.join("a"), EMPTY_TREE).unwrap();
+    for number in 0..100 {
+        fs::write(fixture.volume.join(format!("b{number}")), random_bytes(10)).unwrap();
+    }
+    fs::create_dir(fixture.volume.join("c")).unwrap();
+    fixture.run(create(false)).unwrap();
+    succeed(restic(&fixture).arg("check"));
+
+    succeed(restic(&fixture).arg("backup").arg(&fixture.volume));
+    assert_eq!(fixture.run(keep_last()).unwrap().summary, "");
+    assert_eq!(fixture.files("data").len(), 2, "small packs are merged");
+    succeed(restic(&fixture).args(["check", "--read-data"]));
+    assert_eq!(describe(&fixture.restore()), describe(&fixture.volume));
 }
