@@ -65,10 +65,12 @@ impl Error {
     pub(crate) fn from_response(url: &str, status: u16, body: &[u8]) -> Self {
         let (url, code) = (url.to_owned(), parse_code(body).unwrap_or_default());
         match (status, code.as_str()) {
-            (408 | 429 | 500 | 502..=504, _) | (_, "RequestTimeout") => Self::Unavailable {
-                url,
-                cause: format!("status {status} {code}"),
-            },
+            (408 | 429 | 500 | 502..=504, _) | (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => {
+                Self::Unavailable {
+                    url,
+                    cause: format!("status {status} {code}"),
+                }
+            }
             _ => Self::Refused { url, status, code },
         }
     }

@@ -12,6 +12,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use md5::{Digest, Md5};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use ureq::http::{Request, Uri};
@@ -96,11 +98,14 @@ impl Client {
         })
     }
 
-    /// Stores an object atomically.
+    /// Stores an object atomically. The server rejects content that was damaged in transit, and the upload is then repeated.
     pub fn put(&self, key: &str, content: &[u8]) -> Result<(), Error> {
         let key = format!("{}{key}", self.prefix);
-        let action = self.bucket.put_object(Some(&self.credentials), &key);
-        let request = Request::put(action.sign(SIGNATURE_LIFETIME).as_str());
+        // restic sends this checksum too. Some servers reject or ignore the newer `x-amz-checksum-*`, and Object Lock requires one.
+        let checksum = BASE64_STANDARD.encode(Md5::digest(content));
+        let mut action = self.bucket.put_object(Some(&self.credentials), &key);
+        action.headers_mut().insert("content-md5", &checksum);
+        let request = Request::put(action.sign(SIGNATURE_LIFETIME).as_str()).header("content-md5", &checksum);
         self.send(request, Some(content), DOCUMENT_BYTES_MAX).map(drop)
     }
 

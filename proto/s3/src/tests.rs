@@ -9,7 +9,7 @@ use super::*;
 /// The response of a server that never responds.
 const STALL: String = String::new();
 
-/// Serves one response per connection. Returns the client, and the first line of each request.
+/// Serves one response per connection. Returns the client, and the head of each request.
 fn serve(responses: Vec<String>) -> (Client, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = client(
@@ -45,10 +45,17 @@ fn client(url: &str, ca_bundle: &[u8]) -> Result<Client, Error> {
     })
 }
 
+/// Reads a request, and returns its head.
 fn read_head(stream: &mut impl Read) -> std::io::Result<String> {
-    let lines = BufReader::new(stream).lines();
-    let head = lines.take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
-    Ok(head.collect::<Result<Vec<_>, _>>()?.remove(0))
+    let mut reader = BufReader::new(stream);
+    let head = reader
+        .by_ref()
+        .lines()
+        .take_while(|line| !line.as_ref().is_ok_and(String::is_empty));
+    let head = head.collect::<Result<Vec<_>, _>>()?;
+    let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
+    reader.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())])?;
+    Ok(head.join("\n"))
 }
 
 fn response(status: u16, body: &str) -> String {
@@ -198,4 +205,17 @@ fn url_must_name_a_bucket_and_nothing_else() {
     ] {
         assert!(matches!(client(url, b""), Err(Error::Url { .. })), "{url}");
     }
+}
+
+#[test]
+fn upload_has_a_signed_checksum_and_is_repeated_after_damage_in_transit() {
+    let (client, requests) = serve(vec![failure(400, "BadDigest"), response(200, "")]);
+    client.put("key", b"abc").unwrap();
+    let request = requests.iter().nth(1).unwrap();
+    // RFC 1321, A.5 has the digest of "abc".
+    assert!(
+        request.contains("content-md5: kAFQmDzST7DWlj99KOF/cg==")
+            && request.contains("SignedHeaders=content-md5"),
+        "{request}"
+    );
 }
