@@ -20,6 +20,9 @@ use crate::tracker::Tracker;
 
 /// The entries of one snapshot. Trees can share subtrees, so a tiny repository can describe any number.
 const ENTRIES_MAX: u64 = 50_000_000;
+/// VolSync runs `restic backup .` in /data with this host name (mover-restic/entry.sh). If a volume has only a directory `data`, nothing
+/// else distinguishes its snapshot from one of the absolute path.
+const VOLSYNC_HOSTNAME: &str = "volsync";
 
 struct Restore<'a> {
     repository: &'a Repository,
@@ -86,14 +89,22 @@ pub(crate) fn read_snapshot(
 
 impl Restore<'_> {
     /// Returns the directory that was backed up. A snapshot that restic made of several paths or of a relative path has none.
+    ///
+    /// `restic backup .` records the absolute path too, but its top tree is the directory itself. The path therefore counts only if each
+    /// tree on it has no other entry, so a restore never leaves out a file.
     fn find_root(&mut self, snapshot: &SnapshotFile) -> Result<Option<Node>, Error> {
         let [path] = snapshot.paths.iter().collect::<Vec<_>>()[..] else {
             return Ok(None);
         };
+        if snapshot.hostname == VOLSYNC_HOSTNAME {
+            return Ok(None);
+        }
         let (mut tree, mut root) = (snapshot.tree, None);
         for name in Path::new(path).iter().filter(|name| *name != "/") {
-            let mut nodes = self.read_tree(&tree)?.nodes.into_iter();
-            root = nodes.find(|node| node.is_dir() && *node.name() == *name);
+            let mut nodes = self.read_tree(&tree)?.nodes;
+            root = nodes
+                .pop()
+                .filter(|node| nodes.is_empty() && node.is_dir() && *node.name() == *name);
             match root.as_ref().and_then(|node| node.subtree) {
                 Some(subtree) => tree = subtree,
                 None => return Ok(None),

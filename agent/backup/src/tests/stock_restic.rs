@@ -186,3 +186,26 @@ fn file_with_the_bytes_of_a_tree_survives_backups_and_prunes() {
     succeed(restic(&fixture).args(["check", "--read-data"]));
     assert_eq!(describe(&fixture.restore()), describe(&fixture.volume));
 }
+
+#[test]
+fn snapshot_of_a_relative_path_is_restored_whole() {
+    if !has_restic("snapshot_of_a_relative_path_is_restored_whole") {
+        return;
+    }
+    let fixture = Fixture::new();
+    fixture.open();
+    // The volume repeats its own path, as /data/data does.
+    let inner = fixture.volume.join(fixture.volume.strip_prefix("/").unwrap());
+    fs::create_dir_all(&inner).unwrap();
+    for (host, file) in [("volsync", "inside"), ("other", "../beside")] {
+        fs::write(inner.join(file), file).unwrap();
+        succeed(
+            restic(&fixture)
+                .args(["backup", "--host", host, "."])
+                .current_dir(&fixture.volume),
+        );
+        // Such a snapshot lacks the attributes of the root.
+        let below_root = |root: &Path| Vec::from_iter(describe(root).into_iter().skip(1));
+        assert_eq!(below_root(&fixture.restore()), below_root(&fixture.volume));
+    }
+}
