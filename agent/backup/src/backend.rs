@@ -9,6 +9,7 @@ use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBacke
 
 use crate::error::Error;
 use crate::key;
+use crate::lock::Lease;
 use crate::store::Store;
 use crate::tracker::{Tracker, lock};
 
@@ -21,6 +22,7 @@ const KEYS_MAX: u64 = 20;
 
 pub(crate) struct Backend {
     pub(crate) store: Store,
+    pub(crate) lease: Lease,
     tracker: Tracker,
     /// The last snapshot that rustic saved. It reaches the repository only through `publish_snapshot`.
     draft: Mutex<Option<(Id, Bytes)>>,
@@ -33,6 +35,7 @@ impl Backend {
     pub(crate) fn new(store: Store, tracker: Tracker) -> Self {
         Self {
             store,
+            lease: Lease::default(),
             tracker,
             draft: Mutex::default(),
             blocks: Mutex::default(),
@@ -63,7 +66,7 @@ impl Backend {
     }
 
     pub(crate) fn remove_file(&self, kind: FileType, id: &Id) -> Result<(), Error> {
-        self.tracker.check()?;
+        self.check_may_change()?;
         self.store.remove(&file_name(kind, id))
     }
 
@@ -72,13 +75,18 @@ impl Backend {
     }
 
     fn write_file(&self, kind: FileType, id: &Id, content: &[u8]) -> Result<(), Error> {
-        self.tracker.check()?;
+        self.check_may_change()?;
         self.store.write(&file_name(kind, id), content)?;
         if kind == FileType::Pack {
             self.pack_bytes_written
                 .fetch_add(content.len() as u64, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    fn check_may_change(&self) -> Result<(), Error> {
+        self.tracker.check()?;
+        self.lease.check()
     }
 
     /// Runs an operation unless the job has failed, and records its failure.

@@ -71,13 +71,15 @@ fn read(
     query: &SnapshotQuery,
     writer: Option<Writer>,
 ) -> Result<BackupJobResult, Error> {
-    let _lock = repository.lock_for_reading()?;
-    let (snapshot, warning) = snapshots::find(repository, &query.id)?;
-    let mut summary = restore::read_snapshot(repository, &snapshot, writer).inspect_err(|error| {
-        if matches!(error, Error::Damaged { .. }) {
-            verify::record_damage(repository);
-        }
-    })?;
+    let result = repository.read_locked(|| {
+        let (snapshot, warning) = snapshots::find(repository, &query.id)?;
+        let summary = restore::read_snapshot(repository, &snapshot, writer)?;
+        Ok((snapshot, summary, warning))
+    });
+    if matches!(result, Err(Error::Damaged { .. })) {
+        verify::record_damage(repository);
+    }
+    let (snapshot, mut summary, warning) = result?;
     summary.extend(warning.map(|warning| format!("; a newer snapshot may exist, because {warning}")));
     let bytes = repository.tracker.progress().bytes_done;
     Ok(BackupJobResult {

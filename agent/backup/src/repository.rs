@@ -159,7 +159,11 @@ impl Repository {
     }
 
     pub(crate) fn lock_files(&self) -> Result<LockFiles, Error> {
-        LockFiles::new(self.backend.store.clone(), &self.rustic.key())
+        LockFiles::new(
+            self.backend.store.clone(),
+            &self.rustic.key(),
+            self.backend.lease.clone(),
+        )
     }
 
     pub(crate) fn lock(&self, mode: Mode) -> Result<Lock, Error> {
@@ -169,18 +173,32 @@ impl Repository {
                 "the repository is append-only; remove the retention",
             ));
         }
-        self.lock_files()?.acquire(mode, self.tracker.clone())
+        match self.lock_at_once(mode) {
+            Err(Error::Locked { .. }) => {
+                self.lock_files()?.remove_if_abandoned(mode, &self.tracker)?;
+                self.lock_at_once(mode)
+            }
+            lock => lock,
+        }
     }
 
-    /// Locks the repository against pruning if it is writable. A restore must also work with read-only credentials and on a full disk.
-    pub(crate) fn lock_for_reading(&self) -> Result<Option<Lock>, Error> {
-        match self.lock(Mode::Shared) {
-            Err(error) if error.code() != tonic::Code::Unavailable => {
-                tracing::info!(%error, "reading a repository without a lock");
-                Ok(None)
-            }
-            lock => lock.map(Some),
-        }
+    /// Runs `read`, with a lock against pruning if one is available. A restore must also work with read-only credentials, on a full disk,
+    /// and after the holder of a lock has died. It checks every blob, so a concurrent prune can only make it fail.
+    pub(crate) fn read_locked<T>(&self, read: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+        let obstacle = match self.lock_at_once(Mode::Shared) {
+            Ok(_lock) => return read(),
+            Err(Error::S3(error)) if error.is_transient() => return Err(error.into()),
+            Err(error) => error,
+        };
+        tracing::info!(error = %obstacle, "reading a repository without a lock");
+        read().map_err(|error| match (&error, &obstacle) {
+            (Error::Damaged { .. }, Error::Locked { .. }) => obstacle,
+            _ => error,
+        })
+    }
+
+    fn lock_at_once(&self, mode: Mode) -> Result<Lock, Error> {
+        self.lock_files()?.acquire(mode, self.tracker.clone())
     }
 }
 

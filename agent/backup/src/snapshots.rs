@@ -134,7 +134,19 @@ pub(crate) fn list(
 
 /// Deletes the snapshots that no rule keeps, and then the unused data.
 pub(crate) fn forget(repository: &Repository, rules: &ForgetSnapshots) -> Result<BackupJobResult, Error> {
-    let _lock = repository.lock(Mode::Exclusive)?;
+    let _lock = match repository.lock(Mode::Exclusive) {
+        // The holder may be a long restore or a dead host. Neither is a reason to fail the backup.
+        Err(Error::Locked { holder }) => {
+            let summary = format!(
+                "the next backup applies the retention, because the repository is locked by {holder}"
+            );
+            return Ok(BackupJobResult {
+                summary,
+                ..BackupJobResult::default()
+            });
+        }
+        lock => lock?,
+    };
     repository.tracker.begin_step("Pruning", 0);
     let expired = retention::select_expired(read_all(repository)?.intact, rules, &Zoned::now())?;
     let ids: Vec<_> = expired.iter().map(|snapshot| snapshot.id).collect();

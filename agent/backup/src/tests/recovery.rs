@@ -1,10 +1,12 @@
 //! A backup detects damage, and neither damage nor the remains of a failure block later jobs.
 
+use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::BlobType;
 
 use super::consistency::wait_until_settled;
 use super::*;
 use crate::index::{Compaction, Index};
+use crate::lock::Mode;
 use crate::pack::{BlobKey, PackWriter};
 
 /// The size of a file whose pack is one share of the verification.
@@ -230,4 +232,50 @@ fn remains_of_failed_backups_do_not_fill_the_location() {
     rewrite();
     assert_fails(fixture.run(create(false)), "free space there");
     fixture.run(verify_newest()).unwrap();
+}
+
+#[test]
+fn lock_of_a_dead_host_blocks_no_backup_or_restore() {
+    let fixture = back_up_files(1);
+    let mut locks = fixture.open().lock_files().unwrap();
+    locks.hostname = "dead".to_owned();
+    locks
+        .write(Mode::Exclusive, Timestamp::now() + SignedDuration::from_hours(24))
+        .unwrap();
+    assert_eq!(describe(&fixture.restore()), describe(&fixture.volume));
+    assert_eq!(fixture.files("locks").len(), 1);
+    fixture.run(create(false)).unwrap();
+
+    flip_bit(
+        &fixture
+            .repository_dir()
+            .join(locks.write(Mode::Shared, Timestamp::now()).unwrap()),
+    );
+    fixture.run(create(false)).unwrap();
+    assert!(fixture.files("locks").is_empty());
+
+    // The holder of a shared lock may be alive and need any blob.
+    locks.write(Mode::Shared, Timestamp::now()).unwrap();
+    fixture.run(create(false)).unwrap();
+    let packs = fixture.files("data");
+    let postponed = fixture.run(keep_last()).unwrap();
+    assert!(
+        postponed.snapshots.is_empty() && postponed.summary.contains("dead"),
+        "{postponed:?}"
+    );
+    assert_eq!(fixture.files("data"), packs);
+}
+
+#[test]
+fn prune_that_has_missed_a_renewal_of_its_lock_changes_nothing() {
+    let fixture = back_up_files(1);
+    fs::remove_file(&fixture.files("snapshots")[0]).unwrap();
+    let files = || [fixture.files("data"), fixture.files("index")];
+    let (repository, before) = (fixture.open(), files());
+    let _lock = repository.lock(Mode::Exclusive).unwrap();
+    for written in [Timestamp::now() - SignedDuration::from_secs(61), Timestamp::now()] {
+        repository.backend.lease.renew(Mode::Exclusive, written);
+        assert_fails(crate::prune::prune(&repository), "lost its lock");
+    }
+    assert_eq!(files(), before);
 }

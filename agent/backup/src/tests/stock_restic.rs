@@ -146,8 +146,8 @@ fn locks_exclude_restic_and_the_reverse() {
     backup.wait().unwrap();
     assert!(
         pruned
-            .unwrap_err()
-            .to_string()
+            .unwrap()
+            .summary
             .contains(&format!("locked by process {}", backup.id()))
     );
     shared.unwrap();
