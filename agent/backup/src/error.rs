@@ -15,6 +15,13 @@ pub(crate) enum Error {
     S3(#[from] s3_client::Error),
     #[error("the backup directory {path} does not exist on the node; create or mount it")]
     NoDirectory { path: String },
+    #[error("the backup disk is not mounted: {cause}; mount it, then try again")]
+    NotMounted { cause: String },
+    #[error(
+        "{cause}; check that the backup disk is mounted and that the location is correct. \
+         To continue without the earlier backups, delete and recreate the BackupRepository"
+    )]
+    UnexpectedLocation { cause: String },
     #[error("{cause}")]
     File { cause: String },
     #[error("{cause}; free space there or enlarge it, then try again")]
@@ -73,6 +80,8 @@ impl Error {
             Self::Invalid { .. } => Code::InvalidArgument,
             Self::S3(_)
             | Self::NoDirectory { .. }
+            | Self::NotMounted { .. }
+            | Self::UnexpectedLocation { .. }
             | Self::File { .. }
             | Self::NoSpace { .. }
             | Self::LocationFull { .. }

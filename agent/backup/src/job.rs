@@ -44,7 +44,7 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
                 scratch: Path::new(&start.scratch),
                 pods,
             };
-            let repository = Repository::open_or_create(&store, password, tracker)?;
+            let repository = Repository::open_or_create(&store, password, request, tracker)?;
             repair::repair_on_failure(&repository, |attempt| create::create(attempt, request, &volume))
         }
         Action::Restore(request) => {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rpc::v1::CreateSnapshot;
 use rustic_core::repofile::{Chunker, MasterKey};
 use rustic_core::{
     ConfigOptions, Credentials, FileType, Id, KeyOptions, OpenStatus, ReadBackend, RepositoryBackends,
@@ -51,10 +52,27 @@ impl Repository {
         Self::new(closed.open(&Credentials::password(password))?, backend, tracker).map(Some)
     }
 
-    pub(crate) fn open_or_create(store: &Store, password: &str, tracker: &Tracker) -> Result<Self, Error> {
-        if let Some(repository) = Self::open(store, password, tracker)? {
-            return Ok(repository);
-        }
+    /// Opens the repository for a backup. Only the first backup of a claim creates one.
+    pub(crate) fn open_or_create(
+        store: &Store,
+        password: &str,
+        request: &CreateSnapshot,
+        tracker: &Tracker,
+    ) -> Result<Self, Error> {
+        let (path, expected) = (&store.path, &request.expected_repository_id);
+        let cause = match Self::open(store, password, tracker)? {
+            Some(repository) if expected.is_empty() || repository.id() == *expected => return Ok(repository),
+            None if expected.is_empty() => {
+                store.check_mounted(request.location_in_use)?;
+                return Self::create(store, password, tracker);
+            }
+            Some(_) => format!("the repository at {path} is not the one of the claim's last backup"),
+            None => format!("the repository of the claim's last backup is missing at {path}"),
+        };
+        Err(Error::UnexpectedLocation { cause })
+    }
+
+    fn create(store: &Store, password: &str, tracker: &Tracker) -> Result<Self, Error> {
         let backend = Arc::new(Backend::new(store.clone(), tracker.clone()));
         let closed = connect(&backend, tracker)?;
         // An interrupted creation leaves a key. The password would open it, but it does not decrypt the new repository.

@@ -47,6 +47,14 @@ impl Store {
         Ok(Self { location, path })
     }
 
+    /// Fails if a new repository would be on the node's own disk by mistake.
+    pub(crate) fn check_mounted(&self, had_backups: bool) -> Result<(), Error> {
+        match &*self.location {
+            Location::S3(_) => Ok(()),
+            Location::Directory(directory) => directory.check_mounted(had_backups),
+        }
+    }
+
     /// Returns the subdirectories.
     pub(crate) fn children(&self) -> Result<Vec<Self>, Error> {
         let listing = match &*self.location {

@@ -103,6 +103,7 @@ impl Fixture {
         Repository::open_or_create(
             &Store::open(&self.location).unwrap(),
             PASSWORD,
+            &CreateSnapshot::default(),
             &Tracker::default(),
         )
         .unwrap()

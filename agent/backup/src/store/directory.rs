@@ -6,7 +6,7 @@
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustic_core::Id;
@@ -17,21 +17,50 @@ use crate::error::Error;
 /// The end of a temporary name. restic ignores names that are not IDs.
 pub(super) const PARTIAL_SUFFIX: &str = ".partial";
 
-pub(super) struct Directory(PathBuf);
+pub(super) struct Directory {
+    path: PathBuf,
+    device: u64,
+    /// Keeps the file system busy, so that an automounter does not unmount it during the job.
+    _handle: File,
+}
 
 impl Directory {
     /// The directory is never created: a missing one may be a file system that is not mounted.
     pub(super) fn open(path: &Path) -> Result<Self, Error> {
-        match path.is_absolute() && path.is_dir() {
-            true => Ok(Self(path.to_owned())),
-            false => Err(Error::NoDirectory {
+        if !path.is_absolute() || !path.is_dir() {
+            return Err(Error::NoDirectory {
                 path: path.display().to_string(),
-            }),
+            });
         }
+        let failed = |error| Error::file("open", path, error);
+        let handle = File::open(path).map_err(failed)?;
+        Ok(Self {
+            path: path.to_owned(),
+            device: handle.metadata().map_err(failed)?.dev(),
+            _handle: handle,
+        })
+    }
+
+    /// Fails if the directory appears to be a bare mount point, or to lie below one.
+    pub(super) fn check_mounted(&self, had_backups: bool) -> Result<(), Error> {
+        let path = fs::canonicalize(&self.path).map_err(|error| Error::file("open", &self.path, error))?;
+        let read = |table: &str| match missing_as_none(fs::read(table)) {
+            Ok(content) => Ok(String::from_utf8_lossy(&content.unwrap_or_default()).into_owned()),
+            Err(error) => Err(Error::file("read", table.as_ref(), error)),
+        };
+        if let Some(target) = find_missing_mount(&path, &read("/etc/fstab")?, &read("/proc/self/mounts")?) {
+            let cause = format!("/etc/fstab lists a file system at {}", target.display());
+            return Err(Error::NotMounted { cause });
+        }
+        if had_backups && self.list("")?.directories.is_empty() {
+            let cause = format!("{} has none of the earlier backups", self.path.display());
+            return Err(Error::UnexpectedLocation { cause });
+        }
+        Ok(())
     }
 
     pub(super) fn list(&self, key: &str) -> Result<Listing, Error> {
-        let path = self.0.join(key);
+        let path = self.resolve(key)?;
         let listing = missing_as_none(list(&path)).map_err(|error| Error::file("list", &path, error))?;
         Ok(listing.unwrap_or_default())
     }
@@ -48,7 +77,7 @@ impl Directory {
     }
 
     pub(super) fn read(&self, key: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, Error> {
-        let path = self.0.join(key);
+        let path = self.resolve(key)?;
         let read = || {
             let (mut file, mut content) = (File::open(&path)?, Vec::new());
             file.seek(SeekFrom::Start(range.start))?;
@@ -59,7 +88,7 @@ impl Directory {
     }
 
     pub(super) fn write(&self, key: &str, content: &[u8]) -> Result<(), Error> {
-        let path = self.0.join(key);
+        let path = self.resolve(key)?;
         let partial = format!("{key}-{}{PARTIAL_SUFFIX}", Id::random());
         let write = || {
             let parent = self.create_parents(key)?;
@@ -68,10 +97,10 @@ impl Directory {
                 .write(true)
                 .create_new(true)
                 .mode(0o600)
-                .open(self.0.join(&partial))?;
+                .open(self.path.join(&partial))?;
             file.write_all(content)?;
             file.sync_all()?;
-            fs::rename(self.0.join(&partial), &path)?;
+            fs::rename(self.path.join(&partial), &path)?;
             sync(&parent)
         };
         write().map_err(|error| {
@@ -87,16 +116,30 @@ impl Directory {
 
     /// The removal is synced, because a prune must remove an index before the packs that it lists.
     pub(super) fn remove(&self, key: &str) -> Result<(), Error> {
-        let path = self.0.join(key);
-        let removed = fs::remove_file(&path).and_then(|()| sync(path.parent().unwrap_or(&self.0)));
+        let path = self.resolve(key)?;
+        let removed = fs::remove_file(&path).and_then(|()| sync(path.parent().unwrap_or(&self.path)));
         missing_as_none(removed)
             .map(drop)
             .map_err(|error| Error::file("remove", &path, error))
     }
 
+    /// Returns the path of a file. After a lazy unmount, that path would be on the disk below.
+    fn resolve(&self, key: &str) -> Result<PathBuf, Error> {
+        let status = fs::metadata(&self.path).map_err(|error| Error::file("open", &self.path, error))?;
+        match status.dev() == self.device {
+            true => Ok(self.path.join(key)),
+            false => Err(Error::NotMounted {
+                cause: format!(
+                    "the file system of {} changed during the job",
+                    self.path.display()
+                ),
+            }),
+        }
+    }
+
     /// Creates the directories of a file below the location, and returns the last one.
     fn create_parents(&self, key: &str) -> io::Result<PathBuf> {
-        let mut directory = self.0.clone();
+        let mut directory = self.path.clone();
         for name in Path::new(key).parent().into_iter().flatten() {
             match DirBuilder::new().mode(0o700).create(directory.join(name)) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
@@ -106,6 +149,19 @@ impl Directory {
         }
         Ok(directory)
     }
+}
+
+/// Returns the nearest mount point above `path` in `fstab`, unless `mounts` has it or a nearer one. Both have the format of fstab(5).
+fn find_missing_mount(path: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
+    let nearest = |table: &str| {
+        let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let targets = entries.filter_map(|line| line.split_whitespace().nth(1));
+        let targets = targets.map(|target| PathBuf::from(target.replace("\\040", " ")));
+        targets
+            .filter(|target| path.starts_with(target) && target.parent().is_some())
+            .max()
+    };
+    nearest(fstab).filter(|target| nearest(mounts).is_none_or(|mounted| !mounted.starts_with(target)))
 }
 
 fn list(path: &Path) -> io::Result<Listing> {
@@ -136,5 +192,22 @@ fn missing_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_below_an_unmounted_entry_of_fstab_is_detected() {
+        let fstab =
+            "/dev/a / ext4\n#/dev/b /srv ext4\n/dev/c /mnt ext4\nnas:/x\t/mnt/my\\040disk/ nfs nofail\n";
+        let find = |path: &str, mounts: &str| find_missing_mount(path.as_ref(), fstab, mounts);
+        assert_eq!(find("/mnt/my disk/a", "c /mnt ext4"), Some("/mnt/my disk".into()));
+        assert_eq!(find("/mnt/my disk/a", "x /mnt/my\\040disk nfs"), None);
+        assert_eq!(find("/mnt/my disk2", "c /mnt ext4"), None);
+        assert_eq!(find("/mnt/usb", "d /mnt/usb ext4"), None);
+        assert_eq!(find("/srv/backups", ""), None);
     }
 }

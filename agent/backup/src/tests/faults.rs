@@ -183,3 +183,38 @@ fn full_disk_fails_a_backup_but_does_not_prevent_a_restore_from_it() {
     assert_fails(fixture.restore_into(&location.join("target")), "free space there");
     assert_eq!(describe(&fixture.restore()), saved);
 }
+
+#[test]
+fn backup_creates_nothing_below_the_mount_point_of_a_missing_disk() {
+    let fixture = Fixture::new();
+    let location = Path::new(&fixture.location.directory);
+    let test = "backup_creates_nothing_below_the_mount_point_of_a_missing_disk";
+    let Some(mount) = Mount::new(test, location, "mount -t tmpfs disk $0") else {
+        return;
+    };
+    let back_up = |expected: &str| {
+        fixture.run(Action::Create(CreateSnapshot {
+            operation_uid: Id::random().to_string(),
+            expected_repository_id: expected.to_owned(),
+            location_in_use: true,
+            ..CreateSnapshot::default()
+        }))
+    };
+    fs::create_dir(location.join("another-namespace")).unwrap();
+    let id = back_up("").unwrap().repository_id;
+    back_up(&id).unwrap();
+    assert_fails(back_up("another"), "is not the one");
+
+    let mount = std::cell::Cell::new(Some(mount));
+    let pods = FakePods {
+        after_thaw: &|| drop(mount.take()),
+        ..IDLE_PODS
+    };
+    assert_fails(
+        fixture.run_on(create(true), &fixture.volume, &pods),
+        "changed during the job",
+    );
+    assert_fails(back_up(&id), "is missing at shop/db");
+    assert_fails(back_up(""), "none of the earlier backups");
+    assert!(fs::read_dir(location).unwrap().next().is_none());
+}
