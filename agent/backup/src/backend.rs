@@ -85,6 +85,8 @@ impl Backend {
     }
 
     fn check_may_change(&self) -> Result<(), Error> {
+        #[cfg(test)]
+        self.tracker.count_change();
         self.tracker.check()?;
         self.lease.check()
     }

@@ -2,6 +2,7 @@
 
 mod consistency;
 mod faults;
+mod model;
 mod recovery;
 mod stock_restic;
 
@@ -110,6 +111,16 @@ impl Fixture {
     }
 
     fn run_on(&self, action: Action, volume: &Path, pods: &dyn Pods) -> Result<BackupJobResult, Error> {
+        self.run_tracked(action, volume, pods, &Tracker::default())
+    }
+
+    fn run_tracked(
+        &self,
+        action: Action,
+        volume: &Path,
+        pods: &dyn Pods,
+        tracker: &Tracker,
+    ) -> Result<BackupJobResult, Error> {
         let scratch = tempfile::tempdir_in(self.volume.parent().unwrap()).unwrap();
         let start = Start {
             job: Some(BackupJob {
@@ -119,7 +130,7 @@ impl Fixture {
             volume: volume.display().to_string(),
             scratch: scratch.path().display().to_string(),
         };
-        crate::job::execute(&start, pods, &Tracker::default())
+        crate::job::execute(&start, pods, tracker)
     }
 
     fn run(&self, action: Action) -> Result<BackupJobResult, Error> {

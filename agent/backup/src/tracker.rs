@@ -17,6 +17,9 @@ pub(crate) struct Tracker {
     failure: Arc<OnceLock<Error>>,
     /// For the tracker of an attempt: the tracker of its job.
     job: Option<Arc<Self>>,
+    /// The changes of the repository before a simulated crash.
+    #[cfg(test)]
+    pub(crate) changes_left: Arc<Mutex<Option<usize>>>,
 }
 
 impl Tracker {
@@ -49,6 +52,15 @@ impl Tracker {
     pub(crate) fn check(&self) -> Result<(), Error> {
         self.job.as_deref().map_or(Ok(()), Self::check)?;
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn count_change(&self) {
+        match &mut *lock(&self.changes_left) {
+            Some(0) => drop(self.fail(Error::Cancelled)),
+            Some(left) => *left -= 1,
+            None => {}
+        }
     }
 
     pub(crate) fn begin_step(&self, step: &str, bytes_total: u64) {
