@@ -8,7 +8,6 @@ use bytes::Bytes;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
 
 use crate::error::Error;
-use crate::key;
 use crate::lock::Lease;
 use crate::store::Store;
 use crate::tracker::{Tracker, lock};
@@ -125,9 +124,6 @@ impl Backend {
             return Err(Error::damaged(format!(
                 "the content of {name} does not match its name"
             )));
-        }
-        if kind == FileType::Key {
-            key::check_cost(&name, &content)?;
         }
         Ok(content.into())
     }

@@ -148,9 +148,6 @@ impl From<TreeError> for Error {
 /// Failures of the storage and of the volume reach the `Tracker` first. The remaining ones concern the repository's content.
 impl From<Box<RusticError>> for Error {
     fn from(error: Box<RusticError>) -> Self {
-        if error.is_incorrect_password() {
-            return Self::Password;
-        }
         // The rest of the line is meant for rustic's developers.
         let line = error.display_log();
         let message = line.split(" (kind: ").next().unwrap_or_default();

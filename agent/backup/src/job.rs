@@ -10,6 +10,7 @@ use rpc::v1::{BackupJobResult, SnapshotQuery, SnapshotVerification};
 
 use crate::create::{self, Pods, Volume};
 use crate::error::Error;
+use crate::password::Password;
 use crate::protocol::Start;
 use crate::repository::Repository;
 use crate::store::Store;
@@ -29,10 +30,7 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
         .and_then(|job| job.repository.as_ref().zip(job.action.as_ref()));
     let (location, action) =
         parts.ok_or_else(|| Error::invalid("it lacks a repository or a known action"))?;
-    let (store, password) = (Store::open(location)?, &location.password);
-    if password.is_empty() {
-        return Err(Error::invalid("RESTIC_PASSWORD is empty"));
-    }
+    let (store, password) = (Store::open(location)?, &Password::new(location)?);
     let open = || {
         let path = store.path.clone();
         Repository::open(&store, password, tracker)?.ok_or(Error::NoRepository { path })

@@ -8,6 +8,7 @@ use rustic_core::repofile::{KeyFile, MasterKey};
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
+use crate::password::Password;
 
 /// scrypt's N, r and p for new repositories. OWASP's "Password Storage Cheat Sheet" rates them equal to rustic's fixed parameters, and they
 /// take 32 MiB instead of 128. Tests open dozens of repositories.
@@ -63,7 +64,7 @@ impl Cipher {
 }
 
 /// Returns the content of a key file with which `password` opens `master`.
-pub(crate) fn create_file(master: &MasterKey, password: &str) -> Result<Vec<u8>, Error> {
+pub(crate) fn create_file(master: &MasterKey, password: &[u8]) -> Result<Vec<u8>, Error> {
     let salt = ring::rand::generate::<[u8; SALT_BYTES]>(&ring::rand::SystemRandom::new());
     let (n, r, p) = SCRYPT;
     let mut file = KeyFile {
@@ -83,14 +84,20 @@ pub(crate) fn create_file(master: &MasterKey, password: &str) -> Result<Vec<u8>,
     serde_json::to_vec(&file).map_err(Error::invalid)
 }
 
-/// Key files are not authenticated, so anyone who can write to the location chooses their parameters.
-pub(crate) fn check_cost(name: &str, content: &[u8]) -> Result<(), Error> {
-    let key = serde_json::from_slice::<KeyFile>(content).ok();
-    let cost = key.map(|key| (u64::from(key.n) * u64::from(key.r)).saturating_mul(key.p.into()));
-    match cost {
-        Some(1..=COST_MAX) => Ok(()),
-        _ => Err(Error::damaged(format!(
-            "{name} has no acceptable scrypt parameters"
-        ))),
+/// Returns the master key in a key file, or `None` if the password does not open it.
+pub(crate) fn open_file(name: &str, content: &[u8], password: &Password) -> Result<Option<MasterKey>, Error> {
+    // Key files are not authenticated, so anyone who can write to the location chooses their parameters.
+    let cost = |file: &KeyFile| (u64::from(file.n) * u64::from(file.r)).saturating_mul(file.p.into());
+    let file = serde_json::from_slice::<KeyFile>(content).ok();
+    let file = file.filter(|file| (1..=COST_MAX).contains(&cost(file)));
+    let file = file.ok_or_else(|| Error::damaged(format!("{name} has no acceptable scrypt parameters")))?;
+    for candidate in password.candidates() {
+        let (encrypt, mac_k, mac_r) = file.kdf_key(&candidate)?.to_keys();
+        if let Some(plain) = Cipher::new(&encrypt, &mac_k, &mac_r)?.decrypt(&file.data) {
+            return serde_json::from_slice(&plain)
+                .map(Some)
+                .map_err(|_| Error::damaged(format!("{name} is malformed")));
+        }
     }
+    Ok(None)
 }

@@ -20,6 +20,7 @@ mod lock;
 mod node;
 mod origin;
 mod pack;
+mod password;
 pub mod protocol;
 mod prune;
 mod repair;

@@ -17,6 +17,7 @@ use crate::error::{Error, damage_as_none};
 use crate::key::{self, COMPRESSED_JSON, Cipher};
 use crate::lock::{Lock, LockFiles, Mode};
 use crate::pack::PACK_BYTES;
+use crate::password::Password;
 use crate::store::Store;
 use crate::tracker::Tracker;
 
@@ -38,7 +39,7 @@ pub(crate) struct Repository {
 
 impl Repository {
     /// Returns `None` if there is no repository.
-    pub(crate) fn open(store: &Store, password: &str, tracker: &Tracker) -> Result<Option<Self>, Error> {
+    pub(crate) fn open(store: &Store, password: &Password, tracker: &Tracker) -> Result<Option<Self>, Error> {
         let backend = Arc::new(Backend::new(store.clone(), tracker.clone()));
         let closed = connect(&backend, tracker)?;
         if closed.config_id()?.is_none() {
@@ -49,13 +50,18 @@ impl Repository {
                 false => Err(Error::damaged("the file config is missing")),
             };
         }
-        Self::new(closed.open(&Credentials::password(password))?, backend, tracker).map(Some)
+        Self::new(
+            closed.open(&Credentials::Masterkey(find_key(&backend, password)?))?,
+            backend,
+            tracker,
+        )
+        .map(Some)
     }
 
     /// Opens the repository for a backup. Only the first backup of a claim creates one.
     pub(crate) fn open_or_create(
         store: &Store,
-        password: &str,
+        password: &Password,
         request: &CreateSnapshot,
         tracker: &Tracker,
     ) -> Result<Self, Error> {
@@ -72,7 +78,7 @@ impl Repository {
         Err(Error::UnexpectedLocation { cause })
     }
 
-    fn create(store: &Store, password: &str, tracker: &Tracker) -> Result<Self, Error> {
+    fn create(store: &Store, password: &Password, tracker: &Tracker) -> Result<Self, Error> {
         let backend = Arc::new(Backend::new(store.clone(), tracker.clone()));
         let closed = connect(&backend, tracker)?;
         // An interrupted creation leaves a key. The password would open it, but it does not decrypt the new repository.
@@ -80,7 +86,7 @@ impl Repository {
             backend.remove(FileType::Key, &key, false)?;
         }
         let master = MasterKey::new();
-        let key_file = key::create_file(&master, password)?;
+        let key_file = key::create_file(&master, &password.decoded)?;
         backend.write_and_read_back(FileType::Key, &key_file)?;
         let config = ConfigOptions::default()
             // Chunks of 1 MiB. Content-defined chunking more than doubles the CPU time of reading a changed file.
@@ -218,6 +224,21 @@ impl Repository {
     fn lock_at_once(&self, mode: Mode) -> Result<Lock, Error> {
         self.lock_files()?.acquire(mode, self.tracker.clone())
     }
+}
+
+/// A damaged key file matters only if the password opens no other.
+fn find_key(backend: &Backend, password: &Password) -> Result<MasterKey, Error> {
+    let mut failure = Error::Password;
+    for (id, _) in backend.list_files(FileType::Key)? {
+        let content = backend.read_file(FileType::Key, &id);
+        match content.and_then(|content| key::open_file(&file_name(FileType::Key, &id), &content, password)) {
+            Ok(Some(master)) => return Ok(master),
+            Ok(None) => {}
+            Err(error @ Error::Damaged { .. }) => failure = error,
+            Err(error) => return Err(error),
+        }
+    }
+    Err(failure)
 }
 
 fn connect(backend: &Arc<Backend>, tracker: &Tracker) -> Result<rustic_core::Repository<()>, Error> {

@@ -8,6 +8,7 @@ use rustic_core::repofile::{SnapshotFile, SnapshotId};
 use crate::backend::file_name;
 use crate::error::Error;
 use crate::lock::Mode;
+use crate::password::Password;
 use crate::repository::Repository;
 use crate::store::Store;
 use crate::tracker::Tracker;
@@ -79,7 +80,7 @@ pub(crate) fn find(repository: &Repository, prefix: &str) -> Result<(SnapshotFil
 pub(crate) fn list(
     store: Store,
     depth: u32,
-    password: &str,
+    password: &Password,
     tracker: &Tracker,
 ) -> Result<BackupJobResult, Error> {
     let mut stores = vec![store];
@@ -171,7 +172,7 @@ pub(crate) fn result(repository: &Repository, snapshot: &SnapshotFile, summary: 
     }
 }
 
-fn list_repository(store: &Store, password: &str) -> Result<BackupJobResult, Error> {
+fn list_repository(store: &Store, password: &Password) -> Result<BackupJobResult, Error> {
     // With a tracker of its own, the failure of this repository does not stop the listing.
     let tracker = Tracker::default();
     let list = || {

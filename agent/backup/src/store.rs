@@ -40,6 +40,7 @@ impl Store {
                 ca_bundle: &bucket.ca_bundle,
                 access_key_id: &bucket.access_key_id,
                 secret_access_key: &bucket.secret_access_key,
+                session_token: &bucket.session_token,
             })?)),
             None => Location::Directory(Directory::open(repository.directory.as_ref())?),
         };

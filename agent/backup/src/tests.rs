@@ -25,6 +25,7 @@ use tempfile::TempDir;
 use crate::backend::hash;
 use crate::create::{Pause, Pods};
 use crate::error::Error;
+use crate::password::Password;
 use crate::protocol::Start;
 use crate::repository::Repository;
 use crate::store::Store;
@@ -103,7 +104,7 @@ impl Fixture {
     fn open(&self) -> Repository {
         Repository::open_or_create(
             &Store::open(&self.location).unwrap(),
-            PASSWORD,
+            &Password::new(&self.location).unwrap(),
             &CreateSnapshot::default(),
             &Tracker::default(),
         )

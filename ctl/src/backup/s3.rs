@@ -12,6 +12,8 @@ use crate::error::CtlError;
 
 /// The prefix of an S3 location, as in restic.
 pub(crate) const SCHEME: &str = "s3:";
+/// The environment variable, and the entry of a Secret, with the token of temporary credentials.
+pub(crate) const SESSION_TOKEN: &str = "AWS_SESSION_TOKEN";
 /// The largest download: the largest state that a cluster restores, with the overhead of the file format.
 const BYTES_MAX: u64 = state::RESTORE_BYTES_MAX as u64 + (64 << 20);
 
@@ -52,6 +54,7 @@ impl S3Object {
             ca_bundle: &ca_bundle.unwrap_or_default(),
             access_key_id: &required_variable(ACCESS_KEY_ENTRY)?,
             secret_access_key: &required_variable(SECRET_KEY_ENTRY)?,
+            session_token: &std::env::var(SESSION_TOKEN).unwrap_or_default(),
         });
         Ok(Some(Self {
             client: client.map_err(convert)?,
@@ -107,6 +110,15 @@ impl<'a> LocalCopy<'a> {
             Self::Downloaded(copy) => copy.temporary(),
         }
     }
+}
+
+/// Returns the URL in an S3 location. `s3:HOST/BUCKET` and `s3://HOST/BUCKET` mean HTTPS (restic, internal/backend/s3/config.go).
+pub(crate) fn parse_location(location: &str) -> Option<String> {
+    let url = location.strip_prefix(SCHEME)?;
+    Some(match url.contains("://") {
+        true => url.to_owned(),
+        false => format!("https://{}", url.trim_start_matches("//")),
+    })
 }
 
 /// Returns an environment variable with a credential.

@@ -106,6 +106,7 @@ fn is_full(status: u16, code: &str) -> bool {
 fn advice(status: u16, code: &str) -> &'static str {
     match (status, code) {
         (_, "NoSuchBucket") => "create the bucket, or correct the URL",
+        (_, "ExpiredToken" | "InvalidToken") => "renew the temporary credentials and AWS_SESSION_TOKEN",
         (_, "RequestTimeTooSkewed") => "correct the clock of this machine",
         (300..=399, _) | (_, "AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed") => {
             "use the URL and the region of the bucket's own endpoint"

@@ -1,23 +1,27 @@
 //! A blocking S3 client for backups, shared by the agent and `ctl`. The entry point is [`Client`].
 //!
 //! Requests use path-style URLs and Signature Version 4. Every request has time limits and a bounded number of attempts, and every response
-//! a size limit. Redirects are never followed, so requests go only to the configured server.
+//! a size limit. Redirects are never followed, so requests go only to the configured server, or to the bucket's region if that
+//! server is Amazon S3.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod error;
+mod tls;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use md5::{Digest, Md5};
-use rusty_s3::actions::ListObjectsV2;
+use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use ureq::http::request::Builder;
 use ureq::http::{Request, Uri};
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{Connector, TcpConnector};
 
 pub use error::Error;
 
@@ -31,12 +35,14 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 /// The pages of one listing: two million objects, or 15 TiB of a repository.
 const PAGES_MAX: usize = 2_000;
+/// A region is a label of a host name.
+const REGION_BYTES_MAX: usize = 63;
 
 /// The location of a bucket and the credentials for it.
 pub struct Config<'a> {
     /// `http[s]://HOST[:PORT]/BUCKET[/PREFIX]`. All keys are relative to the prefix.
     pub url: &'a str,
-    /// Empty: us-east-1.
+    /// Empty: us-east-1, or the region that the server reports.
     pub region: &'a str,
     /// PEM certificates. Empty: the root certificates of the machine.
     pub ca_bundle: &'a [u8],
@@ -44,6 +50,8 @@ pub struct Config<'a> {
     pub access_key_id: &'a str,
     /// The secret of the access key.
     pub secret_access_key: &'a str,
+    /// The token of temporary credentials, or empty.
+    pub session_token: &'a str,
 }
 
 /// The direct contents of a directory, or all objects below it.
@@ -61,6 +69,8 @@ pub struct Client {
     /// Empty, or ends with a slash.
     prefix: String,
     bucket: Bucket,
+    /// The bucket in the configured region, or else in the first one that the server reports.
+    located: OnceLock<Bucket>,
     credentials: Credentials,
     agent: ureq::Agent,
     /// The time limit for connecting, and for each read and write.
@@ -73,26 +83,42 @@ impl Client {
     pub fn new(config: &Config<'_>) -> Result<Self, Error> {
         let url = config.url.trim_end_matches('/').to_owned();
         let (bucket, prefix) = parse_url(&url, config.region).ok_or(Error::Url { url: url.clone() })?;
-        let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(crypto_provider());
-        if bucket.base_url().scheme() == "https" {
-            let roots = load_roots(config.ca_bundle).map_err(|cause| Error::Certificate {
-                url: url.clone(),
-                cause,
-            })?;
-            tls = tls.root_certs(roots);
-        }
         let agent = ureq::Agent::config_builder()
-            .tls_config(tls.build())
             .proxy(None)
             .max_redirects(0)
             .http_status_as_error(false)
-            .timeout_global(Some(REQUEST_TIMEOUT));
+            .timeout_global(Some(REQUEST_TIMEOUT))
+            .build();
+        let agent = match bucket.base_url().scheme() {
+            "https" => {
+                let tls = tls::TlsConnector::new(config.ca_bundle).map_err(|cause| Error::Certificate {
+                    url: url.clone(),
+                    cause: cause.to_string(),
+                })?;
+                ureq::Agent::with_parts(
+                    agent,
+                    ().chain(TcpConnector::default()).chain(tls),
+                    DefaultResolver::default(),
+                )
+            }
+            _ => agent.new_agent(),
+        };
         Ok(Self {
             url,
             prefix,
+            located: if config.region.is_empty() {
+                OnceLock::new()
+            } else {
+                bucket.clone().into()
+            },
             bucket,
-            credentials: Credentials::new(config.access_key_id, config.secret_access_key),
-            agent: agent.build().new_agent(),
+            // An empty token is not sent.
+            credentials: Credentials::new_with_token(
+                config.access_key_id,
+                config.secret_access_key,
+                config.session_token,
+            ),
+            agent,
             stall_timeout: Duration::from_secs(30),
             first_retry_delay: Duration::from_millis(500),
         })
@@ -103,33 +129,37 @@ impl Client {
         let key = format!("{}{key}", self.prefix);
         // restic sends this checksum too. Some servers reject or ignore the newer `x-amz-checksum-*`, and Object Lock requires one.
         let checksum = BASE64_STANDARD.encode(Md5::digest(content));
-        let mut action = self.bucket.put_object(Some(&self.credentials), &key);
-        action.headers_mut().insert("content-md5", &checksum);
-        let request = Request::put(action.sign(SIGNATURE_LIFETIME).as_str()).header("content-md5", &checksum);
-        self.send(request, Some(content), DOCUMENT_BYTES_MAX).map(drop)
+        let request = || {
+            let mut action = self.bucket().put_object(Some(&self.credentials), &key);
+            action.headers_mut().insert("content-md5", &checksum);
+            Request::put(action.sign(SIGNATURE_LIFETIME).as_str()).header("content-md5", &checksum)
+        };
+        self.send(&request, Some(content), DOCUMENT_BYTES_MAX).map(drop)
     }
 
     /// Returns an object of at most `bytes_max`, or `None` if it does not exist.
     pub fn get(&self, key: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, Error> {
-        missing_as_none(self.send(self.get_request(key), None, bytes_max))
+        self.read(key, &|| self.get_request(key), bytes_max)
     }
 
     /// Returns the part of an object that lies in a non-empty range, or `None` if the object does not exist.
     pub fn get_range(&self, key: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, Error> {
         let bytes = format!("bytes={}-{}", range.start, range.end - 1);
-        let request = self.get_request(key).header("range", bytes);
-        match self.send(request, None, range.end - range.start) {
+        let request = || self.get_request(key).header("range", &bytes);
+        match self.read(key, &request, range.end - range.start) {
             Err(Error::Refused { status: 416, .. }) => Ok(Some(Vec::new())),
-            response => missing_as_none(response),
+            response => response,
         }
     }
 
     /// Deletes an object, if it exists.
     pub fn delete(&self, key: &str) -> Result<(), Error> {
         let key = format!("{}{key}", self.prefix);
-        let action = self.bucket.delete_object(Some(&self.credentials), &key);
-        let request = Request::delete(action.sign(SIGNATURE_LIFETIME).as_str());
-        missing_as_none(self.send(request, None, DOCUMENT_BYTES_MAX)).map(drop)
+        let request = || {
+            let action = self.bucket().delete_object(Some(&self.credentials), &key);
+            Request::delete(action.sign(SIGNATURE_LIFETIME).as_str())
+        };
+        missing_as_none(self.send(&request, None, DOCUMENT_BYTES_MAX)).map(drop)
     }
 
     /// Lists the objects and the subdirectories directly in a directory. The empty string is the top directory.
@@ -145,22 +175,10 @@ impl Client {
     fn list(&self, directory: &str, delimiter: Option<&str>) -> Result<Listing, Error> {
         let slash = if directory.is_empty() { "" } else { "/" };
         let prefix = format!("{}{directory}{slash}", self.prefix);
-        let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
-        action.with_prefix(&prefix);
-        if let Some(delimiter) = delimiter {
-            action.with_delimiter(delimiter);
-        }
         let relative = |key: &str| Some(key.strip_prefix(&prefix)?.trim_end_matches('/').to_owned());
         let (mut listing, mut token) = (Listing::default(), None::<String>);
         for _ in 0..PAGES_MAX {
-            let mut action = action.clone();
-            if let Some(token) = token {
-                action.with_continuation_token(token);
-            }
-            let request = Request::get(action.sign(SIGNATURE_LIFETIME).as_str());
-            let body = self.send(request, None, DOCUMENT_BYTES_MAX)?;
-            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body));
-            let page = page.map_err(|_| self.bad_response("it is not a listing of objects"))?;
+            let page = self.list_page(&prefix, delimiter, token.as_deref())?;
             for object in page.contents {
                 let size = object.size.unwrap_or_default();
                 listing
@@ -178,33 +196,81 @@ impl Client {
         Err(self.bad_response(&format!("the listing has more than {PAGES_MAX} pages")))
     }
 
-    fn get_request(&self, key: &str) -> ureq::http::request::Builder {
+    fn list_page(
+        &self,
+        prefix: &str,
+        delimiter: Option<&str>,
+        token: Option<&str>,
+    ) -> Result<ListObjectsV2Response, Error> {
+        let request = || {
+            let mut action = self.bucket().list_objects_v2(Some(&self.credentials));
+            action.with_prefix(prefix);
+            if let Some(delimiter) = delimiter {
+                action.with_delimiter(delimiter);
+            }
+            if let Some(token) = token {
+                action.with_continuation_token(token);
+            }
+            Request::get(action.sign(SIGNATURE_LIFETIME).as_str())
+        };
+        let body = self.send(&request, None, DOCUMENT_BYTES_MAX)?;
+        parse_listing(&String::from_utf8_lossy(&body))
+            .ok_or_else(|| self.bad_response("it is not a listing of objects"))
+    }
+
+    fn read(
+        &self,
+        key: &str,
+        request: &dyn Fn() -> Builder,
+        bytes_max: u64,
+    ) -> Result<Option<Vec<u8>>, Error> {
+        let response = missing_as_none(self.send(request, None, bytes_max));
+        // S3 denies access to a missing object if the credentials may list only a prefix of the bucket.
+        if matches!(&response, Err(Error::Refused { code, .. }) if code == "AccessDenied") {
+            let key = format!("{}{key}", self.prefix);
+            let page = self.list_page(&key, None, None)?;
+            if page.next_continuation_token.is_none() && page.contents.iter().all(|object| object.key != key)
+            {
+                return Ok(None);
+            }
+        }
+        response
+    }
+
+    fn bucket(&self) -> &Bucket {
+        self.located.get().unwrap_or(&self.bucket)
+    }
+
+    fn get_request(&self, key: &str) -> Builder {
         let key = format!("{}{key}", self.prefix);
-        let action = self.bucket.get_object(Some(&self.credentials), &key);
+        let action = self.bucket().get_object(Some(&self.credentials), &key);
         Request::get(action.sign(SIGNATURE_LIFETIME).as_str())
     }
 
     /// Sends a request until it succeeds or fails permanently, and returns the response's body. All requests of this client are idempotent.
     fn send(
         &self,
-        request: ureq::http::request::Builder,
+        request: &dyn Fn() -> Builder,
         body: Option<&[u8]>,
         bytes_max: u64,
     ) -> Result<Vec<u8>, Error> {
-        let url = self.url.clone();
-        let request = request.body(()).map_err(|_| Error::Url { url })?;
         let mut delay = self.first_retry_delay;
         for _ in 1..ATTEMPTS_MAX {
-            match self.send_once(request.clone(), body, bytes_max) {
+            let region = self.bucket().region();
+            match self.send_once(request(), body, bytes_max) {
+                Err(_) if self.bucket().region() != region => {}
                 Err(error) if error.is_transient() => std::thread::sleep(delay),
                 response => return response,
             }
             delay *= 2;
         }
-        self.send_once(request, body, bytes_max)
+        self.send_once(request(), body, bytes_max)
     }
 
-    fn send_once(&self, request: Request<()>, body: Option<&[u8]>, bytes_max: u64) -> Result<Vec<u8>, Error> {
+    fn send_once(&self, request: Builder, body: Option<&[u8]>, bytes_max: u64) -> Result<Vec<u8>, Error> {
+        let request = request.body(()).map_err(|_| Error::Url {
+            url: self.url.clone(),
+        })?;
         let failed = |error| Error::from_transport(&self.url, &error);
         let wants_range = request.headers().contains_key("range");
         let stall = Some(self.stall_timeout);
@@ -223,6 +289,16 @@ impl Client {
             200..=299 => read(bytes_max).map_err(failed),
             status => {
                 let body = read(DOCUMENT_BYTES_MAX).map_err(failed)?;
+                let header = head
+                    .headers
+                    .get("x-amz-bucket-region")
+                    .and_then(|value| value.to_str().ok());
+                if matches!(status, 301 | 307 | 400 | 403)
+                    && let Some(region) = header.or_else(|| parse_region(&body))
+                    && let Some(bucket) = relocate(&self.url, region)
+                {
+                    self.located.get_or_init(|| bucket);
+                }
                 Err(Error::from_response(&self.url, status, &body))
             }
         }
@@ -244,7 +320,14 @@ fn parse_url(url: &str, region: &str) -> Option<(Bucket, String)> {
     if url.contains(['@', '?', '#', '%']) || !segments.clone().all(is_plain) {
         return None;
     }
-    let endpoint = format!("{}://{}", uri.scheme()?, uri.authority()?).parse().ok()?;
+    // Amazon's global endpoint serves path-style requests only for us-east-1.
+    let host = match (uri.authority()?.as_str(), region) {
+        ("s3.amazonaws.com", region) if !matches!(region, "" | "us-east-1") => {
+            format!("s3.{region}.amazonaws.com")
+        }
+        (host, _) => host.to_owned(),
+    };
+    let endpoint = format!("{}://{host}", uri.scheme()?).parse().ok()?;
     let region = if region.is_empty() { "us-east-1" } else { region };
     let bucket = Bucket::new(
         endpoint,
@@ -266,21 +349,29 @@ fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn load_roots(ca_bundle: &[u8]) -> Result<RootCerts, String> {
-    let mut roots = Vec::new();
-    if ca_bundle.is_empty() {
-        let native = rustls_native_certs::load_native_certs().certs;
-        roots.extend(native.iter().map(|der| Certificate::from_der(der).to_owned()));
-    }
-    for item in ureq::tls::parse_pem(ca_bundle) {
-        if let PemItem::Certificate(certificate) = item.map_err(|error| error.to_string())? {
-            roots.push(certificate);
-        }
-    }
-    match roots.is_empty() {
-        true => Err("found no root certificate".to_owned()),
-        false => Ok(roots.into()),
-    }
+/// Returns the bucket in a region that the server has named.
+fn relocate(url: &str, region: &str) -> Option<Bucket> {
+    let is_label = region
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let is_valid = is_label && (1..=REGION_BYTES_MAX).contains(&region.len());
+    parse_url(url, region)
+        .filter(|_| is_valid)
+        .map(|(bucket, _)| bucket)
+}
+
+fn parse_region(error: &[u8]) -> Option<&str> {
+    let (_, rest) = str::from_utf8(error).ok()?.split_once("<Region>")?;
+    Some(rest.split_once('<')?.0)
+}
+
+/// rusty-s3 requires Amazon's XML namespace, which some servers omit or spell differently.
+fn parse_listing(body: &str) -> Option<ListObjectsV2Response> {
+    let (_, content) = body.split_once("<ListBucketResult")?.1.split_once('>')?;
+    let start = r#"<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#;
+    ListObjectsV2::parse_response(body)
+        .or_else(|_| ListObjectsV2::parse_response(&format!("{start}{content}")))
+        .ok()
 }
 
 fn missing_as_none(response: Result<Vec<u8>, Error>) -> Result<Option<Vec<u8>>, Error> {

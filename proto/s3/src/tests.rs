@@ -38,6 +38,7 @@ fn client(url: &str, ca_bundle: &[u8]) -> Result<Client, Error> {
         ca_bundle,
         access_key_id: "id",
         secret_access_key: "secret",
+        session_token: "token",
     };
     Ok(Client {
         first_retry_delay: Duration::ZERO,
@@ -159,11 +160,13 @@ fn listing_follows_continuation_tokens() {
     );
 }
 
-#[test]
-fn only_the_given_ca_verifies_the_server() {
-    let [own, other] =
-        [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
-    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+/// Serves one TLS connection. Returns the result of an upload by a client that trusts `ca_bundle`.
+fn put_with_tls(
+    certificate: &rcgen::Certificate,
+    key: &rcgen::KeyPair,
+    ca_bundle: &str,
+) -> Result<(), Error> {
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
     let config = rustls::ServerConfig::builder_with_provider(crypto_provider());
     let config = config
         .with_safe_default_protocol_versions()
@@ -171,26 +174,103 @@ fn only_the_given_ca_verifies_the_server() {
         .with_no_client_auth();
     let config = Arc::new(
         config
-            .with_single_cert(vec![own.cert.der().clone()], key.into())
+            .with_single_cert(vec![certificate.der().clone()], key.into())
             .unwrap(),
     );
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("https://{}/bucket", listener.local_addr().unwrap());
+    let client = client(&url, ca_bundle.as_bytes())?;
     std::thread::spawn(move || {
-        for stream in listener.incoming().take(2) {
-            let connection = rustls::ServerConnection::new(config.clone()).unwrap();
-            let mut stream = rustls::StreamOwned::new(connection, stream.unwrap());
-            // The first client aborts the handshake.
-            if stream.conn.complete_io(&mut stream.sock).is_ok() {
-                read_head(&mut stream).unwrap();
-                stream.write_all(response(200, "ok").as_bytes()).unwrap();
-            }
+        let connection = rustls::ServerConnection::new(config).unwrap();
+        let mut stream = rustls::StreamOwned::new(connection, listener.accept().unwrap().0);
+        // A client that rejects the certificate aborts the handshake.
+        if stream.conn.complete_io(&mut stream.sock).is_ok() {
+            read_head(&mut stream).unwrap();
+            stream
+                .write_all(response(200, &"ok".repeat(200_000)).as_bytes())
+                .unwrap();
         }
     });
-    let get = |ca: String| client(&url, ca.as_bytes())?.get("key", 2);
-    assert!(matches!(get(other.cert.pem()), Err(Error::Certificate { .. })));
-    assert_eq!(get(own.cert.pem()).unwrap().unwrap(), b"ok");
-    assert!(matches!(get("no PEM".to_owned()), Err(Error::Certificate { .. })));
+    client.put("key", &vec![0; 300_000])
+}
+
+#[test]
+fn only_the_given_ca_verifies_the_server() {
+    let [own, other] = [(); 2].map(|()| {
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap()
+    });
+    let key = rcgen::KeyPair::generate().unwrap();
+    let params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    let certificate = params.signed_by(&key, &own).unwrap();
+    put_with_tls(&certificate, &key, &own.pem()).unwrap();
+    for bundle in [&other.pem(), "no PEM"] {
+        assert!(matches!(
+            put_with_tls(&certificate, &key, bundle),
+            Err(Error::Certificate { .. })
+        ));
+    }
+}
+
+#[test]
+fn self_signed_ca_certificate_is_accepted_for_its_own_name_until_it_expires() {
+    let put = |name: &str, year| {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let mut params = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        let certificate = params.self_signed(&key).unwrap();
+        put_with_tls(&certificate, &key, &certificate.pem())
+    };
+    put("127.0.0.1", 3000).unwrap();
+    assert!(matches!(put("127.0.0.1", 2000), Err(Error::Certificate { .. })));
+    assert!(matches!(put("other.test", 3000), Err(Error::Certificate { .. })));
+}
+
+#[test]
+fn requests_have_the_session_token_and_the_region_that_the_server_reports() {
+    let in_header =
+        failure(301, "PermanentRedirect").replace("location: /elsewhere", "x-amz-bucket-region: eu-1");
+    for refusal in [in_header, response(400, "<Error><Region>eu-1</Region></Error>")] {
+        let (client, requests) = serve(vec![refusal, response(204, "")]);
+        client.delete("key").unwrap();
+        let request = requests.iter().nth(1).unwrap();
+        assert!(
+            request.contains("%2Feu-1%2F") && request.contains("X-Amz-Security-Token=token"),
+            "{request}"
+        );
+    }
+    let endpoint = |region| {
+        Some(
+            relocate("https://s3.amazonaws.com/b", region)?
+                .base_url()
+                .to_string(),
+        )
+    };
+    assert_eq!(
+        endpoint("eu-west-1").unwrap(),
+        "https://s3.eu-west-1.amazonaws.com/b/"
+    );
+    assert_eq!(endpoint("other.test/"), None);
+}
+
+#[test]
+fn denied_object_is_missing_only_if_a_listing_lacks_it() {
+    let get = |listing: &str| {
+        let (client, _requests) = serve(vec![failure(403, "AccessDenied"), response(200, listing)]);
+        client.get("key", 1)
+    };
+    // These listings also lack Amazon's XML namespace.
+    assert_eq!(
+        get("<ListBucketResult xmlns='other'></ListBucketResult>").unwrap(),
+        None
+    );
+    let listed = get("<ListBucketResult><Contents><Key>prefix/key</Key></Contents></ListBucketResult>");
+    assert!(
+        matches!(listed, Err(Error::Refused { status: 403, .. })),
+        "{listed:?}"
+    );
 }
 
 #[test]

@@ -279,3 +279,17 @@ fn prune_that_has_missed_a_renewal_of_its_lock_changes_nothing() {
     }
     assert_eq!(files(), before);
 }
+
+#[test]
+fn key_with_a_literal_byte_order_mark_opens_beside_a_damaged_key() {
+    let mut fixture = back_up_files(1);
+    let (repository, password) = (fixture.open(), "\u{feff}marked");
+    flip_bit(&fixture.files("keys")[0]);
+    let key = crate::key::create_file(&repository.rustic.key(), password.as_bytes()).unwrap();
+    repository
+        .backend
+        .write_and_read_back(rustic_core::FileType::Key, &key)
+        .unwrap();
+    (fixture.location.password, fixture.location.password_file) = (password.into(), password.into());
+    fixture.run(verify_newest()).unwrap();
+}

@@ -209,3 +209,30 @@ fn snapshot_of_a_relative_path_is_restored_whole() {
         assert_eq!(below_root(&fixture.restore()), below_root(&fixture.volume));
     }
 }
+
+#[test]
+fn password_files_mean_the_same_as_in_restic() {
+    if !has_restic("password_files_mean_the_same_as_in_restic") {
+        return;
+    }
+    let files: [&[u8]; 5] = [
+        b" two\nlines\r\n",
+        b"\xef\xbb\xbfmarked\r\n",
+        b"\xff\xfea\0\xe4\0\r\0\n\0",
+        b"\xfe\xff\0a\0\xe4\n",
+        b"\t\x80binary\0\xff\xc2\xa0\n",
+    ];
+    for content in files {
+        let mut fixture = Fixture::new();
+        fixture.location.password_file = content.into();
+        fixture.open();
+        let file = fixture.volume.join("password");
+        fs::write(&file, content).unwrap();
+        succeed(
+            restic(&fixture)
+                .env_remove("RESTIC_PASSWORD")
+                .args(["--no-lock", "snapshots", "--password-file"])
+                .arg(file),
+        );
+    }
+}

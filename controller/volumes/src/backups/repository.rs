@@ -10,6 +10,9 @@ use state::key::ObjectKey;
 
 use crate::store;
 
+/// The optional entry of the Secret for temporary credentials.
+const SESSION_TOKEN_ENTRY: &str = "AWS_SESSION_TOKEN";
+
 /// A stored BackupRepository.
 #[derive(Clone, Copy)]
 pub(super) struct Repository<'a> {
@@ -75,9 +78,16 @@ impl<'a> Repository<'a> {
             text.map(str::to_owned)
                 .ok_or_else(|| format!("{owner} needs the entry {entry}: add it"))
         };
+        let password_file = secret.data.get(PASSWORD_ENTRY).cloned().unwrap_or_default();
+        let password = match str::from_utf8(&password_file) {
+            Ok(_) => entry(PASSWORD_ENTRY)?,
+            // An agent that does not know `password_file` refuses the job.
+            Err(_) => String::new(),
+        };
         let mut access = ResticRepository {
             path,
-            password: entry(PASSWORD_ENTRY)?,
+            password,
+            password_file,
             ..ResticRepository::default()
         };
         match &self.spec.location {
@@ -88,7 +98,7 @@ impl<'a> Repository<'a> {
                     ca_bundle: bucket.ca_bundle.clone(),
                     access_key_id: entry(ACCESS_KEY_ENTRY)?,
                     secret_access_key: entry(SECRET_KEY_ENTRY)?,
-                    ..ResticBucket::default()
+                    session_token: entry(SESSION_TOKEN_ENTRY).unwrap_or_default(),
                 });
             }
             Some(Location::Directory(directory)) => access.directory.clone_from(directory),

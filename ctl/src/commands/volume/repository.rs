@@ -10,7 +10,7 @@ use proto::v1::{
     BackupBucket, BackupRepository, BackupRepositorySpec, BackupRetention, Object, ObjectMeta, Secret,
 };
 
-use crate::backup::s3::{SCHEME, required_variable};
+use crate::backup::s3::{SESSION_TOKEN, parse_location, required_variable};
 use crate::cluster::Cluster;
 use crate::create_options::CreateOptions;
 use crate::error::CtlError;
@@ -66,7 +66,7 @@ pub(super) async fn run(args: RepositoryArgs, cluster: &Cluster, out: &mut Outpu
 impl RepositoryArgs {
     fn build(&self) -> Result<Vec<Object>, CtlError> {
         let password = read(&self.password_file)?;
-        if str::from_utf8(&password).map_or(true, |text| text.trim().is_empty()) {
+        if str::from_utf8(&password).is_ok_and(|text| text.trim().is_empty()) {
             let path = self.password_file.display();
             return Err(CtlError::rejected(format!(
                 "{path} must contain a password as text, such as the output of `openssl rand -base64 32`"
@@ -78,6 +78,10 @@ impl RepositoryArgs {
             for entry in [ACCESS_KEY_ENTRY, SECRET_KEY_ENTRY] {
                 data.insert(entry.to_owned(), required_variable(entry)?.into_bytes());
             }
+            let token = std::env::var(SESSION_TOKEN)
+                .ok()
+                .filter(|token| !token.is_empty());
+            data.extend(token.map(|token| (SESSION_TOKEN.to_owned(), token.into_bytes())));
         }
         let secret_name = format!("backup-{}", self.name);
         let named = |name: &str| ObjectMeta {
@@ -105,9 +109,9 @@ impl RepositoryArgs {
 
     fn location(&self) -> Result<Location, CtlError> {
         let usage = |message: &str| Err(CtlError::Usage(message.to_owned()));
-        match self.location.strip_prefix(SCHEME) {
+        match parse_location(&self.location) {
             Some(url) => Ok(Location::S3(BackupBucket {
-                url: url.to_owned(),
+                url,
                 region: self.region.clone().unwrap_or_default(),
                 ca_bundle: self
                     .ca_bundle
