@@ -2,6 +2,7 @@
 
 mod link;
 
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -110,10 +111,18 @@ fn receive_pass(node: &NodeContext, staging: &Staging, link: Link) -> Result<(),
         }
     };
     std::thread::Builder::new().spawn(send_index).map_err(failed)?;
-    let available = staging.spare_bytes(&node.settings)?;
-    guard_space(node, staging, link.input, |input| {
-        target.receive(input, available, &progress).map_err(copy_status)
-    })
+    let shortage = Cell::new(None);
+    let available = || {
+        staging.spare_bytes(&node.settings).unwrap_or_else(|error| {
+            shortage.set(Some(error));
+            0
+        })
+    };
+    let mut input = link.input;
+    match (target.receive(&mut input, &available, &progress), shortage.take()) {
+        (Err(error), Some(cause)) if error.is_out_of_space() => Err(cause.into()),
+        (received, _) => received.map_err(copy_status),
+    }
 }
 
 /// Runs `write` with an input that fails when the node's disk is nearly full.
@@ -147,12 +156,16 @@ fn copy_status(error: CopyError) -> Status {
     let message = error_chain(&error);
     match error {
         _ if error.is_out_of_space() => out_of_space(&message),
-        CopyError::Cancelled(_) | CopyError::Damaged { .. } => Status::aborted(message),
+        CopyError::Cancelled(_) | CopyError::Damaged { .. } | CopyError::SpaceFreed => {
+            Status::aborted(message)
+        }
         CopyError::Stream(_) => Status::unavailable(message),
         CopyError::Mismatch { .. } => Status::data_loss(message),
-        CopyError::Tree(_) | CopyError::Index(_) | CopyError::Version { .. } | CopyError::TooLarge { .. } => {
-            Status::failed_precondition(message)
-        }
+        CopyError::Tree(_)
+        | CopyError::Index(_)
+        | CopyError::Version { .. }
+        | CopyError::TooLarge { .. }
+        | CopyError::NoSpace => Status::failed_precondition(message),
     }
 }
 

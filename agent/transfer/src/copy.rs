@@ -49,6 +49,10 @@ pub enum CopyError {
     Mismatch { path: PathBuf, aspect: &'static str },
     #[error("the volume has {} MiB of data, but only {} MiB are available", .needed >> 20, .available >> 20)]
     TooLarge { needed: u64, available: u64 },
+    #[error("the disk has no space left for volumes")]
+    NoSpace,
+    #[error("the copy ran out of space, and continues after the deletion of its obsolete data")]
+    SpaceFreed,
 }
 
 impl CopyError {
@@ -57,7 +61,7 @@ impl CopyError {
         match self {
             Self::Tree(error) => error.is_out_of_space(),
             Self::Index(error) => crate::tree::is_out_of_space(error),
-            Self::TooLarge { .. } => true,
+            Self::TooLarge { .. } | Self::NoSpace => true,
             _ => false,
         }
     }

@@ -68,8 +68,22 @@ impl Trees {
         let mut stream = Vec::new();
         let (target, counts) = self.send(&mut stream);
         interfere(&mut stream);
-        target.receive(&mut &stream[..], u64::MAX, &Progress::default())?;
+        target.receive(&mut &stream[..], &|| u64::MAX, &Progress::default())?;
         Ok(counts.changed_bytes)
+    }
+
+    /// Runs a pass into a flat target that has space for five chunks.
+    fn pass_into_small_target(&self) -> Result<(), CopyError> {
+        let available = || {
+            let files = fs::read_dir(self.target.path())
+                .unwrap()
+                .map(|it| it.unwrap().metadata().unwrap());
+            let used = files.map(|file| file.blocks() * 512 / file.nlink()).sum();
+            (5 * CHUNK_BYTES as u64).saturating_sub(used)
+        };
+        let mut stream = Vec::new();
+        let (target, _) = self.send(&mut stream);
+        target.receive(&mut &stream[..], &available, &Progress::default())
     }
 
     #[track_caller]
@@ -101,6 +115,38 @@ fn every_kind_of_entry_is_copied() {
     let sparse = fs::metadata(trees.target.path().join("sparse")).unwrap();
     assert!(sparse.blocks() * 512 <= 30 * BLOCK_BYTES as u64);
     assert_eq!(trees.synchronize(), 0);
+}
+
+#[test]
+fn renamed_file_needs_no_space_for_both_names() {
+    // The old name is removed, reused for a short file, or reused for a sparse file.
+    for successor_bytes in [None, Some(0), Some(3 * CHUNK_BYTES as u64)] {
+        let trees = Trees::new();
+        let path = |name: &str| trees.source.path().join(name);
+        trees.write("current", 0, &vec![1; 3 * CHUNK_BYTES]);
+        fs::hard_link(path("current"), path("link")).unwrap();
+        trees.pass_into_small_target().unwrap();
+        fs::rename(path("current"), path("archive")).unwrap();
+        if let Some(bytes) = successor_bytes {
+            File::create(path("current")).unwrap().set_len(bytes).unwrap();
+        }
+        let interrupted = trees.pass_into_small_target();
+        assert!(
+            matches!(interrupted, Err(CopyError::SpaceFreed)),
+            "{interrupted:?}"
+        );
+        trees.pass_into_small_target().unwrap();
+        assert_eq!(describe(trees.target.path()), describe(trees.source.path()));
+    }
+}
+
+#[test]
+fn tree_that_outgrows_the_target_fails_for_lack_of_space() {
+    let trees = Trees::new();
+    trees.write("b", 0, &vec![1; 3 * CHUNK_BYTES]);
+    trees.pass_into_small_target().unwrap();
+    trees.write("a", 0, &vec![2; 3 * CHUNK_BYTES]);
+    assert!(trees.pass_into_small_target().unwrap_err().is_out_of_space());
 }
 
 #[test]
@@ -166,7 +212,7 @@ fn source_that_does_not_fit_is_refused_before_any_write() {
     trees.write("file", 0, b"data");
     let mut stream = Vec::new();
     let (target, _) = trees.send(&mut stream);
-    let received = target.receive(&mut &stream[..], 999, &Progress::default());
+    let received = target.receive(&mut &stream[..], &|| 999, &Progress::default());
     assert!(received.is_err_and(|error| error.is_out_of_space()));
     assert_eq!(list(trees.target.path()).len(), 1);
 }
@@ -318,7 +364,7 @@ proptest! {
             let mut stream = ChangingStream { trees: &trees, changes: during.iter(), bytes: Vec::new() };
             let (target, _) = trees.send(&mut stream);
             let length = cut.map_or(stream.bytes.len(), |cut| (stream.bytes.len() * usize::from(cut)) >> 16);
-            let received = target.receive(&mut &stream.bytes[..length], u64::MAX, &Progress::default());
+            let received = target.receive(&mut &stream.bytes[..length], &|| u64::MAX, &Progress::default());
             prop_assert_eq!(received.is_ok(), cut.is_none(), "{:?}", received);
             for path in list(trees.target.path()) {
                 let path = trees.target.path().join(path);

@@ -145,6 +145,15 @@ impl Writer {
         })
     }
 
+    /// Whether an entry exists.
+    pub(crate) fn contains(&self, path: &Path) -> Result<bool, TreeError> {
+        check_path(path)?;
+        match open_beneath(&self.root, path, OFlags::PATH) {
+            Err(Errno::NOENT) => Ok(false),
+            opened => opened.map(|_| true).map_err(file_error("open", path)),
+        }
+    }
+
     /// Removes an entry, and its content if it is a directory.
     pub fn remove(&mut self, path: &Path) -> Result<(), TreeError> {
         let (parent, name) = self.enter_parent(path)?;
