@@ -33,6 +33,9 @@ impl Diagnoser<'_> {
         if let Some(staged) = self.state.staged_volume(claim) {
             return vec![self.replacement(&subject, &staged)];
         }
+        if let Some(why) = self.state.hold_reason(claim) {
+            return vec![cause(Severity::Error, &subject, "AwaitsData", why)];
+        }
         if claim.status.as_ref().is_some_and(|status| status.phase == BOUND) {
             let volume = claim.spec.as_ref().map_or("", |spec| &spec.volume_name);
             return match self.volume_named(volume) {

@@ -14,6 +14,7 @@
 //! | a namespace or ServiceAccount is created or deleted, or a Service changes | the namespace's workloads |
 //! | a PriorityClass, or a Service with node ports | all workloads |
 //! | a claim, volume or StorageClass | the object, pods that wait for claims, and the StatefulSet that may own the claim |
+//! | a VolumeRestore | pods that wait for claims |
 //! | a volume is unbound, or a StorageClass changes | all claims |
 //! | a ResourceQuota or its usage | the namespace's workloads that a quota blocks |
 //! | a LimitRange, or a namespace's labels | the namespace's workloads |
@@ -407,6 +408,7 @@ impl Reconciler {
                 let volume = after.and_then(object::of::<PersistentVolume>);
                 triggers.has_storage_changed |= volume.is_some_and(|volume| !storage::is_bound(volume));
             }
+            Kind::VolumeRestore => self.pending.claims_changed(),
             Kind::StorageClass => {
                 self.pending.claims_changed();
                 triggers.has_storage_changed = true;

@@ -1,6 +1,7 @@
 //! Runs the leader's loop on the real state machine. `sleep` only advances the paused clock.
 
 mod cluster;
+mod recovery;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,18 @@ fn status(cluster: &TestCluster, kind: Kind, name: &str) -> VolumeOperationStatu
     volume_operations::status(&cluster.get(kind, name))
         .unwrap()
         .clone()
+}
+
+/// Creates an operation, and returns its status a minute later.
+async fn operate(cluster: &TestCluster, kind: Kind, spec: &str) -> VolumeOperationStatus {
+    let name = format!("at-{}", cluster.state().revision());
+    cluster.create_own(kind, &format!("name: {name}"), spec);
+    sleep(MINUTE).await;
+    status(cluster, kind, &name)
+}
+
+async fn restore(cluster: &TestCluster, spec: &str) -> VolumeOperationStatus {
+    operate(cluster, Kind::VolumeRestore, spec).await
 }
 
 fn count_jobs(cluster: &TestCluster, is_counted: fn(&Action) -> bool) -> usize {

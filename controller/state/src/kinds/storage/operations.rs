@@ -1,14 +1,64 @@
-//! Stops the volume operations of a state that was restored from a backup or recovered from one member.
+//! The effects of stored volume operations on the state: pods wait for a restore, and a restored or recovered state resumes no operation.
 
 use std::sync::Arc;
 
-use model::kinds::volume_operations::{self, KINDS, Phase};
-use model::object;
+use model::kinds::persistent_volume::is_provisioned;
+use model::kinds::volume_operations::{self, KINDS, Phase, RestoreMode};
+use model::{Kind, object};
+use proto::v1::{PersistentVolumeClaim, VolumeRestore};
 
-use crate::record::Record;
+use crate::record::{Record, millis};
+use crate::schema_level::VOLUME_LINEAGE;
 use crate::store::State;
 
 impl State {
+    /// Returns why no pod may start with a claim that has no data: a restore into it is unfinished or has failed. The pod would initialize
+    /// an empty volume. The wait lasts until a later restore succeeds or the VolumeRestore is deleted.
+    pub(super) fn awaited_restore(&self, claim: &PersistentVolumeClaim) -> Option<String> {
+        let meta = claim.metadata.as_ref()?;
+        if self.level() < VOLUME_LINEAGE {
+            return None;
+        }
+        let stored = self.entries(Kind::VolumeRestore, Some(&meta.namespace), None);
+        let restores = stored.filter_map(|(key, record)| {
+            let restore = record.typed::<VolumeRestore>()?;
+            let (spec, status) = (restore.spec.as_ref()?, restore.status.as_ref());
+            let phase = Phase::from_status(status);
+            let time = status.and_then(|it| it.completion_time).or(record.created());
+            let order = (
+                !phase.is_finished(),
+                millis(time.as_ref()),
+                record.resource_version(),
+            );
+            let fills_claim =
+                spec.claim_name == meta.name && RestoreMode::from_spec(spec) != RestoreMode::Verify;
+            fills_claim.then_some((order, key.name(), phase))
+        });
+        let (_, name, phase) = restores.max_by_key(|(order, ..)| *order)?;
+        match phase {
+            Phase::Succeeded => None,
+            _ if self.has_existing_data(claim) => None,
+            Phase::Pending | Phase::Running => Some(format!(
+                "volumerestore/{name} has not restored its data yet; the pod starts afterwards"
+            )),
+            Phase::Failed => Some(format!(
+                "it has no data, because volumerestore/{name} has failed: restore it again, or delete its failed VolumeRestores to start \
+                 with an empty volume"
+            )),
+        }
+    }
+
+    /// Whether a claim has, or will be bound to, a volume that pods may have written.
+    fn has_existing_data(&self, claim: &PersistentVolumeClaim) -> bool {
+        self.binding_options(claim).is_ok_and(|options| {
+            options.orphan.is_some()
+                || options.candidates.first().is_some_and(|volume| {
+                    volume.status.as_ref().is_some_and(|status| status.made)
+                        || (options.is_bound && !is_provisioned(volume))
+                })
+        })
+    }
+
     /// Marks all unfinished operations as failed. The lost part of the history may have completed or cancelled them, so a second run could
     /// overwrite newer data.
     pub(crate) fn fail_unfinished_volume_operations(&mut self) {

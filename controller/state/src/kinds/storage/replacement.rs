@@ -194,8 +194,10 @@ impl State {
     }
 
     /// Returns why no pod may be bound with a claim now.
-    pub(crate) fn hold_reason(&self, claim: &PersistentVolumeClaim) -> Option<String> {
-        let staged = self.staged_volume(claim).filter(|it| it.held_since.is_some())?;
+    pub fn hold_reason(&self, claim: &PersistentVolumeClaim) -> Option<String> {
+        let Some(staged) = self.staged_volume(claim).filter(|it| it.held_since.is_some()) else {
+            return self.awaited_restore(claim);
+        };
         let operation = self.describe_operation(&staged);
         Some(format!(
             "{operation} is replacing its volume; the pod starts afterwards"

@@ -1,0 +1,53 @@
+//! No pod starts on empty or stale data.
+
+use proto::v1::Pod;
+use state::key::ObjectKey;
+
+use super::*;
+
+/// Returns why a pod with this claim cannot be scheduled; empty if it can.
+fn obstacle(cluster: &TestCluster, claim: &str) -> String {
+    let manifest = format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: p}}, spec: {{containers: [{{name: c, image: i}}], \
+         volumes: [{{name: v, persistentVolumeClaim: {{claimName: {claim}}}}}]}}}}"
+    );
+    let pod: Pod = object::into(testkit_state::parse_all(&manifest).remove(0)).unwrap();
+    let key = ObjectKey::new(Kind::Pod, "default", "p");
+    cluster
+        .state()
+        .claim_placement(&key, &pod.spec.unwrap())
+        .err()
+        .unwrap_or_default()
+}
+
+#[tokio::test(start_paused = true)]
+async fn claim_without_data_waits_until_a_restore_succeeds_or_is_deleted() {
+    let cluster = with_repository("");
+    *cluster.failure.lock().unwrap() = Some(Status::failed_precondition("wrong password"));
+    for claim in ["db", "new", "late"] {
+        cluster.create_own(
+            Kind::VolumeRestore,
+            &format!("name: {claim}"),
+            &format!("claimName: {claim}"),
+        );
+    }
+    cluster.create_claim("new");
+    assert!(obstacle(&cluster, "new").contains("has not restored its data yet"));
+    cluster.lead();
+    sleep(MINUTE).await;
+    cluster.create_claim("late");
+    assert!(obstacle(&cluster, "new").contains("volumerestore/new has failed"));
+    assert!(obstacle(&cluster, "late").contains("volumerestore/late has failed"));
+    assert_eq!(obstacle(&cluster, "db"), "", "it has data");
+
+    cluster.write(store::delete(&cluster.get(Kind::VolumeRestore, "late")));
+    cluster.create_own(
+        Kind::VolumeRestore,
+        "name: check",
+        "claimName: late, mode: Verify",
+    );
+    assert_eq!(obstacle(&cluster, "late"), "");
+    *cluster.failure.lock().unwrap() = None;
+    assert_eq!(restore(&cluster, "claimName: new").await.phase, "Succeeded");
+    assert_eq!(obstacle(&cluster, "new"), "");
+}
