@@ -7,6 +7,7 @@ use model::kinds::volume_operations::{RestoreMode, short_id, source_claim};
 use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{ResticRepository, RestoreSnapshot, SnapshotListing, SnapshotQuery};
+use state::kinds::storage::reattach::NewerData;
 use state::kinds::storage::replacement::{Owner, Pods, Replacement};
 use state::{State, identity};
 
@@ -126,6 +127,7 @@ async fn stage(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(Repla
         None if operation.status()?.step.is_empty() => {}
         Some(_) | None => return Err(cancelled()),
     }
+    check_no_newer_data(&state, spec, claim)?;
     let node = target_node(&state, namespace, spec, claim)?;
     let replacement = Replacement {
         claim_uid: claim.metadata.as_ref().map_or("", |meta| &meta.uid).to_owned(),
@@ -142,6 +144,24 @@ async fn stage(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(Repla
         .commit(staging, |status| STAGED.clone_into(&mut status.step))
         .await?;
     Ok((replacement, node))
+}
+
+/// After a cluster restore, the claim's volume may be missing because the lost history has moved it to another node.
+fn check_no_newer_data(
+    state: &State,
+    spec: &VolumeRestoreSpec,
+    claim: &PersistentVolumeClaim,
+) -> Result<(), Failure> {
+    match state
+        .newer_data(claim)
+        .filter(|_| RestoreMode::from_spec(spec) == RestoreMode::IfEmpty)
+    {
+        None => Ok(()),
+        Some(NewerData::Unknown(why)) => Err(Failure::Wait(why)),
+        Some(NewerData::Reported(why)) => Err(Failure::Permanent(format!(
+            "nothing was restored, because {why}, or pass --overwrite"
+        ))),
+    }
 }
 
 fn target_node(
@@ -212,6 +232,7 @@ fn fill_action(
         .staged_volume(claim)
         .filter(|it| it.uid == replacement.volume_uid);
     let staged = staged.ok_or_else(cancelled)?;
+    check_no_newer_data(state, spec, claim)?;
     let is_guarded = RestoreMode::from_spec(spec) == RestoreMode::IfEmpty;
     // The deletion of a node abandons its data, unless the machine joins again before the switch, which would order it to delete that data.
     let old = local_volume(state, claim)?.filter(|old| is_guarded && state.node(&old.node).is_some());

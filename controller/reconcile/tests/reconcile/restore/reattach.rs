@@ -2,6 +2,7 @@
 
 use model::object::from;
 use proto::v1::NodeVolume;
+use state::kinds::storage::reattach::NewerData;
 use state::{SCHEMA_LEVEL, State};
 
 use super::restored_into;
@@ -80,4 +81,31 @@ fn deleting_a_lost_node_lets_provisioning_continue() {
     run(&mut state, 7000, vec![delete("Node", "n2")]);
     assert_eq!(schedule_all(&mut state), [""; 0]);
     assert!(!volumes(&state).remove(0).status.unwrap().made);
+}
+
+#[test]
+fn a_claim_that_was_moved_after_the_backup_does_not_use_its_old_volume() {
+    let mut source = cluster_with_nodes(&["n1", "n2"]);
+    let objects = vec![
+        put(from(claim("db", "1Gi"))),
+        put(from(pod_with_claims("a", &["db"]))),
+        bind("a", "n1"),
+    ];
+    run(&mut source, 1, objects);
+    let old = volumes(&source).remove(0).metadata.unwrap().uid;
+    let mut target = cluster();
+    raise_level(&mut target, SCHEMA_LEVEL);
+    let mut state = restored_into(target, &source);
+    let newer_data = |state: &State| state.newer_data(state.claim("default", "db").unwrap());
+
+    rejoin(&mut state, "n1", &[(&old, "default/db")]);
+    assert!(matches!(newer_data(&state), Some(NewerData::Unknown(_))));
+    rejoin(&mut state, "n2", &[("moved", "default/db")]);
+    assert!(matches!(newer_data(&state), Some(NewerData::Reported(_))));
+    let waiting = schedule_all(&mut state);
+    assert!(waiting[0].contains("node n2 has another volume"), "{waiting:?}");
+
+    assert_applied(&state.apply(&node_report(7000, "n2", |status| status.volumes.clear())));
+    assert_eq!(newer_data(&state), None);
+    assert_eq!(schedule_all(&mut state), [""; 0]);
 }

@@ -196,7 +196,7 @@ impl State {
     /// Returns why no pod may be bound with a claim now.
     pub fn hold_reason(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         let Some(staged) = self.staged_volume(claim).filter(|it| it.held_since.is_some()) else {
-            return self.awaited_restore(claim);
+            return self.awaited_restore(claim).or_else(|| self.rival_volume(claim));
         };
         let operation = self.describe_operation(&staged);
         Some(format!(

@@ -7,7 +7,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{ClusterSettings, RaiseLevel, Transaction};
-use proto::v1::{Event, NodeStatus, NodeSystemInfo, Object};
+use proto::v1::{Event, NodeStatus, NodeSystemInfo, NodeVolume, Object};
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::{BackupJobOutput, BackupJobResult, CarryUp, ResticSnapshot, carry_up, open};
@@ -93,12 +93,23 @@ impl TestCluster {
     pub(super) fn join(&self, name: &str) {
         self.execute(testkit_state::join(testkit_state::node(name, name)))
             .unwrap();
+        self.report(name, SCHEMA_LEVEL, &[]);
+    }
+
+    /// Reports a node's schema level, and the volumes of the claim `db` that it has from an earlier cluster.
+    pub(super) fn report(&self, name: &str, schema_level: u32, inherited: &[&str]) {
+        let volumes = inherited.iter().map(|uid| NodeVolume {
+            uid: (*uid).to_owned(),
+            claim: "default/db".to_owned(),
+            ..NodeVolume::default()
+        });
         let node_info = Some(NodeSystemInfo {
-            schema_level: SCHEMA_LEVEL,
+            schema_level,
             ..NodeSystemInfo::default()
         });
         let status = NodeStatus {
             node_info,
+            volumes: volumes.collect(),
             ..NodeStatus::default()
         };
         self.execute(testkit_state::node_report(name, status)).unwrap();

@@ -1,6 +1,7 @@
 //! No pod starts on empty or stale data.
 
 use proto::v1::Pod;
+use state::SCHEMA_LEVEL;
 use state::key::ObjectKey;
 
 use super::*;
@@ -50,4 +51,29 @@ async fn claim_without_data_waits_until_a_restore_succeeds_or_is_deleted() {
     *cluster.failure.lock().unwrap() = None;
     assert_eq!(restore(&cluster, "claimName: new").await.phase, "Succeeded");
     assert_eq!(obstacle(&cluster, "new"), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_yields_to_a_moved_volume_that_a_node_reports() {
+    let cluster = with_repository("");
+    cluster.join("n2");
+    *cluster.failure.lock().unwrap() = Some(Status::unavailable("S3 timed out"));
+    cluster.create_own(Kind::VolumeRestore, "name: running", "claimName: db");
+    cluster.lead();
+    sleep(MINUTE).await;
+    cluster.report("n2", SCHEMA_LEVEL, &["moved"]);
+    *cluster.failure.lock().unwrap() = None;
+    let later = restore(&cluster, "claimName: db").await;
+    for refused in [status(&cluster, Kind::VolumeRestore, "running"), later] {
+        assert!(
+            refused.message.contains("node n2 has another volume"),
+            "{refused:?}"
+        );
+    }
+    assert_eq!(volume_of(&cluster, "db").volume.uid, "original");
+    assert_eq!(
+        restore(&cluster, "claimName: db, mode: Overwrite").await.phase,
+        "Succeeded"
+    );
+    assert_eq!(obstacle(&cluster, "db"), "");
 }
