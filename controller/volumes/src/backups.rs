@@ -2,6 +2,7 @@
 
 mod create;
 mod job;
+mod lineage;
 mod listing;
 mod placement;
 mod repository;

@@ -56,6 +56,8 @@ pub struct Import {
     host: Box<dyn ImportHost>,
     replacement: Replacement,
     node: String,
+    /// The schema level of the cluster when the import began.
+    level: u32,
 }
 
 type Responses = mpsc::Sender<Result<VolumeImportProgress, Status>>;
@@ -79,6 +81,7 @@ impl Import {
                 volume_uid,
             },
             node: select_node(&state, claim, &start.node)?,
+            level: state.level(),
             host,
         };
         let hold = import.replacement.hold(Pods::Refuse);
@@ -169,11 +172,10 @@ impl Import {
     }
 
     async fn switch(&self) -> Result<(), Status> {
-        match self
-            .host
-            .commit(store::transaction([self.replacement.switch()]))
-            .await
-        {
+        let switch = self
+            .replacement
+            .switch_to_lineage(&self.replacement.volume_uid, self.level);
+        match self.host.commit(store::transaction([switch])).await {
             Ok(()) => Ok(()),
             Err(status) if status.code() == Code::Unavailable => Err(Status::unavailable(format!(
                 "{}; the import is complete if the claim's PersistentVolume has the uid {}, and must be repeated otherwise",

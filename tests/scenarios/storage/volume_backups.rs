@@ -215,6 +215,8 @@ fn directory_backups_expire_and_a_bad_repository_changes_no_volume() {
         ]);
     }
 
+    recover_deleted_claim(&cluster, &digest);
+
     let secret = ["secret/backup-local", "default"];
     set_secret(&cluster, secret, "RESTIC_PASSWORD", "wrong");
     assert_fails(&cluster, "volume restore data-db-0 --overwrite", "password");
@@ -227,6 +229,45 @@ fn directory_backups_expire_and_a_bad_repository_changes_no_volume() {
     // The first attempt repairs the repository, and the second uploads the lost data.
     cluster.ctl_ok(&["volume", "backup", "data-db-0"]);
     cluster.ctl_ok(&["volume", "verify", "data-db-0"]);
+}
+
+/// Loses the claim of db-0, backs up its successor, and restores the lost data.
+fn recover_deleted_claim(cluster: &Cluster, digest: &str) {
+    let back_up = || cluster.ctl_ok(&["volume", "backup", "data-db-0"]);
+    let good = status_of(cluster, &back_up());
+    let good = &string_at(&good, "/snapshot")[..8];
+    cluster.ctl_ok(&["delete", "statefulset/db", "pvc/data-db-0"]);
+    wait_for("the claim to be deleted", TIMEOUT, || {
+        (cluster.ctl(&["get", "pvc/data-db-0"]).code != 0).then_some(())
+    });
+    assert_fails(cluster, "volume restore data-db-0", "does not exist");
+    cluster.apply(STATEFUL_SET);
+    wait_for("the pod to wait for its data", TIMEOUT, || {
+        cluster
+            .ctl(&["why", "pod/db-0"])
+            .stdout
+            .contains("delete its failed VolumeRestores")
+            .then_some(())
+    });
+    for failed in cluster.ctl_ok(&["get", "volumerestores", "-o", "name"]).lines() {
+        cluster.ctl_ok(&["delete", failed]);
+    }
+
+    in_volume(cluster, "db-0", "echo fresh > small");
+    let successor = back_up();
+    assert!(successor.contains("expired snapshots: 0"), "{successor}");
+    assert_fails(cluster, "volume restore data-db-0 --overwrite", "was recreated");
+    cluster.ctl_ok(&[
+        "volume",
+        "restore",
+        "data-db-0",
+        "--overwrite",
+        "--snapshot",
+        good,
+    ]);
+    assert_eq!(in_volume(cluster, "db-0", DIGEST), digest);
+    let continued = back_up();
+    assert!(continued.contains("expired snapshots: 1"), "{continued}");
 }
 
 fn damage_largest_pack(data: &Path) {

@@ -3,11 +3,13 @@
 use model::kinds::volume_operations::{LIVE, short_id};
 use proto::v1::{BackupRetention, BoundVolume, VolumeBackupSpec, VolumeOperationStatus};
 use rpc::v1::backup_job::Action;
-use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotQuery};
+use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotOrigin, SnapshotQuery};
 use state::kinds::storage;
+use state::schema_level::{VOLUME_LINEAGE, agent_level};
 use state::{State, format_bytes};
 
 use super::job::Worker;
+use super::lineage::volume_origin;
 use super::placement::{self, LocalVolume};
 use super::repository::Repository;
 use crate::operation::{Failure, Operation, saturate};
@@ -18,6 +20,8 @@ struct Plan {
     volume: BoundVolume,
     freeze: bool,
     retention: Option<BackupRetention>,
+    /// `None` if the agent cannot record it.
+    origin: Option<SnapshotOrigin>,
 }
 
 /// Makes one attempt, and returns the summary.
@@ -41,18 +45,29 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
         summary.push_str(", verified");
     }
     if let Some(retention) = &plan.retention {
+        let Some(origin) = &plan.origin else {
+            // That agent would also expire the snapshots of other volumes.
+            let node = &plan.worker.node;
+            return Ok(format!(
+                "{summary}; no snapshot expires until the agent of node {node} is upgraded"
+            ));
+        };
         let forgotten = plan
             .worker
-            .run(operation, forget_action(retention, &spec.tag))
+            .run(operation, forget_action(retention, &spec.tag, origin))
             .await;
         let context = format!("snapshot {id} was written, but old snapshots were not deleted");
-        let deleted = forgotten.map_err(|it| it.with_context(&context))?.snapshots;
+        let forgotten = forgotten.map_err(|it| it.with_context(&context))?;
+        let deleted = forgotten.snapshots;
         if deleted.iter().any(|expired| expired.id == status.snapshot) {
             return Err(Failure::Permanent(format!(
                 "the retention deleted the new snapshot {id}, because others have later times: check the clocks of the nodes"
             )));
         }
         summary.push_str(&format!("; expired snapshots: {}", deleted.len()));
+        if !forgotten.summary.is_empty() {
+            summary.push_str(&format!("; {}", forgotten.summary));
+        }
     }
     Ok(summary)
 }
@@ -82,6 +97,13 @@ fn plan(state: &State, namespace: &str, spec: &VolumeBackupSpec) -> Result<Plan,
         "" => repository.spec.consistency.as_str(),
         own => own,
     };
+    let is_supported = state
+        .node(&node)
+        .is_some_and(|node| agent_level(node) >= VOLUME_LINEAGE);
+    let origin = state
+        .bound_volume(claim)
+        .filter(|_| is_supported)
+        .map(volume_origin);
     Ok(Plan {
         worker: Worker {
             node,
@@ -90,6 +112,7 @@ fn plan(state: &State, namespace: &str, spec: &VolumeBackupSpec) -> Result<Plan,
         volume,
         freeze: consistency != LIVE,
         retention: repository.spec.retention,
+        origin,
     })
 }
 
@@ -99,6 +122,8 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
         operation_uid: operation.uid.clone(),
         tag: spec.tag.clone(),
         freeze: plan.freeze,
+        origin: plan.origin.clone(),
+        ..CreateSnapshot::default()
     });
     operation.begin_step("Copying").await?;
     let (snapshot, result) = plan.worker.run_for_snapshot(operation, create).await?;
@@ -138,9 +163,10 @@ fn summarize(status: &VolumeOperationStatus) -> String {
     )
 }
 
-fn forget_action(retention: &BackupRetention, tag: &str) -> Action {
+fn forget_action(retention: &BackupRetention, tag: &str, origin: &SnapshotOrigin) -> Action {
     Action::Forget(ForgetSnapshots {
         tag: tag.to_owned(),
+        origin: Some(origin.clone()),
         keep_last: retention.keep_last.unsigned_abs(),
         keep_hourly: retention.keep_hourly.unsigned_abs(),
         keep_daily: retention.keep_daily.unsigned_abs(),

@@ -68,6 +68,7 @@ fn convert(snapshot: ResticSnapshot) -> Option<ListedSnapshot> {
         time: snapshot.time,
         tag: snapshot.tags.join(","),
         bytes: snapshot.bytes,
+        lineage: snapshot.origin.unwrap_or_default().lineage,
     })
 }
 

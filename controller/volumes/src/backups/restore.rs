@@ -3,15 +3,17 @@
 
 use std::time::Duration;
 
-use model::kinds::volume_operations::{RestoreMode, short_id, source_claim};
+use model::Kind;
+use model::kinds::volume_operations::{RestoreMode, SHARED_NAMESPACE, short_id, source_claim};
 use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
-use rpc::v1::{ResticRepository, RestoreSnapshot, SnapshotListing, SnapshotQuery};
+use rpc::v1::{BackupJobResult, ResticRepository, RestoreSnapshot, SnapshotListing, SnapshotQuery};
 use state::kinds::storage::reattach::NewerData;
 use state::kinds::storage::replacement::{Owner, Pods, Replacement};
 use state::{State, identity};
 
 use super::job::Worker;
+use super::lineage::{continued_lineage, default_snapshot};
 use super::placement::{self, find_claim, local_volume};
 use super::repository::Repository;
 use crate::operation::{Failure, Operation};
@@ -72,7 +74,8 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     placement::check_node(&operation.cluster.state(), &node).map_err(Failure::Wait)?;
     let _slot = operation.start_on(&node).await?;
     let worker = Worker { node, repository };
-    let id = pin_snapshot(operation, spec, &worker).await?;
+    let listed = list_source(operation, spec, &worker).await?;
+    let id = pin_snapshot(operation, spec, &listed).await?;
     let fill = || fill_action(&operation.cluster.state(), namespace, spec, &replacement, &id);
     let (snapshot, result) = worker.run_for_snapshot(operation, fill()?).await?;
 
@@ -94,11 +97,24 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         // A pod may have written to the old volume during the download. The new volume is sealed, so this job only repeats that check.
         worker.run(operation, fill()?).await?;
     }
-    let switch = transaction([replacement.switch()]);
+    let state = operation.cluster.state();
+    let lineage = continued_lineage(&listed.snapshots, &id)
+        .filter(|_| is_complete_history(&state, namespace, spec, &listed))
+        .unwrap_or(&replacement.volume_uid);
+    let switch = transaction([replacement.switch_to_lineage(lineage, state.level())]);
     operation
         .commit(switch, |status| SWITCHED.clone_into(&mut status.step))
         .await?;
-    Ok(result.summary)
+    let mut report = result.summary;
+    if spec.snapshot.is_empty() {
+        if listed.snapshots.last().is_some_and(|newest| newest.id != id) {
+            report.push_str("; later snapshots were skipped, because their volume was empty");
+        }
+        if listed.unreadable_snapshots > 0 {
+            report.push_str(&format!("; a damaged snapshot may be newer: {}", listed.summary));
+        }
+    }
+    Ok(report)
 }
 
 fn source(state: &State, namespace: &str, spec: &VolumeRestoreSpec) -> Result<ResticRepository, Failure> {
@@ -195,29 +211,56 @@ fn target_node(
     Ok(node)
 }
 
-/// Returns the ID of the snapshot. The newest snapshot is determined only once, so that all attempts restore the same data.
-async fn pin_snapshot(
+/// Lists the snapshots of the source claim. A snapshot with a known ID can be restored even if the repository cannot be listed.
+async fn list_source(
     operation: &Operation,
     spec: &VolumeRestoreSpec,
     worker: &Worker,
+) -> Result<BackupJobResult, Failure> {
+    match worker
+        .run(operation, Action::List(SnapshotListing { depth: 0 }))
+        .await
+    {
+        Err(Failure::Permanent(cause)) if !spec.snapshot.is_empty() => {
+            tracing::info!(operation = %operation.key, cause, "the snapshots were not listed");
+            Ok(BackupJobResult::default())
+        }
+        listed => listed,
+    }
+}
+
+/// Returns the ID of the snapshot. The default is determined only once, so that all attempts restore the same data.
+async fn pin_snapshot(
+    operation: &Operation,
+    spec: &VolumeRestoreSpec,
+    listed: &BackupJobResult,
 ) -> Result<String, Failure> {
     let known = [operation.status()?.snapshot, spec.snapshot.clone()];
     if let Some(id) = known.into_iter().find(|id| !id.is_empty()) {
         return Ok(id);
     }
-    let mut listed = worker
-        .run(operation, Action::List(SnapshotListing { depth: 0 }))
-        .await?;
-    let Some(newest) = listed.snapshots.pop() else {
+    let Some(chosen) = default_snapshot(&listed.snapshots).map_err(Failure::Permanent)? else {
         return Err(Failure::Permanent(format!(
             "the repository has no snapshot of pvc/{}; `ctl volume list` shows its snapshots",
             source_claim(spec)
         )));
     };
     operation
-        .update(|status| status.snapshot.clone_from(&newest.id))
+        .update(|status| status.snapshot.clone_from(&chosen.id))
         .await?;
-    Ok(newest.id)
+    Ok(chosen.id.clone())
+}
+
+/// Whether a listing has all snapshots that the claim's later backups could expire.
+fn is_complete_history(
+    state: &State,
+    namespace: &str,
+    spec: &VolumeRestoreSpec,
+    listed: &BackupJobResult,
+) -> bool {
+    let repositories = state.entries(Kind::BackupRepository, None, None);
+    let usable = repositories.filter(|(key, _)| [namespace, SHARED_NAMESPACE].contains(&key.namespace()));
+    source_claim(spec) == spec.claim_name && listed.unreadable_snapshots == 0 && usable.count() == 1
 }
 
 fn fill_action(

@@ -1,6 +1,7 @@
 //! Runs the leader's loop on the real state machine. `sleep` only advances the paused clock.
 
 mod cluster;
+mod origins;
 mod recovery;
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use model::kinds::volume_operations;
 use model::rules::Progress;
 use model::{Kind, object};
 use proto::v1::VolumeOperationStatus;
+use rpc::v1::CreateSnapshot;
 use rpc::v1::backup_job::Action;
 use tokio::time::sleep;
 use tonic::Status;
@@ -49,6 +51,22 @@ async fn operate(cluster: &TestCluster, kind: Kind, spec: &str) -> VolumeOperati
 
 async fn restore(cluster: &TestCluster, spec: &str) -> VolumeOperationStatus {
     operate(cluster, Kind::VolumeRestore, spec).await
+}
+
+/// Backs the claim `db` up, and returns the request to its node.
+async fn back_up(cluster: &TestCluster) -> CreateSnapshot {
+    let status = operate(cluster, Kind::VolumeBackup, "claimName: db").await;
+    assert_eq!(status.phase, "Succeeded", "{status:?}");
+    last_backup(cluster)
+}
+
+fn last_backup(cluster: &TestCluster) -> CreateSnapshot {
+    let jobs = cluster.jobs.lock().unwrap();
+    let request = jobs.iter().rev().find_map(|(_, action)| match action {
+        Action::Create(request) => Some(request.clone()),
+        _ => None,
+    });
+    request.unwrap()
 }
 
 fn count_jobs(cluster: &TestCluster, is_counted: fn(&Action) -> bool) -> usize {

@@ -45,7 +45,7 @@ pub(super) async fn run(args: ListArgs, cluster: &Cluster, out: &mut Output) -> 
         out.note("no snapshots found");
         return Ok(());
     }
-    let mut table = Table::new(["NAMESPACE", "CLAIM", "SNAPSHOT", "TIME", "TAG", "SIZE"]);
+    let mut table = Table::new(["NAMESPACE", "CLAIM", "SNAPSHOT", "TIME", "TAG", "SIZE", "LINEAGE"]);
     for snapshot in snapshots {
         table.row(vec![
             snapshot.namespace,
@@ -54,6 +54,10 @@ pub(super) async fn run(args: ListArgs, cluster: &Cluster, out: &mut Output) -> 
             age::format_timestamp(&snapshot.time.unwrap_or_default()),
             snapshot.tag,
             format_transfer(snapshot.bytes, None),
+            match short_id(&snapshot.lineage) {
+                "" => "-".to_owned(),
+                lineage => lineage.to_owned(),
+            },
         ]);
     }
     out.table(&table)

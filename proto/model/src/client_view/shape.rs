@@ -111,7 +111,7 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("OwnerReference", &["apiVersion", "kind", "name", "uid"], Zero, All),
     ("PersistentVolumeClaimTemplate", &["metadata"], Zero, All),
     ("PersistentVolumeClaimVolumeSource", &["volume"], Hidden, All),
-    ("PersistentVolumeStatus", &["made", "image"], Hidden, All),
+    ("PersistentVolumeStatus", &["made", "image", "lineage"], Hidden, All),
     ("PodFailurePolicyOnPodConditionsPattern", &["status"], Constant(r#""True""#), All),
     ("PodIP", &["ip"], Zero, All),
     ("PodSpec", &["dnsPolicy"], Constant(r#""ClusterFirst""#), All),

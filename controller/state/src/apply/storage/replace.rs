@@ -25,7 +25,7 @@ impl ApplyContext {
         match &replace.step {
             Some(Step::Stage(stage)) => self.stage_volume(replace, stage),
             Some(Step::Hold(hold)) => self.hold_claim(replace, *hold),
-            Some(Step::Switch(switch)) => self.switch_volume(replace, *switch),
+            Some(Step::Switch(switch)) => self.switch_volume(replace, switch),
             Some(Step::Abort(_)) => match self.own_staged_volume(replace) {
                 Some(staged) => self.retire_volume(staged),
                 None => Ok(()),
@@ -133,7 +133,7 @@ impl ApplyContext {
         Ok(())
     }
 
-    fn switch_volume(&mut self, replace: &ReplaceVolume, switch: SwitchVolume) -> Result<(), Rejection> {
+    fn switch_volume(&mut self, replace: &ReplaceVolume, switch: &SwitchVolume) -> Result<(), Rejection> {
         let (key, claim) = self.replaceable_claim(replace)?;
         let staged = self.usable_staged_volume(&key, replace)?;
         let Some(held) = StagedVolume::from_volume(&staged).filter(|it| it.held_since.is_some()) else {
@@ -154,6 +154,9 @@ impl ApplyContext {
         let status = volume.status.get_or_insert_default();
         status.made = !switch.is_empty;
         status.image = held.image;
+        if !switch.lineage.is_empty() {
+            status.lineage.clone_from(&switch.lineage);
+        }
         self.erase(&staged_key(&replace.claim_uid));
         if let Some(previous) = previous {
             self.retire_volume(previous)?;

@@ -26,6 +26,7 @@ use proto::v1::{PersistentVolume, PersistentVolumeClaim, StorageClass};
 use super::capacity_bytes;
 use crate::key::ObjectKey;
 use crate::record::millis;
+use crate::schema_level::VOLUME_LINEAGE;
 use crate::store::State;
 
 /// The name prefix of a volume that an operation is filling.
@@ -111,12 +112,26 @@ impl Replacement {
 
     /// Binds the claim to the staged volume, which its node must have completed and synced.
     pub fn switch(&self) -> Op {
-        self.operation(Step::Switch(SwitchVolume { is_empty: false }))
+        self.operation(Step::Switch(SwitchVolume::default()))
+    }
+
+    /// Like [`Replacement::switch`], for data that does not come from the previous volume. `level` is the cluster's schema level.
+    pub fn switch_to_lineage(&self, lineage: &str, level: u32) -> Op {
+        if level < VOLUME_LINEAGE {
+            return self.switch();
+        }
+        self.operation(Step::Switch(SwitchVolume {
+            is_empty: false,
+            lineage: lineage.to_owned(),
+        }))
     }
 
     /// Like [`Replacement::switch`], for a claim whose volume was never provisioned. The new node provisions it for the first pod.
     pub fn switch_empty(&self) -> Op {
-        self.operation(Step::Switch(SwitchVolume { is_empty: true }))
+        self.operation(Step::Switch(SwitchVolume {
+            is_empty: true,
+            ..SwitchVolume::default()
+        }))
     }
 
     /// Retires the staged volume and releases the hold. It has no effect after a switch or another abort.

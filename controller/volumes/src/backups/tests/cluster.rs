@@ -38,6 +38,8 @@ pub(super) struct TestCluster {
     changed: watch::Sender<()>,
     /// The repository path and the action of every job so far.
     pub(super) jobs: Mutex<Vec<(String, Action)>>,
+    /// The snapshots that jobs have created. None expires.
+    snapshots: Mutex<Vec<ResticSnapshot>>,
     /// The error of every job.
     pub(super) failure: Mutex<Option<Status>>,
     /// The number of commits after which one is applied but reported as failed.
@@ -53,6 +55,7 @@ impl TestCluster {
             started: Instant::now(),
             changed: watch::Sender::new(()),
             jobs: Mutex::default(),
+            snapshots: Mutex::default(),
             failure: Mutex::default(),
             lost_reply: Mutex::default(),
             events: Mutex::default(),
@@ -70,16 +73,24 @@ impl TestCluster {
         cluster.create(OBJECTS);
         cluster.join("n1");
         cluster.create_claim("db");
+        cluster.move_claim("original", "n1");
+        cluster
+    }
+
+    /// Binds the claim `db` to a new volume, as a move does.
+    pub(super) fn move_claim(&self, volume_uid: &str, node: &str) {
         let replacement = Replacement {
-            claim_uid: object::meta(&cluster.get(Kind::PersistentVolumeClaim, "db"))
+            claim_uid: object::meta(&self.get(Kind::PersistentVolumeClaim, "db"))
                 .uid
                 .clone(),
-            volume_uid: "original".to_owned(),
+            volume_uid: volume_uid.to_owned(),
         };
-        let stage = replacement.stage("n1", Owner::Until(timestamp(START_MS)));
-        let bind = [stage, replacement.hold(Pods::Refuse), replacement.switch()];
-        cluster.write(store::transaction(bind));
-        cluster
+        let stage = replacement.stage(node, Owner::Until(timestamp(START_MS)));
+        self.write(store::transaction([
+            stage,
+            replacement.hold(Pods::Refuse),
+            replacement.switch(),
+        ]));
     }
 
     /// Starts a leader, which stops when the handle is aborted.
@@ -152,6 +163,39 @@ impl TestCluster {
         self.execute(Body::Transaction(transaction)).unwrap();
     }
 
+    /// Returns the result of a job. Until the first backup, every repository has one snapshot without a lineage.
+    fn simulate(&self, path: &str, action: &Action) -> BackupJobResult {
+        let mut stored = self.snapshots.lock().unwrap();
+        let with_id = |id: &str| {
+            vec![ResticSnapshot {
+                id: id.to_owned(),
+                ..ResticSnapshot::default()
+            }]
+        };
+        let snapshots = match action {
+            Action::Create(request) => {
+                let created = ResticSnapshot {
+                    id: format!("{:08x}", 0xa000_0000 + stored.len()),
+                    time: Some(timestamp(self.now_ms())),
+                    files: 1,
+                    path: path.to_owned(),
+                    origin: request.origin.clone(),
+                    ..ResticSnapshot::default()
+                };
+                stored.push(created.clone());
+                vec![created]
+            }
+            Action::List(_) if !stored.is_empty() => stored.clone(),
+            Action::List(_) | Action::Verify(_) => with_id("abababab"),
+            Action::Restore(request) => with_id(&request.snapshot.as_ref().unwrap().id),
+            Action::Forget(_) => with_id("cdcdcdcd"),
+        };
+        BackupJobResult {
+            snapshots,
+            ..BackupJobResult::default()
+        }
+    }
+
     fn execute(&self, body: Body) -> Result<(), String> {
         let command = testkit_state::command(self.now_ms(), body);
         let outcome = self.state.lock().unwrap().apply(&command);
@@ -189,16 +233,9 @@ impl Cluster for TestCluster {
         let open::Call::BackupJob(job) = call else {
             panic!("{call:?}")
         };
-        let is_forget = matches!(job.action, Some(Action::Forget(_)));
-        let mut jobs = self.jobs.lock().unwrap();
-        jobs.push((job.repository.unwrap().path, job.action.unwrap()));
-        let result = BackupJobResult {
-            snapshots: vec![ResticSnapshot {
-                id: if is_forget { "cd" } else { "ab" }.repeat(32),
-                ..ResticSnapshot::default()
-            }],
-            ..BackupJobResult::default()
-        };
+        let (path, action) = (job.repository.unwrap().path, job.action.unwrap());
+        let result = self.simulate(&path, &action);
+        self.jobs.lock().unwrap().push((path, action));
         let output = Some(Output::Result(result));
         let frame = Some(carry_up::Frame::BackupJob(BackupJobOutput { output }));
         let ((sender, up), (down, _)) = (mpsc::channel(1), mpsc::channel(1));
