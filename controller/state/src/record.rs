@@ -434,8 +434,9 @@ impl Record {
         }
     }
 
+    /// Returns the creation time.
     #[inline]
-    pub(crate) fn created(&self) -> Option<Timestamp> {
+    pub fn created(&self) -> Option<Timestamp> {
         match self {
             Record::Pod(pod) => pod.created,
             Record::Whole(object) => object::meta(object).creation_timestamp,

@@ -8,6 +8,7 @@ mod placement;
 mod repository;
 mod restore;
 mod schedule;
+mod tenants;
 #[cfg(test)]
 mod tests;
 

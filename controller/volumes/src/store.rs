@@ -10,17 +10,28 @@ use state::key::ObjectKey;
 
 /// Adds the replacement of a stored object's status to a transaction.
 pub(crate) fn set_status(transaction: &mut Transaction, changed: &Object) {
+    // A write whose reply was lost may still be applied. The version prevents it from reverting a later status, and the reverse.
+    let expect = Expect::ResourceVersion(object::meta(changed).resource_version.clone());
+    add(transaction, changed, expect, status_write(changed));
+}
+
+/// Returns a transaction that creates an object together with its status.
+pub(crate) fn create_with_status(new: &Object) -> Transaction {
+    let mut transaction = create(new);
+    let operation = Some(status_write(new));
+    transaction.operations.push(Operation { operation });
+    transaction
+}
+
+fn status_write(changed: &Object) -> Op {
     let meta = object::meta(changed);
     let mut written = object::with_key(object::kind(changed), &meta.namespace, &meta.name);
     object::meta_mut(&mut written).uid.clone_from(&meta.uid);
     object::copy_status(&mut written, changed);
-    let write = Op::SetStatus(Box::new(SetStatus {
+    Op::SetStatus(Box::new(SetStatus {
         object: Some(written),
         remove_conditions: Vec::new(),
-    }));
-    // A write whose reply was lost may still be applied. The version prevents it from reverting a later status, and the reverse.
-    let expect = Expect::ResourceVersion(meta.resource_version.clone());
-    add(transaction, changed, expect, write);
+    }))
 }
 
 /// Returns a transaction that creates an object.

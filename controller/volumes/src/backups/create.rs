@@ -12,6 +12,7 @@ use super::job::Worker;
 use super::lineage::volume_origin;
 use super::placement::{self, LocalVolume};
 use super::repository::Repository;
+use super::tenants::requester;
 use crate::operation::{Failure, Operation, saturate};
 
 /// The inputs of one attempt.
@@ -26,7 +27,7 @@ struct Plan {
 
 /// Makes one attempt, and returns the summary.
 pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> Result<String, Failure> {
-    let plan_now = || plan(&operation.cluster.state(), operation.key.namespace(), spec);
+    let plan_now = || plan(&operation.cluster.state(), operation, spec);
     let queued = plan_now()?;
     let _slot = operation.start_on(&queued.worker.node).await?;
     let plan = plan_now()?;
@@ -72,8 +73,8 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
     Ok(summary)
 }
 
-fn plan(state: &State, namespace: &str, spec: &VolumeBackupSpec) -> Result<Plan, Failure> {
-    let name = &spec.claim_name;
+fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result<Plan, Failure> {
+    let (namespace, name) = (operation.key.namespace(), &spec.claim_name);
     let claim = placement::find_claim(state, namespace, name)?;
     let repository = Repository::resolve(state, namespace, &spec.repository).map_err(Failure::Permanent)?;
     let access = repository.access(state, format!("{namespace}/{name}"));
@@ -103,7 +104,10 @@ fn plan(state: &State, namespace: &str, spec: &VolumeBackupSpec) -> Result<Plan,
     let origin = state
         .bound_volume(claim)
         .filter(|_| is_supported)
-        .map(volume_origin);
+        .map(|volume| SnapshotOrigin {
+            requester: requester(state, &operation.key, &operation.uid),
+            ..volume_origin(volume)
+        });
     Ok(Plan {
         worker: Worker {
             node,

@@ -11,6 +11,7 @@ use tonic::Status;
 use super::job::Worker;
 use super::placement;
 use super::repository::Repository;
+use super::tenants::FormerNamespace;
 use crate::cluster::Cluster;
 
 /// The most listings that one controller runs at once. Each derives a key with scrypt for every claim, and any viewer can request one.
@@ -24,16 +25,23 @@ pub async fn list_snapshots(
     static LISTINGS: Semaphore = Semaphore::const_new(LISTINGS_MAX);
     let (path, depth) = listed_path(request).map_err(Status::invalid_argument)?;
     let worker = find_worker(&cluster.state(), request, path).map_err(Status::failed_precondition)?;
+    let former = FormerNamespace::find(&cluster.state(), &request.namespace, &request.repository);
     let permit = LISTINGS.acquire().await;
     let _permit = permit.map_err(|cause| Status::internal(cause.to_string()))?;
     let listed = worker
         .call(cluster, Action::List(SnapshotListing { depth }), None)
         .await;
     // Other codes would make the client suspect the controller or its own credentials.
-    let listed = listed.map_err(|status| Status::failed_precondition(status.message()))?;
+    let mut listed = listed.map_err(|status| Status::failed_precondition(status.message()))?;
+    let mut warnings = Vec::from_iter(Some(listed.summary).filter(|summary| !summary.is_empty()));
+    if let Some(former) = former
+        && former.hide(&mut listed.snapshots)
+    {
+        warnings.push(former.refusal);
+    }
     let mut snapshots = Vec::from_iter(listed.snapshots.into_iter().filter_map(convert));
     snapshots.sort_by_cached_key(|it| (it.namespace.clone(), it.claim.clone(), millis(it.time.as_ref())));
-    let warning = listed.summary;
+    let warning = warnings.join("; ");
     Ok(ListSnapshotsResponse { snapshots, warning })
 }
 

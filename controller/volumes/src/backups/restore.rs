@@ -16,6 +16,7 @@ use super::job::Worker;
 use super::lineage::{continued_lineage, default_snapshot};
 use super::placement::{self, find_claim, local_volume};
 use super::repository::Repository;
+use super::tenants::FormerNamespace;
 use crate::operation::{Failure, Operation};
 use crate::store::transaction;
 
@@ -25,6 +26,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const STAGED: &str = "Preparing";
 /// The step that is stored together with the switch.
 const SWITCHED: &str = "Switched";
+/// Lists the snapshots of one claim.
+const LIST: Action = Action::List(SnapshotListing { depth: 0 });
 
 /// Makes one attempt, and returns the summary.
 pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
@@ -45,7 +48,7 @@ pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> 
 
 async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
     let namespace = operation.key.namespace();
-    let repository = source(&operation.cluster.state(), namespace, spec)?;
+    let (repository, former) = source(&operation.cluster.state(), namespace, spec)?;
     let node = match spec.node_name.as_str() {
         "" => placement::reader(&operation.cluster.state(), namespace, source_claim(spec)),
         node => placement::check_node(&operation.cluster.state(), node).map(|()| node.to_owned()),
@@ -56,6 +59,12 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
         id: spec.snapshot.clone(),
     };
     let worker = Worker { node, repository };
+    if let Some(former) = former {
+        let listed = worker.run(operation, LIST).await?;
+        former
+            .check_readable(listed.snapshots, &spec.snapshot)
+            .map_err(Failure::Permanent)?;
+    }
     let (snapshot, result) = worker.run_for_snapshot(operation, Action::Verify(query)).await?;
     let summary = format!(
         "snapshot {} is intact; {}",
@@ -69,13 +78,21 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
 /// Returns the node's report, which names the entries and attributes that it could not restore.
 async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
     let (namespace, name) = (operation.key.namespace(), spec.claim_name.as_str());
-    let repository = source(&operation.cluster.state(), namespace, spec)?;
+    let (repository, former) = source(&operation.cluster.state(), namespace, spec)?;
     let (replacement, node) = stage(operation, spec).await?;
     placement::check_node(&operation.cluster.state(), &node).map_err(Failure::Wait)?;
     let _slot = operation.start_on(&node).await?;
     let worker = Worker { node, repository };
-    let listed = list_source(operation, spec, &worker).await?;
+    let listed = match former {
+        Some(_) => worker.run(operation, LIST).await?,
+        None => list_source(operation, spec, &worker).await?,
+    };
     let id = pin_snapshot(operation, spec, &listed).await?;
+    if let Some(former) = former {
+        former
+            .check_readable(listed.snapshots.clone(), &id)
+            .map_err(Failure::Permanent)?;
+    }
     let fill = || fill_action(&operation.cluster.state(), namespace, spec, &replacement, &id);
     let (snapshot, result) = worker.run_for_snapshot(operation, fill()?).await?;
 
@@ -117,11 +134,16 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     Ok(report)
 }
 
-fn source(state: &State, namespace: &str, spec: &VolumeRestoreSpec) -> Result<ResticRepository, Failure> {
+fn source(
+    state: &State,
+    namespace: &str,
+    spec: &VolumeRestoreSpec,
+) -> Result<(ResticRepository, Option<FormerNamespace>), Failure> {
     let repository = Repository::resolve(state, namespace, &spec.repository);
     let path = format!("{namespace}/{}", source_claim(spec));
     repository
         .and_then(|it| it.access(state, path))
+        .map(|access| (access, FormerNamespace::find(state, namespace, &spec.repository)))
         .map_err(Failure::Permanent)
 }
 
@@ -217,10 +239,7 @@ async fn list_source(
     spec: &VolumeRestoreSpec,
     worker: &Worker,
 ) -> Result<BackupJobResult, Failure> {
-    match worker
-        .run(operation, Action::List(SnapshotListing { depth: 0 }))
-        .await
-    {
+    match worker.run(operation, LIST).await {
         Err(Failure::Permanent(cause)) if !spec.snapshot.is_empty() => {
             tracing::info!(operation = %operation.key, cause, "the snapshots were not listed");
             Ok(BackupJobResult::default())

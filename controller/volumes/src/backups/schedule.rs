@@ -16,6 +16,7 @@ use proto::v1::{
 };
 use state::key::ObjectKey;
 use state::record::{controller_ref, millis, timestamp};
+use state::schema_level::VOLUME_LINEAGE;
 use state::{State, identity};
 
 use super::placement::local_volume;
@@ -70,7 +71,8 @@ pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
             if let Some(due_ms) = due_ms {
                 let due = claims.iter().filter(|claim| claim.needs_backup(due_ms));
                 let backups = due.map(|claim| new_backup(record.uid(), key.name(), claim.key, due_ms));
-                plan.backups.extend(backups.map(|backup| store::create(&backup)));
+                plan.backups
+                    .extend(backups.map(|backup| create_scheduled(state, backup)));
                 status.last_schedule_time = Some(timestamp(due_ms));
             }
             plan.next_ms = plan.next_ms.into_iter().chain(next_ms).min();
@@ -206,6 +208,18 @@ fn describe_failures(claims: &[ScheduledClaim<'_>], scheduled_ms: i64) -> String
         key.name(),
         key.namespace()
     )
+}
+
+/// Marks the backup in its status, which users cannot write.
+fn create_scheduled(state: &State, mut backup: Object) -> Transaction {
+    if state.level() < VOLUME_LINEAGE {
+        return store::create(&backup);
+    }
+    object::init_status(&mut backup);
+    if let Some(status) = volume_operations::status_mut(&mut backup) {
+        status.scheduled = true;
+    }
+    store::create_with_status(&backup)
 }
 
 fn new_backup(repository_uid: &str, repository: &str, claim: &ObjectKey, due_ms: i64) -> Object {

@@ -44,6 +44,8 @@ pub(super) struct TestCluster {
     pub(super) failure: Mutex<Option<Status>>,
     /// The number of commits after which one is applied but reported as failed.
     pub(super) lost_reply: Mutex<Option<usize>>,
+    /// The user who creates objects.
+    pub(super) user: Mutex<&'static str>,
     pub(super) events: Mutex<Vec<String>>,
 }
 
@@ -58,6 +60,7 @@ impl TestCluster {
             snapshots: Mutex::default(),
             failure: Mutex::default(),
             lost_reply: Mutex::default(),
+            user: Mutex::new("admin"),
             events: Mutex::default(),
         });
         let settings = ClusterSettings {
@@ -141,12 +144,13 @@ impl TestCluster {
         ));
     }
 
-    fn create(&self, manifests: &str) {
+    pub(super) fn create(&self, manifests: &str) {
         for mut new in testkit_state::parse_all(manifests) {
             object::meta_mut(&mut new).uid = identity::uid(&[&self.state().revision().to_string()]);
             // The settings create some of the default objects.
             if !self.state().contains(&object::key(&new)) {
-                self.write(store::create(&new));
+                self.execute_as(&self.user.lock().unwrap(), Body::Transaction(store::create(&new)))
+                    .unwrap();
             }
         }
     }
@@ -197,7 +201,12 @@ impl TestCluster {
     }
 
     fn execute(&self, body: Body) -> Result<(), String> {
-        let command = testkit_state::command(self.now_ms(), body);
+        self.execute_as("", body)
+    }
+
+    fn execute_as(&self, user: &str, body: Body) -> Result<(), String> {
+        let mut command = testkit_state::command(self.now_ms(), body);
+        user.clone_into(&mut command.actor);
         let outcome = self.state.lock().unwrap().apply(&command);
         self.changed.send_replace(());
         outcome

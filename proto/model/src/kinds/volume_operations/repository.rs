@@ -45,6 +45,12 @@ impl KindRules for BackupRepository {
             None => errors.add_required("spec", "must have either `s3` or `directory`"),
         }
         validate_reference(errors, "spec.secretName", &spec.secret_name);
+        for (index, namespace) in spec.recreated_namespaces.iter().enumerate() {
+            errors.check(
+                format!("spec.recreatedNamespaces[{index}]"),
+                crate::name::validate_dns1123_label(namespace),
+            );
+        }
         validate_schedule(spec, errors);
         if let Some(retention) = &spec.retention {
             validate_retention(retention, errors);
