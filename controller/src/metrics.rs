@@ -120,6 +120,16 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
             "BackupRepositories with a failed or overdue scheduled backup",
             number(volume_operations::failing_repositories(&state) as u64),
         ),
+        (
+            "backup_claims_unverified",
+            "Scheduled claims whose newest snapshot is not verified",
+            volume_operations::unverified_claims(&state),
+        ),
+        (
+            "backup_last_verification_timestamp_seconds",
+            "The earliest of the BackupRepositories' last verifications",
+            volume_operations::oldest_verification_seconds(&state),
+        ),
     ] {
         gauge(&mut registry, name, help, value);
     }

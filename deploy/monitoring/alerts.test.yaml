@@ -146,11 +146,13 @@ tests:
     input_series:
       - {series: 'bulkhead_raft_leads{instance="c1"}', values: 1x30}
       - {series: 'bulkhead_backup_repositories_failing{instance="c1"}', values: 1x30}
+      - {series: 'bulkhead_backup_claims_unverified{instance="c1"}', values: 1x30}
     promql_expr_test:
       - expr: *firing
         eval_time: 16m
         exp_samples:
           - {labels: '{alertname="BulkheadVolumeBackupFailing"}', value: 1}
+          - {labels: '{alertname="BulkheadVolumeBackupUnverified"}', value: 1}
   - name: a node has network problems
     interval: 1m
     input_series:

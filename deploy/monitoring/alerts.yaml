@@ -96,6 +96,13 @@ groups:
         annotations:
           summary: "BackupRepositories with a failed or overdue backup: {{ $value }}."
           description: Run `ctl get backuprepositories -A -o wide`.
+      - alert: BulkheadVolumeBackupUnverified
+        expr: max(bulkhead_backup_claims_unverified and bulkhead_raft_leads == 1) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Claims whose newest snapshot is not verified: {{ $value }}."
+          description: Run `ctl get volumerestores -A -o wide`, and `ctl volume verify` on the claims.
       - alert: BulkheadAgentDisconnected
         expr: bulkhead_agent_session_connected == 0
         for: 2m

@@ -4,6 +4,7 @@ mod create;
 mod job;
 mod lineage;
 mod listing;
+mod location;
 mod placement;
 mod repository;
 mod restore;
@@ -11,9 +12,11 @@ mod schedule;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod verification;
 
 pub(crate) use create::back_up;
 pub use listing::list_snapshots;
 pub(crate) use restore::restore;
 pub use schedule::failing_repositories;
 pub(crate) use schedule::plan_schedules;
+pub use verification::{oldest_verification_seconds, unverified_claims};

@@ -25,7 +25,7 @@ mod replace;
 mod slots;
 mod store;
 
-pub use backups::{failing_repositories, list_snapshots};
+pub use backups::{failing_repositories, list_snapshots, oldest_verification_seconds, unverified_claims};
 pub use cluster::{Cluster, NodeCall};
 pub use driver::{Changes, run};
 pub use import::{Import, ImportHost};

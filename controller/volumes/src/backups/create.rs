@@ -10,6 +10,7 @@ use state::{State, format_bytes};
 
 use super::job::Worker;
 use super::lineage::volume_origin;
+use super::location::KnownLocation;
 use super::placement::{self, LocalVolume};
 use super::repository::Repository;
 use super::tenants::requester;
@@ -23,6 +24,7 @@ struct Plan {
     retention: Option<BackupRetention>,
     /// `None` if the agent cannot record it.
     origin: Option<SnapshotOrigin>,
+    location: KnownLocation,
 }
 
 /// Makes one attempt, and returns the summary.
@@ -43,6 +45,9 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
         };
         let verified = plan.worker.run(operation, Action::Verify(query)).await;
         verified.map_err(|it| it.with_context(&format!("snapshot {id} was written, but not verified")))?;
+        operation
+            .update(|status| status.verification_time = operation.verification_time())
+            .await?;
         summary.push_str(", verified");
     }
     if let Some(retention) = &plan.retention {
@@ -117,6 +122,7 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
         freeze: consistency != LIVE,
         retention: repository.spec.retention,
         origin,
+        location: KnownLocation::find(state, repository.key, namespace, name),
     })
 }
 
@@ -127,7 +133,8 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
         tag: spec.tag.clone(),
         freeze: plan.freeze,
         origin: plan.origin.clone(),
-        ..CreateSnapshot::default()
+        expected_repository_id: plan.location.repository_id.clone(),
+        location_in_use: plan.location.is_used,
     });
     operation.begin_step("Copying").await?;
     let (snapshot, result) = plan.worker.run_for_snapshot(operation, create).await?;
@@ -144,6 +151,11 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
         (status.bytes_done, status.bytes_total) = (saturate(snapshot.bytes), saturate(snapshot.bytes));
         status.bytes_added = saturate(snapshot.bytes_added);
         status.paused_milliseconds = saturate(result.frozen_milliseconds);
+        status.verification_time = result.verification.and(operation.verification_time());
+        if operation.cluster.state().level() >= VOLUME_LINEAGE {
+            status.location_id.clone_from(&plan.location.id);
+            status.repository_id = result.repository_id;
+        }
     };
     operation.update(record).await
 }

@@ -71,7 +71,12 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
         short_id(&snapshot.id),
         result.summary
     );
-    operation.update(|status| status.snapshot = snapshot.id).await?;
+    operation
+        .update(|status| {
+            status.snapshot = snapshot.id;
+            status.verification_time = operation.verification_time();
+        })
+        .await?;
     Ok(summary)
 }
 

@@ -19,8 +19,10 @@ use state::record::{controller_ref, millis, timestamp};
 use state::schema_level::VOLUME_LINEAGE;
 use state::{State, identity};
 
+use super::location;
 use super::placement::local_volume;
 use super::repository::Repository;
+use super::verification::Verifications;
 use crate::{queue, store};
 
 /// The writes of one round.
@@ -56,6 +58,7 @@ pub fn failing_repositories(state: &State) -> usize {
 pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
     let mut plan = SchedulePlan::default();
     let history = collect_history(state);
+    let verifications = Verifications::collect(state);
     for (key, record) in state.entries(Kind::BackupRepository, None, None) {
         let Some(repository) = record.typed::<BackupRepository>() else {
             continue;
@@ -63,10 +66,13 @@ pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
         let old = repository.status.clone().unwrap_or_default();
         let mut status = BackupRepositoryStatus {
             last_schedule_time: old.last_schedule_time,
+            last_verification_time: old.last_verification_time,
             ..BackupRepositoryStatus::default()
         };
+        let mut selected = Vec::new();
         if let Some((due_ms, next_ms)) = scheduled_times(repository, now_ms) {
             let claims = scheduled_claims(state, key, repository, &history);
+            selected.extend(claims.iter().map(|claim| claim.key));
             status.failure = describe_failures(&claims, millis(old.last_schedule_time.as_ref()));
             if let Some(due_ms) = due_ms {
                 let due = claims.iter().filter(|claim| claim.needs_backup(due_ms));
@@ -76,6 +82,12 @@ pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
                 status.last_schedule_time = Some(timestamp(due_ms));
             }
             plan.next_ms = plan.next_ms.into_iter().chain(next_ms).min();
+        }
+        if state.level() >= VOLUME_LINEAGE {
+            verifications.report(key, &selected, &mut status);
+            if location::is_used(state, key, repository) {
+                status.used_location_id = location::location_id(repository);
+            }
         }
         if status != old {
             let changed = object::from(BackupRepository {

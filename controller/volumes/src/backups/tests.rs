@@ -251,3 +251,50 @@ async fn restore_spares_a_deleted_node_that_joins_again() {
     assert!(message.contains("has joined again"), "{message}");
     assert_eq!(volume_of(&cluster, "db").volume.uid, "original");
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_expects_the_earlier_repository_until_the_object_is_recreated() {
+    let cluster = with_repository("");
+    cluster.lead();
+    let expectations = async || {
+        let request = back_up(&cluster).await;
+        (request.expected_repository_id, request.location_in_use)
+    };
+    assert_eq!(expectations().await, (String::new(), false));
+    assert_eq!(expectations().await, ("restic-id".to_owned(), true));
+    for (_, backup) in crate::queue::operations(&cluster.state()) {
+        cluster.write(store::delete(backup));
+    }
+    assert_eq!(expectations().await, (String::new(), true));
+
+    cluster.write(store::delete(&cluster.get(Kind::BackupRepository, "main")));
+    cluster.create_own(
+        Kind::BackupRepository,
+        "name: main, namespace: kube-system",
+        "directory: /backups, secretName: key",
+    );
+    assert_eq!(expectations().await, (String::new(), false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_verification_is_reported_until_the_next_success() {
+    let cluster = with_repository(HOURLY);
+    cluster.lead();
+    let metrics = || {
+        let state = cluster.state();
+        (
+            crate::unverified_claims(&state),
+            crate::oldest_verification_seconds(&state),
+        )
+    };
+    assert_eq!(metrics(), (0, 0));
+    sleep(HOUR).await;
+    let (unverified, scheduled) = metrics();
+    assert!(unverified == 0 && scheduled > 0);
+    *cluster.failure.lock().unwrap() = Some(Status::data_loss("damaged"));
+    restore(&cluster, "claimName: db, mode: Verify").await;
+    assert_eq!(metrics(), (1, scheduled));
+    *cluster.failure.lock().unwrap() = None;
+    let verified = restore(&cluster, "claimName: db, mode: Verify").await;
+    assert_eq!(metrics(), (0, verified.verification_time.unwrap().seconds));
+}

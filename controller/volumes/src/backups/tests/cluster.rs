@@ -10,7 +10,9 @@ use proto::state::v1::{ClusterSettings, RaiseLevel, Transaction};
 use proto::v1::{Event, NodeStatus, NodeSystemInfo, NodeVolume, Object};
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
-use rpc::v1::{BackupJobOutput, BackupJobResult, CarryUp, ResticSnapshot, carry_up, open};
+use rpc::v1::{
+    BackupJobOutput, BackupJobResult, CarryUp, ResticSnapshot, SnapshotVerification, carry_up, open,
+};
 use state::kinds::storage::replacement::{Owner, Pods, Replacement};
 use state::record::timestamp;
 use state::{SCHEMA_LEVEL, State, identity};
@@ -196,6 +198,8 @@ impl TestCluster {
         };
         BackupJobResult {
             snapshots,
+            repository_id: "restic-id".to_owned(),
+            verification: Some(SnapshotVerification::default()),
             ..BackupJobResult::default()
         }
     }

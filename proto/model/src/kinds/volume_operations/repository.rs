@@ -79,6 +79,8 @@ impl KindRules for BackupRepository {
         };
         let last = status.and_then(|status| status.last_schedule_time.as_ref());
         let last = last.map_or_else(String::new, |last| age::since(Some(last), now));
+        let verified = status.and_then(|status| status.last_verification_time.as_ref());
+        let verified = verified.map_or_else(String::new, |time| age::since(Some(time), now));
         let failure = status.map_or("", |status| &status.failure);
         vec![
             rules::name_cell(self),
@@ -88,6 +90,7 @@ impl KindRules for BackupRepository {
             cell("FAILING", if failure.is_empty() { "False" } else { "True" }),
             rules::age_cell(self, now),
             wide_cell("MESSAGE", or_dash(failure)),
+            cell("LAST VERIFIED", or_dash(&verified)),
         ]
     }
 }

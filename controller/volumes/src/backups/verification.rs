@@ -1,0 +1,97 @@
+//! Summarizes the verifications of snapshots, for the status of each BackupRepository and for metrics. Pure.
+
+use std::collections::BTreeMap;
+
+use model::kinds::volume_operations::{self, Phase, RestoreMode, source_claim};
+use model::{Kind, object};
+use proto::v1::{BackupRepository, BackupRepositoryStatus, VolumeBackup, VolumeRestore};
+use state::State;
+use state::key::ObjectKey;
+use state::record::{millis, timestamp};
+
+use super::repository::Repository;
+use crate::queue;
+
+/// Returns the number of scheduled claims whose newest snapshot is not verified.
+pub fn unverified_claims(state: &State) -> i64 {
+    statuses(state)
+        .map(|status| i64::from(status.unverified_claims))
+        .sum()
+}
+
+/// Returns the earliest `lastVerificationTime` of all BackupRepositories in seconds since 1970; 0 if none has one.
+pub fn oldest_verification_seconds(state: &State) -> i64 {
+    let times = statuses(state).filter_map(|status| status.last_verification_time);
+    times.map(|time| time.seconds).min().unwrap_or(0)
+}
+
+/// The verifications that the stored operations record.
+#[derive(Default)]
+pub(super) struct Verifications<'a> {
+    /// The time of the last success in each repository.
+    last_ms: BTreeMap<&'a ObjectKey, i64>,
+    /// By repository, namespace and claim: the time of the last operation on the newest snapshot, and whether it verified the snapshot.
+    newest: BTreeMap<(&'a ObjectKey, &'a str, &'a str), (i64, bool)>,
+}
+
+impl<'a> Verifications<'a> {
+    pub(super) fn collect(state: &'a State) -> Self {
+        let mut all = Self::default();
+        for (key, stored) in queue::operations(state) {
+            let Some(status) =
+                volume_operations::status(stored).filter(|_| queue::phase(stored).is_finished())
+            else {
+                continue;
+            };
+            let backup = object::of::<VolumeBackup>(stored).and_then(|it| it.spec.as_ref());
+            let restore = object::of::<VolumeRestore>(stored).and_then(|it| it.spec.as_ref());
+            let (repository, claim, concerns_newest) = match (backup, restore) {
+                (Some(spec), _) => (
+                    &spec.repository,
+                    spec.claim_name.as_str(),
+                    queue::phase(stored) == Phase::Succeeded,
+                ),
+                (_, Some(spec)) if RestoreMode::from_spec(spec) == RestoreMode::Verify => {
+                    (&spec.repository, source_claim(spec), spec.snapshot.is_empty())
+                }
+                _ => continue,
+            };
+            let Ok(repository) = Repository::resolve(state, key.namespace(), repository) else {
+                continue;
+            };
+            let last = all.last_ms.entry(repository.key).or_default();
+            *last = millis(status.verification_time.as_ref()).max(*last);
+            if concerns_newest {
+                let newest = all
+                    .newest
+                    .entry((repository.key, key.namespace(), claim))
+                    .or_default();
+                *newest = (queue::finished_ms(stored), status.verification_time.is_some()).max(*newest);
+            }
+        }
+        all
+    }
+
+    /// Updates the status of a repository whose schedule selects `claims`.
+    pub(super) fn report(
+        &self,
+        repository: &'a ObjectKey,
+        claims: &[&'a ObjectKey],
+        status: &mut BackupRepositoryStatus,
+    ) {
+        let last_ms = self.last_ms.get(repository).copied().unwrap_or(0);
+        if last_ms > millis(status.last_verification_time.as_ref()) {
+            status.last_verification_time = Some(timestamp(last_ms));
+        }
+        let results = claims
+            .iter()
+            .filter_map(|&claim| self.newest.get(&(repository, claim.namespace(), claim.name())));
+        let unverified = results.filter(|(_, is_verified)| !is_verified).count();
+        status.unverified_claims = i32::try_from(unverified).unwrap_or(i32::MAX);
+    }
+}
+
+fn statuses(state: &State) -> impl Iterator<Item = &BackupRepositoryStatus> {
+    let stored = state.entries(Kind::BackupRepository, None, None);
+    stored.filter_map(|(_, record)| record.typed::<BackupRepository>()?.status.as_ref())
+}
