@@ -1,6 +1,7 @@
 //! `ctl rollout` and its subcommands. Only `pause` and `resume` are limited to Deployments.
 
 pub(crate) mod evidence;
+mod notes;
 
 use clap::Subcommand;
 use client::rollout::{self, Revision};
@@ -116,6 +117,9 @@ pub(crate) async fn run(args: RolloutArgs, cluster: &Cluster, out: &mut Output) 
                 .await
                 .map_err(|status| cluster.convert_status(status))?;
             pin_notices(&workload).iter().for_each(|notice| out.note(notice));
+            if let Some(note) = notes::describe_held_pods(&workload) {
+                out.note(note);
+            }
             out.line(format_args!("{} rolled back", target::display_key(&key)))
         }
         RolloutCommand::Promote { target } => control(&target, Action::Promote, cluster, out).await,
@@ -132,6 +136,16 @@ async fn control(
 ) -> Result<(), CtlError> {
     let key = parse_workload(arguments, cluster)?;
     rollout::control(cluster, &key, action).await?;
+    // The request has succeeded, and needs no permission to read the workload.
+    let note = match (action, cluster.get(key.clone()).await) {
+        (Action::Abort, _) => None,
+        (Action::Promote, Ok(workload)) => notes::describe_held_pods(&workload),
+        (Action::Retry, Ok(workload)) => notes::describe_new_rollout(&workload),
+        (_, Err(error)) => Some(format!("cannot check whether the rollout is paused: {error}")),
+    };
+    if let Some(note) = note {
+        out.note(note);
+    }
     let word = match action {
         Action::Promote => "promoted",
         Action::Abort => "aborted",
@@ -191,7 +205,12 @@ async fn wait_for_rollout(
 }
 
 async fn restart(key: &Key, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
-    apply::print_warnings(&[], &rollout::restart(cluster, key).await?, out);
+    let response = rollout::restart(cluster, key).await?;
+    apply::print_warnings(&[], &response, out);
+    let workload = response.results.first().and_then(|it| it.object.as_ref());
+    if let Some(note) = workload.and_then(notes::describe_new_rollout) {
+        out.note(note);
+    }
     out.line(format_args!("{} restarted", target::display_key(key)))
 }
 

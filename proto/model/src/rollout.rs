@@ -8,6 +8,8 @@ use crate::rules::Progress;
 
 /// The condition of a workload whose rollout has failed. Flux and Helm 4 read it (kubernetes-sigs/cli-utils, pkg/kstatus).
 pub const STALLED: &str = "Stalled";
+/// The number of trusted revisions in a status. The oldest one is dropped, and gets a canary again.
+const TRUSTED_MAX: usize = 16;
 
 /// The values of `status.rollout.phase`, which the schema describes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,16 +94,32 @@ impl Action {
     pub fn obstacle(self, status: &RolloutStatus) -> Option<&'static str> {
         let phase = Phase::from_status(status);
         match self {
+            Action::Promote if status.request == Action::Abort.as_str() => Some("is being aborted"),
             Action::Promote => (phase != Phase::Canary).then_some("has no canary to promote"),
             Action::Retry => (!phase.is_rollback()).then_some("has no rolled back revision to retry"),
             Action::Abort if !matches!(phase, Phase::Canary | Phase::Progressing | Phase::Verifying) => {
                 Some("has no rollout in progress")
+            }
+            Action::Abort if status.stable_revision == status.revision => {
+                Some("is already returning to its stable revision")
             }
             Action::Abort => status
                 .stable_revision
                 .is_empty()
                 .then_some("has no earlier healthy revision"),
         }
+    }
+}
+
+/// Lets a revision be rolled out without a canary, even if it has failed before.
+pub fn trust_revision(status: &mut RolloutStatus, revision: &str) {
+    for failure in &mut status.failures {
+        failure.retried |= failure.revision == revision;
+    }
+    let trusted = &mut status.trusted_revisions;
+    if !trusted.iter().any(|it| it == revision) {
+        trusted.push(revision.to_owned());
+        trusted.drain(..trusted.len().saturating_sub(TRUSTED_MAX));
     }
 }
 

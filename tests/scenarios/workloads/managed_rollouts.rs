@@ -160,12 +160,26 @@ fn canary_with_errors_is_aborted(app: &App) {
             1,
             &["revision 3 failed (Aborted)"],
         );
-        assert_output(&app.ctl(&["rollout", "retry"]), 0, &["retried"]);
+        let undo = || app.ctl(&["rollout", "undo", "--to-revision", "3"]);
+        assert_output(&undo(), 1, &["already has the template of revision 3"]);
+        assert_output(&app.ctl(&["rollout", "restart"]), 0, &["starts a canary"]);
+        app.wait_for_phase("Canary");
+        assert_output(&app.ctl(&["rollout", "pause"]), 0, &[]);
+        assert_output(&app.ctl(&["rollout", "abort"]), 0, &["aborted"]);
+        app.wait_for_phase("RolledBack");
+        assert_output(&app.ctl(&["rollout", "retry"]), 0, &["retried", "is paused"]);
+        assert_output(&app.ctl(&["rollout", "resume"]), 0, &[]);
         wait_for("an available canary", TIMEOUT, || {
             app.ctl(&["why"]).stdout.contains("1 of 1 pods").then_some(())
         });
         assert_output(&app.ctl(&["rollout", "promote"]), 0, &["promoted"]);
-        assert_output(&app.ctl(&["rollout", "status"]), 0, &["successfully rolled out"]);
+        // Revision 3 was aborted and never stable, but the user's choice needs no canary.
+        assert_output(&undo(), 0, &["rolled back"]);
+        assert_output(
+            &app.ctl(&["rollout", "status", "--timeout", "2m"]),
+            0,
+            &["successfully rolled out"],
+        );
     });
     assert!(
         !failures.is_empty() && failures.iter().all(|it| it.ends_with("canary")),

@@ -68,6 +68,13 @@ pub(super) fn is_on_lost_node(state: &State, pod: &PodRecord) -> bool {
     pod.is_bound() && !state.is_node_alive(&pod.node)
 }
 
+/// Whether the scheduler has found no node for a pod.
+pub(super) fn is_unschedulable(pod: &PodRecord) -> bool {
+    !pod.is_bound()
+        && conditions::get(&pod.status.decoded().conditions, "PodScheduled")
+            .is_some_and(|it| it.reason == "Unschedulable")
+}
+
 /// Returns the evidence if one of a pod's containers is in a crash loop.
 pub(super) fn crash_loop(key: &ObjectKey, pod: &PodRecord) -> Option<Finding> {
     // The last exit has not led to a restart yet.

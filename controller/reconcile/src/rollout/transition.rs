@@ -1,16 +1,19 @@
 //! The transitions between the phases of a managed rollout.
 
+mod canary;
+
 use model::display::age::format_duration;
-use model::rollout::{Action, Phase};
+use model::rollout::{Action, Phase, trust_revision};
 use proto::Timestamp;
-use proto::v1::{CanaryStatus, RolloutFailure, RolloutStatus};
+use proto::v1::{RolloutFailure, RolloutStatus};
 use state::event::PendingEvent;
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::record::{PodRecord, millis, timestamp};
+use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::pods::{self, Finding, is_on_lost_node, revision_pods};
-use super::{Decision, Observation, RevisionCounts, Target, can_roll_back, error_rate};
+use super::{Decision, Observation, RevisionCounts, Target, can_roll_back};
 
 /// The interval at which a watched rollout is checked. A container's restart triggers no reconcile.
 const CHECK_INTERVAL_MS: i64 = 1_000;
@@ -66,12 +69,17 @@ struct Rollout<'a> {
 impl<'a> Rollout<'a> {
     fn step(&mut self) {
         if self.status.revision != self.seen.revision {
+            // The user has been informed of the abort, so the revision must not become the stable one.
+            if self.status.request == Action::Abort.as_str() {
+                self.execute_request();
+            }
             self.switch_revision();
         }
         if self.find(&self.status.stable_revision).is_none() {
             self.forget_stable_revision();
         }
         self.number_revisions();
+        self.trust_stable_revision();
         self.execute_request();
         match self.phase() {
             Phase::Canary => self.run_canary(),
@@ -104,7 +112,27 @@ impl<'a> Rollout<'a> {
         }
         self.status.request.clear();
         self.number_revisions();
+        self.trust_stable_revision();
         self.start();
+    }
+
+    /// Records the stable revision, so that a later return to it needs no canary. Without any record, the older revisions date from
+    /// before the annotation or the upgrade, and count as stable unless they have failed.
+    fn trust_stable_revision(&mut self) {
+        let Some(stable) = self.find(&self.status.stable_revision) else {
+            return;
+        };
+        if self.seen.state.level() < ROLLOUTS_IN_STATUS {
+            return;
+        }
+        if self.status.trusted_revisions.is_empty() {
+            for older in self.seen.revisions.iter().filter(|it| it.number < stable.number) {
+                if self.rejection(older.name).is_none() {
+                    trust_revision(&mut self.status, older.name);
+                }
+            }
+        }
+        trust_revision(&mut self.status, stable.name);
     }
 
     /// Returns the earlier revision with the most available pods, if all its running pods are ready. It serves as the stable revision when
@@ -149,7 +177,9 @@ impl<'a> Rollout<'a> {
                 format!("Revision {number} has failed before; `ctl rollout retry` rolls it out again");
             self.events
                 .push(self.seen.subject.warning("RevisionRejected", message));
-        } else if self.seen.policy.canary.is_some() {
+        } else if self.seen.policy.canary.is_some()
+            && !self.status.trusted_revisions.contains(&self.status.revision)
+        {
             self.enter(Phase::Canary);
             self.record("CanaryStarted", format!("Started a canary of revision {number}"));
         } else {
@@ -182,44 +212,6 @@ impl<'a> Rollout<'a> {
                 self.start();
             }
         }
-    }
-
-    fn run_canary(&mut self) {
-        let Some(size) = self.seen.policy.canary else {
-            return self.promote("because its annotation was removed");
-        };
-        let (now, duration) = (self.now(), self.seen.policy.canary_seconds);
-        let replicas = size.resolve(self.seen.desired).min(self.seen.covered);
-        let available = self.target().available.min(replicas);
-        let is_running = !self.seen.is_paused && replicas > 0;
-        let is_available = is_running && available == replicas;
-        let canary = self.status.canary.get_or_insert_default();
-        (canary.replicas, canary.available_replicas) = (replicas, available);
-        let since = is_available.then(|| start_timer(&mut canary.available_since, now));
-        let promote_at = since
-            .zip(duration)
-            .map(|(since, seconds)| since.saturating_add(seconds * 1000));
-        (canary.available_since, canary.promote_at) = (since.map(timestamp), promote_at.map(timestamp));
-        if !is_running || is_available {
-            self.status.timer_start = None;
-        }
-        if !is_running || self.check_crash_loops() || self.check_error_rate() {
-            return;
-        }
-        match promote_at {
-            _ if !is_available => self.check_deadline(),
-            Some(time) if time <= now => self.promote("after its duration"),
-            _ => {}
-        }
-    }
-
-    fn promote(&mut self, cause: &str) {
-        self.enter(Phase::Progressing);
-        let message = format!(
-            "Promoted the canary of revision {} {cause}",
-            self.status.revision_number
-        );
-        self.record("CanaryPromoted", message);
     }
 
     fn run_update(&mut self) {
@@ -293,23 +285,6 @@ impl<'a> Rollout<'a> {
         true
     }
 
-    /// Fails the rollout if its canary has more errors than the stable pods, and returns whether it did.
-    fn check_error_rate(&mut self) -> bool {
-        let traffic = self.status.canary.as_ref().and_then(|canary| canary.traffic);
-        let Some(traffic) = traffic.filter(error_rate::is_canary_worse) else {
-            return false;
-        };
-        let mut pods = revision_pods(self.seen.state, self.seen.subject.key, self.seen.revision);
-        let ready = pods.find(|(_, pod)| pod.status.ready);
-        let finding = Finding {
-            pod: ready.map_or("", |(key, _)| key.name()).to_owned(),
-            container: String::new(),
-            message: error_rate::describe_traffic(&traffic),
-        };
-        self.fail("ErrorRate", finding);
-        true
-    }
-
     /// Fails the rollout if it has made no progress within its deadline.
     fn check_deadline(&mut self) {
         let (seen, target) = (self.seen, self.target());
@@ -343,9 +318,12 @@ impl<'a> Rollout<'a> {
         let message = format!("Revision {number} failed ({reason}): {}", finding.message);
         self.events
             .push(self.seen.subject.warning("RolloutFailed", message));
+        self.status
+            .trusted_revisions
+            .retain(|it| *it != self.status.revision);
         let failures = &mut self.status.failures;
         failures.push(RolloutFailure {
-            revision: self.seen.revision.to_owned(),
+            revision: self.status.revision.clone(),
             revision_number: number,
             time,
             reason: reason.to_owned(),
@@ -379,17 +357,6 @@ impl<'a> Rollout<'a> {
             Phase::RollingBack => failure(format!("rolling back to revision {stable}")),
             Phase::RolledBack => failure(format!("rolled back to revision {stable}")),
         }
-    }
-
-    fn describe_canary(&self, canary: CanaryStatus) -> String {
-        let promotion = match self.seen.policy.canary_seconds {
-            Some(seconds) => format!("it is promoted after {}", format_duration(seconds)),
-            None => "`ctl rollout promote` promotes it".to_owned(),
-        };
-        format!(
-            "canary of revision {}: {} of {} pods are available; {promotion}",
-            self.status.revision_number, canary.available_replicas, canary.replicas
-        )
     }
 
     /// Changes the phase, and resets the fields that belong to one phase.

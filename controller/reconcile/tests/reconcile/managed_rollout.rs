@@ -1,5 +1,7 @@
 //! Automatic rollback and canaries in a simulated cluster, for each kind of workload.
 
+mod commands;
+
 use model::annotations::rollout::{AUTO_ROLLBACK, CANARY, CANARY_DURATION, PROGRESS_DEADLINE};
 use model::rollout::{self, Action, Phase, STALLED};
 use model::rules::Progress;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use model::pod_spec::template_hash;
-use model::{Kind, object, rollout};
+use model::rollout::{self, Phase};
+use model::{Kind, object};
 use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{Key, Operation, Put, Transaction, Undo};
+use proto::state::v1::{Key, Operation, Put, SetStatus, Transaction, Undo};
 use proto::v1::object::Object as Any;
 use proto::v1::{Deployment, Object, PodTemplateSpec};
 use rpc::v1::RollbackRequest;
@@ -56,18 +57,30 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
     }
     let meta = object::meta(&object).clone();
     let revisions = revisions(state, &meta.uid);
+    // The template's revision is a canary or has failed, so the stable revision serves the clients.
+    let held = rollout::status(&object).filter(|it| {
+        let phase = Phase::from_status(it);
+        matches!(phase, Phase::Canary | Phase::Failed) || phase.is_rollback()
+    });
     let wanted = match revision {
         0 => {
             // A revision that was rolled back automatically would be rejected again.
             let failures = rollout::status(&object).map_or(&[][..], |status| &status.failures);
             let is_rejected = |name: &str| failures.iter().any(|it| it.revision == name && !it.retried);
             let mut earlier = revisions.iter().rev().skip(1);
-            earlier.find(|(_, (name, _))| !is_rejected(name)).ok_or_else(|| {
-                reject(
-                    Reason::NotFound,
-                    format!("{subject} has no revision before the current one"),
-                )
-            })?
+            let stable = held.and_then(|it| {
+                revisions
+                    .iter()
+                    .find(|(_, (name, _))| *name == it.stable_revision)
+            });
+            stable
+                .or_else(|| earlier.find(|(_, (name, _))| !is_rejected(name)))
+                .ok_or_else(|| {
+                    reject(
+                        Reason::NotFound,
+                        format!("{subject} has no revision before the current one"),
+                    )
+                })?
         }
         wanted => revisions.get_key_value(&u64::from(wanted)).ok_or_else(|| {
             let available: Vec<String> = revisions.keys().map(u64::to_string).collect();
@@ -81,6 +94,13 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
             )
         })?,
     };
+    if let Some(status) = held.filter(|it| it.revision == wanted.1.0) {
+        let message = format!(
+            "{subject} already has the template of revision {}: {}",
+            wanted.0, status.message
+        );
+        return Err(reject(Reason::Invalid, message));
+    }
     let template = without_template_hash(&wanted.1.1);
     let live = object.clone();
     let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
@@ -109,10 +129,28 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
         transaction.operations.push(Operation {
             operation: Some(operation),
         });
+        transaction
+            .operations
+            .extend(trust_operation(state, live, &wanted.1.0));
     }
     Ok(Change {
         transaction,
         unchanged_objects: vec![object],
+    })
+}
+
+/// Returns the operation that exempts the restored revision from a canary and from an earlier rejection.
+fn trust_operation(state: &State, mut workload: Object, revision: &str) -> Option<Operation> {
+    if state.level() < schema_level::ROLLOUTS_IN_STATUS {
+        return None;
+    }
+    rollout::trust_revision(rollout::status_mut(&mut workload)?.as_mut()?, revision);
+    let write = SetStatus {
+        object: Some(rollout::status_update(&workload)),
+        remove_conditions: Vec::new(),
+    };
+    Some(Operation {
+        operation: Some(Op::SetStatus(Box::new(write))),
     })
 }
 

@@ -12,7 +12,7 @@ impl DeploymentSync<'_> {
     pub(super) fn managed_rollout<'r>(
         &mut self,
         policy: RolloutPolicy,
-        old: &mut [Revision<'r>],
+        old: &mut Vec<Revision<'r>>,
         current: &mut Option<Revision<'r>>,
         template: &PodTemplateSpec,
     ) -> Option<String> {
@@ -20,8 +20,11 @@ impl DeploymentSync<'_> {
         let next_number = newest.saturating_add(1);
         let Some(revision) = current else {
             if self.spec.paused {
-                self.rollout_status = self.deployment.status.as_ref().and_then(|it| it.rollout.clone());
-                return self.rollout(old, current, template);
+                if !self.roll_back_while_paused(policy, old) {
+                    return self.rollout(old, current, template);
+                }
+                self.commit_all(old, None, newest);
+                return None;
             }
             // The ReplicaSet starts empty, because the revision may be rejected or begin with a canary.
             let name = self.start_revision(template, 0, newest);
@@ -39,13 +42,30 @@ impl DeploymentSync<'_> {
         };
         match self.advance(policy, old, counts) {
             Target::Template => return self.rollout(old, current, template),
-            _ if self.spec.paused => return self.rollout(old, current, template),
+            // A pause stops a rollout, but not its rollback.
+            Target::Canary(_) if self.spec.paused => return self.rollout(old, current, template),
             Target::Hold => {}
             Target::Canary(replicas) => self.scale_beside_stable(old, revision, replicas),
             Target::Stable => self.scale_beside_stable(old, revision, 0),
         }
         self.commit_all(old, current.as_ref(), newest);
         None
+    }
+
+    /// Continues the last rollout of a paused Deployment whose template has no ReplicaSet yet. Returns whether it is a rollback.
+    fn roll_back_while_paused(&mut self, policy: RolloutPolicy, all: &mut Vec<Revision>) -> bool {
+        self.rollout_status = self.deployment.status.as_ref().and_then(|it| it.rollout.clone());
+        let name = self.rollout_status.as_ref().map(|it| it.revision.as_str());
+        let Some(place) = all.iter().position(|it| Some(it.key.name()) == name) else {
+            return false;
+        };
+        let mut last = all.remove(place);
+        let is_rollback = self.advance(policy, all, counts(&last)) == Target::Stable;
+        if is_rollback {
+            self.scale_beside_stable(all, &mut last, 0);
+        }
+        all.insert(place, last);
+        is_rollback
     }
 
     /// Decides the phase, and stores its status for [`DeploymentSync::update_status`].
@@ -82,10 +102,14 @@ impl DeploymentSync<'_> {
     }
 
     /// Moves towards `replicas` pods of the current revision and none of other unstable ones, within the strategy's bounds. The stable
-    /// revision keeps as many pods as `maxSurge` allows, so that an abort needs few new ones.
+    /// revision keeps as many pods as `maxSurge` and the capacity allow, so that an abort needs few new ones.
     fn scale_beside_stable<'r>(&self, old: &mut [Revision<'r>], current: &mut Revision<'r>, replicas: i32) {
         let mut bounds = RolloutBounds::from_spec(self.spec);
-        let stable_replicas = bounds.desired.min(bounds.max_pods - replicas);
+        let canary = self.rollout_status.as_ref().and_then(|it| it.canary);
+        let stable_replicas = match canary.is_some_and(|it| it.replaces_stable_pods) {
+            true => bounds.desired - replicas,
+            false => bounds.desired.min(bounds.max_pods - replicas),
+        };
         let available = sum(old, |it| it.available()).saturating_add(current.available());
         let mut held = sum(old, |it| it.surge_count()).saturating_add(current.surge_count());
         let goal = |it: &Revision| if self.is_stable(it) { stable_replicas } else { 0 };

@@ -1,0 +1,96 @@
+//! The canary phase: the canary's size, its judgement and its promotion.
+
+use model::Kind;
+use model::display::age::format_duration;
+use model::rollout::Phase;
+use proto::v1::CanaryStatus;
+use state::fields::conditions;
+use state::record::timestamp;
+use state::schema_level::ROLLOUTS_IN_STATUS;
+
+use super::{Rollout, start_timer};
+use crate::rollout::error_rate;
+use crate::rollout::pods::{Finding, is_unschedulable, revision_pods};
+
+impl Rollout<'_> {
+    pub(super) fn run_canary(&mut self) {
+        let Some(size) = self.seen.policy.canary else {
+            return self.promote("because its annotation was removed");
+        };
+        let (now, duration) = (self.now(), self.seen.policy.canary_seconds);
+        let replicas = size.resolve(self.seen.desired).min(self.seen.covered);
+        let available = self.target().available.min(replicas);
+        let is_running = !self.seen.is_paused && replicas > 0;
+        let is_available = is_running && available == replicas;
+        let lacks_capacity = !is_available && self.lacks_capacity();
+        let canary = self.status.canary.get_or_insert_default();
+        // The flag stays set, or the stable revision would compete for the freed capacity again.
+        canary.replaces_stable_pods |= lacks_capacity;
+        (canary.replicas, canary.available_replicas) = (replicas, available);
+        let since = is_available.then(|| start_timer(&mut canary.available_since, now));
+        let promote_at = since
+            .zip(duration)
+            .map(|(since, seconds)| since.saturating_add(seconds * 1000));
+        (canary.available_since, canary.promote_at) = (since.map(timestamp), promote_at.map(timestamp));
+        if !is_running || is_available {
+            self.status.timer_start = None;
+        }
+        if !is_running || self.check_crash_loops() || self.check_error_rate() {
+            return;
+        }
+        match promote_at {
+            _ if !is_available => self.check_deadline(),
+            Some(time) if time <= now => self.promote("after its duration"),
+            _ => {}
+        }
+    }
+
+    pub(super) fn promote(&mut self, cause: &str) {
+        self.enter(Phase::Progressing);
+        let message = format!(
+            "Promoted the canary of revision {} {cause}",
+            self.status.revision_number
+        );
+        self.record("CanaryPromoted", message);
+    }
+
+    /// Fails the rollout if its canary has more errors than the stable pods, and returns whether it did.
+    fn check_error_rate(&mut self) -> bool {
+        let traffic = self.status.canary.as_ref().and_then(|canary| canary.traffic);
+        let Some(traffic) = traffic.filter(error_rate::is_canary_worse) else {
+            return false;
+        };
+        let mut pods = revision_pods(self.seen.state, self.seen.subject.key, self.seen.revision);
+        let ready = pods.find(|(_, pod)| pod.status.ready);
+        let finding = Finding {
+            pod: ready.map_or("", |(key, _)| key.name()).to_owned(),
+            container: String::new(),
+            message: error_rate::describe_traffic(&traffic),
+        };
+        self.fail("ErrorRate", finding);
+        true
+    }
+
+    pub(super) fn describe_canary(&self, canary: CanaryStatus) -> String {
+        let promotion = match self.seen.policy.canary_seconds {
+            Some(seconds) => format!("it is promoted after {}", format_duration(seconds)),
+            None => "`ctl rollout promote` promotes it".to_owned(),
+        };
+        format!(
+            "canary of revision {}: {} of {} pods are available; {promotion}",
+            self.status.revision_number, canary.available_replicas, canary.replicas
+        )
+    }
+
+    /// Whether the nodes or a quota have no capacity for a Deployment's additional pods.
+    fn lacks_capacity(&self) -> bool {
+        let seen = self.seen;
+        let failure = conditions::get(seen.conditions, "ReplicaFailure");
+        seen.subject.key.kind == Kind::Deployment
+            && seen.state.level() >= ROLLOUTS_IN_STATUS
+            && (failure.is_some_and(|it| it.message.contains("exceeded quota"))
+                || self
+                    .unready_pods(seen.revision)
+                    .any(|(_, pod)| is_unschedulable(pod)))
+    }
+}
