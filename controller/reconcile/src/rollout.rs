@@ -25,7 +25,7 @@ use state::fields::conditions;
 use state::record::timestamp;
 use state::schema_level::MANAGED_ROLLOUTS;
 
-pub use error_rate::{describe_traffic, is_canary_worse};
+pub use error_rate::{Verdict, describe_traffic, judge_canary};
 pub use pods::revision_pods;
 pub(crate) use transition::advance;
 

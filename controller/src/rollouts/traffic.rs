@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use proto::Timestamp;
 use proto::v1::{CanaryTraffic, RolloutStatus};
-use reconcile::rollout::{is_canary_worse, revision_pods};
+use reconcile::rollout::{Verdict, judge_canary, revision_pods};
 use rpc::v1::carry_up::Frame;
 use rpc::v1::{CanaryEndpoints, CanaryTrafficRequest, open};
 use state::State;
@@ -24,7 +24,7 @@ use super::{EvidenceCollector, Workloads, stored_status};
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The interval grows with the cluster, so that the leader opens at most 50 calls per second.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(20);
-/// Counts that do not abort a canary are only informative, and are stored at most this often.
+/// Counts that do not change the verdict on a canary are only informative, and are stored at most this often.
 const WRITE_INTERVAL: Duration = Duration::from_secs(10);
 /// The time limit for one node, which reads only its memory.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,10 +62,8 @@ impl EvidenceCollector {
             let sums = self.sum_traffic(nodes, &canaries).await;
             let is_write_due = next_write <= Instant::now();
             for (canary, traffic) in canaries.iter().zip(sums) {
-                if is_write_due || is_canary_worse(&traffic) {
-                    self.update_status(&canary.key, &|status| canary.store(status, traffic))
-                        .await;
-                }
+                self.update_status(&canary.key, &|status| canary.store(status, traffic, is_write_due))
+                    .await;
             }
             if is_write_due {
                 next_write = Instant::now() + WRITE_INTERVAL;
@@ -143,13 +141,21 @@ impl Canary {
         })
     }
 
-    /// Returns whether the status has changed.
-    fn store(&self, status: &mut RolloutStatus, traffic: CanaryTraffic) -> bool {
+    /// Sets the counts, and returns whether the status should be written.
+    fn store(&self, status: &mut RolloutStatus, traffic: CanaryTraffic, is_write_due: bool) -> bool {
         let canary = status
             .canary
             .as_mut()
             .filter(|_| status.start_time == self.start_time);
-        canary.is_some_and(|canary| canary.traffic.replace(traffic).unwrap_or_default() != traffic)
+        let Some(canary) = canary else { return false };
+        let stored = canary.traffic.replace(traffic).unwrap_or_default();
+        match (judge_canary(&stored), judge_canary(&traffic)) {
+            // Fewer errors mean that a node's counts are missing, which must not clear a canary.
+            (Verdict::Suspect | Verdict::Worse, Verdict::Acceptable | Verdict::Silent) => {
+                traffic.canary_errors >= stored.canary_errors
+            }
+            (before, now) => before != now || (is_write_due && stored != traffic),
+        }
     }
 }
 

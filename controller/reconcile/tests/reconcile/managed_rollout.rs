@@ -12,7 +12,7 @@ use proto::v1::{
     CanaryTraffic, ContainerState, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus,
     Deployment, Object, PodStatus, RolloutStatus,
 };
-use reconcile::rollout::is_canary_worse;
+use reconcile::rollout::{Verdict, judge_canary};
 use state::SCHEMA_LEVEL;
 
 use crate::daemon_set::daemon_set_variant;
@@ -443,7 +443,7 @@ fn aborted_canaries(canary_per_mille: u64, stable_per_mille: u64) -> usize {
         (1..=200).any(|round| {
             canary += (0..5).map(|_| fails(canary_per_mille)).sum::<i64>();
             stable += (0..15).map(|_| fails(stable_per_mille)).sum::<i64>();
-            is_canary_worse(&traffic([5 * round, canary, 15 * round, stable]))
+            judge_canary(&traffic([5 * round, canary, 15 * round, stable])) == Verdict::Worse
         })
     };
     (0..200).filter(|_| is_aborted()).count()
@@ -465,8 +465,28 @@ fn error_rates_abort_a_canary_only_if_they_differ() {
             "{canary} and {stable} per mille"
         );
     }
-    assert!(
-        !is_canary_worse(&traffic([19, 19, 1000, 0])),
-        "the sample is too small"
-    );
+}
+
+#[test]
+fn canary_with_few_completed_requests_is_not_promoted_in_doubt() {
+    // The counts, and the phases shortly after the duration and after all waits.
+    for (counts, early, late) in [
+        ([0, 0, 0, 0], "Complete", "Complete"),
+        ([30, 1, 90, 0], "Complete", "Complete"),
+        ([30, 30, 90, 90], "Complete", "Complete"),
+        ([0, 0, 2, 0], "Canary", "Complete"),
+        ([1, 1, 2, 0], "Canary", "RolledBack"),
+        ([30, 4, 90, 0], "Canary", "RolledBack"),
+        ([6, 6, 18, 0], "RolledBack", "RolledBack"),
+        ([20, 20, 0, 0], "RolledBack", "RolledBack"),
+    ] {
+        let mut workload = Workload::running(Kind::Deployment, &[(CANARY, "1"), (CANARY_DURATION, "5s")]);
+        workload.apply(NEXT);
+        workload.run_until(Phase::Canary);
+        workload.change_status(|it| it.canary.as_mut().unwrap().traffic = Some(traffic(counts)));
+        for (seconds, phase) in [(25, early), (70, late)] {
+            workload.run_for(seconds);
+            assert_eq!(workload.status().phase, phase, "{counts:?}");
+        }
+    }
 }

@@ -3,14 +3,17 @@
 use model::Kind;
 use model::display::age::format_duration;
 use model::rollout::Phase;
-use proto::v1::CanaryStatus;
+use proto::v1::{CanaryStatus, CanaryTraffic};
 use state::fields::conditions;
-use state::record::timestamp;
+use state::record::{millis, timestamp};
 use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::{Rollout, start_timer};
-use crate::rollout::error_rate;
+use crate::rollout::error_rate::{Verdict, describe_traffic, judge_canary};
 use crate::rollout::pods::{Finding, is_unschedulable, revision_pods};
+
+/// How long the promotion of a canary without a completed request is postponed. The proxy's default read timeout is 60 seconds.
+const SILENCE_WAIT_MS: i64 = 70_000;
 
 impl Rollout<'_> {
     pub(super) fn run_canary(&mut self) {
@@ -35,13 +38,22 @@ impl Rollout<'_> {
         if !is_running || is_available {
             self.status.timer_start = None;
         }
-        if !is_running || self.check_crash_loops() || self.check_error_rate() {
+        if !is_running || self.check_crash_loops() {
             return;
         }
-        match promote_at {
+        let traffic = self.status.canary.and_then(|it| it.traffic).unwrap_or_default();
+        let is_overdue_by = |wait: i64| promote_at.is_some_and(|time| time.saturating_add(wait) <= now);
+        match judge_canary(&traffic) {
+            Verdict::Worse => self.fail_with_errors(&traffic),
             _ if !is_available => self.check_deadline(),
-            Some(time) if time <= now => self.promote("after its duration"),
-            _ => {}
+            Verdict::Suspect if is_overdue_by(self.seen.deadline_seconds.saturating_mul(1000)) => {
+                self.fail_with_errors(&traffic)
+            }
+            Verdict::Silent if is_overdue_by(SILENCE_WAIT_MS) => {
+                self.promote("after its duration, although it received no request")
+            }
+            Verdict::Acceptable if is_overdue_by(0) => self.promote("after its duration"),
+            Verdict::Suspect | Verdict::Silent | Verdict::Acceptable => {}
         }
     }
 
@@ -54,25 +66,23 @@ impl Rollout<'_> {
         self.record("CanaryPromoted", message);
     }
 
-    /// Fails the rollout if its canary has more errors than the stable pods, and returns whether it did.
-    fn check_error_rate(&mut self) -> bool {
-        let traffic = self.status.canary.as_ref().and_then(|canary| canary.traffic);
-        let Some(traffic) = traffic.filter(error_rate::is_canary_worse) else {
-            return false;
-        };
+    fn fail_with_errors(&mut self, traffic: &CanaryTraffic) {
         let mut pods = revision_pods(self.seen.state, self.seen.subject.key, self.seen.revision);
         let ready = pods.find(|(_, pod)| pod.status.ready);
         let finding = Finding {
             pod: ready.map_or("", |(key, _)| key.name()).to_owned(),
             container: String::new(),
-            message: error_rate::describe_traffic(&traffic),
+            message: describe_traffic(traffic),
         };
         self.fail("ErrorRate", finding);
-        true
     }
 
     pub(super) fn describe_canary(&self, canary: CanaryStatus) -> String {
+        let is_overdue = canary
+            .promote_at
+            .is_some_and(|time| millis(Some(&time)) <= self.now());
         let promotion = match self.seen.policy.canary_seconds {
+            _ if is_overdue => "its promotion is postponed until more of its requests succeed".to_owned(),
             Some(seconds) => format!("it is promoted after {}", format_duration(seconds)),
             None => "`ctl rollout promote` promotes it".to_owned(),
         };
