@@ -13,12 +13,13 @@
 
 mod error_rate;
 mod pods;
+mod templates;
 mod transition;
 
 use model::annotations::rollout::RolloutPolicy;
 use model::rollout::{Phase, STALLED};
 use model::status::conditions::is_built_in;
-use proto::v1::{Condition, ObjectMeta, RolloutStatus};
+use proto::v1::{Condition, ObjectMeta, PodTemplateSpec, RolloutStatus};
 use state::State;
 use state::event::{EventSubject, PendingEvent};
 use state::fields::conditions;
@@ -27,6 +28,7 @@ use state::schema_level::MANAGED_ROLLOUTS;
 
 pub use error_rate::{Verdict, describe_traffic, judge_canary};
 pub use pods::revision_pods;
+pub(crate) use templates::{differ_only_in_versions, find_template, revision_template};
 pub(crate) use transition::advance;
 
 /// The default progress deadline, as in Kubernetes.
@@ -52,6 +54,8 @@ pub(crate) struct Observation<'a> {
     pub(crate) deadline_seconds: i64,
     /// The name of the template's revision.
     pub(crate) revision: &'a str,
+    /// The template of that revision, which may not be stored yet.
+    pub(crate) template: &'a PodTemplateSpec,
     pub(crate) revisions: Vec<RevisionCounts<'a>>,
     /// The desired number of pods.
     pub(crate) desired: i32,
@@ -66,6 +70,8 @@ pub(crate) struct Observation<'a> {
 pub(crate) struct Decision {
     pub(crate) status: Box<RolloutStatus>,
     pub(crate) target: Target,
+    /// A template that the controller must store as a revision without pods.
+    pub(crate) missing_revision: Option<PodTemplateSpec>,
     /// The events to record with the status.
     pub(crate) events: Vec<PendingEvent>,
     pub(crate) requeue_at: Option<i64>,
@@ -104,6 +110,11 @@ pub(crate) fn has_failed(status: &RolloutStatus) -> bool {
 /// Whether the rollout has a revision to return to.
 pub(crate) fn can_roll_back(status: &RolloutStatus) -> bool {
     !status.stable_revision.is_empty() && status.stable_revision != status.revision
+}
+
+/// Returns the revisions that must outlive the history limit.
+pub(crate) fn retained_revisions(status: &RolloutStatus) -> [&str; 2] {
+    [&status.stable_revision, &status.fallback_revision]
 }
 
 /// Adds or removes the condition `Stalled` in `list`, which contains the stored one. `before` and `after` are the rollout's stored and new

@@ -29,6 +29,8 @@ pub const VERSIONS_ANNOTATION: &str = "bulkhead.io/config-versions";
 pub const SOURCE_ANNOTATION: &str = "bulkhead.io/copy-of";
 /// The version of an optional source that does not exist. It has no copy, so its pods do not see a source that is created later.
 pub const ABSENT: &str = "absent";
+/// The prefix of a version that has no copy, so that its pods use the shared object. A resource version follows.
+pub const SHARED_PREFIX: &str = "shared-";
 /// Most sources of one workload. With the longest names they fill a third of the limit of a status.
 pub const SOURCES_MAX: usize = 64;
 /// Separates the source's name from the version in the name of a copy.
@@ -242,7 +244,7 @@ pub fn use_copies(template: &mut PodTemplateSpec) {
             kind,
             name: name.clone(),
         };
-        if let Some(version) = versions.get(&source) {
+        if let Some(version) = versions.get(&source).filter(|it| !is_shared(it)) {
             *name = source.copy_name(version);
         }
     });
@@ -266,6 +268,7 @@ pub fn pin_notices(object: &Object) -> Vec<String> {
     let pinned =
         pinned.filter(|(source, version)| latest.get(source).is_none_or(|it| it.latest_version != *version));
     pinned
+        .filter(|(_, version)| !is_shared(version))
         .map(|(source, version)| pin_notice(&source, &version))
         .collect()
 }
@@ -300,9 +303,16 @@ pub(crate) fn progress(object: &Object) -> Option<Progress> {
     )))
 }
 
+/// Whether the pods of a version use the shared object.
+pub fn is_shared(version: &str) -> bool {
+    version
+        .strip_prefix(SHARED_PREFIX)
+        .is_some_and(|number| number.parse::<u64>().is_ok())
+}
+
 fn is_version(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-    text == ABSENT || (text.len() == SUFFIX_LEN && text.bytes().all(is_allowed))
+    text == ABSENT || is_shared(text) || (text.len() == SUFFIX_LEN && text.bytes().all(is_allowed))
 }
 
 /// Receives the kind, the name and the `optional` field of a reference.

@@ -10,15 +10,16 @@
 //! 5. Delete the copies that nothing uses.
 
 mod copies;
+mod secrets;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::config_rollout::{self, Need, Source, Versions, Workload};
-use model::object;
+use model::{object, rollout};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
-use proto::v1::{ConfigRolloutStatus, ControllerRevision, Object, PodTemplateSpec};
+use proto::v1::{ConfigRolloutStatus, Object, PodTemplateSpec};
 use state::event::{EventSubject, PendingEvent};
 use state::key::ObjectKey;
 use state::record::{Record, millis};
@@ -26,6 +27,7 @@ use state::schema_level::CONFIG_ROLLOUTS;
 
 use self::copies::Copies;
 use super::{ReconcileContext, ReconcileResult, expect_version, set_status};
+use crate::rollout::revision_template;
 
 /// Time from the first change of a source to its rollout. kubectl and Helm write one object at a time, and without this wait an upgrade
 /// would leave a revision with the new values and the old image. Later changes do not extend it, because the workload's own controller
@@ -57,7 +59,7 @@ struct ConfigSync<'a> {
     object: &'a Object,
     workload: Workload<'a>,
     /// The templates of the workload's ReplicaSets or ControllerRevisions.
-    revisions: Vec<&'a PodTemplateSpec>,
+    revisions: Vec<PodTemplateSpec>,
     copies: Copies<'a>,
 }
 
@@ -98,27 +100,38 @@ impl<'a> ConfigSync<'a> {
         if result.requeue_at.is_some() {
             return result;
         }
-        let in_revisions = self.revisions.iter().copied().flat_map(config_rollout::versions);
+        let in_revisions = self.revisions.iter().flat_map(config_rollout::versions);
         let mut used: BTreeSet<(Source, String)> = in_revisions.collect();
         self.copies.adopt(&mut result, &used);
         if !result.steps.is_empty() {
             return result;
         }
-        let (sources, mut message) = self.sources();
-        let (mut latest, missing) = self.latest_versions(&sources);
+        let (own_sources, mut message) = self.sources();
+        let sources = self.with_stable_secrets(&own_sources);
+        let (mut latest, mut missing) = self.latest_versions(&sources);
+        let mut events = self.copy_or_share_secrets(&mut result, &mut latest, &mut missing);
+        if !result.steps.is_empty() {
+            return result;
+        }
         if !missing.is_empty() {
-            let Err(rejection) = self.copies.create(&mut result, missing) else {
+            let Err(rejection) = self.copies.create(&mut result, missing.into_values().collect()) else {
                 return result;
             };
-            // No source advances, because the new values of the others may depend on the rejected one.
-            latest = self.recorded_latest_versions();
+            // Only Secrets advance, because the new values of other ConfigMaps may depend on the rejected one.
+            latest.retain(|source, _| self.must_advance(source));
+            for (source, version) in self.recorded_latest_versions() {
+                latest.entry(source).or_insert(version);
+            }
             message = format!(
                 "cannot copy its configuration: {rejection}; raise the quota or lower revisionHistoryLimit"
             );
             result.is_quota_blocked = true;
         }
-        let selection = versions::select(self, &sources, &latest);
-        let mut events = selection.events;
+        let mut selection = versions::select(self, &sources, &latest);
+        selection
+            .current
+            .retain(|source, _| own_sources.contains_key(source));
+        events.extend(selection.events);
         if !message.is_empty() && self.workload.status.is_none_or(|it| it.message != message) {
             events.push(self.subject().warning("FailedConfigCopy", message.clone()));
         }
@@ -165,22 +178,31 @@ impl<'a> ConfigSync<'a> {
     }
 
     /// Returns the version that holds each source's values, and the copies to create for the sources that have none.
-    fn latest_versions(&self, sources: &BTreeMap<Source, Need>) -> (Versions, Vec<Object>) {
+    fn latest_versions(&self, sources: &BTreeMap<Source, Need>) -> (Versions, BTreeMap<Source, Object>) {
         let recorded = self.recorded_latest_versions();
-        let (mut latest, mut missing) = (Versions::new(), Vec::new());
+        let (mut latest, mut missing) = (Versions::new(), BTreeMap::new());
         for (source, need) in sources {
             let recorded = recorded.get(source).map(String::as_str);
             let version = match (self.copies.stored(source.kind, &source.name), need) {
+                // A copy would only restart the pods once more.
+                (Some(_), _)
+                    if recorded.is_some_and(config_rollout::is_shared)
+                        && self.entry(source).is_some_and(|it| !it.changed) =>
+                {
+                    recorded
+                }
                 (Some(shared), _) => {
                     let found = self.copies.find_equal(source, shared, recorded);
                     if found.is_none() {
-                        missing.push(self.copies.build(source, shared));
+                        missing.insert(source.clone(), self.copies.build(source, shared));
                     }
                     found
                 }
                 (None, Need::Optional) => Some(config_rollout::ABSENT),
                 // No pod could start without a required source, so its deletion changes nothing.
-                (None, Need::Required) => recorded.filter(|version| self.copies.contains(source, version)),
+                (None, Need::Required) => recorded.filter(|version| {
+                    config_rollout::is_shared(version) || self.copies.contains(source, version)
+                }),
             };
             latest.extend(version.map(|version| (source.clone(), version.to_owned())));
         }
@@ -210,6 +232,9 @@ impl<'a> ConfigSync<'a> {
                 .uid
                 .clone_from(&self.workload.meta.uid);
             object::copy_status(&mut object, self.object);
+            if let Some(Some(managed)) = rollout::status_mut(&mut object) {
+                managed.rotated_versions = self.rotated_versions(managed, status.as_ref());
+            }
             config_rollout::set_status(&mut object, status);
             operations.push(set_status(object, Vec::new()));
         }
@@ -226,18 +251,5 @@ impl<'a> ConfigSync<'a> {
             version: &self.workload.meta.resource_version,
             now: self.view.now,
         }
-    }
-}
-
-/// Returns the template of a ReplicaSet or ControllerRevision.
-fn revision_template(record: &Record) -> Option<&PodTemplateSpec> {
-    match record.replica_set() {
-        Some(set) => set.spec.as_ref()?.template.as_ref(),
-        None => record
-            .typed::<ControllerRevision>()?
-            .data
-            .as_ref()?
-            .template
-            .as_ref(),
     }
 }

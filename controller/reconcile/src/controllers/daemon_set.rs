@@ -88,9 +88,11 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
             canary_nodes: BTreeSet::new(),
         };
         let decision = turn.advance_rollout(&mut result, &revisions);
-        let stable = decision
-            .as_ref()
-            .and_then(|it| revisions.find(&it.status.stable_revision));
+        revisions.create_missing(&owner, &mut result, decision.as_ref());
+        let kept = decision
+            .iter()
+            .flat_map(|it| rollout::retained_revisions(&it.status));
+        let kept: Vec<&str> = kept.filter_map(|name| revisions.find(name)).collect();
         turn.run(&mut result, decision);
         let used = LazyCell::new(|| {
             pods(view.state, &meta.uid)
@@ -98,7 +100,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
                 .collect::<BTreeSet<_>>()
         });
         revisions.prune_history(&owner, &mut result, |name| {
-            stable == Some(name) || used.contains(&Some(revision_hash(name)))
+            kept.contains(&name) || used.contains(&Some(revision_hash(name)))
         });
     }
     result
@@ -570,6 +572,7 @@ impl<'a> DaemonSetSync<'a> {
         if self.set.status.as_ref() == Some(&status) {
             return;
         }
+        let events = events.or_else(|| status.config.as_ref().map(|_| Vec::new()));
         let metadata = ObjectMeta {
             uid: self.meta.uid.clone(),
             name: self.meta.name.clone(),

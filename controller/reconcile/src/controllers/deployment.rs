@@ -407,7 +407,7 @@ impl<'a> DeploymentSync<'a> {
         let mut idle: Vec<&Revision> = old
             .iter()
             .filter(|old| old.current_replicas == 0 && old.target_replicas == 0 && old.counts.running == 0)
-            .filter(|old| !self.is_stable(old))
+            .filter(|old| !self.is_retained(old))
             .collect();
         idle.sort_by_key(|old| old.number());
         let surplus = idle.len().saturating_sub(usize::try_from(limit).unwrap_or(0));

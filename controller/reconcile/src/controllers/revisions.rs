@@ -17,7 +17,7 @@ use state::schema_level::OTHER_CONTROLLERS;
 
 use super::replica_set::controller_reference;
 use super::{ReconcileContext, ReconcileResult, delete, expect_absent, expect_version, set_status};
-use crate::rollout::RevisionCounts;
+use crate::rollout::{Decision, RevisionCounts};
 
 /// The user's note on the cause of a change. The revision keeps it for `rollout history`.
 const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
@@ -41,6 +41,8 @@ pub(super) struct Revisions<'a> {
     all: Vec<(&'a ObjectKey, &'a ControllerRevision)>,
     /// The name of the revision that all pods should have.
     pub(super) update: &'a str,
+    /// The template of that revision.
+    pub(super) template: &'a PodTemplateSpec,
     /// The name of the last revision that all pods had.
     pub(super) current: &'a str,
 }
@@ -106,8 +108,29 @@ impl<'a> Revisions<'a> {
         Some(Revisions {
             current: current.map_or(update, |(key, _)| key.name()),
             update,
+            template,
             all,
         })
+    }
+
+    /// Stores the revision that a managed rollout lacks, if any.
+    pub(super) fn create_missing(
+        &self,
+        owner: &RevisionOwner,
+        result: &mut ReconcileResult,
+        decision: Option<&Decision>,
+    ) {
+        // A pending renumbering of the template's revision takes the next number.
+        if let Some(template) = decision.and_then(|it| it.missing_revision.as_ref())
+            && let Some((key, newest)) = self.all.last()
+        {
+            let step = if key.name() == self.update { 1 } else { 2 };
+            create_revision(
+                &RevisionOwner { template, ..*owner },
+                result,
+                newest.revision.saturating_add(step),
+            );
+        }
     }
 
     /// Returns the name if such a revision exists.
@@ -158,8 +181,8 @@ impl<'a> Revisions<'a> {
     }
 }
 
-/// Adds the step that writes the status of a StatefulSet or DaemonSet. `rollout_events` is `None` unless the rollout is managed. Users and
-/// the evidence collector also write the status of a managed rollout, so that step needs a precondition.
+/// Adds the step that writes the status of a StatefulSet or DaemonSet. `rollout_events` is `None` unless the status has `rollout` or
+/// `config`. Users, the evidence collector and changes of Secrets also write these fields, so that step needs a precondition.
 pub(super) fn write_status(
     result: &mut ReconcileResult,
     subject: EventSubject,

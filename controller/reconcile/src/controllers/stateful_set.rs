@@ -108,6 +108,7 @@ impl StatefulSetSync<'_> {
         let split = decision
             .as_ref()
             .and_then(|it| managed::split_revisions(it, &rules, &mut observed, &pods, &revisions));
+        self.unblock_rotation(&rules, &mut observed, &pods);
         revisions.current = split.map_or(revisions.current, |split| split.lower);
         result.requeue(decision.as_ref().and_then(|it| it.requeue_at));
         let next = match decision.as_ref().map(|it| it.target) {
@@ -125,7 +126,10 @@ impl StatefulSetSync<'_> {
             .partition(|ordinal| !is_on_delete(self.spec) && *ordinal < first_updated);
         self.create(result, &old, revisions.current);
         self.create(result, &new, revisions.update);
-        let stable = decision.iter().map(|it| it.status.stable_revision.as_str());
+        revisions.create_missing(&owner, result, decision.as_ref());
+        let stable = decision
+            .iter()
+            .flat_map(|it| rollout::retained_revisions(&it.status));
         let used: BTreeSet<&str> = pods
             .values()
             .map(|(_, pod)| revision_of(pod))
@@ -350,6 +354,7 @@ impl StatefulSetSync<'_> {
         if self.set.status.as_ref() == Some(&status) {
             return;
         }
+        let events = events.or_else(|| status.config.as_ref().map(|_| Vec::new()));
         let object = StatefulSet {
             metadata: Some(ObjectMeta {
                 uid: self.meta.uid.clone(),

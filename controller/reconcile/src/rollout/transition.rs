@@ -1,11 +1,12 @@
 //! The transitions between the phases of a managed rollout.
 
 mod canary;
+mod rotation;
 
 use model::display::age::format_duration;
 use model::rollout::{Action, Phase, trust_revision};
 use proto::Timestamp;
-use proto::v1::{RolloutFailure, RolloutStatus};
+use proto::v1::{PodTemplateSpec, RolloutFailure, RolloutStatus};
 use state::event::PendingEvent;
 use state::fields::conditions;
 use state::key::ObjectKey;
@@ -35,10 +36,15 @@ pub(crate) fn advance(before: Option<&RolloutStatus>, seen: &Observation) -> Dec
         status: before.cloned().unwrap_or_default(),
         events: Vec::new(),
         is_watched: false,
+        missing_revision: None,
     };
     rollout.step();
     let status = &rollout.status;
-    let is_stored = before.is_some_and(|it| it.phase == status.phase && it.revision == status.revision);
+    let is_stored = before.is_some_and(|it| {
+        it.phase == status.phase
+            && it.revision == status.revision
+            && it.fallback_revision == status.fallback_revision
+    });
     let target = match rollout.phase() {
         // Pods change only in a phase that is replicated, so that no later leader can decide differently.
         _ if !is_stored => Target::Hold,
@@ -49,6 +55,7 @@ pub(crate) fn advance(before: Option<&RolloutStatus>, seen: &Observation) -> Dec
     };
     Decision {
         target,
+        missing_revision: rollout.missing_revision.filter(|_| is_stored),
         requeue_at: rollout
             .is_watched
             .then(|| seen.subject.now.saturating_add(CHECK_INTERVAL_MS)),
@@ -64,6 +71,7 @@ struct Rollout<'a> {
     events: Vec<PendingEvent>,
     /// A timer runs, or the pods must be checked for crash loops.
     is_watched: bool,
+    missing_revision: Option<PodTemplateSpec>,
 }
 
 impl<'a> Rollout<'a> {
@@ -81,6 +89,7 @@ impl<'a> Rollout<'a> {
         self.number_revisions();
         self.trust_stable_revision();
         self.execute_request();
+        self.rotate_secrets();
         match self.phase() {
             Phase::Canary => self.run_canary(),
             Phase::Progressing | Phase::Verifying => self.run_update(),
@@ -113,6 +122,7 @@ impl<'a> Rollout<'a> {
         self.status.request.clear();
         self.number_revisions();
         self.trust_stable_revision();
+        self.inherit_rejection(&previous);
         self.start();
     }
 
@@ -314,26 +324,39 @@ impl<'a> Rollout<'a> {
     }
 
     fn fail(&mut self, reason: &str, finding: Finding) {
-        let (number, time) = (self.status.revision_number, Some(timestamp(self.now())));
+        if self.is_rotation() {
+            self.status.rotated_versions.clear();
+        }
+        self.record_failure(
+            self.status.revision.clone(),
+            self.status.revision_number,
+            reason,
+            finding,
+        );
+        self.enter(Phase::Failed);
+    }
+
+    fn record_failure(&mut self, revision: String, number: i32, reason: &str, finding: Finding) {
         let message = format!("Revision {number} failed ({reason}): {}", finding.message);
         self.events
             .push(self.seen.subject.warning("RolloutFailed", message));
-        self.status
-            .trusted_revisions
-            .retain(|it| *it != self.status.revision);
-        let failures = &mut self.status.failures;
-        failures.push(RolloutFailure {
-            revision: self.status.revision.clone(),
+        self.reject(RolloutFailure {
+            revision,
             revision_number: number,
-            time,
+            time: Some(timestamp(self.now())),
             reason: reason.to_owned(),
             message: finding.message,
             pod: finding.pod,
             container: finding.container,
             ..RolloutFailure::default()
         });
+    }
+
+    fn reject(&mut self, failure: RolloutFailure) {
+        self.status.trusted_revisions.retain(|it| *it != failure.revision);
+        let failures = &mut self.status.failures;
+        failures.push(failure);
         failures.drain(..failures.len().saturating_sub(FAILURES_MAX));
-        self.enter(Phase::Failed);
     }
 
     fn describe(&self) -> String {

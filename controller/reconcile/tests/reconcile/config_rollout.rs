@@ -1,5 +1,7 @@
 //! Configuration rollouts in a simulated cluster: copies, pins and their removal, for each kind of workload.
 
+mod rotation;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::config_rollout::{self, ANNOTATION, Versions, Workload};

@@ -27,6 +27,8 @@ pub(crate) struct Cluster {
     pub termination_ms: i64,
     /// Images whose pods never become ready.
     pub broken_images: BTreeSet<String>,
+    /// Selects further pods that never become ready.
+    pub is_broken: fn(&State, &Pod) -> bool,
     /// The status that the pods of an image report instead of the usual one.
     pub image_statuses: BTreeMap<String, proto::v1::PodStatus>,
     /// When the agents first saw each pod, and when they saw its deletion.
@@ -49,6 +51,7 @@ impl Cluster {
             start_ms: 1000,
             termination_ms: 0,
             broken_images: BTreeSet::new(),
+            is_broken: |_, _| false,
             image_statuses: BTreeMap::new(),
             started_at: BTreeMap::new(),
             terminating_since: BTreeMap::new(),
@@ -173,7 +176,9 @@ impl Cluster {
         }
         let seen = *self.started_at.entry(metadata.uid.clone()).or_insert(self.now);
         let image = &pod.spec.as_ref().unwrap().containers[0].image;
-        let ready = self.now >= seen + self.start_ms && !self.broken_images.contains(image);
+        let ready = self.now >= seen + self.start_ms
+            && !self.broken_images.contains(image)
+            && !(self.is_broken)(&self.state, pod);
         let status = self.image_statuses.get(image).cloned();
         self.apply(&report_by_uid(
             self.now,

@@ -3,7 +3,7 @@
 //! This happens in the same command, so no client can see new values together with a workload that still counts as rolled out. `kubectl
 //! rollout status` then waits for the rollout, although it knows nothing of ConfigMaps.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use model::config_rollout::{self, Workload};
 use model::{Kind, object};
@@ -12,7 +12,7 @@ use super::ApplyContext;
 use crate::change::{BeforeAfter, Change};
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::CONFIG_ROLLOUTS;
+use crate::schema_level::{CONFIG_ROLLOUTS, ROLLOUTS_IN_STATUS};
 
 impl ApplyContext {
     /// Marks the users of the ConfigMaps and Secrets whose values this command has changed.
@@ -21,17 +21,19 @@ impl ApplyContext {
         if index.is_empty() || self.state.level() < CONFIG_ROLLOUTS {
             return;
         }
-        let mut users = BTreeSet::new();
+        let mut users: BTreeMap<ObjectKey, Vec<ObjectKey>> = BTreeMap::new();
         for source in self.changes.iter().filter_map(changed_source) {
-            users.extend(index.users_of(&source).cloned());
+            for user in index.users_of(&source) {
+                users.entry(user.clone()).or_default().push(source.clone());
+            }
         }
         let first_revision = self.changes.first().map_or(0, |change| change.revision);
-        for key in users {
-            self.mark_config_user(key, first_revision);
+        for (key, sources) in users {
+            self.mark_config_user(key, &sources, first_revision);
         }
     }
 
-    fn mark_config_user(&mut self, key: ObjectKey, first_revision: u64) {
+    fn mark_config_user(&mut self, key: ObjectKey, sources: &[ObjectKey], first_revision: u64) {
         let record = self.state.records.get(&key);
         let Some(record @ Record::Whole(stored)) = record.filter(|record| !record.is_terminating()) else {
             return;
@@ -42,6 +44,20 @@ impl ApplyContext {
             && record.resource_version() < first_revision
         {
             status.change_time.get_or_insert(self.time);
+        }
+        // A Secret without a copy cannot be compared with its earlier values.
+        if let Some(status) = &mut status
+            && self.state.level() >= ROLLOUTS_IN_STATUS
+        {
+            for entry in status
+                .sources
+                .iter_mut()
+                .filter(|it| it.kind == Kind::Secret.as_str())
+            {
+                entry.changed |= sources
+                    .iter()
+                    .any(|it| it.kind == Kind::Secret && it.name() == entry.name);
+            }
         }
         let mut marked = stored.as_ref().clone();
         config_rollout::set_status(&mut marked, status);

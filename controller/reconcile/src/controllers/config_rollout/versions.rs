@@ -47,6 +47,7 @@ pub(super) fn select(sync: &ConfigSync, sources: &BTreeMap<Source, Need>, latest
                 selection.events.push(subject.normal("ConfigChanged", message));
                 latest
             }
+            Some(version) if config_rollout::is_shared(version) => latest,
             Some(version) if is_available(version) => {
                 if before.is_none_or(|before| before.current_version != *version) {
                     let message = config_rollout::pin_notice(source, version);
@@ -84,6 +85,7 @@ impl Selection {
             name: source.name.clone(),
             latest_version: latest.to_owned(),
             current_version: current.to_owned(),
+            changed: false,
         });
     }
 }
@@ -108,7 +110,7 @@ fn requested_versions(sync: &ConfigSync, recorded: &BTreeMap<Source, &ConfigSour
     if written == in_use && (is_still_pinned || pinned_hash.is_empty()) {
         return written;
     }
-    let is_restored = |revision: &&PodTemplateSpec| {
+    let is_restored = |revision: &PodTemplateSpec| {
         config_rollout::versions(revision) == written && templates_equal(revision, template)
     };
     if !written.is_empty() && sync.revisions.iter().any(is_restored) {

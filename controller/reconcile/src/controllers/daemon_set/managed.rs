@@ -39,6 +39,7 @@ impl<'a> DaemonSetSync<'a> {
             policy,
             deadline_seconds: rollout::annotated_deadline(policy, self.spec.min_ready_seconds),
             revision: revisions.update,
+            template: revisions.template,
             revisions: revisions.count_pods(&mut counted, revision_hash),
             desired,
             covered: desired,

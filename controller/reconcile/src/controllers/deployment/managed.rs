@@ -33,14 +33,14 @@ impl DeploymentSync<'_> {
                 number: to_i32(next_number),
                 ..RevisionCounts::default()
             };
-            self.advance(policy, old, created);
+            self.advance(policy, old, created, template);
             return Some(name);
         };
         let counts = RevisionCounts {
             number: to_i32(revision.number().max(next_number)),
             ..counts(revision)
         };
-        match self.advance(policy, old, counts) {
+        match self.advance(policy, old, counts, template) {
             Target::Template => return self.rollout(old, current, template),
             // A pause stops a rollout, but not its rollback.
             Target::Canary(_) if self.spec.paused => return self.rollout(old, current, template),
@@ -60,7 +60,8 @@ impl DeploymentSync<'_> {
             return false;
         };
         let mut last = all.remove(place);
-        let is_rollback = self.advance(policy, all, counts(&last)) == Target::Stable;
+        let template = rollout::find_template(self.view.state, self.key, last.key.name()).unwrap_or_default();
+        let is_rollback = self.advance(policy, all, counts(&last), &template) == Target::Stable;
         if is_rollback {
             self.scale_beside_stable(all, &mut last, 0);
         }
@@ -69,7 +70,13 @@ impl DeploymentSync<'_> {
     }
 
     /// Decides the phase, and stores its status for [`DeploymentSync::update_status`].
-    fn advance(&mut self, policy: RolloutPolicy, old: &[Revision], current: RevisionCounts) -> Target {
+    fn advance(
+        &mut self,
+        policy: RolloutPolicy,
+        old: &[Revision],
+        current: RevisionCounts,
+        template: &PodTemplateSpec,
+    ) -> Target {
         let status = self.deployment.status.as_ref();
         let desired = RolloutBounds::from_spec(self.spec).desired;
         let seen = Observation {
@@ -82,6 +89,7 @@ impl DeploymentSync<'_> {
                 .unwrap_or(DEADLINE_SECONDS)
                 .into(),
             revision: current.name,
+            template,
             revisions: old.iter().map(counts).chain([current]).collect(),
             desired,
             covered: desired,
@@ -89,14 +97,24 @@ impl DeploymentSync<'_> {
             conditions: status.map_or(&[], |status| &status.conditions),
         };
         let decision = rollout::advance(status.and_then(|status| status.rollout.as_deref()), &seen);
+        if let Some(missing) = &decision.missing_revision {
+            let newest = seen.revisions.iter().map(|it| it.number).max().unwrap_or(0);
+            self.create(missing, 0, u64::from(newest.unsigned_abs()) + 1);
+        }
         self.events.extend(decision.events);
         self.requeue_at = decision.requeue_at;
         self.rollout_status = Some(decision.status);
         decision.target
     }
 
+    /// Whether a ReplicaSet must outlive the history limit.
+    pub(super) fn is_retained(&self, revision: &Revision) -> bool {
+        let status = self.rollout_status.as_deref();
+        status.is_some_and(|it| rollout::retained_revisions(it).contains(&revision.key.name()))
+    }
+
     /// Whether a ReplicaSet is the one that a rollback restores.
-    pub(super) fn is_stable(&self, revision: &Revision) -> bool {
+    fn is_stable(&self, revision: &Revision) -> bool {
         let status = self.rollout_status.as_ref();
         status.is_some_and(|status| status.stable_revision == revision.key.name())
     }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use model::{Kind, config_rollout};
+
 use super::order::{ObservedPod, OrderingRules, PodStage};
 use super::{Pods, StatefulSetSync, revision_of};
 use crate::controllers::revisions::Revisions;
@@ -17,6 +19,40 @@ pub(super) struct RevisionSplit<'a> {
 }
 
 impl StatefulSetSync<'_> {
+    /// Replaces the lowest unready pod out of turn if it has the old values of a Secret. They may be the cause, and an ordered rollout
+    /// would then wait forever. The next such pod follows only when the replacement is available.
+    pub(super) fn unblock_rotation(
+        &self,
+        rules: &OrderingRules,
+        observed: &mut BTreeMap<i32, ObservedPod>,
+        pods: &Pods,
+    ) {
+        let Some(config) = self.set.status.as_ref().and_then(|it| it.config.as_ref()) else {
+            return;
+        };
+        let is_stuck = |it: &ObservedPod| it.stage == PodStage::Unready && it.outdated;
+        let mut wanted = rules.wanted.clone().map(|ordinal| observed.get(&ordinal));
+        if !rules.ordered
+            || !wanted.all(|it| it.is_some_and(|it| it.stage == PodStage::Available || is_stuck(it)))
+        {
+            return;
+        }
+        let mut all = pods.values().zip(observed.values_mut());
+        let Some(((_, pod), seen)) = all.find(|(_, it)| is_stuck(it)) else {
+            return;
+        };
+        let own = config_rollout::versions(&pod.template.content);
+        let has_old_secret = config.sources.iter().any(|entry| {
+            let secret = config_rollout::Source::from_status(entry).filter(|it| it.kind == Kind::Secret);
+            secret
+                .and_then(|it| own.get(&it))
+                .is_some_and(|version| *version != entry.current_version)
+        });
+        if has_old_secret {
+            seen.stage = PodStage::Starting;
+        }
+    }
+
     /// Decides the phase of the rollout. Returns `None` if it is not managed.
     pub(super) fn advance_rollout(
         &self,
@@ -38,6 +74,7 @@ impl StatefulSetSync<'_> {
             policy,
             deadline_seconds: rollout::annotated_deadline(policy, self.spec.min_ready_seconds),
             revision: revisions.update,
+            template: revisions.template,
             revisions: revisions.count_pods(&mut active, |name| name),
             desired: rules.wanted.end - rules.wanted.start,
             covered: rules.updated.end - rules.updated.start,

@@ -14,13 +14,15 @@ use crate::rollout::pods::{Finding, is_unschedulable, revision_pods};
 
 /// How long the promotion of a canary without a completed request is postponed. The proxy's default read timeout is 60 seconds.
 const SILENCE_WAIT_MS: i64 = 70_000;
+/// The duration of a canary that only rotates Secrets, if the workload sets none. No user expects to promote a renewed certificate.
+const ROTATION_CANARY_SECONDS: i64 = 30;
 
 impl Rollout<'_> {
     pub(super) fn run_canary(&mut self) {
         let Some(size) = self.seen.policy.canary else {
             return self.promote("because its annotation was removed");
         };
-        let (now, duration) = (self.now(), self.seen.policy.canary_seconds);
+        let (now, duration) = (self.now(), self.canary_seconds());
         let replicas = size.resolve(self.seen.desired).min(self.seen.covered);
         let available = self.target().available.min(replicas);
         let is_running = !self.seen.is_paused && replicas > 0;
@@ -57,6 +59,13 @@ impl Rollout<'_> {
         }
     }
 
+    fn canary_seconds(&self) -> Option<i64> {
+        self.seen
+            .policy
+            .canary_seconds
+            .or_else(|| self.is_rotation().then_some(ROTATION_CANARY_SECONDS))
+    }
+
     pub(super) fn promote(&mut self, cause: &str) {
         self.enter(Phase::Progressing);
         let message = format!(
@@ -81,7 +90,7 @@ impl Rollout<'_> {
         let is_overdue = canary
             .promote_at
             .is_some_and(|time| millis(Some(&time)) <= self.now());
-        let promotion = match self.seen.policy.canary_seconds {
+        let promotion = match self.canary_seconds() {
             _ if is_overdue => "its promotion is postponed until more of its requests succeed".to_owned(),
             Some(seconds) => format!("it is promoted after {}", format_duration(seconds)),
             None => "`ctl rollout promote` promotes it".to_owned(),
