@@ -54,6 +54,7 @@ impl Revision {
     fn from_object(object: Object) -> Option<Revision> {
         match object.object? {
             Any::ReplicaSet(set) => {
+                let template = model::config_rollout::replica_set_template(&set).unwrap_or_default();
                 let meta = set.metadata.unwrap_or_default();
                 let spec = set.spec.unwrap_or_default();
                 let number = meta.annotations.get(REVISION).and_then(|it| it.parse().ok());
@@ -61,7 +62,7 @@ impl Revision {
                     number: number.unwrap_or_default(),
                     meta,
                     replicas: Some(spec.replicas.unwrap_or_default()),
-                    template: spec.template.unwrap_or_default(),
+                    template,
                 })
             }
             Any::ControllerRevision(kept) => Some(Revision {

@@ -1,19 +1,20 @@
 //! Configuration as part of a workload's revisions (`bulkhead.io/config-rollout`).
 //!
-//! The leader keeps an immutable copy of each version of the ConfigMaps and Secrets that the workload references, its *sources*. One
-//! annotation of the pod template lists the versions to use, and pods are created with the names of those copies. So a change of a source
-//! is an ordinary change of the template, and any rollback of the template restores the values too.
+//! The leader keeps an immutable copy of each version of the ConfigMaps and Secrets that the workload references, its *sources*. The
+//! workload's status lists the versions to use, and its own template stays as written. The template of each revision lists its versions in
+//! an annotation, and pods are created with the names of those copies. A rollback writes a revision's template into the workload, so the
+//! annotation there is a request for those versions, which the leader moves to the status.
 //!
-//! The references in the template stay as written, and a revision's template equals the workload's. Clients depend on that: Helm and
-//! kubectl find the current ReplicaSet by comparing templates (kubectl, pkg/util/deployment, `findNewReplicaSet`).
+//! Helm and kubectl find the current ReplicaSet by comparing templates (kubectl, pkg/util/deployment, `findNewReplicaSet`). So that
+//! ReplicaSet has its versions in its own metadata instead, and is the only one whose template equals the Deployment's.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use proto::v1::object::Object as Any;
 use proto::v1::{
-    ConfigRolloutStatus, ConfigSourceStatus, Object, ObjectMeta, PodSpec, PodTemplateSpec, env_from_source,
-    env_var_source, volume, volume_projection,
+    Condition, ConfigRolloutStatus, ConfigSourceStatus, Object, ObjectMeta, PodSpec, PodTemplateSpec,
+    ReplicaSet, env_from_source, env_var_source, volume, volume_projection,
 };
 
 use crate::name::{SUBDOMAIN_MAX, SUFFIX_LEN};
@@ -25,6 +26,10 @@ use crate::{Kind, object};
 pub const ANNOTATION: &str = crate::annotations::rollout::CONFIG_ROLLOUT;
 /// The template annotation with the version of each source: `configmap/app=x7k2p,secret/db=absent`. The leader writes it.
 pub const VERSIONS_ANNOTATION: &str = "bulkhead.io/config-versions";
+/// The annotation of a Deployment's current ReplicaSet that replaces [`VERSIONS_ANNOTATION`] in its template.
+pub const CURRENT_VERSIONS_ANNOTATION: &str = "bulkhead.io/current-config-versions";
+/// The condition of a workload whose new pods do not get the values of the shared objects.
+pub const OUTDATED: &str = "ConfigOutdated";
 /// The annotation of a copy with the name of its source.
 pub const SOURCE_ANNOTATION: &str = "bulkhead.io/copy-of";
 /// The version of an optional source that does not exist. It has no copy, so its pods do not see a source that is created later.
@@ -124,6 +129,47 @@ impl<'a> Workload<'a> {
             .is_some_and(|value| value == "true")
     }
 
+    /// Returns the versions that new pods use.
+    pub fn current_versions(&self) -> Versions {
+        let copied = self
+            .entries()
+            .filter(|(_, entry)| !entry.current_version.is_empty());
+        copied
+            .map(|(source, entry)| (source, entry.current_version.clone()))
+            .collect()
+    }
+
+    /// Returns the template of the workload's current revision.
+    pub fn revision_template(&self) -> PodTemplateSpec {
+        if self.status.is_none() {
+            return self.template.clone();
+        }
+        // The status also lists the Secrets that only the stable revision uses.
+        let (own, mut current) = (sources(self.template), self.current_versions());
+        current.retain(|source, _| own.contains_key(source));
+        with_versions(self.template, &current)
+    }
+
+    /// Returns the condition [`OUTDATED`], if it applies.
+    pub fn outdated_condition(&self) -> Option<Condition> {
+        let failure = &self.status?.message;
+        let mut pinned = self
+            .entries()
+            .filter(|(_, it)| it.current_version != it.latest_version);
+        let (reason, message) = match pinned.next() {
+            _ if !failure.is_empty() => ("FailedConfigCopy", failure.clone()),
+            Some((source, entry)) => ("ConfigPinned", pin_notice(&source, &entry.current_version)),
+            None => return None,
+        };
+        Some(Condition {
+            r#type: OUTDATED.to_owned(),
+            status: "True".to_owned(),
+            reason: reason.to_owned(),
+            message,
+            ..Condition::default()
+        })
+    }
+
     /// Returns the status entry of each source.
     pub fn entries(&self) -> impl Iterator<Item = (Source, &'a ConfigSourceStatus)> + use<'a> {
         let entries = self.status.into_iter().flat_map(|status| &status.sources);
@@ -213,6 +259,21 @@ pub fn with_versions(template: &PodTemplateSpec, versions: &Versions) -> PodTemp
     template
 }
 
+/// Returns the template of a ReplicaSet with its versions.
+pub fn replica_set_template(set: &ReplicaSet) -> Option<PodTemplateSpec> {
+    let mut template = set.spec.as_ref()?.template.clone()?;
+    if let Some(text) = set
+        .metadata
+        .as_ref()?
+        .annotations
+        .get(CURRENT_VERSIONS_ANNOTATION)
+    {
+        let annotations = &mut template.metadata.get_or_insert_default().annotations;
+        annotations.insert(VERSIONS_ANNOTATION.to_owned(), text.clone());
+    }
+    Some(with_versions(&template, &versions(&template)))
+}
+
 /// Whether two templates are equal except for their versions.
 pub fn equal_without_versions(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     let none = Versions::new();
@@ -258,13 +319,17 @@ pub fn changed_sources(previous: Option<&PodTemplateSpec>, template: &PodTemplat
     changed.map(|(source, _)| source.to_string()).collect()
 }
 
-/// Describes each source whose version in the workload's template is not the one of the shared object.
+/// Describes each source whose version for new pods is not the one of the shared object.
 pub fn pin_notices(object: &Object) -> Vec<String> {
     let Some(workload) = Workload::from_object(object).filter(Workload::is_enabled) else {
         return Vec::new();
     };
     let latest: BTreeMap<_, _> = workload.entries().collect();
-    let pinned = versions(workload.template).into_iter();
+    // A template with versions is a rollback that the leader has not observed yet.
+    let requested = Some(versions(workload.template)).filter(|it| !it.is_empty());
+    let pinned = requested
+        .unwrap_or_else(|| workload.current_versions())
+        .into_iter();
     let pinned =
         pinned.filter(|(source, version)| latest.get(source).is_none_or(|it| it.latest_version != *version));
     pinned

@@ -358,7 +358,12 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
             name::validate_label_key(&key.to_ascii_lowercase()),
         );
         let is_of_object = path == "metadata"
-            && ([POOL, crate::config_rollout::SOURCE_ANNOTATION].contains(&key.as_str())
+            && ([
+                POOL,
+                crate::config_rollout::SOURCE_ANNOTATION,
+                crate::config_rollout::CURRENT_VERSIONS_ANNOTATION,
+            ]
+            .contains(&key.as_str())
                 || CLUSTER_ANNOTATIONS.contains(&key.as_str()));
         if rollout::ANNOTATIONS.contains(&key.as_str()) {
             if path != "metadata" {

@@ -136,7 +136,12 @@ fn config_map_is_rolled_out_and_pinned(cluster: &Cluster) {
         &cluster.list("configmaps", "bulkhead.io/config-copy")[0],
         "/metadata/name",
     );
-    for target in ["deployment/greeter", &format!("configmap/{copy}")] {
+    let stored = cluster.get("deployment/greeter");
+    assert!(
+        stored["spec"]["template"]["metadata"]["annotations"].is_null(),
+        "{stored}"
+    );
+    for target in ["deployment/greeter", "replicasets", &format!("configmap/{copy}")] {
         let exported = ctl(cluster, &format!("get {target} -o yaml"));
         let path = cluster.write_file("exported.yaml", &exported);
         ctl(cluster, &format!("apply --dry-run=client -f {}", path.display()));

@@ -1,4 +1,4 @@
-//! Keeps the configuration versions in a workload's template up to date ([`model::config_rollout`]).
+//! Keeps the configuration versions in a workload's status up to date ([`model::config_rollout`]).
 //!
 //! It runs before the workload's own controller, which therefore never creates a revision from an outdated template. Each reconcile takes
 //! the first of these steps that has work:
@@ -6,7 +6,7 @@
 //! 1. Wait for the rest of a change.
 //! 2. Adopt the orphaned copies that the revisions use.
 //! 3. Copy the sources that have new values ([`copies`]).
-//! 4. Write the versions to the template and the status ([`versions`]).
+//! 4. Write the versions to the status ([`versions`]), and remove those that a rollback has written into the template.
 //! 5. Delete the copies that nothing uses.
 
 mod copies;
@@ -23,7 +23,7 @@ use proto::v1::{ConfigRolloutStatus, Object, PodTemplateSpec};
 use state::event::{EventSubject, PendingEvent};
 use state::key::ObjectKey;
 use state::record::{Record, millis};
-use state::schema_level::CONFIG_ROLLOUTS;
+use state::schema_level::{CONFIG_ROLLOUTS, ROLLOUTS_IN_STATUS};
 
 use self::copies::Copies;
 use super::{ReconcileContext, ReconcileResult, expect_version, set_status};
@@ -50,6 +50,14 @@ pub(super) fn reconcile_before(
     let mut result = controller(view, key);
     result.is_quota_blocked |= own.is_quota_blocked;
     result
+}
+
+/// Returns the template of a workload's current revision: the written one, with the versions of its configuration.
+pub(super) fn current_template(view: &ReconcileContext, key: &ObjectKey) -> Option<PodTemplateSpec> {
+    match view.state.records().get(key)? {
+        Record::Whole(object) => Some(Workload::from_object(object)?.revision_template()),
+        Record::Pod(_) => None,
+    }
 }
 
 /// One reconcile of a workload's configuration.
@@ -218,7 +226,11 @@ impl<'a> ConfigSync<'a> {
         events: Vec<PendingEvent>,
     ) {
         let mut operations = Vec::new();
-        let template = config_rollout::with_versions(self.workload.template, current);
+        let template = match self.view.state.level() >= ROLLOUTS_IN_STATUS {
+            true => config_rollout::with_versions(self.workload.template, &Versions::new()),
+            // An older leader reads the versions from the template.
+            false => config_rollout::with_versions(self.workload.template, current),
+        };
         if template != *self.workload.template {
             let mut object = self.object.clone();
             if let Some(fields) = object::workload_mut(&mut object) {

@@ -32,6 +32,7 @@ use state::record::{
     PodRecord, ROUTING_WAIT_MS_MAX, Template, controller_ref, is_recently_ready, may_be_unrouted, millis,
 };
 
+use super::config_rollout::current_template;
 use super::replica_set::{
     PodAdopter, admitted_pod_count, adopt_object, adoptable, creation_blocker, new_pods, pods,
     with_replica_failure,
@@ -61,7 +62,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         return result;
     }
     if let (Some(meta), Some(spec)) = (&set.metadata, &set.spec)
-        && let Some(template) = &spec.template
+        && let Some(template) = &current_template(view, key)
     {
         let owner = RevisionOwner {
             view,

@@ -1,5 +1,6 @@
 //! The Deployment controller: one ReplicaSet per revision of the template, and the replicas of each.
 
+mod config_versions;
 mod managed;
 mod rollout;
 mod status;
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 
 use model::annotations::rollout::ANNOTATIONS;
 use model::apply::equality;
+use model::config_rollout::replica_set_template;
 use model::name::SUBDOMAIN_MAX;
 use model::pod_spec::template_hash;
 use model::selector::Labels;
@@ -26,6 +28,7 @@ use state::identity;
 use state::key::ObjectKey;
 use state::record::{controller_ref, millis};
 
+use super::config_rollout::current_template;
 use super::replica_set::{ReplicaCounts, adopt_object, adoptable, controller_reference, count_replicas};
 use super::{ReconcileContext, ReconcileResult, delete, expect_absent, expect_version};
 
@@ -92,7 +95,9 @@ fn reconcile_deployment(
     let (Some(meta), Some(spec)) = (&deployment.metadata, &deployment.spec) else {
         return;
     };
-    let Some(template) = &spec.template else { return };
+    let Some(template) = &current_template(view, key) else {
+        return;
+    };
     if let Some(selector) = &spec.selector {
         let orphans = adoptable(view.state, Kind::ReplicaSet, key.namespace(), selector);
         for (orphan, record) in &orphans {
@@ -282,11 +287,13 @@ impl<'a> DeploymentSync<'a> {
             let wanted = spellings(self.spec.template.as_ref());
             let stored = spellings(revision.set.spec.as_ref().and_then(|spec| spec.template.as_ref()));
             let is_outdated = waits != Some(self.spec.min_ready_seconds) || stored != wanted;
-            if annotations != meta.annotations || (is_current && is_outdated) {
+            let relocated = self.place_versions(revision.set, is_current, &mut annotations);
+            if annotations != meta.annotations || relocated.is_some() || (is_current && is_outdated) {
                 let mut set = revision.set.clone();
                 set.metadata.get_or_insert_default().annotations = annotations;
                 let spec = set.spec.get_or_insert_default();
                 spec.replicas = Some(revision.target_replicas);
+                spec.template = relocated.or(spec.template.take());
                 if is_current {
                     spec.min_ready_seconds = self.spec.min_ready_seconds;
                     if let Some(pods) = spec.template.as_mut().and_then(|template| template.spec.as_mut()) {
@@ -433,13 +440,13 @@ fn revision_of(meta: Option<&ObjectMeta>) -> u64 {
 }
 
 /// Whether a ReplicaSet's template equals this one, except for the hash label.
-fn has_equal_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) -> bool {
-    let Some(created) = set.spec.as_ref().and_then(|spec| spec.template.as_ref()) else {
-        return false;
-    };
-    let labels = |template: &'a PodTemplateSpec| {
+fn has_equal_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
+    fn labels(template: &PodTemplateSpec) -> impl Iterator<Item = (&String, &String)> {
         let labels = template.metadata.iter().flat_map(|meta| &meta.labels);
         labels.filter(|(name, _)| *name != template_hash::LABEL)
+    }
+    let Some(created) = &replica_set_template(set) else {
+        return false;
     };
     let rest = |template: &PodTemplateSpec| {
         let mut meta = template.metadata.clone().unwrap_or_default();
@@ -451,6 +458,5 @@ fn has_equal_template<'a>(set: &'a ReplicaSet, template: &'a PodTemplateSpec) ->
 
 /// Whether a ReplicaSet's template is equivalent to this one, possibly in another notation.
 fn has_equivalent_template(set: &ReplicaSet, template: &PodTemplateSpec) -> bool {
-    let created = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-    created.is_some_and(|created| equality::templates_equal(created, template))
+    replica_set_template(set).is_some_and(|created| equality::templates_equal(&created, template))
 }

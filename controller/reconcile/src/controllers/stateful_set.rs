@@ -22,6 +22,7 @@ use state::kinds::pod_ordinal;
 use state::node_view::endpoints::is_selected_by_service;
 use state::record::{PodRecord, ROUTING_WAIT_MS_MAX, is_recently_ready, may_be_unrouted, millis};
 
+use super::config_rollout::current_template;
 use super::replica_set::{PodAdopter, admitted_pod_count, adopt_object, adoptable, pods};
 use super::revisions::{RevisionOwner, Revisions, write_status};
 use super::{BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_version};
@@ -71,7 +72,7 @@ impl StatefulSetSync<'_> {
             return; // pods are counted once the change of ownership is applied
         }
         let pods = self.pods();
-        let Some(template) = &self.spec.template else {
+        let Some(template) = &current_template(self.view, self.key) else {
             return;
         };
         let owner = RevisionOwner {

@@ -11,7 +11,7 @@ use state::record::Record;
 /// Returns the template of a ReplicaSet or ControllerRevision.
 pub(crate) fn revision_template(record: &Record) -> Option<PodTemplateSpec> {
     match record.replica_set() {
-        Some(set) => set.spec.as_ref()?.template.clone(),
+        Some(set) => config_rollout::replica_set_template(set),
         None => record
             .typed::<ControllerRevision>()?
             .data

@@ -1,5 +1,6 @@
 //! Configuration rollouts in a simulated cluster: copies, pins and their removal, for each kind of workload.
 
+mod clients;
 mod rotation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,8 +74,11 @@ impl Fixture {
         get(&self.cluster.state, self.kind, "web")
     }
 
+    /// Returns the template that a later rollback to the current revision writes.
     fn template(&self) -> PodTemplateSpec {
-        Workload::from_object(&self.workload()).unwrap().template.clone()
+        Workload::from_object(&self.workload())
+            .unwrap()
+            .revision_template()
     }
 
     fn set_template(&mut self, template: PodTemplateSpec) {

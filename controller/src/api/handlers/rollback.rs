@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use model::config_rollout::{Workload, replica_set_template, versions};
 use model::pod_spec::template_hash;
 use model::rollout::{self, Phase};
 use model::{Kind, object};
@@ -103,10 +104,21 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
     }
     let template = without_template_hash(&wanted.1.1);
     let live = object.clone();
+    let current = Workload::from_object(&live).map(|it| it.revision_template());
+    let is_written =
+        Workload::from_object(&live).is_some_and(|it| it.is_enabled() && *it.template == template);
+    if is_written && current.as_ref() != Some(&template) && versions(&template).is_empty() {
+        let message = format!(
+            "revision {} of {subject} has the current template, and no copies of its configuration to restore",
+            wanted.0
+        );
+        return Err(reject(Reason::Invalid, message));
+    }
     let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
     let mut transaction = Transaction::default();
     if let Some(pods) = object::workload_mut(&mut object)
         && pods.template.as_ref() != Some(&template)
+        && current.as_ref() != Some(&template)
     {
         let last_applied = (knows && meta.managed_fields.is_empty())
             .then(|| last_applied::last_applied_for_rollback(state, &live, &template));
@@ -158,9 +170,10 @@ fn trust_operation(state: &State, mut workload: Object, revision: &str) -> Optio
 fn revisions(state: &State, uid: &str) -> BTreeMap<u64, (String, PodTemplateSpec)> {
     let numbered = state.owned_by(uid).filter_map(|object| match object.object? {
         Any::ReplicaSet(set) => {
+            let template = replica_set_template(&set)?;
             let meta = set.metadata?;
             let number = meta.annotations.get(REVISION_ANNOTATION)?.parse().ok()?;
-            Some((number, (meta.name, set.spec?.template?)))
+            Some((number, (meta.name, template)))
         }
         Any::ControllerRevision(kept) => Some((
             u64::try_from(kept.revision).ok()?,

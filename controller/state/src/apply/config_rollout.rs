@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 
 use model::config_rollout::{self, Workload};
 use model::{Kind, object};
+use proto::v1::Object;
 
 use super::ApplyContext;
 use crate::change::{BeforeAfter, Change};
+use crate::fields::conditions;
 use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::schema_level::{CONFIG_ROLLOUTS, ROLLOUTS_IN_STATUS};
@@ -30,6 +32,26 @@ impl ApplyContext {
         let first_revision = self.changes.first().map_or(0, |change| change.revision);
         for (key, sources) in users {
             self.mark_config_user(key, &sources, first_revision);
+        }
+    }
+
+    /// Derives the fields that Kubernetes clients see from a new `status.config`: the condition, and the generation, which rises with
+    /// the versions as it does with the template.
+    pub(super) fn publish_config_status(&self, new: &mut Object, old: &Object) {
+        let (Some(after), Some(before)) = (Workload::from_object(new), Workload::from_object(old)) else {
+            return;
+        };
+        if self.state.level() < ROLLOUTS_IN_STATUS || after.status.or(before.status).is_none() {
+            return;
+        }
+        let outdated = after.outdated_condition();
+        if after.status != before.status && after.revision_template() != before.revision_template() {
+            let meta = object::meta_mut(new);
+            meta.generation = meta.generation.saturating_add(1);
+        }
+        if let Some(list) = object::conditions_mut(new) {
+            list.retain(|it| outdated.is_some() || it.r#type != config_rollout::OUTDATED);
+            *list = conditions::merge(list, outdated.as_slice(), &self.time);
         }
     }
 

@@ -281,6 +281,7 @@ impl ApplyContext {
         if !one_by_one && self.state.level() >= WRITABLE_STATUS {
             self.state.keep_client_writes(&mut new, &old, &time);
         }
+        self.publish_config_status(&mut new, &old);
         if !object::status_equal(&new, &old) {
             self.store(key, new);
         }

@@ -17,7 +17,7 @@ use super::{Rejection, RejectionReason, reject};
 use crate::key::ObjectKey;
 use crate::kinds::job;
 use crate::record::{Record, Template, controller_ref};
-use crate::schema_level::CONFIG_ROLLOUTS;
+use crate::schema_level::{CONFIG_ROLLOUTS, ROLLOUTS_IN_STATUS};
 use crate::store::State;
 
 impl State {
@@ -77,6 +77,13 @@ impl State {
         record: &Record,
         revision: &str,
     ) -> Result<PodTemplateSpec, Rejection> {
+        if self.level() >= ROLLOUTS_IN_STATUS
+            && let Some(content) = record
+                .replica_set()
+                .and_then(model::config_rollout::replica_set_template)
+        {
+            return Ok(content);
+        }
         if let Some(content) = inline_template(record) {
             return Ok(content);
         }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | the values of the source have changed | the latest |
 //! | the template was replaced by that of a revision: a rollback | that revision's, which pins the source |
-//! | the template is unchanged, or only restarted | the same as before, even if a client has dropped the annotation |
+//! | the template is unchanged, or only restarted | the same as before |
 //! | the template has changed otherwise | the latest |
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub(super) struct Selection {
 /// Selects the versions. `latest` has no entry for a source that has never been copied; its reference is left unchanged.
 pub(super) fn select(sync: &ConfigSync, sources: &BTreeMap<Source, Need>, latest: &Versions) -> Selection {
     let recorded: BTreeMap<Source, &ConfigSourceStatus> = sync.workload.entries().collect();
-    let requested = requested_versions(sync, &recorded);
+    let requested = requested_versions(sync);
     let subject = sync.subject();
     let mut selection = Selection::default();
     for (source, need) in sources {
@@ -92,15 +92,10 @@ impl Selection {
 
 /// Returns the versions that a rollback has requested, now or earlier. Versions in any other template are ignored: they come from an
 /// exported manifest, or the user has not touched them.
-fn requested_versions(sync: &ConfigSync, recorded: &BTreeMap<Source, &ConfigSourceStatus>) -> Versions {
+fn requested_versions(sync: &ConfigSync) -> Versions {
     let template = sync.workload.template;
     let written = config_rollout::versions(template);
-    let in_use = recorded
-        .iter()
-        .filter(|(_, entry)| !entry.current_version.is_empty());
-    let in_use: Versions = in_use
-        .map(|(source, entry)| (source.clone(), entry.current_version.clone()))
-        .collect();
+    let in_use = sync.workload.current_versions();
     let pinned_hash = sync
         .workload
         .status

@@ -27,6 +27,7 @@ impl DeploymentSync<'_> {
                 return None;
             }
             // The ReplicaSet starts empty, because the revision may be rejected or begin with a canary.
+            self.commit_all(old, None, newest);
             let name = self.start_revision(template, 0, newest);
             let created = RevisionCounts {
                 name: &name,
