@@ -160,8 +160,11 @@ pub const MANAGED_ROLLOUTS: u32 = 20;
 pub const VOLUME_OPERATIONS: u32 = 20;
 /// From this level on, volumes and their snapshots record their lineage, and backups are verified.
 pub const VOLUME_LINEAGE: u32 = 21;
-/// From this level on, configuration rollouts leave a workload's template unchanged, and canaries count failed attempts.
+/// From this level on, configuration rollouts leave a workload's template unchanged, and a rollout's status records trusted revisions and
+/// rotated Secrets.
 pub const ROLLOUTS_IN_STATUS: u32 = 21;
+/// From this level on, the pods of a Job with `backoffLimitPerIndex` have an annotation with the failures of their index.
+pub(crate) const JOB_INDEX_FAILURE_COUNT: u32 = 21;
 /// From this level on, the state stores the owner of each host.
 pub const HOST_OWNERS: u32 = 21;
 /// From this level on, an object may be created before the objects that it names, as in Kubernetes.

@@ -242,6 +242,8 @@ impl CronJobSync<'_> {
                 let running: Vec<&OwnedJob> =
                     active.iter().filter(|job| !job.is_terminating).copied().collect();
                 self.delete(result, &running, "Foreground");
+                // A replaced Job is not reported as missing later.
+                status.active.clear();
                 None
             }
             _ => Some((time, shown)),
@@ -269,7 +271,7 @@ impl CronJobSync<'_> {
         })
     }
 
-    /// Returns the events for active Jobs that have finished.
+    /// Returns the events for active Jobs that have finished or were deleted (Kubernetes, pkg/controller/cronjob).
     fn completion_events(&self, before: &CronJobStatus, jobs: &[OwnedJob]) -> Vec<PendingEvent> {
         let was_active = |job: &&OwnedJob| before.active.iter().any(|active| active.uid == job.meta.uid);
         let events = jobs.iter().filter(was_active).filter_map(|job| {
@@ -280,7 +282,15 @@ impl CronJobSync<'_> {
             );
             Some(self.subject().normal("SawCompletedJob", message))
         });
-        events.collect()
+        let missing = before
+            .active
+            .iter()
+            .filter(|active| !self.view.state.has_uid(active.uid.as_str()));
+        let missing = missing.map(|job| {
+            self.subject()
+                .normal("MissingJob", format!("Active job went missing: {}", job.name))
+        });
+        events.chain(missing).collect()
     }
 
     /// Deletes the oldest finished Jobs above the history limits.

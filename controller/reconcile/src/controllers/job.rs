@@ -4,7 +4,7 @@
 //! condition marks the Job as finished when none of its pods runs any more.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
 use model::kinds::job::indexes::Indexes;
@@ -369,7 +369,19 @@ impl JobSync<'_> {
                 ..NewPod::default()
             }
         });
-        add_create_steps(self.subject(), &self.expect_uid(), result, new.collect());
+        // The pods of one step share a template, which has the failure count of their indexes.
+        let failures: BTreeMap<_, _> = status
+            .index_failures
+            .iter()
+            .map(|it| (Some(it.index), it.count))
+            .collect();
+        let mut groups: BTreeMap<_, Vec<NewPod>> = BTreeMap::new();
+        for pod in new {
+            groups.entry(failures.get(&pod.index)).or_default().push(pod);
+        }
+        for pods in groups.into_values() {
+            add_create_steps(self.subject(), &self.expect_uid(), result, pods);
+        }
     }
 
     fn missing_account(&self) -> Option<String> {

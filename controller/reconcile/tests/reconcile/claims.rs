@@ -122,6 +122,30 @@ fn claims_follow_template_size_and_retention_policy() {
 }
 
 #[test]
+fn retention_policy_ignores_a_claim_with_another_controller() {
+    let mut cluster = with_nodes(&["n1"]);
+    cluster.put(from(pod("operator")));
+    cluster.put(from(set_with_claims(1, "1Gi", ["Delete", "Delete"])));
+    cluster.converge(|_| {});
+    let controller = proto::v1::OwnerReference {
+        api_version: "v1".to_owned(),
+        kind: "Pod".to_owned(),
+        name: "operator".to_owned(),
+        uid: uid("operator"),
+        controller: Some(true),
+        ..Default::default()
+    };
+    let mut claim = get(&cluster.state, "PersistentVolumeClaim", "data-my-db-0");
+    object::meta_mut(&mut claim)
+        .owner_references
+        .push(controller.clone());
+    cluster.put(claim);
+    cluster.converge(|_| {});
+    let claim = get(&cluster.state, "PersistentVolumeClaim", "data-my-db-0");
+    assert_eq!(object::meta(&claim).owner_references, [controller]);
+}
+
+#[test]
 fn deleted_claim_of_a_pending_pod_is_recreated() {
     let mut cluster = with_nodes(&[]);
     cluster.put(from(set_with_claims(1, "1Gi", ["", ""])));

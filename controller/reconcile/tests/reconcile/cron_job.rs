@@ -261,3 +261,19 @@ fn nightly_job_runs_once_across_dst_changes() {
         assert_eq!(job_minutes(&leader), nights.collect::<Vec<_>>());
     }
 }
+
+#[test]
+fn deleted_job_is_reported_as_missing_but_a_replaced_one_is_not() {
+    let mut leader = leader_with_cron_job(CronJobSpec {
+        concurrency_policy: "Replace".to_owned(),
+        ..spec("*/10 * * * *")
+    });
+    run_until(&mut leader, BEGIN + 11 * MINUTE);
+    let first = jobs(&leader).remove(0).metadata.unwrap().name;
+    assert!(leader.run(vec![delete("Job", &first)]));
+    run_until(&mut leader, BEGIN + 31 * MINUTE);
+    leader.converge();
+    let events = format!("{:?}", leader.take_events());
+    assert_eq!(events.matches("MissingJob").count(), 1, "{events}");
+    assert!(events.contains(&format!("missing: {first}")), "{events}");
+}

@@ -173,6 +173,48 @@ fn failed_indexes_do_not_stop_the_other_indexes() {
 }
 
 #[test]
+fn pods_have_the_failure_count_of_their_index() {
+    let mut leader = leader_with_job(JobSpec {
+        backoff_limit: Some(i32::MAX),
+        backoff_limit_per_index: Some(1),
+        ..indexed_spec(3, 2)
+    });
+    for pod in active_pods(&leader) {
+        finish_pod(
+            &mut leader,
+            &pod,
+            if index(&pod) == 0 { "Failed" } else { "Succeeded" },
+        );
+    }
+    leader.now += 60_000;
+    leader.converge();
+    let pods = active_pods(&leader);
+    let counts = pods.iter().map(|pod| {
+        let annotations = &pod.metadata.as_ref().unwrap().annotations;
+        (
+            index(pod),
+            annotations["batch.kubernetes.io/job-index-failure-count"].as_str(),
+        )
+    });
+    assert_eq!(Vec::from_iter(counts), [(0, "1"), (2, "0")]);
+}
+
+#[test]
+fn clients_see_zero_ready_pods_once_a_job_is_observed() {
+    let spec = JobSpec {
+        suspend: true,
+        ..indexed_spec(1, 1)
+    };
+    let new = model::client_view::to_json(&object::from(job("a", spec.clone())));
+    assert_eq!(new["status"].to_string(), "{}");
+    let observed = model::client_view::to_json(&get(&leader_with_job(spec).state, "Job", "a"));
+    assert!(
+        observed["status"]["ready"] == 0 && observed["status"]["terminating"] == 0,
+        "{observed}"
+    );
+}
+
+#[test]
 fn max_failed_indexes_terminates_the_job() {
     let mut leader = leader_with_job(JobSpec {
         backoff_limit: Some(i32::MAX),

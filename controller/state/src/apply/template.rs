@@ -17,7 +17,7 @@ use super::{Rejection, RejectionReason, reject};
 use crate::key::ObjectKey;
 use crate::kinds::job;
 use crate::record::{Record, Template, controller_ref};
-use crate::schema_level::{CONFIG_ROLLOUTS, ROLLOUTS_IN_STATUS};
+use crate::schema_level::{CONFIG_ROLLOUTS, JOB_INDEX_FAILURE_COUNT, ROLLOUTS_IN_STATUS};
 use crate::store::State;
 
 impl State {
@@ -54,7 +54,14 @@ impl State {
         create: &CreatePods,
     ) -> Result<PodTemplateSpec, Rejection> {
         let own = self.owner_template(owner, record, &create.revision)?;
-        Ok(create.admitted.clone().unwrap_or(own))
+        let mut template = create.admitted.clone().unwrap_or(own);
+        // The indexes of one operation have failed equally often.
+        if let Some((owner, index)) = record.job().zip(create.pods.first().and_then(|pod| pod.index))
+            && self.level() >= JOB_INDEX_FAILURE_COUNT
+        {
+            job::add_failure_count(&mut template, owner, index);
+        }
+        Ok(template)
     }
 
     /// Returns the template of an owner's new pods, with references to the copies of their configuration.

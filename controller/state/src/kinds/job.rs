@@ -4,7 +4,9 @@ mod count;
 mod index;
 
 pub(crate) use count::{DISCARDED, FinishedPod, POD_FAILURE_POLICY, count_finished_pod};
-pub(crate) use index::{add_index_metadata, hostname, pending_index_filter, strip_index_metadata};
+pub(crate) use index::{
+    add_failure_count, add_index_metadata, hostname, pending_index_filter, strip_index_metadata,
+};
 pub use index::{is_indexed, next_indexes, succeeded_by_policy, trim_indexes};
 
 use std::collections::BTreeMap;

@@ -170,7 +170,11 @@ fn add_to_pod(pod: &mut Pod) {
 }
 
 fn add_to_job(job: &mut Job, extra: &mut Vec<Spelling>) {
-    if job.status.as_ref().is_some_and(|it| it.start_time.is_some()) {
+    if job
+        .status
+        .as_ref()
+        .is_some_and(|it| it.start_time.is_some() || !it.conditions.is_empty())
+    {
         extra.extend(["status.ready", "status.terminating"].map(|path| omitted_value(path, "0")));
     }
     let (Some(meta), Some(spec)) = (&job.metadata, &mut job.spec) else {

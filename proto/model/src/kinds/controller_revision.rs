@@ -86,7 +86,7 @@ impl KindRules for ControllerRevision {
 ///
 /// A template becomes a patch of the revision's owner, which `kubectl rollout undo` sends back. Clients compare its bytes with the patch
 /// that they compute from the workload (Kubernetes, pkg/controller/daemon/update.go, `getPatch`), so it has sorted keys and the empty
-/// values that Go's encoder writes. Clients from 1.34 on omit `creationTimestamp: null`, so only older ones find the bytes equal.
+/// values that Go's encoder writes. Clients before 1.34 add `creationTimestamp: null`, so only newer ones find the bytes equal.
 pub fn data_to_client(revision: &mut Value) {
     let Some(data) = revision.get_mut("data") else {
         return;
@@ -99,7 +99,6 @@ pub fn data_to_client(revision: &mut Value) {
         return;
     };
     template["$patch"] = "replace".into();
-    template["metadata"]["creationTimestamp"] = Value::Null;
     for list in ["/spec/initContainers", "/spec/containers"] {
         let containers = template.pointer_mut(list).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten().filter_map(Value::as_object_mut) {

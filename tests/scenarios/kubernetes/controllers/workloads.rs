@@ -100,7 +100,6 @@ fn daemon_set_revision_has_the_form_of_kubernetes(_: &Cluster, api: &KubeClient)
     );
     let mut template = daemons["spec"]["template"].clone();
     template["$patch"] = "replace".into();
-    template["metadata"]["creationTimestamp"] = Value::Null;
     template["spec"]["containers"][0]["resources"] = json!({});
     assert_eq!(revision["data"], json!({ "spec": { "template": template } }));
 

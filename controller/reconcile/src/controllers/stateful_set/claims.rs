@@ -13,6 +13,7 @@ use proto::v1::{ObjectMeta, OwnerReference, PersistentVolumeClaim};
 use state::identity;
 use state::key::ObjectKey;
 use state::kinds::pod_ordinal;
+use state::record::controller_ref;
 
 use super::order::{OrderingRules, OrdinalPlan};
 use super::{Pods, StatefulSetSync};
@@ -45,7 +46,7 @@ impl StatefulSetSync<'_> {
                 None if is_wanted => missing.push((key, self.build_claim(template, &name, owners))),
                 None => {}
                 Some(claim) => {
-                    waits |= self.update_claim(result, &key, claim, template, owners)
+                    waits |= self.update_claim(result, &key, claim, template, &pod, owners)
                         && next.deleted.contains(&number);
                 }
             }
@@ -124,6 +125,7 @@ impl StatefulSetSync<'_> {
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
         template: &PersistentVolumeClaim,
+        pod: &str,
         owners: Vec<OwnerReference>,
     ) -> bool {
         let mut wanted = claim.clone();
@@ -131,11 +133,18 @@ impl StatefulSetSync<'_> {
         if meta.deletion_timestamp.is_some() {
             return false;
         }
-        // Keep owners of other kinds.
-        let mut all = meta.owner_references.clone();
-        all.retain(|owner| ![Kind::Pod.as_str(), Kind::StatefulSet.as_str()].contains(&owner.kind.as_str()));
-        all.extend(owners);
-        meta.owner_references = all;
+        // Other owners stay, and the retention policy does not apply to a claim that one of them controls (Kubernetes,
+        // pkg/controller/statefulset, `hasUnexpectedController`).
+        let own = [(Kind::Pod, pod), (Kind::StatefulSet, self.key.name())];
+        let all = &mut meta.owner_references;
+        all.retain(|it| {
+            !own.iter().any(|(kind, name)| {
+                it.api_version == kind.api_version() && it.kind == kind.as_str() && it.name == *name
+            })
+        });
+        if controller_ref(all).is_none() {
+            all.extend(owners);
+        }
         let seen = meta.resource_version.clone();
         if let (Some(spec), Some(requested)) = (&mut wanted.spec, &template.spec)
             && requested_bytes(requested) > requested_bytes(spec)

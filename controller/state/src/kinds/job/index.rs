@@ -5,13 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::kinds::job::indexes::Indexes;
 use model::kinds::job::{COMPLETION_INDEX, INDEXED};
 use proto::v1::env_var_source::Source;
-use proto::v1::{EnvVar, EnvVarSource, JobSpec, JobStatus, ObjectFieldSelector, ObjectMeta, PodTemplateSpec};
+use proto::v1::{
+    EnvVar, EnvVarSource, Job, JobSpec, JobStatus, ObjectFieldSelector, ObjectMeta, PodTemplateSpec,
+};
 
 use super::{backoff_after, backoff_until};
 use crate::record::millis;
 
 /// The environment variable with a container's index.
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
+/// The pod annotation with the earlier failures of its index.
+const FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
 
 /// Whether the Job's `completionMode` is `Indexed`.
 pub fn is_indexed(spec: &JobSpec) -> bool {
@@ -39,6 +43,20 @@ pub(super) fn add_index_variable(template: &mut PodTemplateSpec) {
             }),
             ..EnvVar::default()
         });
+    }
+}
+
+/// Adds the failures of an index to the template of its next pod, if the Job has `backoffLimitPerIndex`.
+pub(crate) fn add_failure_count(template: &mut PodTemplateSpec, job: &Job, index: i32) {
+    if job
+        .spec
+        .as_ref()
+        .is_some_and(|it| it.backoff_limit_per_index.is_some())
+    {
+        let mut failures = job.status.iter().flat_map(|it| &it.index_failures);
+        let count = failures.find(|it| it.index == index).map_or(0, |it| it.count);
+        let annotations = &mut template.metadata.get_or_insert_default().annotations;
+        annotations.insert(FAILURE_COUNT.to_owned(), count.to_string());
     }
 }
 
