@@ -9,12 +9,11 @@ use model::kinds::ingress::SHARE_HOSTS;
 use model::text::excerpt;
 use model::{Kind, name};
 use proto::v1::AcmeCertificateSpec;
-use state::State;
 use state::key::ObjectKey;
-use state::record::millis;
+use state::{HostOwners, State};
 
+use sites::Site;
 pub(crate) use sites::is_gateway_api;
-use sites::{Api, Site};
 
 /// The most objects that `spec.requestedBy` lists.
 const REQUESTERS_MAX: usize = 20;
@@ -27,12 +26,6 @@ pub(crate) struct Request {
     pub(crate) refusal: Option<String>,
 }
 
-/// The sites that use each host or wildcard.
-struct HostIndex<'a> {
-    state: &'a State,
-    by_host: BTreeMap<&'a str, Vec<&'a Site<'a>>>,
-}
-
 /// Returns the requests by the key of their AcmeCertificate. The cost is proportional to the number of Ingresses and custom resources.
 pub(crate) fn collect(state: &State) -> BTreeMap<ObjectKey, Request> {
     let sites = sites::collect(state);
@@ -43,16 +36,16 @@ pub(crate) fn collect(state: &State) -> BTreeMap<ObjectKey, Request> {
             users.entry(key).or_default().push((site, hosts));
         }
     }
-    let index = HostIndex::new(state, &sites);
+    let owners = HostOwners::new(state);
     let requests = users.into_iter().filter_map(|(key, users)| {
-        let request = merge(&users, &index, &key)?;
+        let request = merge(&users, &owners, &key)?;
         Some((key, request))
     });
     requests.collect()
 }
 
 /// Merges the requests of the sites that use one Secret. Returns `None` if no site requests a certificate.
-fn merge(users: &[(&Site<'_>, &[String])], index: &HostIndex<'_>, key: &ObjectKey) -> Option<Request> {
+fn merge(users: &[(&Site<'_>, &[String])], owners: &HostOwners<'_>, key: &ObjectKey) -> Option<Request> {
     let (mut issuers, mut hosts, mut requesters) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (site, own) in users {
         if let Some(issuer) = requested_issuer(site.meta).filter(|_| site.is_served) {
@@ -65,7 +58,7 @@ fn merge(users: &[(&Site<'_>, &[String])], index: &HostIndex<'_>, key: &ObjectKe
     let is_storable = name::validate_dns1123_subdomain(key.name()).is_ok();
     is_storable.then(|| Request {
         refusal: check_users(users, &issuers)
-            .and_then(|()| check_hosts(&hosts, index, key))
+            .and_then(|()| check_hosts(&hosts, owners, key))
             .err(),
         spec: AcmeCertificateSpec {
             issuer,
@@ -96,7 +89,7 @@ fn check_users(users: &[(&Site<'_>, &[String])], issuers: &BTreeSet<&str>) -> Re
     }
 }
 
-fn check_hosts(hosts: &BTreeSet<&String>, index: &HostIndex<'_>, key: &ObjectKey) -> Result<(), String> {
+fn check_hosts(hosts: &BTreeSet<&String>, owners: &HostOwners<'_>, key: &ObjectKey) -> Result<(), String> {
     match hosts.len() {
         0 => {
             return Err(
@@ -113,61 +106,13 @@ fn check_hosts(hosts: &BTreeSet<&String>, index: &HostIndex<'_>, key: &ObjectKey
     for host in hosts {
         check_host(host)?;
         name::validate_dns1123_subdomain(host).map_err(|cause| format!("host {}: {cause}", excerpt(host)))?;
-        index.check_owner(key.namespace(), host)?;
+        // Unlike in admission, ownership also applies to the objects of administrators.
+        let namespace = key.namespace();
+        if let Some(owner) = owners.foreign_owner(namespace, host) {
+            return Err(format!(
+                "host {host} belongs to namespace {owner}; to share it, annotate that namespace with {SHARE_HOSTS}={namespace}"
+            ));
+        }
     }
     Ok(())
-}
-
-impl<'a> HostIndex<'a> {
-    fn new(state: &'a State, sites: &'a [Site<'a>]) -> Self {
-        let mut by_host: BTreeMap<&str, Vec<&Site<'_>>> = BTreeMap::new();
-        for site in sites {
-            for host in &site.hosts {
-                by_host.entry(host).or_default().push(site);
-            }
-        }
-        Self { state, by_host }
-    }
-
-    /// Returns the sites that name a host or a wildcard for it. The wildcard of an Ingress covers one label, and that of the Gateway API
-    /// any number.
-    fn users(&self, host: &str) -> Vec<&'a Site<'a>> {
-        let mut users = self.by_host.get(host).cloned().unwrap_or_default();
-        for (depth, (dot, _)) in host.match_indices('.').enumerate() {
-            let covering = self.by_host.get(format!("*{}", &host[dot..]).as_str());
-            users.extend(
-                covering
-                    .into_iter()
-                    .flatten()
-                    .filter(|site| depth == 0 || site.api == Api::Gateway),
-            );
-        }
-        users
-    }
-
-    /// A host belongs to the namespace of its oldest Ingress, or else of its oldest Gateway or route, because nodes prefer an Ingress.
-    /// Every node answers every challenge, so the CA's validation cannot tell namespaces apart. Unlike admission, this rule also applies
-    /// to administrators.
-    fn check_owner(&self, namespace: &str, host: &str) -> Result<(), String> {
-        let users = self.users(host);
-        let mut sites = users.iter();
-        // Of sites that one transaction has created, each namespace counts as the owner.
-        let rank = |site: &&&Site<'_>| {
-            let created = millis(site.meta.creation_timestamp.as_ref());
-            (site.api, created, site.meta.namespace != namespace)
-        };
-        let Some(owner) = users.iter().min_by_key(rank).map(|site| &site.meta.namespace) else {
-            return Ok(());
-        };
-        let consents = |site: &Site<'_>| {
-            site.parent_namespaces.iter().any(|parent| parent == namespace)
-                || self.state.shares_hosts(site.meta, namespace)
-        };
-        match owner == namespace || sites.any(|site| site.meta.namespace == *owner && consents(site)) {
-            true => Ok(()),
-            false => Err(format!(
-                "host {host} belongs to namespace {owner}; to share it, annotate that namespace with {SHARE_HOSTS}={namespace}"
-            )),
-        }
-    }
 }

@@ -174,7 +174,10 @@ fn decide(
         return Err(refusals);
     }
     let mut decision = Decision {
-        transaction: Transaction::default(),
+        transaction: Transaction {
+            hosts_revision: state.hosts_revision(admitted.iter().map(|one| &one.object)),
+            ..Transaction::default()
+        },
         results: vec![ApplyResult::default(); request.items.len()],
         revision: result.state.revision(),
         after: None,
@@ -239,6 +242,7 @@ fn decide_without_dry_run(
     }
     Ok(Decision {
         transaction: Transaction {
+            hosts_revision: state.hosts_revision([&one.object].into_iter()),
             preconditions: vec![one.precondition()],
             operations: vec![one.into_operation(request)],
             ..Transaction::default()

@@ -1,5 +1,6 @@
 //! Admission of applies: outcomes, validation, modes and preconditions.
 
+mod hosts;
 mod manifests;
 mod merge;
 mod terminating;

@@ -107,20 +107,6 @@ impl Graph {
         claims.map(|((_, host), (_, gateway))| (host.as_str(), Id::gateway(gateway)))
     }
 
-    /// Returns the hostnames that listeners and routes serve at the shared addresses, each with its Gateway or route.
-    pub(crate) fn shared_hostnames(&self) -> Vec<(&str, Id)> {
-        let mut all: Vec<_> = self.listener_hostnames().collect();
-        for (id, route) in &self.routes {
-            for ((gateway, _), hostnames) in &route.served {
-                let is_shared = self.gateway(gateway).is_some_and(ResolvedGateway::is_shared);
-                let hostnames = hostnames.iter().filter(|_| is_shared);
-                all.extend(hostnames.map(|host| (host.as_str(), id.clone())));
-            }
-        }
-        all.retain(|(host, _)| !host.is_empty());
-        all
-    }
-
     pub(crate) fn class(&self, name: &str) -> Option<&Class> {
         self.tables.classes.get(name)
     }

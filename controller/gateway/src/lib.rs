@@ -20,7 +20,7 @@ mod status;
 
 pub use graph::Graph;
 pub use id::{GATEWAYS, GROUP, Id, Name, Resource};
-pub use ownership::{displaced_gateway, host_owner};
+pub use ownership::displaced_gateway;
 pub use service::ServicePlan;
 pub use status::{SUPPORTED_FEATURES, SharedAddresses};
 

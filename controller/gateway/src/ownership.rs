@@ -1,41 +1,14 @@
-//! The protection of hosts that Gateways serve at the shared addresses. Nodes prefer an Ingress to a route, and an older Gateway to a newer
-//! one. A new Ingress, or a new listener of an older Gateway, would therefore take the requests for a host of another namespace.
+//! The protection of listeners at the shared addresses. The older of two Gateways wins a conflict, so a new listener of an older Gateway
+//! could displace a listener of another namespace. The owners of hosts are in `state::kinds::hosts`.
 
 use std::collections::BTreeSet;
 
 use model::kinds::ingress::SHARE_HOSTS;
-use model::{Kind, crd, object};
+use model::{Kind, object};
 use proto::v1::Object;
 
 use crate::id::{Id, Resource};
 use crate::{Cluster, Graph, hostname};
-
-/// Returns the first of `hosts` that a listener or route outside `namespace` serves without sharing it, and that listener's Gateway or
-/// that route. `objects` are the Gateway API objects of the cluster; the cost is proportional to their number.
-pub fn host_owner<'a>(
-    cluster: &dyn Cluster,
-    objects: &mut dyn Iterator<Item = &Object>,
-    namespace: &str,
-    hosts: &[&'a str],
-) -> Option<(&'a str, Id)> {
-    let overlapping = |pattern: &str| {
-        let mut hosts = hosts.iter().copied();
-        hosts.find(|host| hostname::intersect(host, pattern).is_some())
-    };
-    let is_relevant = |object: &&Object| {
-        let body = crd::body(object).unwrap_or_default();
-        let hostnames = body["spec"]["hostnames"].as_array();
-        hostnames.is_none_or(|all| all.iter().any(|it| it.as_str().and_then(overlapping).is_some()))
-    };
-    let mut graph = Graph::default();
-    for object in objects.filter(is_relevant) {
-        graph.observe(None, Some(object));
-    }
-    graph.refresh(cluster);
-    let served = graph.shared_hostnames().into_iter();
-    let mut overlaps = served.filter_map(|(pattern, id)| Some((overlapping(pattern)?, id)));
-    overlaps.find(|(_, id)| !is_shared_with(cluster, id, namespace))
-}
 
 /// Returns a Gateway of another namespace with a listener that overlaps a hostname which an update of a Gateway adds. `objects` are the
 /// Gateway API objects before the update, and `updated` has its creation time.
@@ -68,7 +41,7 @@ pub fn displaced_gateway(
     others.find(|id| !is_shared_with(cluster, id, &own.name.namespace))
 }
 
-/// Whether `guest` is the namespace of a Gateway or route, or may share its hosts.
+/// Whether `guest` is the namespace of a Gateway, or may share its hosts.
 fn is_shared_with(cluster: &dyn Cluster, id: &Id, guest: &str) -> bool {
     let own = cluster.object(id.resource.stored_kind(), &id.name.namespace, &id.stored_name());
     let namespace = cluster.object(Kind::Namespace, "", &id.name.namespace);

@@ -15,7 +15,7 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodSpec, Service};
 use rpc::v1::ApplyItem;
 use state::rbac::{self, Access, RbacUser};
-use state::{IngressHosts, State};
+use state::{HostOwners, State};
 use tonic::Status;
 
 use super::refusal::{Reason, refusal, rejection_status};
@@ -34,7 +34,7 @@ pub(crate) fn check(
 ) -> Result<(), Status> {
     let is_administrator =
         LazyCell::new(|| who.is_admin() || rbac::authorize(state, who, &Access::everything()).is_some());
-    let hosts = LazyCell::new(|| IngressHosts::new(state));
+    let hosts = HostOwners::new(state);
     let mut refusals = Vec::new();
     for new in written_objects(transaction) {
         let namespace = &object::meta(new).namespace;
@@ -48,10 +48,9 @@ pub(crate) fn check(
             Some(Any::Service(service)) => {
                 check_external_ips(old.and_then(object::of), service).or_else(|| check_ingress_class(service))
             }
-            Some(Any::Ingress(ingress)) => hosts
-                .conflict(old.and_then(object::of), ingress)
-                .or_else(|| state.gateway_host_conflict(old.and_then(object::of), ingress)),
-            Some(Any::CustomObject(_)) => state.gateway_listener_conflict(old, new),
+            Some(Any::Ingress(_) | Any::CustomObject(_)) => hosts
+                .conflict(old, new)
+                .or_else(|| state.gateway_listener_conflict(old, new)),
             // The priority class of a pod is immutable, so only a new pod is checked.
             Some(Any::Pod(pod)) => pod
                 .spec

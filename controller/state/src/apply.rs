@@ -252,6 +252,7 @@ impl ApplyContext {
         self.dispatch(command)?;
         self.mark_config_users();
         self.update_quota_status();
+        self.state.update_host_claims(&self.changes);
         Ok(())
     }
 
@@ -275,6 +276,7 @@ impl ApplyContext {
                 if before < LAST_APPLIED_IN_HISTORY && self.state.level() >= LAST_APPLIED_IN_HISTORY {
                     self.state.forget_former_namespaces();
                 }
+                self.state.migrate_host_claims(before);
                 self.label_nodes();
                 Ok(())
             }

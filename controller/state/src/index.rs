@@ -147,6 +147,7 @@ impl State {
             revision: _,
             level: _,
             settings: _,
+            hosts: _,
             tokens: _,
             revocations: _,
             rotation: _,

@@ -50,6 +50,14 @@ pub fn check(state: &State) -> Result<(), Violation> {
     {
         return fail(key, "it is deleted but has a last applied configuration");
     }
+    for (key, since) in state.hosts.all() {
+        if since > state.revision || !state.records.contains_key(key) {
+            return fail(
+                key,
+                "it is deleted but claims a host, or its claim is above the revision",
+            );
+        }
+    }
     if !state.history.is_consistent() {
         return fail("history", "it exceeds its limits, or its maps disagree");
     }

@@ -8,6 +8,7 @@ pub(crate) mod crds;
 pub mod disruption_budgets;
 pub mod encryption;
 pub mod gateways;
+pub(crate) mod hosts;
 pub(crate) mod ingress;
 pub mod job;
 pub mod namespace_content;

@@ -42,7 +42,7 @@ pub use fields::quantity::format_bytes;
 pub use history::{HISTORY_TOTAL_BYTES_MAX, HISTORY_TOTAL_VERSIONS_MAX, HISTORY_VERSIONS_MAX};
 pub use index::{PodVersions, is_adoptable};
 pub use kinds::disruption_budgets::{BlockedEviction, BudgetStatus};
-pub use kinds::ingress::IngressHosts;
+pub use kinds::hosts::HostOwners;
 pub use last_applied::{MANAGER_BYTES_MAX, MANAGERS_MAX};
 pub use select::{NameFilter, Scope, StoredObject};
 pub use snapshot::{CHUNK_BYTES_MAX, DecodeError};

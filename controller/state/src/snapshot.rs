@@ -10,6 +10,7 @@ use crate::SCHEMA_LEVEL;
 use crate::apply::restore::StagedRestore;
 use crate::apply::rotation::is_consistent;
 use crate::key::ObjectKey;
+use crate::kinds::hosts::HostClaims;
 use crate::record::{CompactStatus, PodRecord, Record, Template};
 use crate::store::State;
 use model::encoding::level;
@@ -75,6 +76,7 @@ impl State {
         // The clone shares all data, and the original can keep changing meanwhile.
         Chunks {
             snapshot_records: Box::new(snapshot_records(self.clone())),
+            hosts: self.hosts.clone(),
             masked_kinds,
             records: 0,
             ended: false,
@@ -93,6 +95,7 @@ impl State {
 
 struct Chunks {
     snapshot_records: Box<dyn Iterator<Item = Part> + Send>,
+    hosts: HostClaims,
     masked_kinds: Vec<Kind>,
     records: u64,
     ended: bool,
@@ -116,7 +119,12 @@ impl Iterator for Chunks {
             self.records += 1;
             let is_masked = !self.masked_kinds.is_empty()
                 && kind_of(&part).is_some_and(|kind| self.masked_kinds.contains(&kind));
-            let record = SnapshotRecord { record: Some(part) }.encode_length_delimited_to_vec();
+            let host_claims = object_key(&part).map(|key| self.hosts.to_stored(&key));
+            let record = SnapshotRecord {
+                record: Some(part),
+                host_claims: host_claims.unwrap_or_default(),
+            };
+            let record = record.encode_length_delimited_to_vec();
             if is_masked {
                 prost::encoding::encode_varint((MASK_PREFIX.len() + record.len()) as u64, &mut chunk);
                 chunk.extend(MASK_PREFIX);
@@ -139,6 +147,13 @@ fn kind_of(part: &Part) -> Option<Kind> {
         _ => None,
     };
     ObjectKey::from_proto(key?).map(|key| key.kind)
+}
+
+fn object_key(part: &Part) -> Option<ObjectKey> {
+    match part {
+        Part::Object(object) => ObjectKey::from_object(object),
+        _ => None,
+    }
 }
 
 /// Returns the record inside a masked record, and any other record unchanged.
@@ -322,6 +337,12 @@ impl Decoder {
         };
         if matches!(part, Part::Header(_)) != (self.records == 0) {
             return inconsistent("the header is not at the start");
+        }
+        for claim in &record.host_claims {
+            let Some(key) = object_key(&part).filter(|_| claim.since <= self.state.revision) else {
+                return inconsistent("a host claim has no object, or is newer than the snapshot");
+            };
+            self.state.hosts.load(&key, claim);
         }
         match part {
             Part::Header(header) => {

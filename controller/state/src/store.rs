@@ -22,6 +22,7 @@ use crate::fit::node_load::{self, NodeLoad};
 use crate::history::History;
 use crate::index::{Indices, KeysByPhase, NodePods};
 use crate::key::ObjectKey;
+use crate::kinds::hosts::HostClaims;
 use crate::last_applied::LastAppliedStore;
 use crate::record::{PodRecord, Record, Template};
 use crate::reply_cache::ReplyCache;
@@ -57,6 +58,8 @@ pub struct State {
     pub(crate) pod_cidrs: OrdSet<(u32, ObjectKey)>,
     /// Indices of individual kinds.
     pub(crate) indices: Indices,
+    /// The claims that decide the owner of each host. They depend on the order of writes, so they are stored and not derived.
+    pub(crate) hosts: HostClaims,
     pub(crate) tokens: OrdMap<String, Arc<Token>>,
     pub(crate) revocations: Revocations,
     /// The last CA rotation.

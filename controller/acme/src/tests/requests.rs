@@ -116,7 +116,9 @@ spec:
     let key = object::key(&stored);
     cluster.put(stored);
     if spec["parentRefs"].is_array() {
-        let accepted = json!({ "parents": [{ "conditions": [{ "type": "Accepted", "status": "True" }] }] });
+        let conditions = json!([{ "type": "Accepted", "status": "True" }]);
+        let accepted =
+            json!({ "parents": [{ "parentRef": spec["parentRefs"][0], "conditions": conditions }] });
         let mut stored = cluster.state().get(&key).unwrap();
         crd::set_status(&mut stored, Some(accepted));
         cluster.write(Write::status(stored));
@@ -124,29 +126,21 @@ spec:
 }
 
 #[test]
-fn older_route_takes_a_host_only_if_it_is_accepted_and_no_ingress_has_the_host() {
-    let refusal = |route: Value, has_ingress: bool| {
-        let cluster = TestCluster::new();
-        let class = json!({ "controllerName": gateway::CONTROLLER_NAME });
-        put_gateway_api(&cluster, ("GatewayClass", "gatewayclasses"), "", class);
-        put_gateway_api(&cluster, ("HTTPRoute", "httproutes"), "other", route);
-        let tls = json!({ "certificateRefs": [{ "name": "web" }] });
-        let listener = json!({ "protocol": "HTTPS", "hostname": "a.b.c.test", "tls": tls });
-        let spec = json!({ "gatewayClassName": "web", "listeners": [listener] });
-        put_gateway_api(&cluster, ("Gateway", "gateways"), "default", spec);
-        if has_ingress {
-            cluster.request("default", "web", "a.b.c.test");
-        }
-        collect(&cluster.state()).into_values().next().unwrap().refusal
+fn older_ingress_neither_obtains_nor_blocks_the_certificate_of_a_gateway() {
+    let cluster = TestCluster::new();
+    cluster.request("other", "web", "own.test");
+    let class = json!({ "controllerName": gateway::CONTROLLER_NAME });
+    put_gateway_api(&cluster, ("GatewayClass", "gatewayclasses"), "", class);
+    let tls = json!({ "certificateRefs": [{ "name": "web" }] });
+    let listener = json!({ "protocol": "HTTPS", "hostname": "a.test", "tls": tls });
+    let spec = json!({ "gatewayClassName": "web", "listeners": [listener] });
+    put_gateway_api(&cluster, ("Gateway", "gateways"), "default", spec);
+    cluster.request("other", "web", "a.test");
+    let refusals = Vec::from_iter(collect(&cluster.state()).into_values().map(|it| it.refusal));
+    let [None, Some(refusal)] = &refusals[..] else {
+        panic!("{refusals:?}")
     };
-    let accepted = json!({ "hostnames": ["*.c.test"], "parentRefs": [{ "name": "own" }] });
-    assert!(
-        refusal(accepted.clone(), false)
-            .unwrap()
-            .contains("belongs to namespace other")
-    );
-    assert_eq!(refusal(accepted, true), None);
-    assert_eq!(refusal(json!({ "hostnames": ["a.b.c.test"] }), false), None);
+    assert!(refusal.contains("belongs to namespace default"), "{refusal}");
 }
 
 #[test]
@@ -154,10 +148,14 @@ fn gateway_requests_the_secrets_of_its_https_listeners_for_hosts_that_it_may_use
     let cluster = TestCluster::new();
     let class = json!({ "controllerName": gateway::CONTROLLER_NAME });
     put_gateway_api(&cluster, ("GatewayClass", "gatewayclasses"), "", class);
+    for namespace in ["default", "other"] {
+        let spec = json!({ "gatewayClassName": "web", "listeners": [{ "protocol": "HTTP" }] });
+        put_gateway_api(&cluster, ("Gateway", "gateways"), namespace, spec);
+    }
     let route =
         json!({ "hostnames": ["routed.test"], "parentRefs": [{ "name": "web", "namespace": "default" }] });
     put_gateway_api(&cluster, ("HTTPRoute", "httproutes"), "other", route);
-    let foreign = json!({ "hostnames": ["foreign.test"], "parentRefs": [{ "name": "own" }] });
+    let foreign = json!({ "hostnames": ["foreign.test"], "parentRefs": [{ "name": "web" }] });
     put_gateway_api(&cluster, ("GRPCRoute", "grpcroutes"), "other", foreign);
     let listeners = [
         ("HTTPS", "a.test", json!({ "name": "web" })),

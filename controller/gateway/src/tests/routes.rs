@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::attachment::HOSTNAMES_MAX;
-use crate::host_owner;
 use crate::parse::route::MATCHES_MAX;
 
 const WEB: &str = "HTTPRoute/infra/web";
@@ -335,23 +334,4 @@ fn route_gets_a_host_only_after_its_ingress_releases_it() {
     );
     world.delete("Ingress/shop/site");
     assert_eq!(hostnames(&world, WEB), ["x.a.test"]);
-}
-
-#[test]
-fn host_of_a_route_belongs_to_its_namespace() {
-    let mut world = with_gateway(OPEN);
-    world.route("HTTPRoute/shop/web", "hostnames: [x.a.test]");
-    let owner = |world: &World, namespace, host| {
-        let found = host_owner(&world.store, &mut world.store.0.values(), namespace, &[host]);
-        found.map(|(_, id)| id.name.to_string())
-    };
-    assert_eq!(owner(&world, "other", "x.a.test").as_deref(), Some("shop/web"));
-    assert_eq!(owner(&world, "other", "*.a.test").as_deref(), Some("shop/web"));
-    assert_eq!(owner(&world, "other", "y.a.test"), None);
-    assert_eq!(owner(&world, "shop", "x.a.test"), None);
-    world.put(
-        "Namespace//shop",
-        "metadata: {annotations: {ingress.bulkhead.io/share-hosts-with: other}}",
-    );
-    assert_eq!(owner(&world, "other", "x.a.test"), None);
 }

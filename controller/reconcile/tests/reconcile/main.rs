@@ -22,6 +22,7 @@ mod fencing;
 mod finalizers;
 mod finished_pods;
 mod history;
+mod hosts;
 mod image_locality;
 mod incremental;
 mod indexed_job;

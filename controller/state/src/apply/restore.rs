@@ -261,7 +261,8 @@ impl ApplyContext {
         if self.state.level() < LAST_APPLIED_IN_HISTORY && new.level() >= LAST_APPLIED_IN_HISTORY {
             self.state.forget_former_namespaces();
         }
-        self.state.level = new.level;
+        let backup_level = std::mem::replace(&mut self.state.level, new.level);
+        self.state.migrate_host_claims(backup_level);
         self.state.settings = new.settings.clone();
         self.state.tokens = new.tokens.clone();
         self.state.replies = new.replies.clone();

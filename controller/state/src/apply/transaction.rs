@@ -35,6 +35,10 @@ impl ApplyContext {
             self.check_precondition(precondition)
                 .map_err(|refusal| refusal.with_index(index))?;
         }
+        if let Some(host) = self.state.newly_owned_host(transaction) {
+            let message = format!("another namespace has just claimed the host `{host}`");
+            return reject(RejectionReason::Conflict, message);
+        }
         let mut accounts = Vec::new();
         let mut ends = Vec::new();
         for (index, operation) in transaction.operations.iter().enumerate() {

@@ -131,23 +131,6 @@ impl State {
         self.services().ingress_port_holder()
     }
 
-    /// Returns the first host that `new` adds to `old` although a Gateway or route of another namespace serves it.
-    pub fn gateway_host_conflict(&self, old: Option<&Ingress>, new: &Ingress) -> Option<FieldError> {
-        self.definitions()
-            .get(GATEWAYS)
-            .filter(|_| self.level() >= GATEWAY_API)?;
-        let before = old.map(named_hosts).unwrap_or_default();
-        let added: Vec<&str> = named_hosts(new).difference(&before).copied().collect();
-        let namespace = &new.metadata.as_ref().filter(|_| !added.is_empty())?.namespace;
-        let (host, owner) = gateway::host_owner(self, &mut self.gateway_api_objects(), namespace, &added)?;
-        let message = format!(
-            "host {host} is served by namespace {}; to share, annotate that namespace or its {} with {SHARE_HOSTS}={namespace}",
-            owner.name.namespace,
-            owner.resource.kind()
-        );
-        Some(FieldError::with_cause(Cause::Forbidden, "spec.rules", message))
-    }
-
     /// Rejects an update of a Gateway that adds a hostname which a Gateway of another namespace serves. A new Gateway needs no check,
     /// because it loses every conflict.
     pub fn gateway_listener_conflict(&self, old: Option<&Object>, new: &Object) -> Option<FieldError> {
@@ -175,21 +158,9 @@ impl State {
     }
 }
 
-fn whole(record: &Record) -> Option<&Object> {
+pub(super) fn whole(record: &Record) -> Option<&Object> {
     match record {
         Record::Whole(object) => Some(object),
         Record::Pod(_) => None,
     }
-}
-
-fn named_hosts(ingress: &Ingress) -> BTreeSet<&str> {
-    let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
-    let certificates = ingress.spec.iter().flat_map(|spec| &spec.tls);
-    let hosts = rules
-        .map(|rule| &rule.host)
-        .chain(certificates.flat_map(|tls| &tls.hosts));
-    hosts
-        .map(String::as_str)
-        .filter(|host| !host.is_empty())
-        .collect()
 }

@@ -1,7 +1,5 @@
 //! Which Ingresses the built-in controller serves, and their conflicts over the ingress ports 80 and 443.
 
-mod hosts;
-
 use model::kinds::ingress::{CLASS_ANNOTATION, PORTS, class_name, support};
 use model::kinds::ingress_class::{CONTROLLER, EMULATED_CLASSES, is_default, is_served};
 use model::kinds::service::uses_built_in_balancer;
@@ -16,8 +14,6 @@ use crate::kinds::services::ServiceIndex;
 use crate::record::millis;
 use crate::schema_level::{INGRESS_FILTERS, THIRD_PARTY_INGRESS_CLASSES};
 use crate::store::State;
-
-pub use hosts::IngressHosts;
 
 impl State {
     /// Whether the nodes route requests to the backends of an Ingress. The error is the reason why they do not.
