@@ -5,8 +5,8 @@ use std::fmt;
 use model::text::escape_unprintable;
 use serde::Deserialize;
 
-/// The longest text of a CA that a status repeats.
-const QUOTE_CHARS_MAX: usize = 400;
+/// The longest text of a CA that a status repeats, after escaping. A status has up to three copies, which must fit in its 64 KiB.
+const QUOTE_BYTES_MAX: usize = 8 << 10;
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -63,6 +63,18 @@ pub(crate) struct Authorization {
     pub(crate) challenges: Vec<Challenge>,
 }
 
+impl Authorization {
+    /// Whether the CA has stopped validating without success. step-ca leaves the authorization pending, and after a connection error
+    /// also the challenge (smallstep/certificates, `http01Validate`). A CA that retries keeps the challenge `processing` (section 8.2).
+    pub(crate) fn has_failed(&self) -> bool {
+        let has_failed = |it: &Challenge| {
+            it.status == Status::Invalid || (it.status == Status::Pending && it.error.is_some())
+        };
+        self.status == Status::Invalid
+            || (self.status != Status::Valid && self.challenges.iter().any(has_failed))
+    }
+}
+
 #[derive(Debug, Deserialize)]
 pub(crate) struct Identifier {
     pub(crate) value: String,
@@ -107,6 +119,10 @@ impl RenewalInfo {
 pub(crate) struct Problem {
     r#type: String,
     detail: String,
+    /// The host of a subproblem.
+    identifier: Option<Box<Identifier>>,
+    /// Section 6.7.1.
+    subproblems: Option<Box<[Problem]>>,
 }
 
 impl Problem {
@@ -114,19 +130,33 @@ impl Problem {
     pub(super) fn name(&self) -> &str {
         self.r#type.rsplit(':').next().unwrap_or_default()
     }
-}
 
-impl fmt::Display for Problem {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.detail.as_str(), self.name()) {
-            ("", "") => formatter.write_str("no details"),
-            (text, "") | ("", text) => formatter.write_str(&quote(text)),
-            (detail, name) => write!(formatter, "{} ({})", quote(detail), quote(name)),
+    fn describe(&self) -> String {
+        let text = match (self.detail.as_str(), self.name()) {
+            ("", "") => "no details".to_owned(),
+            (text, "") | ("", text) => text.to_owned(),
+            (detail, name) => format!("{detail} ({name})"),
+        };
+        match &self.identifier {
+            Some(host) => format!("{}: {text}", host.value),
+            None => text,
         }
     }
 }
 
-/// Truncates and escapes a CA's text for a status or a log line.
+impl fmt::Display for Problem {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = [self].into_iter().chain(self.subproblems.iter().flatten());
+        formatter.write_str(&quote(&Vec::from_iter(all.map(Self::describe)).join("; ")))
+    }
+}
+
+/// Escapes a CA's text for a status or a log line, and truncates it visibly at [`QUOTE_BYTES_MAX`].
 pub(crate) fn quote(text: &str) -> String {
-    escape_unprintable(&text.chars().take(QUOTE_CHARS_MAX).collect::<String>())
+    let mut quoted = escape_unprintable(text);
+    if quoted.len() > QUOTE_BYTES_MAX {
+        quoted.truncate(quoted.floor_char_boundary(QUOTE_BYTES_MAX));
+        quoted.push_str(" [truncated]");
+    }
+    quoted
 }

@@ -137,6 +137,7 @@ impl<'a> Attempt<'a> {
 
     async fn run(mut self) -> Result<(), Error> {
         let (mut handled, mut pause) = (None, POLL_PAUSE_MIN);
+        let mut unfinished = Vec::new();
         loop {
             let response = self.client.post(&self.stored.url, None).await?;
             let order: Order = response.json("order")?;
@@ -147,9 +148,15 @@ impl<'a> Attempt<'a> {
             }
             let is_new = handled.replace(order.status) != Some(order.status);
             match order.status {
-                Status::Pending if is_new => self.authorize(&order).await?,
+                Status::Pending if is_new => {
+                    self.authorize(&order).await?;
+                    unfinished = order.authorizations;
+                }
                 Status::Ready if is_new => self.finalize(&order).await?,
                 Status::Pending | Status::Ready | Status::Processing => {
+                    if order.status == Status::Pending {
+                        self.poll_authorizations(&mut unfinished).await?;
+                    }
                     let asked = response
                         .retry_after()
                         .map(|after| after.seconds_from(self.job.cluster.now()));
@@ -171,8 +178,8 @@ impl<'a> Attempt<'a> {
             let authorization = self.authorization(url).await?;
             match authorization.status {
                 Status::Valid => continue,
-                Status::Invalid => return Err(validation_failure(&authorization)),
-                Status::Pending | Status::Ready | Status::Processing => {}
+                _ if authorization.has_failed() => return Err(validation_failure(&authorization)),
+                _ => {}
             }
             let challenge = self.select_challenge(&authorization)?;
             unstarted.extend((challenge.status == Status::Pending).then(|| challenge.url.clone()));
@@ -189,6 +196,23 @@ impl<'a> Attempt<'a> {
         }
         for url in unstarted {
             self.client.post(&url, Some(&json!({}))).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes valid authorizations from `unfinished`, and returns a failed validation, which the order may never show (RFC 8555,
+    /// section 7.5.1). It stops at the first pending one, so that an order with many hosts does not multiply the queries.
+    async fn poll_authorizations(&mut self, unfinished: &mut Vec<String>) -> Result<(), Error> {
+        while let Some(url) = unfinished.last() {
+            let authorization = self.authorization(url).await?;
+            if authorization.has_failed() {
+                return Err(validation_failure(&authorization));
+            }
+            if authorization.status != Status::Valid {
+                unfinished.rotate_right(1);
+                break;
+            }
+            unfinished.pop();
         }
         Ok(())
     }
@@ -301,7 +325,7 @@ impl<'a> Attempt<'a> {
                 // The authorizations of an expired order no longer exist.
                 Err(_) => break,
             };
-            if authorization.status == Status::Invalid {
+            if authorization.has_failed() {
                 return Ok(validation_failure(&authorization));
             }
         }
@@ -320,7 +344,7 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// Explains an invalid authorization.
+/// Explains a failed authorization.
 fn validation_failure(authorization: &Authorization) -> Error {
     let host = &authorization.identifier.value;
     let mut challenges = authorization.challenges.iter();
@@ -329,6 +353,9 @@ fn validation_failure(authorization: &Authorization) -> Error {
             Some((name, problem)) => {
                 let name = quote(&name.to_ascii_uppercase());
                 format!("the CA cannot validate {host} with {name}: {problem}")
+            }
+            None if authorization.status != Status::Invalid => {
+                format!("the CA cannot validate {host}, and reports no cause")
             }
             None => format!("the CA's authorization for {host} has expired or was withdrawn"),
         },

@@ -46,6 +46,8 @@ pub(super) struct Books {
     pub(super) requests: Vec<String>,
     /// The reply to all paths that start with the string.
     pub(super) fault: Option<(&'static str, Reply)>,
+    /// A validation fails and gives its challenge this status. As with step-ca, the authorization and the order stay pending.
+    pub(super) failed_challenge: Option<&'static str>,
     /// The CA executes the request with this number, and never responds.
     pub(super) stall_at: Option<usize>,
     /// The renewal window in RFC 3339 format. Without it, the directory offers no renewal information.
@@ -176,6 +178,16 @@ impl Ca {
                 let [start, end] = books.window.unwrap();
                 let info = json!({ "suggestedWindow": { "start": start, "end": end } });
                 return (200, Some(("retry-after", "3600".to_owned())), info.to_string());
+            }
+            "challenge" if books.failed_challenge.is_some() => {
+                let error = json!({ "detail": "no route" });
+                let challenge = json!({ "type": "http-01", "url": url, "status": books.failed_challenge, "error": error });
+                let host = &books.orders[0].request["identifiers"][0];
+                let authorization =
+                    json!({ "identifier": host, "status": "pending", "challenges": [challenge] });
+                books.fault = Some(("/authorization/0", (200, None, authorization.to_string())));
+                books.failed_challenge = None;
+                challenge
             }
             "certificate" => {
                 return (

@@ -390,3 +390,34 @@ async fn jobs_are_limited_in_total_by_namespace_and_by_host() {
         assert_eq!(slots.take_waiting(), Some(admitted));
     }
 }
+
+#[tokio::test]
+async fn failed_challenge_of_a_pending_order_is_reported_and_ordered_again() {
+    for status in ["invalid", "pending"] {
+        let (cluster, ca) = start().await;
+        ca.books().failed_challenge = Some(status);
+        let failed = cluster.lead_until(is_backoff).await;
+        assert_eq!(
+            failed.last_error,
+            "the CA cannot validate a.test with HTTP-01: no route"
+        );
+        cluster.clock.store(seconds(failed.retry_time), Ordering::Relaxed);
+        cluster.lead_until(is_settled).await;
+        assert_eq!(ca.count("/new-order"), 2);
+    }
+}
+
+#[tokio::test]
+async fn status_has_the_whole_message_of_the_ca_up_to_a_limit() {
+    for (repeats, end) in [(200, "; a.test: forbidden (caa)"), (10_000, " [truncated]")] {
+        let (cluster, ca) = start().await;
+        let host = json!({ "identifier": { "value": "a.test" }, "detail": "forbidden", "type": "caa" });
+        let document = json!({ "detail": "too long ".repeat(repeats), "subproblems": [host] });
+        ca.books().fault = Some(("/new-order", (403, None, document.to_string())));
+        let message = cluster.lead_until(is_backoff).await.message;
+        assert!(
+            message.contains(&"too long ".repeat(200)) && message.ends_with(end),
+            "{message}"
+        );
+    }
+}
