@@ -24,6 +24,10 @@ pub(super) fn unannounced_address(service: &Service) -> Option<Cause> {
             Severity::Error,
             "request a free address of a pool, or remove the request; `ctl get addresspools` lists the pools".to_owned(),
         ),
+        "AddressPoolReserved" => (
+            Severity::Error,
+            "request another pool, or add this namespace to spec.namespaces of the AddressPool".to_owned(),
+        ),
         "AddressInUse" => (
             Severity::Error,
             "free the address on that machine, or set another one in spec.loadBalancerIP".to_owned(),

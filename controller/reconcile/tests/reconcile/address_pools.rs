@@ -337,3 +337,38 @@ proptest! {
         leader.converge();
     }
 }
+
+#[test]
+fn pool_gives_new_addresses_only_to_its_namespaces() {
+    let mut leader = leader();
+    let reserved = |rules: &str| pool("team", &format!("addresses: [192.0.2.20/30], {rules}"));
+    run_and_converge(
+        &mut leader,
+        vec![
+            pool("lan", "addresses: [192.0.2.10/31]"),
+            reserved("namespaces: [other], namespaceSelector: {matchLabels: {team: a}}"),
+            balancer(1, "", "loadBalancerIP: 192.0.2.23"),
+            balancer(2, "bulkhead.io/address-pool: team", ""),
+            balancer(3, "", ""),
+        ],
+    );
+    for name in ["s1", "s2"] {
+        assert_eq!(summary(&leader, name), "<pending> AddressPoolReserved");
+    }
+    let mut namespace = get(&leader.state, "Namespace", "default");
+    object::meta_mut(&mut namespace)
+        .labels
+        .insert("team".to_owned(), "a".to_owned());
+    run_and_converge(&mut leader, vec![put(namespace)]);
+    assert_eq!(assigned(&leader, "s1").address, "192.0.2.23");
+    run_and_converge(
+        &mut leader,
+        vec![reserved("namespaces: [default]"), balancer(4, "", "")],
+    );
+    run_and_converge(
+        &mut leader,
+        vec![reserved("namespaces: [other]"), balancer(5, "", "")],
+    );
+    let pools = ["s1", "s2", "s3", "s4", "s5"].map(|name| assigned(&leader, name).pool);
+    assert_eq!(pools, ["team", "team", "lan", "team", "lan"]);
+}

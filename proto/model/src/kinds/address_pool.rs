@@ -21,6 +21,8 @@ use crate::validate::Errors;
 const ADDRESSES_MAX: u64 = 4096;
 /// Maximum number of items in `spec.addresses`. Each is compared with the items of all pools.
 const RANGES_MAX: usize = 64;
+/// Maximum number of items in `spec.namespaces`, which every allocation searches.
+const NAMESPACES_MAX: usize = 256;
 
 /// Consecutive addresses, including both ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,6 +143,10 @@ impl KindRules for AddressPool {
         if let Some(selector) = &spec.node_selector {
             validate_label_selector(errors, "spec.nodeSelector", selector);
         }
+        validate_namespaces(errors, &spec.namespaces);
+        if let Some(selector) = &spec.namespace_selector {
+            validate_label_selector(errors, "spec.namespaceSelector", selector);
+        }
     }
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
@@ -206,6 +212,21 @@ fn validate_addresses(errors: &mut Errors, texts: &[String]) {
             path,
             format!("has {size} addresses, the limit is {ADDRESSES_MAX}"),
         );
+    }
+}
+
+fn validate_namespaces(errors: &mut Errors, names: &[String]) {
+    if names.len() > NAMESPACES_MAX {
+        let message = format!(
+            "has {} items, the limit is {NAMESPACES_MAX}: use namespaceSelector",
+            names.len()
+        );
+        return errors.add("spec.namespaces", message);
+    }
+    for (index, namespace) in names.iter().enumerate() {
+        if let Err(message) = name::validate_dns1123_label(namespace) {
+            errors.add(format!("spec.namespaces[{index}]"), message);
+        }
     }
 }
 

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a pool's spec | all Services that have or want an address, or that wait for ports |
 //! | the addresses of a Service or a node | the Services that want an address; the Service's pool |
+//! | a namespace's labels | the Services that want an address |
 //! | a node's readiness, labels, cordon or agent version | all Services that have an address |
 //! | a node's reports about addresses | the Services with these addresses |
 
@@ -35,6 +36,10 @@ impl PoolTriggers {
             Kind::AddressPool => self.record_pool(sides.map(|side| side.and_then(object::of))),
             Kind::Node => self.record_node(sides.map(|side| side.and_then(object::of))),
             Kind::Service => return self.record_service(sides.map(|side| side.and_then(object::of))),
+            Kind::Namespace => {
+                let [was, is] = sides.map(|side| side.map(|namespace| &object::meta(namespace).labels));
+                self.are_waiting_due |= was != is;
+            }
             _ => {}
         }
         false

@@ -3,6 +3,8 @@
 //! * A Service keeps its address while that satisfies its request.
 //! * A Service that requests an address or a pool gets it, or waits.
 //! * Another Service gets the first free address of the pools with `autoAssign`. Without such a pool, the nodes serve it.
+//! * A pool with namespace rules gives new addresses only to those namespaces, which use it before the open pools, as in MetalLB
+//!   (`pinnedPoolsForService`).
 //! * A Service that the nodes already serve has clients at their addresses. It moves only on request, and only if it gets an address.
 
 use std::net::Ipv4Addr;
@@ -10,6 +12,7 @@ use std::net::Ipv4Addr;
 use model::annotations::load_balancer::AddressRequest;
 use model::kinds::address_pool::{assigns_automatically, contains, ranges};
 use model::kinds::service::{has_system_class, may_use_pool};
+use model::selector::Labels;
 use model::text::excerpt;
 use proto::v1::{AddressAssignment, AddressPool, Service};
 
@@ -41,6 +44,8 @@ pub enum PendingCause {
     NoAutomaticPool,
     /// The requested pool does not exist.
     UnknownPool(String),
+    /// The requested pool, or the pool of the requested address, is reserved for other namespaces.
+    Reserved(String),
     /// These pools have no free address.
     Exhausted(Vec<String>),
     /// The requested address is in no pool, or not in the requested pool.
@@ -59,6 +64,7 @@ impl PendingCause {
     pub fn reason(&self) -> &'static str {
         match self {
             Self::NoAutomaticPool | Self::UnknownPool(_) => "NoAddressPool",
+            Self::Reserved(_) => "AddressPoolReserved",
             Self::Exhausted(_) => "AddressPoolExhausted",
             Self::OutsidePool { .. } => "AddressNotInPool",
             Self::Taken(_) => "AddressTaken",
@@ -71,6 +77,7 @@ impl std::fmt::Display for PendingCause {
         match self {
             Self::NoAutomaticPool => write!(f, "no AddressPool assigns addresses automatically"),
             Self::UnknownPool(pool) => write!(f, "the AddressPool {} does not exist", excerpt(pool)),
+            Self::Reserved(pool) => write!(f, "the AddressPool {pool} is reserved for other namespaces"),
             Self::Exhausted(pools) => {
                 write!(f, "no address is free in the AddressPool {}", pools.join(" or "))
             }
@@ -120,7 +127,12 @@ impl State {
         let wants_pool = match request.is_explicit() {
             _ if has_system_class(spec) => true,
             true => self.address_pools().next().is_some(),
-            false => !is_at_nodes && self.address_pools().any(|(_, pool)| assigns_automatically(pool)),
+            false => {
+                !is_at_nodes
+                    && self
+                        .address_pools()
+                        .any(|(_, pool)| assigns_automatically(pool) && self.pool_allows(pool, service))
+            }
         };
         match wants_pool.then(|| self.find_address(service, request)) {
             Some(Ok((pool, address))) => Placement::Assigned {
@@ -163,6 +175,19 @@ impl State {
         })
     }
 
+    /// Whether the namespace rules of a pool allow a Service.
+    fn pool_allows(&self, pool: &AddressPool, service: &Service) -> bool {
+        let is_selected = || {
+            let (spec, name) = (pool.spec.as_ref()?, &service.metadata.as_ref()?.namespace);
+            if spec.namespaces.contains(name) {
+                return Some(true);
+            }
+            let selector = Labels::from_selector(spec.namespace_selector.as_ref()?).ok()?;
+            Some(selector.matches(&self.namespace(name)?.metadata.as_ref()?.labels))
+        };
+        is_open(pool) || is_selected() == Some(true)
+    }
+
     /// Finds a free address for a request, and returns it with the name of its pool.
     pub(crate) fn find_address(
         &self,
@@ -178,9 +203,19 @@ impl State {
                 false
             }
             Some(requested) => requested == *name,
-            None => request.address.is_some() || assigns_automatically(pool),
+            None => {
+                request.address.is_some() || (assigns_automatically(pool) && self.pool_allows(pool, service))
+            }
         };
-        let pools: Vec<(&str, &AddressPool)> = self.address_pools().filter(is_eligible).collect();
+        let mut pools: Vec<(&str, &AddressPool)> = self.address_pools().filter(is_eligible).collect();
+        pools.sort_by_key(|(_, pool)| is_open(pool));
+        let address = request.address.and_then(|text| text.parse().ok());
+        let requested = pools
+            .iter()
+            .find(|(_, pool)| request.pool.is_some() || address.is_some_and(|it| contains(pool, it)));
+        if let Some((name, _)) = requested.filter(|(_, pool)| !self.pool_allows(pool, service)) {
+            return Err(PendingCause::Reserved((*name).to_owned()));
+        }
         let is_free = |address: &Ipv4Addr| self.services().is_address_free(*address, service);
         match (request.pool, request.address) {
             (Some(pool), _) if pools.is_empty() => Err(PendingCause::UnknownPool(pool.to_owned())),
@@ -209,6 +244,12 @@ impl State {
             }
         }
     }
+}
+
+/// Whether a pool has no namespace rules.
+fn is_open(pool: &AddressPool) -> bool {
+    let spec = pool.spec.as_ref();
+    spec.is_none_or(|spec| spec.namespaces.is_empty() && spec.namespace_selector.is_none())
 }
 
 /// Addresses that end in .0 or .255 are usually the network or broadcast address, which a CIDR such as 192.0.2.240/28 includes. A Service
