@@ -85,6 +85,7 @@ fn pool_addresses_are_reachable_and_survive_faults() {
     health_check_port_reports_local_endpoints(&cluster);
     source_ranges_apply(&cluster);
     address_in_use_and_exhausted_pool_are_explained(&cluster);
+    faults::node_without_a_link_yields(&cluster);
     faults::drain_fails_no_connection(&cluster);
     faults::partitioned_node_yields(&cluster);
     faults::addresses_outlive_the_controllers(&cluster);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use model::kinds::address_pool::NO_INTERFACE;
 use proto::v1::{AddressAssignment, AnnouncementReport};
 use rpc::v1::ServiceView;
 use rtnetlink::Handle;
@@ -44,6 +45,16 @@ struct Slot {
     assigned_at: Instant,
 }
 
+/// A pool address for which this node has no working interface. The node keeps reporting it after the address has moved, until the
+/// interface works, so that the leader does not move the address back.
+#[derive(Debug)]
+struct Outage {
+    report: AnnouncementReport,
+    /// See [`Addresses::interface_for`].
+    former: Option<u32>,
+    is_assigned: bool,
+}
+
 /// The announcer of one node.
 #[derive(Debug)]
 pub(super) struct Announcer {
@@ -52,15 +63,14 @@ pub(super) struct Announcer {
     config: NetworkConfig,
     services: ViewSubset,
     slots: BTreeMap<Ipv4Addr, Slot>,
-    /// The reports for assigned addresses that have no usable interface.
-    unusable: Vec<AnnouncementReport>,
+    outages: BTreeMap<Ipv4Addr, Outage>,
     /// The ARP sockets, by the index of their interface.
     sockets: BTreeMap<u32, UdpSocket>,
     table: PoolTable,
     reports: watch::Sender<Vec<AnnouncementReport>>,
     /// The assignments have been applied once. The first ones may come from the ledger, and be outdated.
     has_started: bool,
-    /// The time of the next comparison with the kernel; `None` while the node has no assignment.
+    /// The time of the next comparison with the kernel; `None` while the node has no assignment and no outage.
     sync_due: Option<Instant>,
     /// No claim has work before this time.
     claims_due: Option<Instant>,
@@ -79,7 +89,7 @@ impl Announcer {
             config,
             services: ViewSubset::default(),
             slots: BTreeMap::new(),
-            unusable: Vec::new(),
+            outages: BTreeMap::new(),
             sockets: BTreeMap::new(),
             table: PoolTable::default(),
             reports,
@@ -217,7 +227,8 @@ impl Announcer {
     /// Brings the claims up to date with the assignments, and the kernel with the claims.
     async fn sync(&mut self) {
         let delay = match self.try_sync().await {
-            Ok(()) if self.services.selected.is_empty() => None,
+            Ok(()) if self.outages.values().any(|outage| outage.is_assigned) => Some(RETRY_DELAY),
+            Ok(()) if self.services.selected.is_empty() && self.outages.is_empty() => None,
             Ok(()) => Some(RENEW_INTERVAL),
             Err(error) => {
                 self.log_failure(&error);
@@ -226,11 +237,13 @@ impl Announcer {
         };
         self.sync_due = delay.map(|delay| Instant::now() + delay);
         self.claims_due = self.slots.values().map(|slot| slot.claim.due()).min();
+        let mut outages = Vec::from_iter(self.outages.values());
+        outages.sort_by_key(|outage| !outage.is_assigned);
         let reports = self
             .slots
             .values()
             .filter_map(Slot::report)
-            .chain(self.unusable.iter().cloned());
+            .chain(outages.into_iter().map(|outage| outage.report.clone()));
         let mut reports = Vec::from_iter(reports);
         // Successes come first, because the leader acknowledges them and so makes room for more.
         reports.sort_by_key(|report| !report.reason.is_empty());
@@ -276,12 +289,12 @@ impl Announcer {
 
     /// Gives each assigned address a slot, and each interface with a slot a socket.
     fn update_slots(&mut self, addresses: &Addresses) -> Result<(), NetworkError> {
-        let links = match self.services.selected.is_empty() {
+        let links = match self.services.selected.is_empty() && self.outages.is_empty() {
             true => Vec::new(),
             false => interface::ethernet_links().map_err(NetworkError::io("list the node's interfaces"))?,
         };
         let (now, mut old) = (Instant::now(), std::mem::take(&mut self.slots));
-        self.unusable.clear();
+        let mut outages = std::mem::take(&mut self.outages);
         for service in self.services.selected.values() {
             let parsed = service
                 .assignment
@@ -290,11 +303,23 @@ impl Announcer {
             let Some((assigned, address)) = parsed else {
                 continue;
             };
-            let interface = addresses.interface_for(address, self.config.node_address, &links);
+            let outage = outages.remove(&address);
+            let on_subnet = old
+                .get(&address)
+                .filter(|slot| slot.interface.subnet.contains(&address));
+            let former = on_subnet
+                .map(|slot| slot.interface.index)
+                .or_else(|| outage.as_ref()?.former);
+            let interface = addresses.interface_for(address, self.config.node_address, &links, former);
             let interface = match interface.and_then(|interface| open_socket(&mut self.sockets, interface)) {
                 Ok(interface) => interface,
                 Err(message) => {
-                    self.unusable.push(report(assigned, "NoInterface", message));
+                    let outage = Outage {
+                        report: report(assigned, NO_INTERFACE, message),
+                        former,
+                        is_assigned: true,
+                    };
+                    self.outages.insert(address, outage);
                     continue;
                 }
             };
@@ -303,7 +328,8 @@ impl Announcer {
             let is_held = addresses.pooled.contains(&(interface.index, address));
             let (claim, assigned_at) = match old.remove(&address).filter(is_same) {
                 Some(slot) => (slot.claim, slot.assigned_at),
-                None if is_held || assigned.verified && self.has_started => {
+                // During an outage the node may have missed a move of the address.
+                None if is_held || assigned.verified && self.has_started && outage.is_none() => {
                     (Claim::new(assigned.epoch, Start::Verified, now), now)
                 }
                 None => (Claim::new(assigned.epoch, Start::Unverified, now), now),
@@ -315,6 +341,22 @@ impl Announcer {
                 assigned_at,
             };
             self.slots.insert(address, slot);
+        }
+        if !outages.is_empty() {
+            let assignments = self
+                .services
+                .all
+                .values()
+                .filter_map(|view| view.assignment.as_ref());
+            let allocated = BTreeSet::from_iter(assignments.map(|assigned| &assigned.address));
+            outages.retain(|address, outage| {
+                outage.is_assigned = false;
+                let interface =
+                    addresses.interface_for(*address, self.config.node_address, &links, outage.former);
+                let interface = interface.and_then(|interface| open_socket(&mut self.sockets, interface));
+                interface.is_err() && allocated.contains(&outage.report.address)
+            });
+            self.outages.append(&mut outages);
         }
         let used: BTreeSet<u32> = self.slots.values().map(|slot| slot.interface.index).collect();
         self.sockets.retain(|index, _| used.contains(index));

@@ -70,14 +70,28 @@ impl Addresses {
 
     /// Chooses the interface for a pool address: the one with the smallest subnet that contains it, or else the one with the node's address.
     /// `links` are the results of [`ethernet_links`]. The error is a message for the user.
+    ///
+    /// `former` is the interface whose subnet last contained the address. A network manager removes the subnet of an interface without a
+    /// link, and the pool address must not move to another network then.
     pub(super) fn interface_for(
         &self,
         address: Ipv4Addr,
         node: Ipv4Addr,
         links: &[LinkAddr],
+        former: Option<u32>,
     ) -> Result<Interface, String> {
         let containing = self.others.iter().filter(|(_, subnet)| subnet.contains(&address));
-        let of_node = || self.others.iter().find(|(_, subnet)| subnet.addr() == node);
+        let link_at = |index: u32| {
+            links
+                .iter()
+                .find(|link| u32::try_from(link.ifindex()) == Ok(index))
+        };
+        let may_fall_back = former.is_none_or(|index| link_at(index).is_some());
+        let of_node = || {
+            self.others
+                .iter()
+                .find(|(_, subnet)| may_fall_back && subnet.addr() == node)
+        };
         let best = containing
             .max_by_key(|(_, subnet)| subnet.prefix_len())
             .or_else(of_node);
@@ -89,12 +103,9 @@ impl Addresses {
                 "{address} is the own, network or broadcast address of the interface with {subnet}"
             ));
         }
-        let link = links
-            .iter()
-            .find(|link| u32::try_from(link.ifindex()) == Ok(index));
-        let found = link.and_then(|link| Some((*link, link.addr()?)));
+        let found = link_at(index).and_then(|link| Some((*link, link.addr()?)));
         let (link_address, mac) = found.ok_or_else(|| {
-            format!("the interface with {subnet} is down or does not use ARP over Ethernet")
+            format!("the interface with {subnet} is down, has no link, or does not use ARP over Ethernet")
         })?;
         Ok(Interface {
             index,
@@ -105,10 +116,14 @@ impl Addresses {
     }
 }
 
-/// Returns the link-layer addresses of the Ethernet interfaces that are up and use ARP.
+/// Returns the link-layer addresses of the Ethernet interfaces that have a link and use ARP. `IFF_RUNNING` is the operational state,
+/// which needs a carrier (netdevice(7)).
 pub(super) fn ethernet_links() -> io::Result<Vec<LinkAddr>> {
     let usable = nix::ifaddrs::getifaddrs()?.filter(|entry| {
-        entry.flags.contains(InterfaceFlags::IFF_UP) && !entry.flags.contains(InterfaceFlags::IFF_NOARP)
+        entry
+            .flags
+            .contains(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING)
+            && !entry.flags.contains(InterfaceFlags::IFF_NOARP)
     });
     let links = usable.filter_map(|entry| entry.address?.as_link_addr().copied());
     Ok(links.filter(|link| link.hatype() == libc::ARPHRD_ETHER).collect())

@@ -13,7 +13,7 @@ pub(super) type Views = OrdMap<String, Arc<ServiceView>>;
 /// Some of the Services.
 #[derive(Debug, Default)]
 pub(super) struct ViewSubset {
-    all: Views,
+    pub(super) all: Views,
     pub(super) selected: BTreeMap<String, Arc<ServiceView>>,
 }
 

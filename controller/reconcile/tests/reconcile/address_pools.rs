@@ -14,7 +14,7 @@ use proto::v1::{
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::kinds::address_pools::assignment;
-use state::schema_level::ADDRESS_POOLS;
+use state::schema_level::{ADDRESS_OUTAGES, ADDRESS_POOLS};
 
 use crate::incremental::Leader;
 use crate::restore::restored_into;
@@ -371,4 +371,34 @@ fn pool_gives_new_addresses_only_to_its_namespaces() {
     );
     let pools = ["s1", "s2", "s3", "s4", "s5"].map(|name| assigned(&leader, name).pool);
     assert_eq!(pools, ["team", "team", "lan", "team", "lan"]);
+}
+
+#[test]
+fn address_leaves_nodes_without_a_link_and_rests_if_none_has_one() {
+    let mut leader = leader_with_address();
+    let mut tried = Vec::new();
+    for _ in NODES {
+        let AddressAssignment {
+            address,
+            epoch,
+            previous,
+            ..
+        } = assigned(&leader, "s1");
+        let node = announcer(&leader, "s1");
+        assert!(previous.is_none() && !tried.contains(&node), "{tried:?}");
+        let report = AnnouncementReport {
+            address,
+            epoch,
+            reason: "NoInterface".to_owned(),
+            message: String::new(),
+        };
+        send_status(&mut leader, &node, ADDRESS_OUTAGES, vec![report]);
+        leader.converge();
+        tried.push(node);
+    }
+    assert_eq!(announcer(&leader, "s1"), tried[2]);
+    assert_eq!(summary(&leader, "s1"), "192.0.2.10 NoInterface");
+    send_status(&mut leader, &tried[0], ADDRESS_OUTAGES, Vec::new());
+    leader.converge();
+    assert_eq!(announcer(&leader, "s1"), tried[0]);
 }

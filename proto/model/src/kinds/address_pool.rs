@@ -17,6 +17,8 @@ use crate::rules::{
 use crate::text::excerpt;
 use crate::validate::Errors;
 
+/// The reason of a node's report that it has no working interface for a pool address.
+pub const NO_INTERFACE: &str = "NoInterface";
 /// Maximum number of addresses in a pool, a /20. It bounds the search for a free address, which runs in Raft's apply.
 const ADDRESSES_MAX: u64 = 4096;
 /// Maximum number of items in `spec.addresses`. Each is compared with the items of all pools.

@@ -7,12 +7,47 @@ use std::time::{Duration, Instant};
 use tests::cluster::run;
 use tests::{Access, Cluster, SetOnDrop, assert_faster_than, machine, wait_for};
 
-use super::{CONTROL_PLANE, INGRESS, MINUTE, WEB, connect, get, holders, host, on_node, wait_until_served};
+use super::{
+    CONTROL_PLANE, INGRESS, MINUTE, NODES, WEB, connect, get, holders, host, on_node, wait_until_served,
+};
 
 /// The default lease of a node.
 const LEASE: Duration = Duration::from_secs(6);
 /// The time after which the kernel removes an address that the agent has not renewed.
 const ADDRESS_LIFETIME: Duration = Duration::from_secs(30);
+
+/// The pool is on a second network, so the nodes stay ready. The peer of each veth stands for the port of a switch.
+pub(super) fn node_without_a_link_yields(cluster: &Cluster) {
+    let ip = |node: &str, words: &str| {
+        on_node(
+            cluster,
+            node,
+            &Vec::from_iter(["ip"].into_iter().chain(words.split(' '))),
+        )
+    };
+    for node in NODES {
+        ip(node, "link add public up type veth peer name switch");
+        ip(node, "address add 198.51.100.1/24 dev public");
+    }
+    let address = "198.51.100.200";
+    cluster.apply(&format!(
+        "{{apiVersion: networking.bulkhead.io/v1, kind: AddressPool, metadata: {{name: public}}, spec: {{addresses: [{address}]}}}}\n---\n\
+         {{apiVersion: v1, kind: Service, metadata: {{name: public}}, spec: {{type: LoadBalancer, loadBalancerIP: {address}, ports: [{{port: 80}}]}}}}"
+    ));
+    for node in ["node-1", "node-2"] {
+        ip(node, "link set switch up");
+        wait_for(&format!("{address} on {node}"), MINUTE, || {
+            (holders(cluster, address) == [node]).then_some(())
+        });
+        ip(node, "link set switch down");
+        // A network manager does this when a link fails.
+        ip(node, "address delete 198.51.100.1/24 dev public");
+    }
+    cluster.ctl_ok(&["delete", "service/public", "addresspool/public"]);
+    for node in NODES {
+        ip(node, "link delete public");
+    }
+}
 
 pub(super) fn drain_fails_no_connection(cluster: &Cluster) {
     gather_addresses(cluster);

@@ -1,11 +1,12 @@
 //! Chooses the node that announces a Service's pool address, and derives the condition `Announced`.
 //!
-//! An address stays on its node while that node is eligible and not cordoned, because every move disturbs clients. If the node is lost
-//! and no other node can take over, the assignment stays too: the node may only be cut off from the controllers.
+//! An address stays on its node while that node is eligible, has a link and is not cordoned, because every move disturbs clients. If the
+//! node is lost and no other node can take over, the assignment stays too: the node may only be cut off from the controllers.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use model::kinds::address_pool::NO_INTERFACE;
 use model::kinds::service::{ANNOUNCED, INGRESS_CLASS};
 use model::selector::Labels;
 use proto::v1::{AddressAssignment, AnnouncementReport, Announcer, Condition, Node, Service};
@@ -15,7 +16,7 @@ use state::key::ObjectKey;
 use state::kinds::nodes::load_balancer_address;
 use state::kinds::services::is_local_balancer;
 use state::node_view::endpoints::serving_nodes;
-use state::schema_level::{ADDRESS_POOLS, agent_level};
+use state::schema_level::{ADDRESS_OUTAGES, ADDRESS_POOLS, agent_level};
 
 use crate::controllers::ingress_address;
 
@@ -35,7 +36,8 @@ pub(super) fn decide(
     if announcer != stored.announcer {
         let is_other = |old: &Announcer| announcer.as_ref().is_some_and(|new| new.node != old.node);
         let previous = stored.announcer.clone().filter(is_other);
-        next.previous = previous.filter(|old| state.node(&old.node).is_some_and(is_ready));
+        let is_reachable = |node: &Node| is_ready(node) && has_link(node, &stored.address);
+        next.previous = previous.filter(|old| state.node(&old.node).is_some_and(is_reachable));
         next.announcer = announcer;
         // The revision also exceeds the epochs of the Services that had this address earlier.
         next.epoch = state.revision().max(stored.epoch.saturating_add(1));
@@ -127,18 +129,19 @@ fn choose(state: &State, requirements: &Requirements, stored: &AddressAssignment
     let name = stored.announcer.as_ref().map(|announcer| announcer.node.as_str());
     let current = name.and_then(|name| state.node(name));
     if let Some(kept) = current
-        .filter(|node| !is_cordoned(node))
+        .filter(|node| !is_cordoned(node) && has_link(node, &stored.address))
         .and_then(|node| requirements.admit(node))
     {
         return Some(kept);
     }
     let candidates = state
         .nodes()
-        .filter_map(|node| Some((is_cordoned(node), requirements.admit(node)?)));
-    let best = candidates.max_by_key(|(is_cordoned, candidate)| {
+        .filter_map(|node| Some((node, requirements.admit(node)?)));
+    let best = candidates.max_by_key(|(node, candidate)| {
         let is_current = Some(candidate.node.as_str()) == name;
         (
-            !is_cordoned,
+            has_link(node, &stored.address),
+            !is_cordoned(node),
             is_current,
             rendezvous_score(&stored.address, &candidate.node),
         )
@@ -146,6 +149,14 @@ fn choose(state: &State, requirements: &Requirements, stored: &AddressAssignment
     let is_lost = current.is_some_and(|node| !is_ready(node));
     let best = best.map(|(_, candidate)| candidate);
     best.or_else(|| stored.announcer.clone().filter(|_| is_lost))
+}
+
+/// Whether a node reports no failed interface for an address, in any epoch. An older agent withdraws that report when the address moves, so
+/// acting on it would move the address back and forth.
+fn has_link(node: &Node, address: &str) -> bool {
+    let mut reports = node.status.iter().flat_map(|status| &status.announcements);
+    agent_level(node) < ADDRESS_OUTAGES
+        || !reports.any(|report| report.address == address && report.reason == NO_INTERFACE)
 }
 
 /// Spreads the addresses over the nodes without counting them.
