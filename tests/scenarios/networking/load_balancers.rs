@@ -84,6 +84,7 @@ fn pool_addresses_are_reachable_and_survive_faults() {
     three_addresses_serve_port_80(&cluster);
     health_check_port_reports_local_endpoints(&cluster);
     source_ranges_apply(&cluster);
+    health_check_fails_while_the_last_pod_terminates(&cluster);
     address_in_use_and_exhausted_pool_are_explained(&cluster);
     faults::node_without_a_link_yields(&cluster);
     faults::drain_fails_no_connection(&cluster);
@@ -139,6 +140,21 @@ fn health_check_port_reports_local_endpoints(cluster: &Cluster) {
         assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
         assert_eq!(body["localEndpoints"], count);
     }
+}
+
+/// The pod's first process has no handler for SIGTERM, so it serves until the end of its grace period.
+fn health_check_fails_while_the_last_pod_terminates(cluster: &Cluster) {
+    cluster.apply(&echo_service(""));
+    let port = cluster.get("service/echo")["spec"]["healthCheckNodePort"].to_string();
+    cluster.ctl_ok(&["delete", "pod/echo", "--grace-period", "600", "--wait=false"]);
+    wait_for("a failed health check", MINUTE, || {
+        let response = connect("10.89.0.13", port.parse().expect("a port"), MINUTE).and_then(request);
+        response
+            .ok()
+            .filter(|response| response.starts_with("HTTP/1.1 503 "))
+    });
+    wait_until_served(ECHO, CLIENT);
+    cluster.ctl_ok(&["delete", "pod/echo", "--grace-period", "1", "--wait=false"]);
 }
 
 fn source_ranges_apply(cluster: &Cluster) {

@@ -1,4 +1,4 @@
-//! Serves the `healthCheckNodePort` of Services, at which an external load balancer learns whether this node has an endpoint.
+//! Serves the `healthCheckNodePort` of Services, at which an external load balancer learns whether this node has a ready endpoint.
 //!
 //! The responses are those of kube-proxy (pkg/proxy/healthcheck/service_health.go). Every request gets the same one, so the agent parses
 //! nothing that a client sends.
@@ -73,7 +73,7 @@ fn response(view: &ServiceView, node: &str) -> String {
         .endpoints
         .iter()
         .filter(|endpoint| endpoint.node == node && !endpoint.near_only);
-    let count = local.count();
+    let count = if view.draining { 0 } else { local.count() };
     let status = if count > 0 {
         "200 OK"
     } else {

@@ -330,6 +330,7 @@ fn service_view<'a>(
         },
         external_name: spec.external_name.clone(),
         ports: spec.ports.iter().map(port).collect(),
+        draining: ready.is_empty() && !terminating.is_empty(),
         endpoints: active_endpoints(ready, terminating, external_local || internal_local),
         affinity_seconds: seconds
             .and_then(|seconds| u32::try_from(seconds).ok())

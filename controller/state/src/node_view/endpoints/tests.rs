@@ -246,7 +246,9 @@ fn terminating_pods_serve_only_if_none_is_ready() {
         ["10.244.0.2", "10.244.1.2*"],
         "n2 has no better one"
     );
+    assert!(!view(&state, "near").unwrap().draining);
     state.apply(&delete(Kind::Pod, "a"));
+    assert!(view(&state, "near").unwrap().draining);
     assert_eq!(
         addresses(&state, "web"),
         ["10.244.0.2", "10.244.1.2"],
