@@ -126,6 +126,12 @@ impl Gateways {
         self.ports.get(&port)?.protocols.first().copied()
     }
 
+    /// Returns whether a port has an HTTPS listener.
+    pub(super) fn terminates_tls(&self, port: PortKey) -> bool {
+        let port = self.ports.get(&port);
+        port.is_some_and(|port| port.protocols.find(|it| *it == PortProtocol::Tls).is_some())
+    }
+
     /// Returns the listener with the most specific hostname that matches.
     pub(super) fn listener(&self, port: PortKey, host: &str) -> Option<&Arc<Listener>> {
         let listeners = &self.ports.get(&port)?.listeners;

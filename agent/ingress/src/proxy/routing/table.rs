@@ -96,7 +96,11 @@ impl Table {
     /// must be closed.
     pub(crate) fn passthrough(&self, local: SocketAddr, name: &str) -> Option<Pods> {
         let listener = match self.site(local, name) {
-            Site::Gateway(listener) => listener?,
+            Site::Gateway(Some(listener)) => listener,
+            // Gateway API's test TLSRouteHostnameIntersection expects no handshake for a name without a listener.
+            Site::Gateway(None) => {
+                return (!self.gateways.terminates_tls(self.port_key(local))).then_some(Pods::NONE);
+            }
             Site::Both(listener) if !self.ingresses.serves_any_host() => listener,
             Site::Both(_) | Site::Ingresses => return None,
         };

@@ -199,6 +199,25 @@ fn own_address_serves_only_the_listeners_of_its_gateway() {
 }
 
 #[test]
+fn port_with_only_passthrough_listeners_closes_connections_for_other_names() {
+    let listeners = [
+        ("only", "TLS", 443, "a.test"),
+        ("raw", "TLS", 8443, "a.test"),
+        ("https", "HTTPS", 8443, "b.test"),
+    ];
+    let table = TableBuilder::with_items([gateway("192.0.2.9", &listeners)]);
+    for name in ["other.test", ""] {
+        let pods = |local: &str| {
+            table
+                .table
+                .passthrough(local.parse().unwrap(), name)
+                .map(|pods| pods.iter().count())
+        };
+        assert_eq!(["192.0.2.9:443", "192.0.2.9:8443"].map(pods), [Some(0), None]);
+    }
+}
+
+#[test]
 fn server_name_selects_certificate_or_passthrough_and_must_agree_with_the_host() {
     let listeners = [
         ("a", "HTTPS", 443, "a.test"),
