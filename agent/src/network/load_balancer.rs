@@ -12,7 +12,7 @@
 //! | `interface.rs` | the node's interfaces, their addresses and ARP sockets |
 //! | `rules.rs` | the table `ip bh-lb` |
 //! | `health_check.rs` | the HTTP server of `healthCheckNodePort` |
-//! | `prober.rs` | finds the controllers that accept connections |
+//! | `prober.rs` | finds the controllers that respond |
 //! | `subset.rs` | follows the Services that have a property |
 
 mod announcer;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rpc::v1::{Endpoint, ServiceView};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -93,11 +94,19 @@ fn target(endpoint: &Endpoint) -> Option<SocketAddrV4> {
     Some(SocketAddrV4::new(endpoint.address.parse().ok()?, port))
 }
 
+/// Waits until a controller reacts to the end of a connection. The kernel also accepts connections for a frozen process, but only a running
+/// one closes them or sends a TLS alert.
+async fn connect_and_close(target: SocketAddrV4) -> std::io::Result<()> {
+    let mut stream = TcpStream::connect(target).await?;
+    stream.shutdown().await?;
+    stream.take(1).read_to_end(&mut Vec::new()).await.map(drop)
+}
+
 async fn probe(target: SocketAddrV4, live: watch::Sender<BTreeSet<SocketAddrV4>>) {
     loop {
         let is_live = matches!(
-            tokio::time::timeout(TIMEOUT, TcpStream::connect(target)).await,
-            Ok(Ok(_))
+            tokio::time::timeout(TIMEOUT, connect_and_close(target)).await,
+            Ok(Ok(()))
         );
         let has_changed = live.send_if_modified(|live| match is_live {
             true => live.insert(target),

@@ -4,6 +4,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tests::cluster::run;
 use tests::{Access, Cluster, SetOnDrop, assert_faster_than, machine, wait_for};
 
@@ -77,6 +79,11 @@ pub(super) fn partitioned_node_yields(cluster: &Cluster) {
 pub(super) fn addresses_outlive_the_controllers(cluster: &Cluster) {
     gather_addresses(cluster);
     let leader = cluster.leader();
+    kill(Pid::from_raw(cluster.process(&leader).pid), Signal::SIGSTOP).expect("the controller runs");
+    // The kernel accepts connections for a frozen controller, so only a request shows whether it is still an endpoint.
+    wait_for("the API without its frozen controller", MINUTE, || {
+        (0..20).all(|_| is_api_reachable(cluster)).then_some(())
+    });
     cluster.kill(&leader);
     // With a dead controller among the endpoints, 20 connections would succeed in 3 of 10,000 attempts.
     wait_for("the API at its pool address", MINUTE, || {
@@ -191,6 +198,6 @@ fn is_api_reachable(cluster: &Cluster) -> bool {
     let url = format!("https://{CONTROL_PLANE}:6443/version");
     let ca = cluster.write_file("ca.pem", &Access::for_admin(cluster).ca);
     let mut curl = Command::new("curl");
-    curl.args(["-s", "--max-time", "10", &url, "--cacert"]).arg(ca);
+    curl.args(["-s", "--max-time", "3", &url, "--cacert"]).arg(ca);
     run(&mut curl).code == 0
 }
