@@ -26,6 +26,7 @@ const { namespace, open } = setUp('network', (namespace) => {
   const host = `${namespace}.example.com`;
   const paths = [{ path: '/', pathType: 'Prefix', backend: { service: { name: 'web', port: { number: 8099 } } } }];
   const site = { tls: [{ secretName: 'site-tls' }], rules: [{ host, http: { paths } }] };
+  const annotations = { 'acme.bulkhead.io/issuer': 'absent', 'nginx.ingress.kubernetes.io/ssl-redirect': 'false' };
   const rules = (backend) => [{ backendRefs: [{ port: 8099, ...backend }] }];
   const parentRefs = [{ name: 'edge' }];
   apply(
@@ -38,7 +39,7 @@ const { namespace, open } = setUp('network', (namespace) => {
     namespace,
     deployment('web', 1, 'exec httpd -f -p 8099 -h /www'),
     object('v1', 'Service', 'web', { type: 'LoadBalancer', selector: { app: 'web' }, ports: [{ port: 8099 }] }),
-    object('networking.k8s.io/v1', 'Ingress', 'site', site, { annotations: { 'acme.bulkhead.io/issuer': 'absent' } }),
+    object('networking.k8s.io/v1', 'Ingress', 'site', site, { annotations }),
     gatewayApi('GatewayClass', namespace, { controllerName: 'bulkhead.io/gateway' }),
     gatewayApi('Gateway', 'edge', {
       gatewayClassName: namespace,

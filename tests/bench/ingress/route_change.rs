@@ -74,9 +74,7 @@ impl IngressFixture {
         self.cluster
             .apply(&self.manifests(self.count..self.count + count));
         self.count += count;
-        wait_for("the new host", LIMIT, || {
-            has_certificate(self.count - 1).then_some(())
-        });
+        wait_for("the new host", LIMIT, || has_route(self.count - 1).then_some(()));
     }
 
     fn manifests(&self, numbers: Range<usize>) -> String {
@@ -120,8 +118,8 @@ fn host(number: usize) -> String {
     }
 }
 
-/// The proxy redirects to HTTPS only after it has loaded the host's certificate.
-fn has_certificate(number: usize) -> bool {
+/// The proxy redirects to HTTPS once it has the route, which is applied together with its certificate.
+fn has_route(number: usize) -> bool {
     let status = TcpStream::connect("10.89.0.11:80").and_then(|mut stream| {
         stream.write_all(format!("GET /h{number} HTTP/1.1\r\nHost: {}\r\n\r\n", host(number)).as_bytes())?;
         let mut status = [0; 12];

@@ -45,6 +45,11 @@ spec:
   rules: [{host: hello.example.com, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: web, port: {number: 80}}}}]}}]
 ";
 
+/// Returns [`SITE`] without its `tls` section.
+fn plain_site() -> String {
+    SITE.replace("  tls: [{secretName: hello-tls}]\n", "")
+}
+
 /// Returns the pids of the ingress proxies of the first node.
 fn proxy_pids(cluster: &Cluster) -> Vec<i32> {
     let directory = format!("{}/node-1", leaks::directories(&cluster.name)[0]);

@@ -13,6 +13,10 @@ pub(crate) const HOST: &str = "X-Forwarded-Host";
 const PORT: &str = "X-Forwarded-Port";
 const PROTO: &str = "X-Forwarded-Proto";
 const REAL_IP: &str = "X-Real-IP";
+/// ingress-nginx sets these too (nginx.tmpl), so backends trust them.
+const SCHEMES: [&str; 2] = ["X-Forwarded-Scheme", "X-Scheme"];
+const ORIGINAL_FOR: &str = "X-Original-Forwarded-For";
+const ORIGINAL_HOST: &str = "X-Original-Forwarded-Host";
 const PREFIX: &str = "X-Forwarded-";
 
 /// The values that a trusted proxy has reported. An invalid value counts as missing.
@@ -22,6 +26,8 @@ struct Report {
     is_secure: Option<bool>,
     host: Option<String>,
     port: Option<String>,
+    /// All entries of `X-Forwarded-For`.
+    chain: Vec<u8>,
 }
 
 /// Replaces the fields that describe the client, and returns the client. Only a trusted proxy can speak for another address.
@@ -66,8 +72,16 @@ pub(crate) fn set_forwarded(head: &mut RequestHead, client: &ClientInfo, setting
         (PORT, report.port.as_deref().unwrap_or(default_port).as_bytes()),
         (PROTO, scheme(origin).as_bytes()),
         (REAL_IP, address),
+        (SCHEMES[0], scheme(origin).as_bytes()),
+        (SCHEMES[1], scheme(origin).as_bytes()),
     ] {
         fields.append_parsed(name.as_bytes(), value);
+    }
+    if !report.chain.is_empty() {
+        fields.append(ORIGINAL_FOR, report.chain);
+    }
+    if let Some(host) = report.host {
+        fields.append(ORIGINAL_HOST, host);
     }
     origin
 }
@@ -79,16 +93,30 @@ pub(crate) fn remove_forwarded(fields: &mut Fields) {
             .get(..PREFIX.len())
             .is_some_and(|start| is_same_variable(start, PREFIX));
         !has_prefix
-            && ![REAL_IP, "Forwarded", "Proxy"]
-                .iter()
-                .any(|own| is_same_variable(name, own))
+            && ![
+                REAL_IP,
+                SCHEMES[1],
+                ORIGINAL_FOR,
+                ORIGINAL_HOST,
+                "Forwarded",
+                "Proxy",
+            ]
+            .iter()
+            .any(|own| is_same_variable(name, own))
     });
 }
 
-/// Whether a backend may confuse two field names. CGI, WSGI and PHP map `-` and `_` to the same character.
+/// Whether a backend may read a field as another one, such as `X_User` as `X-User`. nginx drops these (`ignore_invalid_headers`).
+pub(crate) fn is_ambiguous_name(name: &[u8]) -> bool {
+    !name
+        .iter()
+        .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-')
+}
+
+/// Whether a backend may confuse two field names. CGI and WSGI map `-` and `_` to the same character, and PHP also `.`.
 pub(crate) fn is_same_variable(name: &[u8], other: &str) -> bool {
     let fold = |byte: u8| {
-        if byte == b'_' {
+        if matches!(byte, b'_' | b'.') {
             b'-'
         } else {
             byte.to_ascii_lowercase()
@@ -111,6 +139,7 @@ impl Report {
         let first = |name: &str| str::from_utf8(fields.list(name).next()?).ok();
         Self {
             address: find_client(fields, trusted),
+            chain: fields.get_all(FOR).collect::<Vec<_>>().join(&b", "[..]),
             // Traefik reports `wss` for a WebSocket.
             is_secure: first(PROTO)
                 .map(|proto| ["https", "wss"].iter().any(|one| one.eq_ignore_ascii_case(proto))),
@@ -193,6 +222,8 @@ mod tests {
             (PORT, port),
             (PROTO, proto),
             (REAL_IP, address),
+            (SCHEMES[0], proto),
+            (SCHEMES[1], proto),
         ])
     }
 
@@ -206,21 +237,24 @@ mod tests {
             ("forwarded", "for=10.0.0.1"),
             ("x_forwarded_for", "10.0.0.1"),
             ("x-real_ip", "10.0.0.1"),
+            ("x.real.ip", "10.0.0.1"),
+            ("x-scheme", "https"),
+            ("x-original-forwarded-for", "10.0.0.1"),
+            ("x-original-forwarded-host", "c.test"),
             ("proxy", "http://10.0.0.1"),
         ];
         assert_eq!(
             forward("192.0.2.7", &sent),
             described("192.0.2.7", "a.test:8080", "80", "http")
         );
-        assert_eq!(
-            forward("10.0.0.2", &sent),
-            described("2001:db8::1", "b.test", "443", "https")
-        );
+        let mut wanted = described("2001:db8::1", "b.test", "443", "https");
+        wanted.append(ORIGINAL_FOR, "2001:db8::1");
+        wanted.append(ORIGINAL_HOST, "b.test");
+        assert_eq!(forward("10.0.0.2", &sent), wanted);
         let invalid = [(HOST, "a/b"), (PORT, "99999"), (FOR, "unknown")];
-        assert_eq!(
-            forward("10.0.0.2", &invalid),
-            described("10.0.0.2", "a.test:8080", "80", "http")
-        );
+        let mut wanted = described("10.0.0.2", "a.test:8080", "80", "http");
+        wanted.append(ORIGINAL_FOR, "unknown");
+        assert_eq!(forward("10.0.0.2", &invalid), wanted);
     }
 
     #[test]

@@ -26,6 +26,8 @@ use crate::{name, schema};
 
 /// The path type that matches only the exact path.
 pub const EXACT: &str = "Exact";
+/// The path type that ingress-nginx compares as text, and not by segment.
+pub const IMPLEMENTATION_SPECIFIC: &str = "ImplementationSpecific";
 /// The legacy annotation that names the class if `ingressClassName` is unset.
 pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// The annotation, on an Ingress or its namespace, that lists the namespaces which may add rules to its hosts; `*` is all.
@@ -309,7 +311,7 @@ fn check_host(host: &str) -> Result<(), String> {
 
 fn check_path(path: &HttpIngressPath) -> Result<(), String> {
     let text = path.path.as_str();
-    let is_specific = path.path_type == "ImplementationSpecific";
+    let is_specific = path.path_type == IMPLEMENTATION_SPECIFIC;
     if text.is_empty() && is_specific {
         return Ok(());
     }
@@ -337,7 +339,7 @@ fn check_path(path: &HttpIngressPath) -> Result<(), String> {
 /// Whether other controllers would treat the path as a glob or a regular expression.
 fn looks_like_pattern(path: &HttpIngressPath) -> bool {
     let signs = ['*', '(', ')', '[', ']', '$', '^', '|', '\\', '?', '+'];
-    path.path_type == "ImplementationSpecific" && path.path.contains(signs)
+    path.path_type == IMPLEMENTATION_SPECIFIC && path.path.contains(signs)
 }
 
 fn check_backend(errors: &mut Errors, path: &str, backend: &IngressBackend) {
@@ -379,7 +381,7 @@ fn check_class(errors: &mut Errors, ingress: &Ingress, spec: &IngressSpec) {
 /// When a plain HTTP request is redirected to HTTPS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Redirect {
-    /// Redirect if the Ingress has a certificate for the host.
+    /// Redirect if a `tls` section lists the host.
     #[default]
     IfCertificate,
     /// Always.

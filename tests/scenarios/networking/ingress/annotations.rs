@@ -24,7 +24,7 @@ fn annotations_behave_as_in_nginx() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
     Proxy::BOTH.into_iter().for_each(check_limits);
     // A backend would decode this path to one below the protected `/admin`.
-    assert_eq!(get("basic.test/admin%2Fusers", &[]).status, 400);
+    assert_eq!(get("spelling.test/admin%2Fusers", &[]).status, 400);
     check_affinity(&testbed);
     check_password_changes(&testbed);
     check_unsafe_auth_urls(&testbed);

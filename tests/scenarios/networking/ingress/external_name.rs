@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use nix::sched::{CloneFlags, setns};
 use tests::{Cluster, can_run, wait_for};
 
-use super::{MINUTE, NODE, SITE, curl, wait_until_served};
+use super::{MINUTE, NODE, curl, plain_site, wait_until_served};
 
 /// The address of the machine that hosts the nodes.
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 1);
@@ -60,7 +60,7 @@ fn external_name_reaches_services_and_other_hosts_but_not_the_nodes_loopback() {
     private.set_nonblocking(true).expect("a socket");
     let port = private.local_addr().expect("its port").port();
 
-    cluster.apply(SITE);
+    cluster.apply(&plain_site());
     cluster.ctl_ok(&["create", "namespace", "tenant"]);
     let pod: Ipv4Addr = tests::cluster::string_at(&cluster.wait_ready("web"), "/status/podIP")
         .parse()

@@ -7,7 +7,7 @@ use std::process::Command;
 use tests::cluster::run;
 use tests::{Cluster, MemoryCap, can_run, wait_for};
 
-use super::{MINUTE, NODE, SITE, curl, proxy_pids, wait_until_served};
+use super::{MINUTE, NODE, curl, plain_site, proxy_pids, wait_until_served};
 
 /// Without a limit, the incomplete request heads of this many connections would take 240 MB.
 const CONNECTIONS: usize = 4_000;
@@ -36,7 +36,7 @@ fn idle_connections_of_one_client_exhaust_neither_memory_nor_the_proxy() {
     );
     let setup = run(Command::new("sh").args(["-c", &setup]));
     assert_eq!(setup.code, 0, "{}", setup.stderr);
-    cluster.apply(SITE);
+    cluster.apply(&plain_site());
     let second = ["--interface", SECOND_CLIENT];
     wait_until_served("http", "/", &second);
     let cap = MemoryCap::new(proxy_pids(&cluster)[0], MEMORY_MIB);

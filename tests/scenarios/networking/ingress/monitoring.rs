@@ -51,6 +51,9 @@ fn requests_are_counted_on_all_nodes_and_logged_on_demand() {
         .filter_map(|rest| rest.split("```").next());
     let examples = examples.filter(|example| example.contains("kind: Ingress\n"));
     cluster.apply(&Vec::from_iter(examples.chain([BACKEND])).join("---\n"));
+    // The manual's Ingress has a `tls` section, and these requests use plain HTTP.
+    let plain_http = "nginx.ingress.kubernetes.io/ssl-redirect=false";
+    cluster.ctl_ok(&["annotate", "ingress/shop", plain_http]);
     for (node, path) in [(NODE, "/shop/cart"), (SECOND_NODE, "/V2/cart")] {
         wait_for("the rewritten path to be served", MINUTE, || {
             (curl(node, "http", path, &[]).1 == "cart\n 200").then_some(())

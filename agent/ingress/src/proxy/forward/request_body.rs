@@ -4,7 +4,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
-use crate::proxy::forwarded::remove_forwarded;
+use crate::proxy::forwarded::{is_ambiguous_name, remove_forwarded};
 use crate::proxy::head::Fields;
 use crate::proxy::message::{Frame, Peer, PeerError, Request};
 
@@ -82,5 +82,7 @@ impl RequestBody {
 /// into the header fields (RFC 9110, 6.5.1).
 fn restrict_trailers(trailers: &mut Fields, headers: &Fields) {
     remove_forwarded(trailers);
-    trailers.retain(|name, _| str::from_utf8(name).is_ok_and(|name| !headers.contains(name)));
+    trailers.retain(|name, _| {
+        !is_ambiguous_name(name) && str::from_utf8(name).is_ok_and(|name| !headers.contains(name))
+    });
 }

@@ -15,6 +15,12 @@ pub(super) struct CanaryRoute {
 }
 
 impl CanaryRoute {
+    /// Returns whether `canary-by-header` names this field.
+    pub(super) fn reads(&self, name: &[u8]) -> bool {
+        let header = self.settings.header.as_ref();
+        header.is_some_and(|(own, _)| name.eq_ignore_ascii_case(own.as_bytes()))
+    }
+
     /// The header decides, else the cookie, else the weight.
     pub(super) fn receives(&self, fields: &Fields) -> bool {
         let Canary {

@@ -12,7 +12,7 @@ use super::path::{has_dot_segment, with_decoded_slashes};
 use super::rule::{Backend, HeaderFilters, Rule};
 use super::services::{Endpoints, Upstream};
 use super::table::{NoRoute, Table};
-use crate::proxy::forwarded::{scheme, set_forwarded};
+use crate::proxy::forwarded::{is_ambiguous_name, scheme, set_forwarded};
 use crate::proxy::guards::GuardState;
 use crate::proxy::head::{ClientInfo, LocalResponse, RequestHead, ResponseHead};
 use crate::proxy::reports::{Label, LogEntry, Recorder};
@@ -131,6 +131,16 @@ impl Exchange {
             Ok(route) => route,
             Err(response) => return Decision::Respond(*response),
         };
+        if route.rule.drops_ambiguous_fields && !table.settings.underscores_in_headers {
+            let selects_canary = |name: &[u8]| {
+                table
+                    .ingresses
+                    .canary(route)
+                    .is_some_and(|canary| canary.reads(name))
+            };
+            head.fields
+                .retain(|name, _| !is_ambiguous_name(name) || selects_canary(name));
+        }
         if let Some(guards) = &route.rule.guards {
             // Boxed, so that only requests with guards pay for the size of this future.
             let checks = Box::pin(guards.on_request(&mut self.guard_state, head, origin, table, subrequests));
@@ -229,9 +239,9 @@ impl Exchange {
             find_route(table, head, client).map_err(|(status, text)| self.error_response(status, text))?;
         self.route = Some(route.clone());
         let host = head.host.name.as_str();
-        let has_certificate = || table.ingress_certificate(host).is_some();
+        let is_tls_host = || table.ingresses.is_tls_host(host);
         let is_exempt = origin.is_secure || route.prefix().starts_with(ACME_SOLVER_PATH);
-        match !is_exempt && route.rule.https_redirect.applies_to(host, has_certificate) {
+        match !is_exempt && route.rule.https_redirect.applies_to(host, is_tls_host) {
             true => Err(Box::new(redirect_to_https(head))),
             false => Ok(route),
         }

@@ -7,6 +7,7 @@
 //! another namespace.
 
 mod compile;
+mod guarded_paths;
 
 use std::sync::Arc;
 
@@ -22,6 +23,7 @@ use super::index::{Collection, Edit, HostIndex, Index, Operation, Ranked};
 use super::matching::{PathRoutes, Route, Search};
 use super::secrets::Secrets;
 use compile::Compiler;
+use guarded_paths::GuardedPaths;
 
 /// The routes of all Ingresses. A clone shares its memory with the original.
 #[derive(Clone, Default)]
@@ -37,6 +39,8 @@ pub(super) struct Ingresses {
     canaries: Index<Arc<str>, Ranked<Arc<CanaryRoute>>>,
     /// NAMESPACE/NAME of the TLS Secrets.
     certificates: HostIndex<Ranked<Arc<str>>>,
+    /// The hosts that have a rule whose Ingress redirects them to HTTPS because of its `tls` section.
+    tls_hosts: Index<Arc<str>, Ranked<()>>,
 }
 
 /// Default backends by namespace.
@@ -47,6 +51,7 @@ struct HostRoutes {
     /// The namespace of each rule for the host. For rules without a host it is empty, because they belong to no namespace.
     owners: Ranked<Arc<str>>,
     paths: PathRoutes,
+    guarded: GuardedPaths,
     defaults: Defaults,
 }
 
@@ -105,10 +110,20 @@ impl Ingresses {
             if let Some(default) = default {
                 host.defaults.edit(owner, |all| all.edit(edit, default.clone()));
             }
-            for route in compiler.routes(rule) {
+            if compiler.enables_regexes(rule) {
+                host.guarded.regex_rules.edit(edit, ());
+            }
+            for (route, guarded) in compiler.routes(rule) {
                 host.paths.edit(edit, &route);
+                if let Some(guarded) = guarded {
+                    host.guarded.edit(edit, guarded);
+                }
             }
         });
+        if compiler.is_tls_host(&rule.host) {
+            self.tls_hosts
+                .edit(rule.host.as_str().into(), |all| all.edit(edit, ()));
+        }
         if compiler.redirects_www()
             && let Some(alias) = www_alias(&rule.host)
         {
@@ -132,6 +147,11 @@ impl Ingresses {
         self.hosts.one_label(host).next().is_some() || self.tls_defaults.one_label(host).next().is_some()
     }
 
+    /// Returns whether an Ingress with a rule for exactly this host redirects it to HTTPS because of its `tls` section.
+    pub(super) fn is_tls_host(&self, host: &str) -> bool {
+        self.tls_hosts.contains_key(host)
+    }
+
     /// Returns whether an Ingress serves hosts that no Ingress names.
     pub(super) fn serves_any_host(&self) -> bool {
         self.hosts.any().is_some() || !self.catch_alls.is_empty()
@@ -140,16 +160,13 @@ impl Ingresses {
     /// Returns the route for a lower-case host without a port.
     pub(super) fn find(&self, host: &str, search: &Search<'_>) -> Option<&Arc<Route>> {
         if let Some(routes) = self.hosts.one_label(host).next() {
-            return routes
-                .paths
-                .find(search)
-                .or_else(|| self.default_route(Some(routes)));
+            return routes.find(search).or_else(|| self.default_route(Some(routes)));
         }
         if let Some(redirect) = self.aliases.get(host) {
             return redirect.first();
         }
         let hostless = self.hosts.any();
-        let route = hostless.and_then(|routes| routes.paths.find(search));
+        let route = hostless.and_then(|routes| routes.find(search));
         // A host in the `tls` section of an Ingress without rules selects that Ingress's default backend. A rule without a host wins over
         // that backend only if it is in the same namespace.
         match self.tls_defaults.one_label(host).next().and_then(Ranked::first) {
@@ -189,6 +206,13 @@ impl Ingresses {
 fn first_usable<'t>(secrets: &'t Secrets, keys: &Ranked<Arc<str>>) -> Option<&'t Arc<CertifiedKey>> {
     let (_, key) = keys.find(|key| secrets.certificate(key).is_some())?;
     secrets.certificate(key)
+}
+
+impl HostRoutes {
+    fn find(&self, search: &Search<'_>) -> Option<&Arc<Route>> {
+        let route = self.paths.find(search);
+        self.guarded.find(search, route).or(route)
+    }
 }
 
 impl Collection for HostRoutes {

@@ -197,6 +197,11 @@ impl<'r> Search<'r> {
         }
     }
 
+    /// Returns the normalized path.
+    pub(super) fn path(&self) -> &[u8] {
+        &self.path
+    }
+
     /// Returns whether a route was skipped. The result must then be discarded, because the skipped route may require authentication.
     pub(super) fn is_incomplete(&self) -> bool {
         self.work_left.get().is_none()
@@ -246,7 +251,7 @@ impl<'r> Search<'r> {
         first.is_some_and(|(_, value)| decode_query_part(value).eq(wanted.value.bytes()))
     }
 
-    fn matches_regex(&self, route: &Route) -> bool {
+    pub(super) fn matches_regex(&self, route: &Route) -> bool {
         if !self.spend(REGEX_WORK * self.path.len()) {
             return false;
         }

@@ -22,6 +22,8 @@ pub(super) struct Rule {
     pub(super) backends: Vec<Arc<Backend>>,
     pub(super) split: Split,
     pub(super) https_redirect: HttpsRedirect,
+    /// Whether request fields with names such as `X_User` are removed.
+    pub(super) drops_ambiguous_fields: bool,
     /// Shared by all rules of an Ingress.
     pub(super) guards: Option<Arc<Guards>>,
     pub(super) redirect: Option<Box<RouteRedirect>>,
@@ -54,9 +56,9 @@ pub(super) enum HttpsRedirect {
     #[default]
     Never,
     Always,
-    /// Only once a certificate exists, because an issuer may validate the host over HTTP. The list has the hosts of the Ingress's
-    /// certificates; `None` stands for all hosts.
-    IfCertificate(Option<Arc<[String]>>),
+    /// For these hosts of the Ingress's `tls` section, and for those of other Ingresses. A missing Secret changes nothing, because the
+    /// default certificate replaces it (ingress-nginx, controller.go, `createServers`).
+    TlsHosts(Arc<[String]>),
 }
 
 /// The settings of a rule that override those of the Service.
@@ -129,14 +131,11 @@ impl HeaderFilters {
 }
 
 impl HttpsRedirect {
-    pub(super) fn applies_to(&self, host: &str, has_certificate: impl FnOnce() -> bool) -> bool {
+    pub(super) fn applies_to(&self, host: &str, is_tls_host: impl FnOnce() -> bool) -> bool {
         match self {
             Self::Never => false,
             Self::Always => true,
-            Self::IfCertificate(None) => has_certificate(),
-            Self::IfCertificate(Some(hosts)) => {
-                hosts.iter().any(|pattern| host_matches(pattern, host)) && has_certificate()
-            }
+            Self::TlsHosts(hosts) => hosts.iter().any(|pattern| host_matches(pattern, host)) || is_tls_host(),
         }
     }
 }

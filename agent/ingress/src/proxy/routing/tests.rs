@@ -1,6 +1,7 @@
 //! Fixtures for Ingresses, and a table that tests send requests to without a socket.
 
 mod gateways;
+mod guards;
 mod ingresses;
 mod properties;
 
@@ -47,7 +48,7 @@ pub(crate) fn backend(service: &str) -> IngressBackend {
     }
 }
 
-/// Returns an Ingress with one rule and the certificate `tls` for its host.
+/// Returns an Ingress with one rule.
 pub(crate) fn ingress(name: &str, host: &str, path: &str, service: &str) -> Ingress {
     let mut ingress = empty_ingress(name);
     let spec = ingress.spec.get_or_insert_default();
@@ -61,7 +62,12 @@ pub(crate) fn ingress(name: &str, host: &str, path: &str, service: &str) -> Ingr
             }],
         }),
     });
-    spec.tls.push(IngressTls {
+    ingress
+}
+
+/// Adds the certificate `tls` for the hosts of an Ingress.
+pub(crate) fn with_tls(mut ingress: Ingress) -> Ingress {
+    ingress.spec.get_or_insert_default().tls.push(IngressTls {
         hosts: Vec::new(),
         secret_name: "tls".to_owned(),
     });

@@ -185,7 +185,7 @@ async fn upload_continues_after_an_early_success_without_spoofed_trailers() {
     backend.send(OK).await;
     client.expect_response("200", "ok").await;
     client
-        .send("1;ext\r\na\r\n0\r\nX-Real-IP: 1\r\nx-user: root\r\nHost: b\r\nSum: 7\r\n\r\n")
+        .send("1;ext\r\na\r\n0\r\nX-Real-IP: 1\r\nx-user: root\r\nx_user: root\r\nHost: b\r\nSum: 7\r\n\r\n")
         .await;
     backend.expect("1\r\na\r\n0\r\nSum: 7\r\n\r\n").await;
 }

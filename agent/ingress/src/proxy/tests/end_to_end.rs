@@ -20,7 +20,7 @@ use super::harness::{
     Body, TestProxy, closed_port, connect_tls, get_request, http_ingress, read_response, start_backend,
     start_backend_with_tls, text,
 };
-use crate::proxy::routing::tests::{certificate, ingress, ingress_item, service};
+use crate::proxy::routing::tests::{certificate, ingress, ingress_item, service, with_tls};
 
 #[tokio::test]
 async fn request_reaches_a_live_pod_with_the_client_address() {
@@ -216,13 +216,11 @@ async fn certificate_rotation_affects_only_new_connections() {
     let first = certificate("tls", &["a.example.com"]);
     let mut proxy = TestProxy::start(
         vec![
-            ingress_item(&ingress("web", "a.example.com", "/", "web")),
+            ingress_item(&with_tls(ingress("web", "a.example.com", "/", "web"))),
             service("web", "", &[web]),
         ],
         Vec::new(),
     );
-    // An issuer may validate the host over HTTP before the certificate exists.
-    assert_eq!(proxy.get("a.example.com", "/").await.0, StatusCode::OK);
     proxy.apply(Vec::new(), vec![first.clone()]);
     let mut plain = proxy.connect().await;
     let sent = plain.send_request(get_request("a.example.com:80", "/p?q"));

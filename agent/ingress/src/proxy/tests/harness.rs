@@ -179,7 +179,6 @@ pub(crate) async fn read_response(response: Response<Incoming>) -> (StatusCode, 
 /// Returns an Ingress without TLS that has these annotations.
 pub(crate) fn http_ingress(name: &str, path: &str, service: &str, annotations: &[(&str, &str)]) -> Ingress {
     let mut ingress = ingress(name, "a.example.com", path, service);
-    ingress.spec.as_mut().unwrap().tls.clear();
     let annotations = annotations
         .iter()
         .map(|(key, value)| (format!("nginx.ingress.kubernetes.io/{key}"), (*value).to_owned()));

@@ -55,6 +55,12 @@ pub const INGRESSES: &[WellKnownKey] = &[
         settings::ACCESS_LOG,
         Honored(validate_bool),
     ),
+    row(
+        Annotation,
+        INGRESS_CLASS,
+        settings::UNDERSCORES_IN_HEADERS,
+        Honored(validate_bool),
+    ),
     row(Annotation, INGRESS, ingress::CLASS_ANNOTATION, HONORED),
     row(
         Annotation,
@@ -81,7 +87,7 @@ pub const INGRESSES: &[WellKnownKey] = &[
         Unsupported(
             &[],
             "unknown annotation: Ingresses and namespaces can have ingress.bulkhead.io/share-hosts-with; \
-             the IngressClass bulkhead can have trusted-proxies, proxy-protocol and access-log",
+             the IngressClass bulkhead can have trusted-proxies, proxy-protocol, access-log and underscores-in-headers",
         ),
     ),
     row(Annotation, INGRESS, ingress::REDIRECT, Honored(validate_bool)),

@@ -3,6 +3,7 @@
 //!
 //! Most expressions are a literal prefix with one of a few suffixes. Such a [`Pattern`] is served as a prefix rule, which needs no regular
 //! expression engine. Deviation: it is case-sensitive and compares whole path segments. nginx also matches `/Shopping` with `/shop/?(.*)`.
+//! The proxy matches those spellings only for a path that restricts access.
 
 use proto::v1::{HttpIngressPath, Ingress};
 use regex::bytes::{Regex, RegexBuilder};

@@ -16,7 +16,7 @@ use proto::v1::{HttpIngressPath, Ingress, IngressBackend, IngressSpec, Secret};
 
 use super::nginx::{self, ALL_CLIENTS, NginxOptions};
 use super::pattern::{self, PathMatch, REGEXES_MAX};
-use super::{EXACT, FORCED_REDIRECT, IngressOptions, TLS_SECRET, looks_like_pattern};
+use super::{EXACT, FORCED_REDIRECT, IngressOptions, REWRITE, TLS_SECRET, looks_like_pattern};
 use crate::Kind;
 use crate::annotations::wellknown::{self, AppliesTo, Handling, KeyLocation};
 use crate::text::excerpt;
@@ -90,7 +90,7 @@ const ACCESS_WORDS: [&str; 10] = [
     "whitelist",
 ];
 /// A backend name that no Service can have.
-const NO_SERVICE: &str = "(unsupported)";
+pub const NO_SERVICE: &str = "(unsupported)";
 
 /// What the built-in ingress controller does with an annotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -298,7 +298,11 @@ fn without_backends(ingress: &Ingress) -> Ingress {
     };
     let are_patterns = pattern::is_regex_enabled(ingress);
     let mut ingress = ingress.clone();
-    ingress.metadata.get_or_insert_default().annotations.clear();
+    let annotations = std::mem::take(&mut ingress.metadata.get_or_insert_default().annotations);
+    if are_patterns || annotations.contains_key(REWRITE) {
+        // With any `rewrite-target`, the proxy blocks these paths in upper case too, as ingress-nginx would match them.
+        annotate(&mut ingress, REWRITE, "/".to_owned());
+    }
     let spec = ingress.spec.get_or_insert_default();
     disconnect(&mut spec.default_backend);
     let rules = spec.rules.iter_mut().filter_map(|rule| rule.http.as_mut());

@@ -14,6 +14,8 @@ pub const TRUSTED_PROXIES: &str = "ingress.bulkhead.io/trusted-proxies";
 pub const PROXY_PROTOCOL: &str = "ingress.bulkhead.io/proxy-protocol";
 /// Whether the proxy logs each request.
 pub const ACCESS_LOG: &str = "ingress.bulkhead.io/access-log";
+/// Whether the backends of Ingresses receive request headers whose names have other characters than letters, digits and `-`.
+pub const UNDERSCORES_IN_HEADERS: &str = "ingress.bulkhead.io/underscores-in-headers";
 /// The prefix of all settings.
 const PREFIX: &str = "ingress.bulkhead.io/";
 
@@ -28,6 +30,8 @@ pub struct ProxySettings {
     pub proxy_protocol: AddressRanges,
     /// See [`ACCESS_LOG`].
     pub access_log: bool,
+    /// See [`UNDERSCORES_IN_HEADERS`].
+    pub underscores_in_headers: bool,
 }
 
 impl ProxySettings {
@@ -37,10 +41,12 @@ impl ProxySettings {
             let text = annotations.get(key);
             text.and_then(|text| text.parse().ok()).unwrap_or_default()
         };
+        let is_set = |key: &str| annotations.get(key).is_some_and(|value| value == "true");
         Self {
             trusted_proxies: ranges(TRUSTED_PROXIES),
             proxy_protocol: ranges(PROXY_PROTOCOL),
-            access_log: annotations.get(ACCESS_LOG).is_some_and(|value| value == "true"),
+            access_log: is_set(ACCESS_LOG),
+            underscores_in_headers: is_set(UNDERSCORES_IN_HEADERS),
         }
     }
 }

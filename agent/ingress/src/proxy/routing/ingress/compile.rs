@@ -5,14 +5,19 @@ use std::time::Duration;
 
 use http::StatusCode;
 use model::kinds::ingress::nginx::{Canary, NginxOptions};
-use model::kinds::ingress::{EXACT, IngressOptions, Redirect, certificates, pattern};
+use model::kinds::ingress::support::NO_SERVICE;
+use model::kinds::ingress::{
+    EXACT, IMPLEMENTATION_SPECIFIC, IngressOptions, Redirect, backends, certificates, pattern,
+};
 use proto::v1::{HttpIngressPath, IngressBackend, IngressRule, IngressSpec, ObjectMeta};
 use rpc::v1::RouteRedirect;
 
+use super::guarded_paths::GuardedPath;
 use crate::proxy::guards::Guards;
 use crate::proxy::reports::Label;
 use crate::proxy::routing::canary::CanaryRoute;
 use crate::proxy::routing::matching::{PathMatch, Route};
+use crate::proxy::routing::path::normalize;
 use crate::proxy::routing::rewrite::PathRewrite;
 use crate::proxy::routing::rule::{Backend, HttpsRedirect, Rule, Split, Transport};
 use crate::proxy::routing::services::PortReference;
@@ -24,12 +29,15 @@ pub(super) struct Compiler<'i> {
     spec: &'i IngressSpec,
     label: Arc<Label>,
     options: IngressOptions,
-    https_redirect: HttpsRedirect,
+    /// The redirect that the `tls` section implies.
+    tls_hosts: HttpsRedirect,
     guards: Option<Arc<Guards>>,
     canary: Option<Arc<Canary>>,
     redirects_www: bool,
     /// False if this version cannot parse the annotations. They may restrict access, so no request is forwarded.
     is_valid: bool,
+    /// The Ingress restricts access, or it is blocked because it may do so.
+    is_guarded: bool,
 }
 
 impl<'i> Compiler<'i> {
@@ -38,16 +46,20 @@ impl<'i> Compiler<'i> {
         let parsed = NginxOptions::parse(meta);
         let is_valid = parsed.is_ok();
         let mut nginx = parsed.ok().flatten();
+        let is_guarded = !is_valid
+            || nginx.as_ref().is_some_and(NginxOptions::restricts_access)
+            || backends(spec).any(|backend| backend.name == NO_SERVICE);
         Self {
             meta,
             spec,
             label: Label::new("Ingress", &meta.namespace, &meta.name),
-            https_redirect: https_redirect(options.redirect, spec),
+            tls_hosts: tls_hosts(spec),
             options,
             canary: nginx.as_mut().and_then(|nginx| nginx.canary.take()).map(Arc::new),
             redirects_www: nginx.as_ref().is_some_and(|nginx| nginx.redirects_www),
             guards: nginx.and_then(|nginx| Guards::new(nginx, meta)).map(Arc::new),
             is_valid,
+            is_guarded,
         }
     }
 
@@ -63,9 +75,22 @@ impl<'i> Compiler<'i> {
         self.redirects_www
     }
 
-    pub(super) fn routes(&self, rule: &IngressRule) -> impl Iterator<Item = Arc<Route>> {
+    pub(super) fn is_tls_host(&self, host: &str) -> bool {
+        self.options.redirect != Redirect::Never && self.tls_hosts.applies_to(host, || false)
+    }
+
+    /// Returns whether ingress-nginx would treat all paths of the rule's host as regular expressions (template.go, `needsRewrite`).
+    pub(super) fn enables_regexes(&self, rule: &IngressRule) -> bool {
+        let target = self.options.rewrite.as_ref();
+        self.options.has_patterns || target.is_some_and(|target| paths(rule).any(|path| path.path != *target))
+    }
+
+    pub(super) fn routes(
+        &self,
+        rule: &IngressRule,
+    ) -> impl Iterator<Item = (Arc<Route>, Option<GuardedPath>)> {
         paths(rule).filter_map(|path| {
-            Some(Arc::new(Route {
+            let route = Arc::new(Route {
                 path: match pattern::path_match(path, &self.options) {
                     pattern::PathMatch::Regex(text) => PathMatch::Regex(text.to_owned(), OnceLock::new()),
                     pattern::PathMatch::Literal(text) if path.path_type == EXACT => {
@@ -77,7 +102,29 @@ impl<'i> Compiler<'i> {
                 conditions: None,
                 canary_key: Some(self.canary_key(&rule.host, path)),
                 rule: self.rule(path.backend.as_ref())?,
-            }))
+            });
+            let guarded = self.guarded_path(path, &route);
+            Some((route, guarded))
+        })
+    }
+
+    /// Returns `None` if the path is open, or has no other spellings.
+    fn guarded_path(&self, path: &HttpIngressPath, route: &Arc<Route>) -> Option<GuardedPath> {
+        let prefix = route.prefix();
+        (self.is_guarded && prefix != "/").then(|| GuardedPath {
+            text: normalize(prefix).into(),
+            is_text_prefix: path.path_type == IMPLEMENTATION_SPECIFIC,
+            route: match prefix == path.path {
+                true => route.clone(),
+                // The route has only the prefix of a regular expression.
+                false => Arc::new(Route {
+                    path: PathMatch::Regex(path.path.clone(), OnceLock::new()),
+                    written_bytes: route.written_bytes,
+                    conditions: None,
+                    canary_key: route.canary_key.clone(),
+                    rule: route.rule.clone(),
+                }),
+            },
         })
     }
 
@@ -132,7 +179,12 @@ impl<'i> Compiler<'i> {
         Some(Arc::new(Rule {
             label: self.label.clone(),
             backends: vec![self.backend(backend)?],
-            https_redirect: self.https_redirect.clone(),
+            https_redirect: match options.redirect {
+                Redirect::Never => HttpsRedirect::Never,
+                Redirect::Always => HttpsRedirect::Always,
+                Redirect::IfCertificate => self.tls_hosts.clone(),
+            },
+            drops_ambiguous_fields: true,
             guards: self.guards.clone(),
             path_rewrite: options.rewrite.clone().map(PathRewrite::Target),
             transport: Transport {
@@ -181,14 +233,15 @@ fn route_without_path(rule: Arc<Rule>, canary_key: Option<Arc<str>>) -> Arc<Rout
     })
 }
 
-fn https_redirect(redirect: Redirect, spec: &IngressSpec) -> HttpsRedirect {
-    match redirect {
-        Redirect::Never => HttpsRedirect::Never,
-        Redirect::Always => HttpsRedirect::Always,
-        Redirect::IfCertificate => {
-            let is_for_all = certificates(spec).any(|(_, hosts)| hosts.is_empty());
-            let hosts = certificates(spec).flat_map(|(_, hosts)| hosts).map(str::to_owned);
-            HttpsRedirect::IfCertificate((!is_for_all).then(|| hosts.collect()))
-        }
+fn tls_hosts(spec: &IngressSpec) -> HttpsRedirect {
+    if certificates(spec).any(|(_, hosts)| hosts.is_empty()) {
+        return HttpsRedirect::Always;
     }
+    let with_secret = certificates(spec).flat_map(|(_, hosts)| hosts).map(str::to_owned);
+    let without_secret = spec.tls.iter().filter(|tls| tls.secret_name.is_empty());
+    HttpsRedirect::TlsHosts(
+        with_secret
+            .chain(without_secret.flat_map(|tls| tls.hosts.clone()))
+            .collect(),
+    )
 }

@@ -4,7 +4,9 @@ use proto::Timestamp;
 use proto::v1::{HttpIngressPath, HttpIngressRuleValue, Ingress, IngressRule, IngressTls};
 use rpc::v1::{Desired, Item, item};
 
-use super::{annotated, backend, certificate, client, empty_ingress, ingress, ingress_item, service};
+use super::{
+    annotated, backend, certificate, client, empty_ingress, ingress, ingress_item, service, with_tls,
+};
 use crate::proxy::routing::{HttpVersion, TableBuilder};
 
 /// Returns an Ingress without a host. Its paths route to the Services `1`, `2` and so on.
@@ -131,7 +133,7 @@ fn default_backend_gets_no_request_for_a_host_of_another_namespace() {
     table.assert_results(&[("unknown.test/", 4)]);
     add(&mut table, ingress("hostless", "", "/x", "x"), "other", 5);
     table.assert_results(&[("unknown.test/", 5), ("shop.test/login", 404)]);
-    let mut secured = empty_ingress("secured");
+    let mut secured = annotated(empty_ingress("secured"), &[("ssl-redirect", "false")]);
     secured.spec.get_or_insert_default().tls.push(IngressTls {
         hosts: vec!["tls.test".to_owned(), "shop.test".to_owned()],
         secret_name: "tls".to_owned(),
@@ -395,7 +397,7 @@ fn only_endpoints_that_a_service_has_lost_are_reported() {
 #[test]
 fn older_ingress_keeps_its_host_and_certificate() {
     let aged = |name: &str, seconds| {
-        let mut ingress = ingress(name, "a.test", "/", name);
+        let mut ingress = with_tls(ingress(name, "a.test", "/", name));
         ingress.metadata.as_mut().unwrap().creation_timestamp = Some(Timestamp { seconds, nanos: 0 });
         ingress.spec.as_mut().unwrap().tls[0].secret_name = name.to_owned();
         ingress_item(&ingress)
@@ -440,5 +442,5 @@ fn older_ingress_keeps_its_host_and_certificate() {
         ..Desired::default()
     });
     assert_eq!(served(&table), None);
-    table.assert_results(&[("a.test/", 1)]);
+    table.assert_results(&[("a.test/", 308)]);
 }

@@ -1,0 +1,131 @@
+//! Tests that no spelling of a request avoids the guards of an Ingress.
+
+use std::sync::Arc;
+
+use model::kinds::ingress::IMPLEMENTATION_SPECIFIC;
+use model::kinds::ingress::support::for_nodes;
+use proto::v1::{Ingress, IngressTls};
+
+use super::ingresses::{table, with_paths};
+use super::{annotated, ingress, ingress_item, with_tls};
+use crate::proxy::routing::TableBuilder;
+
+const CLOSED: (&str, &str) = ("allowlist-source-range", "10.0.0.0/8");
+const REGEX: (&str, &str) = ("use-regex", "true");
+
+/// Returns a table with these paths as a node receives them, and an open rule for `/` with the Service `9`.
+fn site(kind: &str, paths: &[&str], annotations: &[(&str, &str)]) -> TableBuilder {
+    let paths = with_paths(&Vec::from_iter(paths.iter().map(|path| (kind, *path))));
+    table(&[
+        for_nodes(&annotated(paths, annotations)).into_owned(),
+        ingress("open", "", "/", "9"),
+    ])
+}
+
+#[test]
+fn guarded_implementation_specific_path_is_a_prefix_of_the_text() {
+    let mut table = site(
+        IMPLEMENTATION_SPECIFIC,
+        &["/setup", "/setup-a", "/setup.P"],
+        &[CLOSED],
+    );
+    table.put([ingress_item(&ingress("guide", "", "/setup-guide", "8"))]);
+    table.assert_results(&[
+        ("/setup.php", 403),
+        ("//%73etupx/y", 403),
+        ("/setup%2Fx", 403),
+        ("/setup-guide/1", 8),
+        ("/SETUP", 9),
+        ("/setu", 9),
+        ("/shop", 9),
+    ]);
+    table.delete("Ingress/default/paths");
+    table.assert_results(&[("/setup.php", 9)]);
+    site("Prefix", &["/setup"], &[CLOSED]).assert_results(&[("/setup.php", 9)]);
+    site(IMPLEMENTATION_SPECIFIC, &["/setup"], &[]).assert_results(&[("/setup.php", 9)]);
+}
+
+#[test]
+fn guarded_pattern_matches_as_its_regular_expression() {
+    let paths = ["/admin(/|$)(.*)", "/shop/?(.*)", "/v1.0/.*"];
+    let mut table = site(IMPLEMENTATION_SPECIFIC, &paths, &[CLOSED, REGEX]);
+    table.assert_results(&[
+        ("/ADMIN/users", 403),
+        ("/ADMIN%2Fusers", 400),
+        ("/administrator", 9),
+        ("/Shopping", 403),
+        ("/V1.0/a", 403),
+    ]);
+    // The text of this expression is longer than `/admin`, but shorter than the guarded one.
+    table.put([ingress_item(&annotated(
+        ingress("words", "", "/[a-z]+", "8"),
+        &[REGEX],
+    ))]);
+    table.assert_results(&[("/ADMIN/users", 403), ("/other", 8)]);
+    let admitted = [("allowlist-source-range", "192.0.2.7"), ("rewrite-target", "/$2")];
+    let routed = site(IMPLEMENTATION_SPECIFIC, &paths[..1], &admitted).send("/ADMIN/Users");
+    assert_eq!((routed.result(), &*routed.head.target), (1, "/Users"));
+}
+
+#[test]
+fn guarded_path_ignores_case_while_any_rule_of_its_host_rewrites() {
+    let mut table = site("Prefix", &["/admin"], &[CLOSED]);
+    let other = annotated(ingress("other", "", "/old", "8"), &[("rewrite-target", "/new")]);
+    table.put([ingress_item(&other)]);
+    table.assert_results(&[("/Admin/users", 403), ("/admin.php", 403)]);
+    table.delete("Ingress/default/other");
+    table.assert_results(&[("/Admin/users", 9)]);
+}
+
+#[test]
+fn unenforceable_guard_blocks_the_same_spellings() {
+    site(
+        IMPLEMENTATION_SPECIFIC,
+        &["/admin.*"],
+        &[("auth-tls-secret", "ca"), REGEX],
+    )
+    .assert_results(&[("/ADMIN/users", 503), ("/admin.php", 503), ("/shop", 9)]);
+}
+
+#[test]
+fn tls_host_is_redirected_without_a_secret_and_for_all_its_ingresses() {
+    let plain = |ingress: Ingress| annotated(ingress, &[("ssl-redirect", "false")]);
+    let mut unnamed = ingress("unnamed", "b.test", "/", "4");
+    unnamed.spec.as_mut().unwrap().tls.push(IngressTls {
+        hosts: vec!["*.test".to_owned()],
+        secret_name: String::new(),
+    });
+    let mut table = table(&[
+        with_tls(ingress("web", "a.test", "/", "1")),
+        ingress("login", "a.test", "/login", "2"),
+        plain(ingress("feed", "a.test", "/feed", "3")),
+        unnamed,
+        ingress("other", "c.test", "/", "5"),
+    ]);
+    table.assert_results(&[
+        ("a.test/", 308),
+        ("a.test/login", 308),
+        ("a.test/feed", 3),
+        ("b.test/", 308),
+        ("c.test/", 5),
+    ]);
+    table.delete("Ingress/default/web");
+    table.assert_results(&[("a.test/login", 2)]);
+}
+
+#[test]
+fn ambiguous_field_names_are_dropped_unless_they_are_configured() {
+    let by_header = [("canary", "true"), ("canary-by-header", "x_try")];
+    let mut table = table(&[
+        ingress("web", "", "/", "1"),
+        annotated(ingress("next", "", "/", "2"), &by_header),
+    ]);
+    let forwarded = |table: &TableBuilder| {
+        ["X-User2", "X_User", "X.User", "X_Scheme"]
+            .map(|name| table.send(&format!("/ {name}:a")).head.fields.contains(name))
+    };
+    assert_eq!(forwarded(&table), [true, false, false, false]);
+    table.assert_results(&[("/ X_Try:always", 2)]);
+    Arc::make_mut(&mut table.table.settings).underscores_in_headers = true;
+    assert_eq!(forwarded(&table), [true, true, true, false]);
+}
