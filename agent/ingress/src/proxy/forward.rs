@@ -3,9 +3,11 @@
 //! | file | job |
 //! |---|---|
 //! | `relay.rs` | sends the request to a pod, with retries, and moves the bodies |
+//! | `attempt.rs` | decides whether an attempt counts against its pod; pure |
 //! | `request_body.rs` | limits the request's body, and records it for a retry |
 //! | `timeouts.rs` | computes the deadlines; pure |
 
+mod attempt;
 mod relay;
 mod request_body;
 mod timeouts;
@@ -23,6 +25,7 @@ use super::message::{Client, Frame, Length, PeerError, Rejection, Request, Respo
 use super::net::Timer;
 use super::pump::Pumps;
 use super::routing::{Decision, Exchange, HttpVersion, Outcome, Upstream};
+use attempt::Attempt;
 use relay::{Failure, Relay};
 pub(crate) use timeouts::STREAM_IDLE_TIMEOUT;
 
@@ -48,6 +51,7 @@ struct Traffic {
     status: Option<StatusCode>,
     /// The pod of the last attempt.
     pod: Option<SocketAddr>,
+    attempt: Attempt,
     pumps: Pumps,
 }
 
@@ -113,7 +117,7 @@ impl Forwarder<'_> {
         prepare(self.request, upstream).map_err(Failure::Status)?;
         let worker = &self.session.worker;
         let mut relay = Relay::new(self.request, upstream, self.client, timer, &mut self.traffic);
-        let (mut backend, mut response) = relay.send(&worker.pool).await?;
+        let (mut backend, mut response) = relay.send(&worker.pool, &worker.recorder).await?;
         self.exchange
             .on_response(&self.request.head, &mut response.head, relay.pod());
         worker.stamps.borrow_mut().add_date(&mut response.head.fields);
@@ -147,12 +151,18 @@ impl Forwarder<'_> {
 
 impl Drop for Forwarder<'_> {
     fn drop(&mut self) {
-        let Traffic { status, pod, pumps } = &self.traffic;
+        let Traffic {
+            status,
+            pod,
+            attempt,
+            pumps,
+        } = &self.traffic;
         let outcome = Outcome {
             status: status.map_or(CLIENT_CLOSED_REQUEST, |status| status.as_u16()),
             request_bytes: pumps.upload.bytes,
             response_bytes: pumps.download.bytes,
             pod: *pod,
+            attempt: attempt.result(pumps),
         };
         let recorder = &self.session.worker.recorder;
         self.exchange.finish(recorder, &self.request.head, outcome);

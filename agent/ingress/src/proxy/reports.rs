@@ -33,6 +33,13 @@ pub(crate) struct Label {
     pub(crate) service: String,
 }
 
+/// Whether a pod served a request that the proxy tried to send to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AttemptResult {
+    Success,
+    Failure,
+}
+
 /// The buffers of all worker threads.
 #[derive(Debug, Default)]
 pub(crate) struct Reports(Mutex<Vec<Arc<Mutex<Buffer>>>>);
@@ -116,9 +123,16 @@ impl Reports {
 }
 
 impl Recorder {
+    /// Counts an attempt that another one may follow. [`Self::count`] counts the last attempt under the same lock as its request.
+    pub(crate) fn count_attempt(&self, pod: SocketAddr, result: AttemptResult) {
+        lock(&self.0).count_attempt(pod, result);
+    }
+
     pub(crate) fn count(&self, label: &Arc<Label>, outcome: &Outcome, latency: Duration) {
         let mut buffer = lock(&self.0);
-        buffer.count_endpoint(outcome);
+        if let (Some(pod), Some(result)) = (outcome.pod, outcome.attempt) {
+            buffer.count_attempt(pod, result);
+        }
         let counts = &mut buffer.counts;
         let address = |label: &Arc<Label>| Arc::as_ptr(label).addr();
         let label = match counts.len() < LABELS_MAX || counts.contains_key(&address(label)) {
@@ -146,8 +160,8 @@ impl Recorder {
 }
 
 impl Buffer {
-    fn count_endpoint(&mut self, outcome: &Outcome) {
-        let Some(SocketAddr::V4(pod)) = outcome.pod else {
+    fn count_attempt(&mut self, pod: SocketAddr, result: AttemptResult) {
+        let SocketAddr::V4(pod) = pod else {
             return;
         };
         let address = pod.ip().to_bits();
@@ -155,7 +169,7 @@ impl Buffer {
             let endpoint = self.endpoints.entry(address).or_default();
             endpoint.address = address;
             endpoint.requests += 1;
-            endpoint.errors += u64::from(outcome.status >= 500);
+            endpoint.errors += u64::from(result == AttemptResult::Failure);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of `proxy`.
 
+mod attempts;
 mod connections;
 mod end_to_end;
 pub(crate) mod harness;

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use http::{Method, StatusCode};
 use tokio::time::Instant;
 
+use super::attempt::Attempt;
 use super::request_body::RequestBody;
 use super::timeouts::{Timeouts, Wait};
 use super::{LOG_TARGET, Traffic};
@@ -15,6 +16,7 @@ use crate::proxy::message::{Client, Frame, PeerError, Request, Response, may_hav
 use crate::proxy::net::Timer;
 use crate::proxy::pool::{Backend, Connection, Pool, Reuse, Target};
 use crate::proxy::pump::{Pump, PumpError, Stage};
+use crate::proxy::reports::Recorder;
 use crate::proxy::routing::{HttpVersion, Upstream};
 
 /// The maximum number of attempts per pod. A pod that is shutting down a connection can refuse several attempts in a row.
@@ -77,7 +79,11 @@ impl<'a> Relay<'a> {
     }
 
     /// Sends the request to the first pod that accepts it. A request that a pod may have processed goes to no other pod.
-    pub(super) async fn send(&mut self, pool: &Pool) -> Result<(Backend, Response), Failure> {
+    pub(super) async fn send(
+        &mut self,
+        pool: &Pool,
+        recorder: &Recorder,
+    ) -> Result<(Backend, Response), Failure> {
         let Request {
             head,
             length,
@@ -103,6 +109,9 @@ impl<'a> Relay<'a> {
                     Ok(responded) => return Ok(responded),
                     Err(error) => error,
                 };
+                if let Some(result) = std::mem::take(&mut self.traffic.attempt).result(&self.traffic.pumps) {
+                    recorder.count_attempt(*pod, result);
+                }
                 now = Instant::now();
                 match error {
                     AttemptError::Unreachable => break,
@@ -123,6 +132,7 @@ impl<'a> Relay<'a> {
         self.body.stop_recording();
         self.client.send_head(&response).map_err(|error| {
             self.log(&error, "cannot send a response");
+            self.traffic.attempt = Attempt::Failed;
             BAD_GATEWAY
         })?;
         let status = response.head.status;
@@ -148,6 +158,7 @@ impl<'a> Relay<'a> {
     ) -> Result<(Backend, Response), AttemptError> {
         self.timeouts.begin_attempt(now);
         self.traffic.pod = Some(target.address);
+        self.traffic.attempt = Attempt::AwaitingHead;
         self.traffic.pumps.upload = Pump::default();
         let (connection, is_reused) = match pool.take(target, self.upstream.http_version, reuse, now) {
             Some(connection) => (connection, true),
@@ -155,12 +166,14 @@ impl<'a> Relay<'a> {
         };
         let mut backend = connection.send_head(self.request).map_err(|error| {
             self.log(&error, "cannot send a request");
+            self.traffic.attempt = Attempt::Uncounted;
             match error {
                 PeerError::Http2(_) => AttemptError::Retryable,
                 _ => AttemptError::Final(Failure::Status(StatusCode::BAD_REQUEST)),
             }
         })?;
         let response = poll_fn(|context| self.poll_head(context, &mut backend, is_reused)).await?;
+        self.traffic.attempt = Attempt::from_response(&response);
         Ok((backend, response))
     }
 
@@ -200,6 +213,12 @@ impl<'a> Relay<'a> {
                 PeerError::Http2(error) => BackendStream::is_unprocessed(error),
                 PeerError::Invalid(_) | PeerError::TooLarge => false,
             };
+            // Closing an idle connection is no failure. A pod that is broken also fails the next attempt, on a new connection.
+            self.traffic.attempt = if is_retryable && is_reused {
+                Attempt::Uncounted
+            } else {
+                Attempt::Failed
+            };
             if is_retryable {
                 self.log(&error, "retrying a request");
                 return AttemptError::Retryable;
@@ -228,13 +247,15 @@ impl<'a> Relay<'a> {
             return Poll::Ready(Ok(()));
         };
         self.log(&error, "cannot forward the body of a request");
-        Poll::Ready(match error {
-            PumpError::Sender(PeerError::TooLarge) => Err(Failure::Status(StatusCode::PAYLOAD_TOO_LARGE)),
-            PumpError::Sender(_) | PumpError::Receiver(PeerError::Invalid(_)) => {
-                Err(Failure::Status(StatusCode::BAD_REQUEST))
-            }
-            PumpError::Receiver(_) => Ok(()),
-        })
+        let status = match error {
+            PumpError::Sender(PeerError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            PumpError::Sender(_) | PumpError::Receiver(PeerError::Invalid(_)) => StatusCode::BAD_REQUEST,
+            PumpError::Receiver(_) => return Poll::Ready(Ok(())),
+        };
+        if self.traffic.attempt == Attempt::AwaitingHead {
+            self.traffic.attempt = Attempt::Uncounted;
+        }
+        Poll::Ready(Err(Failure::Status(status)))
     }
 
     fn poll_bodies(
@@ -257,6 +278,9 @@ impl<'a> Relay<'a> {
                 self.log(&error, "cannot forward the body of a response");
                 let (PumpError::Sender(cause) | PumpError::Receiver(cause)) = &error;
                 self.client.abort(cause);
+                if matches!(error, PumpError::Sender(_)) {
+                    self.traffic.attempt = Attempt::Failed;
+                }
                 return Poll::Ready(Err(BAD_GATEWAY));
             }
             Poll::Pending if self.traffic.pumps.download.stage == Stage::WaitingForSender => {
@@ -277,6 +301,9 @@ impl<'a> Relay<'a> {
         }
         let deadline = self.timeouts.deadline(wait);
         ready!(self.timer.poll_until(context, deadline));
+        if wait == Wait::ResponseBody {
+            self.traffic.attempt = Attempt::Failed;
+        }
         Poll::Ready(Failure::Status(match self.traffic.pumps.upload.stage {
             Stage::WaitingForSender if self.timeouts.total_deadline != Some(deadline) => {
                 StatusCode::REQUEST_TIMEOUT

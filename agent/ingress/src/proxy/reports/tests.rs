@@ -12,6 +12,7 @@ const OUTCOME: Outcome = Outcome {
     request_bytes: 3,
     response_bytes: 5,
     pod: None,
+    attempt: None,
 };
 
 /// Returns a table with the Ingresses `web`, which rewrites its path, and `quiet`, which is not logged.

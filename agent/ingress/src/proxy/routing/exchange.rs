@@ -15,7 +15,7 @@ use super::table::{NoRoute, Table};
 use crate::proxy::forwarded::{is_ambiguous_name, scheme, set_forwarded};
 use crate::proxy::guards::GuardState;
 use crate::proxy::head::{ClientInfo, LocalResponse, RequestHead, ResponseHead};
-use crate::proxy::reports::{Label, LogEntry, Recorder};
+use crate::proxy::reports::{AttemptResult, Label, LogEntry, Recorder};
 use crate::proxy::subrequest::Subrequests;
 
 /// Log filters depend on this name, so it does not follow the module path.
@@ -69,7 +69,9 @@ pub(crate) struct Outcome {
     /// The sizes of the bodies.
     pub(crate) request_bytes: u64,
     pub(crate) response_bytes: u64,
+    /// The pod and the result of the last attempt.
     pub(crate) pod: Option<SocketAddr>,
+    pub(crate) attempt: Option<AttemptResult>,
 }
 
 /// One request and its response. It keeps no reference to the table, so a long response neither delays nor notices a change.
