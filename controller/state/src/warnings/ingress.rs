@@ -1,7 +1,7 @@
 //! Warnings for Ingresses: no controller, no trusted certificate, or annotations without effect.
 
 use model::kinds::ingress::nginx::NginxOptions;
-use model::kinds::ingress::support::{Support, classify};
+use model::kinds::ingress::support::{Support, classify, effective_annotations};
 use model::kinds::ingress::{class_name, is_served_by_third_party};
 use model::{Kind, object};
 use proto::v1::{Ingress, Object};
@@ -27,8 +27,17 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
         .collect();
     found.extend(super::acme::warnings(state, object::meta(applied), ingress));
     if state.has_built_in_class(ingress) {
-        let annotations = object::meta(applied).annotations.iter();
-        found.extend(annotations.filter_map(|(key, value)| annotation_warning(state, key, value)));
+        let (annotations, problems) = effective_annotations(ingress);
+        found.extend(
+            problems
+                .into_iter()
+                .map(|problem| (problem.path, problem.message)),
+        );
+        found.extend(
+            annotations
+                .iter()
+                .filter_map(|(key, value)| annotation_warning(state, key, value)),
+        );
         if NginxOptions::from_ingress(ingress).is_some_and(|it| it.canary.is_some() && it.restricts_access())
         {
             let message = "the source ranges and the authentication of a canary have no effect: those of the main Ingress apply";

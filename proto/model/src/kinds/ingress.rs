@@ -7,6 +7,7 @@ pub mod address_ranges;
 pub mod nginx;
 pub mod pattern;
 pub mod support;
+mod third_party;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -257,6 +258,12 @@ fn format_hosts(spec: &IngressSpec) -> String {
         1..=HOSTS_SHOWN => shown,
         all => format!("{shown} + {} more...", all - HOSTS_SHOWN),
     }
+}
+
+/// Returns the paths of all rules.
+fn paths(ingress: &Ingress) -> impl Iterator<Item = &HttpIngressPath> {
+    let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
+    rules.flat_map(|rule| &rule.http).flat_map(|http| &http.paths)
 }
 
 /// Returns every Service backend, including duplicates.

@@ -92,7 +92,11 @@ fn each_key_is_handled_as_its_row_specifies() {
         }
         if let (Some(message), AppliesTo::Kind(Kind::Ingress)) = (bad, row.applies_to) {
             // Validation accepts the annotation. Admission rejects it, and only for the built-in IngressClasses.
-            assert_eq!(classify(&key, "other"), Support::Unsupported(message.to_owned()));
+            let wanted = match row.key.ends_with("/*") {
+                true => Support::Ignored,
+                false => Support::Unsupported(message.to_owned()),
+            };
+            assert_eq!(classify(&key, "other"), wanted);
         } else if let Some(message) = bad {
             let text = annotated(row.location, row.applies_to, &key, "other");
             assert_single_error(&text, &format!("metadata.{field}[{key}]"), message);
@@ -213,6 +217,16 @@ fn access_restrictions_of_common_ingress_controllers_are_unsupported() {
         ("ingress.kubernetes.io/whitelist-source-range", "192.0.2.0/24"),
         ("ingress.pomerium.io/allow_public_unauthenticated_access", "false"),
         ("k8s.apisix.apache.org/blocklist-source-range", "192.0.2.0/24"),
+        ("alb.ingress.kubernetes.io/scheme", "internal"),
+        ("alb.ingress.kubernetes.io/conditions.health", "[]"),
+        ("ingress.kubernetes.io/config-backend", "http-request deny"),
+        ("nginx.ingress.kubernetes.io/enable-modsecurity", "true"),
+        ("nginx.ingress.kubernetes.io/proxy-ssl-verify", "on"),
+        ("nginx.ingress.kubernetes.io/ssl-passthrough", "true"),
+        (
+            "nginx.ingress.kubernetes.io/whitelist-source-ranges",
+            "192.0.2.0/24",
+        ),
         ("konghq.com/plugins", "key-auth"),
         ("nginx.com/jwt-key", "key"),
         ("nginx.ingress.kubernetes.io/auth-tls-secret", "default/ca"),
@@ -243,5 +257,26 @@ fn access_restrictions_of_common_ingress_controllers_are_unsupported() {
         ("meta.helm.sh/release-name", "shop", Support::Accepted),
     ] {
         assert_eq!(classify(key, value), support, "{key}");
+    }
+}
+
+#[test]
+fn tuning_and_unknown_keys_of_ingress_controllers_are_ignored() {
+    for key in [
+        "alb.ingress.kubernetes.io/target-type",
+        "ingress.gcp.kubernetes.io/pre-shared-cert",
+        "ingress.kubernetes.io/backends",
+        "ingress.kubernetes.io/hsts-max-age",
+        "ingress.kubernetes.io/secure-backends",
+        "networking.gke.io/v1beta1.FrontendConfig",
+        "nginx.ingress.kubernetes.io/client-max-body-size",
+        "nginx.ingress.kubernetes.io/client-header-timeout",
+        "nginx.ingress.kubernetes.io/enable-opentelemetry",
+        "nginx.ingress.kubernetes.io/no-such-key",
+        "nginx.ingress.kubernetes.io/upstream-hash-by",
+        "nginx.org/websocket-services",
+        "traefik.ingress.kubernetes.io/router.priority",
+    ] {
+        assert_eq!(classify(key, "1"), Support::Ignored, "{key}");
     }
 }

@@ -88,6 +88,11 @@ impl Route {
         }
     }
 
+    /// Returns whether the user wrote a literal path, and not a regular expression that is served as a prefix.
+    pub(super) fn is_plain(&self) -> bool {
+        matches!(&self.path, PathMatch::Exact(path) | PathMatch::Prefix(path) if path.len() == self.written_bytes)
+    }
+
     pub(super) fn regex(&self) -> Option<&Regex> {
         let PathMatch::Regex(text, compiled) = &self.path else {
             return None;

@@ -38,6 +38,7 @@ impl PathRewrite {
         };
         let mut target = match (route.regex(), split_rewrite_target(template)) {
             (Some(regex), _) => expand(template, &captures(regex, path))?,
+            (None, Some(_)) if route.is_plain() => expand(template, &[])?,
             // The pattern is served as a prefix, and its last group is the rest of the path.
             (None, Some(_)) => expand(
                 template,

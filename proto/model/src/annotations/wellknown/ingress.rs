@@ -13,7 +13,7 @@ use crate::kinds::ingress_class::{self, settings};
 const INGRESS: AppliesTo = AppliesTo::Kind(Kind::Ingress);
 const INGRESS_CLASS: AppliesTo = AppliesTo::Kind(Kind::IngressClass);
 
-/// A feature of another ingress controller. `false` disables it and is accepted.
+/// A feature of another ingress controller. `false` disables it. [`ingress::support`] refuses it only if it may restrict access.
 const THIRD_PARTY_FEATURE: Handling = Unsupported(
     &["", "false"],
     "not supported by the built-in ingress controller: remove it, or set the ingressClassName of another controller",

@@ -1,7 +1,7 @@
 //! The ingress-nginx annotations that filter, redirect or split requests (`kubernetes/ingress-nginx`, internal/ingress/annotations).
 //!
-//! Admission and the proxy use the same parser. Unlike ingress-nginx, it never replaces an invalid value with a default: a mistyped
-//! `cors-allow-origin` must not allow every origin.
+//! Admission and the proxy use the same parser. It never replaces an invalid value with a default: a mistyped `cors-allow-origin` must
+//! not allow every origin. The controller first removes the invalid values that are harmless (`normalize.rs`).
 
 mod affinity;
 mod authentication;
@@ -9,6 +9,7 @@ mod canary;
 mod cors;
 pub mod htpasswd;
 mod limits;
+mod normalize;
 mod reader;
 mod redirect;
 mod template;
@@ -24,6 +25,7 @@ pub use authentication::{AuthUrl, BasicAuth, ExternalAuth};
 pub use canary::{Canary, CanaryHeader};
 pub use cors::{Cors, Origins};
 pub use limits::{Limits, Rate};
+pub(super) use normalize::normalize;
 pub use redirect::{FixedRedirect, www_alias};
 pub use template::{Template, Variable};
 
@@ -48,14 +50,16 @@ const NAMES: [&[&str]; 11] = [
     &limits::NAMES,
     &canary::NAMES,
 ];
-/// Annotations that only tune a supported feature. Ignoring them admits no additional request.
-const TUNING_NAMES: [&str; 9] = [
+/// Annotations that only tune a feature, although their names may suggest a restriction. Ignoring them admits no additional request.
+const TUNING_NAMES: [&str; 11] = [
     "auth-cache-duration",
     "auth-cache-key",
     "auth-keepalive",
     "auth-keepalive-requests",
     "auth-keepalive-share-vars",
     "auth-keepalive-timeout",
+    "modsecurity-transaction-id",
+    "proxy-ssl-verify-depth",
     "session-cookie-change-on-failure",
     "session-cookie-conditional-samesite-none",
     "session-cookie-hash",
@@ -129,7 +133,7 @@ impl NginxOptions {
 
     /// Returns the options of an Ingress, or `None` if it has none or they are invalid.
     pub fn from_ingress(ingress: &Ingress) -> Option<Self> {
-        Self::parse(ingress.metadata.as_ref()?).ok()?
+        Self::parse(normalize(ingress).0.metadata.as_ref()?).ok()?
     }
 
     /// Whether some clients are denied access.

@@ -157,19 +157,24 @@ pub(super) fn validate_path(path: &HttpIngressPath, options: &IngressOptions) ->
             excerpt(text)
         ));
     }
-    let groups = match path_match(path, options) {
-        PathMatch::Regex(text) => compile(text)?.captures_len() - 1,
-        PathMatch::Literal(_) if is_plain => 0,
-        PathMatch::Literal(_) => return Ok(()),
-    };
-    let target = options.rewrite.as_deref().unwrap_or_default();
-    match referenced_groups(target).flatten().find(|group| *group > groups) {
-        Some(group) => Err(format!(
-            "`{}` has no group ${group}, which {REWRITE} refers to: add a group, as in /shop(/|$)(.*) with /$2",
-            excerpt(text)
-        )),
-        None => Ok(()),
+    match path_match(path, options) {
+        PathMatch::Regex(text) => compile(text).map(drop),
+        PathMatch::Literal(_) => Ok(()),
     }
+}
+
+/// Returns a warning if `rewrite-target` refers to a group that the path lacks. nginx inserts nothing for such a group.
+pub(super) fn describe_missing_group(path: &HttpIngressPath, options: &IngressOptions) -> Option<String> {
+    let last = referenced_groups(options.rewrite.as_deref()?).flatten().max()?;
+    let groups = match path_match(path, options) {
+        PathMatch::Regex(text) => compile(text).ok()?.captures_len() - 1,
+        PathMatch::Literal(text) if text == path.path => 0,
+        PathMatch::Literal(_) => return None,
+    };
+    (last > groups).then(|| format!(
+        "`{}` has no group ${last}, so {REWRITE} inserts nothing for it: add a group, as in /shop(/|$)(.*) with /$2",
+        excerpt(&path.path)
+    ))
 }
 
 pub(crate) fn check_rewrite(text: &str) -> Result<(), String> {

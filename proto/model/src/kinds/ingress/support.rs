@@ -8,6 +8,7 @@
 //! with request filters therefore reaches the nodes without backends, and carries its real spec in an annotation ([`served_spec`]).
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -16,9 +17,11 @@ use proto::v1::{HttpIngressPath, Ingress, IngressBackend, IngressSpec, Secret};
 
 use super::nginx::{self, ALL_CLIENTS, NginxOptions};
 use super::pattern::{self, PathMatch, REGEXES_MAX};
-use super::{EXACT, FORCED_REDIRECT, IngressOptions, REWRITE, TLS_SECRET, looks_like_pattern};
+use super::{
+    EXACT, FORCED_REDIRECT, IngressOptions, REWRITE, TLS_SECRET, looks_like_pattern, paths, third_party,
+};
 use crate::Kind;
-use crate::annotations::wellknown::{self, AppliesTo, Handling, KeyLocation};
+use crate::annotations::wellknown::{self, AppliesTo, Handling, KeyLocation, WellKnownKey};
 use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
 
@@ -26,68 +29,16 @@ use crate::validate::{Errors, FieldError};
 const SERVED_SPEC: &str = "ingress.bulkhead.io/served-spec";
 const ENTRYPOINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 /// Annotations of other controllers that keep a site off plain HTTP. They are enforced as a redirect to HTTPS.
-const HTTPS_ONLY: [(&str, &str); 4] = [
+const HTTPS_ONLY: [(&str, &str); 9] = [
     (ENTRYPOINTS, "websecure"),
     ("traefik.ingress.kubernetes.io/router.tls", "true"),
     ("kubernetes.io/ingress.allow-http", "false"),
     ("ingress.kubernetes.io/force-ssl-redirect", "true"),
-];
-/// Domains, with their subdomains, of ingress controllers' annotations. [`wellknown::INGRESSES`] takes precedence.
-const CONTROLLER_DOMAINS: [&str; 23] = [
-    "ako.vmware.com",
-    "apisix.apache.org",
-    "bunkerweb.io",
-    "contour.heptio.com",
-    "f5.com",
-    "getambassador.io",
-    "haproxy.com",
-    "higress.io",
-    "ingress.appscode.com",
-    "ingress.bluemix.net",
-    "ingress.cilium.io",
-    "ingress.citrix.com",
-    "ingress.gcp.kubernetes.io",
-    "ingress.kubernetes.io",
-    "konghq.com",
-    "networking.gke.io",
-    "nginx.com",
-    "ngrok.com",
-    "pomerium.io",
-    "router.openshift.io",
-    "tailscale.com",
-    "tyk.io",
-    "zalando.org",
-];
-/// An annotation in one of [`CONTROLLER_DOMAINS`] is ignored only if its name contains one of these words. Any other annotation in those
-/// domains may restrict access.
-const TUNING_WORDS: [&str; 14] = [
-    "affinity",
-    "balanc",
-    "body-size",
-    "buffer",
-    "certificate",
-    "compress",
-    "health",
-    "keepalive",
-    "protocol",
-    "retr",
-    "rewrite",
-    "ssl-redirect",
-    "timeout",
-    "websocket",
-];
-/// These words override [`TUNING_WORDS`], as in `auth-timeout`.
-const ACCESS_WORDS: [&str; 10] = [
-    "allow",
-    "auth",
-    "client",
-    "deny",
-    "internal",
-    "loadbalancer",
-    "private",
-    "public",
-    "source",
-    "whitelist",
+    ("alb.ingress.kubernetes.io/ssl-redirect", "443"),
+    ("haproxy-ingress.github.io/ssl-redirect", "true"),
+    ("haproxy.org/ssl-redirect", "true"),
+    ("konghq.com/protocols", "https"),
+    ("nginx.org/redirect-to-https", "true"),
 ];
 /// A backend name that no Service can have.
 pub const NO_SERVICE: &str = "(unsupported)";
@@ -123,20 +74,18 @@ pub fn classify(key: &str, value: &str) -> Support {
     {
         return Support::Ignored;
     }
-    if let Some(known) = wellknown::find(KeyLocation::Annotation, AppliesTo::Kind(Kind::Ingress), key) {
-        return known
-            .check(value)
-            .map_or_else(Support::Unsupported, |()| Support::Accepted);
+    let known = wellknown::find(KeyLocation::Annotation, AppliesTo::Kind(Kind::Ingress), key);
+    // A row for a whole domain of another controller only identifies that domain.
+    let is_domain_row = |row: &WellKnownKey| row.key.ends_with("/*") && row.applies_to != AppliesTo::Any;
+    match known.map(|row| (row, row.check(value))) {
+        Some((_, Ok(()))) => return Support::Accepted,
+        Some((row, Err(message))) if !is_domain_row(row) => return Support::Unsupported(message),
+        None if !third_party::is_controller_domain(domain) => return Support::Accepted,
+        Some(_) | None => {}
     }
-    let is_within = |parent: &&str| {
-        let rest = domain.strip_suffix(*parent);
-        rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-    };
-    // `allow-public-access: "false"` is a restriction; any other `false` disables a feature.
-    let is_off = value.is_empty() || (value == "false" && !has_word(&["allow", "public"]));
-    if is_off || !CONTROLLER_DOMAINS.iter().any(is_within) {
+    if third_party::is_disabled(name, value) {
         Support::Accepted
-    } else if has_word(&TUNING_WORDS) && !has_word(&ACCESS_WORDS) && !name.starts_with("force-") {
+    } else if !third_party::may_restrict_access(domain, name, value) {
         Support::Ignored
     } else {
         let message = "not supported: it may restrict access, and the built-in ingress controller would not enforce it; \
@@ -147,6 +96,33 @@ pub fn classify(key: &str, value: &str) -> Support {
 
 /// Lists the annotations and paths that the built-in ingress controller cannot honour.
 pub fn unsupported_features(ingress: &Ingress) -> Vec<FieldError> {
+    find_unsupported(&nginx::normalize(ingress).0)
+}
+
+/// Returns the annotations that the built-in ingress controller reads, and warnings about values and paths that do not work as written.
+pub fn effective_annotations(ingress: &Ingress) -> (BTreeMap<String, String>, Vec<FieldError>) {
+    let (ingress, mut warnings) = nginx::normalize(ingress);
+    let problem = match path_options(&ingress) {
+        Some(options) => paths(&ingress)
+            .take(REGEXES_MAX)
+            .find_map(|path| pattern::describe_missing_group(path, &options)),
+        None => paths(&ingress)
+            .find(|path| path.path.contains(['*', '(', '[']) && !looks_like_pattern(path))
+            .map(|path| {
+                format!(
+                    "`{}` is compared literally: set {}use-regex: \"true\" for a regular expression",
+                    excerpt(&path.path),
+                    nginx::PREFIX
+                )
+            }),
+    };
+    warnings.extend(problem.map(|message| FieldError::new("spec.rules", message)));
+    let annotations = ingress.metadata.as_ref().map(|meta| meta.annotations.clone());
+    (annotations.unwrap_or_default(), warnings)
+}
+
+/// The Ingress must be normalized.
+fn find_unsupported(ingress: &Ingress) -> Vec<FieldError> {
     let mut errors = Errors::default();
     let annotations = ingress.metadata.as_ref().map(|meta| &meta.annotations);
     for (key, value) in annotations.into_iter().flatten() {
@@ -163,15 +139,15 @@ pub fn unsupported_features(ingress: &Ingress) -> Vec<FieldError> {
 
 /// Whether an Ingress uses request filters, canaries or general regular expressions, which earlier agents do not implement.
 pub fn needs_request_filters(ingress: &Ingress) -> bool {
-    NginxOptions::from_ingress(ingress).is_some() || count_regexes(ingress) > 0
+    NginxOptions::from_ingress(ingress).is_some() || count_regexes(&nginx::normalize(ingress).0) > 0
 }
 
 /// Translates an Ingress of a built-in class into a form that every agent either enforces or answers with 503.
 pub fn for_nodes(ingress: &Ingress) -> Cow<'_, Ingress> {
-    if !unsupported_features(ingress).is_empty() {
-        return Cow::Owned(without_backends(ingress));
+    let (mut translated, _) = nginx::normalize(ingress);
+    if !find_unsupported(&translated).is_empty() {
+        return Cow::Owned(without_backends(&translated));
     }
-    let mut translated = Cow::Borrowed(ingress);
     let mut annotations = ingress.metadata.iter().flat_map(|meta| &meta.annotations);
     if annotations.any(|(key, value)| HTTPS_ONLY.contains(&(key.as_str(), value.as_str()))) {
         annotate(translated.to_mut(), FORCED_REDIRECT, "true".to_owned());
@@ -247,9 +223,7 @@ fn count_regexes(ingress: &Ingress) -> usize {
     let Some(options) = path_options(ingress) else {
         return 0;
     };
-    let rules = ingress.spec.iter().flat_map(|spec| &spec.rules);
-    let paths = rules.flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
-    paths
+    paths(ingress)
         .filter(|path| matches!(pattern::path_match(path, &options), PathMatch::Regex(_)))
         .count()
 }

@@ -203,6 +203,8 @@ fn rewrite_target_copies_captures_as_the_client_spelled_them() {
         ("/something(/|$)(.*)", "/$2", "//%73omething//a%20b", "/a%20b"),
         ("/()(.*)", "/$2", "/somethingelse", "/somethingelse"),
         ("/plain", "/plain", "/plain/a", "/plain/a"),
+        ("/plain", "/x$1", "/plain/a", "/x"),
+        ("/(a)", "/$1$2", "/ab", "/a"),
         ("/plain", "/a b", "/plain/a?q", "/a%20b?q"),
         (
             "/(v[12])/([^/]+)(/x)?",

@@ -14,7 +14,7 @@ pub(super) const NAMES: [&str; 7] = [
     "canary-weight",
     "canary-weight-total",
 ];
-const DEFAULT_TOTAL: u32 = 100;
+pub(super) const DEFAULT_TOTAL: u32 = 100;
 
 /// The requests that a canary receives from the Ingress with the same host and path.
 #[derive(Clone, Debug, PartialEq, Eq)]

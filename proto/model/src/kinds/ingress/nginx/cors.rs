@@ -93,7 +93,7 @@ impl Origins {
 }
 
 /// Splits `SCHEME://HOST[:PORT]` after its scheme. Returns `None` for any other text.
-fn split_origin(origin: &str) -> Option<(&str, &str)> {
+pub(super) fn split_origin(origin: &str) -> Option<(&str, &str)> {
     let (scheme, authority) = origin.split_once("://")?;
     let (host, port) = authority.split_once(':').unwrap_or((authority, "0"));
     let is_name = |text: &str| {

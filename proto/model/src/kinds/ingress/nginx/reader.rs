@@ -58,16 +58,13 @@ impl<'a> Reader<'a> {
         parsed.map_err(|message| self.reject(name, message)).ok()
     }
 
-    /// Reads a boolean in the spellings of Go's `strconv.ParseBool`.
     pub(super) fn flag(&mut self, name: &str) -> Option<bool> {
-        match self.raw(name)? {
-            "true" | "True" | "TRUE" | "t" | "T" | "1" => Some(true),
-            "false" | "False" | "FALSE" | "f" | "F" | "0" => Some(false),
-            other => {
-                self.reject(name, format!("must be true or false, is `{}`", excerpt(other)));
-                None
-            }
+        let text = self.raw(name)?;
+        let flag = parse_bool(text);
+        if flag.is_none() {
+            self.reject(name, format!("must be true or false, is `{}`", excerpt(text)));
         }
+        flag
     }
 
     pub(super) fn number(&mut self, name: &str, range: RangeInclusive<u32>) -> Option<u32> {
@@ -136,6 +133,15 @@ impl<'a> Reader<'a> {
                 format!("has no effect without {PREFIX}{switch}: set that too, or remove it"),
             );
         }
+    }
+}
+
+/// Parses a boolean in the spellings of Go's `strconv.ParseBool`.
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "true" | "True" | "TRUE" | "t" | "T" | "1" => Some(true),
+        "false" | "False" | "FALSE" | "f" | "F" | "0" => Some(false),
+        _ => None,
     }
 }
 

@@ -244,6 +244,64 @@ fn earlier_proxies_get_no_backend_for_a_filtered_ingress() {
     assert_eq!(*support::for_nodes(&plain), plain);
 }
 
+#[test]
+fn nodes_receive_canonical_values_and_no_harmless_invalid_ones() {
+    let (cors, canary) = (("enable-cors", "true"), ("canary", "true"));
+    // The annotations, the value that nodes receive for the last one, and the number of warnings.
+    let cases: &[(Annotations<'_>, Option<&str>, usize)] = &[
+        (&[("force-ssl-redirect", "True")], Some("true"), 0),
+        (&[("ssl-redirect", "0")], Some("false"), 0),
+        (&[("proxy-body-size", "512b")], Some("512"), 0),
+        (&[("backend-protocol", "https ")], Some("HTTPS"), 0),
+        (&[cors, ("cors-allow-methods", "GET PUT")], Some("GET,PUT"), 0),
+        (&[canary, ("canary-weight", "101")], Some("100"), 0),
+        (&[("rewrite-target", "/$1")], Some("/$1"), 1),
+        (&[("proxy-read-timeout", "60s")], None, 1),
+        (&[("limit-rps", "-1")], None, 1),
+        (&[("app-root", "/")], None, 1),
+        (&[("cors-allow-origin", "*")], None, 1),
+        (&[("affinity", "true"), ("session-cookie-name", "a")], None, 2),
+    ];
+    for (annotations, value, warnings) in cases {
+        let written = ingress(annotations, "/");
+        assert_eq!(support::unsupported_features(&written), []);
+        let sent = support::for_nodes(&written).into_owned().metadata.unwrap();
+        let key = format!("{PREFIX}{}", annotations.last().unwrap().0);
+        assert_eq!(sent.annotations.get(&key).map(String::as_str), *value, "{key}");
+        assert_eq!(
+            support::effective_annotations(&written).1.len(),
+            *warnings,
+            "{key}"
+        );
+    }
+    for enabling in [("use-regex", "True"), ("rewrite-target", "/")] {
+        let written = ingress(&[enabling], "/v[12]");
+        assert_eq!(support::unsupported_features(&written), []);
+        assert!(support::needs_request_filters(&written));
+    }
+}
+
+#[test]
+fn invalid_value_never_widens_access() {
+    for annotation in [
+        ("allowlist-source-range", "10.0.0.0/33"),
+        ("auth-secret", "users"),
+        ("auth-type", "digest"),
+        ("canary", "yes"),
+        ("force-ssl-redirect", "yes"),
+        ("limit-rps", "ten"),
+    ] {
+        assert_ne!(
+            support::unsupported_features(&ingress(&[annotation], "/")),
+            [],
+            "{annotation:?}"
+        );
+    }
+    let mistyped = ingress(&[("enable-cors", "true"), ("cors-allow-origin", "a.test")], "/");
+    let cors = NginxOptions::from_ingress(&mistyped).unwrap().cors.unwrap();
+    assert_eq!(cors.origins, Origins::Listed(Vec::new()));
+}
+
 proptest! {
     #[test]
     fn no_value_puts_a_control_character_into_a_header(index in 0..7_usize, value in "(https://a|/)?[a$\"\\\\{};,\r\n\0 é]{0,8}") {

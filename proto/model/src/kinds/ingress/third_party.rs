@@ -1,0 +1,166 @@
+//! Recognizes access restrictions among the annotations of ingress controllers that the built-in controller does not implement.
+//!
+//! These controllers have hundreds of annotations and keep adding more, so the words in a name decide.
+
+/// Domains, with their subdomains, of ingress controllers' annotations. The table of well-known keys has further domains.
+const CONTROLLER_DOMAINS: [&str; 23] = [
+    "ako.vmware.com",
+    "apisix.apache.org",
+    "bunkerweb.io",
+    "contour.heptio.com",
+    "f5.com",
+    "getambassador.io",
+    "haproxy.com",
+    "higress.io",
+    "ingress.appscode.com",
+    "ingress.bluemix.net",
+    "ingress.cilium.io",
+    "ingress.citrix.com",
+    "ingress.gcp.kubernetes.io",
+    "ingress.kubernetes.io",
+    "konghq.com",
+    "networking.gke.io",
+    "nginx.com",
+    "ngrok.com",
+    "pomerium.io",
+    "router.openshift.io",
+    "tailscale.com",
+    "tyk.io",
+    "zalando.org",
+];
+/// The domains of products whose purpose is access control. Every annotation without one of the [`TUNING_WORDS`] may be a restriction.
+const ACCESS_DOMAINS: &[&str] = &[
+    "appprotect.f5.com",
+    "appprotectdos.f5.com",
+    "bunkerweb.io",
+    "ngrok.com",
+    "pomerium.io",
+    "tailscale.com",
+    "tyk.io",
+];
+/// A name with one of these words is never a restriction.
+const HARMLESS_WORDS: &[&str] = &[
+    "access-log",
+    "body-size",
+    "buffer",
+    "client-body",
+    "client-header-timeout",
+    "content-security-policy",
+    "cors",
+    "frontendconfig",
+    "hsts",
+    "referrer-policy",
+    "ssl-policy",
+    "timeout-client",
+];
+/// Any other name with one of these words is a restriction, even if it also has one of the [`TUNING_WORDS`], as in `auth-timeout`.
+const ACCESS_WORDS: &[&str] = &[
+    "allow",
+    "auth",
+    "client",
+    "deny",
+    "internal",
+    "loadbalancer",
+    "private",
+    "public",
+    "source",
+    "whitelist",
+];
+/// These words override [`FILTER_WORDS`], as in `load-balancing-policy`.
+const TUNING_WORDS: &[&str] = &[
+    "affinity",
+    "balanc",
+    "certificate",
+    "compress",
+    "health",
+    "keepalive",
+    "protocol",
+    "retr",
+    "rewrite",
+    "ssl-redirect",
+    "timeout",
+    "websocket",
+];
+/// Words for mechanisms that can reject requests, verify a peer, require TLS, or run arbitrary configuration.
+const FILTER_WORDS: &[&str] = &[
+    "access",
+    "acl",
+    "blacklist",
+    "block",
+    "cidr",
+    "condition",
+    "config",
+    "csrf",
+    "entry-point",
+    "entrypoint",
+    "filter",
+    "firewall",
+    "force-https",
+    "force-ssl",
+    "http-rules",
+    "https-only",
+    "insecure",
+    "irule",
+    "jwt",
+    "ldap",
+    "match",
+    "methods",
+    "middleware",
+    "modsec",
+    "mtls",
+    "oidc",
+    "owasp",
+    "passthrough",
+    "plugin",
+    "polic",
+    "predicate",
+    "prefix-list",
+    "restrict",
+    "routes",
+    "saml",
+    "scheme",
+    "script",
+    "security",
+    "snippet",
+    "ssl-secret",
+    "sso",
+    "tls.options",
+    "verify",
+    "waf",
+];
+/// Values that restrict no client, of names that can restrict access.
+const OPEN_VALUES: [(&str, &str); 2] = [("scheme", "internet-facing"), ("inbound-cidrs", "0.0.0.0/0")];
+
+/// Whether annotations of this domain configure an ingress controller.
+pub(super) fn is_controller_domain(domain: &str) -> bool {
+    is_within(domain, &CONTROLLER_DOMAINS)
+}
+
+/// Whether a value disables a feature. `allow-public-access: "false"` does not: it is a restriction.
+pub(super) fn is_disabled(name: &str, value: &str) -> bool {
+    let is_off = ["false", "off"].iter().any(|off| value.eq_ignore_ascii_case(off));
+    value.is_empty() || (is_off && !name.contains("allow") && !name.contains("public"))
+}
+
+/// Whether ignoring an annotation could expose the site.
+pub(super) fn may_restrict_access(domain: &str, name: &str, value: &str) -> bool {
+    let name = name.to_ascii_lowercase().replace('_', "-");
+    let has_word = |words: &[&str]| words.iter().any(|word| name.contains(word));
+    // The user chooses the rest of these names, so its words mean nothing.
+    if ["actions.", "conditions.", "headers."]
+        .iter()
+        .any(|start| name.starts_with(start))
+    {
+        return true;
+    }
+    if has_word(HARMLESS_WORDS) || OPEN_VALUES.contains(&(&name, value)) {
+        return false;
+    }
+    let is_tuning = has_word(TUNING_WORDS) && !name.starts_with("force-");
+    has_word(ACCESS_WORDS) || (!is_tuning && (has_word(FILTER_WORDS) || is_within(domain, ACCESS_DOMAINS)))
+}
+
+fn is_within(domain: &str, parents: &[&str]) -> bool {
+    let mut rests = parents.iter().filter_map(|parent| domain.strip_suffix(parent));
+    rests.any(|rest| rest.is_empty() || rest.ends_with('.'))
+}
