@@ -57,6 +57,7 @@ use tokio::time::timeout;
 
 use crate::protocol::{self, Greeting, Request};
 use client_limits::{Clients, Connection, Limits, SourceKind};
+use forward::BufferBudget;
 use reports::Reports;
 use routing::{Table, TableBuilder};
 use tls::Terminator;
@@ -92,6 +93,7 @@ pub(crate) struct Server {
     threads: usize,
     workers: Workers,
     reports: Reports,
+    buffer_budget: BufferBudget,
     clients: Arc<Clients>,
     /// True while the proxy drains: it accepts no connections and closes the existing ones gracefully.
     draining: watch::Sender<bool>,
@@ -106,6 +108,7 @@ impl Server {
             threads,
             workers: Workers::default(),
             reports: Reports::default(),
+            buffer_budget: BufferBudget::default(),
             clients: Clients::new(limits),
             draining: watch::Sender::new(false),
         }))

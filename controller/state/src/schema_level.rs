@@ -171,8 +171,6 @@ pub const HOST_OWNERS: u32 = 21;
 pub const ADDRESS_OUTAGES: u32 = 21;
 /// From this level on, an object may be created before the objects that it names, as in Kubernetes.
 pub const ANY_CREATION_ORDER: u32 = 21;
-/// The level of request buffering and upstream retries on Ingresses.
-pub const INGRESS_BUFFERING: u32 = 21;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

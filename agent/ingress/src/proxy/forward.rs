@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `relay.rs` | sends the request to a pod, with retries, and moves the bodies |
 //! | `attempt.rs` | decides whether an attempt counts against its pod; pure |
+//! | `buffering.rs` | reads a body of unknown length before the first attempt |
 //! | `request_body.rs` | limits the request's body, and records it for a retry |
 //! | `timeouts.rs` | computes the deadlines; pure |
 
 mod attempt;
+mod buffering;
 mod relay;
 mod request_body;
 mod timeouts;
@@ -15,6 +17,7 @@ mod timeouts;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use http::StatusCode;
 
 use super::client_limits::RequestGuard;
@@ -26,6 +29,7 @@ use super::net::Timer;
 use super::pump::Pumps;
 use super::routing::{Decision, Exchange, HttpVersion, Outcome, Upstream};
 use attempt::Attempt;
+pub(crate) use buffering::BufferBudget;
 use relay::{Failure, Relay};
 pub(crate) use timeouts::STREAM_IDLE_TIMEOUT;
 
@@ -72,13 +76,13 @@ pub(crate) async fn handle(
         exchange: Exchange::begin(),
         traffic: Traffic::default(),
     };
-    let decision = match admitted {
+    let mut decision = match admitted {
         Some(_) => forwarder.route().await?,
         None => Decision::Respond(forwarder.refuse(StatusCode::TOO_MANY_REQUESTS)),
     };
     let response = match decision {
         Decision::Respond(response) => response,
-        Decision::Forward(ref upstream) => match forwarder.forward(upstream, timer).await {
+        Decision::Forward(ref mut upstream) => match forwarder.forward(upstream, timer).await {
             Err(Failure::Status(status)) if forwarder.traffic.status.is_none() => {
                 forwarder.error_response(status)
             }
@@ -113,10 +117,31 @@ impl Forwarder<'_> {
         }
     }
 
-    async fn forward(&mut self, upstream: &Upstream, timer: &mut Timer) -> Result<(), Failure> {
+    async fn forward(&mut self, upstream: &mut Upstream, timer: &mut Timer) -> Result<(), Failure> {
         prepare(self.request, upstream).map_err(Failure::Status)?;
         let worker = &self.session.worker;
-        let mut relay = Relay::new(self.request, upstream, self.client, timer, &mut self.traffic);
+        let mut buffered = Bytes::new();
+        if buffering::is_buffered(self.request, upstream) {
+            let read = buffering::read_body(
+                self.request,
+                upstream,
+                self.client,
+                timer,
+                &worker.server.buffer_budget,
+            );
+            // Boxed, so that other requests do not pay for the size of this future.
+            buffered = Box::pin(read).await.map_err(Failure::Status)?;
+            self.exchange
+                .refresh_pods(&worker.server.table.load(), &mut upstream.pods);
+        }
+        let mut relay = Relay::new(
+            self.request,
+            buffered,
+            upstream,
+            self.client,
+            timer,
+            &mut self.traffic,
+        );
         let (mut backend, mut response) = relay.send(&worker.pool, &worker.recorder).await?;
         self.exchange
             .on_response(&self.request.head, &mut response.head, relay.pod());

@@ -1,6 +1,6 @@
 //! Moves a body from one peer to another.
 //!
-//! A frame is read only when the receiver can accept it, so no body is buffered whole. Queued frames are flushed only when the sender has
+//! A frame is read only when the receiver can accept it, so a pump never holds a whole body. Queued frames are flushed only when the sender has
 //! nothing more at the moment, so a head and a small body leave in one write.
 
 use std::future::poll_fn;

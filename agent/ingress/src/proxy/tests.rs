@@ -1,6 +1,7 @@
 //! Tests of `proxy`.
 
 mod attempts;
+mod buffering;
 mod connections;
 mod end_to_end;
 pub(crate) mod harness;

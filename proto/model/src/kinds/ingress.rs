@@ -6,6 +6,7 @@
 pub mod address_ranges;
 pub mod nginx;
 pub mod pattern;
+pub mod retry;
 pub mod support;
 mod third_party;
 
@@ -58,6 +59,7 @@ pub(crate) const REWRITE: &str = "nginx.ingress.kubernetes.io/rewrite-target";
 pub(crate) const REGEX: &str = "nginx.ingress.kubernetes.io/use-regex";
 pub(crate) const PROTOCOL: &str = "nginx.ingress.kubernetes.io/backend-protocol";
 pub(crate) const BODY_SIZE: &str = "nginx.ingress.kubernetes.io/proxy-body-size";
+pub(crate) const REQUEST_BUFFERING: &str = "nginx.ingress.kubernetes.io/proxy-request-buffering";
 pub(crate) const ACCESS_LOG: &str = "nginx.ingress.kubernetes.io/enable-access-log";
 pub(crate) const TIMEOUTS: [&str; 2] = [
     "nginx.ingress.kubernetes.io/proxy-read-timeout",
@@ -416,6 +418,8 @@ pub struct IngressOptions {
     pub backend_timeout_seconds: Option<u32>,
     /// Whether requests are left out of the access log.
     pub omits_access_log: bool,
+    /// Whether a request body of unknown length is forwarded while it arrives.
+    pub streams_requests: bool,
 }
 
 impl IngressOptions {
@@ -438,6 +442,7 @@ impl IngressOptions {
             body_bytes_max: get(BODY_SIZE).and_then(parse_size).filter(|most| *most > 0),
             backend_timeout_seconds: seconds.max().filter(|seconds| *seconds > 0),
             omits_access_log: get(ACCESS_LOG) == Some("false"),
+            streams_requests: get(REQUEST_BUFFERING) == Some("off"),
         }
     }
 }
@@ -478,6 +483,10 @@ pub(crate) fn check_seconds(text: &str) -> Result<(), String> {
     }
 }
 
+pub(crate) fn check_on_or_off(text: &str) -> Result<(), String> {
+    schema::one_of(text, &["on", "off"])
+}
+
 pub(crate) fn check_protocol(text: &str) -> Result<(), String> {
     let protocol = text.to_ascii_uppercase();
     schema::one_of(&protocol, &["HTTP", "HTTPS", "GRPC", "GRPCS", "AUTO_HTTP"])
@@ -515,6 +524,7 @@ mod tests {
             body_bytes_max: Some(8 << 20),
             backend_timeout_seconds: Some(20),
             omits_access_log: false,
+            streams_requests: false,
         };
         assert_eq!(all, wanted);
         assert_eq!(

@@ -71,6 +71,7 @@ fn each_key_is_handled_as_its_row_specifies() {
                     "container",
                     "/",
                     "HTTP",
+                    "off",
                     "baseline",
                     "latest",
                     "10.0.0.0/8",

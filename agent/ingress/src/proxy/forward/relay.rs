@@ -3,8 +3,11 @@
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use bytes::Bytes;
 use http::{Method, StatusCode};
+use model::kinds::ingress::retry::RetryCause;
 use tokio::time::Instant;
 
 use super::attempt::Attempt;
@@ -21,7 +24,7 @@ use crate::proxy::routing::{HttpVersion, Upstream};
 
 /// The maximum number of attempts per pod. A pod that is shutting down a connection can refuse several attempts in a row.
 const ATTEMPTS_PER_POD_MAX: usize = 3;
-/// Bytes of a request body that are kept until the response begins, to resend the request after a GOAWAY.
+/// Bytes of a request body that are kept until the response begins, to send the request again.
 const REPLAY_BYTES_MAX: usize = 64 << 10;
 
 /// Why a request has no complete response.
@@ -39,10 +42,20 @@ enum AttemptError {
     Unreachable,
     /// Sending the request again is safe.
     Retryable,
+    /// The pod may have processed the request, so the route decides whether another pod gets it.
+    Failed(RetryCause),
     Final(Failure),
 }
 
+/// The destination of a request after a failed attempt.
+enum NextAttempt {
+    SamePod,
+    OtherPod,
+}
+
 const BAD_GATEWAY: Failure = Failure::Status(StatusCode::BAD_GATEWAY);
+const UNAVAILABLE: Failure = Failure::Status(StatusCode::SERVICE_UNAVAILABLE);
+const GATEWAY_TIMEOUT: Failure = Failure::Status(StatusCode::GATEWAY_TIMEOUT);
 
 /// A request between its client and its backend.
 pub(super) struct Relay<'a> {
@@ -55,17 +68,29 @@ pub(super) struct Relay<'a> {
     timeouts: Timeouts,
 }
 
+impl AttemptError {
+    fn from_interruption(failure: Failure) -> Self {
+        match failure == GATEWAY_TIMEOUT {
+            true => Self::Failed(RetryCause::Timeout),
+            false => Self::Final(failure),
+        }
+    }
+}
+
 impl<'a> Relay<'a> {
     pub(super) fn new(
         request: &'a Request,
+        buffered: Bytes,
         upstream: &'a Upstream,
         client: &'a mut dyn Client,
         timer: &'a mut Timer,
         traffic: &'a mut Traffic,
     ) -> Self {
-        let recorded_max = match upstream.http_version {
-            HttpVersion::Http1 => 0,
-            HttpVersion::Http2 => REPLAY_BYTES_MAX,
+        let may_repeat =
+            upstream.pods.len() > 1 && upstream.retries.may_repeat(request.head.method.is_idempotent());
+        let recorded_max = match may_repeat || upstream.http_version == HttpVersion::Http2 {
+            true => REPLAY_BYTES_MAX,
+            false => 0,
         };
         Self {
             request,
@@ -73,12 +98,13 @@ impl<'a> Relay<'a> {
             client,
             timer,
             traffic,
-            body: RequestBody::new(request, upstream.body_bytes_max, recorded_max),
+            body: RequestBody::new(request, buffered, upstream.body_bytes_max, recorded_max),
             timeouts: Timeouts::new(upstream, &request.head, Instant::now()),
         }
     }
 
-    /// Sends the request to the first pod that accepts it. A request that a pod may have processed goes to no other pod.
+    /// Sends the request to one pod after another, until one responds or the route allows no further attempt (nginx,
+    /// `ngx_http_upstream_next`).
     pub(super) async fn send(
         &mut self,
         pool: &Pool,
@@ -90,8 +116,9 @@ impl<'a> Relay<'a> {
             upgrade,
         } = self.request;
         let is_repeatable = head.method.is_safe() && length.is_empty() && upgrade.is_none();
-        let mut now = self.timeouts.last_activity;
-        for pod in self.upstream.pods.iter() {
+        let start = self.timeouts.last_activity;
+        let mut now = start;
+        for (pod, tried) in self.upstream.pods.iter().zip(1..) {
             let target = Target {
                 address: *pod,
                 is_secure: self.upstream.is_secure,
@@ -105,22 +132,27 @@ impl<'a> Relay<'a> {
                 if !self.body.rewind() {
                     return Err(BAD_GATEWAY);
                 }
-                let error = match self.attempt(pool, &target, reuse, now).await {
+                let next = match self.attempt(pool, &target, reuse, now).await {
+                    Ok((_, response))
+                        if self.may_repeat(RetryCause::Status(response.head.status.as_u16()))
+                            && self.has_next_pod(tried, start) =>
+                    {
+                        NextAttempt::OtherPod
+                    }
                     Ok(responded) => return Ok(responded),
-                    Err(error) => error,
+                    Err(error) => self.plan_retry(error, self.has_next_pod(tried, start))?,
                 };
                 if let Some(result) = std::mem::take(&mut self.traffic.attempt).result(&self.traffic.pumps) {
                     recorder.count_attempt(*pod, result);
                 }
                 now = Instant::now();
-                match error {
-                    AttemptError::Unreachable => break,
-                    AttemptError::Retryable => reuse = Reuse::Never,
-                    AttemptError::Final(failure) => return Err(failure),
+                match next {
+                    NextAttempt::SamePod => reuse = Reuse::Never,
+                    NextAttempt::OtherPod => break,
                 }
             }
         }
-        Err(Failure::Status(StatusCode::SERVICE_UNAVAILABLE))
+        Err(UNAVAILABLE)
     }
 
     pub(super) fn pod(&self) -> Option<SocketAddr> {
@@ -147,6 +179,39 @@ impl<'a> Relay<'a> {
             self.log(&error, "an upgraded connection failed");
             Failure::Cancelled
         })
+    }
+
+    fn plan_retry(&self, error: AttemptError, has_next_pod: bool) -> Result<NextAttempt, Failure> {
+        match error {
+            AttemptError::Retryable => Ok(NextAttempt::SamePod),
+            AttemptError::Unreachable if has_next_pod => Ok(NextAttempt::OtherPod),
+            AttemptError::Unreachable => Err(UNAVAILABLE),
+            AttemptError::Failed(cause) if has_next_pod && self.may_repeat(cause) => {
+                Ok(NextAttempt::OtherPod)
+            }
+            AttemptError::Failed(RetryCause::Timeout) => Err(GATEWAY_TIMEOUT),
+            AttemptError::Failed(_) => Err(BAD_GATEWAY),
+            AttemptError::Final(failure) => Err(failure),
+        }
+    }
+
+    /// Returns whether a request that a pod may have processed can be sent again.
+    fn may_repeat(&self, cause: RetryCause) -> bool {
+        let policy = &self.upstream.retries;
+        // Most responses are successes, which no policy covers.
+        !matches!(cause, RetryCause::Status(..400))
+            && policy.covers(cause)
+            && policy.may_repeat(self.request.head.method.is_idempotent())
+            && self.body.can_rewind()
+    }
+
+    /// Returns whether another pod may follow the `tried` pods, the first of which was tried at `start`.
+    fn has_next_pod(&self, tried: usize, start: Instant) -> bool {
+        let policy = &self.upstream.retries;
+        let timeout = Duration::from_secs(policy.timeout_seconds.into());
+        tried < self.upstream.pods.len()
+            && (policy.tries == 0 || tried < policy.tries as usize)
+            && (timeout.is_zero() || start.elapsed() < timeout)
     }
 
     async fn attempt(
@@ -182,7 +247,7 @@ impl<'a> Relay<'a> {
             biased;
             connected = pool.connect(target, self.upstream.http_version) => connected,
             failure = poll_fn(|context| self.poll_interrupted(context, Wait::ResponseHead)) => {
-                return Err(AttemptError::Final(failure));
+                return Err(AttemptError::from_interruption(failure));
             }
         };
         connected.map_err(|error| {
@@ -203,7 +268,7 @@ impl<'a> Relay<'a> {
         }
         let Poll::Ready(response) = backend.poll_head(context) else {
             let failure = ready!(self.poll_interrupted(context, Wait::ResponseHead));
-            return Poll::Ready(Err(AttemptError::Final(failure)));
+            return Poll::Ready(Err(AttemptError::from_interruption(failure)));
         };
         let checked = response.and_then(|response| self.check_upgrade(response));
         Poll::Ready(checked.map_err(|error| {
@@ -224,7 +289,10 @@ impl<'a> Relay<'a> {
                 return AttemptError::Retryable;
             }
             self.log(&error, "a pod did not respond");
-            AttemptError::Final(BAD_GATEWAY)
+            AttemptError::Failed(match error {
+                PeerError::Invalid(_) => RetryCause::InvalidHeader,
+                _ => RetryCause::Error,
+            })
         }))
     }
 

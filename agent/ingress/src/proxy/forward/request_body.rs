@@ -6,13 +6,17 @@ use bytes::Bytes;
 
 use crate::proxy::forwarded::{is_ambiguous_name, remove_forwarded};
 use crate::proxy::head::Fields;
-use crate::proxy::message::{Frame, Peer, PeerError, Request};
+use crate::proxy::message::{Frame, Length, Peer, PeerError, Request};
+use crate::proxy::net::BUFFER_BYTES;
 
 /// The body of one request, shared by its attempts.
 pub(super) struct RequestBody {
     /// Bytes that remain until the size limit.
     left: u64,
-    /// All data read so far; `None` once the body cannot be sent again.
+    /// The data that was read before the first attempt, and the number of its bytes that the current attempt has received.
+    buffered: Bytes,
+    buffered_sent: usize,
+    /// All data read since; `None` once the body cannot be sent again.
     recorded: Option<Vec<u8>>,
     recorded_max: usize,
     /// The current attempt has not received the recorded data yet.
@@ -21,26 +25,41 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    /// The body can be sent again until more than `recorded_max` bytes were read.
-    pub(super) fn new(request: &Request, limit: Option<u64>, recorded_max: usize) -> Self {
+    /// The body can be sent again until more than `recorded_max` bytes were read after `buffered`.
+    pub(super) fn new(request: &Request, buffered: Bytes, limit: Option<u64>, recorded_max: usize) -> Self {
         Self {
-            left: limit.unwrap_or(u64::MAX),
+            left: limit.unwrap_or(u64::MAX).saturating_sub(buffered.len() as u64),
             recorded: Some(Vec::new()),
             recorded_max,
             is_rewound: false,
-            is_finished: request.length.is_empty(),
+            is_finished: request.length.is_empty() || request.length == Length::Exact(buffered.len() as u64),
+            buffered,
+            buffered_sent: 0,
         }
+    }
+
+    pub(super) fn can_rewind(&self) -> bool {
+        self.recorded.is_some()
     }
 
     /// Prepares an attempt. Returns false if the beginning of the body is lost.
     pub(super) fn rewind(&mut self) -> bool {
         self.is_rewound = self.recorded.as_ref().is_some_and(|data| !data.is_empty());
-        self.recorded.is_some()
+        self.buffered_sent = 0;
+        self.can_rewind()
     }
 
     /// Frees the copy, unless it is still to be sent. Call it when the response has begun.
     pub(super) fn stop_recording(&mut self) {
         self.recorded.take_if(|_| !self.is_rewound);
+        self.release_buffer();
+    }
+
+    /// Returns the buffered data to the proxy's budget, once it is sent and no attempt can follow.
+    fn release_buffer(&mut self) {
+        if !self.can_rewind() && self.buffered_sent == self.buffered.len() {
+            (self.buffered, self.buffered_sent) = (Bytes::new(), 0);
+        }
     }
 
     /// Returns the next frame for the current attempt. `fields` are the header fields of the request.
@@ -50,6 +69,13 @@ impl RequestBody {
         client: &mut dyn Peer,
         fields: &Fields,
     ) -> Poll<Result<Frame, PeerError>> {
+        if self.buffered_sent < self.buffered.len() {
+            // Each frame postpones the timeout, so a slow backend gets the data in several.
+            let start = self.buffered_sent;
+            self.buffered_sent = self.buffered.len().min(start + BUFFER_BYTES);
+            return Poll::Ready(Ok(Frame::Data(self.buffered.slice(start..self.buffered_sent))));
+        }
+        self.release_buffer();
         if std::mem::take(&mut self.is_rewound)
             && let Some(recorded) = &self.recorded
         {

@@ -61,6 +61,7 @@ impl Timeouts {
     }
 
     pub(super) fn begin_attempt(&mut self, now: Instant) {
+        self.last_activity = now;
         let attempt = self.attempt_timeout.map(|timeout| now + timeout);
         self.total_deadline = self.request_deadline.into_iter().chain(attempt).min();
     }

@@ -10,7 +10,7 @@ use super::filters::{change_headers, grpc_error, redirect, redirect_to_https};
 use super::matching::Route;
 use super::path::{has_dot_segment, with_decoded_slashes};
 use super::rule::{Backend, HeaderFilters, Rule};
-use super::services::{Endpoints, Upstream};
+use super::services::{Endpoints, Pods, Upstream};
 use super::table::{NoRoute, Table};
 use crate::proxy::forwarded::{is_ambiguous_name, scheme, set_forwarded};
 use crate::proxy::guards::GuardState;
@@ -156,6 +156,18 @@ impl Exchange {
         match self.prepare_forward(table, route, head, origin) {
             Ok(upstream) => Decision::Forward(upstream),
             Err((status, text)) => Decision::Respond(self.error_response(status, text)),
+        }
+    }
+
+    /// Replaces the pods that are no longer endpoints. Call it after a long wait: another pod may have their address by now.
+    pub(crate) fn refresh_pods(&self, table: &Table, pods: &mut Pods) {
+        let Some(endpoints) = self.backend.as_ref().and_then(|backend| table.endpoints(backend)) else {
+            *pods = Pods::NONE;
+            return;
+        };
+        let is_current = |pod: &SocketAddr| endpoints.all().contains(pod);
+        if !pods.iter().all(is_current) {
+            *pods = endpoints.select(None, pods.iter().copied().find(is_current)).pods;
         }
     }
 

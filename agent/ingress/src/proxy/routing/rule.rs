@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use model::kinds::ingress::host_matches;
+use model::kinds::ingress::retry::RetryPolicy;
 use rpc::v1::{HeaderChanges, RouteRedirect};
 
 use super::rewrite::PathRewrite;
@@ -67,6 +68,8 @@ pub(super) struct Transport {
     pub(super) uses_http2: bool,
     pub(super) uses_tls: bool,
     pub(super) body_bytes_max: Option<u64>,
+    pub(super) buffers_requests: bool,
+    pub(super) retries: RetryPolicy,
     pub(super) idle_timeout: Option<Duration>,
     pub(super) request_timeout: Option<Duration>,
     pub(super) backend_timeout: Option<Duration>,
@@ -149,6 +152,8 @@ impl Transport {
             },
             is_secure: upstream.is_secure || self.uses_tls,
             body_bytes_max: self.body_bytes_max,
+            buffers_requests: self.buffers_requests,
+            retries: self.retries,
             idle_timeout: self.idle_timeout,
             request_timeout: self.request_timeout,
             backend_timeout: self.backend_timeout,

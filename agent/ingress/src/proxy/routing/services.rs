@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use model::kinds::ingress::retry::RetryPolicy;
 use rpc::v1::{ServiceView, ServiceViewPort};
 
 /// The maximum number of pods that are tried for one request.
@@ -24,6 +25,9 @@ pub(crate) struct Upstream {
     /// The DNS name of a backend outside the cluster.
     pub(crate) external_name: Option<Arc<str>>,
     pub(crate) body_bytes_max: Option<u64>,
+    /// The route wants request bodies of unknown length to be buffered.
+    pub(crate) buffers_requests: bool,
+    pub(crate) retries: RetryPolicy,
     /// How long the exchange may be silent. `None` selects the default.
     pub(crate) idle_timeout: Option<Duration>,
     /// The time limit for the whole response. Zero means no limit, and also disables the default timeout.
@@ -183,6 +187,8 @@ impl Endpoints<'_> {
             is_secure: self.port.is_secure,
             external_name: self.service.external_name.clone(),
             body_bytes_max: None,
+            buffers_requests: false,
+            retries: RetryPolicy::default(),
             idle_timeout: None,
             request_timeout: None,
             backend_timeout: None,

@@ -9,7 +9,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use super::harness::{TestProxy, get_request, http_ingress, start_backend, text};
-use super::raw::{OK, Site, message};
+use super::raw::{OK, STREAMING, Site, message};
 use super::retry::skip_time;
 use crate::proxy::routing::tests::{ingress_item, service};
 
@@ -177,7 +177,7 @@ async fn early_refusal_reaches_a_client_that_is_still_sending() {
 
 #[tokio::test(flavor = "local")]
 async fn upload_continues_after_an_early_success_without_spoofed_trailers() {
-    let site = Site::start().await;
+    let site = Site::annotated(STREAMING).await;
     let mut client = site
         .client(&message("PUT /", &format!("X-User: me\r\n{CHUNKED}")))
         .await;

@@ -6,9 +6,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::harness::{TestProxy, http_ingress, listener};
-use super::retry::start_proxy;
+use super::retry::start_annotated_proxy;
 use crate::proxy::routing::tests::{ingress_item, service};
 
+pub(super) const STREAMING: &[(&str, &str)] = &[("proxy-request-buffering", "off")];
 pub(super) const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// A proxy, and the socket of its only backend.
@@ -28,8 +29,12 @@ pub(super) fn message(start: &str, rest: &str) -> String {
 impl Site {
     /// Runs the proxy on the test's runtime, which must be a local one.
     pub(super) async fn start() -> Self {
+        Self::annotated(&[]).await
+    }
+
+    pub(super) async fn annotated(annotations: &[(&str, &str)]) -> Self {
         let (backend, port) = listener().await;
-        let proxy = start_proxy(service("web", "", &[port])).await;
+        let proxy = start_annotated_proxy(service("web", "", &[port]), annotations).await;
         Self { proxy, backend }
     }
 

@@ -21,12 +21,22 @@ use crate::proxy::{Server, worker};
 
 /// Runs a proxy on the test's runtime, which must be a local one. It routes a.example.com to the Service `web`.
 pub(crate) async fn start_proxy(web: Item) -> SocketAddr {
-    start_proxy_at(listener().await.0, &[web], 80)
+    start_annotated_proxy(web, &[]).await
+}
+
+/// As [`start_proxy`], with these ingress-nginx annotations.
+pub(crate) async fn start_annotated_proxy(web: Item, annotations: &[(&str, &str)]) -> SocketAddr {
+    start_proxy_at(listener().await.0, &[web], 80, annotations)
 }
 
 /// As [`start_proxy`], after each of `updates` has arrived in a complete message.
-fn start_proxy_at(listener: TcpListener, updates: &[Item], port: u16) -> SocketAddr {
-    let mut ingress = http_ingress("web", "/", "web", &[]);
+fn start_proxy_at(
+    listener: TcpListener,
+    updates: &[Item],
+    port: u16,
+    annotations: &[(&str, &str)],
+) -> SocketAddr {
+    let mut ingress = http_ingress("web", "/", "web", annotations);
     let path = &mut ingress.spec.as_mut().unwrap().rules[0]
         .http
         .as_mut()
@@ -301,6 +311,7 @@ async fn external_name_keeps_its_addresses_across_an_agent_restart_and_cannot_lo
         listener,
         &[external_name_service(&[port]), external_name_service(&[])],
         port,
+        &[],
     ))
     .await;
     assert!(call(&client, request("GET", "/"), "").await.starts_with("508"));

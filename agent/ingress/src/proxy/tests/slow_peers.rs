@@ -9,10 +9,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::harness::http_ingress;
+use super::harness::{http_ingress, listener};
 use super::raw::{OK, Site, message};
-use super::retry::{request, skip_time};
-use crate::proxy::routing::tests::ingress_item;
+use super::retry::{request, skip_time, start_annotated_proxy};
+use crate::proxy::routing::tests::{ingress_item, service};
 
 /// Moves the clock in steps of a second until `event` happens. Returns its result, and the seconds since `start`.
 async fn run_clock<T>(start: Instant, event: impl Future<Output = T>) -> (T, u64) {
@@ -166,4 +166,32 @@ async fn client_that_disconnects_cancels_its_authentication_request() {
         "",
         "a timeout would have caused an error response"
     );
+}
+
+#[tokio::test(flavor = "local")]
+async fn stalled_body_gets_408_while_it_is_buffered() {
+    let (site, start) = (Site::start().await, Instant::now());
+    let mut client = site
+        .client(&message("PUT /", "Transfer-Encoding: chunked\r\n\r\n1\r\na"))
+        .await;
+    let (_, seconds) = run_clock(start, client.expect_response("408", "")).await;
+    assert!(seconds >= 60, "{seconds}");
+}
+
+#[tokio::test(flavor = "local")]
+async fn silent_pod_is_followed_by_the_next_within_the_retry_timeout() {
+    for (limit, status) in [("0", "200"), ("30", "504")] {
+        let (backend, port) = listener().await;
+        let proxy = start_annotated_proxy(
+            service("web", "", &[port, port]),
+            &[("proxy-next-upstream-timeout", limit)],
+        )
+        .await;
+        let site = Site { proxy, backend };
+        let mut client = site.client(&message("GET /", "\r\n")).await;
+        let _silent = site.accept().await;
+        skip_time(61).await;
+        tokio::spawn(async move { site.accept().await.0.send(OK).await });
+        client.expect_response(status, "").await;
+    }
 }

@@ -11,7 +11,8 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
 use super::harness::listener;
-use super::retry::{call, http2_client, request, start_proxy};
+use super::raw::STREAMING;
+use super::retry::{call, http2_client, request, start_annotated_proxy, start_proxy};
 use crate::proxy::routing::tests::service;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -106,9 +107,16 @@ enum Proxy {
 impl Proxy {
     /// Returns the proxy and, if it is installed, nginx in front of one backend.
     async fn bulkhead_and_nginx(test: &str, port: u16) -> Vec<Self> {
-        let mut all = vec![Self::Bulkhead(start_proxy(service("web", "", &[port])).await)];
+        Self::both_annotated(test, &[port], STREAMING).await
+    }
+
+    /// Each annotation becomes the directive of the same name. The first request reaches the first port.
+    async fn both_annotated(test: &str, ports: &[u16], annotations: &[(&str, &str)]) -> Vec<Self> {
+        let mut all = vec![Self::Bulkhead(
+            start_annotated_proxy(service("web", "", ports), annotations).await,
+        )];
         let directory = tempfile::tempdir().unwrap();
-        match start_nginx(directory.path(), port) {
+        match start_nginx(directory.path(), ports, annotations) {
             Ok(_process) => all.push(Self::Nginx { directory, _process }),
             Err(error) => skip(test, &format!("the comparison needs nginx: {error}")),
         }
@@ -147,7 +155,17 @@ impl Proxy {
     }
 }
 
-fn start_nginx(directory: &Path, port: u16) -> std::io::Result<Child> {
+fn start_nginx(directory: &Path, ports: &[u16], annotations: &[(&str, &str)]) -> std::io::Result<Child> {
+    let servers = String::from_iter(
+        ports
+            .iter()
+            .map(|port| format!("server 127.0.0.1:{port} max_fails=0;")),
+    );
+    let directives = String::from_iter(
+        annotations
+            .iter()
+            .map(|(name, value)| format!("{} {value};", name.replace('-', "_"))),
+    );
     let top = directory.display();
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary
@@ -155,9 +173,9 @@ fn start_nginx(directory: &Path, port: u16) -> std::io::Result<Child> {
         .concat();
     let config = format!(
         "daemon off; master_process off; pid {top}/pid; error_log {top}/log; events {{}}
-         http {{ access_log off; {temporary} server {{
+         http {{ access_log off; {temporary} upstream pods {{ {servers} }} server {{
              listen unix:{top}/http1; listen unix:{top}/http2 http2;
-             location / {{ proxy_pass http://127.0.0.1:{port}; proxy_http_version 1.1; proxy_request_buffering off; }}
+             location / {{ proxy_pass http://pods; proxy_http_version 1.1; {directives} }}
          }} }}"
     );
     std::fs::write(directory.join("nginx.conf"), config)?;
@@ -293,4 +311,83 @@ async fn upload_that_the_client_resets_never_looks_complete() {
             );
         }
     }
+}
+
+/// Runs a backend that reads until `end`, sends `response` and closes.
+async fn start_fixed_backend(end: &'static str, response: String) -> u16 {
+    let (listener, port) = listener().await;
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut received = Vec::new();
+            while !received.ends_with(end.as_bytes()) {
+                assert_ne!(stream.read_buf(&mut received).await.unwrap(), 0);
+            }
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    });
+    port
+}
+
+#[tokio::test(flavor = "local")]
+async fn buffered_body_gets_a_length_as_in_nginx() {
+    let (port, _uploads) = start_backend().await;
+    let chunked = "Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\nSum: 1\r\n\r\n";
+    for proxy in Proxy::both_annotated("buffered_body_gets_a_length_as_in_nginx", &[port], &[]).await {
+        let client = http2_client(proxy.connect("http2").await).await;
+        let outcomes = [
+            proxy.http1("POST /length", chunked).await,
+            proxy.http1("POST /body", chunked).await,
+            proxy
+                .http1("POST /length", "Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n")
+                .await,
+            call(&client, request("POST", "/length"), "abcd").await,
+        ];
+        assert_eq!(
+            outcomes,
+            ["200 3", "200 abc", "200 0", "200 4"],
+            "{}",
+            proxy.name()
+        );
+    }
+}
+
+#[tokio::test(flavor = "local")]
+async fn next_pod_is_tried_as_by_nginx() {
+    let (healthy, _uploads) = start_backend().await;
+    let closing = start_fixed_backend("\nabc", String::new()).await;
+    let busy = start_fixed_backend(
+        "\nabc",
+        "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n".to_owned(),
+    )
+    .await;
+    let on = |conditions| ("proxy-next-upstream", conditions);
+    let (sized, chunked) = (
+        "Content-Length: 3\r\n\r\nabc",
+        "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n",
+    );
+    let mut differences = Differences::default();
+    for (first, annotations, method, body, expected) in [
+        (closing, &[][..], "PUT", sized, "200 abc"),
+        (closing, &[], "POST", sized, "502"),
+        (closing, &[on("error non_idempotent")], "POST", chunked, "200 abc"),
+        (closing, &[on("off")], "PUT", sized, "502"),
+        (
+            closing,
+            &[("proxy-next-upstream-tries", "1")],
+            "PUT",
+            sized,
+            "502",
+        ),
+        (busy, &[], "PUT", sized, "503"),
+        (busy, &[on("http_503")], "PUT", sized, "200 abc"),
+        (busy, &[on("http_503")], "POST", sized, "503"),
+    ] {
+        for proxy in
+            Proxy::both_annotated("next_pod_is_tried_as_by_nginx", &[first, healthy], annotations).await
+        {
+            let outcome = proxy.http1(&format!("{method} /body"), body).await;
+            differences.check(&proxy, &format!("{method} {annotations:?}"), &outcome, expected);
+        }
+    }
+    assert!(differences.0.is_empty(), "{:#?}", differences.0);
 }

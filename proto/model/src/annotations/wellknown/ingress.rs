@@ -128,17 +128,35 @@ pub const INGRESSES: &[WellKnownKey] = &[
         ingress::TIMEOUTS[1],
         Honored(ingress::check_seconds),
     ),
-    // nginx tuning that does not apply: the built-in controller does not buffer.
     row(
         Annotation,
         INGRESS,
-        "nginx.ingress.kubernetes.io/proxy-buff*",
-        Informational,
+        ingress::REQUEST_BUFFERING,
+        Honored(ingress::check_on_or_off),
     ),
     row(
         Annotation,
         INGRESS,
-        "nginx.ingress.kubernetes.io/proxy-request-buffering",
+        ingress::retry::CONDITIONS,
+        Honored(ingress::retry::validate_conditions),
+    ),
+    row(
+        Annotation,
+        INGRESS,
+        ingress::retry::TRIES,
+        Honored(ingress::retry::validate_tries),
+    ),
+    row(
+        Annotation,
+        INGRESS,
+        ingress::retry::TIMEOUT,
+        Honored(ingress::check_seconds),
+    ),
+    // nginx tuning that does not apply: the built-in controller does not buffer responses.
+    row(
+        Annotation,
+        INGRESS,
+        "nginx.ingress.kubernetes.io/proxy-buff*",
         Informational,
     ),
     row(
@@ -157,12 +175,6 @@ pub const INGRESSES: &[WellKnownKey] = &[
         Annotation,
         INGRESS,
         "nginx.ingress.kubernetes.io/proxy-connect-timeout",
-        Informational,
-    ),
-    row(
-        Annotation,
-        INGRESS,
-        "nginx.ingress.kubernetes.io/proxy-next-upstream*",
         Informational,
     ),
     row(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use model::kinds::ingress::nginx::{Canary, NginxOptions};
+use model::kinds::ingress::retry::RetryPolicy;
 use model::kinds::ingress::support::NO_SERVICE;
 use model::kinds::ingress::{
     EXACT, IMPLEMENTATION_SPECIFIC, IngressOptions, Redirect, backends, certificates, pattern,
@@ -191,6 +192,8 @@ impl<'i> Compiler<'i> {
                 uses_http2: options.is_grpc,
                 uses_tls: options.uses_backend_tls,
                 body_bytes_max: options.body_bytes_max,
+                buffers_requests: !options.streams_requests,
+                retries: RetryPolicy::from_annotations(&self.meta.annotations),
                 idle_timeout: idle_timeout.map(|seconds| Duration::from_secs(seconds.into())),
                 ..Transport::default()
             },

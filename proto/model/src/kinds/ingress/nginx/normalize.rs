@@ -16,7 +16,7 @@ use crate::text::excerpt;
 use crate::validate::FieldError;
 
 /// The beginnings of the names whose invalid values are always removed.
-const OPTIONAL_PREFIXES: [&str; 18] = [
+const OPTIONAL_PREFIXES: [&str; 20] = [
     "affinity",
     "app-root",
     "canary-",
@@ -28,7 +28,9 @@ const OPTIONAL_PREFIXES: [&str; 18] = [
     "from-to-www-redirect",
     "permanent-redirect-code",
     "proxy-body-size",
+    "proxy-next-upstream",
     "proxy-read-timeout",
+    "proxy-request-buffering",
     "proxy-send-timeout",
     "satisfy",
     "session-cookie-",
@@ -75,6 +77,9 @@ fn respell(name: &str, value: &str) -> Option<String> {
             parse_bool(value).map(|flag| flag.to_string())
         }
         "proxy-body-size" => Some(value.trim_end_matches(['b', 'B']).to_owned()),
+        // YAML 1.1 reads an unquoted `off` as false.
+        "proxy-request-buffering" if value == "false" => Some("off".to_owned()),
+        "proxy-request-buffering" => Some(value.to_ascii_lowercase()),
         "backend-protocol" => Some(value.to_ascii_uppercase()),
         "cors-allow-methods" | "cors-allow-headers" | "cors-expose-headers" => {
             Some(value.replace(char::is_whitespace, ","))

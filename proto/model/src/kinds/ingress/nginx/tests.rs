@@ -258,6 +258,8 @@ fn nodes_receive_canonical_values_and_no_harmless_invalid_ones() {
         (&[("rewrite-target", "/$1")], Some("/$1"), 1),
         (&[("proxy-read-timeout", "60s")], None, 1),
         (&[("limit-rps", "-1")], None, 1),
+        (&[("proxy-next-upstream", "always")], None, 1),
+        (&[("proxy-request-buffering", "no")], None, 1),
         (&[("app-root", "/")], None, 1),
         (&[("cors-allow-origin", "*")], None, 1),
         (&[("affinity", "true"), ("session-cookie-name", "a")], None, 2),
