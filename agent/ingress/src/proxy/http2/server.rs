@@ -26,10 +26,15 @@ use crate::proxy::net::{Timer, Wire};
 
 /// Concurrent requests on one connection.
 const STREAMS_MAX: u32 = 256;
-/// The flow-control window of a connection and of each stream: the request data that the proxy buffers for one connection.
-const WINDOW_BYTES: u32 = 1 << 20;
-/// A response body up to this size may wait in the queue without counting as a request. All streams together then fit [`WINDOW_BYTES`].
-const UNCOUNTED_BYTES_MAX: usize = (WINDOW_BYTES / STREAMS_MAX) as usize;
+/// The flow-control window of a stream: the request data that the proxy holds for a backend that does not read.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The window of a connection covers those of all streams, so that stalled uploads cannot block others. The limit on the requests of a
+/// source address bounds this memory.
+const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_MAX + 1);
+/// The memory overhead of one connection's small DATA frames. By default, `h2` would allow half of the connection's window.
+const FRAME_OVERHEAD_BYTES_MAX: usize = 512 << 10;
+/// A response body up to this size may wait in the queue without counting as a request. All streams together then hold 1 MiB.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 
 /// Serves requests until the connection ends. The input begins with the connection preface.
 pub(crate) async fn serve(session: &Session, wire: &mut Wire) -> Result<(), PeerError> {
@@ -37,8 +42,9 @@ pub(crate) async fn serve(session: &Session, wire: &mut Wire) -> Result<(), Peer
     let mut handshake = Builder::new()
         .max_header_list_size(REQUEST_HEAD_BYTES_MAX as u32)
         .max_concurrent_streams(STREAMS_MAX)
-        .initial_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .data_frame_budget(FRAME_OVERHEAD_BYTES_MAX)
         .max_send_buffer_size(SEND_QUEUE_BYTES)
         .handshake(&batch);
     let handshake = poll_fn(|context| {

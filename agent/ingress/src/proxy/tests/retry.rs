@@ -316,3 +316,22 @@ async fn external_name_keeps_its_addresses_across_an_agent_restart_and_cannot_lo
     .await;
     assert!(call(&client, request("GET", "/"), "").await.starts_with("508"));
 }
+
+#[tokio::test(flavor = "local")]
+async fn stalled_uploads_do_not_block_their_http2_connection() {
+    let (listener, port) = listener().await;
+    let client = connect(start_proxy(service("web", "grpc", &[port])).await).await;
+    let (mut calls, mut stalled) = (http2_backend(listener), Vec::new());
+    // The backend reads no body. Together, the uploads exceed a connection window of 1 MiB.
+    for _ in 0..8 {
+        let mut client = client.clone().ready().await.unwrap();
+        let (response, mut upload) = client
+            .send_request(request("PUT", "/").body(()).unwrap(), false)
+            .unwrap();
+        let call = calls.recv().await.unwrap();
+        upload.reserve_capacity(200 << 10);
+        testkit::eventually_true("flow-control credit", || upload.capacity() == 200 << 10).await;
+        upload.send_data(vec![0; 2 << 20].into(), false).unwrap();
+        stalled.push((response, upload, call));
+    }
+}
