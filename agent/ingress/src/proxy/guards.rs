@@ -39,6 +39,8 @@ pub(crate) struct Guards {
 /// The state of the filters for one request.
 #[derive(Debug, Default)]
 pub(crate) struct GuardState {
+    /// The request needs no credentials. Source ranges and limits still apply.
+    pub(crate) skips_authentication: bool,
     is_secure: bool,
     /// Counts the request towards `limit-connections` until the response is complete.
     permit: Option<limits::Permit>,
@@ -98,7 +100,7 @@ impl Guards {
                 }
             }
         }
-        match self.check_access(head, origin, table, subrequests).await {
+        match self.check_access(state, head, origin, table, subrequests).await {
             Ok(grant) => state.grant = grant,
             Err(refusal) => return Some(*refusal),
         }
@@ -164,6 +166,7 @@ impl Guards {
     /// Runs the access checks, the cheapest first, until one decides.
     async fn check_access(
         &self,
+        state: &GuardState,
         head: &RequestHead,
         origin: Origin,
         table: &Table,
@@ -186,6 +189,7 @@ impl Guards {
                     .ok_or_else(forbidden),
             );
         }
+        verdict.is_final |= state.skips_authentication;
         if let Some(basic) = self.basic_auth.as_ref().filter(|_| !verdict.is_final) {
             verdict.record(basic.check(head, origin.address, table).await.map(|()| None));
         }

@@ -21,7 +21,8 @@ use crate::proxy::subrequest::Subrequests;
 /// Log filters depend on this name, so it does not follow the module path.
 const LOG_TARGET: &str = "agent::ingress::proxy::exchange";
 
-/// Rules below this path, such as cert-manager's, are not redirected to HTTPS (ingress-nginx, `no-tls-redirect-locations`).
+/// Rules below this path, such as cert-manager's, are neither redirected to HTTPS nor authenticated (ingress-nginx,
+/// `no-tls-redirect-locations` and `no-auth-locations`).
 const ACME_SOLVER_PATH: &str = "/.well-known/acme-challenge";
 
 /// A status and the body of an error response. Bodies reveal no cause; operators find that with `ctl why`.
@@ -144,6 +145,7 @@ impl Exchange {
                 .retain(|name, _| !is_ambiguous_name(name) || selects_canary(name));
         }
         if let Some(guards) = &route.rule.guards {
+            self.guard_state.skips_authentication = is_acme_solver(route, head);
             // Boxed, so that only requests with guards pay for the size of this future.
             let checks = Box::pin(guards.on_request(&mut self.guard_state, head, origin, table, subrequests));
             if let Some(response) = checks.await {
@@ -323,6 +325,15 @@ impl Exchange {
             .and_then(|backend| backend.headers.as_deref());
         of_rule.into_iter().chain(of_backend)
     }
+}
+
+/// The request's path is checked too, because a rule that restricts access also matches other spellings.
+fn is_acme_solver(route: &Route, head: &RequestHead) -> bool {
+    route.prefix().starts_with(ACME_SOLVER_PATH)
+        && head
+            .path()
+            .strip_prefix(ACME_SOLVER_PATH)
+            .is_some_and(|rest| rest.starts_with('/'))
 }
 
 fn find_route<'t>(

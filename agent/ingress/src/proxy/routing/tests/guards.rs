@@ -129,3 +129,34 @@ fn ambiguous_field_names_are_dropped_unless_they_are_configured() {
     Arc::make_mut(&mut table.table.settings).underscores_in_headers = true;
     assert_eq!(forwarded(&table), [true, true, true, false]);
 }
+
+#[test]
+fn rule_of_an_acme_solver_skips_authentication_but_not_source_ranges() {
+    let (rule, token) = ("/.well-known/acme-challenge", "/.well-known/acme-challenge/token");
+    // No rule serves this URL, so every subrequest fails.
+    let auth = [
+        ("auth-url", "http://$host/auth"),
+        ("auth-response-headers", "X-User"),
+    ];
+    let solver = site(IMPLEMENTATION_SPECIFIC, &[rule], &auth);
+    solver.assert_results(&[
+        (token, 1),
+        (&format!("{rule}.php"), 500),
+        (&format!("{rule}/../../admin"), 400),
+    ]);
+    assert!(
+        !solver
+            .send(&format!("{token} X-User:root"))
+            .head
+            .fields
+            .contains("X-User")
+    );
+    site("Prefix", &["/.well-known"], &auth).assert_results(&[(token, 500)]);
+    site(
+        "Exact",
+        &[token],
+        &[("auth-type", "basic"), ("auth-secret", "users")],
+    )
+    .assert_results(&[(token, 1)]);
+    site("Exact", &[token], &[CLOSED]).assert_results(&[(token, 403)]);
+}
