@@ -51,16 +51,18 @@ pub(super) fn resolve(
                 dependencies,
             );
         };
-        // NetworkPolicies never filter a node's connections to its own pods, so the proxy would bypass them for another tenant.
-        if found.namespace != service.namespace {
-            dependencies.push(Dependency::Policies(found.namespace.to_owned()));
-            if has_policy(&cluster.policies, found.namespace) {
-                break;
-            }
-        }
         let key = service_key(found.namespace, found.name);
         let target = cluster.services.get(&key);
         dependencies.push(Dependency::Service(key));
+        // NetworkPolicies never filter a node's connections to its own pods, so the proxy would bypass them for another tenant.
+        if found.namespace != service.namespace {
+            dependencies.push(Dependency::Policies(found.namespace.to_owned()));
+            if has_policy(&cluster.policies, found.namespace)
+                && !target.is_some_and(|target| target.open_despite_policies)
+            {
+                break;
+            }
+        }
         match target {
             Some(target) if target.external_name.is_empty() => {
                 return (

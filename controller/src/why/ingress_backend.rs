@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use model::{Kind, object};
 use proto::v1::{IngressServiceBackend, ServiceSpec};
 use rpc::external_name::{cluster_service, is_allowed};
+use state::node_view::endpoints::is_open_despite_policies;
 
 use super::{Cause, Diagnoser, Severity, cause};
 
@@ -52,7 +53,10 @@ impl Diagnoser<'_> {
         let found = cluster_service(target, domain)?;
         // The reader may lack access to the target's namespace, so these messages name none of its other objects.
         let mut policies = self.state.list(Kind::NetworkPolicy, Some(found.namespace), None);
-        if found.namespace != namespace && policies.next().is_some() {
+        if found.namespace != namespace
+            && policies.next().is_some()
+            && !is_open_despite_policies(self.state, found.namespace, found.name)
+        {
             return Some(("BlockedByNetworkPolicy", "whose namespace has a NetworkPolicy"));
         }
         let service = self

@@ -10,6 +10,7 @@
 //!
 //! Endpoints are derived from Services and pods and never stored, so they cannot lag behind.
 
+mod isolation;
 mod pool_address;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ use crate::kinds::services::manual_endpoints::{EndpointGroup, service_of};
 use crate::kinds::services::{holds_balancer_ports, kubernetes_key, kubernetes_service};
 use crate::record::{PodRecord, Record};
 use crate::store::State;
+
+pub use isolation::is_open_despite_policies;
 
 /// The pods of each Service, updated incrementally so that no change scans all pods.
 #[derive(Debug, Default)]
@@ -66,11 +69,13 @@ impl EndpointTracker {
 
     /// The Services that may be load balancers for the control plane, and then have the same endpoints as the `kubernetes` Service.
     pub(crate) fn system_services(&self) -> impl Iterator<Item = ObjectKey> {
-        let rest = self
-            .pods
-            .range(ObjectKey::new(Kind::Service, SYSTEM_NAMESPACE, "")..);
+        self.services_in(SYSTEM_NAMESPACE)
+    }
+
+    fn services_in(&self, namespace: &str) -> impl Iterator<Item = ObjectKey> {
+        let rest = self.pods.range(ObjectKey::new(Kind::Service, namespace, "")..);
         rest.map(|(key, _)| key.clone())
-            .take_while(|key| key.namespace() == SYSTEM_NAMESPACE)
+            .take_while(move |key| key.namespace() == namespace)
     }
 
     /// All Services.
@@ -96,6 +101,9 @@ impl EndpointTracker {
                 let both = [change.before(), Some(change.object())].into_iter().flatten();
                 both.filter_map(service_of).collect()
             }
+            Some(Kind::NetworkPolicy) => self
+                .services_in(&object::meta(change.object()).namespace)
+                .collect(),
             _ => Vec::new(),
         }
     }
@@ -163,10 +171,12 @@ impl EndpointTracker {
         let spec = service.spec.as_ref()?;
         let known = self.pods.entry(key.clone()).or_default();
         let pods = known.get_or_insert_with(|| selected_pod_keys(state, key.namespace(), spec));
+        let is_open = isolation::is_open(state, key, spec, pods.iter());
         let pods = pods
             .iter()
             .filter_map(|key| Some((key, state.records.get(key)?.pod()?.as_ref())));
         let mut view = service_view(key, spec, pods, &state.manual_endpoints(key));
+        view.open_despite_policies = is_open;
         view.at_nodes = holds_balancer_ports(service);
         pool_address::add_to_view(&mut view, service, &self.controllers);
         Some(view)

@@ -156,11 +156,17 @@ fn check_unsafe_auth_urls(testbed: &Testbed) {
     wait_for_status("own.test", &[], 200);
     wait_for_status("own.test/admin", &[], 500);
 
-    let metadata = json!({"name": "deny", "namespace": "sso"});
-    testbed.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": {"podSelector": {}}})]);
-    wait_for_status("authelia.test", SIGNED_IN, 500);
-    let why = testbed.cluster.ctl(&["why", "ingress/authelia"]).stdout;
-    assert!(why.contains("has a NetworkPolicy"), "{why}");
+    let apply_policy = |selector| {
+        let metadata = json!({"name": "deny", "namespace": "sso"});
+        let spec = json!({"podSelector": {"matchLabels": selector}});
+        testbed.apply(&[json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec})]);
+    };
+    for (selector, status) in [(json!({}), 500), (json!({"app": "redis"}), 200)] {
+        apply_policy(selector);
+        wait_for_status("authelia.test", SIGNED_IN, status);
+        let why = testbed.cluster.ctl(&["why", "ingress/authelia"]).stdout;
+        assert_eq!(why.contains("has a NetworkPolicy"), status == 500, "{why}");
+    }
 }
 
 fn check_manual(testbed: &Testbed) {

@@ -192,6 +192,74 @@ fn addresses(state: &State, name: &str) -> Vec<String> {
         .collect()
 }
 
+fn parse(yaml: &str) -> Object {
+    let mut parsed = model::read::manifests("f.yaml", yaml.as_bytes())
+        .unwrap()
+        .remove(0)
+        .object;
+    let name = object::meta(&parsed).name.clone();
+    *object::meta_mut(&mut parsed) = meta(&name, &name);
+    model::default::apply_defaults(&mut parsed);
+    parsed
+}
+
+#[test]
+fn service_is_open_unless_a_policy_restricts_its_endpoints() {
+    let mut state = cluster();
+    let ports = vec![ServicePort {
+        port: 8080,
+        ..Default::default()
+    }];
+    let web = ServiceSpec {
+        selector: labels(&[("app", "web")]),
+        ports,
+        ..Default::default()
+    };
+    let manual = "{apiVersion: v1, kind: Endpoints, metadata: {name: manual}, subsets: [{addresses: [{ip: 10.244.0.9}], ports: [{port: 80}]}]}";
+    for object in [
+        service("web", web),
+        pod("a", "a", labels(&[("app", "web"), ("tier", "x")])),
+        service("manual", ServiceSpec::default()),
+        parse(manual),
+    ] {
+        assert!(state.apply(&put(object)).is_applied());
+    }
+    let mut tracker = EndpointTracker::from_state(&state);
+    for (spec, wanted) in [
+        ("podSelector: {matchLabels: {app: redis}}", [true, false]),
+        ("podSelector: {matchLabels: {tier: x}}", [false, false]),
+        ("podSelector: {}, policyTypes: [Egress]", [true, true]),
+        (
+            "podSelector: {}, ingress: [{ports: [{port: http}]}]",
+            [true, false],
+        ),
+        (
+            "podSelector: {}, ingress: [{ports: [{port: 81}]}]",
+            [false, false],
+        ),
+        (
+            "podSelector: {}, ingress: [{from: [{podSelector: {}}]}]",
+            [false, false],
+        ),
+    ] {
+        let policy = format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: p}}, spec: {{{spec}}}}}"
+        );
+        let outcome = state.apply(&put(parse(&policy)));
+        assert_eq!(
+            tracker.observe(&outcome.changes[0]).len(),
+            2,
+            "both Services are recomputed"
+        );
+        assert_eq!(
+            ["web", "manual"].map(|name| view(&state, name).unwrap().open_despite_policies),
+            wanted,
+            "{spec}"
+        );
+        assert!(state.apply(&delete(Kind::NetworkPolicy, "p")).is_applied());
+    }
+}
+
 #[test]
 fn terminating_pods_serve_only_if_none_is_ready() {
     let mut state = cluster();
