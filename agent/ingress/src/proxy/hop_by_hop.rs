@@ -96,7 +96,12 @@ impl<'a> HopFields<'a> {
 
     /// Returns the protocol of an upgrade (RFC 9110, 7.8).
     pub(crate) fn upgrade(&self) -> Option<Box<[u8]>> {
-        let protocol = self.upgrade.filter(|_| self.wants_upgrade)?;
+        self.wants_upgrade.then(|| self.protocol())?
+    }
+
+    /// Returns the value of `Upgrade`, also if `Connection` does not list it. Status 101 is unambiguous without that.
+    pub(crate) fn protocol(&self) -> Option<Box<[u8]>> {
+        let protocol = self.upgrade?;
         // After an upgrade to h2c, the client's requests would bypass all rules.
         let is_http = protocol.windows(3).any(|part| part.eq_ignore_ascii_case(b"h2c"));
         (!is_http).then(|| protocol.into())

@@ -7,6 +7,7 @@
 //! | file | job |
 //! |---|---|
 //! | `parse.rs`, `decode.rs` | parse heads and bodies; pure |
+//! | `repair.rs` | repairs the invalid response heads that nginx tolerates; pure |
 //! | `encode.rs` | writes heads and the framing of bodies; pure |
 //! | `stream.rs` | sends and receives bodies on a socket |
 //! | `server.rs`, `backend.rs` | the connections of clients and to backends |
@@ -15,6 +16,7 @@ mod backend;
 mod decode;
 mod encode;
 mod parse;
+mod repair;
 mod server;
 mod stream;
 

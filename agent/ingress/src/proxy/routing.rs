@@ -31,6 +31,7 @@ mod table;
 pub(crate) use builder::TableBuilder;
 pub(crate) use exchange::{Decision, Exchange, Origin, Outcome};
 pub(crate) use gateway::PortProtocol;
+pub(crate) use path::push_escaped;
 pub(crate) use services::{HttpVersion, Pods, Upstream};
 pub(crate) use table::Table;
 

@@ -55,7 +55,7 @@ impl BackendConnection {
                 .parser
                 .response(self.stream.wire.input(), self.is_head_request);
             if let Some((response, options)) = parsed.map_err(PeerError::Invalid)? {
-                self.stream.decoder = Decoder::new(options.framing);
+                self.stream.decoder = Decoder::for_response(options.framing);
                 self.is_persistent = options.is_persistent;
                 if response.upgrade.is_some() {
                     self.stream.switch_protocols();
@@ -74,7 +74,10 @@ impl BackendConnection {
         if std::mem::take(&mut self.has_delivery_timeout) {
             self.is_persistent &= self.stream.wire.socket().set_delivery_timeout(None).is_ok();
         }
-        self.is_persistent && self.stream.is_between_messages() && self.stream.wire.input().is_empty()
+        self.is_persistent
+            && !self.stream.decoder.has_tolerated_defect()
+            && self.stream.is_between_messages()
+            && self.stream.wire.input().is_empty()
     }
 
     /// Returns whether the backend has neither closed the idle connection nor sent anything. Unless it has, this needs no system call.

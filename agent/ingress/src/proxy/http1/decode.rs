@@ -1,6 +1,7 @@
 //! Finds the data and the end of an HTTP/1 body (RFC 9112, 6.3 and 7.1). Pure.
 //!
 //! Lines of a chunked body must end with CRLF. Parsers that also accept a bare LF disagree on where a chunk begins.
+//! Only a response may have a bare LF, on a line without chunk extensions, and its connection is then not reused.
 
 use bytes::{Buf, Bytes, BytesMut};
 use httparse::Status;
@@ -13,6 +14,7 @@ use crate::proxy::message::Frame;
 pub(super) const METADATA_BYTES_MAX: usize = 16 << 10;
 /// The hexadecimal digits of the largest chunk size.
 const SIZE_DIGITS_MAX: usize = 16;
+const BARE_LF: &str = "a line ends without CR";
 const CRLF: &[u8] = b"\r\n";
 
 /// Removes one body from the input of a connection.
@@ -21,6 +23,25 @@ pub(super) struct Decoder {
     state: State,
     /// The part of [`METADATA_BYTES_MAX`] that is unused.
     metadata_left: usize,
+    tolerance: Tolerance,
+}
+
+/// Whether a bare LF and a malformed trailer field are accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Tolerance {
+    Strict,
+    Unused,
+    Used,
+}
+
+impl Tolerance {
+    fn accept(&mut self, defect: &'static str) -> Result<(), &'static str> {
+        if *self == Self::Strict {
+            return Err(defect);
+        }
+        *self = Self::Used;
+        Ok(())
+    }
 }
 
 #[derive(Debug)]
@@ -49,7 +70,19 @@ impl Decoder {
                 Framing::UntilClose => State::UntilClose,
             },
             metadata_left: METADATA_BYTES_MAX,
+            tolerance: Tolerance::Strict,
         }
+    }
+
+    pub(super) fn for_response(framing: Framing) -> Self {
+        Self {
+            tolerance: Tolerance::Unused,
+            ..Self::new(framing)
+        }
+    }
+
+    pub(super) fn has_tolerated_defect(&self) -> bool {
+        self.tolerance == Tolerance::Used
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -98,10 +131,17 @@ impl Decoder {
                     input.advance(CRLF.len());
                     self.state = State::ChunkSize;
                 }
+                State::ChunkEnd if input.starts_with(b"\n") => {
+                    self.tolerance.accept(BARE_LF)?;
+                    input.advance(1);
+                    self.state = State::ChunkSize;
+                }
                 State::ChunkEnd if CRLF.starts_with(input) => return Ok(None),
                 State::ChunkEnd => return Err("a chunk is longer than its size"),
                 State::ChunkSize => {
-                    let Some(line) = take_line(input, SIZE_DIGITS_MAX + self.metadata_left)? else {
+                    let Some(line) =
+                        take_line(input, SIZE_DIGITS_MAX + self.metadata_left, &mut self.tolerance)?
+                    else {
                         return Ok(None);
                     };
                     self.state = match self.read_chunk_size(&line)? {
@@ -109,12 +149,15 @@ impl Decoder {
                         size => State::ChunkData(size),
                     };
                 }
-                State::Trailers(fields) => match take_line(input, self.metadata_left)? {
+                State::Trailers(fields) => match take_line(input, self.metadata_left, &mut self.tolerance)? {
                     None => return Ok(None),
                     Some(line) if line.is_empty() => return Ok(Some(self.finish())),
                     Some(line) => {
-                        self.metadata_left -= line.len();
-                        read_trailer(&line, fields)?;
+                        self.metadata_left = self
+                            .metadata_left
+                            .checked_sub(line.len())
+                            .ok_or("the trailer fields are too large")?;
+                        read_trailer(&line, fields).or_else(|defect| self.tolerance.accept(defect))?;
                     }
                 },
             }
@@ -140,7 +183,11 @@ impl Decoder {
                 .iter()
                 .any(|byte| byte.is_ascii_control() && *byte != b'\t');
         let left = self.metadata_left.checked_sub(extensions.len());
-        self.metadata_left = left.ok_or("the chunk extensions are too large")?;
+        let left = left.ok_or("the chunk extensions are too large")?;
+        // A response has no size limit to evade, and may have an extension on each of its chunks.
+        if self.tolerance == Tolerance::Strict {
+            self.metadata_left = left;
+        }
         is_valid.then_some(size).ok_or("a chunk size is malformed")
     }
 }
@@ -153,7 +200,11 @@ fn take_data(input: &mut BytesMut, left: &mut u64) -> Bytes {
 }
 
 /// Removes a line of at most `limit` bytes, and returns it without its CRLF.
-fn take_line(input: &mut BytesMut, limit: usize) -> Result<Option<BytesMut>, &'static str> {
+fn take_line(
+    input: &mut BytesMut,
+    limit: usize,
+    tolerance: &mut Tolerance,
+) -> Result<Option<BytesMut>, &'static str> {
     let mut searched = input.iter().take(limit + CRLF.len());
     let Some(end) = searched.position(|byte| *byte == b'\n') else {
         return match input.len() < limit + CRLF.len() {
@@ -162,7 +213,11 @@ fn take_line(input: &mut BytesMut, limit: usize) -> Result<Option<BytesMut>, &'s
         };
     };
     let mut line = input.split_to(end + 1);
-    let length = line.strip_suffix(CRLF).ok_or("a line ends without CR")?.len();
+    let length = match line.strip_suffix(CRLF) {
+        Some(text) => text.len(),
+        None if line.contains(&b';') => return Err(BARE_LF),
+        None => tolerance.accept(BARE_LF).map(|()| end)?,
+    };
     line.truncate(length);
     Ok(Some(line))
 }

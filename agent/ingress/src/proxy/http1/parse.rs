@@ -6,6 +6,7 @@ use bytes::{Buf, BytesMut};
 use http::{Method, StatusCode, Uri, Version};
 use httparse::{Header, ParserConfig, Status};
 
+use super::repair::repair_head;
 use crate::proxy::head::{Fields, ResponseHead};
 use crate::proxy::hop_by_hop::{Coding, HopFields, Target};
 use crate::proxy::message::{
@@ -55,6 +56,8 @@ impl From<Length> for Framing {
 pub(super) struct HeadParser {
     /// The length of the input when it was last found incomplete.
     incomplete: usize,
+    /// A response head was repaired, so the connection is not trusted with another request.
+    has_repaired: bool,
 }
 
 impl HeadParser {
@@ -100,15 +103,28 @@ impl HeadParser {
                 Ok(Status::Complete(size)) if size <= RESPONSE_HEAD_BYTES_MAX => size,
                 Ok(Status::Partial) => break,
                 Ok(Status::Complete(_)) | Err(httparse::Error::TooManyHeaders) => return Err(TOO_LARGE),
-                Err(_) => return Err("the head is malformed"),
+                Err(_) if self.has_repaired => return Err("the head is malformed"),
+                Err(_) => {
+                    let Some((size, head)) = repair_head(&input[..input.len().min(RESPONSE_HEAD_BYTES_MAX)])?
+                    else {
+                        break;
+                    };
+                    self.consume(input, size);
+                    let rest = input.split();
+                    input.extend_from_slice(&head);
+                    input.extend_from_slice(&rest);
+                    self.has_repaired = true;
+                    continue;
+                }
             };
             if matches!(parsed.code, Some(100 | 102..200)) {
                 self.consume(input, size);
                 continue;
             }
-            let response = convert_response(&parsed, size, is_head_request)?;
+            let (response, mut options) = convert_response(&parsed, size, is_head_request)?;
+            options.is_persistent &= !self.has_repaired;
             self.consume(input, size);
-            return Ok(Some(response));
+            return Ok(Some((response, options)));
         }
         match input.len() < RESPONSE_HEAD_BYTES_MAX {
             true => Ok(None),
@@ -151,10 +167,11 @@ fn convert_request(
     let method = Method::from_bytes(parsed.method.unwrap_or_default().as_bytes());
     let method = method.map_err(|_| Rejection::Malformed)?;
     let (text, uri) = (parsed.path.unwrap_or_default(), &mut None);
-    let target = match is_plain_target(text) {
+    // `httparse` has rejected spaces and control characters. Like nginx, the proxy forwards all other characters, such as `"`.
+    let target = match text.starts_with('/') {
         true => Target {
             authority: None,
-            path: text,
+            path: text.split_once('#').map_or(text, |(before, _)| before),
             query: None,
         },
         false => Target::from(&*uri.insert(Uri::try_from(text).map_err(|_| Rejection::Malformed)?)),
@@ -188,9 +205,6 @@ fn convert_response(
     let declared = hop.content_length.map_or(Length::Absent, Length::Exact);
     let (length, framing) = match (hop.coding, hop.content_length) {
         (Coding::Layered | Coding::Unframed, _) => return Err("the transfer coding is not supported"),
-        (Coding::Chunked, _) if version == Version::HTTP_10 => {
-            return Err("HTTP/1.0 has no transfer codings");
-        }
         _ if is_upgrade => (Length::Unknown, Framing::UntilClose),
         _ if !may_have_body(is_head_request, status) => (declared, Framing::Length(0)),
         (Coding::Chunked, _) => (Length::Unknown, Framing::Chunked),
@@ -200,7 +214,7 @@ fn convert_response(
     // After these responses, the backend may send bytes that would look like the response to another client's request.
     let is_ambiguous = match status {
         StatusCode::NO_CONTENT => !declared.is_empty() || hop.coding == Coding::Chunked,
-        _ => hop.content_length.is_some() && hop.coding == Coding::Chunked,
+        _ => (hop.content_length.is_some() || version == Version::HTTP_10) && hop.coding == Coding::Chunked,
     };
     let options = ResponseOptions {
         framing,
@@ -216,7 +230,7 @@ fn convert_response(
             fields,
         },
         length,
-        upgrade: hop.upgrade().filter(|_| is_upgrade),
+        upgrade: is_upgrade.then(|| hop.protocol()).flatten(),
     };
     Ok((response, options))
 }
@@ -234,10 +248,4 @@ fn version(minor: Option<u8>) -> Version {
         Some(0) => Version::HTTP_10,
         _ => Version::HTTP_11,
     }
-}
-
-/// Returns whether a target is a path, with or without a query, that has only the characters of RFC 3986, 3.3 and 3.4.
-fn is_plain_target(target: &str) -> bool {
-    let is_plain = |byte| matches!(byte, b'!' | b'$'..=b';' | b'=' | b'?'..=b'Z' | b'_' | b'a'..=b'z' | b'~');
-    target.starts_with('/') && target.bytes().all(is_plain)
 }

@@ -25,6 +25,8 @@ struct Input<'a> {
     pieces: std::slice::Chunks<'a, u8>,
     /// The messages as the proxy forwards them.
     forwarded: BytesMut,
+    /// The connection could carry another response.
+    is_reusable: bool,
 }
 
 impl<'a> Input<'a> {
@@ -33,6 +35,7 @@ impl<'a> Input<'a> {
             buffer: BytesMut::new(),
             pieces: bytes.chunks(piece),
             forwarded: BytesMut::new(),
+            is_reusable: false,
         }
     }
 
@@ -49,8 +52,8 @@ impl<'a> Input<'a> {
         }
     }
 
-    fn forward_body(&mut self, framing: Framing, mut encoder: Encoder) -> Option<Vec<u8>> {
-        let (mut decoder, mut body) = (Decoder::new(framing), Vec::new());
+    fn forward_body(&mut self, decoder: &mut Decoder, mut encoder: Encoder) -> Option<Vec<u8>> {
+        let mut body = Vec::new();
         loop {
             let frame = self.read(|input| decoder.decode(input));
             let frame = frame.map_or_else(|| decoder.decode_end(), Result::ok)?;
@@ -74,7 +77,7 @@ impl<'a> Input<'a> {
                 .ok()?;
             let encoder = put_request(&mut self.forwarded, &request);
             is_open = options.is_persistent;
-            let body = self.forward_body(request.length.into(), encoder)?;
+            let body = self.forward_body(&mut Decoder::new(request.length.into()), encoder)?;
             Some((request.head.method.to_string(), body))
         };
         std::iter::from_fn(next).collect()
@@ -88,7 +91,9 @@ impl<'a> Input<'a> {
             ..RequestOptions::default()
         };
         let encoder = put_response(&mut self.forwarded, &response, &client);
-        let body = self.forward_body(options.framing, encoder)?;
+        let mut decoder = Decoder::for_response(options.framing);
+        let body = self.forward_body(&mut decoder, encoder)?;
+        self.is_reusable = options.is_persistent && !decoder.has_tolerated_defect();
         let status = response.head.status;
         (!status.is_informational()).then(|| (status.to_string(), body))
     }
@@ -228,7 +233,9 @@ proptest! {
         let bytes = apply(&response, edits);
         let mut input = Input::new(&bytes, piece);
         if let found @ Some(_) = input.response(false) {
-            prop_assert_eq!(&found, &hyper_response(&bytes, false), "{}", bytes.escape_ascii());
+            // The proxy tolerates some responses that hyper rejects, but only as the last of their connection.
+            let expected = hyper_response(&bytes, false);
+            prop_assert!(found == expected || (expected.is_none() && !input.is_reusable), "{}", bytes.escape_ascii());
             prop_assert_eq!(&found, &hyper_response(&input.forwarded, false));
         }
     }
@@ -339,5 +346,38 @@ fn malformed_or_oversized_chunk_framing_fails_for_good() {
         let end = frames.find(|frame| !matches!(frame, Ok(frame) if !frame.is_last()));
         assert!(matches!(end, Some(Err(_))), "{body:.40?}: {end:?}");
         assert!(decoder.decode(&mut "0\r\n\r\n".into()).is_err());
+    }
+}
+
+#[test]
+fn response_is_repaired_in_any_pieces_but_never_in_its_framing_fields() {
+    let parse = |fields: &str, piece| {
+        Input::new(format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\nok").as_bytes(), piece).response(false)
+    };
+    for piece in 1..60 {
+        assert_eq!(parse("A(b): c\r\nContent-Length: 1", piece).unwrap().1, b"o");
+    }
+    for fields in [
+        "Content-Length : 1",
+        "Content-Length: 1\u{b}",
+        "Content-Length=1",
+        "Content-Length: 1\r\n 0",
+        "A: b\rContent-Length: 1",
+        "\"Transfer-Encoding\": chunked",
+    ] {
+        assert_eq!(parse(fields, 100), None, "{fields:?}");
+    }
+}
+
+/// nginx 1.22 accepts these lines, and 1.31 does not. Within a chunk extension, parsers disagree on the meaning of a bare LF.
+#[test]
+fn response_may_end_a_chunk_line_without_cr_unless_it_has_an_extension() {
+    for (body, wanted) in [
+        ("2\nok\n0\n\n", Some(b"ok".to_vec())),
+        ("2;a\nok\r\n0\r\n\r\n", None),
+    ] {
+        let response = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{body}");
+        let found = Input::new(response.as_bytes(), 1).response(false);
+        assert_eq!(found.map(|(_, body)| body), wanted);
     }
 }

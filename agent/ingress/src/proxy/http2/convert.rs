@@ -1,12 +1,13 @@
 //! Converts heads and trailers from and to the types of `h2`. Pure.
 
 use http::header::{CONTENT_LENGTH, TE};
-use http::uri::Scheme;
+use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, request, response};
 
 use crate::proxy::head::{Fields, ResponseHead};
 use crate::proxy::hop_by_hop::{HopFields, is_end_to_end};
 use crate::proxy::message::{Length, PeerError, Rejection, Request, Response};
+use crate::proxy::routing::push_escaped;
 
 /// Converts a client's request. `is_end` is the flag END_STREAM of its HEADERS frame.
 pub(super) fn import_request(parts: &request::Parts, is_end: bool) -> Result<Request, Rejection> {
@@ -50,10 +51,16 @@ pub(super) fn import_trailers(trailers: &HeaderMap) -> Fields {
 /// Converts a request for a backend.
 pub(super) fn export_request(request: &Request, scheme: Scheme) -> Result<http::Request<()>, PeerError> {
     let head = &request.head;
+    let target = PathAndQuery::try_from(head.target.as_str()).or_else(|_| {
+        // An HTTP/1 client may send these characters, which the crate `http` refuses.
+        let mut escaped = String::new();
+        push_escaped(&mut escaped, head.target.as_bytes(), b"\"<>`");
+        PathAndQuery::try_from(escaped)
+    });
     let uri = Uri::builder()
         .scheme(scheme)
         .authority(head.host.authority.as_str())
-        .path_and_query(head.target.as_str());
+        .path_and_query(target.map_err(|_| PeerError::Invalid("the URL is malformed"))?);
     let mut exported = http::Request::new(());
     *exported.method_mut() = head.method.clone();
     *exported.version_mut() = Version::HTTP_2;

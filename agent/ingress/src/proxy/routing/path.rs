@@ -64,7 +64,7 @@ pub(super) fn decode_query_part(part: &str) -> impl Iterator<Item = u8> {
 }
 
 /// Appends `text`, and percent-encodes the bytes in `reserved` and all bytes that a request line cannot have.
-pub(super) fn push_escaped(target: &mut String, text: &[u8], reserved: &[u8]) {
+pub(crate) fn push_escaped(target: &mut String, text: &[u8], reserved: &[u8]) {
     for byte in text {
         match byte.is_ascii_graphic() && !reserved.contains(byte) {
             true => target.push(char::from(*byte)),

@@ -116,6 +116,8 @@ async fn backend_connection_in_doubt_is_closed_and_not_pooled() {
     let site = Site::start().await;
     for (response, status) in [
         (format!("{OK}{OK}"), "200"),
+        (OK.replace(" 200", "  200"), "200"),
+        (format!("HTTP/1.1 200 OK\r\n{CHUNKED}2\nok\n0\n\n"), "200"),
         (
             "HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\n".to_owned(),
             "204",
@@ -206,7 +208,7 @@ async fn tunnel_forwards_early_bytes_and_half_closes() {
     let mut client = site.client(&message("GET /", &format!("{upgrade}early"))).await;
     let (mut backend, _) = site.accept().await;
     backend
-        .send(&format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}hello"))
+        .send("HTTP/1.1 101 Switching Protocols\r\nUpgrade: echo\r\n\r\nhello")
         .await;
     client.expect_response("101", "hello").await;
     client.0.shutdown().await.unwrap();

@@ -232,6 +232,7 @@ async fn http1_requests_reach_the_backend_as_through_nginx() {
             ("GET /case", "SOAPAction: case\r\n\r\n", "200 SOAPAction: case"),
             ("GET /fields", &many, "200 /fields"),
             ("GET //a/%7Eb%2Fc?d=%20", "\r\n", "200 //a/%7Eb%2Fc?d=%20"),
+            ("GET /<a>?q={\"b\":1}", "\r\n", "200 /<a>?q={\"b\":1}"),
             ("GET http://a.example.com?q", "\r\n", "200 /?q"),
         ] {
             differences.check(&proxy, start, &proxy.http1(start, rest).await, expected);
@@ -387,6 +388,50 @@ async fn next_pod_is_tried_as_by_nginx() {
         {
             let outcome = proxy.http1(&format!("{method} /body"), body).await;
             differences.check(&proxy, &format!("{method} {annotations:?}"), &outcome, expected);
+        }
+    }
+    assert!(differences.0.is_empty(), "{:#?}", differences.0);
+}
+
+#[tokio::test(flavor = "local")]
+async fn quotes_in_a_query_are_escaped_for_an_http2_backend() {
+    let port = super::harness::start_backend("web").await;
+    let proxy = Proxy::Bulkhead(start_proxy(service("web", "h2c", &[port])).await);
+    assert_eq!(
+        proxy.http1("GET /?q=\"a\"", "\r\n").await,
+        "200 web HTTP/2.0 /?q=%22a%22 127.0.0.1"
+    );
+}
+
+#[tokio::test(flavor = "local")]
+async fn invalid_responses_are_tolerated_as_by_nginx() {
+    let sized = |start: &str| format!("HTTP/1.1 {start}\r\nContent-Length: 2\r\n\r\nok");
+    let chunked =
+        |minor: u8, body: &str| format!("HTTP/1.{minor} 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{body}");
+    let long = "x".repeat(10_000);
+    let mut differences = Differences::default();
+    for (response, expected) in [
+        (sized(" 200  OK"), "200"),
+        (sized("200.1 OK"), "200"),
+        (sized("200 OK\r\nX(a): b"), "200"),
+        (sized("200 OK\r\nNoColon"), "200"),
+        (sized("200 OK\r\nA: b\u{1}c"), "200"),
+        (sized("200 OK\r\nA : b"), "502"),
+        (sized("200 OK\r\nA: b\r\n c"), "502"),
+        (sized("200 OK\r\nA: \0"), "502"),
+        (chunked(0, "2\r\nok\r\n0\r\n\r\n"), "200"),
+        (chunked(1, "2\r\nok\r\n0\r\nnot a field\r\n\r\n"), "200"),
+        (
+            chunked(1, &format!("1;{long}\r\no\r\n1;{long}\r\nk\r\n0\r\n\r\n")),
+            "200",
+        ),
+    ] {
+        let port = start_fixed_backend("\r\n\r\n", response.clone()).await;
+        for proxy in Proxy::bulkhead_and_nginx("invalid_responses_are_tolerated_as_by_nginx", port).await {
+            let outcome = proxy.http1("GET /", "\r\n").await;
+            let is_complete = outcome.ends_with(" ok") || outcome.ends_with("k\r\n0\r\n\r\n");
+            let outcome = if is_complete { "200" } else { &outcome };
+            differences.check(&proxy, &format!("{response:.80}"), outcome, expected);
         }
     }
     assert!(differences.0.is_empty(), "{:#?}", differences.0);
