@@ -77,7 +77,7 @@
   cases:
   - {path: '^\.causes\[.*\]\.message$', kubernetes: '^"(Invalid|Required|Unsupported|Duplicate|Forbidden|Not found|Too)'}
   - {path: '^\.body\.message$', both: ' is invalid: ', apart_from: ' is invalid: .*'}
-  - {path: '^\.body\.message$', both: ' is forbidden: ', kubernetes: ' is forbidden: [^Uu]', apart_from: ' is forbidden: .*'}
+  - {path: '^\.body\.message$', both: ' is forbidden: ', kubernetes: ' is forbidden: ([^Uu]|user not permitted to sign)', apart_from: ' is forbidden: .*'}
   - path: '^\.body\.message$'
     kubernetes: '(?i)^"(the (name|namespace) of the|the object provided|the body of|the server (rejected|does not allow)|only the following|invalid|unable to parse|strconv|error decoding|token is|\d+: )|cannot be handled as|field (label|selector)|precondition|failed to create typed patch'
 - manual: A cause can name another field than in Kubernetes, such as a missing `spec` in place of its required fields
@@ -102,6 +102,13 @@
 - manual: Some errors omit an empty `details` object
   cases:
   - {path: '^\.body\.details$', bulkhead: '^absent$', kubernetes: '^\{\}$'}
+- manual: A request that is both invalid and forbidden can get the other of the two errors
+  cases:
+  - {path: '^\.code$', request: '"PUT .*"invalid":"a b"', bulkhead: '^403 .*cannot create', kubernetes: '^422'}
+  - {path: '^\.code$', request: 'GET /api/v1/namespaces/[^/]*/scale', bulkhead: '^404', kubernetes: '^403'}
+- manual: A binding without a `roleRef` gets 422 where Kubernetes returns 500
+  cases:
+  - {path: '^\.code$', bulkhead: '^422 .*roleRef: Required', kubernetes: '^500 unsupported role reference'}
 - manual: An unknown API group returns a `Status` instead of plain text
   cases:
   - {path: '^\.body$', kubernetes: 404 page not found}

@@ -5,6 +5,7 @@
 mod check;
 mod compare;
 mod exchange;
+mod least_privilege;
 mod random;
 mod report;
 mod requests;

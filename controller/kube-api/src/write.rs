@@ -7,7 +7,7 @@ use http::header::WARNING;
 use http::{HeaderValue, Method, Response, StatusCode};
 use model::client_view::{self, Parse, UnknownFields, Validation};
 use model::read::{Manifest, ManifestErrors};
-use model::validate::FieldError;
+use model::validate::{Cause, FieldError};
 use model::{Kind, object, patch};
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
@@ -62,6 +62,15 @@ pub(crate) async fn create(
     }
     let (object, warnings) = parse_body(call, target, body, ApplyMode::Create)?;
     let name = &object::meta(&object).name;
+    // Without either name, the gRPC API cannot know the object's CRD.
+    if target.crd.is_some() && name.is_empty() && object::meta(&object).generate_name.is_empty() {
+        let error = FieldError::with_cause(
+            Cause::Required,
+            "metadata.name",
+            "name or generateName is required",
+        );
+        return Err(target.subject().invalid_fields(&[error]));
+    }
     let target = Target {
         name: match &target.crd {
             Some(_) => strip_crd_prefix(name).to_owned(),

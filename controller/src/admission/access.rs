@@ -42,7 +42,7 @@
 mod kubernetes;
 
 use model::selector::Fields;
-use model::{Kind, default, object};
+use model::{Kind, crd, default, object};
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Key, Operation};
 use proto::v1::{Object, ObjectMeta, PolicyRule};
@@ -235,6 +235,11 @@ fn defaulted_key(kind: Kind, object: &Object) -> Key {
         "" => default::NAMESPACE,
         namespace => namespace,
     };
+    // The CRD, which selects the RBAC resource, is a part of the name.
+    if kind.is_custom() && meta.name.is_empty() {
+        let (definition, _) = crd::split_name(&meta.generate_name);
+        return object::make_key(kind, namespace, &crd::name(definition, ""));
+    }
     object::make_key(kind, namespace, &meta.name)
 }
 

@@ -148,7 +148,7 @@ impl Client<'_> {
         let send = self.substitute(&step.send);
         let (method, path) = send.split_once(' ').expect("a method and a path");
         if method == "WATCH" {
-            return self.watch(path);
+            return self.watch(path, step);
         }
         let mut body = step.body.clone();
         if !step.with.is_null() {
@@ -176,7 +176,7 @@ impl Client<'_> {
             response["hasPhrase"] =
                 json!({ "message": message.contains(phrase), "warning": warnings.contains(phrase) });
         }
-        if reply.code < 300 && !path.contains("dryRun") {
+        if reply.code < 300 && !path.contains("dryRun") && !step.is_auxiliary {
             self.record_variables(&mut response);
         }
         response
@@ -253,8 +253,11 @@ impl Client<'_> {
     }
 
     /// Omits events for changes that only a controller made.
-    fn watch(&self, path: &str) -> Value {
-        let mut watch = match self.api.try_watch(path) {
+    fn watch(&self, path: &str, step: &Step) -> Value {
+        let api = step.headers.iter().fold(self.api.clone(), |api, (name, value)| {
+            api.with_header(name, &self.substitute(value))
+        });
+        let mut watch = match api.try_watch(path) {
             Ok(watch) => watch,
             Err((code, body)) => return json!({ "code": code, "body": body }),
         };

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tests::machine;
 
+use super::least_privilege;
+
 /// Steps that run in a new namespace.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -36,6 +38,9 @@ pub(super) struct Step {
     /// A phrase that clients search for. If one server's response or warnings contain it, the other's must too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) phrase: Option<String>,
+    /// The response sets no variable, because its object is not the subject of the sequence.
+    #[serde(skip)]
+    pub(super) is_auxiliary: bool,
     /// The step applies only to resources with all of these features.
     #[serde(skip_serializing)]
     needs: Vec<String>,
@@ -199,9 +204,15 @@ impl Resource {
         format!("{}/{name}", self.collection)
     }
 
-    /// Returns the sequence with every verb, and the sequence with the resource's own changes.
-    pub(super) fn sequences(&self) -> [Sequence; 2] {
-        [("verbs", self.verb_steps()), ("fields", self.field_steps())].map(|(subject, steps)| Sequence {
+    /// Returns the sequences with every verb, as an administrator and under minimal roles, and that with the resource's own changes.
+    pub(super) fn sequences(&self) -> [Sequence; 3] {
+        let restricted = least_privilege::restrict(self, self.verb_steps());
+        [
+            ("verbs", self.verb_steps()),
+            ("roles", restricted),
+            ("fields", self.field_steps()),
+        ]
+        .map(|(subject, steps)| Sequence {
             name: format!("{} {subject}", self.name().replace("namespaces/$ns/", "")),
             steps: [self.setup.clone(), steps].concat(),
         })
