@@ -289,7 +289,9 @@ impl KubeEndpoint {
     ) -> Result<Response<Body>, Failure> {
         match (target.subresource, target.name.as_str()) {
             (Some(part), _) => subresource::read(call, target, part, request).await,
-            (None, "") if call.query.flag("watch")? => watch::serve_watch(call, target).await,
+            (None, "") if call.query.flag("watch")? => {
+                streaming::one_way::upgrade_watch(request, watch::serve_watch(call, target).await?)
+            }
             (None, "") => list::list_all(call, target).await,
             (None, _) => list::get_one(call, target).await,
         }

@@ -224,7 +224,7 @@ pub(crate) async fn read(
             };
             Ok(response::json(StatusCode::OK, &shown))
         }
-        Handler::Log => crate::streaming::log::upgrade_if_requested(request, serve_log(call, target).await?),
+        Handler::Log => crate::streaming::one_way::upgrade_log(request, serve_log(call, target).await?),
         Handler::Proxy => Err(failure::path_not_found()),
         Handler::Exec | Handler::Attach | Handler::PortForward => {
             start_stream(call, target, subresource, request).await
