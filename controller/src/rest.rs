@@ -35,7 +35,7 @@ use crate::security::account_token;
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, CaError, IssuedCertificate, Subject};
 use crate::security::listen::{self, Connection};
-use crate::security::member_certificate::{ClientAuth, ReloadableCertificate, is_due};
+use crate::security::member_certificate::{ReloadableCertificate, is_due};
 use crate::security::revocations::RevocationList;
 use crate::security::unix_now;
 
@@ -169,11 +169,9 @@ impl RestServer {
         let mut trusted = self.authorities.trust().changes();
         let mut certificate =
             Certificate::new(&self).map_err(|cause| RunError::TaskFailed(cause.to_string()))?;
-        let tls = certificate
-            .live
-            .server_tls(self.authorities.trust(), ClientAuth::Optional)?;
+        let tls = certificate.live.kubernetes_tls(self.authorities.trust())?;
         let revoked = RevocationList::new(self.node.revocations());
-        let mut incoming = listen::accept(listener, tls.with_http1(), CONNECTIONS_MAX, revoked);
+        let mut incoming = listen::accept(listener, tls, CONNECTIONS_MAX, revoked);
         let sources = self.metrics.clone();
         let endpoint = new_endpoint(self.node.clone(), self.authorities.clone(), self.api.clone())
             .with_metrics(move || sources.for_kubernetes_endpoint());

@@ -7,9 +7,10 @@ use arc_swap::ArcSwap;
 use rpc::tls::TlsError;
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::ring::sign::any_supported_type;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, ServerConfig, SignatureScheme};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConfig, ServerConfig, SignatureScheme, SupportedProtocolVersion};
 
 use super::ca::{BACKDATE, CaError, IssuedCertificate, NODE_CERT_LIFETIME};
 use super::trust::{ClientVerifier, TrustStore};
@@ -76,15 +77,6 @@ pub enum ClientAuth {
     Optional,
 }
 
-impl ServerTls {
-    /// Also offers HTTP/1.1.
-    pub(crate) fn with_http1(mut self) -> Self {
-        let config = Arc::make_mut(&mut self.config);
-        config.alpn_protocols.push(b"http/1.1".to_vec());
-        self
-    }
-}
-
 fn to_certified_key(issued: &IssuedCertificate) -> Result<CertifiedKey, TlsError> {
     let chain = rpc::tls::certificates(&issued.certificate, "certificate")?;
     let key = rpc::tls::private_key(&issued.key)?;
@@ -138,13 +130,33 @@ impl ReloadableCertificate {
 
     /// Returns the configuration of a listener that presents this certificate.
     pub fn server_tls(&self, trust: &TrustStore, client_auth: ClientAuth) -> Result<ServerTls, TlsError> {
+        self.listener_tls(trust, client_auth, &[&TLS13], &["h2"])
+    }
+
+    /// Like [`Self::server_tls`], for the Kubernetes port. As kube-apiserver does, it also accepts TLS 1.2 and HTTP/1.1.
+    pub(crate) fn kubernetes_tls(&self, trust: &TrustStore) -> Result<ServerTls, TlsError> {
+        self.listener_tls(
+            trust,
+            ClientAuth::Optional,
+            &[&TLS13, &TLS12],
+            &["h2", "http/1.1"],
+        )
+    }
+
+    fn listener_tls(
+        &self,
+        trust: &TrustStore,
+        client_auth: ClientAuth,
+        versions: &[&'static SupportedProtocolVersion],
+        protocols: &[&str],
+    ) -> Result<ServerTls, TlsError> {
         let callers = ClientVerifier {
             trust: trust.clone(),
             required: client_auth == ClientAuth::Required,
         };
         let provider = Arc::new(rpc::tls::crypto_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
+            .with_protocol_versions(versions)
             .map_err(|source| TlsError::Unusable {
                 what: "TLS library",
                 source,
@@ -152,8 +164,10 @@ impl ReloadableCertificate {
             .with_client_cert_verifier(Arc::new(callers))
             .with_cert_resolver(Arc::new(self.clone()));
         config.time_provider = Arc::new(crate::clock::TlsClock);
-        config.alpn_protocols = vec![b"h2".to_vec()];
-        config.send_tls13_tickets = 0; // a resumed session would keep the identity of an old certificate
+        config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+        // A resumed session would keep the identity of an old certificate.
+        config.send_tls13_tickets = 0;
+        config.session_storage = Arc::new(NoServerSessionStorage {});
         Ok(ServerTls {
             config: Arc::new(config),
             trust: trust.clone(),

@@ -385,3 +385,41 @@ async fn join_token_is_not_sent_to_a_server_of_another_ca() {
         assert!(heard.is_empty(), "{ended:?}: {heard:?}");
     }
 }
+
+#[tokio::test]
+async fn only_the_kubernetes_port_accepts_tls_1_2_and_it_resumes_no_session() {
+    let ca = authority();
+    let issued = ca.issue(&node("n1"), unix_now()).unwrap();
+    let chain = rpc::tls::certificates(&issued.certificate, "certificate").unwrap();
+    let config = ClientConfig::builder_with_provider(Arc::new(rpc::tls::crypto_provider()))
+        .with_protocol_versions(&[&rustls::version::TLS12])
+        .unwrap()
+        .with_root_certificates(rpc::tls::roots(ca.certificate()).unwrap())
+        .with_client_auth_cert(chain, rpc::tls::private_key(&issued.key).unwrap())
+        .unwrap();
+    let native = serve(
+        &ca,
+        &ca.issue(&member(1), unix_now()).unwrap(),
+        ClientAuth::Optional,
+    )
+    .await;
+    connect(&native, config.clone(), NAME).await.unwrap_err();
+
+    let tls = native
+        .live
+        .kubernetes_tls(&TrustStore::new(ca.certificate()).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let mut connections = listen::accept(listener, tls.unwrap(), 16, RevocationList::empty());
+    let connector = TlsConnector::from(Arc::new(config));
+    for _ in 0..2 {
+        let stream = TcpStream::connect(address).await.unwrap();
+        let client = connector.connect(NAME.try_into().unwrap(), stream).await.unwrap();
+        assert_eq!(
+            client.get_ref().1.handshake_kind(),
+            Some(rustls::HandshakeKind::Full)
+        );
+        let caller = connections.next().await.unwrap().unwrap().connect_info();
+        assert_eq!(caller.authenticated.identity, Identity::Node("n1".to_owned()));
+    }
+}
