@@ -314,6 +314,9 @@ impl<'a> Admission<'a> {
             entries,
         } = prepared;
         let kind = object::kind(&object);
+        if has_kubernetes_rules && live.is_none() && self.refuse_by_existence(item, mode, &object) {
+            return None;
+        }
         // The entries have a size limit of their own, so the object is validated without them.
         let entries = self.take_entries(&mut object, entries);
         if is_status(mode) {

@@ -1,6 +1,7 @@
 //! Tests of `api`.
 
 mod crd;
+mod creation_order;
 mod lease;
 mod operator_writes;
 mod pod_security;

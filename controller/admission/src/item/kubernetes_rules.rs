@@ -4,9 +4,10 @@ use model::validate::{Cause, FieldError};
 use model::{Kind, client_view, object};
 use proto::v1::{Namespace, Object};
 use rpc::apply_mode::ApplyMode;
+use state::node_view::slices::{SliceGenerator, is_generated_kind};
 
 use super::{Admission, PreparedItem};
-use crate::refusal::invalid;
+use crate::refusal::{Reason, invalid};
 use crate::results::derive_uid;
 
 impl PreparedItem {
@@ -37,6 +38,28 @@ impl PreparedItem {
 }
 
 impl Admission<'_> {
+    /// Checks a write to an object that is not stored, and returns whether it was refused. A generated object exists for clients, and
+    /// programs that restore backups skip it only after AlreadyExists.
+    pub(super) fn refuse_by_existence(&mut self, item: usize, mode: ApplyMode, object: &Object) -> bool {
+        let kind = object::kind(object);
+        let generator = SliceGenerator {
+            state: self.state,
+            controllers: &[],
+        };
+        let is_generated = is_generated_kind(kind) && generator.get(kind, &object::key(object)).is_some();
+        let (path, reason, problem) = match mode {
+            ApplyMode::Create if is_generated => ("metadata.name", Reason::AlreadyExists, "exists already"),
+            _ => return false,
+        };
+        self.refuse(
+            item,
+            path,
+            reason,
+            format!("{} {problem}", object::display(object)),
+        );
+        true
+    }
+
     /// Names a new LimitRange without a name after its uid (pkg/registry/core/limitrange, `PrepareForCreate`).
     pub(super) fn default_limit_range_name(&self, prepared: &mut PreparedItem) {
         if !prepared.has_kubernetes_rules

@@ -96,6 +96,16 @@ impl GeneratedWatch {
             .map(move |object| QueuedEvent::new(0, added(object)))
     }
 
+    /// Whether the client has received generated Endpoints in place of these stored ones. An event for the stored object would replace or
+    /// delete them in the client's cache.
+    pub(crate) fn supersedes(&self, stored: &Object) -> bool {
+        let meta = object::meta(stored);
+        self.kind == Kind::Endpoints
+            && self
+                .sent
+                .contains_key(&(meta.namespace.clone(), meta.name.clone()))
+    }
+
     fn slices<'a>(&'a self, state: &'a State) -> SliceGenerator<'a> {
         SliceGenerator {
             state,
@@ -327,8 +337,21 @@ mod tests {
         assert!(refused.message().contains("selects pods"), "{refused}");
         let circle = one.apply(slice("10.96.0.20"), "r3").await.unwrap_err();
         assert!(circle.message().contains("10.96.0.20"), "{circle}");
-        one.apply(endpoints("db"), "r4").await.unwrap();
-        let refused = one.apply(service("db", "{app: db}"), "r5").await.unwrap_err();
-        assert!(refused.message().contains("delete them"), "{refused}");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn watch_keeps_the_generated_endpoints_that_replace_stored_ones() {
+        let one = TestMember::at_newest_level().await;
+        one.apply(endpoints("db"), "r1").await.unwrap();
+        let request = admin_request(watch("Endpoints", one.service.node.local_state().revision()));
+        let mut events = one.service.watch(request).await.unwrap().into_inner();
+        one.apply(service("db", "{app: db}"), "r2").await.unwrap();
+        one.apply(endpoints("last"), "r3").await.unwrap();
+        for name in ["db", "last"] {
+            assert_eq!(
+                next_event(&mut events).await,
+                ("ADDED".to_owned(), name.to_owned())
+            );
+        }
     }
 }

@@ -321,7 +321,7 @@ impl WatchState {
 
     /// Queues the events of the next changes, and returns whether there were any changes.
     fn queue_changes(&mut self) -> Result<bool, Status> {
-        let ChangeBatch { mut changes, reached } = self
+        let ChangeBatch { changes, reached } = self
             .ring
             .after(self.revision, self.kind, STEP_ITEMS)
             .map_err(expired)?;
@@ -332,18 +332,19 @@ impl WatchState {
                 let event =
                     QueuedEvent::new(change.revision, EventContent::Changed(happened, change.clone()));
                 bytes += event.bytes();
-                events.push(event);
+                events.push((change, event));
             }
             bytes >= STEP_BYTES
         });
         if let Some(last) = last {
             self.revision = changes[last].revision;
-            changes.truncate(last + 1);
         }
+        let changes = last.map_or(&changes[..], |last| &changes[..=last]);
         if let Some(generated) = &mut self.generated {
-            self.queue.extend(generated.events(&changes, &self.filter)?);
+            self.queue.extend(generated.events(changes, &self.filter)?);
+            events.retain(|(change, _)| !generated.supersedes(change.object()));
         }
-        self.queue.extend(events);
+        self.queue.extend(events.into_iter().map(|(_, event)| event));
         Ok(!changes.is_empty())
     }
 }

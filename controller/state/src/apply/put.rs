@@ -122,6 +122,14 @@ impl ApplyContext {
         self.check_agent_levels(key, object)?;
         let second = self.state.duplicate_default_error(key, object);
         second.map_or(Ok(()), |message| reject(RejectionReason::Forbidden, message))?;
+        self.create_or_replace(key, object)?;
+        if let Some(endpoints) = self.state.superseded_endpoints(key) {
+            self.erase(&endpoints);
+        }
+        Ok(())
+    }
+
+    fn create_or_replace(&mut self, key: &ObjectKey, object: &Object) -> Result<(), Rejection> {
         match self.state.records.get(key).cloned() {
             None => return self.create(key, object),
             Some(Record::Pod(pod)) => self.replace_pod(key, &pod, object)?,

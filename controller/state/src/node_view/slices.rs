@@ -8,7 +8,7 @@ pub use listing::PodCache;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
-use model::kinds::endpoint_slice::{SERVICE_NAME_LABEL, ready_and_draining};
+use model::kinds::endpoint_slice::{BY_SELECTOR, MANAGED_BY, SERVICE_NAME_LABEL, ready_and_draining};
 use model::kinds::service::{EXTERNAL_NAME, HEADLESS, pod_port};
 use model::{Kind, object};
 use proto::state::v1::Key;
@@ -27,9 +27,7 @@ use crate::kinds::services::{kubernetes_key, kubernetes_service};
 use crate::record::{PodRecord, Record};
 use crate::store::State;
 
-/// The label that marks an EndpointSlice as managed, and the names of Kubernetes' controllers as its values.
-const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-const BY_SELECTOR: &str = "endpointslice-controller.k8s.io";
+/// The value of [`MANAGED_BY`] for a slice that mirrors an Endpoints object.
 const BY_ENDPOINTS: &str = "endpointslicemirroring-controller.k8s.io";
 /// Maximum number of endpoints in one object, as in Kubernetes.
 const ENDPOINTS_MAX: usize = 1_000;

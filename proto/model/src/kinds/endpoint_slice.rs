@@ -17,6 +17,10 @@ use crate::validate::Errors;
 
 /// The label that names the slice's Service.
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
+/// The label that names the controller of a slice.
+pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// The value of [`MANAGED_BY`] for a slice that lists the pods of a Service's selector.
+pub const BY_SELECTOR: &str = "endpointslice-controller.k8s.io";
 /// If this label is `true`, an Endpoints object is ignored, because an equivalent EndpointSlice exists.
 pub const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// The `addressType` of a slice that lists DNS names. No traffic is routed to them, as with kube-proxy.

@@ -3,7 +3,10 @@
 use std::net::Ipv4Addr;
 
 use imbl::OrdSet;
-use model::kinds::endpoint_slice::{FQDN, SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port};
+use model::kinds::endpoint_slice::{
+    BY_SELECTOR, FQDN, MANAGED_BY, SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port,
+};
+use model::kinds::service::EXTERNAL_NAME;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, Endpoints, Object, Service};
@@ -11,6 +14,7 @@ use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, End
 use super::service_address_range;
 use crate::key::ObjectKey;
 use crate::record::Record;
+use crate::schema_level::ANY_CREATION_ORDER;
 use crate::store::State;
 
 /// Endpoints with the same ports.
@@ -101,6 +105,22 @@ fn has_selector(service: &Service) -> bool {
 }
 
 impl State {
+    /// Whether a key names a Service whose Endpoints are generated from its selector.
+    fn selects_pods(&self, key: &ObjectKey) -> bool {
+        let spec = self
+            .records
+            .get(key)
+            .and_then(|record| super::as_service(record)?.spec.as_ref());
+        spec.is_some_and(|spec| !spec.selector.is_empty() && spec.r#type != EXTERNAL_NAME)
+    }
+
+    /// Returns the key of the Endpoints that a written object replaces with generated ones. In Kubernetes, the endpoints controller
+    /// overwrites the object of the Service's name.
+    pub(crate) fn superseded_endpoints(&self, written: &ObjectKey) -> Option<ObjectKey> {
+        (written.kind == Kind::Service && self.level() >= ANY_CREATION_ORDER && self.selects_pods(written))
+            .then(|| ObjectKey::new(Kind::Endpoints, written.namespace(), written.name()))
+    }
+
     /// Returns the manual endpoints of a Service.
     pub(crate) fn manual_endpoints(&self, service: &ObjectKey) -> Vec<EndpointGroup> {
         let mut all = Vec::new();
@@ -108,6 +128,11 @@ impl State {
             let Some(Record::Whole(object)) = self.records.get(key) else {
                 continue;
             };
+            // A slice of Kubernetes' own controller comes from a backup and has stale addresses. That controller would rewrite it.
+            let manager = object::meta(object).labels.get(MANAGED_BY);
+            if manager.is_some_and(|name| name == BY_SELECTOR) && self.selects_pods(service) {
+                continue;
+            }
             match &object.object {
                 Some(Any::EndpointSlice(slice)) => all.push(EndpointGroup {
                     ports: slice.ports.clone(),
@@ -136,7 +161,7 @@ impl State {
             .any(|group| !group.endpoints.is_empty() && serves(group))
     }
 
-    /// Validates manual endpoints, and rejects a selector on a Service that has an Endpoints object.
+    /// Validates manual endpoints. Below [`ANY_CREATION_ORDER`], it also rejects a selector on a Service that has an Endpoints object.
     pub(crate) fn manual_endpoints_error(&self, object: &Object) -> Option<String> {
         let service = |key: &ObjectKey| self.records.get(key).and_then(super::as_service);
         match &object.object {
@@ -155,7 +180,7 @@ impl State {
                 let addresses = slice.endpoints.iter().flat_map(|one| &one.addresses);
                 self.service_address_error(addresses.map(String::as_str))
             }
-            Some(Any::Service(written)) if has_selector(written) => {
+            Some(Any::Service(written)) if has_selector(written) && self.level() < ANY_CREATION_ORDER => {
                 let key = super::service_key(written)?;
                 let endpoints = ObjectKey::new(Kind::Endpoints, key.namespace(), key.name());
                 self.records.contains_key(&endpoints).then(|| {
