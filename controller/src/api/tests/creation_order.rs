@@ -62,3 +62,15 @@ async fn service_with_a_selector_uses_no_restored_address() {
     create(&api, SLICES, slice("staff", "IPv4", "192.0.2.9"), 201).await;
     assert!(routes_to_written_addresses(&one));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ipv6_slice_is_stored_and_not_routed() {
+    let one = TestMember::new().await;
+    let api = endpoint_with_roles(&one).await;
+    create(&api, SLICES, slice("staff", "IPv6", "2001:db8::1"), 201).await;
+    for address in ["192.0.2.1", "::ffff:192.0.2.1", "::1", "fe80::1"] {
+        create(&api, SLICES, slice("staff", "IPv6", address), 422).await;
+    }
+    create(&api, SERVICES, service(Value::Null), 201).await;
+    assert!(!routes_to_written_addresses(&one));
+}

@@ -1,6 +1,6 @@
 //! Warnings for values that Kubernetes accepts, although they rarely have the effect that their author expects.
 
-use model::kinds::endpoint_slice::FQDN;
+use model::kinds::endpoint_slice::{FQDN, IPV6};
 use model::kinds::pod_disruption_budget::has_no_bounds;
 use proto::v1::Object;
 use proto::v1::object::Object as Any;
@@ -13,6 +13,10 @@ pub(super) fn warning(object: &Object) -> Option<FieldWarning> {
         Any::EndpointSlice(slice) if slice.address_type == FQDN => (
             "addressType".to_owned(),
             "no traffic is routed to the endpoints of a slice of the type FQDN: use IPv4 addresses, or a Service of the type ExternalName",
+        ),
+        Any::EndpointSlice(slice) if slice.address_type == IPV6 && !slice.endpoints.is_empty() => (
+            "addressType".to_owned(),
+            "no traffic is routed to the endpoints of a slice of the type IPv6, because Services have only IPv4 addresses",
         ),
         Any::PodDisruptionBudget(budget) if has_no_bounds(budget) => (
             "spec".to_owned(),

@@ -1,7 +1,7 @@
 //! EndpointSlice: the backends of a Service. Users write them for Services without a selector.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use proto::v1::{Endpoint, EndpointPort, EndpointSlice};
 
@@ -25,6 +25,8 @@ pub const BY_SELECTOR: &str = "endpointslice-controller.k8s.io";
 pub const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// The `addressType` of a slice that lists DNS names. No traffic is routed to them, as with kube-proxy.
 pub const FQDN: &str = "FQDN";
+/// The `addressType` of a slice that lists IPv6 addresses. No traffic is routed to them, as in an IPv4 cluster of Kubernetes.
+pub const IPV6: &str = "IPv6";
 /// Kubernetes' limits on the number of endpoints and ports in one slice.
 const ENDPOINTS_MAX: usize = 1_000;
 const PORTS_MAX: usize = 100;
@@ -152,6 +154,7 @@ fn validate_endpoint(errors: &mut Errors, path: &str, endpoint: &Endpoint, addre
         let path = format!("{path}.addresses[{index}]");
         match address_type {
             FQDN => errors.check(path, validate_domain_name(text)),
+            IPV6 => errors.check(path, validate_ipv6_address(text)),
             _ => validate_address(errors, path, text),
         }
     }
@@ -169,6 +172,24 @@ fn validate_domain_name(text: &str) -> Result<(), String> {
             excerpt(text)
         )),
     }
+}
+
+fn validate_ipv6_address(text: &str) -> Result<(), String> {
+    let parsed = text
+        .parse::<Ipv6Addr>()
+        .ok()
+        .filter(|address| address.to_ipv4_mapped().is_none());
+    let address = parsed.ok_or_else(|| format!("`{}` is not an IPv6 address", excerpt(text)))?;
+    if address.is_loopback()
+        || address.is_unicast_link_local()
+        || address.is_multicast()
+        || address.is_unspecified()
+    {
+        return Err(format!(
+            "{address} is a loopback, link-local, multicast or unspecified address"
+        ));
+    }
+    Ok(())
 }
 
 pub(super) fn validate_address(errors: &mut Errors, path: String, text: &str) {

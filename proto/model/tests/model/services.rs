@@ -293,7 +293,11 @@ fn endpoint_slices_reject_special_addresses() {
         );
     }
     for (rest, path, message) in [
-        ("addressType: IPv6", "addressType", "must be IPv4"),
+        (
+            "addressType: IPv6, endpoints: [{addresses: [192.0.2.1]}]",
+            "endpoints[0].addresses[0]",
+            "`192.0.2.1` is not an IPv6 address",
+        ),
         (
             "addressType: IPv4, endpoints: [{addresses: [192.0.2.1, 127.0.0.1]}]",
             "endpoints[0].addresses[1]",

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use imbl::OrdSet;
 use model::kinds::endpoint_slice::{
-    BY_SELECTOR, FQDN, MANAGED_BY, SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port,
+    BY_SELECTOR, FQDN, IPV6, MANAGED_BY, SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port,
 };
 use model::kinds::service::EXTERNAL_NAME;
 use model::{Kind, object};
@@ -58,9 +58,10 @@ impl ManualEndpoints {
     }
 }
 
-/// Returns the Service that an EndpointSlice or an Endpoints object provides IP addresses for.
+/// Returns the Service that an EndpointSlice or an Endpoints object provides IPv4 addresses for.
 pub fn service_of(object: &Object) -> Option<ObjectKey> {
-    if matches!(&object.object, Some(Any::EndpointSlice(slice)) if slice.address_type == FQDN) {
+    if matches!(&object.object, Some(Any::EndpointSlice(slice)) if [FQDN, IPV6].contains(&slice.address_type.as_str()))
+    {
         return None;
     }
     let meta = object::meta(object);
