@@ -12,6 +12,7 @@ use model::encoding::level;
 use model::kinds::horizontal_pod_autoscaler::scales_custom_resource;
 use model::kinds::ingress::pattern::has_patterns;
 use model::kinds::pod_disruption_budget::has_no_bounds;
+use model::kinds::resource_quota::counted_crds;
 use model::{Kind, crd};
 use proto::Message;
 use proto::state::v1::Command;
@@ -194,6 +195,7 @@ pub fn for_object(object: &Object) -> u32 {
         Some(_) if rollout::is_annotated(model::object::meta(object)) => MANAGED_ROLLOUTS,
         _ if backup::is_used_by(object) => VOLUME_OPERATIONS,
         _ if isolation::is_used_by(object) => ISOLATION_DIAGNOSIS,
+        Some(Any::ResourceQuota(quota)) if counted_crds(quota).next().is_some() => ANY_CREATION_ORDER,
         Some(Any::Secret(secret)) if secret.r#type == model::kinds::secret::TOKEN_TYPE => SIGNED_TOKENS,
         Some(Any::Namespace(namespace))
             if namespace.metadata.as_ref().is_some_and(compatibility::is_enabled) =>

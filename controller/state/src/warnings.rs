@@ -212,7 +212,7 @@ impl WarningContext<'_> {
         warnings.extend(self.blocked_port_warning(object));
         warnings.extend(other_controllers::warnings(self.state, object));
         warnings.extend(runtime_class::class_warning(object));
-        warnings.extend(misleading::warning(object));
+        warnings.extend(misleading::warning(self.state, object));
         warnings.extend(self.pin_warnings(object));
         warnings.extend(self.rbac_and_priority_warnings(object));
         warnings

@@ -536,3 +536,23 @@ async fn objects_apply_after_their_crd_requires_metadata_and_drops_a_field() {
     let (code, body) = send_as_admin(&endpoint, "POST", WIDGETS, widget("b", json!({ "size": 1 }))).await;
     assert_eq!(code, 201, "{body}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quota_counts_the_objects_of_a_crd_that_is_installed_later() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let hard = json!({ "count/widgets.example.com": "1", "count/gadgets.example.com": "0" });
+    let quota = json!({ "metadata": { "name": "few" }, "spec": { "hard": hard } });
+    let small = |name| widget(name, json!({ "size": 1 }));
+    for (method, path, body, wanted) in [
+        ("POST", "/api/v1/namespaces/default/resourcequotas", quota, 201),
+        ("POST", DEFINITIONS, widget_crd(), 201),
+        ("POST", WIDGETS, small("a"), 201),
+        ("POST", WIDGETS, small("b"), 403),
+        ("DELETE", WIDGETS, Value::Null, 200),
+        ("POST", WIDGETS, small("b"), 201),
+    ] {
+        let (code, response) = send_as_admin(&endpoint, method, path, body).await;
+        assert_eq!(code, wanted, "{response}");
+    }
+}

@@ -2,13 +2,15 @@
 
 use model::kinds::endpoint_slice::{FQDN, IPV6};
 use model::kinds::pod_disruption_budget::has_no_bounds;
+use model::kinds::resource_quota::counted_crds;
 use proto::v1::Object;
 use proto::v1::object::Object as Any;
 
 use super::FieldWarning;
 use crate::rbac;
+use crate::store::State;
 
-pub(super) fn warning(object: &Object) -> Option<FieldWarning> {
+pub(super) fn warning(state: &State, object: &Object) -> Option<FieldWarning> {
     let (path, message) = match object.object.as_ref()? {
         Any::EndpointSlice(slice) if slice.address_type == FQDN => (
             "addressType".to_owned(),
@@ -22,6 +24,13 @@ pub(super) fn warning(object: &Object) -> Option<FieldWarning> {
             "spec".to_owned(),
             "blocks every eviction of its ready pods: set minAvailable or maxUnavailable",
         ),
+        Any::ResourceQuota(quota) => {
+            let missing = counted_crds(quota).find(|name| state.definitions().get(name).is_none())?;
+            (
+                format!("spec.hard[count/{missing}]"),
+                "counts nothing until a CustomResourceDefinition of this name exists",
+            )
+        }
         _ => {
             let mut subjects = rbac::binding_parts(object)?.1.iter();
             let index = subjects

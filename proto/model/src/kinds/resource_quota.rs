@@ -11,7 +11,7 @@ use crate::rules::{
     WorkloadFields, cell,
 };
 use crate::validate::Errors;
-use crate::{Kind, name, quantity, schema};
+use crate::{Kind, crd, name, quantity, schema};
 
 /// The scope of pods with `activeDeadlineSeconds`.
 pub const TERMINATING: &str = "Terminating";
@@ -42,6 +42,8 @@ const LEGACY_COUNTED_KINDS: [Kind; 6] = [
 pub enum QuotaResource {
     /// All objects of a kind, including terminated pods.
     Objects(Kind),
+    /// All objects of the CRD with this name, which need not be installed.
+    CustomObjects(String),
     /// Pods that have not terminated.
     Pods,
     /// The sum of the pods' requests for a resource.
@@ -71,7 +73,8 @@ impl QuotaResource {
                 };
                 is_same && kind.namespaced() && kind.about().stored
             });
-            let found = found.map(QuotaResource::Objects);
+            let custom = || is_crd_name(counted).then(|| QuotaResource::CustomObjects(counted.to_owned()));
+            let found = found.map(QuotaResource::Objects).or_else(custom);
             return found.ok_or_else(|| {
                 "does not name a namespaced kind: use its plural and group, as in count/deployments.apps"
                     .to_owned()
@@ -139,6 +142,20 @@ impl QuotaResource {
     fn is_divisible(&self) -> bool {
         matches!(self, QuotaResource::Requests(name) | QuotaResource::Limits(name) if name == "cpu")
     }
+}
+
+/// Returns the names of the CRDs whose objects a quota counts.
+pub fn counted_crds(quota: &ResourceQuota) -> impl Iterator<Item = String> {
+    let names = quota.spec.iter().flat_map(|spec| spec.hard.keys());
+    names.filter_map(|name| match QuotaResource::parse(name) {
+        Ok(QuotaResource::CustomObjects(definition)) => Some(definition),
+        _ => None,
+    })
+}
+
+/// Whether a CRD can have this name. Its group must contain a dot.
+fn is_crd_name(text: &str) -> bool {
+    crd::split_plural_and_group(text).1.contains('.') && name::validate_dns1123_subdomain(text).is_ok()
 }
 
 /// Suggests a similar valid name.

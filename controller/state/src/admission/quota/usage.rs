@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::Kind;
 use model::kinds::persistent_volume_claim::STORAGE;
 use model::kinds::resource_quota::{
     BEST_EFFORT, CROSS_NAMESPACE, NOT_BEST_EFFORT, NOT_TERMINATING, PRIORITY_CLASS, QuotaResource,
     TERMINATING,
 };
 use model::pod_spec::{pod_resources, sidecar};
+use model::{Kind, crd};
 use proto::v1::{
     Container, PersistentVolumeClaim, PodAffinityTerm, PodSpec, Quantity, ScopedResourceSelectorRequirement,
     Service,
@@ -37,6 +37,9 @@ pub(super) fn is_unchanged(kind: Kind, old: Option<&Record>, new: Option<&Record
 pub(super) fn for_record(measure: &QuotaResource, key: &ObjectKey, record: &Record) -> i128 {
     match measure {
         QuotaResource::Objects(kind) => one_if(*kind == key.kind),
+        QuotaResource::CustomObjects(definition) => {
+            one_if(key.kind.is_custom() && crd::split_name(key.name()).0 == definition)
+        }
         // A terminating pod counts until it has finished. Kubernetes releases its quota when the grace period expires, although it may
         // still run.
         QuotaResource::Pods | QuotaResource::Requests(_) | QuotaResource::Limits(_) => match record {
