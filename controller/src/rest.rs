@@ -112,6 +112,10 @@ impl kube_api::Process for Process {
         })
     }
 
+    fn token_seconds_max(&self) -> u32 {
+        account_token::LIFETIME_SECONDS_MAX
+    }
+
     fn is_compatibility_mode(&self) -> bool {
         self.node.local_state().is_compatibility_mode()
     }

@@ -119,6 +119,20 @@ impl RequestContext {
         self.endpoint.process.is_compatibility_mode()
     }
 
+    /// Limits the lifetime of a requested token, as kube-apiserver does with `--service-account-max-token-expiration`.
+    pub(crate) fn shorten_token_lifetime(&self, seconds: u64) -> u32 {
+        let most = self.endpoint.process.token_seconds_max();
+        u32::try_from(seconds)
+            .ok()
+            .filter(|seconds| *seconds <= most)
+            .unwrap_or_else(|| {
+                self.warn(&format!(
+                    "the token expires after {most} seconds instead of the requested {seconds}"
+                ));
+                most
+            })
+    }
+
     /// Seconds since 1970.
     pub(crate) fn now(&self) -> i64 {
         self.endpoint.process.now()

@@ -107,6 +107,8 @@ pub trait Process: Send + Sync {
     fn definitions(&self) -> Definitions;
     /// Returns the issuer of ServiceAccount tokens; `None` while the cluster signs no tokens with a public key.
     fn token_issuer(&self) -> Option<TokenIssuer>;
+    /// Returns the longest lifetime of a requested ServiceAccount token.
+    fn token_seconds_max(&self) -> u32;
     /// Whether the cluster uses Kubernetes' defaults where Bulkhead's are stricter.
     fn is_compatibility_mode(&self) -> bool;
     /// Whether an APIService delegates this group version to a Service.

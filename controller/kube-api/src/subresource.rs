@@ -502,7 +502,7 @@ async fn serve_token_request(
     let audiences = audiences(spec)?;
     let seconds = match &spec["expirationSeconds"] {
         Value::Null => Some(0),
-        value => value.as_i64().and_then(|seconds| u32::try_from(seconds).ok()),
+        value => value.as_u64().map(|seconds| call.shorten_token_lifetime(seconds)),
     };
     let bound = &spec["boundObjectRef"];
     let text = |name: &str| bound[name].as_str().unwrap_or_default().to_owned();

@@ -4,6 +4,7 @@ mod calls;
 mod faults;
 mod pods;
 mod requests;
+mod tokens;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -18,7 +19,7 @@ type Check = (&'static str, fn(&Setup));
 
 #[test]
 fn webhooks_mutate_and_validate_requests() {
-    let checks = [requests::CHECKS, faults::CHECKS].concat();
+    let checks = [requests::CHECKS, faults::CHECKS, tokens::CHECKS].concat();
     run_checks("webhooks_mutate_and_validate_requests", &checks);
 }
 
