@@ -1,6 +1,7 @@
 //! Authentication and authorization reviews. Clients POST these objects, and they are never stored.
 
 use http::{Response, StatusCode};
+use model::admission::UserInfo;
 use model::validate::FieldError;
 use proto::v1::PolicyRule;
 use rpc::v1::{ReviewAccessRequest, ReviewRulesRequest, ReviewTokenRequest, WhoAmIResponse};
@@ -166,12 +167,13 @@ pub(crate) async fn serve(
     let spec = &body["spec"];
     let status = match review.review_type {
         ReviewType::SelfSubject => {
-            let mut user = json!({ "username": who.name, "groups": who.groups });
-            // The call that returned `who` has authorized this header.
-            if let Some(Ok(uid)) = call.headers().get("impersonate-uid").map(|uid| uid.to_str()) {
-                user["uid"] = uid.into();
-            }
-            json!({ "userInfo": user })
+            let user = UserInfo {
+                username: who.name.clone(),
+                uid: who.uid.clone(),
+                groups: who.groups.clone(),
+                extra: who.extra.clone(),
+            };
+            json!({ "userInfo": user.to_json() })
         }
         ReviewType::SelfAccess => review_access(call, review, spec, ("", Vec::new())).await?,
         ReviewType::SubjectAccess => {

@@ -46,6 +46,7 @@ impl Origin<'_> {
             username: self.user.name.clone(),
             uid: self.user.uid.clone(),
             groups: self.user.groups.clone(),
+            extra: self.user.extra.clone(),
         };
         request.dry_run = self.dry_run;
         let kind = match request.operation {

@@ -1,6 +1,7 @@
 //! Wraps each API call in authorization and audit logging. `crate::admission` makes the authorization decisions.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use kube_api::AdmissionReport;
 use proto::v1::object::Object as Any;
@@ -16,6 +17,7 @@ use crate::admission::authorization::unmet_requirements;
 use crate::admission::dynamic::{Notes, Origin};
 use crate::admission::refusal::rejection_status;
 use crate::audit::{Audit, AuditedObject, Entry};
+use crate::security::account_token::Claims;
 use crate::security::identity::Identity;
 use crate::security::listen::Caller;
 
@@ -36,12 +38,16 @@ impl Requester {
     /// Reads the caller from the request extensions that the guard and the listener set.
     pub(super) fn from_extensions(extensions: &Extensions) -> Result<Self, Status> {
         let impersonator = extensions.get::<Impersonator>();
+        let (uid, extra) = match (impersonator, extensions.get::<Arc<Claims>>()) {
+            (Some(impersonator), _) => (impersonator.impersonated_uid.clone(), Default::default()),
+            (None, Some(token)) => (token.account_uid().to_owned(), token.user_extra()),
+            (None, None) => Default::default(),
+        };
         match extensions.get::<Identity>() {
             Some(Identity::User { name, groups }) => Ok(Self {
                 who: RbacUser {
-                    uid: impersonator
-                        .map(|it| it.impersonated_uid.clone())
-                        .unwrap_or_default(),
+                    uid,
+                    extra,
                     ..RbacUser::authenticated(name.as_str(), groups)
                 },
                 address: extensions.get::<Caller>().map(|caller| caller.address),

@@ -7,6 +7,8 @@ pub mod aggregate;
 pub mod defaults;
 mod rule_coverage;
 
+use std::collections::BTreeMap;
+
 use model::{Kind, crd, default, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{AggregationRule, Object, PolicyRule, RoleRef, Subject};
@@ -35,8 +37,10 @@ pub struct RbacUser {
     pub name: String,
     /// Groups, with [`AUTHENTICATED`].
     pub groups: Vec<String>,
-    /// The uid of an impersonated user, or empty. Only admission and the audit log use it.
+    /// The uid of a token's ServiceAccount or of an impersonated user, or empty. Only admission and the audit log use it.
     pub uid: String,
+    /// Kubernetes' `user.extra` for a token. Only admission uses it.
+    pub extra: BTreeMap<String, String>,
 }
 
 impl RbacUser {
@@ -50,6 +54,7 @@ impl RbacUser {
             name: name.into(),
             groups,
             uid: String::new(),
+            extra: BTreeMap::new(),
         }
     }
 

@@ -84,10 +84,26 @@ pub struct GroupVersionResource {
 pub struct UserInfo {
     /// The user name.
     pub username: String,
-    /// The uid of an impersonated user, or empty.
+    /// The uid of a token's ServiceAccount or of an impersonated user, or empty.
     pub uid: String,
     /// The groups.
     pub groups: Vec<String>,
+    /// The ID of the caller's token, and the pod and node that it is bound to.
+    pub extra: BTreeMap<String, String>,
+}
+
+impl UserInfo {
+    /// Returns Kubernetes' `authentication.k8s.io/v1` UserInfo.
+    pub fn to_json(&self) -> Value {
+        let mut user = json!({ "username": self.username, "groups": self.groups });
+        if !self.uid.is_empty() {
+            user["uid"] = self.uid.as_str().into();
+        }
+        for (key, value) in &self.extra {
+            user["extra"][key] = json!([value]);
+        }
+        user
+    }
 }
 
 impl Operation {
@@ -156,13 +172,10 @@ impl Attributes {
             "requestKind": kind(&self.kind),
             "requestResource": resource(&self.resource.version),
             "operation": self.operation.as_str(),
-            "userInfo": { "username": self.user.username, "groups": self.user.groups },
+            "userInfo": self.user.to_json(),
             "dryRun": self.dry_run,
             "options": self.options,
         });
-        if !self.user.uid.is_empty() {
-            request["userInfo"]["uid"] = self.user.uid.as_str().into();
-        }
         let optional = [
             ("subResource", &self.subresource),
             ("requestSubResource", &self.subresource),

@@ -41,7 +41,7 @@ pub(crate) struct TokenVerifier {
 #[derive(Clone)]
 pub(crate) struct VerifiedToken {
     node: Node,
-    claims: Claims,
+    claims: Arc<Claims>,
     /// The CA whose key signed the token.
     ca: String,
 }
@@ -90,6 +90,8 @@ impl TokenVerifier {
             Status::resource_exhausted("this service account has too many connections; close some")
         })?;
         request.extensions_mut().insert(bearer);
+        let claims = Arc::new(claims);
+        request.extensions_mut().insert(claims.clone());
         let node = self.node.clone();
         Ok(Some(VerifiedToken { node, claims, ca }))
     }

@@ -115,7 +115,9 @@ pub(crate) async fn resolve_identity(
         }
         authorization::check(&state, &real, &needs)?;
     }
-    let RbacUser { name, groups, uid } = impersonated;
+    let RbacUser {
+        name, groups, uid, ..
+    } = impersonated;
     let impersonator = Impersonator {
         user: real,
         impersonated_uid: uid,

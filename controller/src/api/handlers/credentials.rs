@@ -282,6 +282,8 @@ impl Service {
         WhoAmIResponse {
             name: who.name,
             groups: who.groups,
+            uid: who.uid,
+            extra: who.extra,
             expires: end
                 .filter(|end| *end != account_token::NO_EXPIRY)
                 .map(unix_timestamp),
