@@ -90,7 +90,7 @@ impl ResponseFormat {
             Self::OlderVersion => append_json(&versions::to_other(self::object(object)), text),
             Self::Metadata => {
                 default::apply_defaults(&mut object);
-                write_metadata_only(&object, text);
+                write_metadata_only(&mut object, text);
             }
             Self::Table(included) => {
                 text.extend(br#"{"cells":"#);
@@ -99,7 +99,7 @@ impl ResponseFormat {
                 match included {
                     IncludeObject::Nothing => text.extend(b"null"),
                     IncludeObject::Labels => write_labels_only(&mut object, text),
-                    IncludeObject::Metadata => write_metadata_only(&object, text),
+                    IncludeObject::Metadata => write_metadata_only(&mut object, text),
                     IncludeObject::Object => Self::Full.write_item(object, now, text),
                 }
                 text.push(b'}');
@@ -194,7 +194,8 @@ pub(crate) fn partial_object_metadata(object: &Value) -> Value {
 }
 
 /// Serializes a PartialObjectMetadata without converting the rest of the object, which is most of a pod.
-fn write_metadata_only(object: &Object, text: &mut Vec<u8>) {
+fn write_metadata_only(object: &mut Object, text: &mut Vec<u8>) {
+    client_view::show_deletion_deadline(object);
     for part in [
         r#"{"kind":"PartialObjectMetadata","apiVersion":""#,
         META_API_VERSION,
@@ -501,6 +502,27 @@ mod tests {
             assert_eq!(row(IncludeObject::Metadata)["object"]["metadata"]["name"], "a\"b");
             assert_eq!(row(IncludeObject::Labels)["object"]["metadata"]["name"], "a\"b");
             assert_eq!(row(IncludeObject::Object)["object"], whole);
+        }
+    }
+
+    #[test]
+    fn deletion_timestamp_of_a_pod_includes_its_grace_period_in_every_format() {
+        let mut pod = object::with_key(Kind::Pod, "default", "web");
+        let meta = object::meta_mut(&mut pod);
+        meta.deletion_timestamp = Some(proto::Timestamp {
+            seconds: 60,
+            nanos: 0,
+        });
+        meta.deletion_grace_period_seconds = Some(300);
+        let tables = [IncludeObject::Metadata, IncludeObject::Object].map(ResponseFormat::Table);
+        for format in [[ResponseFormat::Full, ResponseFormat::Metadata], tables].concat() {
+            let mut text = Vec::new();
+            format.write_item(pod.clone(), 0, &mut text);
+            let text = String::from_utf8(text).unwrap();
+            assert!(
+                text.contains(r#""deletionTimestamp":"1970-01-01T00:06:00Z""#),
+                "{text}"
+            );
         }
     }
 }

@@ -80,6 +80,17 @@ pub fn serialize<S: Serializer>(object: Object, serializer: S) -> Result<S::Ok, 
     document(&to_shown(object, Aliases::Shown), Aliases::Shown).serialize(serializer)
 }
 
+/// Adds the grace period to a pod's `deletionTimestamp`. Bulkhead stores the time of the request, and Kubernetes shows the deadline.
+pub fn show_deletion_deadline(object: &mut Object) {
+    if object::try_kind(object) != Some(Kind::Pod) {
+        return;
+    }
+    let meta = object::meta_mut(object);
+    if let (Some(time), Some(grace)) = (&mut meta.deletion_timestamp, meta.deletion_grace_period_seconds) {
+        time.seconds = time.seconds.saturating_add(grace.into());
+    }
+}
+
 /// Returns exactly the fields of a written object, without any default.
 pub fn written_json(object: &Object) -> Value {
     Document::new(object, Audience::Merge)
@@ -156,6 +167,7 @@ fn to_shown(mut object: Object, aliases: Aliases) -> Object {
     // Field sets are computed from the view without aliases.
     if aliases == Aliases::Shown {
         crate::managed_fields::add_creator_entry(&mut object);
+        show_deletion_deadline(&mut object);
     }
     apply_defaults(&mut object);
     implied::remove_implied(&mut object);
