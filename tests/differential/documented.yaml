@@ -65,9 +65,6 @@
 - manual: A list with `resourceVersionMatch=Exact` and an earlier `resourceVersion`
   cases:
   - {path: '^\.code$', request: Exact, bulkhead: '^410', kubernetes: '^200'}
-- manual: A watch of Endpoints or EndpointSlices from a `resourceVersion` before the latest update or deletion of a Service
-  cases:
-  - {path: '^\.events\[', request: '/endpoints\?.*metadata\.name=a"'}
 - manual: A dry run with a `nodePort` outside the range
   cases:
   - {path: '^\.code$', request: dryRun, bulkhead: '^422 .*nodePort: Invalid value: 80', kubernetes: '^201'}

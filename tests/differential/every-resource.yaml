@@ -56,7 +56,7 @@
 - {send: DELETE $path, body: {preconditions: {uid: 00000000-0000-0000-0000-000000000000}}}
 - {send: 'DELETE $path?dryRun=All'}
 - {send: DELETE $path}
-- {send: 'WATCH $collection?watch=1&fieldSelector=metadata.name=$name&resourceVersion=$firstVersion', unless: [status, generated]}
+- {send: 'WATCH $collection?watch=1&fieldSelector=metadata.name=$name&resourceVersion=$firstVersion', unless: [status]}
 - {send: GET $path, unless: [lingers]}
 - {send: 'APPLY $path?fieldManager=applier', body: $object, with: {metadata: {labels: {sequence: $ns}}}, unless: [lingers]}
 - {send: 'DELETE $collection?labelSelector=sequence=$ns', unless: [lingers]}

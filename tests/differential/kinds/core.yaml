@@ -133,7 +133,6 @@
 
 - collection: /api/v1/namespaces/$ns/endpoints
   object: {apiVersion: v1, kind: Endpoints, metadata: {name: one}}
-  features: [generated]
   changes:
   - {subsets: [{addresses: [{ip: 192.0.2.1}], ports: [{port: 80}]}]}
   - {subsets: [{notReadyAddresses: [{ip: 192.0.2.2, hostname: b}], ports: [{name: a, port: 81}]}]}

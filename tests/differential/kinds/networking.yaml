@@ -34,7 +34,6 @@
 
 - collection: /apis/discovery.k8s.io/v1/namespaces/$ns/endpointslices
   object: {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {name: one}, addressType: IPv4}
-  features: [generated]
   changes:
   - {endpoints: [{addresses: [192.0.2.1], conditions: {ready: false}}]}
   - {endpoints: [{addresses: [192.0.2.1, 192.0.2.2]}]}

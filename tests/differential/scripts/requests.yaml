@@ -114,7 +114,6 @@
   - {send: 'GET /apis/events.k8s.io/v1/namespaces/$ns/events?fieldSelector=regarding.name=b'}
   - {send: PUT /api/v1/namespaces/$ns/events/put, body: {metadata: {name: put}, involvedObject: {kind: Pod, namespace: $ns, name: a}}}
 
-# A script runs alone, so no other sequence changes a Service.
 - name: watch of endpoints
   steps:
   - {send: POST /api/v1/namespaces/$ns/endpoints, body: {metadata: {name: a}}}

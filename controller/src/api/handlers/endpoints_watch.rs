@@ -120,11 +120,6 @@ impl GeneratedWatch {
         };
         let unseen = changes.partition_point(|change| change.revision <= self.since);
         let unseen = &changes[..unseen];
-        if unseen.iter().any(changes_a_service) {
-            return Err(Status::out_of_range(
-                "a Service changed after the requested revision: list again",
-            ));
-        }
         let state = self.service.node.local_state();
         let now = controllers(&self.service.node);
         let own = (now != self.controllers).then(|| object::make_key(Kind::Service, "default", KUBERNETES));
@@ -139,7 +134,8 @@ impl GeneratedWatch {
         touched.extend(own.map(|key| (key.namespace, key.name)));
         let watched = filter.scope().namespace;
         touched.retain(|(namespace, _)| watched.is_none_or(|watched| watched == namespace));
-        let mut events = Vec::new();
+        touched.retain(|(_, name)| filter.service().is_none_or(|watched| watched == name));
+        let mut events = self.unseen_deletions(&state, unseen, filter, last.revision)?;
         for (namespace, name) in touched {
             let service = object::make_key(Kind::Service, &namespace, &name);
             let now = self.slices(&state).generate_for_service(self.kind, &service);
@@ -155,6 +151,47 @@ impl GeneratedWatch {
             events.extend(self.diff_events(service, now, is_again, last.revision));
         }
         Ok(events)
+    }
+
+    /// Reports the objects that a resuming client knows from earlier versions of Services, and that no longer exist or match the filter.
+    fn unseen_deletions(
+        &self,
+        state: &State,
+        unseen: &[Change],
+        filter: &Filter,
+        revision: u64,
+    ) -> Result<Vec<QueuedEvent>, Status> {
+        let (slices, mut deleted) = (self.slices(state), BTreeMap::new());
+        for change in unseen.iter().filter(|change| changes_a_service(change)) {
+            let before = change.before().unwrap_or_else(|| change.object());
+            let meta = object::meta(before);
+            if self.kind == Kind::EndpointSlice {
+                // The number of the earlier slices depends on the pods of that time, which are unknown.
+                let is_watched = filter.scope().namespace.is_none_or(|name| name == meta.namespace)
+                    && filter.service().is_none_or(|name| name == meta.name);
+                if is_watched && may_remove_slices(change) {
+                    return Err(Status::out_of_range(
+                        "a Service changed after the requested revision: list again",
+                    ));
+                }
+                continue;
+            }
+            let current = self.sent.get(&(meta.namespace.clone(), meta.name.clone()));
+            for old in slices.generate_without_pods(self.kind, before) {
+                if filter.matches(&old)
+                    && current
+                        .into_iter()
+                        .flatten()
+                        .all(|new| identity(new) != identity(&old))
+                {
+                    deleted.insert(object::meta(&old).uid.clone(), Arc::new(old));
+                }
+            }
+        }
+        Ok(deleted
+            .into_values()
+            .map(|old| event(ChangeType::Deleted, revision, old))
+            .collect())
     }
 
     /// Reports as deleted the EndpointSlices that a resuming client may still know. Each unseen change removed at most one. Clients ignore
@@ -213,13 +250,25 @@ impl GeneratedWatch {
     }
 }
 
-/// Returns whether a change modifies or deletes a Service, which may remove any number of generated objects.
+/// Returns whether a change modifies or deletes a Service.
 fn changes_a_service(change: &Change) -> bool {
     change.change_type != ChangeType::Added && change.kind() == Some(Kind::Service)
 }
 
+/// Whether the change of a Service is more than an update of its status or annotations.
+fn may_remove_slices(change: &Change) -> bool {
+    let after = change.object();
+    let before = change
+        .before()
+        .filter(|_| change.change_type == ChangeType::Modified);
+    before.is_none_or(|before| {
+        !object::spec_equal(before, after) || object::meta(before).labels != object::meta(after).labels
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use futures_util::StreamExt;
     use proto::v1::Endpoints;
     use rpc::v1::api_server::Api;
     use rpc::v1::{GetRequest, ListRequest, WatchRequest};
@@ -353,5 +402,37 @@ mod tests {
                 ("ADDED".to_owned(), name.to_owned())
             );
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn watch_resumes_across_the_change_of_a_service() {
+        let one = TestMember::at_newest_level().await;
+        one.apply(service("web", "{app: web}"), "r1").await.unwrap();
+        let begun = one.service.node.local_state().revision();
+        one.apply(service("web", "{}"), "r2").await.unwrap();
+        one.apply(slice("192.0.2.7"), "r3").await.unwrap();
+        let open = async |request| {
+            one.service
+                .watch(admin_request(request))
+                .await
+                .unwrap()
+                .into_inner()
+        };
+        let mut events = open(watch("Endpoints", begun)).await;
+        assert_eq!(
+            next_event(&mut events).await,
+            ("DELETED".to_owned(), "web".to_owned())
+        );
+
+        let of_db = WatchRequest {
+            label_selector: "kubernetes.io/service-name=db".to_owned(),
+            ..watch("EndpointSlice", begun)
+        };
+        assert_eq!(
+            next_event(&mut open(of_db).await).await,
+            ("ADDED".to_owned(), "outside".to_owned())
+        );
+        let expired = open(watch("EndpointSlice", begun)).await.next().await;
+        assert_eq!(expired.unwrap().unwrap_err().code(), Code::OutOfRange);
     }
 }

@@ -133,12 +133,29 @@ impl SliceGenerator<'_> {
             None if *key == kubernetes_key() => self.state.settings().and_then(kubernetes_service),
             _ => None,
         };
+        self.generate_from(kind, key, stored.or(own.as_ref()), pods)
+    }
+
+    /// Returns the objects of any version of a Service as if it had no pods. They have the names, uids and labels of that version's first
+    /// objects.
+    pub fn generate_without_pods(&self, kind: Kind, service: &Object) -> Vec<Object> {
+        let generate = |key| self.generate_from(kind, &key, object::of::<Service>(service), &BTreeSet::new());
+        ObjectKey::from_object(service).map(generate).unwrap_or_default()
+    }
+
+    fn generate_from(
+        &self,
+        kind: Kind,
+        key: &ObjectKey,
+        service: Option<&Service>,
+        pods: &BTreeSet<ObjectKey>,
+    ) -> Vec<Object> {
         let Some(Service {
             metadata: Some(meta),
             spec: Some(spec),
             status,
             ..
-        }) = stored.or(own.as_ref())
+        }) = service
         else {
             return Vec::new();
         };
