@@ -6,6 +6,7 @@
 - {send: MERGE $path, body: $change}
 - {send: DELETE $path}
 - {send: 'PUT $path?dryRun=All', body: $object}
+- {send: 'PUT $path?dryRun=All', body: $object, with: {metadata: {labels: {invalid: a b}}}}
 - {send: 'GET $collection?fieldSelector=metadata.name=$name'}
 - {send: 'POST $collection?dryRun=All', body: $object}
 - {send: 'POST $collection?dryRun=All', body: $object, with: {metadata: {name: null}}}

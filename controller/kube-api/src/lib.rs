@@ -202,6 +202,10 @@ impl KubeEndpoint {
             Ok(place) => place,
             Err(failure) => crd::resolve_path(&definitions, path).ok_or(failure)?,
         };
+        let query = query::Query::parse(request.uri().query().unwrap_or_default());
+        if !is_long_running(&place, &query) {
+            query.check_timeout()?;
+        }
         if let Some(response) = self.serve_unauthenticated(&place, request.method()) {
             return response;
         }
@@ -339,6 +343,17 @@ impl KubeEndpoint {
 pub fn hold_until_sent(body: Body, share: Share) -> Body {
     let share = Arc::new(share);
     Body::new(body.map_frame(move |frame| frame.map_data(|data| load::hold_until_sent(data, share.clone()))))
+}
+
+/// Whether Kubernetes serves a request without a deadline, and so ignores its `timeout`.
+fn is_long_running(route: &Route, query: &query::Query) -> bool {
+    let Route::Objects(target) = route else {
+        return false;
+    };
+    match target.subresource {
+        Some(subresource) => ["attach", "exec", "log", "portforward"].contains(&subresource.name),
+        None => matches!(query.flag("watch"), Ok(true)),
+    }
 }
 
 fn require_method(wanted: &Method, method: &Method) -> Result<(), Failure> {

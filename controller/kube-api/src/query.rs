@@ -38,6 +38,18 @@ impl Query {
         }
     }
 
+    /// Rejects a `timeout` that is not a Go duration (Kubernetes, apiserver/pkg/endpoints/filters/request_deadline.go).
+    pub(crate) fn check_timeout(&self) -> Result<(), Failure> {
+        let text = self.text("timeout");
+        if text.is_empty() || model::parse_duration(text).is_some() {
+            return Ok(());
+        }
+        Err(failure::bad_request(format!(
+            "invalid timeout specified in the request URL: `{}` is not a duration such as 30s",
+            model::text::excerpt(text)
+        )))
+    }
+
     /// Parses a non-negative integer. Returns none if the parameter is absent or empty.
     pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, Failure> {
         let text = self.text(name);

@@ -36,6 +36,6 @@ pub mod text;
 pub mod validate;
 pub mod write;
 
-pub use cel::quantity;
+pub use cel::{parse_duration, quantity};
 pub use kind::KindError;
 pub use kinds::Kind;

@@ -123,3 +123,9 @@
   - {send: POST /api/v1/namespaces/$ns/services, body: {metadata: {name: b}, spec: {ports: [{port: 80}]}}}
   - {send: DELETE /api/v1/namespaces/$ns/services/b}
   - {send: 'WATCH /api/v1/namespaces/$ns/endpoints?watch=1&resourceVersion=$firstVersion&fieldSelector=metadata.name=a'}
+
+- name: timeout parameter
+  steps:
+  - {send: 'GET /api/v1/namespaces/$ns/secrets?timeout=1m30s'}
+  - {send: 'GET /api/v1/namespaces/$ns/secrets?timeout=30'}
+  - {send: 'GET /version?timeout=soon'}

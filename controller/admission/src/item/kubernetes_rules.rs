@@ -49,6 +49,8 @@ impl Admission<'_> {
         let is_generated = is_generated_kind(kind) && generator.get(kind, &object::key(object)).is_some();
         let (path, reason, problem) = match mode {
             ApplyMode::Create if is_generated => ("metadata.name", Reason::AlreadyExists, "exists already"),
+            // Kubernetes reads the object before it validates an update.
+            ApplyMode::Replace if !is_generated => ("", Reason::NotFound, "does not exist"),
             _ => return false,
         };
         self.refuse(
