@@ -93,6 +93,17 @@ impl Aggregator {
         method: Method,
         path: &str,
     ) -> Result<Response<Bytes>, TunnelError> {
+        self.request_from(api, None, method, path).await
+    }
+
+    /// Like [`Self::request`]. `replica` selects one pod of the server.
+    async fn request_from(
+        &self,
+        api: &ApiService,
+        replica: Option<&Route>,
+        method: Method,
+        path: &str,
+    ) -> Result<Response<Bytes>, TunnelError> {
         let (route, tls) = self.connection_settings(api)?;
         let request = Request::builder()
             .method(method)
@@ -105,7 +116,9 @@ impl Aggregator {
         let request = request.map_err(|cause| TunnelError::Invalid(cause.to_string()))?;
         let sending = async {
             let _permit = self.tunnel.admit(Purpose::Aggregator, &route.to_string()).await?;
-            self.tunnel.fetch(&route, &tls, request, RESPONSE_BYTES_MAX).await
+            self.tunnel
+                .fetch(replica.unwrap_or(&route), &tls, request, RESPONSE_BYTES_MAX)
+                .await
         };
         let late = |_| TunnelError::Request(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()));
         tokio::time::timeout(REQUEST_TIMEOUT, sending)

@@ -237,7 +237,10 @@ impl Tunnel {
     ) -> Result<Response<Incoming>, TunnelError> {
         let response = connection.sender.send_request(request).await;
         let response = response.map_err(|cause| TunnelError::Request(crate::error_chain(&cause)))?;
-        self.shared.pool.keep_when_ready(key.clone(), connection);
+        // A pooled connection would keep all further requests on a failing replica.
+        if !(response.status().is_server_error() && matches!(key.route, Route::Service { .. })) {
+            self.shared.pool.keep_when_ready(key.clone(), connection);
+        }
         Ok(response)
     }
 
@@ -267,6 +270,16 @@ impl Tunnel {
                 Err(_) => {}
             }
         }
+    }
+
+    /// Returns a route to each pod behind a route. Successive calls start with different pods.
+    pub(crate) async fn pod_routes(&self, route: &Route) -> Result<Vec<Route>, TunnelError> {
+        Ok(self
+            .find_backends(route)
+            .await?
+            .iter()
+            .map(Backend::route)
+            .collect())
     }
 
     /// Returns the pods of a route, in the order in which to try them.

@@ -1,10 +1,12 @@
 //! Caches the discovery documents of aggregated APIs, so that a slow or dead server does not delay `kubectl`.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select_ok;
 use http::Method;
 use proto::v1::ApiService;
 use rpc::v1::AggregatedApi;
@@ -12,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Aggregator, name_of, remote_api_services, root_path, unavailability};
-use crate::tunnel::TunnelError;
+use crate::tunnel::{Route, TunnelError};
 
 /// An older document is still served, and refreshed in the background. Kubernetes refreshes once a minute.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -22,6 +24,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const FIRST_DOWNLOAD_WAIT: Duration = Duration::from_secs(2);
 /// The total size of the documents in one response. Further APIs are reported as stale.
 const TOTAL_BYTES_MAX: usize = 16 << 20;
+/// The most replicas that are tried after a failed download. Kubernetes sends as many probes, and needs one success.
+const REPLICAS_MAX: usize = 5;
+/// A download that takes longer continues, but the replicas are tried beside it.
+const FAILOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// The documents by APIService name.
 #[derive(Default)]
@@ -84,9 +90,46 @@ impl Aggregator {
         listed
     }
 
-    /// Downloads the APIResourceList of an API.
+    /// Downloads the APIResourceList of an API from any replica that serves it.
     pub(super) async fn download_resources(&self, api: &ApiService) -> Result<Bytes, TunnelError> {
-        let response = self.request(api, Method::GET, "").await?;
+        let mut first = pin!(self.download_from(api, None));
+        let mut replicas = pin!(self.download_from_replicas(api));
+        let result = match tokio::time::timeout(FAILOVER_DELAY, &mut first).await {
+            Ok(result) => result,
+            Err(_) => tokio::select! {
+                biased;
+                result = &mut first => result,
+                document = &mut replicas => return match document {
+                    Some(document) => Ok(document),
+                    None => first.await,
+                },
+            },
+        };
+        match result {
+            Ok(document) => Ok(document),
+            Err(cause) => replicas.await.ok_or(cause),
+        }
+    }
+
+    /// Returns the first document that a replica serves. The caller reports the error of its own attempt, so there is none here.
+    async fn download_from_replicas(&self, api: &ApiService) -> Option<Bytes> {
+        let (service, _) = self.connection_settings(api).ok()?;
+        let pods = self
+            .tunnel
+            .pod_routes(&service)
+            .await
+            .ok()
+            .filter(|pods| pods.len() > 1)?;
+        let mut downloads = Vec::new();
+        for pod in pods.iter().take(REPLICAS_MAX) {
+            downloads.push(Box::pin(self.download_from(api, Some(pod))));
+        }
+        let (document, _) = select_ok(downloads).await.ok()?;
+        Some(document)
+    }
+
+    async fn download_from(&self, api: &ApiService, replica: Option<&Route>) -> Result<Bytes, TunnelError> {
+        let response = self.request_from(api, replica, Method::GET, "").await?;
         match response.status().is_success() {
             true => Ok(response.into_body()),
             false => Err(TunnelError::Request(format!(

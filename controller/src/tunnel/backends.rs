@@ -29,6 +29,15 @@ impl std::fmt::Display for Backend {
 }
 
 impl Backend {
+    /// Returns the route to only this backend.
+    pub(super) fn route(&self) -> Route {
+        Route::Pod {
+            namespace: self.key.namespace().to_owned(),
+            name: self.key.name().to_owned(),
+            port: Port::Number(self.port),
+        }
+    }
+
     /// Returns `None` for a pod that runs on no node, and for port 0, which stands for a port name that the pod lacks.
     fn new(key: &ObjectKey, pod: &PodRecord, port: u32) -> Option<Self> {
         let port = u16::try_from(port).ok().filter(|port| *port > 0)?;

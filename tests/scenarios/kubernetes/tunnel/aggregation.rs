@@ -1,5 +1,6 @@
 //! APIServices, with the test in the role of the extension API server.
 
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
@@ -20,6 +21,7 @@ pub(super) const CHECKS: &[Check] = &[
         "server_that_is_down_blocks_nothing_else",
         server_that_is_down_blocks_nothing_else,
     ),
+    ("one_healthy_replica_is_enough", one_healthy_replica_is_enough),
     ("metrics_api_can_be_replaced", metrics_api_can_be_replaced),
 ];
 
@@ -229,4 +231,41 @@ fn metrics_api_can_be_replaced(cluster: &Cluster, api: &KubeClient) {
     assert_eq!(api.get(nodes).ok()["line"], format!("GET {nodes}"));
     api.delete(&path).ok();
     assert_eq!(api.get(nodes).ok()["kind"], "NodeMetricsList");
+}
+
+fn one_healthy_replica_is_enough(cluster: &Cluster, api: &KubeClient) {
+    create_service(api, "pair");
+    let pods = ["pair-0", "pair-1"].map(|name| start_pod(cluster, api, name, "pair"));
+    for (group, failure) in [
+        ("failing.example.com", response(500, "", "")),
+        ("silent.example.com", Vec::new()),
+    ] {
+        // The replica that receives the first request fails from then on.
+        let broken = Arc::new(OnceLock::new());
+        let _servers =
+            [0, 1].map(|index| {
+                let (broken, failure, tls) = (broken.clone(), failure.clone(), tls_config("any", None).0);
+                PodServer::start(cluster, &pods[index], "0.0.0.0:8080", Some(tls), move |request| {
+                    match *broken.get_or_init(|| index) == index {
+                        true => failure.clone(),
+                        false => respond(request),
+                    }
+                })
+            });
+        let mut changes = api.watch(&format!(
+            "{API_SERVICES}?watch=1&fieldSelector=metadata.name=v1.{group}"
+        ));
+        let path = register(api, group, "v1", "pair");
+        let reason = |event: &Value| event["object"]["status"]["conditions"][0]["reason"].clone();
+        assert_eq!(
+            reason(&changes.wait_until(|event| reason(event).is_string())),
+            "Passed"
+        );
+        if !failure.is_empty() {
+            api.wait_until(&format!("/apis/{group}/v1/carts"), |found| {
+                found["line"].is_string()
+            });
+        }
+        api.delete(&path).ok();
+    }
 }
