@@ -173,7 +173,7 @@ impl LeaderLoop {
                     }
                 }
                 () = self.leases.changed() => loop_state.leases = None,
-                outcome = loop_state.admitter.next_outcome() => loop_state.tracker.reconciler.record_admission(outcome, clock::now_ms()),
+                outcome = loop_state.admitter.next_outcome() => outcome.record(&mut loop_state.tracker.reconciler),
                 Ok(()) = settled.changed() => loop_state.tracker.reconciler.set_settled_revision(*settled.borrow_and_update()),
                 () = tokio::time::sleep_until(end.map_or(next, |end| end.min(next))) => {}
             }
@@ -184,8 +184,7 @@ impl LeaderLoop {
     async fn run_iteration(&self, loop_state: &mut LoopState) -> IterationOutcome {
         // A busy loop never waits, so it collects the results here.
         while let Some(outcome) = loop_state.admitter.try_next_outcome() {
-            let reconciler = &mut loop_state.tracker.reconciler;
-            reconciler.record_admission(outcome, clock::now_ms());
+            outcome.record(&mut loop_state.tracker.reconciler);
         }
         let is_due = loop_state
             .tracker
@@ -209,7 +208,8 @@ impl LeaderLoop {
             return IterationOutcome::NoChange;
         };
         let (requests, failures) = loop_state.tracker.reconciler.take_admission_work();
-        loop_state.admitter.start(requests);
+        let objects = loop_state.tracker.reconciler.take_object_admission_requests();
+        loop_state.admitter.start(requests, objects);
         if !failures.is_empty() {
             self.events.record(failures);
         }

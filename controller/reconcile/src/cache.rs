@@ -13,9 +13,11 @@
 //! Invariant (`tests/reconcile/incremental.rs`): an incrementally updated cache equals a new one, and if nothing is due, a full reconcile
 //! produces no step. A caller that has missed a change therefore rebuilds the cache.
 
+mod admission_attempts;
 pub(crate) mod affinity_index;
 mod batch;
 mod finished_pods;
+pub(crate) mod object_admission;
 pub(crate) mod pod_admission;
 pub(crate) mod pod_classes;
 mod preempt;
@@ -40,6 +42,7 @@ use state::record::Record;
 
 use self::batch::{BatchBuilder, Origin};
 use self::finished_pods::FinishedPods;
+use self::object_admission::ObjectAdmission;
 use self::pod_admission::PodAdmission;
 use self::pod_classes::{FixedHasher, PodClasses};
 use self::queue::WorkQueue;
@@ -94,6 +97,7 @@ pub struct Reconciler {
     /// Workloads that lack pods because a quota is exhausted.
     quota_blocked: BTreeSet<ObjectKey>,
     pod_admission: PodAdmission,
+    object_admission: ObjectAdmission,
     gateways: GatewayCache,
     replacement: ReplacementMode,
     triggers: Triggers,
@@ -282,6 +286,7 @@ impl Reconciler {
         }
         // A postponed object has not had its retry yet, so it is not marked as attempted.
         let reconciled = due.iter().filter(|key| !postponed.contains(key));
+        self.hold_back_objects(state, &mut steps, reconciled.clone());
         self.hold_back_pods(state, &mut steps, &reviewed, reconciled.clone());
         for key in reconciled.chain(steps.iter().map(|(key, _)| *key)) {
             self.rejected.mark_attempted(key);

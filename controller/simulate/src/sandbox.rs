@@ -8,7 +8,7 @@ use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Command, Operation, PodStatusUpdate, Refused, StatusBatch, Transaction};
 use proto::v1::{Condition, Node, PodStatus};
-use reconcile::{Lease, NodeLiveness, PodAdmissionOutcome, Reconciler};
+use reconcile::{Lease, NodeLiveness, ObjectAdmissionOutcome, PodAdmissionOutcome, Reconciler};
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::kinds::nodes::is_lost;
@@ -179,6 +179,15 @@ impl<'a> Sandbox<'a> {
             let results = vec![Ok(None); request.pods.len()];
             let outcome = PodAdmissionOutcome { request, results };
             self.reconciler.record_admission(outcome, self.now);
+        }
+        for request in self.reconciler.take_object_admission_requests() {
+            self.journal.skipped_pod_admission = true;
+            let outcome = ObjectAdmissionOutcome {
+                admitted: request.objects.clone(),
+                request,
+                denial: None,
+            };
+            self.reconciler.record_object_admission(outcome, self.now);
         }
         if batches.is_empty() && self.reconciler.next_due().is_some_and(|due| due <= self.now) {
             self.now += 1; // the leader's pause after an iteration without steps

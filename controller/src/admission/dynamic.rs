@@ -2,6 +2,7 @@
 //!
 //! [`Dispatcher`] runs the mutating and the validating phase for one object. `apply` puts them around the built-in admission of an apply,
 //! `transaction` around the other writing calls, `subresource` around calls that store nothing, and `pods` around the pods of workloads.
+//! `objects` does the same for their claims and Jobs.
 //!
 //! The webhooks and policies come from the state before the request. So a request that installs a webhook is not sent to that webhook.
 
@@ -9,6 +10,7 @@ pub(crate) mod apply;
 pub(crate) mod call;
 mod dispatcher;
 mod notes;
+mod objects;
 pub(crate) mod pods;
 pub(crate) mod subresource;
 mod transaction;

@@ -1,16 +1,21 @@
-//! Sends the pods of workloads to admission webhooks and policies in background tasks, so that the leader's loop never waits for one.
+//! Sends the pods, claims and Jobs of workloads to admission webhooks and policies in background tasks, so that the leader's loop never
+//! waits for one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 use futures_util::future::join_all;
+use model::Kind;
 use proto::state::v1::{CreatePods, NewPod};
-use proto::v1::PodTemplateSpec;
-use reconcile::{PodAdmissionOutcome, PodAdmissionRequest};
-use tokio::sync::Semaphore;
+use proto::v1::{Object, PodTemplateSpec};
+use reconcile::{
+    ObjectAdmissionOutcome, ObjectAdmissionRequest, PodAdmissionOutcome, PodAdmissionRequest, Reconciler,
+};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::admission::dynamic::Dispatcher;
+use crate::clock;
 use crate::raft::Node;
 
 /// Maximum number of pods of one namespace in admission. A slow webhook can hold only the permits of the namespaces that it selects.
@@ -22,10 +27,25 @@ const PODS_MAX: usize = 1024;
 pub(super) struct PodAdmitter {
     node: Node,
     dispatcher: Dispatcher,
-    tasks: JoinSet<PodAdmissionOutcome>,
+    tasks: JoinSet<Outcome>,
     all_permits: Arc<Semaphore>,
     /// The permits of each namespace with a running task.
     namespace_permits: BTreeMap<String, Weak<Semaphore>>,
+}
+
+/// A finished request.
+pub(super) enum Outcome {
+    Pods(Box<PodAdmissionOutcome>),
+    Objects(Box<ObjectAdmissionOutcome>),
+}
+
+impl Outcome {
+    pub(super) fn record(self, reconciler: &mut Reconciler) {
+        match self {
+            Self::Pods(outcome) => reconciler.record_admission(*outcome, clock::now_ms()),
+            Self::Objects(outcome) => reconciler.record_object_admission(*outcome, clock::now_ms()),
+        }
+    }
 }
 
 impl PodAdmitter {
@@ -39,33 +59,38 @@ impl PodAdmitter {
         }
     }
 
-    /// Starts one task for each request. The reconciler has at most one request for each workload at a time.
-    pub(super) fn start(&mut self, requests: Vec<PodAdmissionRequest>) {
-        if requests.is_empty() {
+    /// Starts one task for each request. The reconciler has at most one request of each type for a workload at a time.
+    pub(super) fn start(&mut self, pods: Vec<PodAdmissionRequest>, objects: Vec<ObjectAdmissionRequest>) {
+        if pods.is_empty() && objects.is_empty() {
             return;
         }
         self.namespace_permits
             .retain(|_, permits| permits.strong_count() > 0);
-        for request in requests {
-            let known = self
-                .namespace_permits
-                .entry(request.namespace().to_owned())
-                .or_default();
-            let own = known
-                .upgrade()
-                .unwrap_or_else(|| Arc::new(Semaphore::new(NAMESPACE_PODS_MAX)));
-            *known = Arc::downgrade(&own);
-            let task = Task {
-                node: self.node.clone(),
-                dispatcher: self.dispatcher.clone(),
-                permits: [own, self.all_permits.clone()],
-            };
+        for request in pods {
+            let task = self.new_task(request.namespace());
             self.tasks.spawn(task.run(request));
+        }
+        for request in objects {
+            let task = self.new_task(request.owner.namespace());
+            self.tasks.spawn(task.run_for_objects(request));
+        }
+    }
+
+    fn new_task(&mut self, namespace: &str) -> Task {
+        let known = self.namespace_permits.entry(namespace.to_owned()).or_default();
+        let own = known
+            .upgrade()
+            .unwrap_or_else(|| Arc::new(Semaphore::new(NAMESPACE_PODS_MAX)));
+        *known = Arc::downgrade(&own);
+        Task {
+            node: self.node.clone(),
+            dispatcher: self.dispatcher.clone(),
+            permits: [own, self.all_permits.clone()],
         }
     }
 
     /// Waits for the next finished request. It is safe to cancel.
-    pub(super) async fn next_outcome(&mut self) -> PodAdmissionOutcome {
+    pub(super) async fn next_outcome(&mut self) -> Outcome {
         while let Some(joined) = self.tasks.join_next().await {
             if let Some(outcome) = log_failure(joined) {
                 return outcome;
@@ -74,7 +99,7 @@ impl PodAdmitter {
         std::future::pending().await
     }
 
-    pub(super) fn try_next_outcome(&mut self) -> Option<PodAdmissionOutcome> {
+    pub(super) fn try_next_outcome(&mut self) -> Option<Outcome> {
         log_failure(self.tasks.try_join_next()?)
     }
 }
@@ -87,19 +112,49 @@ struct Task {
 }
 
 impl Task {
-    async fn run(self, request: PodAdmissionRequest) -> PodAdmissionOutcome {
+    async fn run(self, request: PodAdmissionRequest) -> Outcome {
         let mut admissions = Vec::with_capacity(request.pods.len());
         for pod in &request.pods {
             admissions.push(self.admit(&request.operation, pod));
         }
         let results = join_all(admissions).await;
-        PodAdmissionOutcome { request, results }
+        Outcome::Pods(Box::new(PodAdmissionOutcome { request, results }))
+    }
+
+    /// Stops at the first denial, so a denied template costs one review per attempt.
+    async fn run_for_objects(self, request: ObjectAdmissionRequest) -> Outcome {
+        let (mut admitted, mut denial) = (Vec::new(), None);
+        for object in &request.objects {
+            match self.admit_object(request.owner.kind, object).await {
+                Ok(object) => admitted.push(object),
+                Err(message) => {
+                    denial = Some(message);
+                    break;
+                }
+            }
+        }
+        Outcome::Objects(Box::new(ObjectAdmissionOutcome {
+            request,
+            admitted,
+            denial,
+        }))
+    }
+
+    async fn acquire(&self) -> Result<[SemaphorePermit<'_>; 2], String> {
+        let [own, shared] = &self.permits;
+        let own = own.acquire().await.map_err(|cause| cause.to_string())?;
+        Ok([own, shared.acquire().await.map_err(|cause| cause.to_string())?])
+    }
+
+    async fn admit_object(&self, owner: Kind, object: &Object) -> Result<Object, String> {
+        let _permits = self.acquire().await?;
+        let state = self.node.local_state();
+        let admitted = Box::pin(self.dispatcher.admit_workload_object(&state, owner, object)).await;
+        admitted.map_err(|denial| denial.message)
     }
 
     async fn admit(&self, operation: &CreatePods, pod: &NewPod) -> Result<Option<PodTemplateSpec>, String> {
-        let [own, shared] = &self.permits;
-        let _own = own.acquire().await.map_err(|cause| cause.to_string())?;
-        let _shared = shared.acquire().await.map_err(|cause| cause.to_string())?;
+        let _permits = self.acquire().await?;
         let state = self.node.local_state();
         // Boxed, so that a pod that waits for its permits takes little memory.
         let admitted = Box::pin(self.dispatcher.admit_workload_pod(&state, operation, pod)).await;
@@ -108,7 +163,7 @@ impl Task {
 }
 
 /// A task fails only by a panic. The reconciler repeats a request that gets no outcome.
-fn log_failure(joined: Result<PodAdmissionOutcome, JoinError>) -> Option<PodAdmissionOutcome> {
+fn log_failure(joined: Result<Outcome, JoinError>) -> Option<Outcome> {
     joined
         .inspect_err(|cause| tracing::error!(%cause, "the admission of a workload's pods failed"))
         .ok()

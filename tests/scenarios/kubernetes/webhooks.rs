@@ -4,6 +4,7 @@ mod calls;
 mod faults;
 mod pods;
 mod requests;
+mod templates;
 mod tokens;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -30,7 +31,10 @@ fn no_call_bypasses_a_webhook() {
 
 #[test]
 fn pods_of_workloads_pass_webhooks() {
-    run_checks("pods_of_workloads_pass_webhooks", pods::CHECKS);
+    run_checks(
+        "pods_of_workloads_pass_webhooks",
+        &[pods::CHECKS, templates::CHECKS].concat(),
+    );
 }
 
 /// The cluster and the namespace of one check.

@@ -14,19 +14,12 @@ use state::event::EventSubject;
 use state::key::ObjectKey;
 
 use super::Reconciler;
+use super::admission_attempts::{Attempts, BACKOFF_MS_MAX};
 use crate::controllers::{ReconcileContext, ReconcileResult, Step};
 
 /// Maximum number of pods in one request. As in Kubernetes' slow start, the first has one pod and each success doubles the number, so a
 /// workload that is denied costs few calls.
 const REQUEST_PODS_MAX: usize = 128;
-/// The backoff after a first failure. It doubles with each further one.
-const BACKOFF_MS: i64 = 250;
-/// Longest backoff. No event announces that a webhook has recovered, so this is also the longest delay after a fix.
-const BACKOFF_MS_MAX: i64 = 10_000;
-/// A request without an outcome is repeated after this time.
-const REQUEST_MS_MAX: i64 = 600_000;
-/// Maximum length of a failure in a condition and an event.
-const FAILURE_BYTES_MAX: usize = 1 << 10;
 
 /// Pods of one workload that need admission.
 #[derive(Clone, Debug)]
@@ -63,62 +56,21 @@ pub(crate) struct PodAdmission {
     /// Requests that the leader has not taken yet.
     requests: Vec<PodAdmissionRequest>,
     /// FailedCreate events that the leader has not taken yet.
-    events: Vec<Event>,
+    pub(super) events: Vec<Event>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Workload {
-    uid: String,
-    /// The start time of the running request.
-    running_since: Option<i64>,
+    attempts: Attempts,
     /// The template that `admitted` was derived from.
     source: PodTemplateSpec,
     /// Pods that were admitted and not created yet.
     admitted: Vec<(NewPod, Option<PodTemplateSpec>)>,
-    /// The number of consecutive requests whose pods were all created.
-    successes: u32,
-    /// The number of consecutive failures.
-    failures: u32,
-    /// The latest failure. It stays until a request succeeds, so that the workload's condition does not flap.
-    failure: Option<String>,
-    /// No request starts before this time.
-    not_before: i64,
     /// The last reconcile proposed pods.
     has_proposed: bool,
 }
 
 impl Workload {
-    fn is_running(&self, now: i64) -> bool {
-        self.running_since
-            .is_some_and(|since| since.abs_diff(now) < REQUEST_MS_MAX.unsigned_abs())
-    }
-
-    /// A time beyond the longest backoff means that the clock was set back.
-    fn is_backing_off(&self, now: i64) -> bool {
-        (1..=BACKOFF_MS_MAX).contains(&self.not_before.saturating_sub(now))
-    }
-
-    fn back_off(&mut self, now: i64) {
-        let pause = BACKOFF_MS.saturating_mul(1 << self.failures.min(16));
-        self.not_before = now.saturating_add(pause.min(BACKOFF_MS_MAX));
-        self.failures = self.failures.saturating_add(1);
-        self.successes = 0;
-    }
-
-    fn fail(&mut self, key: &ObjectKey, mut message: String, now: i64) -> Event {
-        message.truncate(message.floor_char_boundary(FAILURE_BYTES_MAX));
-        self.back_off(now);
-        let subject = EventSubject {
-            key,
-            uid: &self.uid,
-            version: "",
-            now,
-        };
-        let event = subject.warning("FailedCreate", format!("Error creating: {message}"));
-        self.failure = Some(message);
-        event.into()
-    }
-
     /// Takes the admitted pods that the operation wants, grouped by their template. The pods without a result stay in the operation.
     fn take_admitted(&mut self, create: &mut CreatePods) -> Vec<(Option<PodTemplateSpec>, Vec<NewPod>)> {
         let mut groups: Vec<(Option<PodTemplateSpec>, Vec<NewPod>)> = Vec::new();
@@ -158,16 +110,16 @@ impl PodAdmission {
         result.needs_admission = true;
         let uid = view.state.records().get(owner).map(|record| record.uid());
         let known = self.workloads.get(owner);
-        let Some(workload) = known.filter(|workload| Some(workload.uid.as_str()) == uid) else {
+        let Some(workload) = known.filter(|workload| Some(workload.attempts.uid.as_str()) == uid) else {
             return Some((missing, None));
         };
-        let is_waiting = workload.is_running(view.now) || workload.is_backing_off(view.now);
+        let is_waiting = workload.attempts.is_running(view.now) || workload.attempts.is_backing_off(view.now);
         let allowed = if is_waiting && workload.admitted.is_empty() {
             0
         } else {
             missing
         };
-        Some((allowed, workload.failure.clone()))
+        Some((allowed, workload.attempts.failure.clone()))
     }
 
     /// Replaces a step that creates pods with one step for each group of admitted pods, and requests the admission of further pods.
@@ -184,9 +136,9 @@ impl PodAdmission {
             return Vec::new();
         };
         let workload = self.workloads.entry(key.clone()).or_default();
-        if workload.uid != create.uid {
+        if workload.attempts.uid != create.uid {
             *workload = Workload {
-                uid: create.uid.clone(),
+                attempts: Attempts::new(&create.uid),
                 ..Workload::default()
             };
         }
@@ -212,14 +164,15 @@ impl PodAdmission {
         }
         workload.has_proposed |= !steps.is_empty();
         if let Some(error) = error {
-            self.events.push(workload.fail(key, error, now));
-        } else if !steps.is_empty() && !workload.is_backing_off(now) {
-            (workload.failure, workload.failures) = (None, 0);
-            workload.successes = workload.successes.saturating_add(1);
+            self.events.push(workload.attempts.fail(key, error, now));
+        } else if !steps.is_empty() && !workload.attempts.is_backing_off(now) {
+            (workload.attempts.failure, workload.attempts.failures) = (None, 0);
+            workload.attempts.successes = workload.attempts.successes.saturating_add(1);
         }
-        if !waiting.is_empty() && !workload.is_running(now) && !workload.is_backing_off(now) {
-            workload.running_since = Some(now);
-            let count = REQUEST_PODS_MAX.min(1 << workload.successes.min(16));
+        if !waiting.is_empty() && !workload.attempts.is_running(now) && !workload.attempts.is_backing_off(now)
+        {
+            workload.attempts.running_since = Some(now);
+            let count = REQUEST_PODS_MAX.min(1 << workload.attempts.successes.min(16));
             self.requests.push(PodAdmissionRequest {
                 operation: create,
                 pods: waiting.into_iter().take(count).collect(),
@@ -246,7 +199,7 @@ fn allowed_pods(
 }
 
 /// Returns a step like `planned` for some of its pods.
-fn creation_step(key: &ObjectKey, operation: CreatePods, planned: &Step, now: i64) -> Step {
+pub(super) fn creation_step(key: &ObjectKey, operation: CreatePods, planned: &Step, now: i64) -> Step {
     let subject = EventSubject {
         key,
         uid: &operation.uid,
@@ -277,10 +230,10 @@ impl Reconciler {
     pub fn record_admission(&mut self, outcome: PodAdmissionOutcome, now: i64) {
         let PodAdmissionOutcome { request, results } = outcome;
         let known = self.pod_admission.workloads.get_mut(&request.owner);
-        let Some(workload) = known.filter(|workload| workload.uid == request.operation.uid) else {
+        let Some(workload) = known.filter(|workload| workload.attempts.uid == request.operation.uid) else {
             return; // the workload was deleted, or the reconciler was rebuilt
         };
-        (workload.running_since, workload.source) = (None, request.source);
+        (workload.attempts.running_since, workload.source) = (None, request.source);
         workload.admitted.clear();
         let mut error = None;
         for (pod, result) in request.pods.into_iter().zip(results) {
@@ -292,7 +245,7 @@ impl Reconciler {
         if let Some(error) = error {
             self.pod_admission
                 .events
-                .push(workload.fail(&request.owner, error, now));
+                .push(workload.attempts.fail(&request.owner, error, now));
         }
         self.triggers.keys.insert(request.owner);
     }
@@ -315,7 +268,7 @@ impl Reconciler {
                 && std::mem::take(&mut workload.has_proposed)
                 && self.rejected.contains(key)
             {
-                workload.back_off(now);
+                workload.attempts.back_off(now);
             }
         }
         let earlier_events = admission.events.len();
@@ -334,13 +287,13 @@ impl Reconciler {
                 continue;
             };
             workload.admitted.clear();
-            if !reviewed.contains(key) && !workload.is_running(now) {
+            if !reviewed.contains(key) && !workload.attempts.is_running(now) {
                 admission.workloads.remove(key);
-            } else if has_new_failure && workload.failure.is_some() {
+            } else if has_new_failure && workload.attempts.failure.is_some() {
                 self.queue.add(key.clone(), now); // writes the condition
-            } else if workload.is_backing_off(now) {
-                self.queue.add(key.clone(), workload.not_before);
-            } else if workload.is_running(now) {
+            } else if workload.attempts.is_backing_off(now) {
+                self.queue.add(key.clone(), workload.attempts.not_before);
+            } else if workload.attempts.is_running(now) {
                 // The timer also keeps the leader's full reconcile from mistaking the missing pods for a missed change.
                 self.queue.add(key.clone(), now.saturating_add(BACKOFF_MS_MAX));
             }

@@ -6,7 +6,9 @@ use model::Kind;
 use model::object::{self, from};
 use proto::state::v1::Command;
 use proto::v1::{Object, PodTemplateSpec};
-use reconcile::{PodAdmissionOutcome, PodAdmissionRequest, Reconciler};
+use reconcile::{
+    ObjectAdmissionOutcome, ObjectAdmissionRequest, PodAdmissionOutcome, PodAdmissionRequest, Reconciler,
+};
 use state::{SCHEMA_LEVEL, State, invariant};
 
 use crate::support::*;
@@ -23,10 +25,14 @@ struct Leader {
 impl Leader {
     /// Starts with a webhook for the pods with the label `app: web`, and with the workload.
     fn new(workload: Object) -> Self {
+        Self::with_webhook_for("pods", workload)
+    }
+
+    fn with_webhook_for(resource: &str, workload: Object) -> Self {
         let text = "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: w, uid: w}, \
             webhooks: [{name: w.example.com, clientConfig: {url: 'https://w.invalid'}, sideEffects: None, admissionReviewVersions: [v1], \
-            objectSelector: {matchLabels: {app: web}}, rules: [{operations: [CREATE], apiGroups: [''], apiVersions: [v1], resources: [pods]}]}]}";
-        let webhook = testkit_state::parse_all(text).remove(0);
+            objectSelector: {matchLabels: {app: web}}, rules: [{operations: [CREATE], apiGroups: ['*'], apiVersions: [v1], resources: [NAME]}]}]}";
+        let webhook = testkit_state::parse_all(&text.replace("NAME", resource)).remove(0);
         let mut state = cluster();
         raise_level(&mut state, SCHEMA_LEVEL);
         run(&mut state, 1, vec![put(webhook), put(workload)]);
@@ -63,6 +69,31 @@ impl Leader {
         let mut requests = self.settle();
         assert_eq!(requests.len(), 1);
         requests.remove(0)
+    }
+
+    fn next_object_request(&mut self) -> Option<ObjectAdmissionRequest> {
+        self.settle();
+        self.reconciler.take_object_admission_requests().pop()
+    }
+
+    /// Denies the objects of a request, or admits them with an added annotation.
+    fn review_objects(&mut self, request: ObjectAdmissionRequest, denial: Option<String>) {
+        let mut admitted = if denial.is_some() {
+            Vec::new()
+        } else {
+            request.objects.clone()
+        };
+        for meta in admitted.iter_mut().map(object::meta_mut) {
+            meta.annotations.insert("seen".to_owned(), "yes".to_owned());
+        }
+        self.reconciler.record_object_admission(
+            ObjectAdmissionOutcome {
+                request,
+                admitted,
+                denial,
+            },
+            self.now,
+        );
     }
 
     /// Admits the pods of a request with an added annotation.
@@ -149,4 +180,54 @@ fn denied_workload_backs_off_and_reports_the_denial() {
         (condition.reason.as_str(), condition.message.as_str()),
         ("FailedCreate", "no")
     );
+}
+
+fn set_with_claims(replicas: i32, size: &str) -> Object {
+    let text = format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: data}}, \
+         spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: {size}}}}}}}}}"
+    );
+    let mut set = stateful_set("db", replicas, "db:1");
+    let spec = set.spec.as_mut().unwrap();
+    spec.pod_management_policy = "Parallel".to_owned();
+    spec.volume_claim_templates = vec![object::into(testkit_state::parse_all(&text).remove(0)).unwrap()];
+    from(set)
+}
+
+#[test]
+fn claims_and_their_pods_wait_for_admission() {
+    let counts =
+        |leader: &Leader| [Kind::PersistentVolumeClaim, Kind::Pod].map(|kind| leader.state.count(kind));
+    let mut unselected = Leader::new(set_with_claims(20, "1Mi"));
+    assert!(unselected.next_object_request().is_none());
+    assert_eq!(counts(&unselected), [20, 20]);
+
+    let mut leader = Leader::with_webhook_for("persistentvolumeclaims", set_with_claims(20, "1Mi"));
+    let request = leader.next_object_request().unwrap();
+    assert!(leader.next_object_request().is_none(), "one request at a time");
+    leader.review_objects(request, Some("too large".to_owned()));
+    assert!(
+        leader.next_object_request().is_none(),
+        "a denial starts a backoff"
+    );
+    assert_eq!(counts(&leader), [0, 0]);
+    leader.now += 1000;
+    let mut sizes = Vec::new();
+    while let Some(request) = leader.next_object_request() {
+        sizes.push(request.objects.len());
+        leader.review_objects(request, None);
+    }
+    assert_eq!((sizes, counts(&leader)), (vec![16, 4], [20, 20]));
+    let mut claims = leader.state.list(Kind::PersistentVolumeClaim, None, None);
+    assert!(claims.all(|claim| object::meta(&claim).annotations.contains_key("seen")));
+}
+
+#[test]
+fn review_of_a_claim_does_not_apply_to_a_changed_template() {
+    let mut leader = Leader::with_webhook_for("persistentvolumeclaims", set_with_claims(1, "1Mi"));
+    let request = leader.next_object_request().unwrap();
+    leader.apply(&transaction(2, vec![put(set_with_claims(1, "1Ti"))]));
+    leader.review_objects(request, None);
+    assert!(leader.next_object_request().is_some());
+    assert_eq!(leader.state.count(Kind::PersistentVolumeClaim), 0);
 }

@@ -25,7 +25,11 @@ impl Dispatcher {
         create: &CreatePods,
         new: &NewPod,
     ) -> Result<Option<PodTemplateSpec>, Denial> {
-        let (user, notes) = (controller_user(create), Notes::default());
+        let owner = create
+            .owner
+            .as_ref()
+            .and_then(|owner| Kind::from_name(&owner.kind));
+        let (user, notes) = (controller_user(owner), Notes::default());
         let origin = Origin {
             user: &user,
             notes: &notes,
@@ -83,8 +87,8 @@ impl Dispatcher {
     }
 }
 
-/// Defaults a mutated pod, and rejects the errors that the mutation introduced.
-fn validate_mutated(submitted: &Object, mut mutated: Object) -> Result<Object, String> {
+/// Defaults a mutated object, and rejects the errors that the mutation introduced.
+pub(super) fn validate_mutated(submitted: &Object, mut mutated: Object) -> Result<Object, String> {
     client_view::apply_defaults(&mut mutated);
     let spec = object::of::<proto::v1::Pod>(&mutated).and_then(|pod| pod.spec.as_ref());
     if spec.is_some_and(|spec| !spec.ephemeral_containers.is_empty()) {
@@ -101,13 +105,10 @@ fn object_prefix(create: &CreatePods) -> String {
     format!("{}-", create.owner.as_ref().map_or("", |owner| &owner.name))
 }
 
-/// Returns the user as which Kubernetes creates the pods of this kind of owner. Policies exempt these users by name.
-fn controller_user(create: &CreatePods) -> RbacUser {
-    let account = match create
-        .owner
-        .as_ref()
-        .and_then(|owner| Kind::from_name(&owner.kind))
-    {
+/// Returns the user as which Kubernetes creates the objects of this kind of owner. Policies exempt these users by name.
+pub(super) fn controller_user(owner: Option<Kind>) -> RbacUser {
+    let account = match owner {
+        Some(Kind::CronJob) => "cronjob-controller",
         Some(Kind::StatefulSet) => "statefulset-controller",
         Some(Kind::DaemonSet) => "daemon-set-controller",
         Some(Kind::Job) => "job-controller",

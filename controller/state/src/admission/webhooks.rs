@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use model::Kind;
-use model::admission::Attributes;
 use model::admission::matching::matches_labels;
+use model::admission::object_type::ObjectType;
 use model::admission::review::Phase;
 use model::admission::webhook::Webhook;
-use proto::v1::{MutatingWebhookConfiguration, PodSpec, ValidatingWebhookConfiguration};
+use model::admission::{Attributes, Operation};
+use model::{Kind, object};
+use proto::v1::{MutatingWebhookConfiguration, Object, PodSpec, ValidatingWebhookConfiguration};
 
 use crate::store::State;
 
@@ -70,6 +71,15 @@ impl State {
         !request.is_exempt()
             && (self.candidate_webhooks(request).next().is_some()
                 || self.admission_policies().may_match(request))
+    }
+
+    /// Returns the request that creates or updates an object of a built-in kind, without its user and its JSON.
+    pub fn write_attributes(&self, written: &Object) -> Attributes {
+        let operation = match self.contains(&object::key(written)) {
+            true => Operation::Update,
+            false => Operation::Create,
+        };
+        ObjectType::BuiltIn(object::kind(written)).attributes(operation, object::meta(written))
     }
 
     /// Applies the built-in mutations that Kubernetes runs before the webhooks of a new pod. Creating the pod applies them again.
