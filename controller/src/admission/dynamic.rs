@@ -9,6 +9,8 @@
 pub(crate) mod apply;
 pub(crate) mod call;
 mod dispatcher;
+mod implied;
+mod new_pod;
 mod notes;
 mod objects;
 pub(crate) mod pods;

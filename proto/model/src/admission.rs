@@ -139,6 +139,14 @@ impl GroupVersionKind {
 }
 
 impl Attributes {
+    /// Whether the request creates a pod.
+    pub fn creates_pod(&self) -> bool {
+        self.operation == Operation::Create
+            && self.resource.group.is_empty()
+            && self.resource.resource == "pods"
+            && self.subresource.is_empty()
+    }
+
     /// Whether the request is for a Namespace or one of its subresources.
     pub fn is_for_namespace(&self) -> bool {
         self.resource.group.is_empty() && self.resource.resource == "namespaces"

@@ -231,3 +231,16 @@ fn review_of_a_claim_does_not_apply_to_a_changed_template() {
     assert!(leader.next_object_request().is_some());
     assert_eq!(leader.state.count(Kind::PersistentVolumeClaim), 0);
 }
+
+#[test]
+fn job_of_a_cron_job_waits_for_admission() {
+    let text = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: tick, uid: tick}, spec: {schedule: '* * * * *', \
+        jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}}}}}";
+    let mut leader = Leader::with_webhook_for("jobs", testkit_state::parse_all(text).remove(0));
+    let request = leader.next_object_request().unwrap();
+    assert_eq!(leader.state.count(Kind::Job), 0);
+    leader.review_objects(request, None);
+    assert!(leader.next_object_request().is_none());
+    let job = leader.state.list(Kind::Job, None, None).next().unwrap();
+    assert!(object::meta(&job).annotations.contains_key("seen"));
+}

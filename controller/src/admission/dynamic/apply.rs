@@ -48,6 +48,9 @@ fn may_review_item(state: &State, item: &ApplyItem, item_count: usize) -> bool {
         return false; // admission rejects the item
     };
     let mut request = object_type.attributes(Operation::Create, object::meta(object));
+    if may_review_claims(state, &request, object) {
+        return true;
+    }
     let own = ApplyMode::parse(&item.mode).map_or("", subresource);
     [own]
         .into_iter()
@@ -61,6 +64,10 @@ fn may_review_item(state: &State, item: &ApplyItem, item_count: usize) -> bool {
                     state.may_review(&request)
                 })
         })
+}
+
+fn may_review_claims(state: &State, request: &Attributes, object: &Object) -> bool {
+    matches!(&object.object, Some(Any::Pod(pod)) if state.may_review_ephemeral_claims(&request.namespace, pod.spec.as_ref()))
 }
 
 /// An item that a webhook or policy may apply to.
@@ -271,7 +278,7 @@ fn describe(state: &State, mut one: PreparedItem, is_scale: bool) -> Option<Subj
     };
     let mut request = object_type.attributes(operation, object::meta(&one.object));
     subresource(one.mode).clone_into(&mut request.subresource);
-    if !is_scale && !state.may_review(&request) {
+    if !is_scale && !state.may_review(&request) && !may_review_claims(state, &request, &one.object) {
         return None;
     }
     let part = match request.subresource.as_str() {

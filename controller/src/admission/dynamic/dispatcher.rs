@@ -62,8 +62,29 @@ impl Dispatcher {
         }
     }
 
-    /// Runs the mutating policies and webhooks one after another. Returns whether they changed `request.object`.
+    /// Runs the mutating phase. Returns whether it changed `request.object`.
     pub(super) async fn mutate(
+        &self,
+        scope: Scope<'_>,
+        request: &mut Attributes,
+        schema: Schema<'_>,
+    ) -> Result<bool, Denial> {
+        match request.creates_pod() {
+            true => Box::pin(self.mutate_new_pod(scope, request, schema)).await,
+            false => self.mutate_object(scope, request, schema).await,
+        }
+    }
+
+    /// Runs the validating phase.
+    pub(super) async fn validate(&self, scope: Scope<'_>, request: &Attributes) -> Result<(), Denial> {
+        match request.creates_pod() {
+            true => Box::pin(self.validate_new_pod(scope, request)).await,
+            false => self.validate_object(scope, request).await,
+        }
+    }
+
+    /// Runs the mutating policies and webhooks one after another. Returns whether they changed `request.object`.
+    pub(super) async fn mutate_object(
         &self,
         scope: Scope<'_>,
         request: &mut Attributes,
@@ -109,7 +130,7 @@ impl Dispatcher {
     }
 
     /// Runs the validating policies, and then the validating webhooks in parallel. The first denial in calling order is returned.
-    pub(super) async fn validate(&self, scope: Scope<'_>, request: &Attributes) -> Result<(), Denial> {
+    pub(super) async fn validate_object(&self, scope: Scope<'_>, request: &Attributes) -> Result<(), Denial> {
         if request.is_exempt() {
             return Ok(());
         }

@@ -108,6 +108,7 @@ fn object_prefix(create: &CreatePods) -> String {
 /// Returns the user as which Kubernetes creates the objects of this kind of owner. Policies exempt these users by name.
 pub(super) fn controller_user(owner: Option<Kind>) -> RbacUser {
     let account = match owner {
+        Some(Kind::Pod) => "ephemeral-volume-controller",
         Some(Kind::CronJob) => "cronjob-controller",
         Some(Kind::StatefulSet) => "statefulset-controller",
         Some(Kind::DaemonSet) => "daemon-set-controller",

@@ -8,7 +8,7 @@ use model::admission::review::Phase;
 use model::admission::webhook::Webhook;
 use model::admission::{Attributes, Operation};
 use model::{Kind, object};
-use proto::v1::{MutatingWebhookConfiguration, Object, PodSpec, ValidatingWebhookConfiguration};
+use proto::v1::{MutatingWebhookConfiguration, Object, PodSpec, ValidatingWebhookConfiguration, volume};
 
 use crate::store::State;
 
@@ -71,6 +71,17 @@ impl State {
         !request.is_exempt()
             && (self.candidate_webhooks(request).next().is_some()
                 || self.admission_policies().may_match(request))
+    }
+
+    /// Whether a webhook or policy may apply to the claims of a new pod's ephemeral volumes.
+    pub fn may_review_ephemeral_claims(&self, namespace: &str, spec: Option<&PodSpec>) -> bool {
+        let mut volumes = spec.iter().flat_map(|spec| &spec.volumes);
+        volumes.any(|volume| matches!(volume.source, Some(volume::Source::Ephemeral(_))))
+            && self.may_review(&self.write_attributes(&object::with_key(
+                Kind::PersistentVolumeClaim,
+                namespace,
+                "",
+            )))
     }
 
     /// Returns the request that creates or updates an object of a built-in kind, without its user and its JSON.

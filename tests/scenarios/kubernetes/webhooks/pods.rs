@@ -13,6 +13,7 @@ use super::{Check, MUTATING, Setup, VALIDATING, add, pod, workload};
 
 pub(super) const CHECKS: &[Check] = &[
     ("sidecars", injector_behind_a_service_reaches_every_workload),
+    ("implied", injector_sees_the_token_mount_and_default_tolerations),
     ("denied", denial_is_reported_and_retried),
     ("unrecognized", mutation_cannot_detach_a_pod_or_evade_pod_security),
     ("own-pods", webhook_that_blocks_its_own_pods_is_named),
@@ -269,4 +270,60 @@ fn hanging_webhook_delays_no_other_namespace(setup: &Setup) {
     api.wait_until(&other.apps("deployments/web"), |it| it["status"]["replicas"] == 1);
     assert_eq!(stuck.calls().len(), 16, "the limit of one namespace");
     api.delete(&setup.apps("replicasets")).ok();
+}
+
+fn injector_sees_the_token_mount_and_default_tolerations(setup: &Setup) {
+    const STANDARD: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+    let api = &setup.api;
+    setup.ctl_ok(&["create", "serviceaccount", "app"]);
+    let injector = WebhookServer::on_loopback(|call| {
+        let pod = &call.request()["object"];
+        let mut mount = pod["spec"]["containers"][0]["volumeMounts"][0].clone();
+        if pod["metadata"]["labels"]["app"] == "moved" {
+            mount["mountPath"] = "/elsewhere".into();
+        }
+        let sidecar = json!({ "name": "agent", "image": "hello:1", "command": ["sleep", "3600"], "volumeMounts": [mount] });
+        call.patch(&json!([
+            { "op": "add", "path": "/spec/containers/-", "value": sidecar },
+            { "op": "add", "path": "/spec/tolerations/-", "value": { "key": "spot", "operator": "Exists" } },
+        ]))
+    });
+    let observer = WebhookServer::on_loopback(|call| call.allow());
+    for (collection, server) in [(MUTATING, &injector), (VALIDATING, &observer)] {
+        setup.install(
+            collection,
+            &[setup.webhook("implied", server.url_config("/"), &[], on_creation())],
+        );
+    }
+    let (mut bare, mut set) = (pod("moved"), workload("copied", Some(1)));
+    bare["spec"]["serviceAccountName"] = "app".into();
+    set["spec"]["template"]["spec"]["serviceAccountName"] = "app".into();
+    api.post(&setup.core("pods"), &bare).ok();
+    api.post(&setup.apps("statefulsets"), &set).ok();
+    for (name, directory) in [("moved", "/elsewhere"), ("copied-0", STANDARD)] {
+        let stored = api.wait_until(&setup.core(&format!("pods/{name}")), tests::cluster::is_ready);
+        assert_eq!(
+            stored["spec"]["tolerations"],
+            json!([{ "key": "spot", "operator": "Exists" }])
+        );
+        assert_eq!(
+            stored["spec"]["volumes"].is_null(),
+            directory == STANDARD,
+            "{stored}"
+        );
+        let token = setup.ctl_ok(&[
+            "exec",
+            name,
+            "-c",
+            "agent",
+            "--",
+            "cat",
+            &format!("{directory}/token"),
+        ]);
+        assert_eq!(token.split('.').count(), 3);
+    }
+    let calls = observer.calls();
+    let spec = &calls.last().expect("a review").request()["object"]["spec"];
+    assert_eq!(spec["containers"][0]["volumeMounts"][0]["mountPath"], STANDARD);
+    assert_eq!(spec["tolerations"][2]["key"], "node.kubernetes.io/unreachable");
 }

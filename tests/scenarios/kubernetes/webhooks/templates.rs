@@ -1,4 +1,4 @@
-//! The claims and Jobs that the cluster creates from templates.
+//! The claims that the cluster creates from templates.
 
 use serde_json::{Value, json};
 use tests::rest::PatchType;
@@ -8,7 +8,7 @@ use super::{Check, MUTATING, Setup, VALIDATING, add, pod, workload};
 
 pub(super) const CHECKS: &[Check] = &[
     ("set-claims", claims_of_a_stateful_set_are_reviewed),
-    ("cron-jobs", jobs_of_a_cron_job_are_reviewed),
+    ("ephemeral", claims_of_ephemeral_volumes_are_reviewed),
 ];
 
 fn claim(size: &str) -> Value {
@@ -16,7 +16,7 @@ fn claim(size: &str) -> Value {
 }
 
 /// Installs webhooks that record the user in the annotation `by`, and deny objects that contain `1Gi`.
-fn install(setup: &Setup, resource: &str) -> [WebhookServer; 2] {
+fn install(setup: &Setup) -> [WebhookServer; 2] {
     let stamp = WebhookServer::on_loopback(|call| {
         call.patch(&add(
             "/metadata/annotations",
@@ -33,7 +33,12 @@ fn install(setup: &Setup, resource: &str) -> [WebhookServer; 2] {
     for (collection, server) in [(MUTATING, &stamp), (VALIDATING, &limit)] {
         setup.install(
             collection,
-            &[setup.webhook("template", server.url_config("/"), &[resource], json!({}))],
+            &[setup.webhook(
+                "template",
+                server.url_config("/"),
+                &["persistentvolumeclaims"],
+                json!({}),
+            )],
         );
     }
     [stamp, limit]
@@ -55,7 +60,7 @@ fn wait_for_denial(setup: &Setup, owner: &str) {
 }
 
 fn claims_of_a_stateful_set_are_reviewed(setup: &Setup) {
-    let (api, _servers) = (&setup.api, install(setup, "persistentvolumeclaims"));
+    let (api, _servers) = (&setup.api, install(setup));
     let templates = |size| json!([{ "metadata": { "name": "data" }, "spec": claim(size) }]);
     for (name, size) in [("small", "16Mi"), ("large", "1Gi")] {
         let mut set = workload(name, Some(1));
@@ -86,25 +91,22 @@ fn claims_of_a_stateful_set_are_reviewed(setup: &Setup) {
     assert!(is_expanded_once(&api.get(&small).ok()));
 }
 
-fn jobs_of_a_cron_job_are_reviewed(setup: &Setup) {
-    let (api, _servers) = (&setup.api, install(setup, "jobs"));
-    let batch = format!("/apis/batch/v1/namespaces/{}", setup.namespace);
-    for (name, size) in [("small", "16Mi"), ("large", "1Gi")] {
-        let mut spec = pod(name)["spec"].take();
-        spec["restartPolicy"] = "Never".into();
-        let job =
-            json!({ "metadata": { "labels": { "size": size } }, "spec": { "template": { "spec": spec } } });
-        let spec = json!({ "schedule": "@every 1s", "concurrencyPolicy": "Forbid", "jobTemplate": job });
-        api.post(
-            &format!("{batch}/cronjobs"),
-            &json!({ "metadata": { "name": name }, "spec": spec }),
-        )
-        .ok();
-    }
+fn claims_of_ephemeral_volumes_are_reviewed(setup: &Setup) {
+    let (api, _servers) = (&setup.api, install(setup));
+    let volumes = |size| json!([{ "name": "scratch", "ephemeral": { "volumeClaimTemplate": { "spec": claim(size) } } }]);
+    let mut bare = pod("bare");
+    bare["spec"]["volumes"] = volumes("1Gi");
+    api.post(&setup.core("pods"), &bare).fails(403, "too large");
+    (bare["apiVersion"], bare["kind"]) = ("v1".into(), "Pod".into());
+    api.apply(&setup.core("pods/bare"), "test", &bare)
+        .fails(403, "too large");
+    bare["spec"]["volumes"] = volumes("16Mi");
+    api.post(&setup.core("pods"), &bare).ok();
+    let created = api.get(&setup.core("persistentvolumeclaims/bare-scratch")).ok();
+    assert_written_by(&created, "ephemeral-volume-controller");
+
+    let mut set = workload("large", Some(1));
+    set["spec"]["template"]["spec"]["volumes"] = volumes("1Gi");
+    api.post(&setup.apps("replicasets"), &set).ok();
     wait_for_denial(setup, "large");
-    let jobs = api.wait_until(&format!("{batch}/jobs"), |it| {
-        it["items"][0]["status"]["active"] == 1
-    });
-    assert!(!jobs.to_string().contains("1Gi"), "{jobs}");
-    assert_written_by(&jobs["items"][0], "cronjob-controller");
 }

@@ -51,7 +51,9 @@ impl State {
             let selector = webhook.object_selector;
             selector.is_some_and(uses_controller_labels) || matches_labels(selector, labels)
         });
-        is_selected || self.admission_policies().may_match(&request)
+        is_selected
+            || self.admission_policies().may_match(&request)
+            || self.may_review_ephemeral_claims(namespace, template.spec.as_ref())
     }
 
     /// Returns the template of an operation's pods before admission.
