@@ -23,6 +23,7 @@ use super::lifecycle::evict;
 use super::lifecycle::fence::LeaseForwarder;
 use super::lifecycle::hook::{HookKind, HttpHookTask};
 use super::lifecycle::prepare::PreparedRun;
+use super::lifecycle::refresh::VolumeRefresh;
 use super::lifecycle::refusal::Refusal;
 use super::lifecycle::start_gate::StartGate;
 use super::lifecycle::stop_gate::StopGate;
@@ -146,6 +147,7 @@ pub(super) struct Actor {
     /// Set from the allocation of the slot until the sandbox starts.
     pub(super) early_files: Option<EarlyFiles>,
     pub(super) volumes_ready: bool,
+    pub(super) refresh: VolumeRefresh,
     pub(super) has_files: bool,
     pub(super) last_error: Option<StepError>,
     pub(super) backoff: Backoff,
@@ -200,6 +202,7 @@ impl Actor {
             prepared: None,
             early_files: None,
             volumes_ready: false,
+            refresh: VolumeRefresh::default(),
             has_files: false,
             last_error: None,
             backoff: Backoff::default(),
@@ -361,7 +364,7 @@ impl Actor {
             .as_mut()
             .is_some_and(token::TokenRenewer::take_renewed)
         {
-            self.volumes_ready = false;
+            self.refresh.request();
             self.retry_soon();
         }
         self.process_probe_results();
@@ -562,6 +565,7 @@ impl Actor {
                 None => self.attached,
             },
             volumes: self.volumes_ready,
+            refresh_at: self.refresh.due_at(now_ms),
             files: self.has_files,
             retry_at: self.backoff.waits_until(now_ms),
             container_retry_at: self.container_retry_at,

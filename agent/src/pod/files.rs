@@ -77,6 +77,11 @@ impl Paths {
         self.monitor.join("shm")
     }
 
+    /// An empty file that exists once the volumes are set up for the current sandbox.
+    pub(super) fn setup_marker(&self) -> PathBuf {
+        self.monitor.join("volumes-ready")
+    }
+
     /// The specification that a run was started with.
     pub(super) fn spec(&self, run: &str) -> PathBuf {
         self.monitor.join(format!("{run}.json"))
@@ -201,6 +206,11 @@ pub(super) fn mount_pod_tmpfs(paths: &Paths, owner: &Owner, fresh: bool) -> Resu
         }
     }
     mount_memory("tmpfs", &small, &format!("mode=755,size={TMPFS_BYTES}"), owner)
+}
+
+/// Removes the files that were valid only for the pod's previous sandbox.
+pub(super) fn remove_sandbox_files(paths: &Paths) -> Result<(), FileError> {
+    remove_file(&paths.setup_marker())
 }
 
 /// Chooses a new pod's resolver configuration for the lifetime of its sandbox. Without cluster DNS, `write_etc` chooses it as an

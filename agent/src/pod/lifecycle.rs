@@ -10,6 +10,7 @@ pub(crate) mod fence;
 mod hold;
 pub(crate) mod hook;
 pub(crate) mod prepare;
+pub(crate) mod refresh;
 pub(crate) mod refusal;
 mod runs;
 pub(crate) mod start_gate;

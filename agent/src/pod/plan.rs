@@ -63,8 +63,10 @@ pub(crate) struct ObservedState {
     pub(crate) slot: bool,
     pub(crate) sandbox: Sandbox,
     pub(crate) network: bool,
-    /// The pod's volumes and files are up to date.
+    /// The pod's volumes and files are set up for this sandbox.
     pub(crate) volumes: bool,
+    /// The time at which to refresh the volumes, if their contents are outdated.
+    pub(crate) refresh_at: Option<Millis>,
     /// Files of the pod are, or may be, on the disk.
     pub(crate) files: bool,
     /// The earliest retry after a failed step for the whole pod.
@@ -229,6 +231,8 @@ pub(crate) enum Step {
     AllocateSlot,
     StartSandbox,
     PrepareVolumes,
+    /// Updates volumes that are set up. No other step depends on its success.
+    RefreshVolumes,
     AttachNetwork,
     /// Finds a container's image on the node or pulls it. Here and below, the number is an index into `containers`.
     FetchImage(usize),
@@ -281,6 +285,13 @@ pub(crate) fn plan(wanted: &DesiredState, observed: &ObservedState, now: Millis)
     }
     if let Some(step) = plan_sidecar_restart(wanted, observed, now, &mut wait) {
         return NextAction::Do(step);
+    }
+    if observed.volumes && observed.sandbox == Sandbox::Up && wanted.earliest_stop().is_none() {
+        match observed.refresh_at {
+            Some(at) if at <= now => return NextAction::Do(Step::RefreshVolumes),
+            Some(at) => wait.wake_no_later_than(at),
+            None => {}
+        }
     }
     // The remaining steps concern the whole pod, and back off after a failure.
     if let Some(at) = observed.retry_at.filter(|at| *at > now) {

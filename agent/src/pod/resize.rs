@@ -150,7 +150,7 @@ impl Actor {
         self.record.allotted = Some(desired_sizes);
         self.reapply_allocated_size();
         // Refresh the volumes that expose the size. A container that crashed for lack of resources can restart at once.
-        self.volumes_ready = false;
+        self.refresh.request();
         for container in self.record.containers.values_mut() {
             container.backoff.reset();
         }

@@ -6,3 +6,4 @@ mod extreme_pods;
 mod mounts;
 mod shutdown;
 pub(crate) mod test_image;
+mod volumes;

@@ -158,6 +158,11 @@ impl TokenRenewer {
         }
     }
 
+    /// Returns the tokens without waiting for a controller, or `None` before its first response.
+    pub(super) fn cached_tokens(&self) -> Option<TokenResult> {
+        self.content.borrow().clone()
+    }
+
     /// Returns the current tokens, after a short wait for the first one.
     pub(super) async fn current_tokens(&mut self) -> TokenResult {
         let first = self.content.wait_for(Option::is_some);

@@ -22,9 +22,10 @@ use proto::v1::{
 
 use super::files::{self, FileError, Owner, Paths};
 use super::oci::security::SecurityError;
-use super::oci::selinux;
+use super::oci::{sandbox_spec, selinux};
 use super::token;
 use crate::configs::{Configs, Content};
+use crate::ledger::Slot;
 
 /// A failure to prepare or mount a volume.
 #[derive(Debug, thiserror::Error)]
@@ -117,26 +118,76 @@ pub(super) struct PrepareError {
     source: VolumeError,
 }
 
-impl PodVolumes<'_> {
-    /// Creates or updates every volume. This is idempotent. `account` has the ServiceAccount's tokens. `fresh` means that no container
-    /// runs; only then are the files of claims assigned to the pod's `fsGroup`.
-    pub(super) fn prepare(&self, account: &token::TokenResult, fresh: bool) -> Result<(), PrepareError> {
+impl PrepareError {
+    fn new(volume: &str, source: VolumeError) -> Self {
+        Self {
+            volume: volume.to_owned(),
+            source,
+        }
+    }
+}
+
+impl<'a> PodVolumes<'a> {
+    pub(super) fn new(
+        pod: &'a Pod,
+        spec: &'a PodSpec,
+        configs: &'a Configs,
+        paths: &'a Paths,
+        owner: &'a Owner,
+        slot: &Slot,
+    ) -> Self {
+        Self {
+            pod,
+            spec,
+            namespace: pod.metadata.as_ref().map_or("", |meta| &meta.namespace),
+            configs,
+            paths,
+            owner,
+            has_user_namespace: slot.ids.is_some() && sandbox_spec::has_user_namespace(spec),
+        }
+    }
+
+    /// Sets up every volume. This is idempotent. `account` has the ServiceAccount's tokens. `fresh` means that no container runs; only
+    /// then are the files of claims assigned to the pod's `fsGroup`.
+    ///
+    /// Returns the failures of volumes that are usable with the contents from an earlier sandbox.
+    pub(super) fn prepare(
+        &self,
+        account: &token::TokenResult,
+        fresh: bool,
+    ) -> Result<Vec<PrepareError>, PrepareError> {
+        let mut outdated = Vec::new();
         for volume in &self.spec.volumes {
             if FileOwnership::for_volume(volume) == FileOwnership::Claim && !fresh {
                 continue;
             }
-            self.prepare_one(volume, account).map_err(|source| PrepareError {
-                volume: volume.name.clone(),
-                source,
-            })?;
+            match self.prepare_one(volume, account) {
+                Ok(()) => {}
+                Err(error @ VolumeError::NoKey { .. })
+                    if config::has_content(&self.paths.volume(&volume.name)) =>
+                {
+                    outdated.push(PrepareError::new(&volume.name, error));
+                }
+                Err(error) => return Err(PrepareError::new(&volume.name, error)),
+            }
         }
         if self.shares_memory() {
-            self.mount_shm().map_err(|source| PrepareError {
-                volume: "/dev/shm".to_owned(),
-                source,
-            })?;
+            self.mount_shm()
+                .map_err(|error| PrepareError::new("/dev/shm", error))?;
         }
-        Ok(())
+        Ok(outdated)
+    }
+
+    /// Updates the volumes that depend on API objects, each independently of the others, and returns the failures.
+    pub(super) fn refresh(&self, account: &token::TokenResult) -> Vec<PrepareError> {
+        let failures = self.spec.volumes.iter().filter_map(|volume| {
+            let result = match FileOwnership::for_volume(volume) {
+                FileOwnership::Manifest => self.prepare_one(volume, account),
+                FileOwnership::Node | FileOwnership::Pod | FileOwnership::Claim => Ok(()),
+            };
+            Some(PrepareError::new(&volume.name, result.err()?))
+        });
+        failures.collect()
     }
 
     fn fs_group(&self) -> Option<u32> {

@@ -73,7 +73,8 @@ impl Actor {
             };
             let has_grown = before.as_ref().is_some_and(|before| sizes(before) != sizes(&pod));
             if fields_changed || has_grown || shown(&configs_before) != shown(&self.configs) {
-                self.volumes_ready = false;
+                self.refresh.request();
+                self.refresh.expands_claims |= has_grown;
             }
             self.start_token_renewal(&pod);
             // The pod's properties that the network depends on.

@@ -13,6 +13,7 @@ use proto::v1::volume::Source;
 use runtime::cgroup::Cgroup;
 use runtime::monitor::SPEC_FILE;
 
+use super::refresh;
 use crate::ledger::{Ledger, LedgerError};
 use crate::network::PodNet;
 use crate::network::policy::Identity;
@@ -32,7 +33,7 @@ const LOG_TARGET: &str = "agent::pod::execute";
 
 /// Kubernetes' event reasons.
 pub(crate) const FAILED_SANDBOX: &str = "FailedCreatePodSandBox";
-const FAILED_MOUNT: &str = "FailedMount";
+pub(crate) const FAILED_MOUNT: &str = "FailedMount";
 pub(crate) const FAILED_KILL: &str = "FailedKillPod";
 /// The longest wait for a controller to record a new volume before the wait is reported.
 const VOLUME_RECORD_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,6 +97,10 @@ impl Actor {
             Step::AllocateSlot => self.allocate_slot(then).await,
             Step::StartSandbox => self.start_sandbox().await,
             Step::PrepareVolumes => self.prepare_volumes().await,
+            Step::RefreshVolumes => {
+                self.refresh_volumes().await;
+                Ok(())
+            }
             Step::AttachNetwork => self.attach_network(then).await,
             Step::FetchImage(index) => {
                 self.fetch_image(*index);
@@ -177,7 +182,7 @@ impl Actor {
         }
         let sandbox = sandbox_spec::sandbox(&self.uid, &pod, name.hostname(), &slot, cgroup);
         let sandbox = sandbox.map_err(|error| step_error(FAILED_SANDBOX, failed)(&error))?;
-        let laid = self.create_early_files(&pod);
+        let laid = files::remove_sandbox_files(&self.paths).and_then(|()| self.create_early_files(&pod));
         laid.map_err(|error| step_error(FAILED_SANDBOX, failed)(&error))?;
         let cache = files::seccomp_cache(&self.node.settings);
         let program = &self.node.settings.runtime;
@@ -228,12 +233,7 @@ impl Actor {
                 let claim = format!("{namespace}/{name}");
                 node.volumes.check_fence(&node.ledger, &volume.uid, &wanted)?;
                 node.volumes.publish(&node.ledger, &uid, &claim, volume)?;
-                if let Err(error) = node.volumes.enforce_size(volume) {
-                    let cause = runtime::monitor::error_chain(&error);
-                    as_before.push(format!(
-                        "pvc/{name} was not expanded; the next pod that mounts it retries: {cause}"
-                    ));
-                }
+                as_before.extend(refresh::expand_claim(&node, name, volume));
             }
             Ok::<_, volumes::VolumeError>(as_before)
         });
@@ -241,7 +241,7 @@ impl Actor {
         for message in
             published.map_err(|error| step_error(FAILED_MOUNT, "MountVolume.SetUp failed")(&error))?
         {
-            self.record_event("Warning", "FileSystemResizeFailed", message);
+            self.record_event("Warning", refresh::RESIZE_FAILED, message);
         }
         if volumes::bound_volumes(spec).all(|volume| volume.made || !volume.path.is_empty()) {
             return Ok(true);
@@ -271,6 +271,7 @@ impl Actor {
         Ok(())
     }
 
+    /// Sets up the volumes and the files of /etc, once for each sandbox.
     async fn prepare_volumes(&mut self) -> Result<(), StepError> {
         let pod = self.pod()?;
         if !self.publish_claims(&pod).await? {
@@ -290,7 +291,7 @@ impl Actor {
             .values()
             .all(|container| container.current.is_none());
         let node = Arc::clone(&self.node);
-        let done = blocking(move || -> Result<(), StepError> {
+        let done = blocking(move || -> Result<Vec<String>, StepError> {
             let default = Default::default();
             let pod_spec = pod.spec.as_ref().unwrap_or(&default);
             let owner = container::owner(pod_spec, &slot);
@@ -302,17 +303,8 @@ impl Actor {
             ephemeral_storage::set_pod_quota(&node.quota_support, pod_spec, &paths).map_err(files_failed)?;
             files::mount_pod_tmpfs(&paths, &owner, fresh).map_err(files_failed)?;
             files::write_etc(&paths, &pod, slot.address, &domain, &owner).map_err(files_failed)?;
-            let namespace = pod.metadata.as_ref().map(|meta| meta.namespace.clone());
-            let volumes = PodVolumes {
-                pod: &pod,
-                spec: pod_spec,
-                namespace: &namespace.unwrap_or_default(),
-                configs: &configs,
-                paths: &paths,
-                owner: &owner,
-                has_user_namespace: slot.ids.is_some() && sandbox_spec::has_user_namespace(pod_spec),
-            };
-            volumes.prepare(&account, fresh).map_err(|error| StepError {
+            let volumes = PodVolumes::new(&pod, pod_spec, &configs, &paths, &owner, &slot);
+            let outdated = volumes.prepare(&account, fresh).map_err(|error| StepError {
                 reason: FAILED_MOUNT,
                 message: runtime::monitor::error_chain(&error),
             })?;
@@ -320,10 +312,15 @@ impl Actor {
                 ephemeral_storage::set_volume_quotas(&node.quota_support, pod_spec, &paths)
                     .map_err(files_failed)?;
             }
-            Ok(())
+            let marker = paths.setup_marker();
+            File::create(&marker)
+                .map_err(files::file_error("create", &marker))
+                .map_err(files_failed)?;
+            Ok(refresh::messages(&outdated))
         });
-        done.await??;
+        let failures = done.await??;
         self.volumes_ready = true;
+        self.finish_refresh(failures);
         Ok(())
     }
 

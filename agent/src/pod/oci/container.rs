@@ -168,21 +168,7 @@ impl RunBuilder<'_> {
         let ids = security::resolve_ids(pod_spec, self.container, &image_user, |user| {
             self.image.resolve_user(user)
         })?;
-        let namespace = self
-            .pod
-            .metadata
-            .as_ref()
-            .map(|meta| meta.namespace.clone())
-            .unwrap_or_default();
-        let volumes = PodVolumes {
-            pod: self.pod,
-            spec: pod_spec,
-            namespace: &namespace,
-            configs: self.configs,
-            paths: self.paths,
-            owner: &owner,
-            has_user_namespace: self.slot.ids.is_some() && sandbox_spec::has_user_namespace(pod_spec),
-        };
+        let volumes = PodVolumes::new(self.pod, pod_spec, self.configs, self.paths, &owner, &self.slot);
         let settled = sub_paths::expand_sub_paths(self.container, &sources)?;
         let (volume_mounts, held) = volumes.mounts(&settled)?;
 

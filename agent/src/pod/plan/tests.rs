@@ -25,6 +25,7 @@ pub(super) fn pod(init: usize, main: usize) -> ObservedState {
         sandbox: Sandbox::Absent,
         network: false,
         volumes: false,
+        refresh_at: None,
         files: false,
         retry_at: None,
         container_retry_at: None,
@@ -61,6 +62,7 @@ pub(super) fn apply(observed: &mut ObservedState, step: &Step, now: Millis) {
             }
         }
         Step::PrepareVolumes => observed.volumes = true,
+        Step::RefreshVolumes => observed.refresh_at = None,
         Step::AttachNetwork => {
             assert_eq!(
                 observed.sandbox,
@@ -513,4 +515,17 @@ fn at_most_once_pod_is_prepared_but_waits_for_a_lease() {
     observed.may_start = true;
     let (steps, _) = run_until_idle(&RUN, &mut observed, 0);
     assert_eq!(steps, [Step::Start(0)]);
+}
+
+#[test]
+fn volume_refresh_and_other_steps_back_off_independently() {
+    let mut observed = pod(0, 1);
+    (observed.slot, observed.network, observed.volumes) = (true, true, true);
+    observed.sandbox = Sandbox::Up;
+    observed.containers[0].image = Image::Present;
+    observed.refresh_at = Some(1_000);
+    assert_eq!(plan(&RUN, &observed, 0), NextAction::Do(Step::Start(0)));
+    observed.retry_at = Some(5_000);
+    assert_eq!(plan(&RUN, &observed, 0), NextAction::Wait(Some(1_000)));
+    assert_eq!(plan(&RUN, &observed, 1_000), NextAction::Do(Step::RefreshVolumes));
 }

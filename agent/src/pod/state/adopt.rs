@@ -96,12 +96,16 @@ impl Actor {
             }
             // An earlier version did not set the memory protection.
             set_memory_protection(Arc::clone(&self.node), self.uid.clone(), self.pod.clone()).await;
-            // The volumes are ready if a run was started; an agent may have been killed before that. An older agent kept the files of
-            // /etc elsewhere, so they are created before a container restarts. Volumes with a ConfigMap, a Secret or pod fields may be
-            // outdated and are refreshed.
-            self.volumes_ready = self.paths.etc("hosts").exists()
-                && matches!(&self.monitor, Monitor::Up { state, .. } if !state.containers.is_empty())
-                && !self.has_updatable_volumes();
+            // Older agents write no marker, so a run also proves that the volumes are set up. Some of those agents kept the files of
+            // /etc elsewhere, so the files are created before a container restarts.
+            let has_runs = matches!(&self.monitor, Monitor::Up { state, .. } if !state.containers.is_empty());
+            self.volumes_ready =
+                self.paths.etc("hosts").exists() && (has_runs || self.paths.setup_marker().exists());
+            // The previous agent may have stopped before it applied a change.
+            self.refresh.expands_claims = true;
+            if self.has_updatable_volumes() {
+                self.refresh.request();
+            }
             return self.adopt_runs().map_err(|error| trouble(&error));
         }
         // An agent may have been killed while it started this monitor, which could be about to respond.

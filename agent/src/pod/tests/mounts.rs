@@ -94,10 +94,6 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
             sh("busybox stat -c %a /etc/nginx/conf.d; cat /etc/nginx/conf.d/x").await,
             "777\nx"
         );
-        assert!(
-            sh("cat /etc/hosts").await.contains("\tweb"),
-            "/etc/hosts is rewritten"
-        );
         delete(&sender, handle).await;
         fixture.assert_clean();
     });

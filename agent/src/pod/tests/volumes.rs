@@ -1,0 +1,102 @@
+//! Tests the setup and the refresh of volumes from inside a container. Needs root and the real runtime.
+
+use std::sync::Arc;
+
+use proto::v1::{ConfigMap, Pod, PodStatus};
+use tokio::sync::watch;
+
+use crate::configs::Configs;
+use crate::pod::lifecycle::tests::{
+    TestNode, delete, exec_output, is_ready, pod, run_in_netns, settings_map, wait_for_exec_output,
+    wait_for_status,
+};
+use crate::pod::{DesiredPod, PodHandle};
+
+/// The fields of a container that exits on SIGTERM.
+const CONTAINER: &str = "image: 'hello:1', imagePullPolicy: Never, command: [sh, -c, 'trap exit TERM; : >/tmp/up; sleep 1000 & wait']";
+
+/// Builds a pod from YAML fragments of its spec and of its container `main`.
+fn pod_with(spec: &str, container: &str) -> Pod {
+    let text = format!(
+        "{{apiVersion: v1, kind: Pod, metadata: {{name: web}}, spec: {{terminationGracePeriodSeconds: 0, \
+         containers: [{{name: main, {CONTAINER}, {container}}}], {spec}}}}}"
+    );
+    let mut object = model::read::manifests("pod.yaml", text.as_bytes())
+        .unwrap()
+        .remove(0)
+        .object;
+    model::default::apply_defaults(&mut object);
+    Pod {
+        spec: model::object::into::<Pod>(object).unwrap().spec,
+        ..pod("")
+    }
+}
+
+async fn sh(handle: &PodHandle, script: &str) -> String {
+    exec_output(handle, &["sh", "-c", script]).await
+}
+
+async fn stop_container(handle: &PodHandle) {
+    sh(handle, "until [ -e /tmp/up ]; do sleep 0.01; done; kill 1").await;
+    wait_for_status(handle, "the container's exit", |status| {
+        !is_ready(status) || has_restarted(status)
+    })
+    .await;
+}
+
+fn has_restarted(status: &PodStatus) -> bool {
+    is_ready(status) && status.container_statuses[0].restart_count == 1
+}
+
+fn set_config_maps(sender: &watch::Sender<DesiredPod>, first: ConfigMap, second: ConfigMap) {
+    let maps = [
+        ("default/first".to_owned(), first),
+        ("default/second".to_owned(), second),
+    ];
+    sender.send_modify(|desired| desired.configs = Arc::new(Configs::new(maps.into())));
+}
+
+#[test]
+fn failed_refresh_blocks_nothing_and_repeats_no_setup() {
+    run_in_netns("failed refresh", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let host = tempfile::tempdir().unwrap();
+        let host_file = host.path().join("file");
+        let wanted = pod_with(
+            &format!(
+                "volumes: [{{name: host, hostPath: {{path: {}, type: FileOrCreate}}}}, \
+                 {{name: a, configMap: {{name: first, items: [{{key: colour, path: colour}}]}}}}, \
+                 {{name: b, configMap: {{name: second}}}}]",
+                host_file.display()
+            ),
+            "volumeMounts: [{name: a, mountPath: /a}, {name: b, mountPath: /b}]",
+        );
+        let colours = ["cat", "/a/colour", "/b/colour"];
+        let (sender, handle) = fixture.start(&wanted);
+        set_config_maps(&sender, settings_map("green"), settings_map("green"));
+        wait_for_status(&handle, "ready", is_ready).await;
+        sh(&handle, "echo edited >/etc/resolv.conf").await;
+        std::fs::remove_file(&host_file).unwrap();
+
+        set_config_maps(&sender, ConfigMap::default(), settings_map("red"));
+        wait_for_exec_output(&handle, &colours, "greenred").await;
+
+        // The agent restarts while the container waits for its own restart.
+        stop_container(&handle).await;
+        drop(sender);
+        handle.join().await;
+        let (sender, handle) = fixture.start(&wanted);
+        set_config_maps(&sender, ConfigMap::default(), settings_map("blue"));
+        wait_for_status(&handle, "the restart", has_restarted).await;
+        wait_for_exec_output(&handle, &colours, "greenblue").await;
+        let events = format!("{:?}", fixture.node.events.take(usize::MAX));
+        assert!(events.contains("non-existent key: colour"), "{events}");
+
+        set_config_maps(&sender, settings_map("pink"), settings_map("blue"));
+        wait_for_exec_output(&handle, &colours, "pinkblue").await;
+        assert_eq!(sh(&handle, "cat /etc/resolv.conf").await, "edited");
+        assert!(!host_file.exists());
+        delete(&sender, handle).await;
+        fixture.assert_clean();
+    });
+}
