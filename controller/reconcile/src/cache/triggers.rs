@@ -548,6 +548,9 @@ impl Reconciler {
             return;
         };
         let before = self.nodes.get(&name);
+        if before.is_some_and(|before| !slot.has_same_conditions(before)) {
+            self.pending.topology_changed(); // for `nodeTaintsPolicy: Honor`
+        }
         let is_better = before.is_none_or(|before| slot.may_fit_more_than(before));
         self.pending.node_changed(is_better.then(|| name.clone()));
         self.nodes.insert(name, slot);

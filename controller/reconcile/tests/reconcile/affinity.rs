@@ -314,6 +314,41 @@ fn spread_honors_min_domains_and_node_policies() {
     );
 }
 
+fn spread_by_node(taints_policy: &str) -> String {
+    spread(1, HOST, "DoNotSchedule", "web")
+        .replace("maxSkew", &format!("nodeTaintsPolicy: {taints_policy}, maxSkew"))
+}
+
+#[test]
+fn cordoned_and_lost_nodes_are_no_spread_domains_if_taints_are_honored() {
+    for (policy, cordoned, lost) in [
+        ("Honor", "n1 2, n2 2, n3 2", "n1 3, n2 3"),
+        ("Ignore", "- 3, n1 1, n2 1, n3 1", "- 4, n1 1, n2 1"),
+    ] {
+        let mut leader = two_zone_cluster();
+        leader.cordon("n4", true);
+        leader.deploy_with("web", 6, &spread_by_node(policy));
+        assert_eq!(leader.distribution("web"), cordoned);
+        leader.lost_nodes.insert("n3".to_owned(), leader.now);
+        while leader.run_turn() {}
+        assert_eq!(leader.distribution("web"), lost);
+    }
+}
+
+#[test]
+fn cordoning_the_emptiest_domain_wakes_pending_pods() {
+    let mut leader = two_zone_cluster();
+    let zone = node_affinity("{matchExpressions: [{key: zone, operator: In, values: [a]}]}");
+    let even = spread_by_node("Honor").replace("maxSkew", "nodeAffinityPolicy: Ignore, maxSkew");
+    leader.deploy_with("web", 4, &format!("{even}, {zone}"));
+    assert_eq!(leader.distribution("web"), "- 2, n1 1, n2 1");
+    for node in ["n3", "n4"] {
+        leader.cordon(node, true);
+        while leader.run_turn() {}
+    }
+    assert_eq!(leader.distribution("web"), "n1 2, n2 2");
+}
+
 /// The state of an existing pod with the labels `app: a` and `v: one` on n1.
 #[derive(Clone, Copy, Debug)]
 enum ExistingPod {

@@ -3,8 +3,8 @@
 use model::pod_spec::taint::{NO_EXECUTE, PREFER_NO_SCHEDULE, UNSCHEDULABLE, is_tolerated, system_taint};
 use proto::v1::Taint;
 
-use super::NodeInfo;
 use super::reason::FilterFailure;
+use super::{NodeInfo, node_conditions};
 use crate::record::Template;
 
 /// Returns the first taint that the pod does not tolerate. As in Kubernetes, a pod with `nodeName` ignores taints, except those that would
@@ -16,6 +16,12 @@ pub fn check(node: &NodeInfo, template: &Template) -> Option<FilterFailure> {
         false => taint.effect != PREFER_NO_SCHEDULE,
     };
     first_untolerated(node, template, keeps_away)
+}
+
+/// Whether a node counts for a topology spread constraint with `nodeTaintsPolicy: Honor`. Kubernetes represents a cordon and the node's
+/// conditions as taints ("Taints and Tolerations", Taint Nodes by Condition), so they exclude the node too.
+pub fn counts_for_spread(node: &NodeInfo, template: &Template) -> bool {
+    check(node, template).is_none() && node_conditions::are_tolerated(node, template)
 }
 
 /// Returns the NoExecute taint that evicts a template's pods from a node.

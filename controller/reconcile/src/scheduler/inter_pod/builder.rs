@@ -211,7 +211,7 @@ impl<'a, 'f> RuleBuilder<'a, 'f> {
             let counts = |node: &NodeInfo| {
                 node.has_labels(&keys)
                     && (!one.honors_node_affinity || node.matches_node_selector(template))
-                    && (!one.honors_taints || taint::check(node, template).is_none())
+                    && (!one.honors_taints || taint::counts_for_spread(node, template))
             };
             let selector = one.selector.as_ref();
             let grows = selector.is_some_and(|selector| selector.matches(template.labels()));
