@@ -263,7 +263,7 @@ fn signal(pids: &BTreeSet<i32>, signal: Signal) {
 }
 
 /// Unmounts a directory and all mounts below it, the newest first.
-fn detach_below(directory: &Path) {
+pub fn detach_below(directory: &Path) {
     let mounts = fs::read_to_string("/proc/self/mountinfo").expect("/proc/self/mountinfo");
     let targets = mounts.lines().rev().filter_map(|line| line.split(' ').nth(4));
     for target in targets.filter(|target| Path::new(target).starts_with(directory)) {

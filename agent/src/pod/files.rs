@@ -72,7 +72,7 @@ impl Paths {
         self.runs().join("etc").join(name)
     }
 
-    /// /dev/shm of a pod with several containers.
+    /// The pod's /dev/shm.
     pub(super) fn shm(&self) -> PathBuf {
         self.monitor.join("shm")
     }
@@ -210,7 +210,12 @@ pub(super) fn mount_pod_tmpfs(paths: &Paths, owner: &Owner, fresh: bool) -> Resu
 
 /// Removes the files that were valid only for the pod's previous sandbox.
 pub(super) fn remove_sandbox_files(paths: &Paths) -> Result<(), FileError> {
-    remove_file(&paths.setup_marker())
+    remove_file(&paths.setup_marker())?;
+    let shm = paths.shm();
+    if is_mounted(&shm).map_err(file_error("inspect", &shm))? {
+        unmount_below(&shm)?;
+    }
+    Ok(())
 }
 
 /// Chooses a new pod's resolver configuration for the lifetime of its sandbox. Without cluster DNS, `write_etc` chooses it as an

@@ -171,7 +171,7 @@ impl<'a> PodVolumes<'a> {
                 Err(error) => return Err(PrepareError::new(&volume.name, error)),
             }
         }
-        if self.shares_memory() {
+        if !self.spec.host_ipc {
             self.mount_shm()
                 .map_err(|error| PrepareError::new("/dev/shm", error))?;
         }
@@ -353,11 +353,8 @@ impl<'a> PodVolumes<'a> {
         format!("mode={mode:o},uid={root},gid={gid}{size}")
     }
 
-    /// Whether the containers share one /dev/shm. POSIX shared memory accompanies the IPC namespace, which belongs to the pod.
-    fn shares_memory(&self) -> bool {
-        self.spec.containers.len() > 1 && !self.spec.host_ipc
-    }
-
+    /// Mounts the pod's /dev/shm. POSIX shared memory accompanies the IPC namespace, so all containers and their restarts share it
+    /// (containerd, internal/cri/server/container_create.go, linuxContainerMounts).
     fn mount_shm(&self) -> Result<(), VolumeError> {
         self.mount_tmpfs(&self.paths.shm(), Some(SHM_BYTES), 0o1777, None)
     }
@@ -367,12 +364,13 @@ impl<'a> PodVolumes<'a> {
     pub(super) fn mounts(&self, container: &Container) -> Result<(Vec<Mount>, Vec<OwnedFd>), VolumeError> {
         let mut mounts = Vec::new();
         let mut open_fds = Vec::new();
-        if self.shares_memory() {
-            let options = ["rbind", "rprivate", "nosuid", "nodev", "noexec"];
-            mounts.push(bind("/dev/shm", &self.paths.shm(), &options));
-        } else if self.spec.host_ipc {
-            let options = ["rbind", "rprivate", "nosuid", "nodev", "noexec"];
+        let shm = self.paths.shm();
+        let options = ["rbind", "rprivate", "nosuid", "nodev", "noexec"];
+        if self.spec.host_ipc {
             mounts.push(bind("/dev/shm", Path::new("/dev/shm"), &options));
+        } else if files::is_mounted(&shm).map_err(files::file_error("inspect", &shm))? {
+            // A sandbox that an older agent set up may lack the mount. Its containers keep the runtime's private /dev/shm.
+            mounts.push(bind("/dev/shm", &shm, &options));
         }
         for mount in &container.volume_mounts {
             let volume = self.spec.volumes.iter().find(|volume| volume.name == mount.name);
@@ -519,7 +517,7 @@ fn unresolved_ephemeral(volume: &Volume) -> VolumeError {
     }
 }
 
-/// The size of a pod's /dev/shm, the same as for a single container.
+/// The size of a pod's /dev/shm; containerd's default.
 const SHM_BYTES: i64 = 64 << 20;
 
 /// A bind mount.

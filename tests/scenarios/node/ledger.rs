@@ -134,7 +134,9 @@ fn a_reboot_with_a_damaged_ledger_keeps_empty_dirs_and_restart_counts() {
     cluster.ctl_ok(&["exec", "web", "--", "sh", "-c", "echo kept >/data/file"]);
     cluster.kill_node("node-1");
     let [run, ..] = tests::leaks::directories(&cluster.name);
-    fs::remove_dir_all(Path::new(&run).join("node-1/pods")).expect("the volatile files");
+    let volatile = Path::new(&run).join("node-1/pods");
+    tests::power::detach_below(&volatile);
+    fs::remove_dir_all(volatile).expect("the volatile files");
     truncate(&data_dir(&cluster).join("ledger.redb"));
     cluster.bring_up();
     wait_for("the second run of the container", TIMEOUT, || {

@@ -6,6 +6,7 @@ use proto::v1::{ConfigMap, Pod, PodStatus};
 use tokio::sync::watch;
 
 use crate::configs::Configs;
+use crate::pod::files::{self, Paths};
 use crate::pod::lifecycle::tests::{
     TestNode, delete, exec_output, is_ready, pod, run_in_netns, settings_map, wait_for_exec_output,
     wait_for_status,
@@ -96,6 +97,46 @@ fn failed_refresh_blocks_nothing_and_repeats_no_setup() {
         wait_for_exec_output(&handle, &colours, "pinkblue").await;
         assert_eq!(sh(&handle, "cat /etc/resolv.conf").await, "edited");
         assert!(!host_file.exists());
+        delete(&sender, handle).await;
+        fixture.assert_clean();
+    });
+}
+
+#[test]
+fn shared_memory_belongs_to_the_pod() {
+    run_in_netns("shared memory", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let init =
+            "initContainers: [{name: init, image: 'hello:1', command: [sh, -c, 'echo init >/dev/shm/file']}]";
+        let (sender, handle) = fixture.start(&pod_with(init, ""));
+        wait_for_status(&handle, "ready", is_ready).await;
+        sh(&handle, "echo main >>/dev/shm/file").await;
+        stop_container(&handle).await;
+        wait_for_status(&handle, "the restart", has_restarted).await;
+        assert_eq!(sh(&handle, "cat /dev/shm/file").await, "init\nmain");
+        delete(&sender, handle).await;
+        fixture.assert_clean();
+    });
+}
+
+#[test]
+fn container_restarts_in_an_adopted_sandbox_without_shared_memory() {
+    run_in_netns("adopted sandbox", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let wanted = pod_with("", "");
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "ready", is_ready).await;
+        drop(sender);
+        handle.join().await;
+        // Older agents create neither the mount nor the marker.
+        let paths = Paths::new(&fixture.node.settings, &wanted.metadata.as_ref().unwrap().uid);
+        files::remove_sandbox_files(&paths).unwrap();
+        std::fs::remove_dir(paths.shm()).unwrap();
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "the adoption", is_ready).await;
+        stop_container(&handle).await;
+        wait_for_status(&handle, "the restart", has_restarted).await;
+        assert_eq!(sh(&handle, "echo x >/dev/shm/file; cat /dev/shm/file").await, "x");
         delete(&sender, handle).await;
         fixture.assert_clean();
     });
