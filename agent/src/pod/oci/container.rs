@@ -304,10 +304,9 @@ impl RunBuilder<'_> {
             limits.extend(rlimits::for_capabilities(&held));
         }
         let mut user = User::default();
-        user.set_uid(ids.uid).set_gid(ids.gid);
-        if !ids.groups.is_empty() {
-            user.set_additional_gids(Some(ids.groups.clone()));
-        }
+        user.set_uid(ids.uid)
+            .set_gid(ids.gid)
+            .set_additional_gids(Some(ids.groups.clone()));
         let mut process = config.process_mut().take().unwrap_or_default();
         process
             .set_args(Some(args))

@@ -87,7 +87,9 @@ pub(crate) fn resolve_ids(
     if not_root == Some(true) && user.uid == 0 {
         return Err(SecurityError::Root);
     }
-    let mut groups: BTreeSet<u32> = BTreeSet::new();
+    let gid = group.unwrap_or(user.gid);
+    // The primary group is also a supplementary group, so that a setgid program cannot drop it (containerd, ensureAdditionalGids).
+    let mut groups = BTreeSet::from([gid]);
     // Kubernetes, "Configure a Security Context": Merge takes the image's groups of the user too, Strict does not.
     if pod.is_none_or(|pod| pod.supplemental_groups_policy != "Strict") {
         groups.extend(&user.additional_gids);
@@ -98,7 +100,7 @@ pub(crate) fn resolve_ids(
     }
     let ids = Ids {
         uid: user.uid,
-        gid: group.unwrap_or(user.gid),
+        gid,
         groups: groups.into_iter().collect(),
     };
     if spec.host_users == Some(false) {
@@ -275,7 +277,10 @@ mod tests {
         };
         let plain = Container::default();
         let of_image = resolve_ids(&PodSpec::default(), &plain, "www", lookup).unwrap();
-        assert_eq!((of_image.uid, of_image.gid, of_image.groups), (33, 33, vec![7]));
+        assert_eq!(
+            (of_image.uid, of_image.gid, of_image.groups),
+            (33, 33, vec![7, 33])
+        );
         let spec = pod(PodSecurityContext {
             run_as_user: Some(1000),
             fs_group: Some(2000),
@@ -284,7 +289,7 @@ mod tests {
             ..PodSecurityContext::default()
         });
         let of_pod = resolve_ids(&spec, &plain, "www", lookup).unwrap();
-        assert_eq!((of_pod.uid, of_pod.groups), (1000, vec![2000, 3000]));
+        assert_eq!((of_pod.uid, of_pod.groups), (1000, vec![1000, 2000, 3000]));
         let own = container_with(SecurityContext {
             run_as_user: Some(5),
             run_as_group: Some(6),
@@ -292,6 +297,7 @@ mod tests {
         });
         let of_container = resolve_ids(&spec, &own, "www", lookup).unwrap();
         assert_eq!((of_container.uid, of_container.gid), (5, 6));
+        assert_eq!(of_container.groups, [6, 2000, 3000]);
         let far = resolve_ids(&spec, &plain, "0", |_| {
             Ok(User {
                 uid: 70_000,
