@@ -22,6 +22,8 @@ const SELINUX: &str = "security.selinux";
 /// The size of the tmpfs for the files that a pod's containers share with the node. It is many times what resolv.conf and termination
 /// messages need.
 const TMPFS_BYTES: u64 = 4 << 20;
+/// The mount flags of every file system in memory.
+const MEMORY_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 /// The maximum size of a node's file that is copied into a pod.
 const NODE_FILE_BYTES_MAX: u64 = 64 << 10;
 
@@ -330,11 +332,23 @@ pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner
         return Ok(());
     }
     create_dir(path, 0o755)?;
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let label = owner.label.as_ref().map(|label| format!(",context=\"{label}\""));
     let options = format!("{options}{}", label.unwrap_or_default());
-    let mounted = nix::mount::mount(Some(kind), path, Some(kind), flags, Some(options.as_str()));
+    let mounted = nix::mount::mount(Some(kind), path, Some(kind), MEMORY_FLAGS, Some(options.as_str()));
     mounted.map_err(|error| file_error("mount memory on", path)(error.into()))
+}
+
+/// Raises the size of a mounted tmpfs to at least `bytes`. Its owner, mode and SELinux label stay unchanged.
+pub(super) fn grow_tmpfs(path: &Path, bytes: u64) -> Result<(), FileError> {
+    let grow = || -> io::Result<()> {
+        let current = rustix::fs::statvfs(path)?;
+        if current.f_blocks.saturating_mul(current.f_frsize) < bytes {
+            let (flags, size) = (MEMORY_FLAGS | MsFlags::MS_REMOUNT, format!("size={bytes}"));
+            nix::mount::mount(None::<&str>, path, None::<&str>, flags, Some(size.as_str()))?;
+        }
+        Ok(())
+    };
+    grow().map_err(file_error("resize", path))
 }
 
 /// Unmounts whatever is mounted below a directory, the innermost first.

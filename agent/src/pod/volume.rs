@@ -3,6 +3,7 @@
 mod config;
 mod fs_group;
 mod host_path;
+mod memory;
 pub(super) mod projected;
 mod propagation;
 mod sub_path;
@@ -13,7 +14,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use model::Kind;
-use model::pod_spec::huge_pages::PageSize;
 use oci_spec::runtime::Mount;
 use proto::v1::volume::Source;
 use proto::v1::{
@@ -69,6 +69,8 @@ pub(super) enum VolumeError {
     Unknown { name: String },
     #[error("medium: {0}")]
     Pages(String),
+    #[error(transparent)]
+    Resources(#[from] super::oci::resources::ResourceError),
     #[error("invalid sizeLimit")]
     SizeLimit(#[source] model::quantity::QuantityError),
 }
@@ -183,7 +185,8 @@ impl<'a> PodVolumes<'a> {
         let failures = self.spec.volumes.iter().filter_map(|volume| {
             let result = match FileOwnership::for_volume(volume) {
                 FileOwnership::Manifest => self.prepare_one(volume, account),
-                FileOwnership::Node | FileOwnership::Pod | FileOwnership::Claim => Ok(()),
+                FileOwnership::Pod => self.grow_memory_volume(volume),
+                FileOwnership::Node | FileOwnership::Claim => Ok(()),
             };
             Some(PrepareError::new(&volume.name, result.err()?))
         });
@@ -278,17 +281,7 @@ impl<'a> PodVolumes<'a> {
     fn prepare_empty_dir(&self, name: &str, source: &EmptyDirVolumeSource) -> Result<(), VolumeError> {
         let path = self.paths.volume(name);
         if !source.medium.is_empty() {
-            let limit = source
-                .size_limit
-                .as_ref()
-                .map(model::quantity::from_proto)
-                .transpose();
-            let limit = limit.map_err(VolumeError::SizeLimit)?;
-            let bytes = limit.filter(|limit| !limit.is_zero()).map(|limit| limit.bytes());
-            return match PageSize::from_medium(&source.medium, self.spec).map_err(VolumeError::Pages)? {
-                Some(size) => self.mount_hugetlbfs(&path, size, bytes),
-                None => self.mount_tmpfs(&path, bytes, 0o777, self.fs_group()),
-            };
+            return self.mount_memory_volume(&path, source);
         }
         if path.is_dir() {
             return Ok(());
@@ -310,53 +303,6 @@ impl<'a> PodVolumes<'a> {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))
             .map_err(files::file_error("set the mode of", path))?;
         Ok(())
-    }
-
-    fn mount_tmpfs(
-        &self,
-        path: &Path,
-        bytes: Option<i64>,
-        mode: u32,
-        group: Option<u32>,
-    ) -> Result<(), VolumeError> {
-        Ok(files::mount_memory(
-            "tmpfs",
-            path,
-            &self.memory_mount_options(bytes, mode, group),
-            self.owner,
-        )?)
-    }
-
-    fn mount_hugetlbfs(&self, path: &Path, size: PageSize, bytes: Option<i64>) -> Result<(), VolumeError> {
-        // Round up, because the kernel rounds down, even to zero.
-        let bytes = bytes.map(|bytes| bytes.saturating_add(size.bytes - 1));
-        let options = format!(
-            "pagesize={},{}",
-            size.bytes,
-            self.memory_mount_options(bytes, 0o777, self.fs_group())
-        );
-        files::mount_memory("hugetlbfs", path, &options, self.owner)?;
-        // The `mode` option ignores set-id bits (Linux, fs/hugetlbfs/inode.c, hugetlbfs_parse_param).
-        match self.fs_group() {
-            Some(_) => Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o2777))
-                .map_err(files::file_error("set the mode of", path))?),
-            None => Ok(()),
-        }
-    }
-
-    /// The mount options that tmpfs and hugetlbfs have in common.
-    fn memory_mount_options(&self, bytes: Option<i64>, mode: u32, group: Option<u32>) -> String {
-        let root = self.owner.root;
-        let mode = if group.is_some() { mode | 0o2000 } else { mode };
-        let gid = root.saturating_add(group.unwrap_or(0));
-        let size = bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
-        format!("mode={mode:o},uid={root},gid={gid}{size}")
-    }
-
-    /// Mounts the pod's /dev/shm. POSIX shared memory accompanies the IPC namespace, so all containers and their restarts share it
-    /// (containerd, internal/cri/server/container_create.go, linuxContainerMounts).
-    fn mount_shm(&self) -> Result<(), VolumeError> {
-        self.mount_tmpfs(&self.paths.shm(), Some(SHM_BYTES), 0o1777, None)
     }
 
     /// Returns a container's volume mounts and its /dev/shm mount. The descriptors must stay open until the container has started,
@@ -516,9 +462,6 @@ fn unresolved_ephemeral(volume: &Volume) -> VolumeError {
         claim: volume.name.clone(),
     }
 }
-
-/// The size of a pod's /dev/shm; containerd's default.
-const SHM_BYTES: i64 = 64 << 20;
 
 /// A bind mount.
 pub(super) fn bind(destination: &str, source: &Path, options: &[&str]) -> Mount {

@@ -92,7 +92,7 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
         wait_for_exec_output(&handle, &["cat", "/etc/nginx/colour"], "red").await;
         assert_eq!(
             sh("busybox stat -c %a /etc/nginx/conf.d; cat /etc/nginx/conf.d/x").await,
-            "777\nx"
+            "1777\nx"
         );
         delete(&sender, handle).await;
         fixture.assert_clean();

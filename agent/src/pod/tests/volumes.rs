@@ -141,3 +141,29 @@ fn container_restarts_in_an_adopted_sandbox_without_shared_memory() {
         fixture.assert_clean();
     });
 }
+
+#[test]
+fn memory_volume_is_sticky_and_follows_the_pods_limit() {
+    run_in_netns("memory volume", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let limited = |limit: &str| {
+            pod_with(
+                "volumes: [{name: a, emptyDir: {medium: Memory}}, {name: b, emptyDir: {medium: Memory, sizeLimit: 56Mi}}]",
+                &format!(
+                    "resources: {{limits: {{memory: {limit}}}}}, \
+                     volumeMounts: [{{name: a, mountPath: /a}}, {{name: b, mountPath: /b, subPath: new}}]"
+                ),
+            )
+        };
+        let mebibytes = "for path in /a /b; do echo $(($(busybox stat -fc '%b * %S >> 20' $path))); done";
+        let (sender, handle) = fixture.start(&limited("48Mi"));
+        wait_for_status(&handle, "ready", is_ready).await;
+        assert_eq!(sh(&handle, mebibytes).await, "48\n48");
+        sender
+            .send_modify(|desired| Arc::make_mut(desired.pod.as_mut().unwrap()).spec = limited("64Mi").spec);
+        wait_for_exec_output(&handle, &["sh", "-c", mebibytes], "64\n56").await;
+        assert_eq!(sh(&handle, "busybox stat -c %a:%u /a /b").await, "1777:0\n1777:0");
+        delete(&sender, handle).await;
+        fixture.assert_clean();
+    });
+}
