@@ -64,6 +64,28 @@ pub struct LogWriter {
     rotation_failed: bool,
     /// The timestamp in the name of the file that was rotated last.
     last_rotation: Timestamp,
+    clock: LineClock,
+}
+
+/// Gives each line its own timestamp, as containerd does (internal/cri/io/logger.go, redirectLogs). Log stores such as Loki drop a
+/// line whose time and text they already have.
+#[derive(Debug, Default)]
+struct LineClock {
+    /// The last reading of the wall clock.
+    reading: Timestamp,
+    last_line: Timestamp,
+}
+
+impl LineClock {
+    /// Returns `now`, or a nanosecond after the previous line if that is later. The timestamps follow a clock that is set back.
+    fn stamp(&mut self, now: Timestamp) -> Timestamp {
+        self.last_line = match self.last_line.checked_add(SignedDuration::from_nanos(1)) {
+            Ok(next) if now >= self.reading => next.max(now),
+            _ => now,
+        };
+        self.reading = now;
+        self.last_line
+    }
 }
 
 /// Lines dropped since the last successful write.
@@ -71,6 +93,8 @@ pub struct LogWriter {
 struct DroppedLines {
     lines: u64,
     cause: Option<io::Error>,
+    /// The timestamp of the last dropped line, which the notice takes over.
+    time: Timestamp,
 }
 
 impl LogWriter {
@@ -93,6 +117,7 @@ impl LogWriter {
             dropped: DroppedLines::default(),
             rotation_failed: false,
             last_rotation: Timestamp::UNIX_EPOCH,
+            clock: LineClock::default(),
         })
     }
 
@@ -121,7 +146,7 @@ impl LogWriter {
             pending.extend_from_slice(piece);
             if whole || pending.len() == LINE_BYTES_MAX {
                 self.rotate_if_full(&mut batch, pending.len(), now);
-                batch.push_line(output, whole, &pending, now);
+                batch.push_line(output, whole, &pending, self.clock.stamp(now));
                 pending.clear();
             }
         }
@@ -129,7 +154,7 @@ impl LogWriter {
             pending = Vec::new();
         }
         *self.partial_line_mut(output) = pending;
-        self.append(batch, now);
+        self.append(batch);
     }
 
     /// Writes the buffered incomplete line, marked as partial. Call it when the stream closes.
@@ -143,8 +168,8 @@ impl LogWriter {
             lines: 0,
         };
         self.rotate_if_full(&mut batch, pending.len(), now);
-        batch.push_line(output, false, &pending, now);
-        self.append(batch, now);
+        batch.push_line(output, false, &pending, self.clock.stamp(now));
+        self.append(batch);
     }
 
     fn partial_line_mut(&mut self, output: Output) -> &mut Vec<u8> {
@@ -160,16 +185,13 @@ impl LogWriter {
         if self.size + batch.bytes.len() as u64 + line <= self.spec.bytes_max {
             return;
         }
-        self.append(
-            std::mem::replace(
-                batch,
-                Batch {
-                    bytes: Vec::new(),
-                    lines: 0,
-                },
-            ),
-            now,
-        );
+        self.append(std::mem::replace(
+            batch,
+            Batch {
+                bytes: Vec::new(),
+                lines: 0,
+            },
+        ));
         if self.size == 0 {
             return;
         }
@@ -195,11 +217,11 @@ impl LogWriter {
             let text = format!(
                 "bulkhead: older log lines were dropped, because a new log file could not be created: {cause}"
             );
-            batch.push_line(Output::Stderr, true, text.as_bytes(), now);
+            batch.push_line(Output::Stderr, true, text.as_bytes(), self.clock.stamp(now));
         }
     }
 
-    fn append(&mut self, batch: Batch, now: Timestamp) {
+    fn append(&mut self, batch: Batch) {
         if batch.lines == 0 {
             return;
         }
@@ -215,13 +237,14 @@ impl LogWriter {
                 .map(ToString::to_string)
                 .unwrap_or_default();
             let text = format!("bulkhead: {} log lines were dropped: {cause}", self.dropped.lines);
-            notice.push_line(Output::Stderr, true, text.as_bytes(), now);
+            notice.push_line(Output::Stderr, true, text.as_bytes(), self.dropped.time);
             match self.write_all_or_nothing(&notice.bytes) {
                 Ok(()) => self.dropped = DroppedLines::default(),
                 Err(error) => {
                     self.dropped = DroppedLines {
                         lines: self.dropped.lines + batch.lines,
                         cause: Some(error),
+                        time: self.clock.last_line,
                     };
                     return;
                 }
@@ -231,6 +254,7 @@ impl LogWriter {
             self.dropped = DroppedLines {
                 lines: self.dropped.lines + batch.lines,
                 cause: Some(error),
+                time: self.clock.last_line,
             };
         }
     }

@@ -17,6 +17,27 @@ fn now() -> Timestamp {
     NOW.parse().unwrap()
 }
 
+/// The timestamp of a line, counted from 0, while the clock stands still.
+fn stamp(line: i64) -> String {
+    format!("{:.9}", now() + SignedDuration::from_nanos(line))
+}
+
+#[test]
+fn timestamps_are_distinct_and_follow_the_clock() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = writer(directory.path(), 1 << 20, 2);
+    for nanos in [0, 1, 100, -100] {
+        log.write(
+            Output::Stdout,
+            b"same\nsame\n",
+            now() + SignedDuration::from_nanos(nanos),
+        );
+    }
+    let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
+    let times: Vec<&str> = text.lines().map(|line| line.split(' ').next().unwrap()).collect();
+    assert_eq!(times, [0, 1, 2, 3, 100, 101, -100, -99].map(stamp));
+}
+
 #[test]
 fn unterminated_last_line_is_tagged_partial() {
     let directory = tempfile::tempdir().unwrap();
@@ -26,9 +47,17 @@ fn unterminated_last_line_is_tagged_partial() {
     log.write(Output::Stdout, b"o\nthree", now());
     log.flush(Output::Stdout, now());
     let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
-    let expected = format!(
-        "{NOW} stdout F one\n{NOW} stderr F oops\n{NOW} stderr F \n{NOW} stdout F two\n{NOW} stdout P three\n"
-    );
+    let lines = [
+        "stdout F one",
+        "stderr F oops",
+        "stderr F ",
+        "stdout F two",
+        "stdout P three",
+    ];
+    let expected: String = (0..)
+        .zip(lines)
+        .map(|(number, line)| stamp(number) + " " + line + "\n")
+        .collect();
     assert_eq!(text, expected);
 }
 
@@ -60,7 +89,7 @@ fn a_line_of_exactly_the_limit_is_not_lost() {
     log.write(Output::Stdout, &line, now());
     let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
     assert!(
-        text.ends_with(&format!("{NOW} stdout F next\n")),
+        text.ends_with(&format!("{} stdout F next\n", stamp(1))),
         "{}",
         text.len()
     );
@@ -227,9 +256,12 @@ fn full_disk_drops_lines_and_logs_the_count() {
     log.write(Output::Stdout, b"d\n", now());
     let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
     assert!(
-        text.starts_with(&format!("{NOW} stderr F bulkhead: 3 log lines were dropped: ")),
+        text.starts_with(&format!(
+            "{} stderr F bulkhead: 3 log lines were dropped: ",
+            stamp(2)
+        )),
         "{text}"
     );
-    assert!(text.ends_with(&format!("{NOW} stdout F d\n")), "{text}");
+    assert!(text.ends_with(&format!("{} stdout F d\n", stamp(3))), "{text}");
     assert_eq!(text.lines().count(), 2);
 }
