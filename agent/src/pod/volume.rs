@@ -234,7 +234,12 @@ impl<'a> PodVolumes<'a> {
         let volume = source.volume.as_ref().ok_or_else(|| VolumeError::NoVolume {
             claim: source.claim_name.clone(),
         })?;
-        Ok(crate::volumes::data_dir(&self.paths.claims, volume))
+        let path = crate::volumes::data_dir(&self.paths.claims, volume);
+        if volume.path.is_empty() {
+            return Ok(path);
+        }
+        // The path of a static PersistentVolume may be a symbolic link. An administrator chose it, unlike the links inside a volume.
+        Ok(fs::canonicalize(&path).map_err(files::file_error("resolve", &path))?)
     }
 
     /// Returns the owner for a claim's files. It has neither the pod's host ids nor its SELinux categories, because the next pod has

@@ -99,3 +99,27 @@ fn pod_waits_for_a_missing_volume_instead_of_recreating_it() {
         fixture.assert_clean();
     });
 }
+
+#[test]
+fn fs_group_applies_to_a_local_volume_behind_a_symbolic_link() {
+    run_in_netns("linked local volume", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let host = tempfile::tempdir().unwrap();
+        let (disk, link) = (host.path().join("disk"), host.path().join("link"));
+        fs::create_dir(&disk).unwrap();
+        fs::write(disk.join("file"), "").unwrap();
+        std::os::unix::fs::symlink(&disk, &link).unwrap();
+        let mut wanted = with_claim(WRITES, true);
+        let spec = wanted.spec.as_mut().unwrap();
+        spec.security_context.get_or_insert_default().fs_group = Some(2000);
+        if let Some(Source::PersistentVolumeClaim(claim)) = &mut spec.volumes[0].source {
+            claim.volume.as_mut().unwrap().path = link.display().to_string();
+        }
+        let (sender, handle) = fixture.start(&wanted);
+        wait_for_status(&handle, "ready", is_ready).await;
+        let groups = exec_output(&handle, &["busybox", "stat", "-c", "%g", "/data", "/data/file"]).await;
+        assert_eq!(groups, "2000\n2000");
+        delete(&sender, handle).await;
+        fixture.assert_clean();
+    });
+}
