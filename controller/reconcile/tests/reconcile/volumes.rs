@@ -502,7 +502,7 @@ fn pods_follow_static_local_volumes() {
             name,
             "disks",
             "10Gi",
-            VolumeSource::Local(LocalVolumeSource { path }),
+            VolumeSource::Local(LocalVolumeSource { path, fs_type: None }),
         );
         let is_there = NodeSelectorRequirement {
             key: "kubernetes.io/hostname".to_owned(),

@@ -461,6 +461,7 @@ fn new_volume(
                 .unwrap_or_default(),
             source: Some(Source::Local(LocalVolumeSource {
                 path: provisioned_path(&uid),
+                fs_type: None,
             })),
             node_affinity: Some(VolumeNodeAffinity {
                 required: Some(NodeSelector {

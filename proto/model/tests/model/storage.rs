@@ -45,7 +45,7 @@ fn common_storage_manifests_are_accepted() {
         )),
         volume(", hostPath: {path: /mnt/data, type: DirectoryOrCreate}, storageClassName: manual"),
         volume(
-            ", local: {path: /mnt/disks/1}, nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: \
+            ", local: {path: /mnt/disks/1, fsType: ext4}, nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: \
              kubernetes.io/hostname, operator: In, values: [n1]}]}]}}",
         ),
         class("rancher.io/local-path"),
