@@ -1,6 +1,7 @@
 //! Exec and attach: connects a client to a new process in a container, or to its main process, through the pod's monitor.
 
 use std::pin::pin;
+use std::time::Duration;
 
 use rpc::v1::exec_input::Input;
 use rpc::v1::exec_output::Output;
@@ -17,6 +18,9 @@ use crate::pod::monitor::{Client, MonitorError, SessionReceiver, SessionSender};
 const CANNOT_RUN: i32 = 126;
 /// Most bytes of input per frame to the monitor.
 const INPUT_BYTES_MAX: usize = 64 << 10;
+/// How long a client still receives output before it is detached. containerd detaches at once, so `echo ps | kubectl debug -i` loses
+/// the response there.
+const DETACH_DELAY: Duration = Duration::from_secs(3);
 
 /// What to do with the process's stdin when the client's input ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -24,6 +28,8 @@ enum StdinOnEof {
     Close,
     /// Keep it open for later clients.
     Keep,
+    /// Keep it open, and finish the call (containerd, internal/cri/io/container_io.go, Attach).
+    Detach,
 }
 
 /// Runs the call until the process exits. If it is cancelled, the monitor hangs up an exec process; an attached container keeps running.
@@ -62,6 +68,7 @@ pub(super) async fn run(
         },
     };
     let at_end = match start.attach && !(start.stdin && container.stdin_once) {
+        true if start.stdin && start.detach_on_eof => StdinOnEof::Detach,
         true => StdinOnEof::Keep,
         false => StdinOnEof::Close,
     };
@@ -94,7 +101,7 @@ pub(super) async fn run(
     }
 }
 
-/// Forwards input and output until the process exits.
+/// Forwards input and output until the process exits or the client is detached.
 async fn relay(
     input: &mut SessionSender,
     output: &mut SessionReceiver,
@@ -108,6 +115,10 @@ async fn relay(
     loop {
         tokio::select! {
             frame = output.receive() => {
+                let is_detaching = at_end == StdinOnEof::Detach && !open;
+                if is_detaching && frame.as_ref().is_err_and(MonitorError::has_monitor_exited) {
+                    return Ok(ExecExit { code: 0, error: None });
+                }
                 let bytes = match frame.map_err(|error| unavailable(&error))? {
                     StreamFrame::Stdout(bytes) => Output::Stdout(bytes),
                     StreamFrame::Stderr(bytes) => Output::Stderr(bytes),
@@ -139,6 +150,10 @@ async fn forward_input(
             Some(carry_down::Frame::Exec(frame)) => matches!(frame.input, Some(Input::CloseStdin(true))),
             Some(_) => false,
         };
+        if closes && at_end == StdinOnEof::Detach {
+            tokio::time::sleep(DETACH_DELAY).await;
+            return input.finish().await.map_err(|error| unavailable(&error).into());
+        }
         if !closes || at_end == StdinOnEof::Close {
             forward_frame(input, frame).await?;
         }

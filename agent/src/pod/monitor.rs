@@ -322,6 +322,11 @@ impl SessionSender {
         frame.encode(&mut bytes)?;
         Ok(self.write.write_all(&bytes).await?)
     }
+
+    /// Closes this direction. The monitor accepts all earlier input, and then closes the connection.
+    pub async fn finish(&mut self) -> Result<(), MonitorError> {
+        Ok(self.write.shutdown().await?)
+    }
 }
 
 /// Output of a process.

@@ -62,7 +62,7 @@ pub(crate) async fn run(
         tty: true,
         stdin: true,
         size: Some(terminal_size(&screen)),
-        attach: false,
+        ..ExecStart::default()
     };
     send(&stdin, Input::Start(start))?;
     let mut frames = cluster

@@ -97,6 +97,24 @@ fn check_attach(tools: &Tools) {
         "heard\n",
     );
     assert!(printed.contains("heard"), "{printed}");
+
+    // Without `stdinOnce`, a client detaches after its input, and the container receives the input of all clients.
+    let bytes = 2 * large_payload().len();
+    tools.kubectl(&format!(
+        "run open --stdin --leave-stdin-open --attach=false --restart=Never --image=hello:1 --command -- \
+         sh -c 'head -c {bytes} | wc -c'"
+    ));
+    tools.kubectl(&format!(
+        "wait --for=condition=Ready pod/open {}",
+        timeout_flag(50)
+    ));
+    for _ in 0..2 {
+        tools.kubectl_with_input("attach -i open", &large_payload());
+    }
+    wait_for("all input to arrive", MINUTE, || {
+        (tools.kubectl("logs open").trim() == bytes.to_string()).then_some(())
+    });
+    tools.kubectl("delete pod open --grace-period=1");
 }
 
 fn check_debug(tools: &Tools) {

@@ -69,6 +69,7 @@ pub(crate) async fn serve_exec(
         stdin: query.flag("stdin")?,
         size: None,
         attach,
+        detach_on_eof: attach,
     };
     let wanted = RequestedStreams {
         stdin: start.stdin,
