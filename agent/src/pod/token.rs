@@ -55,7 +55,7 @@ impl Tokens {
 }
 
 /// Files of the volume.
-const TOKEN: &str = "token";
+pub(super) const TOKEN: &str = "token";
 pub(super) const CA: &str = "ca.crt";
 
 /// The lifetime of a pod's tokens in seconds, or `None` if it has no token. All tokens are renewed together, with the shortest

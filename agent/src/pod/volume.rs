@@ -7,6 +7,7 @@ mod memory;
 pub(super) mod projected;
 mod propagation;
 mod sub_path;
+mod token_files;
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -263,16 +264,10 @@ impl<'a> PodVolumes<'a> {
             // Secrets are never written to a disk.
             self.mount_tmpfs(&path, None, 0o755, self.fs_group())?;
         }
-        let content = match (volume.name.as_str(), account) {
-            (token::VOLUME, Ok(tokens)) => Some(Content::from_bytes(&tokens.files)),
-            // Keep the existing files, as for a deleted Secret.
-            (token::VOLUME, Err(_)) if config::has_content(&path) => None,
-            (token::VOLUME, Err(reason)) => {
-                let reason = reason.clone();
-                return Err(VolumeError::Account { reason });
-            }
-            _ => source.content(self.namespace, self.configs),
-        };
+        if volume.name == token::VOLUME {
+            return self.write_token_volume(&path, account, &mount_points);
+        }
+        let content = source.content(self.namespace, self.configs);
         config::prepare(
             &path,
             &source,

@@ -1,16 +1,20 @@
 //! Tests the setup and the refresh of volumes from inside a container. Needs root and the real runtime.
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use proto::v1::{ConfigMap, Pod, PodStatus};
 use tokio::sync::watch;
 
 use crate::configs::Configs;
-use crate::pod::files::{self, Paths};
+use crate::ledger::Slot;
+use crate::pod::files::{self, Owner, Paths};
 use crate::pod::lifecycle::tests::{
     TestNode, delete, exec_output, is_ready, pod, run_in_netns, settings_map, wait_for_exec_output,
     wait_for_status,
 };
+use crate::pod::token::{self, Tokens};
+use crate::pod::volume::PodVolumes;
 use crate::pod::{DesiredPod, PodHandle};
 
 /// The fields of a container that exits on SIGTERM.
@@ -165,5 +169,74 @@ fn memory_volume_is_sticky_and_follows_the_pods_limit() {
         assert_eq!(sh(&handle, "busybox stat -c %a:%u /a /b").await, "1777:0\n1777:0");
         delete(&sender, handle).await;
         fixture.assert_clean();
+    });
+}
+
+#[test]
+fn token_is_private_to_the_pods_user_and_fs_group() {
+    run_in_netns("token permissions", |_| async {
+        // Writes a new token for each spec in turn, and returns the permissions of the last token.
+        let permissions = |specs: &[&str]| {
+            let temp = tempfile::tempdir().unwrap();
+            let [monitor, data, claims] = ["run", "data", "claims"].map(|name| temp.path().join(name));
+            let paths = Paths {
+                monitor,
+                data,
+                claims,
+            };
+            let (owner, configs) = (
+                Owner {
+                    root: 100_000,
+                    label: None,
+                },
+                Configs::default(),
+            );
+            for spec in specs {
+                let volumes =
+                    "volumes: [{name: own, projected: {sources: [{serviceAccountToken: {path: token}}]}}]";
+                let pod = pod_with(
+                    &format!("automountServiceAccountToken: true, {volumes}, {spec}"),
+                    "",
+                );
+                let pod = token::with_volume(Arc::new(pod));
+                let tokens = Tokens {
+                    files: [(token::TOKEN.to_owned(), spec.as_bytes().to_vec())].into(),
+                    ..Tokens::default()
+                };
+                PodVolumes::new(
+                    &pod,
+                    pod.spec.as_ref().unwrap(),
+                    &configs,
+                    &paths,
+                    &owner,
+                    &Slot::default(),
+                )
+                .prepare(&Ok(Arc::new(tokens)), true)
+                .unwrap();
+            }
+            let [projected, automounted] = ["own", token::VOLUME].map(|name| {
+                let file = std::fs::metadata(paths.volume(name).join("token")).unwrap();
+                (
+                    file.uid() - owner.root,
+                    file.gid() - owner.root,
+                    file.mode() & 0o777,
+                )
+            });
+            files::remove_all(&paths).unwrap();
+            assert_eq!(projected, automounted);
+            projected
+        };
+        let user = "securityContext: {runAsUser: 7}";
+        assert_eq!(permissions(&[""]), (0, 0, 0o644));
+        assert_eq!(permissions(&[user, user]), (7, 0, 0o600));
+        assert_eq!(permissions(&["securityContext: {fsGroup: 8}"]), (0, 8, 0o640));
+        assert_eq!(
+            permissions(&["securityContext: {runAsUser: 7, fsGroup: 8}"]),
+            (7, 8, 0o640)
+        );
+        let mixed =
+            format!("{user}, initContainers: [{{name: init, image: i, securityContext: {{runAsUser: 9}}}}]");
+        assert_eq!(permissions(&[&mixed]), (0, 0, 0o644));
+        assert_eq!(permissions(&["", user]), (0, 0, 0o644), "an older agent's token");
     });
 }

@@ -18,8 +18,22 @@ use crate::pod::files::{self, FileError, Owner};
 const DATA: &str = "..data";
 const DATA_NEW: &str = "..data_new";
 
-/// Content and mode by path.
-pub(super) type Payload = BTreeMap<PathBuf, (Vec<u8>, u32)>;
+/// A volume's files by path.
+pub(super) type Payload = BTreeMap<PathBuf, PayloadFile>;
+
+pub(super) struct PayloadFile {
+    pub(super) bytes: Vec<u8>,
+    pub(super) mode: u32,
+    /// The owner inside the container.
+    pub(super) uid: u32,
+}
+
+impl PayloadFile {
+    /// A file that belongs to root.
+    pub(super) fn new(bytes: Vec<u8>, mode: u32) -> Self {
+        Self { bytes, mode, uid: 0 }
+    }
+}
 
 /// The object and the keys that a volume contains.
 pub(super) struct Source<'a> {
@@ -113,14 +127,18 @@ pub(super) fn payload(
     let mode = |own: Option<i32>| mode(own.or(source.default_mode), group);
     if source.items.is_empty() {
         let entries = content.entries();
-        let files = entries.map(|(key, bytes)| (PathBuf::from(key), (bytes.to_vec(), mode(None))));
+        let files =
+            entries.map(|(key, bytes)| (PathBuf::from(key), PayloadFile::new(bytes.to_vec(), mode(None))));
         return Ok(files.collect());
     }
     let mut payload = Payload::new();
     for item in source.items {
         match content.get(&item.key) {
             Some(bytes) => {
-                payload.insert(PathBuf::from(&item.path), (bytes.to_vec(), mode(item.mode)));
+                payload.insert(
+                    PathBuf::from(&item.path),
+                    PayloadFile::new(bytes.to_vec(), mode(item.mode)),
+                );
             }
             None if source.optional => {}
             None => {
@@ -206,7 +224,7 @@ fn replace(path: &Path, payload: &Payload, owner: &Owner, group: Option<u32>) ->
     };
     let directory = path.join(&name);
     owner.assign(&directory, 0, group.unwrap_or(0))?;
-    for (relative, (bytes, mode)) in payload {
+    for (relative, PayloadFile { bytes, mode, uid }) in payload {
         let mut made = directory.clone();
         for part in relative.parent().into_iter().flat_map(Path::components) {
             made.push(part);
@@ -217,7 +235,7 @@ fn replace(path: &Path, payload: &Payload, owner: &Owner, group: Option<u32>) ->
         }
         let file = directory.join(relative);
         fs::write(&file, bytes).map_err(files::file_error("write", &file))?;
-        owner.assign(&file, 0, group.unwrap_or(0))?;
+        owner.assign(&file, *uid, group.unwrap_or(0))?;
         fs::set_permissions(&file, fs::Permissions::from_mode(*mode))
             .map_err(files::file_error("set the mode of", &file))?;
     }
@@ -238,7 +256,7 @@ fn is_up_to_date(directory: &Path, payload: &Payload, mount_points: &[PathBuf]) 
     let is_made = |place: &&PathBuf| !payload.contains_key(*place) && directory.join(place).is_file();
     let made: BTreeSet<&PathBuf> = mount_points.iter().filter(is_made).collect();
     count == payload.len() + made.len()
-        && payload.iter().all(|(relative, (bytes, mode))| {
+        && payload.iter().all(|(relative, PayloadFile { bytes, mode, .. })| {
             let file = directory.join(relative);
             let same_mode = fs::metadata(&file).is_ok_and(|meta| meta.permissions().mode() & 0o777 == *mode);
             same_mode && fs::read(&file).is_ok_and(|found| found == *bytes)

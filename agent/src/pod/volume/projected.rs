@@ -1,7 +1,7 @@
 //! Projected and downwardAPI volumes. All their files are updated atomically, like those of a ConfigMap volume.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use model::Kind;
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
@@ -9,7 +9,7 @@ use proto::v1::downward_api_volume_file::Source as From;
 use proto::v1::volume_projection::Source as Projection;
 use proto::v1::{DownwardApiVolumeFile, ObjectMeta, ServiceAccountTokenProjection, Volume, volume};
 
-use super::config::{self, Payload};
+use super::config::{self, Payload, PayloadFile};
 use super::{PodVolumes, VolumeError};
 use crate::configs::Content;
 use crate::node_status::ResourceAmounts;
@@ -104,7 +104,7 @@ impl PodVolumes<'_> {
             // Secrets and tokens are never written to a disk.
             self.mount_tmpfs(&path, None, 0o755, self.fs_group())?;
         }
-        let payload = match self.payload(parts, mode, account) {
+        let payload = match self.payload(&path, parts, mode, account) {
             Err(VolumeError::NotFound { .. } | VolumeError::Account { .. }) if config::has_content(&path) => {
                 return Ok(());
             }
@@ -123,6 +123,7 @@ impl PodVolumes<'_> {
     /// Collects the files of all sources. For equal paths, the later source wins.
     fn payload(
         &self,
+        directory: &Path,
         parts: Vec<ProjectedSource<'_>>,
         default_mode: Option<i32>,
         account: &token::TokenResult,
@@ -159,7 +160,10 @@ impl PodVolumes<'_> {
                     for file in files {
                         let text = self.downward_value(file).unwrap_or_default();
                         let mode = config::mode(file.mode.or(default_mode), group);
-                        payload.insert(PathBuf::from(&file.path), (text.into_bytes(), mode));
+                        payload.insert(
+                            PathBuf::from(&file.path),
+                            PayloadFile::new(text.into_bytes(), mode),
+                        );
                     }
                 }
                 ProjectedSource::Token(ServiceAccountTokenProjection { path, audience, .. }) => {
@@ -173,7 +177,8 @@ impl PodVolumes<'_> {
                             .ok_or_else(|| VolumeError::Account {
                                 reason: format!("the controller issued no token for `{audience}`"),
                             })?;
-                    payload.insert(PathBuf::from(path), (token, config::mode(default_mode, group)));
+                    let file = self.token_file(&directory.join(path), token, default_mode);
+                    payload.insert(PathBuf::from(path), file);
                 }
             }
         }
