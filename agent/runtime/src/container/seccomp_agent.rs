@@ -61,12 +61,12 @@ impl SeccompAgent {
         };
         // The message matches runc's, because its users search for it.
         let mut agent = UnixStream::connect(&self.path).map_err(fail("connect with seccomp agent"))?;
-        let (first, rest) = text.as_bytes().split_at(1);
-        // Send the descriptor with the first byte, regardless of the size of the rest.
-        sys::socket::send_fds(agent.as_fd(), first, &[listener])
+        // Send the whole state with the descriptor, as runc and crun do, because some listeners read only once.
+        let bytes = text.as_bytes();
+        let sent = sys::socket::write_with_fds(agent.as_fd(), bytes, &[listener])
             .map_err(fail("send the seccomp listener to"))?;
         agent
-            .write_all(rest)
+            .write_all(&bytes[sent..])
             .map_err(fail("send the seccomp listener to"))
     }
 }

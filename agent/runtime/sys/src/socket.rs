@@ -50,6 +50,11 @@ const _: () = assert!(size_of::<libc::cmsghdr>() + FDS_MAX * size_of::<i32>() <=
 
 /// Sends one message with descriptors. The message must have at least one byte.
 pub fn send_fds(socket: BorrowedFd<'_>, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    write_with_fds(socket, bytes, fds).map(drop)
+}
+
+/// Like `send_fds`, but returns the number of bytes sent, because a stream socket may accept only part of a long message.
+pub fn write_with_fds(socket: BorrowedFd<'_>, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     if bytes.is_empty() || fds.is_empty() || fds.len() > FDS_MAX {
         return Err(io::Error::from_raw_os_error(libc::EINVAL));
     }
@@ -91,7 +96,7 @@ pub fn send_fds(socket: BorrowedFd<'_>, bytes: &[u8], fds: &[BorrowedFd<'_>]) ->
         let ret = unsafe { libc::sendmsg(socket.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL) };
         match cvt(ret as libc::c_long) {
             Err(error) if error.raw_os_error() == Some(libc::EINTR) => {}
-            result => return result.map(drop),
+            result => return result.map(|count| count as usize),
         }
     }
 }

@@ -256,9 +256,8 @@ fn seccomp_listener_is_sent_to_the_agent() {
         let (socket, _) = listener.accept().unwrap();
         let mut buffer = [0; 16384];
         let (count, fds) = sys::socket::recv_fds(std::os::fd::AsFd::as_fd(&socket), &mut buffer).unwrap();
-        let mut text = buffer[..count].to_vec();
-        std::io::Read::read_to_end(&mut { socket }, &mut text).unwrap();
-        let message: Value = serde_json::from_slice(&text).unwrap();
+        // The first read returns the whole state.
+        let message: Value = serde_json::from_slice(&buffer[..count]).unwrap();
         assert_eq!(
             (&message["fds"], &message["metadata"]),
             (&json!(["seccompFd"]), &json!("words"))
