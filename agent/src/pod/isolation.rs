@@ -9,7 +9,7 @@ use runtime::inspect::{self, InspectError, LayerComparison};
 
 use super::actor::{Actor, WAIT_MS_MAX};
 use super::context::NodeContext;
-use super::oci::rlimits;
+use super::oci::{rlimits, selinux};
 use super::state::view::{BandwidthLimits, IsolationVerdict, RunningContainer, View};
 use crate::network::{Bandwidth, NetworkError};
 
@@ -101,6 +101,7 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
             if sandbox.as_ref().is_some_and(|sandbox| sandbox.users.is_some()) {
                 rlimits::mark_ineffective(&mut rows, container.pid);
             }
+            note_missing_features(&mut rows, selinux::is_enabled());
             let selinux = rows.iter_mut().find(|row| row.layer == "selinux");
             if let Some((row, label)) = selinux.zip(container.unenforced_label) {
                 row.expected = label;
@@ -151,6 +152,20 @@ fn inspect_container(
     let cgroup = Cgroup::open(layout, &path)?;
     let observed = inspect::observe(container.pid, &cgroup, &container.spec)?;
     Ok(inspect::compare(&container.spec, sandbox, &observed))
+}
+
+/// Adds a note to each row that counts as isolated only because the node lacks the feature.
+fn note_missing_features(rows: &mut [IsolationRow], has_selinux: bool) {
+    for row in rows.iter_mut().filter(|row| row.isolated) {
+        let note = match row.layer.as_str() {
+            "selinux" if !has_selinux => " (this node has no SELinux)",
+            "memory" if row.expected.contains(" soft ") && !row.observed.contains(" soft ") => {
+                " (this node has no soft memory limit)"
+            }
+            _ => continue,
+        };
+        row.observed.push_str(note);
+    }
 }
 
 fn to_isolation_row(row: LayerComparison) -> IsolationRow {
@@ -239,6 +254,32 @@ mod tests {
             find_weak_layers(&[of(false)]).weak,
             ["web: pids: expected 4096, observed max"]
         );
+    }
+
+    #[test]
+    fn feature_that_the_node_lacks_gets_a_note() {
+        for (layer, expected, observed, has_selinux, note) in [
+            ("selinux", "none", "none", false, " (this node has no SELinux)"),
+            ("selinux", "container_t", "container_t", true, ""),
+            (
+                "memory",
+                "max soft 4096",
+                "max",
+                true,
+                " (this node has no soft memory limit)",
+            ),
+            ("memory", "max soft 4096", "max soft 4096", false, ""),
+            ("memory", "max", "max", false, ""),
+        ] {
+            let mut rows = [IsolationRow {
+                layer: layer.into(),
+                expected: expected.into(),
+                observed: observed.into(),
+                isolated: true,
+            }];
+            note_missing_features(&mut rows, has_selinux);
+            assert_eq!(rows[0].observed, format!("{observed}{note}"));
+        }
     }
 
     #[test]
