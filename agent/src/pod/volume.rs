@@ -201,7 +201,27 @@ impl<'a> PodVolumes<'a> {
             .and_then(|context| context.fs_group)
     }
 
+    /// Prepares a volume. Its source may be missing if no container mounts it, because the kubelet skips such a volume
+    /// (pkg/kubelet/volumemanager/populator, processPodVolumes). The volume is still attempted, for later debug containers.
     fn prepare_one(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
+        match self.prepare_source(volume, account) {
+            Err(
+                VolumeError::NotFound { .. }
+                | VolumeError::NoKey { .. }
+                | VolumeError::HostPathType { .. }
+                | VolumeError::HostPath { .. },
+            ) if !self.is_used(volume) => Ok(()),
+            result => result,
+        }
+    }
+
+    fn is_used(&self, volume: &Volume) -> bool {
+        let containers = self.spec.init_containers.iter().chain(&self.spec.containers);
+        let mut mounts = containers.flat_map(|container| &container.volume_mounts);
+        mounts.any(|mount| mount.name == volume.name)
+    }
+
+    fn prepare_source(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
         match &volume.source {
             Some(Source::HostPath(host)) => host_path::prepare(host),
             Some(Source::Nfs(_)) => Ok(()), // already mounted by a separate process
@@ -340,8 +360,8 @@ impl<'a> PodVolumes<'a> {
         let mut read_only = mount.read_only || ownership == FileOwnership::Manifest;
         match &volume.source {
             Some(Source::HostPath(host)) => {
-                if host.r#type.is_empty() {
-                    // Check at every start, as container engines do.
+                if host.r#type.is_empty() || !self.is_used(volume) {
+                    // Check at every start, as container engines do. The setup did not enforce the type of an unused volume.
                     host_path::prepare(host)?;
                 }
                 source = PathBuf::from(&host.path);

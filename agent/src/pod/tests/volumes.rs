@@ -240,3 +240,22 @@ fn token_is_private_to_the_pods_user_and_fs_group() {
         assert_eq!(permissions(&["", user]), (0, 0, 0o644), "an older agent's token");
     });
 }
+
+#[test]
+fn pod_waits_only_for_the_volumes_that_it_mounts() {
+    run_in_netns("unused volumes", |program| async move {
+        let fixture = TestNode::new(program).await;
+        let (sender, handle) = fixture.start(&pod_with(
+            "volumes: [{name: tls, secret: {secretName: absent}}, {name: host, hostPath: {path: /absent, type: Socket}}, \
+             {name: a, configMap: {name: first, items: [{key: colour, path: colour}]}}]",
+            "volumeMounts: [{name: a, mountPath: /a}]",
+        ));
+        set_config_maps(&sender, ConfigMap::default(), ConfigMap::default());
+        let waits = |status: &PodStatus| format!("{status:?}").contains("non-existent key: colour");
+        wait_for_status(&handle, "the missing key", waits).await;
+        set_config_maps(&sender, settings_map("green"), ConfigMap::default());
+        wait_for_status(&handle, "ready", is_ready).await;
+        delete(&sender, handle).await;
+        fixture.assert_clean();
+    });
+}

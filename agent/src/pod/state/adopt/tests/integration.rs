@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proto::v1::volume::Source;
-use proto::v1::{ConfigMapVolumeSource, Volume};
+use proto::v1::{ConfigMapVolumeSource, Volume, VolumeMount};
 use testkit::{TIMEOUT, eventually};
 use tokio::sync::watch;
 
@@ -45,6 +45,11 @@ fn restarted_agent_prepares_missing_volumes() {
                     name: "late".into(),
                     ..ConfigMapVolumeSource::default()
                 })),
+            });
+            spec.containers[0].volume_mounts.push(VolumeMount {
+                name: "late".into(),
+                mount_path: "/late".into(),
+                ..VolumeMount::default()
             });
             model::default::default_pod_spec(spec);
         }
