@@ -1,5 +1,7 @@
 //! Converts requests and limits to the runtime's cgroup settings.
 
+mod oom_score;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -16,6 +18,7 @@ use oci_spec::runtime::{
 use proto::v1::{Container, Pod, PodSpec, Quantity, ResourceRequirements};
 use runtime::cgroup::{EffectiveLimits, shares_to_weight};
 
+pub(crate) use self::oom_score::oom_score_adj;
 use super::security::SecurityError;
 use crate::host::huge_pages;
 
@@ -344,6 +347,12 @@ pub(crate) fn initial_pod_resources(pod: &Pod, spec: &PodSpec) -> Result<LinuxRe
 /// Returns the pod's protected memory: the sum of its containers' requests, and at least the sum of each init container and the sidecars
 /// before it.
 pub(crate) fn protected_memory(spec: &PodSpec) -> Result<u64, ResourceError> {
+    let pod_level = Requirements::parse(spec.resources.as_ref())?.memory_request;
+    Ok(container_memory_requests(spec)?.max(pod_level.map_or(0, i64::unsigned_abs)))
+}
+
+/// The largest sum of the memory requests of containers that run at the same time.
+fn container_memory_requests(spec: &PodSpec) -> Result<u64, ResourceError> {
     let requirements = |container: &Container| -> Result<u64, ResourceError> {
         let request = Requirements::from_container(container)?
             .memory_request
@@ -358,8 +367,7 @@ pub(crate) fn protected_memory(spec: &PodSpec) -> Result<u64, ResourceError> {
         }
         most = most.max(sum);
     }
-    let pod_level = Requirements::parse(spec.resources.as_ref())?.memory_request;
-    Ok(most.max(pod_level.map_or(0, i64::unsigned_abs)))
+    Ok(most)
 }
 
 /// Returns the whole disk that contains a directory, because partitions cannot be throttled.
@@ -389,49 +397,11 @@ pub(crate) fn device_of(path: &Path) -> Result<Device, ResourceError> {
     parsed.ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))
 }
 
-/// Returns the container's `oom_score_adj` by Kubernetes' rule ("Node-pressure Eviction"): a larger request gives a lower score. `own` is
-/// the agent's score, because a lower one needs a capability that the monitor may lack.
-pub(crate) fn oom_score_adj(spec: &PodSpec, container: &Container, machine_bytes: i64, own: i32) -> i32 {
-    let all = || spec.containers.iter().chain(&spec.init_containers);
-    let requirements: Vec<Requirements> = all()
-        .filter_map(|container| Requirements::from_container(container).ok())
-        .collect();
-    let nothing = |requirements: &Requirements| {
-        requirements.cpu_request_m == 0
-            && requirements.memory_request.is_none()
-            && requirements.memory_limit.is_none()
-    };
-    let pod_level = pod_resources::qos_class(spec);
-    if pod_level.is_none() && requirements.iter().all(nothing) {
-        return 1_000;
-    }
-    let guaranteed = requirements.iter().all(|requirements| {
-        requirements.cpu_limit_m == Some(requirements.cpu_request_m)
-            && requirements.memory_limit.is_some()
-            && requirements.memory_request.unwrap_or_default()
-                == requirements.memory_limit.unwrap_or_default()
-    });
-    if pod_level.map_or(guaranteed, |class| class == "Guaranteed") {
-        return own.max(-997);
-    }
-    let request = Requirements::from_container(container)
-        .ok()
-        .and_then(|requirements| requirements.memory_request);
-    let part = request
-        .unwrap_or(0)
-        .saturating_mul(1_000)
-        .checked_div(machine_bytes)
-        .unwrap_or(0);
-    i32::try_from((1_000 - part).clamp(2, 999))
-        .unwrap_or(999)
-        .max(own)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn container_with(limits: &[(&str, &str)], requests: &[(&str, &str)]) -> Container {
+    pub(super) fn container_with(limits: &[(&str, &str)], requests: &[(&str, &str)]) -> Container {
         let map = |list: &[(&str, &str)]| {
             list.iter()
                 .map(|(name, text)| {
@@ -584,24 +554,5 @@ mod tests {
         assert_eq!(protected_memory(&spec).unwrap(), 96 << 20);
         spec.init_containers.push(asking("1Gi"));
         assert_eq!(protected_memory(&spec).unwrap(), 1 << 30);
-    }
-
-    #[test]
-    fn oom_score_follows_the_qos_class() {
-        let score = |container: Container, own| {
-            let spec = PodSpec {
-                containers: vec![container.clone()],
-                ..PodSpec::default()
-            };
-            oom_score_adj(&spec, &container, 10 << 30, own)
-        };
-        assert_eq!(score(Container::default(), 0), 1_000);
-        let guaranteed = container_with(
-            &[("cpu", "1"), ("memory", "1Gi")],
-            &[("cpu", "1"), ("memory", "1Gi")],
-        );
-        assert_eq!(score(guaranteed.clone(), -999), -997);
-        assert_eq!(score(guaranteed, 0), 0);
-        assert_eq!(score(container_with(&[], &[("memory", "1Gi")]), -999), 900);
     }
 }
