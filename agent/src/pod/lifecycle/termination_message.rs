@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
-use crate::pod::files;
+use runtime::transient;
+
 use crate::util::cri_log;
 
 /// The maximum size of a termination message; Kubernetes' limit.
@@ -15,10 +16,15 @@ const LOG_BYTES_MAX: usize = 2_048;
 /// The bytes that are read from the end of the log. That is more than those lines need with their timestamps.
 const LOG_READ_BYTES: u64 = 64 << 10;
 
-/// Reads the termination message, if the container wrote one. The contents are treated as plain text.
+/// Reads the termination message, if the container wrote one. The contents are treated as plain text. A long message loses its
+/// beginning (Kubernetes, pkg/kubelet/kuberuntime, getTerminationMessage).
 pub(crate) fn read_message(path: &Path) -> io::Result<Option<String>> {
-    let bytes = files::read_prefix(path, MESSAGE_BYTES_MAX)?.unwrap_or_default();
-    Ok(non_empty_text(&bytes))
+    match read_suffix(path, MESSAGE_BYTES_MAX) {
+        Ok((_, bytes)) => Ok(non_empty_text(&bytes)),
+        Err(error) if transient::is_transient(&error) => Err(error),
+        // A missing or permanently unreadable file must not keep the termination from being recorded.
+        Err(_) => Ok(None),
+    }
 }
 
 /// Returns the last lines of both streams, or `None` if the log is empty or was just rotated.
@@ -28,14 +34,10 @@ pub(crate) fn read_log_tail(log: &Path) -> io::Result<Option<String>> {
 
 /// Like `read_log_tail`, with other limits.
 pub(crate) fn read_last_lines(log: &Path, lines_max: usize, bytes_max: usize) -> io::Result<Option<String>> {
-    let mut file = match File::open(log) {
+    let (from, bytes) = match read_suffix(log, LOG_READ_BYTES) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        file => file?,
+        suffix => suffix?,
     };
-    let from = file.metadata()?.len().saturating_sub(LOG_READ_BYTES);
-    file.seek(SeekFrom::Start(from))?;
-    let mut bytes = Vec::new();
-    file.take(LOG_READ_BYTES).read_to_end(&mut bytes)?;
     let written = bytes.split(|byte| *byte == b'\n');
     // The first line may be truncated.
     let written = written.skip(usize::from(from > 0)).filter_map(cri_log::parse);
@@ -53,6 +55,16 @@ pub(crate) fn read_last_lines(log: &Path, lines_max: usize, bytes_max: usize) ->
     let lines = lines.split_off(lines.len().saturating_sub(most)).join(&b'\n');
     let end = lines.get(lines.len().saturating_sub(bytes_max)..);
     Ok(non_empty_text(end.unwrap_or_default()))
+}
+
+/// Returns the offset and the contents of a file's last bytes.
+fn read_suffix(path: &Path, bytes_max: u64) -> io::Result<(u64, Vec<u8>)> {
+    let mut file = File::open(path)?;
+    let from = file.metadata()?.len().saturating_sub(bytes_max);
+    file.seek(SeekFrom::Start(from))?;
+    let mut bytes = Vec::new();
+    file.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok((from, bytes))
 }
 
 fn non_empty_text(bytes: &[u8]) -> Option<String> {
@@ -73,6 +85,16 @@ mod tests {
 
     fn line(stream: &str, tag: &str, text: &str) -> String {
         format!("2026-12-20T10:00:00.000000000Z {stream} {tag} {text}\n")
+    }
+
+    #[test]
+    fn long_message_keeps_its_last_bytes() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "x".repeat(5_000) + "cause").unwrap();
+        assert_eq!(
+            read_message(file.path()).unwrap(),
+            Some("x".repeat(4_091) + "cause")
+        );
     }
 
     #[test]
