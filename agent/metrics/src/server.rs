@@ -20,13 +20,16 @@ use http::{HeaderName, Method, StatusCode};
 use http_body_util::Full;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use rpc::tls::ServerConfigs;
 use rustls::ServerConfig;
+use rustls::crypto::CryptoProvider;
+use rustls::server::Acceptor;
 use rustls::server::WebPkiClientVerifier;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 
 use crate::protocol::{self, Credentials, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, Request, Response};
 
@@ -88,8 +91,13 @@ async fn serve_connection(client: OwnedFd, channel: OwnedFd) -> Result<(), Conne
     client.set_nodelay(true)?;
     let mut channel = unix_stream(channel)?;
     let credentials = protocol::receive(&mut channel, REQUEST_BYTES_MAX).await?;
-    let acceptor = TlsAcceptor::from(Arc::new(tls_config(&credentials)?));
-    let client = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(client)).await??;
+    let configs = ServerConfigs::new(|provider| tls_config(&credentials, provider))?;
+    let handshake = async {
+        let start = LazyConfigAcceptor::new(Acceptor::default(), client).await?;
+        let config = configs.select(&start.client_hello()).clone();
+        start.into_stream(config).await
+    };
+    let client = timeout(HANDSHAKE_TIMEOUT, handshake).await??;
     let chain = client.get_ref().1.peer_certificates().unwrap_or_default();
     let certificate = chain.first().map(|leaf| leaf.to_vec()).unwrap_or_default();
     // HTTP/1.1 has one request at a time, so the lock is never contended.
@@ -107,8 +115,10 @@ async fn serve_connection(client: OwnedFd, channel: OwnedFd) -> Result<(), Conne
     Ok(())
 }
 
-fn tls_config(credentials: &Credentials) -> Result<ServerConfig, ConnectionError> {
-    let provider = Arc::new(rpc::tls::crypto_provider());
+fn tls_config(
+    credentials: &Credentials,
+    provider: Arc<CryptoProvider>,
+) -> Result<ServerConfig, ConnectionError> {
     let roots = Arc::new(rpc::tls::roots(&credentials.ca)?);
     let clients = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
     let chain = rpc::tls::certificates(&credentials.certificate, "serving certificate")?;

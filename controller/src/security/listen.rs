@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use daemon::connection_pool::{Slot, raise_backlog};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use rustls::ServerConfig;
 use rustls::server::Acceptor;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -223,14 +222,13 @@ impl ListenerState {
     async fn establish(&self, stream: TcpStream, address: SocketAddr, slot: Slot) -> io::Result<Connection> {
         // Subscribed before the handshake, so that a CA which is retired during the handshake is noticed.
         let trusted = self.tls.trust.changes();
-        let handshake = self.handshake(self.tls.config.clone(), stream, address, slot);
+        let handshake = self.handshake(stream, address, slot);
         let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await??;
         self.admit(stream, address, trusted)
     }
 
     async fn handshake(
         &self,
-        config: Arc<ServerConfig>,
         stream: TcpStream,
         address: SocketAddr,
         silent: Slot,
@@ -239,6 +237,7 @@ impl ListenerState {
         // Detects a client that only receives and whose machine has failed.
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
         let hello = unless_evicted(silent, LazyConfigAcceptor::new(Acceptor::default(), stream)).await?;
+        let config = self.tls.configs.select(&hello.client_hello()).clone();
         let handshaking = self.connections.handshaking.enter(address.ip());
         let finish = async {
             match hello.into_stream(config).into_fallible().await {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use rpc::tls::TlsError;
+use rpc::tls::{ServerConfigs, TlsError};
 use rustls::client::ResolvesClientCert;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
@@ -62,7 +62,7 @@ pub struct ReloadableCertificate(pub(super) Arc<ArcSwap<CertifiedKey>>);
 /// The TLS configuration of a listener.
 #[derive(Clone)]
 pub struct ServerTls {
-    pub(super) config: Arc<ServerConfig>,
+    pub(super) configs: ServerConfigs,
     /// The CAs whose client certificates are accepted.
     pub(super) trust: TrustStore,
     pub(super) client_auth: ClientAuth,
@@ -150,26 +150,28 @@ impl ReloadableCertificate {
         versions: &[&'static SupportedProtocolVersion],
         protocols: &[&str],
     ) -> Result<ServerTls, TlsError> {
-        let callers = ClientVerifier {
+        let callers = Arc::new(ClientVerifier {
             trust: trust.clone(),
             required: client_auth == ClientAuth::Required,
-        };
-        let provider = Arc::new(rpc::tls::crypto_provider());
-        let mut config = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(versions)
-            .map_err(|source| TlsError::Unusable {
-                what: "TLS library",
-                source,
-            })?
-            .with_client_cert_verifier(Arc::new(callers))
-            .with_cert_resolver(Arc::new(self.clone()));
-        config.time_provider = Arc::new(crate::clock::TlsClock);
-        config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-        // A resumed session would keep the identity of an old certificate.
-        config.send_tls13_tickets = 0;
-        config.session_storage = Arc::new(NoServerSessionStorage {});
+        });
+        let configs = ServerConfigs::new(|provider| {
+            let mut config = ServerConfig::builder_with_provider(provider)
+                .with_protocol_versions(versions)
+                .map_err(|source| TlsError::Unusable {
+                    what: "TLS library",
+                    source,
+                })?
+                .with_client_cert_verifier(callers.clone())
+                .with_cert_resolver(Arc::new(self.clone()));
+            config.time_provider = Arc::new(crate::clock::TlsClock);
+            config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+            // A resumed session would keep the identity of an old certificate.
+            config.send_tls13_tickets = 0;
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            Ok::<_, TlsError>(config)
+        })?;
         Ok(ServerTls {
-            config: Arc::new(config),
+            configs,
             trust: trust.clone(),
             client_auth,
         })

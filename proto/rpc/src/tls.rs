@@ -5,6 +5,7 @@
 
 mod connect;
 mod cork;
+mod key_exchange;
 mod pin;
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use tonic::transport::{Channel, Endpoint};
 
 pub use connect::{ConnectError, ConnectedAddress};
 pub use cork::Corked;
+pub use key_exchange::{ServerConfigs, crypto_provider};
 pub use pin::spki_sha256;
 
 /// The name in every member's server certificate.
@@ -30,15 +32,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of controller addresses.
 pub const ENDPOINTS_MAX: usize = 16;
-
-/// Returns the cryptographic algorithms of every TLS connection.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange, but aws-lc, the alternative, is a large C build"
-)]
-pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}
 
 /// Why a channel cannot be created. Network errors are returned by the calls.
 #[derive(Debug, thiserror::Error)]

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use rustls::server::Acceptor;
 use socket2::SockRef;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, timeout_at};
+use tokio_rustls::LazyConfigAcceptor;
 
 use super::client_limits::Connection;
 use super::forward::STREAM_IDLE_TIMEOUT;
@@ -195,8 +197,12 @@ impl Session {
     }
 
     async fn terminate_tls(&mut self, transport: Transport, deadline: Instant) -> Result<Socket, OpenError> {
-        let acceptor = self.worker.server.tls.acceptor(self.info.local);
-        let handshake = async { Ok(acceptor.accept(transport).await?) };
+        let (server, local) = (self.worker.server.clone(), self.info.local);
+        let handshake = async {
+            let start = LazyConfigAcceptor::new(Acceptor::default(), transport).await?;
+            let config = server.tls.config(local, &start.client_hello());
+            Ok(start.into_stream(config).await?)
+        };
         let stream = self.limit(deadline, handshake).await?;
         let (_, tls) = stream.get_ref();
         if tls.alpn_protocol() == Some(challenges::ALPN) {

@@ -4,6 +4,7 @@ mod attempts;
 mod buffering;
 mod connections;
 mod end_to_end;
+mod handshake;
 pub(crate) mod harness;
 mod raw;
 mod retry;

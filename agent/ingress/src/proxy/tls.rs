@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use rpc::tls::ServerConfigs;
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls_pki_types::PrivatePkcs8KeyDer;
-use tokio_rustls::TlsAcceptor;
 
 use super::challenges;
 use super::routing::Table;
@@ -20,8 +20,8 @@ const DEFAULT_CERTIFICATE_NAME: &str = "no-certificate.invalid";
 
 /// The TLS settings for clients.
 pub(crate) struct Terminator {
-    /// Its clones share one session cache.
-    config: ServerConfig,
+    /// The clones of each configuration share its session cache.
+    configs: ServerConfigs,
     table: Arc<ArcSwap<Table>>,
     default_certificate: Arc<CertifiedKey>,
 }
@@ -47,34 +47,37 @@ pub(crate) enum Hello {
 
 impl Terminator {
     pub(crate) fn new(table: Arc<ArcSwap<Table>>) -> io::Result<Self> {
-        let provider = Arc::new(rpc::tls::crypto_provider());
+        let provider = rpc::tls::crypto_provider();
         let own = rcgen::generate_simple_self_signed([DEFAULT_CERTIFICATE_NAME.to_owned()]);
         let own = own.map_err(io::Error::other)?;
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
         let default_certificate = CertifiedKey::from_der(vec![own.cert.der().clone()], key.into(), &provider);
         let default_certificate = Arc::new(default_certificate.map_err(io::Error::other)?);
-        let mut config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?
-            .with_no_client_auth()
-            .with_cert_resolver(Arc::new(SingleCertAndKey::from(default_certificate.clone())));
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), challenges::ALPN.to_vec()];
+        let configs = ServerConfigs::new(|provider| {
+            let mut config = ServerConfig::builder_with_provider(provider)
+                .with_safe_default_protocol_versions()
+                .map_err(io::Error::other)?
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(SingleCertAndKey::from(default_certificate.clone())));
+            config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), challenges::ALPN.to_vec()];
+            io::Result::Ok(config)
+        })?;
         Ok(Self {
-            config,
+            configs,
             table,
             default_certificate,
         })
     }
 
-    /// Returns the acceptor for a connection to `local`. A Gateway with its own address has its own certificates.
-    pub(crate) fn acceptor(&self, local: SocketAddr) -> TlsAcceptor {
-        let mut config = self.config.clone();
+    /// Returns the configuration for a connection to `local`. A Gateway with its own address has its own certificates.
+    pub(crate) fn config(&self, local: SocketAddr, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
+        let mut config = ServerConfig::clone(self.configs.select(hello));
         config.cert_resolver = Arc::new(SniResolver {
             table: self.table.clone(),
             local,
             default_certificate: self.default_certificate.clone(),
         });
-        Arc::new(config).into()
+        Arc::new(config)
     }
 }
 

@@ -366,8 +366,10 @@ async fn join_token_is_not_sent_to_a_server_of_another_ca() {
         let heard = tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             let mut heard = Vec::new();
-            let acceptor = tokio_rustls::TlsAcceptor::from(tls.config);
-            let ended = match acceptor.accept(stream).await {
+            let start = tokio_rustls::LazyConfigAcceptor::new(Default::default(), stream);
+            let start = start.await.unwrap();
+            let config = tls.configs.select(&start.client_hello()).clone();
+            let ended = match start.into_stream(config).await {
                 Ok(mut stream) => stream.read_to_end(&mut heard).await.map(|_| ()),
                 Err(refused) => Err(refused),
             };
