@@ -231,7 +231,8 @@ fn parse_yaml(bytes: &[u8]) -> Result<Value, Failure> {
     };
     let value = serde_saphyr::from_str_with_options(text, options);
     value.map_err(|cause| {
-        let invalid = || failure::bad_request(format!("the body is not valid YAML: {cause}"));
+        let invalid =
+            || failure::bad_request(format!("the body is not valid YAML: {}", cause.without_snippet()));
         strict::duplicate_keys(text).unwrap_or_else(invalid)
     })
 }

@@ -140,8 +140,9 @@ impl Config {
             }
             Ok(_) => {}
         }
-        let text = std::fs::read_to_string(path).map_err(CtlError::io(format!("failed to read {shown}")))?;
-        serde_saphyr::from_str(&text).map_err(|error| CtlError::rejected(format!("{shown}: {error}")))
+        let bytes = std::fs::read(path).map_err(CtlError::io(format!("failed to read {shown}")))?;
+        model::read::confidential::yaml(&bytes)
+            .map_err(|error| CtlError::rejected(format!("{shown}: {error}")))
     }
 
     /// Replaces the file atomically. Its mode is 0600, because it contains a private key.

@@ -46,7 +46,7 @@ pub(crate) async fn run(args: PatchArgs, cluster: &Cluster, out: &mut Output) ->
         (None, Some(path)) => read_patch_file(path)?,
         (None, None) => return Err(CtlError::Usage("give -p PATCH or --patch-file FILE".to_owned())),
     };
-    let patch: Value = serde_saphyr::from_str(&text)
+    let patch: Value = model::read::confidential::yaml(text.as_bytes())
         .map_err(|cause| CtlError::Usage(format!("the patch is neither JSON nor YAML: {cause}")))?;
     let patch_type = match args.how.as_str() {
         "merge" => PatchFormat::Merge,

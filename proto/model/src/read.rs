@@ -7,6 +7,7 @@
 //! is ignored: `null` (as in Kubernetes), values that request the existing behaviour (most Kubernetes defaults, or a toleration
 //! of a taint that no node has), and a `status` exported from another cluster.
 
+pub mod confidential;
 mod convert;
 mod custom_resource;
 mod document;
@@ -27,6 +28,7 @@ use proto::v1::{Object, ObjectMeta};
 
 use crate::crd::Definitions;
 use crate::{Kind, object, schema, text};
+pub use encoding::decode_text;
 pub use survey::{ObjectError, Survey, SurveyedObject, survey};
 
 /// Size limit of one file. It exceeds the largest transaction but is safe for a small machine.

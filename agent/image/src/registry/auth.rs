@@ -180,7 +180,7 @@ pub(crate) fn parse_token(response: &[u8]) -> Result<HeaderValue, String> {
         token: Option<String>,
         access_token: Option<String>,
     }
-    let response: TokenResponse = serde_json::from_slice(response).map_err(|error| error.to_string())?;
+    let response: TokenResponse = model::read::confidential::json(response)?;
     let mut tokens = [response.access_token, response.token].into_iter().flatten();
     let token = tokens.find(|token| !token.is_empty());
     bearer_header(&token.ok_or("it contains no token")?)

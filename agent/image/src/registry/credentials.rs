@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use model::read::confidential;
 use serde::Deserialize;
 
 use super::auth::Login;
@@ -68,7 +69,7 @@ impl DockerAuth {
         }
         let decoded = BASE64
             .decode(self.auth.trim())
-            .map_err(|error| error.to_string())?;
+            .map_err(|_| "expected USER:PASSWORD in base64")?;
         let decoded = String::from_utf8(decoded).map_err(|_| "not UTF-8".to_owned())?;
         let (name, password) = decoded
             .split_once(':')
@@ -88,16 +89,15 @@ impl Credentials {
     /// Adds the credentials from a Secret that contains a complete `config.json`.
     pub fn add_config(&mut self, json: &[u8]) -> Result<(), String> {
         // Parse as a map first, because serde would also accept a JSON array as the struct's fields.
-        let config: serde_json::Map<String, serde_json::Value> =
-            serde_json::from_slice(json).map_err(|error| error.to_string())?;
-        let config: DockerConfig =
-            serde_json::from_value(config.into()).map_err(|error| error.to_string())?;
+        let config: serde_json::Map<String, serde_json::Value> = confidential::json(json)?;
+        let config: DockerConfig = serde_json::from_value(config.into())
+            .map_err(|_| r#"expected {"auths": {HOST: {...}}} with strings as credentials"#)?;
         self.add(config.auths)
     }
 
     /// Adds the credentials from a Secret in the legacy `.dockercfg` format, which lacks the enclosing `auths` object.
     pub fn add_dockercfg(&mut self, json: &[u8]) -> Result<(), String> {
-        self.add(serde_json::from_slice(json).map_err(|error| error.to_string())?)
+        self.add(confidential::json(json)?)
     }
 
     fn add(&mut self, auths: BTreeMap<String, DockerAuth>) -> Result<(), String> {
@@ -248,6 +248,20 @@ mod tests {
             (&format!("{}x", "*".repeat(40)), &"a".repeat(63), false),
         ] {
             assert_eq!(glob_matches(pattern, text), expected, "{pattern} {text}");
+        }
+    }
+
+    #[test]
+    fn malformed_secret_is_not_quoted() {
+        for text in [
+            r#""s3cr3t""#,
+            r#"{"auths": "s3cr3t"}"#,
+            r#"{"auths": {"a": {"password": 73531}}, "a": "s3cr3t"}"#,
+        ] {
+            for add in [Credentials::add_config, Credentials::add_dockercfg] {
+                let error = add(&mut Credentials::default(), text.as_bytes()).unwrap_err();
+                assert!(!error.contains("s3cr3t") && !error.contains("73531"), "{error}");
+            }
         }
     }
 }

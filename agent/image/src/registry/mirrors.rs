@@ -90,7 +90,7 @@ impl Endpoint {
 
 impl RegistrySettings {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let settings: Option<Self> = serde_saphyr::from_str(text).map_err(|error| error.to_string())?;
+        let settings: Option<Self> = model::read::confidential::yaml(text.as_bytes())?;
         Ok(settings.unwrap_or_default())
     }
 
@@ -113,8 +113,15 @@ impl RegistrySettings {
             return Err(in_entry(format!("more than {ENDPOINTS_MAX} endpoints")));
         }
         let repository = mirror.rewrite(&image.repository).map_err(in_entry)?;
-        for url in &mirror.endpoint {
-            let (transport, host, path) = parse_url(url).map_err(in_entry)?;
+        for (index, url) in mirror.endpoint.iter().enumerate() {
+            // A URL can contain a password or a token.
+            let invalid = || {
+                in_entry(format!(
+                    "endpoint {} must look like https://HOST[:PORT][/PATH] or http://HOST[:PORT][/PATH]",
+                    index + 1
+                ))
+            };
+            let (transport, host, path) = parse_url(url).ok_or_else(invalid)?;
             if host == origin.host && path == origin.path {
                 origin.transport = transport;
                 continue;
@@ -158,33 +165,30 @@ fn find_host_entry<'a, T>(entries: &'a BTreeMap<String, Option<T>>, host: &str) 
     exact.map(|(_, entry)| entry).or(entries.get("*"))?.as_ref()
 }
 
-fn parse_url(text: &str) -> Result<(Transport, String, String), String> {
-    let invalid = || {
-        format!("endpoint `{text}` must look like https://HOST[:PORT][/PATH] or http://HOST[:PORT][/PATH]")
-    };
+fn parse_url(text: &str) -> Option<(Transport, String, String)> {
     let full = match text.contains("://") {
         true => text.to_owned(),
         false => format!("https://{text}"),
     };
-    let url: Uri = full.parse().map_err(|_| invalid())?;
+    let url: Uri = full.parse().ok()?;
     let transport = match url.scheme_str() {
         Some("https") => Transport::Https,
         Some("http") => Transport::Http,
-        _ => return Err(invalid()),
+        _ => return None,
     };
     if url.query().is_some()
         || url
             .authority()
             .is_none_or(|authority| authority.as_str().contains('@'))
     {
-        return Err(invalid());
+        return None;
     }
     let path = url.path().trim_end_matches('/');
     let path = match path.split('/').any(|segment| segment == "v2") {
         true => path.to_owned(),
         false => format!("{path}/v2"),
     };
-    Ok((transport, host(&url), path))
+    Some((transport, host(&url), path))
 }
 
 #[cfg(test)]
@@ -222,8 +226,14 @@ mod tests {
     #[test]
     fn error_names_the_invalid_setting() {
         for (settings, expected) in [
-            ("mirrors: {docker.io: {endpoints: []}}", "endpoints"),
-            ("mirrors: {docker.io: {endpoint: ['ftp://a']}}", "ftp://a"),
+            (
+                "mirrors: {docker.io: {endpoints: []}}",
+                "line 1, column 23: unknown field; expected one of endpoint,",
+            ),
+            (
+                "mirrors: {docker.io: {endpoint: ['ftp://a']}}",
+                "mirrors of docker.io: endpoint 1",
+            ),
             (
                 "mirrors: {docker.io: {endpoint: ['https://me:word@a']}}",
                 "must look like",
@@ -233,6 +243,19 @@ mod tests {
         ] {
             let error = endpoints(settings, "nginx").unwrap_err();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn no_typing_mistake_reveals_a_password() {
+        let file = "mirrors: {docker.io: {endpoint: ['https://me:s3cr3t@a']}}\nconfigs:\n  a:\n    auth:\n      \
+            password: s3cr3t\n  b: {auth: {password: s3cr3t}}\n";
+        for at in 0..file.len() {
+            for typed in ["", " ", "\n", ":", "'", "}", " *", " !"] {
+                let mistyped = format!("{}{typed}{}", &file[..at], &file[at + 1..]);
+                let error = endpoints(&mistyped, "nginx").err().unwrap_or_default();
+                assert!(!error.contains("cr3"), "{mistyped}: {error}");
+            }
         }
     }
 }

@@ -66,7 +66,7 @@ impl Registries {
         let path = self.dir.join(DOCKER_CONFIG);
         let config: DockerConfig = match read_optional(&path)? {
             Some(text) => {
-                serde_json::from_str(&text).map_err(|error| invalid_settings(&path)(error.to_string()))?
+                model::read::confidential::json(text.as_bytes()).map_err(invalid_settings(&path))?
             }
             None => DockerConfig::default(),
         };
@@ -140,8 +140,9 @@ impl Registries {
                     read_certificates(&self.dir.join(certificate))?,
                     self.dir.join(key),
                 );
+                // The parser's error can quote a line of the key.
                 let key = PrivateKeyDer::from_pem_slice(read_required(&path)?.as_bytes())
-                    .map_err(|error| invalid_settings(&path)(format!("not a private key in PEM: {error}")))?;
+                    .map_err(|_| invalid_settings(&path)("not a private key in PEM".to_owned()))?;
                 let config = builder.with_client_auth_cert(chain, key);
                 config.map_err(|error| invalid_settings(&path)(error.to_string()))
             }
@@ -189,7 +190,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PullEr
     let text = read_required(path)?;
     let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<_, _>>()
-        .map_err(|error| invalid_settings(path)(format!("not a certificate in PEM: {error}")))?;
+        .map_err(|_| invalid_settings(path)("not a certificate in PEM".to_owned()))?; // the file may contain a key too
     for certificate in &certificates {
         let parsed = RootCertStore::empty().add(certificate.clone());
         parsed.map_err(|error| invalid_settings(path)(format!("not a certificate: {error}")))?;

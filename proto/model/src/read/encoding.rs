@@ -7,6 +7,11 @@ use super::{Position, TEXT_BYTES_MAX, end_position};
 /// The byte order mark. Windows programs start files with it, so concatenated files also contain it in the middle.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
+/// Decodes a text file other than a manifest. It accepts a byte order mark, UTF-16 and CR line ends. The error has no text from the file.
+pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+    decode(bytes).map_err(|(at, problem)| format!("line {}, column {}: {problem}", at.line, at.column))
+}
+
 /// Decodes a file, or returns an error with its position. Lines of the result end with `\n`, and byte order marks at the start of
 /// documents are removed.
 pub(super) fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, (Position, String)> {

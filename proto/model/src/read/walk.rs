@@ -412,6 +412,9 @@ impl<'a> Walker<'a> {
             return None;
         };
         let result = match kind {
+            Type::String if self.root.name() == "Secret" && check_string(text, *plain).is_err() => {
+                Err("must be a string: write it with quotes".to_owned()) // the usual message repeats the value
+            }
             Type::String => check_string(text, *plain).map(|()| WireValue::Bytes(text.as_str().into())),
             Type::Bool => parse_boolean(text, *plain).map(WireValue::signed),
             Type::Int32 => parse_integer::<i32>(text, *plain).map(WireValue::signed),
