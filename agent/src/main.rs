@@ -306,7 +306,10 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
             }
             Ok(())
         }
-        AgentCommand::Run(args) => run_agent(args, log).await,
+        AgentCommand::Run(args) => {
+            daemon::settings::warn_about_unknown(&Cli::command());
+            run_agent(args, log).await
+        }
         AgentCommand::Ingress { directory } => Ok(agent_ingress::serve(&directory).await?),
         AgentCommand::Dns { directory } => Ok(agent::network::dns::serve(&directory).await?),
         AgentCommand::Metrics { directory } => agent_metrics::server::serve(&directory)

@@ -320,7 +320,10 @@ async fn run_command(verb: Verb, log: LogReloader) -> anyhow::Result<()> {
             println!("joined as controller {} ({})", identity.name, identity.id);
             start_service(&paths)
         }
-        Verb::Run(options) => run_member(options, log).await,
+        Verb::Run(options) => {
+            daemon::settings::warn_about_unknown(&Cli::command());
+            run_member(options, log).await
+        }
         Verb::RotateStorageKey(RotateStorageKey { config_dir }) => {
             let id = run_as_owner(&config_dir, async { storage_keys::rotate(&config_dir) }).await??;
             println!("new files are encrypted with key {id} after this controller restarts");

@@ -66,13 +66,15 @@ pub(super) fn start(
         .args(args)
         .stdin(Stdio::null())
         .stdout(stdout)
+        .env_remove("BULKHEAD_CONFIG") // the daemons would report it as an unknown setting
         .stderr(stderr)
         .process_group(0)
         .current_dir("/");
-    if std::env::var_os(LISTEN_ENV).is_none() {
+    let is_agent = program.ends_with("bulkhead-agent");
+    if !is_agent && std::env::var_os(LISTEN_ENV).is_none() {
         child.env(LISTEN_ENV, host.to_string());
     }
-    if std::env::var_os(EVICTION_ENV.0).is_none() {
+    if is_agent && std::env::var_os(EVICTION_ENV.0).is_none() {
         child.env(EVICTION_ENV.0, EVICTION_ENV.1);
     }
     let what = format!("failed to start {program}");

@@ -13,4 +13,5 @@ pub mod open_files;
 pub mod owner;
 pub mod process_metrics;
 pub mod runtime_thread;
+pub mod settings;
 pub mod systemd;

@@ -22,9 +22,9 @@ use crate::journal::Journal;
 const LOG_TARGET: &str = "service::log";
 
 /// The environment variable that holds the filter.
-const FILTER_VARIABLE: &str = "BULKHEAD_LOG";
+pub(crate) const FILTER_VARIABLE: &str = "BULKHEAD_LOG";
 /// The environment variable that names the file to reload.
-const SETTINGS_FILE_VARIABLE: &str = "BULKHEAD_SETTINGS";
+pub(crate) const SETTINGS_FILE_VARIABLE: &str = "BULKHEAD_SETTINGS";
 
 /// A handle for reloading the log filter of a running process.
 pub struct LogReloader {
@@ -118,7 +118,7 @@ impl LogReloader {
 /// Returns the value of the last `NAME=VALUE` line in an EnvironmentFile, without surrounding quotes (systemd.exec(5)).
 fn find_setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let value = text
-        .lines()
+        .split(['\n', '\r'])
         .filter_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix('='))
         .next_back()?
         .trim();
@@ -143,6 +143,10 @@ mod tests {
             Some("debug")
         );
         assert_eq!(find_setting("BULKHEAD_LOG=\n", FILTER_VARIABLE), None);
+        assert_eq!(
+            find_setting("# a\rBULKHEAD_LOG=warn\rB=1", FILTER_VARIABLE),
+            Some("warn")
+        );
         assert_eq!(find_setting("# nothing", FILTER_VARIABLE), None);
     }
 
