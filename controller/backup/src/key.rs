@@ -56,7 +56,7 @@ pub fn read(path: &Path, warn: impl FnOnce(String)) -> Result<Key, KeyFileError>
     let mut text = String::new();
     let read = file.take(FILE_BYTES_MAX).read_to_string(&mut text);
     read.map_err(io_error("read", path))?;
-    parse(text.trim()).ok_or_else(|| KeyFileError::Invalid {
+    parse(text.trim_start_matches('\u{feff}').trim()).ok_or_else(|| KeyFileError::Invalid {
         path: path.to_owned(),
     })
 }

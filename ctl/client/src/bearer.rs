@@ -42,7 +42,7 @@ impl TokenSource {
                 text
             }
         };
-        let token = text.trim();
+        let token = text.trim_start_matches('\u{feff}').trim();
         if token.is_empty() || token.len() as u64 > TOKEN_BYTES_MAX {
             let bytes = token.len();
             return Err(Status::failed_precondition(format!(

@@ -32,7 +32,11 @@ pub enum KeyPairError {
 
 /// Returns the key with its chain. The certificate of the key comes first (RFC 8446, 4.4.2), wherever `tls.crt` has it.
 pub fn load(secret: &Secret) -> Result<CertifiedKey, KeyPairError> {
-    let field = |name: &str| secret.data.get(name).map_or(&[][..], Vec::as_slice);
+    let field = |name: &str| {
+        let pem = secret.data.get(name).map_or(&[][..], Vec::as_slice);
+        // The parser would skip the block after a byte order mark. OpenSSL, and so nginx, reads it.
+        pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem)
+    };
     let chain: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(field("tls.crt")).collect();
     let chain = chain.ok().filter(|chain| !chain.is_empty());
     let mut chain = chain.ok_or(KeyPairError::NoCertificate)?;

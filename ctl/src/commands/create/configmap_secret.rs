@@ -275,10 +275,11 @@ impl DataSources {
     }
 }
 
-/// Parses an env file as kubectl does: quotes have no meaning, and `#` starts a comment only at the beginning of a line.
+/// Parses an env file as kubectl does: quotes have no meaning, and `#` starts a comment only at the beginning of a line. A single CR
+/// also ends a line; otherwise the first value would contain the rest of the file.
 fn parse_env_file(text: &str) -> impl Iterator<Item = (String, String)> {
     let text = text.trim_start_matches('\u{feff}');
-    let lines = text.lines().map(str::trim_start);
+    let lines = text.split(['\n', '\r']).map(str::trim_start);
     let entries = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
     entries.map(|line| match line.split_once('=') {
         Some((key, value)) => (key.to_owned(), value.to_owned()),
@@ -327,5 +328,14 @@ mod tests {
         assert_eq!(one["data"], serde_json::json!({"c": "a=1\n", "k": "v"}));
         assert!(map("k=v", format!("k={}", path("a.conf").display())).is_err());
         assert!(map("=v", path("a.conf").display().to_string()).is_err());
+    }
+
+    #[test]
+    fn env_file_is_read_with_any_line_end() {
+        for end in ["\n", "\r\n", "\r"] {
+            let text = "\u{feff}# comment\nA=1\n\nB=2\n".replace('\n', end);
+            let entries = Vec::from_iter(parse_env_file(&text).map(|(key, value)| key + &value));
+            assert_eq!(entries, ["A1", "B2"]);
+        }
     }
 }
