@@ -180,6 +180,11 @@ impl<D: Dir> LogStore<D> {
     pub fn last(&self) -> Option<LogId> {
         self.reader.lock().last()
     }
+
+    /// Returns the id of the last entry that only a snapshot has.
+    pub(super) fn last_purged(&self) -> Option<LogId> {
+        self.reader.lock().purged
+    }
 }
 
 impl<D: Dir> Reader<D> {

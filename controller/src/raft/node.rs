@@ -127,6 +127,16 @@ pub enum StartError {
     /// The snapshot cannot be opened.
     #[error("failed to open the snapshot")]
     Snapshot(#[from] SnapshotError),
+    /// The log lacks its first entries, and no snapshot has them.
+    #[error(
+        "the snapshot in {dir} is missing or older than the log. Check that its disk is mounted. If the file is lost, remove this \
+         controller from the cluster (`ctl cluster remove NAME`), empty its directories and join it again; if it is the only one, \
+         restore a backup"
+    )]
+    SnapshotLost {
+        /// The directory of the snapshot.
+        dir: String,
+    },
     /// openraft failed to start or to replay the log.
     #[error("failed to start consensus: {0}")]
     Consensus(String),
@@ -224,7 +234,7 @@ impl<D: Dir> Node<D> {
         let keys = config.keys;
         let disk_space = SpaceTracker::default();
         disk::check_free_space(&disk_space, &log, config.id);
-        let directory = log.clone();
+        let (directory, snapshot_dir) = (log.clone(), snapshots.display());
         let open = move || -> Result<_, StartError> {
             // Open the log last: it may create a segment, and nothing must be written if a key is missing.
             let snapshots = Snapshots::open(snapshots, keys.clone())?;
@@ -238,6 +248,10 @@ impl<D: Dir> Node<D> {
             },
         };
         let (store, snapshots) = opened?;
+        let covered = snapshots.current().and_then(|(meta, _)| meta.last_log_id);
+        if covered.map(|id| id.index) < store.last_purged().map(|id| id.index) {
+            return Err(StartError::SnapshotLost { dir: snapshot_dir });
+        }
         let timings = Timings {
             proposals: Histogram::new(LATENCY_BUCKETS),
             log_writes: store.write_latency().clone(),

@@ -473,6 +473,28 @@ async fn a_late_learner_gets_a_snapshot() {
 }
 
 #[tokio::test]
+async fn member_without_its_snapshot_refuses_to_start() {
+    let mut cluster = Cluster::new(10);
+    let only = cluster.start(1).await;
+    only.node.initialize(cluster.member(1)).await.unwrap();
+    let mut count = 0;
+    while only.node.raft().metrics().borrow_watched().purged.is_none() {
+        count += 1;
+        assert!(count < 5000, "the log was never purged");
+        only.node
+            .propose(config_map_command(&format!("t{count}"), 1))
+            .await
+            .unwrap();
+    }
+    only.kill().await;
+    let directory = cluster.tmp.path().join("1");
+    let (log, snapshots) = open_dirs(&directory).await;
+    std::fs::remove_file(directory.join("snapshots/snapshot")).unwrap();
+    let error = cluster.start_on(1, log, snapshots).await.err().unwrap();
+    assert!(matches!(error, StartError::SnapshotLost { .. }), "{error}");
+}
+
+#[tokio::test]
 async fn stopped_member_fails_reads_and_writes_immediately() {
     let mut cluster = Cluster::new(1000);
     let only = cluster.start(1).await;
