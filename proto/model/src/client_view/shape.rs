@@ -72,8 +72,6 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("Container", &["resources"], Zero, All),
     ("Container", &["terminationMessagePolicy"], Constant(r#""File""#), All),
     ("ContainerStateTerminated", &["startedAt", "finishedAt"], NULL, All),
-    ("ContainerStateTerminated", &["oomVictim", "memoryPeak"], Hidden, All),
-    ("ContainerStateWaiting", &["nextTryAt"], Hidden, All),
     ("ContainerStatus", &["name", "image", "imageID", "state", "lastState"], Zero, All),
     ("CronJobSpec", &["suspend"], Zero, All),
     ("CronJobStatus", &["countsFrom", "countsFor"], Hidden, All),
