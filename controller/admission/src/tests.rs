@@ -3,6 +3,7 @@
 mod hosts;
 mod manifests;
 mod merge;
+mod second_apply;
 mod terminating;
 
 use model::Kind;

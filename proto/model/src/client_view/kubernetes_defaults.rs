@@ -93,6 +93,12 @@ pub(super) fn keep_live_defaults(object: &mut Object, live: &Object) {
                 }
             }
         }
+        (Some(Any::Namespace(new)), Some(Any::Namespace(live))) => {
+            let mut specs = new.spec.iter().chain(&live.spec);
+            if specs.all(|spec| spec.finalizers.is_empty()) {
+                new.spec.clone_from(&live.spec);
+            }
+        }
         (Some(Any::Lease(new)), Some(Any::Lease(live))) => {
             let mut specs = new.spec.iter().chain(&live.spec);
             if specs.all(|spec| *spec == LeaseSpec::default()) {

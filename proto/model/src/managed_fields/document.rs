@@ -132,6 +132,12 @@ impl<'a> ObjectType<'a> {
             Self::BuiltIn(_) => client_view::written_json(manifest),
             Self::Custom(..) => self.stored_json(manifest),
         };
+        // The merge works on the clients' form of this immutable field, which differs from the schema's.
+        if let Self::BuiltIn(Kind::ControllerRevision) = self
+            && let Some(data) = json.get_mut("data")
+        {
+            *data = self.client_json(manifest)["data"].take();
+        }
         for path in empty {
             let (parent, name) = path.rsplit_once('.').unwrap_or(("", path));
             let pointer = match parent {

@@ -186,6 +186,12 @@ impl Write<'_> {
                     others,
                 };
                 let (object, is_changed) = self.merge_into(live, &mut apply, &document, on_conflict)?;
+                // A manifest with only a name creates an object without entries. Kubernetes would now add one for the defaults.
+                let is_untracked =
+                    object::meta(live).managed_fields.is_empty() && self.last_applied.is_empty();
+                if dialect == Dialect::Ctl && is_untracked && fields.is_empty() && !is_changed {
+                    apply.others = Entries::default();
+                }
                 (
                     object,
                     apply.others,
