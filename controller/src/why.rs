@@ -31,6 +31,7 @@ mod workload;
 use model::Kind;
 use model::kinds::replication_controller::as_replica_set;
 use model::object::{self, FOREGROUND};
+use model::suggestion::in_namespace;
 use proto::Timestamp;
 use proto::v1::object::Object as Any;
 use proto::v1::{Condition, ContainerStateTerminated, Event, Object};
@@ -109,12 +110,13 @@ impl Diagnoser<'_> {
         causes.iter_mut().for_each(admission::add_pod_security_hint);
         causes.extend(self.selecting_policies(object));
         causes.sort_by_key(|cause| cause.severity); // a stable sort keeps the order within each severity
+        let namespace = &object::meta(object).namespace;
         let converted = causes.into_iter().map(|cause| Reason {
             severity: cause.severity.as_str().to_owned(),
             subject: cause.subject,
             reason: cause.reason,
-            message: cause.message,
-            hint: cause.hint,
+            message: in_namespace(&cause.message, namespace),
+            hint: in_namespace(&cause.hint, namespace),
             finding: None,
         });
         converted.collect()

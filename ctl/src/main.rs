@@ -27,6 +27,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use client::{age, bearer, cluster, config, error, volume_claims};
+use model::suggestion::CommandScope;
 
 use crate::cluster::Cluster;
 use crate::error::CtlError;
@@ -53,6 +54,19 @@ struct GlobalArgs {
     /// Path of the configuration file [default: ~/.config/bulkhead/config.yaml]
     #[arg(long, global = true, env = "BULKHEAD_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+}
+
+impl GlobalArgs {
+    /// Returns the flags that another command in the same shell needs in order to reach the same cluster and namespace.
+    fn scope(&self) -> CommandScope {
+        let inherited = std::env::var_os("BULKHEAD_CONFIG").map(PathBuf::from);
+        let config = self.config.as_ref().filter(|_| self.config != inherited);
+        CommandScope {
+            namespace: self.namespace.clone(),
+            context: self.context.clone(),
+            config: config.map(|path| path.display().to_string()),
+        }
+    }
 }
 
 /// Defines the `CtlCommand` enum and the `SUBCOMMANDS` table from one list. With the table, start-up builds only the subcommands that the command line
@@ -193,6 +207,7 @@ fn main() -> ExitCode {
         }
     };
     let mut output = Output::new();
+    output.scope = arguments.global.scope();
     let result = runtime.block_on(run(arguments, &mut output));
     // A blocked read of standard input must not delay the exit.
     runtime.shutdown_background();

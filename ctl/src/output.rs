@@ -5,6 +5,8 @@
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
 
+use model::suggestion::CommandScope;
+
 use crate::error::CtlError;
 use crate::progress;
 
@@ -22,6 +24,8 @@ pub(crate) struct Output {
     terminal: bool,
     /// Colours are enabled: standard output is a terminal, and `NO_COLOR` is not set (no-color.org).
     pub(crate) colours: bool,
+    /// The flags that commands in notes and advice get.
+    pub(crate) scope: CommandScope,
 }
 
 impl Output {
@@ -33,6 +37,7 @@ impl Output {
             stdout: io::stdout(),
             terminal,
             colours,
+            scope: CommandScope::default(),
         }
     }
 
@@ -40,6 +45,11 @@ impl Output {
     pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), CtlError> {
         let _hidden = progress::suspend();
         exit_on_broken_pipe(writeln!(self.stdout, "{}", escape(&text.to_string())))
+    }
+
+    /// Prints one line to standard output, and completes the commands that it suggests.
+    pub(crate) fn advice(&mut self, text: impl std::fmt::Display) -> Result<(), CtlError> {
+        self.line(self.scope.complete(&text.to_string()))
     }
 
     /// Prints a line whose first word is coloured if colours are enabled.
@@ -81,11 +91,12 @@ impl Output {
         exit_on_broken_pipe(self.stdout.write_all(bytes).and_then(|()| self.stdout.flush()))
     }
 
-    /// Prints one line to standard error.
+    /// Prints one line to standard error, and completes the commands that it suggests.
     pub(crate) fn note(&mut self, text: impl std::fmt::Display) {
         let _hidden = progress::suspend();
+        let text = self.scope.complete(&text.to_string());
         // The pipe may be closed, which must not cause a panic.
-        writeln!(io::stderr(), "{}", escape(&text.to_string())).unwrap_or_default();
+        writeln!(io::stderr(), "{}", escape(&text)).unwrap_or_default();
     }
 
     /// Prints one unaligned row after its table, as a watch does.

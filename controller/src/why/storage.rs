@@ -263,8 +263,12 @@ impl Diagnoser<'_> {
                 format!("its data are on {name}, which is not ready: its pods cannot move to another node");
             let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
             let hint = format!(
-                "`ctl why node/{name}` shows the details. If the machine is permanently lost, the data are too: `ctl delete node/{name} pvc/{}`",
-                claim.map_or("", |claim| &claim.name)
+                "`ctl why node/{name}` shows the details. If the machine is permanently lost, the data are too: `ctl delete node/{name} {}`",
+                // The diagnosed object may be the volume, which has no namespace.
+                claim.map_or_else(String::new, |claim| model::suggestion::target(
+                    &format!("pvc/{}", claim.name),
+                    &claim.namespace
+                ))
             );
             return cause(Severity::Error, subject, "NodeNotReady", message).hint(hint);
         }

@@ -137,7 +137,7 @@ async fn learn(args: LearnArgs, cluster: &Cluster, out: &mut Output) -> Result<(
             syscalls.len()
         ))?;
     }
-    out.line(format_args!(
+    out.advice(format_args!(
         "{subject} stays in audit mode: check it with `ctl seccomp audit {subject}`, then run `ctl seccomp enforce {subject}`"
     ))
 }

@@ -35,11 +35,11 @@ pub(crate) async fn run(args: WhyArgs, cluster: &Cluster, out: &mut Output) -> R
             _ => None,
         };
         let rest = format!(": {}: {}: {}", reason.subject, reason.reason, reason.message);
-        out.highlighted(colour, &reason.severity, rest)?;
+        out.highlighted(colour, &reason.severity, out.scope.complete(&rest))?;
         if let Some(finding) = &reason.finding {
             print_details(finding, out)?;
         } else if !reason.hint.is_empty() {
-            out.line(format_args!("  -> {}", reason.hint))?;
+            out.advice(format_args!("  -> {}", reason.hint))?;
         }
     }
     Ok(())
@@ -50,7 +50,7 @@ pub(crate) fn print_details(finding: &IsolationFinding, out: &mut Output) -> Res
     for line in &finding.evidence {
         out.line(format_args!("  * {line}"))?;
     }
-    out.line(format_args!("  -> {}", finding.fix))?;
+    out.advice(format_args!("  -> {}", finding.fix))?;
     for line in finding.patch.lines() {
         out.line(format_args!("       {line}"))?;
     }

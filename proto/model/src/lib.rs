@@ -32,6 +32,7 @@ pub mod rules;
 mod schema;
 pub mod selector;
 pub mod status;
+pub mod suggestion;
 pub mod text;
 pub mod validate;
 pub mod write;

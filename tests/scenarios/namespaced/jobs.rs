@@ -43,6 +43,16 @@ fn failed_job_keeps_its_logs_and_cron_job_can_be_triggered() {
         assert!(cluster.container_pids(pod).is_empty(), "{name} still runs");
     }
 
+    // A suggested command is complete without the flags of the command that printed it.
+    let context = cluster.ctl_ok(&["config", "current-context"]);
+    let diagnosis = cluster.ctl_ok(&["--context", context.trim(), "why", "job/broken"]);
+    let namespace = string_at(&cluster.get("job/broken"), "/metadata/namespace");
+    let command = format!(
+        "`ctl delete job/broken -n {namespace} --context {}`",
+        context.trim()
+    );
+    assert!(diagnosis.contains(&command), "{diagnosis}");
+
     // Trigger the CronJob manually instead of waiting for its schedule.
     let dump = job("dump", "Never", "backoffLimit: 0", "echo dumped");
     let template: Vec<String> = dump.lines().skip(3).map(|line| format!("    {line}")).collect();

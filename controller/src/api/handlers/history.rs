@@ -246,6 +246,7 @@ fn target_revision(state: &State, request: &UndoRequest) -> Result<Past, Status>
     let key = target_key(state, request)?;
     let past = state.history(&key);
     let subject = format_key(&key);
+    let target = model::suggestion::target(&subject, &key.namespace);
     let Some(last) = past.last() else {
         return Err(reject(
             Reason::NotFound,
@@ -269,7 +270,7 @@ fn target_revision(state: &State, request: &UndoRequest) -> Result<Past, Status>
             return Err(revision_not_found(state, &key, request.revision));
         }
         let message = format!(
-            "{subject} was changed again at revision {}: undo that first, or restore an earlier revision with `ctl undo {subject} --to-revision N`",
+            "{subject} was changed again at revision {}: undo that first, or restore an earlier revision with `ctl undo {target} --to-revision N`",
             last.revision
         );
         return Err(reject(Reason::Conflict, message));
@@ -283,7 +284,7 @@ fn target_revision(state: &State, request: &UndoRequest) -> Result<Past, Status>
         Some(before) if !last.created && before.object.is_some() => Ok(before.clone()),
         _ => {
             let message = format!(
-                "the history has no revision of {subject} before {}; `ctl delete {subject}` removes it",
+                "the history has no revision of {subject} before {}; `ctl delete {target}` removes it",
                 last.revision
             );
             Err(reject(Reason::NotFound, message))

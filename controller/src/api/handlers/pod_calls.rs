@@ -69,9 +69,13 @@ pub(super) fn locate_pod(pod: &Pod, container: &str) -> Result<PodLocation, Stat
             None | Some("") => String::new(),
             Some(message) => format!(": {message}"),
         };
-        return Err(Status::failed_precondition(format!(
+        let message = format!(
             "pod {0} is not scheduled yet{because}; run `ctl why pod/{0}` for details",
             meta.name
+        );
+        return Err(Status::failed_precondition(model::suggestion::in_namespace(
+            &message,
+            &meta.namespace,
         )));
     }
     let default_container = wellknown::default_container(pod).map_or("", |(name, _)| name);

@@ -77,7 +77,11 @@ fn pod_with_volume_on_lost_node_reports_the_data_at_risk() {
     assert_reason(&cluster.why(Kind::Pod, "db-0"), "NodeLost", &parts);
     assert_reason(&cluster.why(Kind::StatefulSet, "db"), "Unavailable", &["0 of 1"]);
     let of_claim = cluster.why(Kind::PersistentVolumeClaim, "files");
-    assert_reason(&of_claim, "NodeNotReady", &["ctl delete node/n1 pvc/files"]);
+    assert_reason(
+        &of_claim,
+        "NodeNotReady",
+        &["`ctl delete node/n1 pvc/files -n default`"],
+    );
 }
 
 #[test]

@@ -123,7 +123,7 @@ export function terminalTab(subject, signal) {
  */
 function describeIdle({ ref }, denied) {
   if (denied?.includes('pods/exec')) return errorState({ code: 'forbidden', message: denied });
-  const text = `Connect runs a shell in the container. If its image has none, add a debug container with \`ctl debug ${ref.name}\`.`;
+  const text = `Connect runs a shell in the container. If its image has none, add a debug container with \`ctl debug ${ref.name} -n ${ref.namespace}\`.`;
   return emptyState({ icon: 'terminal', title: 'No session', text: inlineCode(text) });
 }
 

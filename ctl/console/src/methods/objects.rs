@@ -20,8 +20,15 @@ use crate::resource::Ref;
 const TEMPLATE_HASH: &str = "pod-template-hash";
 
 pub(super) async fn why(cluster: &Cluster, target: Ref) -> Result<Value, ApiError> {
+    let key = target.resolve(cluster).await?.1;
+    // The current context may have changed since the console started.
+    let scope = model::suggestion::CommandScope {
+        namespace: Some(key.namespace.clone()),
+        context: Some(cluster.context.clone()),
+        config: None,
+    };
     let request = GetRequest {
-        key: Some(target.resolve(cluster).await?.1),
+        key: Some(key),
         stale: false,
     };
     let response = cluster
@@ -32,8 +39,8 @@ pub(super) async fn why(cluster: &Cluster, target: Ref) -> Result<Value, ApiErro
             "severity": reason.severity,
             "subject": reason.subject,
             "reason": reason.reason,
-            "message": reason.message,
-            "hint": reason.hint,
+            "message": scope.complete(&reason.message),
+            "hint": scope.complete(&reason.hint),
             "finding": reason.finding.as_ref().map(pods::describe_finding),
         })
     };

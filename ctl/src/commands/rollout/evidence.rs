@@ -20,10 +20,11 @@ pub(crate) async fn describe_rollback(cluster: &Cluster, workload: &Object) -> S
     let Some(failure) = failure else {
         return String::new();
     };
+    let retry = format!("`ctl rollout retry {}`", object::display(workload));
     format!(
-        "\n{}Apply a corrected template, or run `ctl rollout retry {}`.",
+        "\n{}Apply a corrected template, or run {}.",
         format_log(failure, &fetch_logs(cluster, workload).await),
-        object::display(workload)
+        model::suggestion::in_namespace(&retry, &object::meta(workload).namespace)
     )
 }
 

@@ -84,6 +84,8 @@ impl KindRules for Job {
         let waits = before.suspend && !has_begun;
         let name = self.metadata.as_ref().map_or("", |meta| &meta.name);
         let message = format!("cannot change: `ctl delete job/{name}` first, then apply it again");
+        let namespace = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
+        let message = crate::suggestion::in_namespace(&message, namespace);
         // An elastic Indexed Job may change `completions` together with `parallelism`, for programs that redistribute their work.
         let is_elastic = after.completion_mode == INDEXED && after.completions == after.parallelism;
         for (field, is_same) in [

@@ -144,7 +144,8 @@ impl KindRules for StatefulSet {
                 let message = format!(
                     "cannot change: run `ctl delete sts/{name} --cascade orphan` and apply it again, which takes over its pods"
                 );
-                errors.add_forbidden(path, message);
+                let namespace = self.metadata.as_ref().map_or("", |meta| &meta.namespace);
+                errors.add_forbidden(path, crate::suggestion::in_namespace(&message, namespace));
             }
         }
         for (index, (new, old)) in new_claims.iter().zip(old_claims).enumerate() {
