@@ -26,6 +26,8 @@ use crate::tracker::Tracker;
 const SETTLE_TIME: SignedDuration = SignedDuration::from_secs(2);
 /// The bytes that are copied between two checks of the time limit.
 const PIECE_BYTES: u64 = 8 << 20;
+/// The bytes that may be copied into the reserved space, so that a nearly full node can still back up volumes with few changes.
+const SMALL_CAPTURE_BYTES: u64 = 8 << 20;
 /// The file with one record for each entry: its path, a NUL, and a line of JSON with its node and the number of its copy.
 const MANIFEST: &str = "manifest";
 
@@ -83,6 +85,7 @@ pub(crate) struct Capture {
     pause: Pause,
     /// The bytes that plain copies may still take.
     space: u64,
+    bytes_copied: u64,
     tracker: Tracker,
     /// Whether any entry differs from the baseline.
     pub(crate) has_changes: bool,
@@ -99,13 +102,12 @@ impl Capture {
         pause: Pause,
         tracker: &Tracker,
     ) -> Result<Self, Error> {
-        let disk =
-            rustix::fs::statvfs(directory).map_err(|error| Error::file("inspect", directory, error))?;
         let mut capture = Self {
             directory: directory.to_owned(),
             pause,
             // The volumes on the same disk need the other half.
-            space: disk.f_bavail.saturating_mul(disk.f_frsize) / 2,
+            space: free_bytes(directory)? / 2,
+            bytes_copied: 0,
             tracker: tracker.clone(),
             has_changes: false,
             files_cloned: 0,
@@ -168,12 +170,27 @@ impl Capture {
                 cause: "needed more than half of the node's free space".to_owned(),
                 remedy: "free space on the node",
             })?;
+            self.check_reserve(length)?;
             copy_range(source, &target, data.start, length).map_err(failed)?;
             offset = data.start + length;
         }
         target.set_len(size).map_err(failed)?;
         self.files_copied += 1;
         Ok(number)
+    }
+
+    /// Counts a piece that is about to be copied. The disk is measured each time, because pods and other backups write to it too.
+    fn check_reserve(&mut self, length: u64) -> Result<(), Error> {
+        self.bytes_copied += length;
+        if self.bytes_copied <= SMALL_CAPTURE_BYTES
+            || free_bytes(&self.directory)?.saturating_sub(length) >= self.pause.reserved_bytes
+        {
+            return Ok(());
+        }
+        Err(Error::Capture {
+            cause: "would have made the node evict pods for lack of space".to_owned(),
+            remedy: "free space on the node",
+        })
     }
 
     fn check_time(&self) -> Result<(), Error> {
@@ -185,6 +202,11 @@ impl Capture {
             }),
         }
     }
+}
+
+fn free_bytes(directory: &Path) -> Result<u64, Error> {
+    let disk = rustix::fs::statvfs(directory).map_err(|error| Error::file("inspect", directory, error))?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 fn copy_range(mut source: &File, mut target: &File, offset: u64, length: u64) -> io::Result<()> {

@@ -48,6 +48,8 @@ pub(crate) struct Pause {
     pub(crate) started: Instant,
     pub(crate) freeze_limit: Duration,
     pub(crate) has_hooks: bool,
+    /// The space that must stay free on the disk of the scratch directory.
+    pub(crate) reserved_bytes: u64,
 }
 
 /// The directories and pods of the volume.

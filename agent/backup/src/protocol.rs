@@ -37,6 +37,9 @@ pub struct Reply {
     /// Whether any pod has a hook.
     #[prost(bool, tag = "3")]
     pub has_hooks: bool,
+    /// The space that must stay free on the disk of the scratch directory.
+    #[prost(uint64, tag = "4")]
+    pub reserved_bytes: u64,
 }
 
 /// A message from the worker.

@@ -65,6 +65,7 @@ impl Pods for FakePods<'_> {
             started: Instant::now(),
             freeze_limit: self.freeze_limit,
             has_hooks: false,
+            reserved_bytes: 0,
         })
     }
 

@@ -53,7 +53,27 @@ pub(super) fn name(uid: &str) -> String {
     format!("{STAGED_PREFIX}{uid}")
 }
 
+/// Returns the free bytes on the disk of a directory, and the bytes that must stay free there to avoid the eviction of pods.
+fn measure_disk(directory: &Path, settings: &Settings) -> Result<(u64, u64), VolumeError> {
+    let inspect = || -> std::io::Result<_> {
+        let device = |path: &Path| fs::metadata(path).map(|found| found.dev());
+        let is_node_disk = device(directory)? == device(&settings.data_dir)?;
+        Ok((rustix::fs::statvfs(directory)?, is_node_disk))
+    };
+    let (disk, is_node_disk) = inspect().map_err(file_error("inspect", directory))?;
+    let mut thresholds = settings.thresholds.all.iter();
+    let threshold = thresholds.find(|one| one.signal == Signal::Disk && is_node_disk);
+    let minimum = threshold.map(|it| it.minimum_free(disk.f_blocks * disk.f_frsize));
+    let reserved = minimum.map_or(0, |bytes| bytes.saturating_add(PRESSURE_MARGIN_BYTES));
+    Ok((disk.f_bavail * disk.f_frsize, reserved))
+}
+
 impl VolumeStore {
+    /// Returns the bytes that a job must leave free on the volumes' disk.
+    pub(crate) fn reserved_bytes(&self, settings: &Settings) -> Result<u64, VolumeError> {
+        measure_disk(&self.directory, settings).map(|(_, reserved)| reserved)
+    }
+
     /// Opens or creates a staged volume, and cancels any other job that fills it. Returns `None` if the volume is committed.
     pub(crate) fn stage(
         self: &Arc<Self>,
@@ -175,20 +195,8 @@ impl Staging {
         if image::is_image(&self.directory) {
             return Ok(u64::MAX); // its space is allocated
         }
-        let inspect = || -> std::io::Result<_> {
-            let device = |path: &Path| fs::metadata(path).map(|found| found.dev());
-            let is_node_disk = device(&self.directory)? == device(&settings.data_dir)?;
-            Ok((rustix::fs::statvfs(&self.directory)?, is_node_disk))
-        };
-        let (disk, is_node_disk) = inspect().map_err(file_error("inspect", &self.directory))?;
-        let free = disk.f_bavail * disk.f_frsize;
-        let mut thresholds = settings.thresholds.all.iter();
-        let Some(threshold) = thresholds.find(|one| one.signal == Signal::Disk && is_node_disk) else {
-            return Ok(free);
-        };
-        let reserved = threshold.minimum_free(disk.f_blocks * disk.f_frsize);
-        let spare = free.checked_sub(reserved.saturating_add(PRESSURE_MARGIN_BYTES));
-        spare.ok_or(VolumeError::DiskPressure)
+        let (free, reserved) = measure_disk(&self.directory, settings)?;
+        free.checked_sub(reserved).ok_or(VolumeError::DiskPressure)
     }
 
     /// Makes the volume durable and available under its uid.

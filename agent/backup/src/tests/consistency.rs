@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use testkit::wait_until;
 
 use super::*;
-use crate::capture::Baseline;
+use crate::capture::{Baseline, Capture};
 
 /// Waits until a backup trusts the ctime of every entry.
 pub(super) fn wait_until_settled(root: &Path) {
@@ -90,4 +90,34 @@ fn capture_over_the_time_limit_resumes_the_pods_and_saves_no_snapshot() {
     );
     assert!(is_resumed.get());
     assert!(fixture.files("snapshots").is_empty() && fixture.files("locks").is_empty());
+}
+
+#[test]
+fn only_a_small_capture_may_use_the_reserved_space() {
+    for (bytes, reserved_bytes, is_refused) in [
+        (1, u64::MAX, false),
+        (9 << 20, 1, false),
+        (9 << 20, u64::MAX, true),
+    ] {
+        let fixture = Fixture::new();
+        fs::write(fixture.volume.join("table"), vec![1; bytes]).unwrap();
+        let root = File::open(&fixture.volume).unwrap();
+        let baseline = Baseline::begin(root.as_fd()).unwrap();
+        let pause = Pause {
+            reserved_bytes,
+            ..IDLE_PODS.pause().unwrap()
+        };
+        let error = Capture::record(
+            root.as_fd(),
+            &baseline,
+            &fixture.new_dir(),
+            pause,
+            &Tracker::default(),
+        )
+        .err();
+        assert_eq!(
+            error.map(|it| it.to_string().contains("evict pods")),
+            is_refused.then_some(true)
+        );
+    }
 }
