@@ -24,7 +24,7 @@ mod size;
 mod staging;
 mod subvolume;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -132,6 +132,8 @@ pub struct VolumeStore {
     monitors: PathBuf,
     /// Uids of the removed volumes whose removal order still exists.
     removed: Mutex<BTreeSet<String>>,
+    /// Uids of the last removed volumes. A delayed call must not stage one again, because no further removal order would follow.
+    tombstones: Mutex<VecDeque<String>>,
     /// Uids of the volumes whose creation the cluster may not have recorded yet.
     unrecorded: Mutex<BTreeSet<String>>,
     /// Uids of the volumes whose rename is not synced yet. They must not be reported: after a power failure, their pods would wait
@@ -165,6 +167,7 @@ impl VolumeStore {
             directory,
             monitors: settings.monitors_dir(),
             removed: Mutex::default(),
+            tombstones: Mutex::default(),
             unrecorded: Mutex::default(),
             unsynced: Mutex::default(),
             sizes: Mutex::default(),

@@ -22,6 +22,8 @@ const LOG_TARGET: &str = "agent::volumes";
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval for checking whether a disk with pending removals is back.
 pub(super) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The removed volumes that are remembered. A call that is delayed beyond so many removals leaves a staged volume for a day.
+const TOMBSTONES_MAX: usize = 1024;
 
 /// Acknowledges each revision at once, because Services do not depend on removals.
 pub(super) async fn watch_removals(
@@ -107,6 +109,9 @@ impl VolumeStore {
             ledger.remove_volume_state(uid)?;
         }
         if self.removed().insert(uid.to_owned()) {
+            let mut tombstones = lock_ignoring_poison(&self.tombstones);
+            tombstones.push_front(uid.to_owned());
+            tombstones.truncate(TOMBSTONES_MAX);
             self.changed.notify_one();
         }
         Ok(())

@@ -107,7 +107,10 @@ impl VolumeStore {
     fn start_staging_job(self: &Arc<Self>, ledger: &Ledger, uid: &str) -> Result<Option<Job>, VolumeError> {
         let _turn = lock_ignoring_poison(&self.operation_lock);
         self.require_disk(ledger)?;
-        if self.removed().contains(uid) || ledger.volume_state(uid)? == Some(VolumeState::PendingRemoval) {
+        let was_removed = lock_ignoring_poison(&self.tombstones)
+            .iter()
+            .any(|removed| removed == uid);
+        if was_removed || ledger.volume_state(uid)? == Some(VolumeState::PendingRemoval) {
             return Err(VolumeError::Removed);
         }
         if is_complete(&self.directory.join(uid)) {

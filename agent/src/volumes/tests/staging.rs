@@ -76,6 +76,12 @@ fn removal_order_cancels_the_job_and_deletes_its_volume() {
     assert!(matches!(staging.commit(&node.ledger), Err(VolumeError::Busy)));
     assert_eq!(execute_removals(&node.volumes, &node.ledger, &orders()), None);
     assert!(matches!(stage(node, Resume::Yes), Err(VolumeError::Removed)));
+    // A call can also arrive after the order is withdrawn.
+    assert_eq!(
+        execute_removals(&node.volumes, &node.ledger, &BTreeSet::new()),
+        None
+    );
+    assert!(matches!(stage(node, Resume::Yes), Err(VolumeError::Removed)));
     assert_eq!(entries(node), [DISK_MARKER]);
 }
 
