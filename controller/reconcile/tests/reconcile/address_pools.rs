@@ -402,3 +402,16 @@ fn address_leaves_nodes_without_a_link_and_rests_if_none_has_one() {
     leader.converge();
     assert_eq!(announcer(&leader, "s1"), tried[0]);
 }
+
+#[test]
+fn invalid_or_too_many_namespaces_are_rejected() {
+    for (name, count, expected) in [
+        ("Shop", 1, "spec.namespaces[0]"),
+        ("shop", 257, "the limit is 256"),
+    ] {
+        let mut pool = proto::v1::AddressPool::default();
+        pool.spec.get_or_insert_default().namespaces = vec![name.to_owned(); count];
+        let errors = format!("{:?}", model::validate::object(&object::from(pool)));
+        assert!(errors.contains(expected), "{errors}");
+    }
+}
