@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `worker.rs` | runs the threads, and accepts connections |
 //! | `client_limits.rs` | limits connections and requests per source address |
+//! | `budget.rs` | limits memory across all threads |
 //! | `connection.rs`, `proxy_protocol.rs`, `tls.rs` | complete the handshakes of a client connection |
 //! | `http1.rs`, `http2.rs` | speak the two HTTP versions, to clients and to backends |
 //! | `head.rs`, `message.rs`, `hop_by_hop.rs` | represent messages independently of the version; pure |
@@ -16,6 +17,7 @@
 //! | `net.rs` | sockets, buffers and timers |
 //! | `reports.rs` | collects metrics and access logs for the agent |
 
+mod budget;
 mod challenges;
 mod client_limits;
 mod connection;
@@ -56,8 +58,8 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::protocol::{self, Greeting, Request};
+use budget::Budget;
 use client_limits::{Clients, Connection, Limits, SourceKind};
-use forward::BufferBudget;
 use reports::Reports;
 use routing::{Table, TableBuilder};
 use tls::Terminator;
@@ -93,7 +95,9 @@ pub(crate) struct Server {
     threads: usize,
     workers: Workers,
     reports: Reports,
-    buffer_budget: BufferBudget,
+    /// For buffered request bodies, and for the growth of HTTP/2 windows.
+    buffer_budget: Budget,
+    window_budget: Budget,
     clients: Arc<Clients>,
     /// True while the proxy drains: it accepts no connections and closes the existing ones gracefully.
     draining: watch::Sender<bool>,
@@ -108,7 +112,8 @@ impl Server {
             threads,
             workers: Workers::default(),
             reports: Reports::default(),
-            buffer_budget: BufferBudget::default(),
+            buffer_budget: Budget::new(forward::BUFFERED_BYTES_MAX),
+            window_budget: Budget::new(http2::WINDOW_GROWTH_BYTES_MAX),
             clients: Clients::new(limits),
             draining: watch::Sender::new(false),
         }))

@@ -29,7 +29,7 @@ use super::net::Timer;
 use super::pump::Pumps;
 use super::routing::{Decision, Exchange, HttpVersion, Outcome, Upstream};
 use attempt::Attempt;
-pub(crate) use buffering::BufferBudget;
+pub(crate) use buffering::BUFFERED_BYTES_MAX;
 use relay::{Failure, Relay};
 pub(crate) use timeouts::STREAM_IDLE_TIMEOUT;
 

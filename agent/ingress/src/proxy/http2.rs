@@ -5,6 +5,7 @@
 //! | `convert.rs` | converts heads from and to the types of `h2`; pure |
 //! | `stream.rs` | sends and receives the bodies of one stream |
 //! | `server.rs`, `backend.rs` | the connections of clients and to backends |
+//! | `window.rs` | sizes the flow-control window of a client's connection |
 //! | `batch.rs` | combines the writes to a client |
 
 mod backend;
@@ -12,6 +13,8 @@ mod batch;
 mod convert;
 mod server;
 mod stream;
+mod window;
 
 pub(crate) use backend::{BackendConnection, BackendStream};
 pub(crate) use server::serve;
+pub(crate) use window::WINDOW_GROWTH_BYTES_MAX;

@@ -4,9 +4,6 @@
 //! that exceeds a limit is forwarded chunked.
 
 use std::future::poll_fn;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 
 use bytes::Bytes;
@@ -15,6 +12,7 @@ use tokio::time::Instant;
 
 use super::LOG_TARGET;
 use super::timeouts::{Timeouts, Wait};
+use crate::proxy::budget::{Budget, Reservation};
 use crate::proxy::message::{Client, Length, Request};
 use crate::proxy::net::Timer;
 use crate::proxy::routing::{HttpVersion, Upstream};
@@ -22,19 +20,14 @@ use crate::proxy::routing::{HttpVersion, Upstream};
 /// The limit for one body. By default, ingress-nginx refuses bodies above 1 MiB.
 const BODY_BYTES_MAX: usize = 16 << 20;
 /// The limit for all bodies of a proxy together.
-const TOTAL_BYTES_MAX: usize = 128 << 20;
+pub(crate) const BUFFERED_BYTES_MAX: usize = 128 << 20;
 /// A body up to this size is always buffered, so that slow uploads cannot affect ordinary forms. The limit on requests bounds this memory.
 const UNCOUNTED_BYTES_MAX: usize = 64 << 10;
-
-/// The used part of [`TOTAL_BYTES_MAX`].
-#[derive(Clone, Default)]
-pub(crate) struct BufferBudget(Arc<AtomicUsize>);
 
 /// Data that counts towards the budget until it is dropped.
 struct Buffer {
     data: Vec<u8>,
-    reserved: usize,
-    budget: BufferBudget,
+    reservation: Reservation,
 }
 
 /// Returns whether the body of a request is buffered. An HTTP/2 backend needs no length, and its calls may stream in both directions.
@@ -51,7 +44,7 @@ pub(super) async fn read_body(
     upstream: &Upstream,
     client: &mut dyn Client,
     timer: &mut Timer,
-    budget: &BufferBudget,
+    budget: &Budget,
 ) -> Result<Bytes, StatusCode> {
     let mut buffer = Buffer::new(budget);
     let mut timeouts = Timeouts::new(upstream, &request.head, Instant::now());
@@ -82,11 +75,10 @@ pub(super) async fn read_body(
 }
 
 impl Buffer {
-    fn new(budget: &BufferBudget) -> Self {
+    fn new(budget: &Budget) -> Self {
         Self {
             data: Vec::new(),
-            reserved: 0,
-            budget: budget.clone(),
+            reservation: budget.empty_reservation(),
         }
     }
 
@@ -101,16 +93,7 @@ impl Buffer {
     }
 
     fn reserve(&mut self, capacity: usize) -> bool {
-        if capacity <= self.reserved.max(UNCOUNTED_BYTES_MAX) {
-            return true;
-        }
-        let missing = capacity - self.reserved;
-        let add = |used: usize| Some(used + missing).filter(|total| *total <= TOTAL_BYTES_MAX);
-        let fits = capacity <= BODY_BYTES_MAX && self.budget.0.fetch_update(Relaxed, Relaxed, add).is_ok();
-        if fits {
-            self.reserved = capacity;
-        }
-        fits
+        capacity <= UNCOUNTED_BYTES_MAX || (capacity <= BODY_BYTES_MAX && self.reservation.grow_to(capacity))
     }
 }
 
@@ -120,20 +103,15 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        self.budget.0.fetch_sub(self.reserved, Relaxed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn exhausted_budget_admits_only_small_bodies_until_a_buffer_is_dropped() {
-        let budget = BufferBudget::default();
-        let mut large = Vec::from_iter((0..TOTAL_BYTES_MAX / BODY_BYTES_MAX).map(|_| Buffer::new(&budget)));
+        let budget = Budget::new(BUFFERED_BYTES_MAX);
+        let mut large =
+            Vec::from_iter((0..BUFFERED_BYTES_MAX / BODY_BYTES_MAX).map(|_| Buffer::new(&budget)));
         assert!(large.iter_mut().all(|buffer| buffer.reserve(BODY_BYTES_MAX)));
         let mut small = Buffer::new(&budget);
         assert!(small.append(&[0; UNCOUNTED_BYTES_MAX]));

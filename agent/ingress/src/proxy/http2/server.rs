@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 use super::batch::Batch;
 use super::convert::{export_response, import_request};
 use super::stream::{SEND_QUEUE_BYTES, Sender, poll_receive};
+use super::window::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, Window};
 use crate::proxy::client_limits::RequestGuard;
 use crate::proxy::connection::{CLOSE_TIMEOUT, IDLE_TIMEOUT, Session};
 use crate::proxy::forward::{handle, reject};
@@ -26,11 +28,6 @@ use crate::proxy::net::{Timer, Wire};
 
 /// Concurrent requests on one connection.
 const STREAMS_MAX: u32 = 256;
-/// The flow-control window of a stream: the request data that the proxy holds for a backend that does not read.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// The window of a connection covers those of all streams, so that stalled uploads cannot block others. The limit on the requests of a
-/// source address bounds this memory.
-const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES * (STREAMS_MAX + 1);
 /// The memory overhead of one connection's small DATA frames. By default, `h2` would allow half of the connection's window.
 const FRAME_OVERHEAD_BYTES_MAX: usize = 512 << 10;
 /// A response body up to this size may wait in the queue without counting as a request. All streams together then hold 1 MiB.
@@ -58,6 +55,7 @@ pub(crate) async fn serve(session: &Session, wire: &mut Wire) -> Result<(), Peer
         expired.map(|()| Err(PeerError::Closed))
     });
     let mut connection: Connection<_, Bytes> = handshake.await?;
+    let mut window = Window::new(&session.worker.server.window_budget);
     let mut draining = pin!(session.worker.draining.cancelled());
     // The timers of finished streams are still registered with the runtime, so new streams take them over.
     let (mut streams, mut timers) = (FuturesUnordered::new(), Vec::new());
@@ -81,7 +79,10 @@ pub(crate) async fn serve(session: &Session, wire: &mut Wire) -> Result<(), Peer
                 let Some((request, responder)) = accepted.transpose()? else {
                     return Poll::Ready(Ok(()));
                 };
-                let (stream, request) = ClientStream::new(request, responder);
+                let (stream, request) = ClientStream::new(request, responder, &window);
+                if let Some(size) = window.grow() {
+                    connection.set_target_window_size(size);
+                }
                 streams.push(stream.serve(session, request, timers.pop().unwrap_or_default()));
             }
             if streams.len() == known {
@@ -159,6 +160,7 @@ impl Lifetime {
 /// The stream of one request.
 struct ClientStream {
     body: RecvStream,
+    _upload: Option<Rc<()>>,
     responder: SendResponse<Bytes>,
     /// `None` until the head of the response is sent.
     sender: Option<Sender>,
@@ -186,10 +188,12 @@ impl ClientStream {
     fn new(
         request: http::Request<RecvStream>,
         responder: SendResponse<Bytes>,
+        window: &Window,
     ) -> (Self, Result<Request, Rejection>) {
         let (parts, body) = request.into_parts();
         let request = import_request(&parts, body.is_end_stream());
         let stream = Self {
+            _upload: (!body.is_end_stream()).then(|| window.begin_upload()),
             body,
             responder,
             sender: None,
