@@ -190,6 +190,12 @@ impl ManagedContainer {
         let wants_oom_group = annotations.is_some_and(|all| all.contains_key(OOM_GROUP_ANNOTATION));
         // If the kernel lacks group OOM kills, the monitor emulates them.
         let watches_memory = wants_oom_group && !cgroup.enable_oom_group()?;
+        // Subscribe before the program starts, because the kernel does not report earlier events.
+        let oom_event = if watches_memory {
+            cgroup.oom_events()?
+        } else {
+            None
+        };
         let process = spec.config.process().as_ref();
         let seccomp = spec
             .config
@@ -269,8 +275,9 @@ impl ManagedContainer {
         let connected = owned.connect(ends, watch);
         let connected = connected.map_err(stream_error("wait for the container's output"));
         let connected = connected.and_then(|()| {
-            if watches_memory {
-                owned.oom_group = OomGroupEmulator::new(&owned.cgroup, FdOwner::OomEvent(key), watch)?;
+            if let Some(event) = oom_event {
+                let emulator = OomGroupEmulator::new(event, FdOwner::OomEvent(key), watch);
+                owned.oom_group = Some(emulator.map_err(stream_error("wait for OOM events"))?);
             }
             Ok(())
         });

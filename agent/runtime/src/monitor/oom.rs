@@ -27,28 +27,14 @@ pub(super) struct OomGroupEmulator {
 }
 
 impl OomGroupEmulator {
-    /// Subscribes to OOM events. Returns `None` if the kernel has no memory accounting.
-    pub(super) fn new(
-        cgroup: &Cgroup,
-        member: FdOwner,
-        watch: &mut Poller,
-    ) -> Result<Option<Self>, CgroupError> {
-        let Some(event) = cgroup.oom_events()? else {
-            return Ok(None);
-        };
-        let token = watch
-            .add(event.as_fd(), member)
-            .map_err(|source| CgroupError::File {
-                action: "watch",
-                path: cgroup.path(),
-                value: None,
-                source,
-            })?;
-        Ok(Some(OomGroupEmulator {
+    /// Watches a descriptor from `Cgroup::oom_events`.
+    pub(super) fn new(event: OwnedFd, member: FdOwner, watch: &mut Poller) -> io::Result<Self> {
+        let token = watch.add(event.as_fd(), member)?;
+        Ok(OomGroupEmulator {
             event,
             token,
             polling: None,
-        }))
+        })
     }
 
     /// Handles an OOM event by starting to poll.
