@@ -14,7 +14,7 @@ pub(super) struct VerifyArgs {
     /// PersistentVolumeClaim
     #[arg(value_name = "PVC", value_parser = super::parse_claim)]
     claim: String,
-    /// ID of the snapshot, from `ctl volume list` [default: the newest]
+    /// ID of the snapshot, from `ctl volume list` [default: the newest, unless the claim was recreated]
     #[arg(long, value_name = "ID")]
     snapshot: Option<String>,
     /// BackupRepository to use [default: the only one in the namespace, or else in kube-system]
