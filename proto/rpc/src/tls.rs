@@ -6,6 +6,7 @@
 mod connect;
 mod cork;
 mod key_exchange;
+mod linger;
 mod pin;
 
 use std::sync::Arc;

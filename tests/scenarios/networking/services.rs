@@ -174,7 +174,10 @@ fn round_trip(port: u16, bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 
 #[test]
 fn port_forward_reaches_a_pod_until_it_is_deleted() {
-    if !can_run("port_forward_reaches_a_pod_until_it_is_deleted", &["ip", "nft"]) {
+    if !can_run(
+        "port_forward_reaches_a_pod_until_it_is_deleted",
+        &["ip", "nft", "tc", "nsenter"],
+    ) {
         return;
     }
     // The connections rotate over the controllers, and only one controller has the node's session.
@@ -205,6 +208,18 @@ fn port_forward_reaches_a_pod_until_it_is_deleted() {
         let answer = round_trip(*port, &long).expect("an answer");
         assert_eq!(answer.len(), long.len() + 4);
         assert!(answer.ends_with(b".end\n"));
+    }
+    // On a slow link, the agent finishes the call while its send buffer still holds the end of the response. With this length, the
+    // controller then sends a WINDOW_UPDATE, which would reset a closed socket.
+    let agent = cluster.process("node-1").pid;
+    let limit =
+        format!("--net --target {agent} tc qdisc add dev eth0 root tbf rate 20mbit burst 32k latency 400ms");
+    let limited = run(Command::new("nsenter").args(limit.split(' ')));
+    assert_eq!(limited.code, 0, "{}", limited.stderr);
+    let request = &long[..1_150_000];
+    for port in &ports {
+        let answer = round_trip(*port, request).expect("an answer");
+        assert_eq!(answer.len(), request.len() + 4, "on a slow link");
     }
     cluster.ctl_ok(&["delete", "pod", "echo"]);
     drop(round_trip(ports[0], b"hello"));

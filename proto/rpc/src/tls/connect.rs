@@ -16,6 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::CONNECT_TIMEOUT;
+use super::linger::LingeringStream;
 
 /// No address responded. Contains the error of each address.
 #[derive(Debug)]
@@ -93,7 +94,7 @@ impl Connector {
 }
 
 impl tower_service::Service<http::Uri> for Connector {
-    type Response = TokioIo<super::Corked<TlsStream<TcpStream>>>;
+    type Response = TokioIo<super::Corked<TlsStream<LingeringStream>>>;
     type Error = ConnectError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, ConnectError>> + Send>>;
 
@@ -108,7 +109,7 @@ impl tower_service::Service<http::Uri> for Connector {
 }
 
 impl Shared {
-    async fn connect(&self) -> Result<TlsStream<TcpStream>, ConnectError> {
+    async fn connect(&self) -> Result<TlsStream<LingeringStream>, ConnectError> {
         let count = self.addresses.len();
         let first = self.first.load(Ordering::Relaxed);
         let mut failures = Vec::new();
@@ -127,9 +128,11 @@ impl Shared {
         Err(ConnectError { failures })
     }
 
-    async fn connect_to(&self, address: &str) -> io::Result<TlsStream<TcpStream>> {
+    async fn connect_to(&self, address: &str) -> io::Result<TlsStream<LingeringStream>> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        self.tls.connect(self.name.clone(), stream).await
+        self.tls
+            .connect(self.name.clone(), LingeringStream::new(stream))
+            .await
     }
 }
