@@ -45,6 +45,7 @@ impl Backend {
     /// Writes the last saved snapshot to the repository, and returns its ID.
     pub(crate) fn publish_snapshot(&self) -> Result<Id, Error> {
         self.tracker.check()?;
+        self.lease.check_file(&self.store)?;
         let draft = lock(&self.draft).take();
         let (_, content) = draft.ok_or_else(|| Error::invalid("no snapshot was saved"))?;
         self.write_and_read_back(FileType::Snapshot, &content)
@@ -65,6 +66,7 @@ impl Backend {
     }
 
     pub(crate) fn remove_file(&self, kind: FileType, id: &Id) -> Result<(), Error> {
+        self.lease.check_file(&self.store)?;
         self.check_may_change()?;
         self.store.remove(&file_name(kind, id))
     }

@@ -58,9 +58,14 @@ pub(crate) enum Mode {
 /// A held lock. A thread refreshes it, and dropping it removes it.
 pub(crate) struct Lock(Option<(mpsc::Sender<()>, JoinHandle<()>)>);
 
-/// The time until which the job's lock is valid, if it has one. It is wall-clock time, which also passes while the machine is suspended.
+/// The validity of the job's lock, if it has one. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct Lease(Arc<Mutex<Option<Timestamp>>>);
+pub(crate) struct Lease {
+    /// Wall-clock time, which also passes while the machine is suspended.
+    end: Arc<Mutex<Option<Timestamp>>>,
+    /// The name of the lock's current file.
+    file: Arc<Mutex<Option<String>>>,
+}
 
 /// A lock of another process that excludes the requested one.
 struct Conflict {
@@ -89,15 +94,25 @@ impl Mode {
 
 impl Lease {
     pub(crate) fn check(&self) -> Result<(), Error> {
-        match lock(&self.0).is_some_and(|end| Timestamp::now() > end) {
+        match lock(&self.end).is_some_and(|end| Timestamp::now() > end) {
             true => Err(Error::LockLost),
             false => Ok(()),
         }
     }
 
+    /// Fails if another process has removed the lock, and may have used the repository since. `restic unlock --remove-all` does that, and
+    /// so does a host with a wrong clock or with the same host name.
+    pub(crate) fn check_file(&self, store: &Store) -> Result<(), Error> {
+        // The guard keeps a refresh from removing the file during the request.
+        match &*lock(&self.file) {
+            Some(name) if store.read(name)?.is_none() => Err(Error::LockLost),
+            _ => Ok(()),
+        }
+    }
+
     /// Records that a lock was written. An expired lease stays expired, because another job may have used the repository since.
     pub(crate) fn renew(&self, mode: Mode, written: Timestamp) {
-        let mut end = lock(&self.0);
+        let mut end = lock(&self.end);
         if end.is_none_or(|end| Timestamp::now() <= end) {
             *end = Some(written + mode.ages().1);
         }
@@ -127,6 +142,7 @@ impl LockFiles {
             })
             .inspect_err(|_| self.release(&own))?;
         self.lease.renew(mode, written);
+        *lock(&self.lease.file) = Some(own.clone());
         let (stop, stopped) = mpsc::channel();
         let refresher = std::thread::spawn(move || self.refresh(own, mode, written, &stopped, &tracker));
         Ok(Lock(Some((stop, refresher))))
@@ -236,18 +252,30 @@ impl LockFiles {
             if let Err(lost) = self.lease.check() {
                 tracker.fail(lost);
             } else if now.duration_since(written) > mode.ages().0 {
-                match self.write(mode, now) {
+                match self.write_successor(mode, now) {
                     Ok(new) => {
-                        self.lease.renew(mode, now);
                         self.release(&std::mem::replace(&mut own, new));
                         written = now;
                     }
+                    Err(lost @ Error::LockLost) => drop(tracker.fail(lost)),
                     Err(error) => tracing::warn!(%error, "failed to refresh a repository's lock"),
                 }
             }
         }
         self.release(&own);
-        *lock(&self.lease.0) = None;
+        *lock(&self.lease.end) = None;
+        *lock(&self.lease.file) = None;
+    }
+
+    /// Writes the next file of a held lock, and returns its name. The old file must still exist afterwards, or the lock had a gap.
+    pub(crate) fn write_successor(&self, mode: Mode, now: Timestamp) -> Result<String, Error> {
+        let new = self.write(mode, now)?;
+        self.lease
+            .check_file(&self.store)
+            .inspect_err(|_| self.release(&new))?;
+        self.lease.renew(mode, now);
+        *lock(&self.lease.file) = Some(new.clone());
+        Ok(new)
     }
 
     fn release(&self, name: &str) {

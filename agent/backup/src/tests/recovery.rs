@@ -293,3 +293,44 @@ fn key_with_a_literal_byte_order_mark_opens_beside_a_damaged_key() {
     (fixture.location.password, fixture.location.password_file) = (password.into(), password.into());
     fixture.run(verify_newest()).unwrap();
 }
+
+#[test]
+fn prune_whose_lock_was_removed_spares_a_concurrent_backup() {
+    let fixture = back_up_files(1);
+    let repository = fixture.open();
+    let _lock = repository.lock(Mode::Exclusive).unwrap();
+    let refresh = || {
+        repository
+            .lock_files()
+            .unwrap()
+            .write_successor(Mode::Exclusive, Timestamp::now())
+    };
+    refresh().unwrap();
+    for file in fixture.files("locks") {
+        fs::remove_file(file).unwrap();
+    }
+    fs::write(fixture.volume.join("new"), "new").unwrap();
+    let pods = FakePods {
+        after_thaw: &|| {
+            assert_fails(crate::prune::prune(&repository), "lost its lock");
+            assert_fails(refresh(), "lost its lock");
+        },
+        ..IDLE_PODS
+    };
+    fixture.run_on(create(false), &fixture.volume, &pods).unwrap();
+    assert_eq!(describe(&fixture.restore()), describe(&fixture.volume));
+}
+
+#[test]
+fn backup_whose_lock_was_removed_saves_no_snapshot() {
+    let fixture = Fixture::new();
+    let pods = FakePods {
+        after_thaw: &|| fs::remove_file(&fixture.files("locks")[0]).unwrap(),
+        ..IDLE_PODS
+    };
+    assert_fails(
+        fixture.run_on(create(false), &fixture.volume, &pods),
+        "lost its lock",
+    );
+    assert!(fixture.files("snapshots").is_empty());
+}
