@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::password::Password;
 use crate::protocol::Start;
 use crate::repository::Repository;
-use crate::store::Store;
+use crate::store::{Medium, Store};
 use crate::tracker::Tracker;
 use crate::{repair, restore, snapshots, verify};
 
@@ -42,8 +42,15 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
                 scratch: Path::new(&start.scratch),
                 pods,
             };
-            let repository = Repository::open_or_create(&store, password, request, tracker)?;
-            repair::repair_on_failure(&repository, |attempt| create::create(attempt, request, &volume))
+            let medium = store.find_medium(volume.scratch)?;
+            let repository = Repository::open_or_create(&store, password, request, medium, tracker)?;
+            let mut result =
+                repair::repair_on_failure(&repository, |attempt| create::create(attempt, request, &volume))?;
+            if medium == Medium::NodeDisk {
+                // Each node has a directory of its own, so the claim's next backup may find another repository or none.
+                result.repository_id.clear();
+            }
+            Ok(result)
         }
         Action::Restore(request) => {
             let (repository, query) = (open()?, request.snapshot.clone().unwrap_or_default());

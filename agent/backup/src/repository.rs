@@ -18,7 +18,7 @@ use crate::key::{self, COMPRESSED_JSON, Cipher};
 use crate::lock::{Lock, LockFiles, Mode};
 use crate::pack::PACK_BYTES;
 use crate::password::Password;
-use crate::store::Store;
+use crate::store::{Medium, Store};
 use crate::tracker::Tracker;
 
 /// The size limit of a decompressed index or snapshot file.
@@ -58,19 +58,20 @@ impl Repository {
         .map(Some)
     }
 
-    /// Opens the repository for a backup. Only the first backup of a claim creates one.
+    /// Opens the repository for a backup. Disks may be rotated, so a mounted one need not have the repository of the last backup.
     pub(crate) fn open_or_create(
         store: &Store,
         password: &Password,
         request: &CreateSnapshot,
+        medium: Medium,
         tracker: &Tracker,
     ) -> Result<Self, Error> {
         let (path, expected) = (&store.path, &request.expected_repository_id);
         let cause = match Self::open(store, password, tracker)? {
-            Some(repository) if expected.is_empty() || repository.id() == *expected => return Ok(repository),
-            None if expected.is_empty() => {
-                store.check_mounted(request.location_in_use)?;
-                return Self::create(store, password, tracker);
+            Some(repository) if repository.id() == *expected => return Ok(repository),
+            found if expected.is_empty() || matches!(medium, Medium::MountPoint | Medium::OtherDisk) => {
+                store.check_mounted(medium, request.location_in_use)?;
+                return found.map_or_else(|| Self::create(store, password, tracker), Ok);
             }
             Some(_) => format!("the repository at {path} is not the one of the claim's last backup"),
             None => format!("the repository of the claim's last backup is missing at {path}"),

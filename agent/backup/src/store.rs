@@ -3,6 +3,7 @@
 mod directory;
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use rpc::v1::ResticRepository;
@@ -20,6 +21,18 @@ pub(crate) struct Store {
     location: Arc<Location>,
     /// The path below the location. It may be empty.
     pub(crate) path: String,
+}
+
+/// The storage that a location is on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Medium {
+    Bucket,
+    /// A file system that is mounted at the directory itself.
+    MountPoint,
+    /// The node's root file system, or that of its volumes.
+    NodeDisk,
+    /// Another file system, which is mounted above the directory.
+    OtherDisk,
 }
 
 enum Location {
@@ -48,11 +61,19 @@ impl Store {
         Ok(Self { location, path })
     }
 
-    /// Fails if a new repository would be on the node's own disk by mistake.
-    pub(crate) fn check_mounted(&self, had_backups: bool) -> Result<(), Error> {
+    /// `scratch` is a directory on the disk of the node's volumes.
+    pub(crate) fn find_medium(&self, scratch: &Path) -> Result<Medium, Error> {
+        match &*self.location {
+            Location::S3(_) => Ok(Medium::Bucket),
+            Location::Directory(directory) => directory.find_medium(scratch),
+        }
+    }
+
+    /// Fails if a backup would be on the node's own disk by mistake.
+    pub(crate) fn check_mounted(&self, medium: Medium, had_backups: bool) -> Result<(), Error> {
         match &*self.location {
             Location::S3(_) => Ok(()),
-            Location::Directory(directory) => directory.check_mounted(had_backups),
+            Location::Directory(directory) => directory.check_mounted(medium, had_backups),
         }
     }
 

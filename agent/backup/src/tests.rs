@@ -28,7 +28,7 @@ use crate::error::Error;
 use crate::password::Password;
 use crate::protocol::Start;
 use crate::repository::Repository;
-use crate::store::Store;
+use crate::store::{Medium, Store};
 use crate::tracker::Tracker;
 
 const PASSWORD: &str = "correct horse";
@@ -107,6 +107,7 @@ impl Fixture {
             &Store::open(&self.location).unwrap(),
             &Password::new(&self.location).unwrap(),
             &CreateSnapshot::default(),
+            Medium::NodeDisk,
             &Tracker::default(),
         )
         .unwrap()

@@ -12,10 +12,12 @@ use std::path::{Path, PathBuf};
 use rustic_core::Id;
 use s3_client::Listing;
 
+use super::Medium;
 use crate::error::Error;
 
 /// The end of a temporary name. restic ignores names that are not IDs.
 pub(super) const PARTIAL_SUFFIX: &str = ".partial";
+const MOUNTS: &str = "/proc/self/mounts";
 
 pub(super) struct Directory {
     path: PathBuf,
@@ -41,22 +43,39 @@ impl Directory {
         })
     }
 
+    pub(super) fn find_medium(&self, scratch: &Path) -> Result<Medium, Error> {
+        let path = self.canonical_path()?;
+        if nearest_mount(&path, &read_table(MOUNTS)?).is_some_and(|target| target == path) {
+            return Ok(Medium::MountPoint);
+        }
+        for own in [Path::new("/"), scratch] {
+            if fs::metadata(own)
+                .map_err(|error| Error::file("inspect", own, error))?
+                .dev()
+                == self.device
+            {
+                return Ok(Medium::NodeDisk);
+            }
+        }
+        Ok(Medium::OtherDisk)
+    }
+
     /// Fails if the directory appears to be a bare mount point, or to lie below one.
-    pub(super) fn check_mounted(&self, had_backups: bool) -> Result<(), Error> {
-        let path = fs::canonicalize(&self.path).map_err(|error| Error::file("open", &self.path, error))?;
-        let read = |table: &str| match missing_as_none(fs::read(table)) {
-            Ok(content) => Ok(String::from_utf8_lossy(&content.unwrap_or_default()).into_owned()),
-            Err(error) => Err(Error::file("read", table.as_ref(), error)),
-        };
-        if let Some(target) = find_missing_mount(&path, &read("/etc/fstab")?, &read("/proc/self/mounts")?) {
+    pub(super) fn check_mounted(&self, medium: Medium, had_backups: bool) -> Result<(), Error> {
+        let path = self.canonical_path()?;
+        if let Some(target) = find_missing_mount(&path, &read_table("/etc/fstab")?, &read_table(MOUNTS)?) {
             let cause = format!("/etc/fstab lists a file system at {}", target.display());
             return Err(Error::NotMounted { cause });
         }
-        if had_backups && self.list("")?.directories.is_empty() {
+        if medium != Medium::MountPoint && had_backups && self.list("")?.directories.is_empty() {
             let cause = format!("{} has none of the earlier backups", self.path.display());
             return Err(Error::UnexpectedLocation { cause });
         }
         Ok(())
+    }
+
+    fn canonical_path(&self) -> Result<PathBuf, Error> {
+        fs::canonicalize(&self.path).map_err(|error| Error::file("open", &self.path, error))
     }
 
     pub(super) fn list(&self, key: &str) -> Result<Listing, Error> {
@@ -153,15 +172,24 @@ impl Directory {
 
 /// Returns the nearest mount point above `path` in `fstab`, unless `mounts` has it or a nearer one. Both have the format of fstab(5).
 fn find_missing_mount(path: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
-    let nearest = |table: &str| {
-        let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-        let targets = entries.filter_map(|line| line.split_whitespace().nth(1));
-        let targets = targets.map(|target| PathBuf::from(target.replace("\\040", " ")));
-        targets
-            .filter(|target| path.starts_with(target) && target.parent().is_some())
-            .max()
-    };
-    nearest(fstab).filter(|target| nearest(mounts).is_none_or(|mounted| !mounted.starts_with(target)))
+    nearest_mount(path, fstab)
+        .filter(|target| nearest_mount(path, mounts).is_none_or(|mounted| !mounted.starts_with(target)))
+}
+
+/// Returns the nearest mount point at or above `path`, except the root.
+fn nearest_mount(path: &Path, table: &str) -> Option<PathBuf> {
+    let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let targets = entries.filter_map(|line| line.split_whitespace().nth(1));
+    let targets = targets.map(|target| PathBuf::from(target.replace("\\040", " ")));
+    targets
+        .filter(|target| path.starts_with(target) && target.parent().is_some())
+        .max()
+}
+
+fn read_table(path: &str) -> Result<String, Error> {
+    let content =
+        missing_as_none(fs::read(path)).map_err(|error| Error::file("read", path.as_ref(), error))?;
+    Ok(String::from_utf8_lossy(&content.unwrap_or_default()).into_owned())
 }
 
 fn list(path: &Path) -> io::Result<Listing> {

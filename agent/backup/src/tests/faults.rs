@@ -200,10 +200,8 @@ fn backup_creates_nothing_below_the_mount_point_of_a_missing_disk() {
             ..CreateSnapshot::default()
         }))
     };
-    fs::create_dir(location.join("another-namespace")).unwrap();
     let id = back_up("").unwrap().repository_id;
     back_up(&id).unwrap();
-    assert_fails(back_up("another"), "is not the one");
 
     let mount = std::cell::Cell::new(Some(mount));
     let pods = FakePods {
@@ -217,4 +215,46 @@ fn backup_creates_nothing_below_the_mount_point_of_a_missing_disk() {
     assert_fails(back_up(&id), "is missing at shop/db");
     assert_fails(back_up(""), "none of the earlier backups");
     assert!(fs::read_dir(location).unwrap().next().is_none());
+
+    // A repository on the node's own disk is not reported, and does not substitute for the missing disk.
+    assert_eq!(fixture.run(create(false)).unwrap().repository_id, "");
+    assert_fails(back_up(&id), "is not the one");
+}
+
+#[test]
+fn backups_continue_on_rotated_disks() {
+    for subdirectory in ["", "backups"] {
+        let mut fixture = Fixture::new();
+        let mount_point = fixture.new_dir();
+        fixture.location.directory = mount_point.join(subdirectory).display().to_string();
+        let mount = || {
+            Mount::new(
+                "backups_continue_on_rotated_disks",
+                &mount_point,
+                "mount -t tmpfs disk $0",
+            )
+        };
+        let back_up = |expected: &str| {
+            fs::create_dir_all(&fixture.location.directory).unwrap();
+            let result = fixture.run(Action::Create(CreateSnapshot {
+                operation_uid: Id::random().to_string(),
+                expected_repository_id: expected.to_owned(),
+                location_in_use: !expected.is_empty(),
+                ..CreateSnapshot::default()
+            }));
+            result.map(|result| result.repository_id)
+        };
+        let Some(_first_disk) = mount() else { return };
+        let first = back_up("").unwrap();
+        let second_disk = mount().unwrap();
+        if !subdirectory.is_empty() {
+            assert_fails(back_up(&first), "none of the earlier backups");
+            fs::create_dir(mount_point.join("backups/shop")).unwrap();
+        }
+        let second = back_up(&first).unwrap();
+        assert_ne!(first, second);
+        drop(second_disk);
+        assert_eq!(back_up(&second).unwrap(), first);
+        assert_eq!(fixture.files("snapshots").len(), 2);
+    }
 }

@@ -113,6 +113,7 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
             requester: requester(state, &operation.key, &operation.uid),
             ..volume_origin(volume)
         });
+    let location = KnownLocation::find(state, repository.key, namespace, name, &node);
     Ok(Plan {
         worker: Worker {
             node,
@@ -122,7 +123,7 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
         freeze: consistency != LIVE,
         retention: repository.spec.retention,
         origin,
-        location: KnownLocation::find(state, repository.key, namespace, name),
+        location,
     })
 }
 

@@ -1,5 +1,7 @@
 //! Remembers the content of a BackupRepository's location, so that a backup does not start a new restic repository below the mount point
 //! of a missing disk. A changed location or a recreated BackupRepository starts without expectations. Pure.
+//!
+//! A node reports no repository ID for a directory on its own disk. Such a backup is evidence only for later backups on the same node.
 
 use model::Kind;
 use proto::v1::backup_repository_spec::Location;
@@ -22,7 +24,7 @@ pub(super) struct KnownLocation {
 
 impl KnownLocation {
     /// Returns the evidence for the next backup of a claim. The newest successful VolumeBackup of an existing claim never expires.
-    pub(super) fn find(state: &State, key: &ObjectKey, namespace: &str, claim: &str) -> Self {
+    pub(super) fn find(state: &State, key: &ObjectKey, namespace: &str, claim: &str, node: &str) -> Self {
         let Some(repository) = store::find::<BackupRepository>(state, key.namespace(), key.name()) else {
             return Self::default();
         };
@@ -38,7 +40,7 @@ impl KnownLocation {
         let newest = backups.max_by_key(|status| millis(status.start_time.as_ref()));
         Self {
             id,
-            is_used: is_used(state, key, repository),
+            is_used: is_used(state, key, repository, Some(node)),
             repository_id: newest.map_or("", |status| &status.repository_id).to_owned(),
         }
     }
@@ -55,8 +57,13 @@ pub(super) fn location_id(repository: &BackupRepository) -> String {
     identity::uid(&["location", uid, location])
 }
 
-/// Whether any backup has written a snapshot to the repository's current location.
-pub(super) fn is_used(state: &State, key: &ObjectKey, repository: &BackupRepository) -> bool {
+/// Whether the repository's current location has a snapshot that `node` must find; without a node, one that every node must find.
+pub(super) fn is_used(
+    state: &State,
+    key: &ObjectKey,
+    repository: &BackupRepository,
+    node: Option<&str>,
+) -> bool {
     let id = location_id(repository);
     if repository
         .status
@@ -83,6 +90,9 @@ pub(super) fn is_used(state: &State, key: &ObjectKey, repository: &BackupReposit
             else {
                 return false;
             };
+            if status.repository_id.is_empty() && node != Some(&status.node) {
+                return false;
+            }
             match status.location_id.as_str() {
                 "" => {
                     !status.snapshot.is_empty()

@@ -85,7 +85,7 @@ pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
         }
         if state.level() >= VOLUME_LINEAGE {
             verifications.report(key, &selected, &mut status);
-            if location::is_used(state, key, repository) {
+            if location::is_used(state, key, repository, None) {
                 status.used_location_id = location::location_id(repository);
             }
         }

@@ -298,3 +298,17 @@ async fn failed_verification_is_reported_until_the_next_success() {
     let verified = restore(&cluster, "claimName: db, mode: Verify").await;
     assert_eq!(metrics(), (0, verified.verification_time.unwrap().seconds));
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_on_a_nodes_own_disk_is_expected_only_on_that_node() {
+    for (repository_id, is_shared) in [("", false), ("restic-id", true)] {
+        let cluster = with_repository("");
+        *cluster.repository_id.lock().unwrap() = repository_id;
+        cluster.join("n2");
+        cluster.lead();
+        assert!(!back_up(&cluster).await.location_in_use);
+        assert!(back_up(&cluster).await.location_in_use);
+        cluster.move_claim("moved", "n2");
+        assert_eq!(back_up(&cluster).await.location_in_use, is_shared);
+    }
+}

@@ -42,6 +42,8 @@ pub(super) struct TestCluster {
     pub(super) jobs: Mutex<Vec<(String, Action)>>,
     /// The snapshots that jobs have created. None expires.
     snapshots: Mutex<Vec<ResticSnapshot>>,
+    /// The repository ID in every result.
+    pub(super) repository_id: Mutex<&'static str>,
     /// The error of every job.
     pub(super) failure: Mutex<Option<Status>>,
     /// The number of commits after which one is applied but reported as failed.
@@ -60,6 +62,7 @@ impl TestCluster {
             changed: watch::Sender::new(()),
             jobs: Mutex::default(),
             snapshots: Mutex::default(),
+            repository_id: Mutex::new("restic-id"),
             failure: Mutex::default(),
             lost_reply: Mutex::default(),
             user: Mutex::new("admin"),
@@ -198,7 +201,7 @@ impl TestCluster {
         };
         BackupJobResult {
             snapshots,
-            repository_id: "restic-id".to_owned(),
+            repository_id: (*self.repository_id.lock().unwrap()).to_owned(),
             verification: Some(SnapshotVerification::default()),
             ..BackupJobResult::default()
         }
