@@ -89,6 +89,7 @@ impl JobRunner<'_> {
         let start = Start {
             volume: descriptor_path(reader.root()),
             scratch: descriptor_path(&scratch),
+            reserved_bytes: self.node.volumes.reserved_bytes(&self.node.settings)?,
             job: None,
         };
         let result = self
@@ -183,10 +184,7 @@ impl JobRunner<'_> {
                     return Err(Status::new(failure.code.into(), failure.message));
                 }
                 (Event::Pause(()), Role::Source(pause)) => {
-                    let reply = Reply {
-                        reserved_bytes: self.node.volumes.reserved_bytes(&self.node.settings)?,
-                        ..pause.begin().await?
-                    };
+                    let reply = pause.begin().await?;
                     let limit = Duration::from_millis(reply.freeze_limit_ms) + THAW_TIMEOUT;
                     thaw_deadline = (!reply.cgroups.is_empty()).then(|| Instant::now() + limit);
                     worker.send(&reply).await?;

@@ -1,10 +1,11 @@
 //! Records the state of a volume while its pods are frozen: the metadata of every entry, and a copy of each file that the repository lacks.
 //!
-//! The copies are reflinks where the file system supports them. Nothing here uses the network, so the repository cannot prolong a freeze.
+//! The copies are reflinks where the file system supports them. Elsewhere, large files get a `Mirror` before the freeze.
+//! Nothing here uses the network, so the repository cannot prolong a freeze.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
-use std::fs::File;
+use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::fd::BorrowedFd;
@@ -15,8 +16,10 @@ use agent_transfer::tree::{self, Entry, Kind, Reader};
 use rustic_core::jiff::{SignedDuration, Timestamp};
 use rustic_core::repofile::Node;
 
+use crate::budget::Budget;
 use crate::create::Pause;
 use crate::error::Error;
+use crate::mirror::Mirror;
 use crate::node;
 use crate::source::{Content, Item, Items};
 use crate::tracker::Tracker;
@@ -26,8 +29,8 @@ use crate::tracker::Tracker;
 const SETTLE_TIME: SignedDuration = SignedDuration::from_secs(2);
 /// The bytes that are copied between two checks of the time limit.
 const PIECE_BYTES: u64 = 8 << 20;
-/// The bytes that may be copied into the reserved space, so that a nearly full node can still back up volumes with few changes.
-const SMALL_CAPTURE_BYTES: u64 = 8 << 20;
+/// The size from which a changed file is copied before the freeze.
+const MIRROR_BYTES_MIN: u64 = if cfg!(test) { 200_000 } else { 4 << 20 };
 /// The file with one record for each entry: its path, a NUL, and a line of JSON with its node and the number of its copy.
 const MANIFEST: &str = "manifest";
 
@@ -36,6 +39,8 @@ pub(crate) struct Baseline {
     settled_before: Timestamp,
     hasher: RandomState,
     fingerprints: HashSet<u64>,
+    /// The size of the largest entry, settled or not.
+    pub(crate) largest_bytes: u64,
 }
 
 impl Baseline {
@@ -47,6 +52,7 @@ impl Baseline {
             settled_before,
             hasher: RandomState::new(),
             fingerprints: HashSet::new(),
+            largest_bytes: 0,
         })
     }
 
@@ -82,55 +88,109 @@ impl Baseline {
 /// The recorded state, in a scratch directory.
 pub(crate) struct Capture {
     directory: PathBuf,
-    pause: Pause,
-    /// The bytes that plain copies may still take.
-    space: u64,
-    bytes_copied: u64,
-    tracker: Tracker,
+    budget: Budget,
+    /// The number and the mirror of each inode that was copied before the freeze.
+    mirrors: HashMap<u64, (u64, Mirror)>,
+    next_number: u64,
     /// Whether any entry differs from the baseline.
     pub(crate) has_changes: bool,
     pub(crate) files_cloned: u64,
     pub(crate) files_copied: u64,
+    pub(crate) files_compared: u64,
 }
 
 impl Capture {
-    /// Records the volume at `root` in an empty directory.
-    pub(crate) fn record(
-        root: BorrowedFd<'_>,
-        baseline: &Baseline,
-        directory: &Path,
-        pause: Pause,
-        tracker: &Tracker,
-    ) -> Result<Self, Error> {
-        let mut capture = Self {
+    /// `directory` is empty, and `reserved_bytes` must stay free on its disk.
+    pub(crate) fn new(directory: &Path, reserved_bytes: u64, tracker: &Tracker) -> Result<Self, Error> {
+        Ok(Self {
             directory: directory.to_owned(),
-            pause,
-            // The volumes on the same disk need the other half.
-            space: free_bytes(directory)? / 2,
-            bytes_copied: 0,
-            tracker: tracker.clone(),
+            budget: Budget::new(directory, reserved_bytes, tracker)?,
+            mirrors: HashMap::new(),
+            next_number: 0,
             has_changes: false,
             files_cloned: 0,
             files_copied: 0,
-        };
-        capture.record_entries(root, baseline)?;
-        Ok(capture)
+            files_compared: 0,
+        })
     }
 
-    fn record_entries(&mut self, root: BorrowedFd<'_>, baseline: &Baseline) -> Result<(), Error> {
+    /// Copies the large changed files while the pods run.
+    pub(crate) fn prepare(&mut self, root: BorrowedFd<'_>, baseline: &Baseline) -> Result<(), Error> {
+        if baseline.largest_bytes < MIRROR_BYTES_MIN {
+            return Ok(());
+        }
+        let mut result = self.update_mirrors(root, baseline);
+        if result.is_ok() && !self.mirrors.is_empty() {
+            // The second round is shorter, so it leaves fewer changes for the freeze.
+            result = self.update_mirrors(root, baseline);
+        }
+        let Err(Error::Capture { .. }) = result else {
+            return result;
+        };
+        // The files of the freeze may still fit, for example after a pre hook has truncated a log.
+        self.budget.release_all();
+        self.mirrors
+            .drain()
+            .try_for_each(|(_, (_, mirror))| remove_copy(&mirror.path))
+    }
+
+    fn update_mirrors(&mut self, root: BorrowedFd<'_>, baseline: &Baseline) -> Result<(), Error> {
+        for entry in Reader::new(root)? {
+            let entry = entry?;
+            self.budget.check_time()?;
+            if entry.kind != Kind::File || entry.stat.size < MIRROR_BYTES_MIN || baseline.contains(&entry) {
+                continue;
+            }
+            let Some(source) = entry.open()? else { continue };
+            let (number, mut mirror) = match self.mirrors.remove(&entry.stat.inode) {
+                Some(existing) => existing,
+                None => {
+                    let (number, path, target) = self.create_copy()?;
+                    if rustix::fs::ioctl_ficlone(&target, &source).is_ok() {
+                        return remove_copy(&path); // reflinks need no preparation
+                    }
+                    // A failed reflink may have cloned a part.
+                    target
+                        .set_len(0)
+                        .map_err(|error| Error::file("write", &path, error))?;
+                    (number, Mirror::new(path))
+                }
+            };
+            let updated = mirror.update(&source, entry.stat.size, &self.budget);
+            self.mirrors.insert(entry.stat.inode, (number, mirror));
+            updated?;
+        }
+        Ok(())
+    }
+
+    /// Records the volume at `root`, whose pods are frozen.
+    pub(crate) fn record(
+        &mut self,
+        root: BorrowedFd<'_>,
+        baseline: &Baseline,
+        pause: Pause,
+    ) -> Result<(), Error> {
+        self.budget.pause = Some(pause);
         let path = self.directory.join(MANIFEST);
         let failed = |error| Error::file("write", &path, error);
         let mut manifest = BufWriter::new(File::create(&path).map_err(failed)?);
         for entry in Reader::new(root)? {
             let entry = entry?;
-            self.check_time()?;
+            self.budget.check_time()?;
             let is_changed = !baseline.contains(&entry);
             self.has_changes |= is_changed;
             let mut copy = None;
             if is_changed && entry.kind == Kind::File {
                 // Only a process outside the frozen pods can delete the file now.
                 let Some(file) = entry.open()? else { continue };
-                copy = Some(self.copy_file(&file, entry.stat.size)?);
+                copy = Some(match self.mirrors.remove(&entry.stat.inode) {
+                    Some((number, mut mirror)) => {
+                        mirror.update(&file, entry.stat.size, &self.budget)?;
+                        self.files_compared += 1;
+                        number
+                    }
+                    None => self.copy_file(&file, entry.stat.size)?,
+                });
             }
             let json = serde_json::to_vec(&(baseline.node(&entry)?, copy)).map_err(Error::invalid)?;
             let record = [entry.path.as_os_str().as_bytes(), b"\0", &json, b"\n"];
@@ -153,10 +213,8 @@ impl Capture {
 
     /// Returns the number that names the copy.
     fn copy_file(&mut self, source: &File, size: u64) -> Result<u64, Error> {
-        let number = self.files_cloned + self.files_copied;
-        let path = self.directory.join(number.to_string());
+        let (number, path, target) = self.create_copy()?;
         let failed = |error| Error::file("write", &path, error);
-        let target = File::create(&path).map_err(failed)?;
         // Any failure means that a reflink is impossible here. A plain copy reports those that matter.
         if rustix::fs::ioctl_ficlone(&target, source).is_ok() {
             self.files_cloned += 1;
@@ -165,12 +223,8 @@ impl Capture {
         let mut offset = 0;
         while let Some(data) = tree::next_data(source, offset).map_err(failed)? {
             let length = (data.end - data.start).min(PIECE_BYTES);
-            self.check_time()?;
-            self.space = self.space.checked_sub(length).ok_or_else(|| Error::Capture {
-                cause: "needed more than half of the node's free space".to_owned(),
-                remedy: "free space on the node",
-            })?;
-            self.check_reserve(length)?;
+            self.budget.check_time()?;
+            self.budget.allocate(length)?;
             copy_range(source, &target, data.start, length).map_err(failed)?;
             offset = data.start + length;
         }
@@ -179,34 +233,18 @@ impl Capture {
         Ok(number)
     }
 
-    /// Counts a piece that is about to be copied. The disk is measured each time, because pods and other backups write to it too.
-    fn check_reserve(&mut self, length: u64) -> Result<(), Error> {
-        self.bytes_copied += length;
-        if self.bytes_copied <= SMALL_CAPTURE_BYTES
-            || free_bytes(&self.directory)?.saturating_sub(length) >= self.pause.reserved_bytes
-        {
-            return Ok(());
-        }
-        Err(Error::Capture {
-            cause: "would have made the node evict pods for lack of space".to_owned(),
-            remedy: "free space on the node",
-        })
-    }
-
-    fn check_time(&self) -> Result<(), Error> {
-        match self.pause.started.elapsed() < self.pause.freeze_limit {
-            true => self.tracker.check(),
-            false => Err(Error::Capture {
-                cause: format!("took more than {:?}", self.pause.freeze_limit),
-                remedy: "raise the pod's annotation bulkhead.io/backup-freeze-limit",
-            }),
-        }
+    /// Creates an empty file, whose name is a new number.
+    fn create_copy(&mut self) -> Result<(u64, PathBuf, File), Error> {
+        let number = self.next_number;
+        self.next_number += 1;
+        let path = self.directory.join(number.to_string());
+        let file = File::create(&path).map_err(|error| Error::file("write", &path, error))?;
+        Ok((number, path, file))
     }
 }
 
-fn free_bytes(directory: &Path) -> Result<u64, Error> {
-    let disk = rustix::fs::statvfs(directory).map_err(|error| Error::file("inspect", directory, error))?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+fn remove_copy(path: &Path) -> Result<(), Error> {
+    fs::remove_file(path).map_err(|error| Error::file("remove", path, error))
 }
 
 fn copy_range(mut source: &File, mut target: &File, offset: u64, length: u64) -> io::Result<()> {

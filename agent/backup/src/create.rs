@@ -48,8 +48,6 @@ pub(crate) struct Pause {
     pub(crate) started: Instant,
     pub(crate) freeze_limit: Duration,
     pub(crate) has_hooks: bool,
-    /// The space that must stay free on the disk of the scratch directory.
-    pub(crate) reserved_bytes: u64,
 }
 
 /// The directories and pods of the volume.
@@ -57,6 +55,8 @@ pub(crate) struct Volume<'a> {
     pub(crate) root: Arc<OwnedFd>,
     /// An empty directory for a `Capture`.
     pub(crate) scratch: &'a Path,
+    /// The space that must stay free on the disk of the scratch directory.
+    pub(crate) reserved_bytes: u64,
     pub(crate) pods: &'a dyn Pods,
 }
 
@@ -173,25 +173,22 @@ impl Backup<'_> {
     fn run_frozen(&mut self) -> Result<Outcome, Error> {
         let tracker = &self.repository.tracker;
         let baseline = self.upload_settled_files()?;
+        let root = self.volume.root.as_fd();
+        let mut capture = Capture::new(self.volume.scratch, self.volume.reserved_bytes, tracker)?;
+        capture.prepare(root, &lock(&baseline))?;
         tracker.begin_step("Freezing", 0);
         let pause = self.volume.pods.pause()?;
         let time = Zoned::now();
-        let capture = Capture::record(
-            self.volume.root.as_fd(),
-            &lock(&baseline),
-            self.volume.scratch,
-            pause,
-            tracker,
-        );
+        let recorded = capture.record(root, &lock(&baseline), pause);
         let resumed = self.volume.pods.resume(); // also after a failure
-        let (capture, frozen) = (capture?, resumed?);
+        let frozen = recorded.and(resumed)?;
         drop(baseline);
         if capture.has_changes {
             self.run_pass(capture.items()?)?;
         }
         let summary = format!(
-            "the snapshot has the files of one instant, as after a power failure; changed files captured: {} by reflink, {} by copy",
-            capture.files_cloned, capture.files_copied
+            "the snapshot has the files of one instant, as after a power failure; changed files captured: {} by comparison, {} by reflink, {} by copy",
+            capture.files_compared, capture.files_cloned, capture.files_copied
         );
         Ok(Outcome {
             time,
@@ -280,6 +277,7 @@ impl Backup<'_> {
 fn settled_items(reader: Reader, baseline: Arc<Mutex<Baseline>>) -> Items {
     let to_item = move |entry: Entry| {
         let mut baseline = lock(&baseline);
+        baseline.largest_bytes = baseline.largest_bytes.max(entry.stat.size);
         if baseline.is_settled(&entry) {
             baseline.insert(&entry);
         } else if entry.kind == Kind::File {

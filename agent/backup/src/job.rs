@@ -40,6 +40,7 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
             let volume = Volume {
                 root: open_directory(&start.volume)?.into(),
                 scratch: Path::new(&start.scratch),
+                reserved_bytes: start.reserved_bytes,
                 pods,
             };
             let medium = store.find_medium(volume.scratch)?;

@@ -10,6 +10,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod backend;
+mod budget;
 mod capture;
 mod create;
 mod error;
@@ -17,6 +18,7 @@ mod index;
 mod job;
 mod key;
 mod lock;
+mod mirror;
 mod node;
 mod origin;
 mod pack;

@@ -23,6 +23,9 @@ pub struct Start {
     /// For a backup: an empty directory, preferably on the volume's file system.
     #[prost(string, tag = "3")]
     pub scratch: String,
+    /// The space that must stay free on the disk of the scratch directory.
+    #[prost(uint64, tag = "4")]
+    pub reserved_bytes: u64,
 }
 
 /// The agent's reply to `Pause` or `Resume`. If a hook fails, the agent cancels the job instead.
@@ -37,9 +40,6 @@ pub struct Reply {
     /// Whether any pod has a hook.
     #[prost(bool, tag = "3")]
     pub has_hooks: bool,
-    /// The space that must stay free on the disk of the scratch directory.
-    #[prost(uint64, tag = "4")]
-    pub reserved_bytes: u64,
 }
 
 /// A message from the worker.

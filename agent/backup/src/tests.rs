@@ -65,7 +65,6 @@ impl Pods for FakePods<'_> {
             started: Instant::now(),
             freeze_limit: self.freeze_limit,
             has_hooks: false,
-            reserved_bytes: 0,
         })
     }
 
@@ -132,6 +131,7 @@ impl Fixture {
             }),
             volume: volume.display().to_string(),
             scratch: scratch.path().display().to_string(),
+            reserved_bytes: 0,
         };
         crate::job::execute(&start, pods, tracker)
     }

@@ -131,7 +131,6 @@ impl Pods for AgentPods {
             started,
             freeze_limit: Duration::from_millis(reply.freeze_limit_ms),
             has_hooks: reply.has_hooks,
-            reserved_bytes: reply.reserved_bytes,
         })
     }
 

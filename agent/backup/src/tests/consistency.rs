@@ -1,7 +1,9 @@
 //! A frozen backup has the files of the freeze, whatever changes before and after it.
 
 use std::cell::{Cell, RefCell};
+use std::os::unix::fs::FileExt;
 
+use rustix::fs::FallocateFlags;
 use testkit::wait_until;
 
 use super::*;
@@ -102,22 +104,85 @@ fn only_a_small_capture_may_use_the_reserved_space() {
         let fixture = Fixture::new();
         fs::write(fixture.volume.join("table"), vec![1; bytes]).unwrap();
         let root = File::open(&fixture.volume).unwrap();
-        let baseline = Baseline::begin(root.as_fd()).unwrap();
-        let pause = Pause {
-            reserved_bytes,
-            ..IDLE_PODS.pause().unwrap()
-        };
-        let error = Capture::record(
-            root.as_fd(),
-            &baseline,
-            &fixture.new_dir(),
-            pause,
-            &Tracker::default(),
-        )
-        .err();
+        let mut baseline = Baseline::begin(root.as_fd()).unwrap();
+        baseline.largest_bytes = bytes as u64;
+        let scratch = fixture.new_dir();
+        let mut capture = Capture::new(&scratch, reserved_bytes, &Tracker::default()).unwrap();
+        capture.prepare(root.as_fd(), &baseline).unwrap();
+        assert!(!is_refused || fs::read_dir(&scratch).unwrap().next().is_none());
+        let error = capture
+            .record(root.as_fd(), &baseline, IDLE_PODS.pause().unwrap())
+            .err();
         assert_eq!(
             error.map(|it| it.to_string().contains("evict pods")),
             is_refused.then_some(true)
         );
     }
+}
+
+#[test]
+fn copy_from_before_the_freeze_receives_every_later_change() {
+    let changes: [fn(&File); 7] = [
+        |_| {},
+        |file| file.write_all_at(b"across two blocks", (128 << 10) - 5).unwrap(),
+        |file| file.write_all_at(b"in a hole", 450_000).unwrap(),
+        |file| file.write_all_at(b"beyond the end", 900_000).unwrap(),
+        |file| file.set_len(140_000).unwrap(),
+        |file| file.set_len(10).and_then(|()| file.set_len(600_000)).unwrap(),
+        |file| {
+            rustix::fs::fallocate(
+                file,
+                FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+                0,
+                270_000,
+            )
+            .unwrap()
+        },
+    ];
+    for change in changes {
+        let fixture = Fixture::new();
+        let (path, scratch) = (fixture.volume.join("table"), fixture.new_dir());
+        let (file, content) = (File::create(&path).unwrap(), random_bytes(300_000));
+        file.write_all_at(&content, 0).unwrap();
+        file.set_len(600_000).unwrap();
+        let root = File::open(&fixture.volume).unwrap();
+        let mut baseline = Baseline::begin(root.as_fd()).unwrap();
+        baseline.largest_bytes = 600_000;
+        let mut capture = Capture::new(&scratch, 0, &Tracker::default()).unwrap();
+        let is_equal = || fs::read(scratch.join("0")).unwrap() == fs::read(&path).unwrap();
+        capture.prepare(root.as_fd(), &baseline).unwrap();
+        assert!(is_equal());
+        change(&file);
+        capture
+            .record(root.as_fd(), &baseline, IDLE_PODS.pause().unwrap())
+            .unwrap();
+        assert!(is_equal());
+        assert_eq!((capture.files_compared, capture.files_copied), (1, 0));
+    }
+}
+
+#[test]
+fn busy_large_file_is_restored_as_it_was_during_the_freeze() {
+    let (fixture, at_freeze) = (Fixture::new(), RefCell::default());
+    fixture.open();
+    let file = File::create(fixture.volume.join("table")).unwrap();
+    let write = |length| file.write_all_at(&random_bytes(length), 0).unwrap();
+    let pods = FakePods {
+        before_freeze: &|| {
+            write(4096);
+            fs::write(fixture.volume.join("journal"), "small").unwrap();
+            at_freeze.replace(describe(&fixture.volume));
+        },
+        after_thaw: &|| write(300_000),
+        ..IDLE_PODS
+    };
+    // On a slow machine, the file can settle before the backup lists it.
+    wait_until("a backup to find the file busy", || {
+        write(300_000);
+        let result = fixture.run_on(create(true), &fixture.volume, &pods).unwrap();
+        assert_eq!(describe(&fixture.restore()), at_freeze.take());
+        result
+            .summary
+            .ends_with("1 by comparison, 0 by reflink, 1 by copy")
+    });
 }
