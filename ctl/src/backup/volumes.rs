@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client::volume_operations;
 use model::kinds::persistent_volume::is_provisioned;
-use model::kinds::volume_operations::{CLUSTER_TAG, Phase, RestoreMode};
+use model::kinds::volume_operations::{CLUSTER_TAG, Phase, RestoreMode, source_claim, status};
 use model::{Kind, object};
 use proto::v1::{
-    Object, PersistentVolume, PersistentVolumeClaim, VolumeBackup, VolumeBackupSpec, VolumeRestoreSpec,
+    Object, PersistentVolume, PersistentVolumeClaim, VolumeBackup, VolumeBackupSpec, VolumeRestore,
+    VolumeRestoreSpec,
 };
 use state::State;
-use state::record::{controller_ref, millis};
+use state::record::{Record, controller_ref, millis};
 
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
@@ -34,27 +35,63 @@ pub(crate) struct RecordedVolumes {
     pub(crate) without_snapshot: Vec<String>,
 }
 
-impl RecordedVolumes {
-    /// Finds the newest successful backup of each claim that has data.
-    pub(crate) fn from_state(state: &State) -> Self {
-        let mut newest = BTreeMap::new();
-        for (key, record) in state.entries(Kind::VolumeBackup, None, None) {
-            if let Some(VolumeBackup {
-                spec: Some(spec),
-                status: Some(status),
-                ..
-            }) = record.typed::<VolumeBackup>()
-                && Phase::from_status(Some(status)) == Phase::Succeeded
+/// The last snapshot that each claim was backed up to or restored from, by namespace and name.
+#[derive(Default)]
+struct LastSnapshots<'a>(BTreeMap<(&'a str, &'a str), UsedSnapshot<'a>>);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct UsedSnapshot<'a> {
+    completed_ms: i64,
+    repository: &'a str,
+    id: &'a str,
+}
+
+impl<'a> LastSnapshots<'a> {
+    fn insert(&mut self, namespace: &'a str, operation: &'a Object) {
+        let backup = object::of::<VolumeBackup>(operation).and_then(|it| it.spec.as_ref());
+        let restore = object::of::<VolumeRestore>(operation).and_then(|it| it.spec.as_ref());
+        let (claim, repository) = match (backup, restore) {
+            (Some(spec), _) => (&spec.claim_name, &spec.repository),
+            (_, Some(spec))
+                if RestoreMode::from_spec(spec) != RestoreMode::Verify
+                    && source_claim(spec) == spec.claim_name =>
             {
-                let found = (
-                    millis(status.completion_time.as_ref()),
-                    &spec.repository,
-                    &status.snapshot,
-                );
-                let known = newest
-                    .entry((key.namespace(), spec.claim_name.as_str()))
-                    .or_insert(found);
-                *known = found.max(*known);
+                (&spec.claim_name, &spec.repository)
+            }
+            _ => return,
+        };
+        if let Some(status) = status(operation)
+            && Phase::from_status(Some(status)) == Phase::Succeeded
+        {
+            let found = UsedSnapshot {
+                completed_ms: millis(status.completion_time.as_ref()),
+                repository,
+                id: &status.snapshot,
+            };
+            let known = self.0.entry((namespace, claim)).or_insert(found);
+            *known = found.max(*known);
+        }
+    }
+
+    /// An operation from before the creation of the claim's volume concerned a deleted claim with the same name. Moves and restores keep
+    /// that creation time.
+    fn find(&self, namespace: &'a str, claim: &'a str, volume_created_ms: i64) -> Option<UsedSnapshot<'a>> {
+        self.0
+            .get(&(namespace, claim))
+            .copied()
+            .filter(|it| it.completed_ms >= volume_created_ms)
+    }
+}
+
+impl RecordedVolumes {
+    /// Finds the snapshot of each claim that has data.
+    pub(crate) fn from_state(state: &State) -> Self {
+        let mut last = LastSnapshots::default();
+        for kind in [Kind::VolumeBackup, Kind::VolumeRestore] {
+            for (key, record) in state.entries(kind, None, None) {
+                if let Record::Whole(operation) = record {
+                    last.insert(key.namespace(), operation);
+                }
             }
         }
         let mut volumes = Self::default();
@@ -62,13 +99,15 @@ impl RecordedVolumes {
             let claim = record
                 .typed::<PersistentVolumeClaim>()
                 .filter(|claim| is_lasting(claim));
-            if !claim
-                .and_then(|claim| state.bound_volume(claim))
-                .is_some_and(has_local_data)
-            {
+            let volume = claim.and_then(|claim| state.bound_volume(claim));
+            let Some(volume) = volume.filter(|volume| has_local_data(volume)) else {
                 continue;
-            }
-            let Some((_, repository, snapshot)) = newest.get(&(key.namespace(), key.name())) else {
+            };
+            let created = volume
+                .metadata
+                .as_ref()
+                .and_then(|meta| meta.creation_timestamp.as_ref());
+            let Some(snapshot) = last.find(key.namespace(), key.name(), millis(created)) else {
                 volumes
                     .without_snapshot
                     .push(format!("{}/{}", key.namespace(), key.name()));
@@ -76,8 +115,8 @@ impl RecordedVolumes {
             };
             let spec = VolumeRestoreSpec {
                 claim_name: key.name().to_owned(),
-                repository: (*repository).clone(),
-                snapshot: (*snapshot).clone(),
+                repository: snapshot.repository.to_owned(),
+                snapshot: snapshot.id.to_owned(),
                 ..VolumeRestoreSpec::default()
             };
             volumes.restores.push((key.namespace().to_owned(), spec));
@@ -164,4 +203,44 @@ fn is_lasting(claim: &PersistentVolumeClaim) -> bool {
         let owner = controller_ref(&meta.owner_references);
         meta.deletion_timestamp.is_none() && owner.is_none_or(|owner| owner.kind != Kind::Pod.as_str())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use model::kinds::volume_operations::status_mut;
+    use state::record::timestamp;
+
+    use super::*;
+
+    fn succeed(mut operation: Object, time_ms: i64, snapshot: &str) -> Object {
+        let status = status_mut(&mut operation).unwrap();
+        status.phase = Phase::Succeeded.as_str().to_owned();
+        status.completion_time = Some(timestamp(time_ms));
+        status.snapshot = snapshot.to_owned();
+        operation
+    }
+
+    #[test]
+    fn snapshot_of_a_deleted_claim_is_recorded_only_after_its_restore() {
+        let spec = VolumeBackupSpec {
+            claim_name: "db".to_owned(),
+            ..VolumeBackupSpec::default()
+        };
+        let backup = succeed(volume_operations::backup("shop", spec), 2000, "newest");
+        let [verification, restore] = [RestoreMode::Verify, RestoreMode::IfEmpty].map(|mode| {
+            let spec = VolumeRestoreSpec {
+                claim_name: "db".to_owned(),
+                mode: mode.as_str().to_owned(),
+                ..VolumeRestoreSpec::default()
+            };
+            succeed(volume_operations::restore("shop", spec), 4000, "restored")
+        });
+        let mut last = LastSnapshots::default();
+        last.insert("shop", &backup);
+        last.insert("shop", &verification);
+        assert_eq!(last.find("shop", "db", 1000).unwrap().id, "newest");
+        assert!(last.find("shop", "db", 3000).is_none());
+        last.insert("shop", &restore);
+        assert_eq!(last.find("shop", "db", 3000).unwrap().id, "restored");
+    }
 }
