@@ -100,6 +100,8 @@ fn a_claim_that_was_moved_after_the_backup_does_not_use_its_old_volume() {
 
     rejoin(&mut state, "n1", &[(&old, "default/db")]);
     assert!(matches!(newer_data(&state), Some(NewerData::Unknown(_))));
+    let waiting = schedule_all(&mut state);
+    assert!(waiting[0].contains("node n2 has not joined"), "{waiting:?}");
     rejoin(&mut state, "n2", &[("moved", "default/db")]);
     assert!(matches!(newer_data(&state), Some(NewerData::Reported(_))));
     let waiting = schedule_all(&mut state);

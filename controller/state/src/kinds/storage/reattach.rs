@@ -108,13 +108,13 @@ impl State {
         )))
     }
 
-    /// Returns why no pod may be the first in this cluster to use a claim's volume: a node reports another volume of the claim.
+    /// Returns why no pod may be the first in this cluster to use a claim's volume: a node has, or may have, another volume of the claim.
     pub(super) fn rival_volume(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         if self.level() < VOLUME_LINEAGE || self.volume_report(claim)?.claim.is_empty() {
             return None;
         }
-        let (orphans, _) = self.find_orphans(claim.metadata.as_ref()?);
-        orphans.first().map(describe_rival)
+        self.newer_data(claim)
+            .map(|(NewerData::Reported(why) | NewerData::Unknown(why))| why)
     }
 
     /// Returns the node's report about the volume that a claim is bound to.
