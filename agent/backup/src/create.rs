@@ -28,7 +28,7 @@ use crate::usage::Usage;
 use crate::verify::Structure;
 
 /// The host name in all snapshots. restic groups snapshots by host, and a volume can move between nodes.
-const HOSTNAME: &str = "bulkhead";
+pub(crate) const HOSTNAME: &str = "bulkhead";
 /// The passes before a freeze. Each uploads the changes during the previous one.
 const LIVE_PASSES_MAX: usize = 3;
 /// A pass this short leaves too few changes to be worth another.

@@ -12,6 +12,7 @@ use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::{BlobType, Node, SnapshotFile, Tree};
 use rustic_core::{Id, RusticProgress};
 
+use crate::create::HOSTNAME;
 use crate::error::Error;
 use crate::index::Index;
 use crate::node;
@@ -20,6 +21,8 @@ use crate::tracker::Tracker;
 
 /// The entries of one snapshot. Trees can share subtrees, so a tiny repository can describe any number.
 const ENTRIES_MAX: u64 = 50_000_000;
+/// The characters of a path in the summary.
+const PATH_CHARS_MAX: usize = 200;
 /// VolSync runs `restic backup .` in /data with this host name (mover-restic/entry.sh). If a volume has only a directory `data`, nothing
 /// else distinguishes its snapshot from one of the absolute path.
 const VOLSYNC_HOSTNAME: &str = "volsync";
@@ -70,15 +73,24 @@ pub(crate) fn read_snapshot(
             .as_ref()
             .map_or(0, |summary| summary.total_bytes_processed),
     );
-    match restore.find_root(snapshot)? {
-        Some(root) => restore.read_node(Path::new(""), &root, 0)?,
+    let root = restore.find_root(snapshot)?;
+    match &root {
+        Some(root) => restore.read_node(Path::new(""), root, 0)?,
         None => restore.read_directory(Path::new(""), &snapshot.tree, 0)?,
     }
-    let warnings = restore
+    let mut warnings = restore
         .writer
         .map(Writer::finish)
         .transpose()?
         .unwrap_or_default();
+    // The snapshot does not record whether restic's argument was relative, so the user must be able to check the choice.
+    if root.is_some() && snapshot.hostname != HOSTNAME {
+        let path = snapshot.paths.to_string();
+        warnings.push(format!(
+            "the snapshot's directory {:.PATH_CHARS_MAX$} is the root of the volume",
+            path.escape_debug().to_string()
+        ));
+    }
     let read = format!(
         "read and checked {} entries with {} bytes",
         restore.entries,

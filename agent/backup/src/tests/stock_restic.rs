@@ -208,6 +208,18 @@ fn snapshot_of_a_relative_path_is_restored_whole() {
         let below_root = |root: &Path| Vec::from_iter(describe(root).into_iter().skip(1));
         assert_eq!(below_root(&fixture.restore()), below_root(&fixture.volume));
     }
+    // From another host, the first tree is indistinguishable from a snapshot of the absolute path.
+    fs::remove_file(inner.join("../beside")).unwrap();
+    succeed(
+        restic(&fixture)
+            .args(["backup", "."])
+            .current_dir(&fixture.volume),
+    );
+    let summary = fixture.restore_into(&fixture.new_dir()).unwrap().summary;
+    assert!(
+        summary.ends_with("/volume is the root of the volume"),
+        "{summary}"
+    );
 }
 
 #[test]
