@@ -171,6 +171,20 @@ fn response() -> impl Strategy<Value = String> {
     (head, framed_body()).prop_map(|(head, body)| head + &body)
 }
 
+/// Generates a chunked response with defects that the proxy tolerates, and its body. The data resembles framing.
+fn defective_response() -> impl Strategy<Value = (String, String)> {
+    let head = "HTTP/1\\.1 (200 OK| 200|200\\.1 OK)\r\n((A\\(b\\): c|Word|: c|A: b\u{1}c)\r?\n)?";
+    let chunks = prop::collection::vec(("(;a\r|\r)?\n", "([a0;\r\n]|0\n\n){1,12}", "\r?\n"), 0..3);
+    (head, chunks, "0\r?\n((Sum: 1|no field)\r?\n)?\r?\n").prop_map(|(head, chunks, end)| {
+        let (mut text, mut body) = (head + "Transfer-Encoding: chunked\r\n\r\n", String::new());
+        for (size_end, data, data_end) in chunks {
+            text += &format!("{:x}{size_end}{data}{data_end}", data.len());
+            body += &data;
+        }
+        (text + &end, body)
+    })
+}
+
 /// Generates edits: a position, whether the new text goes before the next line instead, the number of removed bytes, and the new text.
 fn damage() -> impl Strategy<Value = Vec<(prop::sample::Index, bool, usize, String)>> {
     let field = "(Content-Length|Transfer-Encoding|Connection) ?:[ \t]?([+-]?[05]|5, 5|(gzip, )?chunked(, x)?|close|)\r?\n";
@@ -229,10 +243,25 @@ proptest! {
     }
 
     #[test]
-    fn damaged_responses_are_rejected_or_framed_as_by_hyper(response in response(), edits in damage(), piece in 1..200_usize) {
+    fn tolerated_defects_keep_the_body_and_are_not_forwarded((response, body) in defective_response(), piece in 1..200_usize) {
+        let mut input = Input::new(response.as_bytes(), piece);
+        let found = input.response(false);
+        prop_assert_eq!(&found, &Some(("200 OK".to_owned(), body.into_bytes())));
+        prop_assert_eq!(&found, &hyper_response(&input.forwarded, false));
+        prop_assert!(!input.is_reusable || found == hyper_response(response.as_bytes(), false));
+    }
+
+    #[test]
+    fn damaged_responses_are_rejected_or_framed_as_by_hyper(
+        response in prop_oneof![response(), defective_response().prop_map(|(text, _)| text)],
+        edits in damage(),
+        piece in 1..200_usize,
+    ) {
         let bytes = apply(&response, edits);
         let mut input = Input::new(&bytes, piece);
-        if let found @ Some(_) = input.response(false) {
+        let found = input.response(false);
+        prop_assert_eq!(&found, &Input::new(&bytes, bytes.len()).response(false), "{}", bytes.escape_ascii());
+        if found.is_some() {
             // The proxy tolerates some responses that hyper rejects, but only as the last of their connection.
             let expected = hyper_response(&bytes, false);
             prop_assert!(found == expected || (expected.is_none() && !input.is_reusable), "{}", bytes.escape_ascii());
