@@ -354,15 +354,13 @@ fn find_route<'t>(
     let Some(decoded) = with_decoded_slashes(path) else {
         return Ok(route);
     };
-    let skipped = match table.route(client, head, &decoded) {
-        Ok(other) => other.rule.access_guards(),
-        Err(NoRoute::Undecided) => return Err(UNDECIDED),
-        Err(NoRoute::NotFound | NoRoute::Misdirected) => None,
-    };
-    match (skipped, &route.rule.guards) {
-        (None, _) => Ok(route),
-        (Some(skipped), Some(own)) if Arc::ptr_eq(skipped, own) => Ok(route),
-        (Some(_), _) => Err(MALFORMED),
+    match table.route(client, head, &decoded) {
+        // The rules of one Ingress share their label and their guards.
+        Ok(other) if other.rule.is_guarded && !Arc::ptr_eq(&other.rule.label, &route.rule.label) => {
+            Err(MALFORMED)
+        }
+        Err(NoRoute::Undecided) => Err(UNDECIDED),
+        Ok(_) | Err(NoRoute::NotFound | NoRoute::Misdirected) => Ok(route),
     }
 }
 

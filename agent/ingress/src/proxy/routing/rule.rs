@@ -27,6 +27,8 @@ pub(super) struct Rule {
     pub(super) drops_ambiguous_fields: bool,
     /// Shared by all rules of an Ingress.
     pub(super) guards: Option<Arc<Guards>>,
+    /// The Ingress restricts access, or it is blocked because it may do so.
+    pub(super) is_guarded: bool,
     pub(super) redirect: Option<Box<RouteRedirect>>,
     pub(super) host_rewrite: Option<Host>,
     pub(super) path_rewrite: Option<PathRewrite>,

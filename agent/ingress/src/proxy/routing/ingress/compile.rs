@@ -187,6 +187,7 @@ impl<'i> Compiler<'i> {
             },
             drops_ambiguous_fields: true,
             guards: self.guards.clone(),
+            is_guarded: self.is_guarded,
             path_rewrite: options.rewrite.clone().map(PathRewrite::Target),
             transport: Transport {
                 uses_http2: options.is_grpc,

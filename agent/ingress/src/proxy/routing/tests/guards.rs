@@ -88,6 +88,15 @@ fn unenforceable_guard_blocks_the_same_spellings() {
 }
 
 #[test]
+fn escaped_slash_does_not_avoid_an_unenforceable_guard() {
+    site("Prefix", &["/admin"], &[("auth-tls-secret", "ca")]).assert_results(&[
+        ("/admin%2Fusers", 400),
+        ("/admin/a%2Fb", 503),
+        ("/shop%2Fa", 9),
+    ]);
+}
+
+#[test]
 fn tls_host_is_redirected_without_a_secret_and_for_all_its_ingresses() {
     let plain = |ingress: Ingress| annotated(ingress, &[("ssl-redirect", "false")]);
     let mut unnamed = ingress("unnamed", "b.test", "/", "4");
