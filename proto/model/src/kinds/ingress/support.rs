@@ -18,7 +18,8 @@ use proto::v1::{HttpIngressPath, Ingress, IngressBackend, IngressSpec, Secret};
 use super::nginx::{self, ALL_CLIENTS, NginxOptions};
 use super::pattern::{self, PathMatch, REGEXES_MAX};
 use super::{
-    EXACT, FORCED_REDIRECT, IngressOptions, REWRITE, TLS_SECRET, looks_like_pattern, paths, third_party,
+    EXACT, FORCED_REDIRECT, IngressOptions, REGEX, REWRITE, TLS_SECRET, looks_like_pattern, paths,
+    third_party,
 };
 use crate::Kind;
 use crate::annotations::wellknown::{self, AppliesTo, Handling, KeyLocation, WellKnownKey};
@@ -146,7 +147,7 @@ pub fn needs_request_filters(ingress: &Ingress) -> bool {
 pub fn for_nodes(ingress: &Ingress) -> Cow<'_, Ingress> {
     let (mut translated, _) = nginx::normalize(ingress);
     if !find_unsupported(&translated).is_empty() {
-        return Cow::Owned(without_backends(&translated));
+        return Cow::Owned(block(&translated));
     }
     let mut annotations = ingress.metadata.iter().flat_map(|meta| &meta.annotations);
     if annotations.any(|(key, value)| HTTPS_ONLY.contains(&(key.as_str(), value.as_str()))) {
@@ -260,6 +261,35 @@ fn add_root_paths(spec: &mut IngressSpec) {
         };
         http.paths.push(root);
     }
+}
+
+/// Returns [`without_backends`], with the regular expressions in [`SERVED_SPEC`]. Their literal prefixes are not enough: `/api` loses to
+/// an open rule for `/api/v1`, which `/api/v[12]/keys` would outrank.
+fn block(ingress: &Ingress) -> Ingress {
+    let mut blocked = without_backends(ingress);
+    let regexes = paths(ingress).filter(|path| pattern::literal_prefix(&path.path) != path.path);
+    if !pattern::is_regex_enabled(ingress) || !(1..=REGEXES_MAX).contains(&regexes.count()) {
+        return blocked;
+    }
+    let mut spec = blocked.spec.clone().unwrap_or_default();
+    let mut originals = paths(ingress);
+    for http in spec.rules.iter_mut().filter_map(|rule| rule.http.as_mut()) {
+        let mut regexes = Vec::new();
+        for (path, original) in http.paths.iter_mut().zip(&mut originals) {
+            // With `use-regex`, the proxy would also compile an exact path that looks like an expression.
+            path.path = pattern::literal_prefix(&original.path).to_owned();
+            if path.path != original.path && pattern::compile(&original.path).is_ok() {
+                regexes.push(HttpIngressPath {
+                    backend: path.backend.clone(),
+                    ..original.clone()
+                });
+            }
+        }
+        http.paths.extend(regexes);
+    }
+    annotate(&mut blocked, REGEX, "true".to_owned());
+    annotate(&mut blocked, SERVED_SPEC, STANDARD.encode(spec.encode_to_vec()));
+    blocked
 }
 
 /// Keeps the hosts and paths but routes them to no Service. If the Ingress were dropped instead, a protected `/admin` would fall

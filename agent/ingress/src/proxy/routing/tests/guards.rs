@@ -78,6 +78,24 @@ fn guarded_path_ignores_case_while_any_rule_of_its_host_rewrites() {
 }
 
 #[test]
+fn unenforceable_guard_keeps_the_priority_of_its_regular_expressions() {
+    let paths = ["/(admin|setup)", "/api/v[12]/keys", "/old/(?!open)"];
+    let mut table = site(
+        IMPLEMENTATION_SPECIFIC,
+        &paths,
+        &[("auth-tls-secret", "ca"), REGEX],
+    );
+    table.put([ingress_item(&ingress("api", "", "/api/v1", "8"))]);
+    table.assert_results(&[
+        ("/setup", 503),
+        ("/api/v1/keys", 503),
+        ("/old/a", 503),
+        ("/api/v1/items", 8),
+        ("/shop", 9),
+    ]);
+}
+
+#[test]
 fn unenforceable_guard_blocks_the_same_spellings() {
     site(
         IMPLEMENTATION_SPECIFIC,
