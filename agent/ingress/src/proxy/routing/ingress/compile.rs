@@ -112,7 +112,8 @@ impl<'i> Compiler<'i> {
     /// Returns `None` if the path is open, or has no other spellings.
     fn guarded_path(&self, path: &HttpIngressPath, route: &Arc<Route>) -> Option<GuardedPath> {
         let prefix = route.prefix();
-        (self.is_guarded && prefix != "/").then(|| GuardedPath {
+        let is_root_pattern = matches!(route.path, PathMatch::Prefix(_)) && path.path.len() > 1;
+        (self.is_guarded && (prefix != "/" || is_root_pattern)).then(|| GuardedPath {
             text: normalize(prefix).into(),
             is_text_prefix: path.path_type == IMPLEMENTATION_SPECIFIC,
             route: match prefix == path.path {

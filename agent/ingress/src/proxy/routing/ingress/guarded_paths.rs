@@ -43,19 +43,24 @@ impl GuardedPaths {
         // A prefix competes with the literal text of a path, and a regular expression with its whole text.
         let (rival_bytes, rival_regex_bytes) = match rival.map(|route| &route.path) {
             Some(PathMatch::Exact(_)) => return None,
-            Some(PathMatch::Prefix(text)) => (normalize(text).len(), 0),
+            Some(PathMatch::Prefix(text)) => (normalize(text).len().max(1), 0),
             Some(PathMatch::Regex(text, _)) => (0, text.len()),
             Some(PathMatch::GrpcMethod(_) | PathMatch::Default) | None => (0, 0),
         };
-        let wins =
-            |path: &GuardedPath| path.route.written_bytes >= rival_regex_bytes && self.matches(path, search);
+        // `/files/(.+)` has the same literal text as `/files`, and is more specific.
+        let rival_rank = (rival_bytes, rival.map_or(0, |route| route.written_bytes));
+        let wins = |path: &GuardedPath| {
+            (path.text.len(), path.route.written_bytes) > rival_rank
+                && path.route.written_bytes >= rival_regex_bytes
+                && self.matches(path, search)
+        };
         let mut lower = Cow::Borrowed(search.path());
         if lower.iter().any(u8::is_ascii_uppercase) {
             lower.to_mut().make_ascii_lowercase();
         }
         // Every key that is a prefix of `rest` is also a prefix of the last key up to `rest`.
         let mut rest = &*lower;
-        while rest.len() > rival_bytes {
+        while rest.len() >= rival_bytes.max(1) {
             let (key, paths) = self.paths.get_prev(rest)?;
             if **key != *rest {
                 rest = &rest[..key

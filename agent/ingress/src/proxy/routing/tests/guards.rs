@@ -68,6 +68,13 @@ fn guarded_pattern_matches_as_its_regular_expression() {
 }
 
 #[test]
+fn guarded_pattern_wins_over_an_older_rule_for_its_prefix() {
+    let mut table = site(IMPLEMENTATION_SPECIFIC, &["/files/(.+)", "/.+"], &[CLOSED, REGEX]);
+    table.put([ingress_item(&ingress("index", "", "/files", "8"))]);
+    table.assert_results(&[("/files/a", 403), ("/files/", 8), ("/a", 403), ("/", 9)]);
+}
+
+#[test]
 fn guarded_path_ignores_case_while_any_rule_of_its_host_rewrites() {
     let mut table = site("Prefix", &["/admin"], &[CLOSED]);
     let other = annotated(ingress("other", "", "/old", "8"), &[("rewrite-target", "/new")]);
