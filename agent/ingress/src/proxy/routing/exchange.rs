@@ -327,9 +327,11 @@ impl Exchange {
     }
 }
 
-/// The request's path is checked too, because a rule that restricts access also matches other spellings.
+/// The request's path is checked too, because a rule that restricts access also matches other spellings. A rewritten request could
+/// reach any path of the backend.
 fn is_acme_solver(route: &Route, head: &RequestHead) -> bool {
-    route.prefix().starts_with(ACME_SOLVER_PATH)
+    route.rule.path_rewrite.is_none()
+        && route.prefix().starts_with(ACME_SOLVER_PATH)
         && head
             .path()
             .strip_prefix(ACME_SOLVER_PATH)

@@ -194,3 +194,14 @@ fn rule_of_an_acme_solver_skips_authentication_but_not_source_ranges() {
     .assert_results(&[(token, 1)]);
     site("Exact", &[token], &[CLOSED]).assert_results(&[(token, 403)]);
 }
+
+#[test]
+fn rule_that_rewrites_the_path_of_an_acme_solver_is_authenticated() {
+    let annotations = [("auth-url", "http://$host/auth"), ("rewrite-target", "/$1")];
+    site(
+        IMPLEMENTATION_SPECIFIC,
+        &["/.well-known/acme-challenge/(.*)"],
+        &annotations,
+    )
+    .assert_results(&[("/.well-known/acme-challenge/admin", 500)]);
+}
