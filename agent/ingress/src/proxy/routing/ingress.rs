@@ -162,14 +162,18 @@ impl Ingresses {
         if let Some(routes) = self.hosts.one_label(host).next() {
             return routes.find(search).or_else(|| self.default_route(Some(routes)));
         }
-        if let Some(redirect) = self.aliases.get(host) {
-            return redirect.first();
+        let tls_default = self.tls_defaults.one_label(host).next().and_then(Ranked::first);
+        // Admission does not check the owner of an alias.
+        if let Some(redirect) = self.aliases.get(host).and_then(Ranked::first)
+            && tls_default.is_none_or(|default| default.rule.label.namespace == redirect.rule.label.namespace)
+        {
+            return Some(redirect);
         }
         let hostless = self.hosts.any();
         let route = hostless.and_then(|routes| routes.find(search));
         // A host in the `tls` section of an Ingress without rules selects that Ingress's default backend. A rule without a host wins over
         // that backend only if it is in the same namespace.
-        match self.tls_defaults.one_label(host).next().and_then(Ranked::first) {
+        match tls_default {
             Some(default) => route
                 .filter(|route| route.rule.label.namespace == default.rule.label.namespace)
                 .or(Some(default)),

@@ -148,6 +148,26 @@ fn tls_host_is_redirected_without_a_secret_and_for_all_its_ingresses() {
 }
 
 #[test]
+fn www_redirect_does_not_take_the_tls_host_of_another_namespace() {
+    let mut owner = ingress("web", "", "/", "1");
+    let spec = owner.spec.as_mut().unwrap();
+    spec.default_backend = spec.rules.remove(0).http.unwrap().paths.remove(0).backend;
+    spec.tls.push(IngressTls {
+        hosts: vec!["www.a.test".to_owned()],
+        secret_name: String::new(),
+    });
+    let owner = annotated(owner, &[("ssl-redirect", "false")]);
+    for (namespace, result) in [("default", 308), ("tenant", 1)] {
+        let mut apex = annotated(
+            ingress("apex", "a.test", "/", "2"),
+            &[("from-to-www-redirect", "true")],
+        );
+        apex.metadata.as_mut().unwrap().namespace = namespace.to_owned();
+        table(&[owner.clone(), apex]).assert_results(&[("www.a.test/", result)]);
+    }
+}
+
+#[test]
 fn ambiguous_field_names_are_dropped_unless_they_are_configured() {
     let by_header = [("canary", "true"), ("canary-by-header", "x_try")];
     let mut table = table(&[
