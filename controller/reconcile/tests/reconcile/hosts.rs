@@ -198,6 +198,19 @@ fn route_acquires_the_hosts_that_its_gateway_accepts_and_keeps_them() {
 }
 
 #[test]
+fn later_route_does_not_lock_the_owner_of_a_wildcard_out() {
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    cluster.put(gateway("a", ""));
+    cluster.put(ingress("c", "all", "*.x.test"));
+    cluster.put_route("b", &["w.x.test", "*.test"], "True");
+    assert!(cluster.admits(&ingress("c", "web", "w.x.test")));
+    assert!(!cluster.admits(&ingress("c", "web", "y.test")));
+    cluster.put(ingress("c", "web", "w.x.test"));
+    assert!(cluster.admits(&ingress("c", "more", "w.x.test")));
+    assert!(!cluster.admits(&ingress("b", "web", "w.x.test")));
+}
+
+#[test]
 fn guest_neither_shares_a_host_nor_inherits_it_when_the_owner_replaces_its_object() {
     let mut cluster = Cluster::new(HOST_OWNERS);
     let shared = annotated(ingress("a", "web", "x.test"), SHARE_HOSTS, "b");

@@ -74,10 +74,33 @@ impl<'a> HostOwners<'a> {
     /// new wildcard needs the consent of every host that it covers.
     fn blocking_object(&self, namespace: &str, host: &Pattern) -> Option<ObjectKey> {
         let claims = self.claims();
-        let blocking = |other: &Pattern| self.unwilling_owner(namespace, std::slice::from_ref(other));
         // The claim of a route has not passed this check, so it proves no earlier consent.
-        let mut own = claims.in_namespace(host, namespace);
-        if own.any(|(_, key)| Source::from_stored(key.kind, key.name()) != Some(Source::Route)) {
+        let is_checked = |key: &ObjectKey| Source::from_stored(key.kind, key.name()) != Some(Source::Route);
+        let checked_since = |pattern: &Pattern| {
+            let mut own = claims.in_namespace(pattern, namespace);
+            own.find_map(|(since, key)| is_checked(key).then_some(since))
+        };
+        let covering = if host.wildcard_prefix().is_some() {
+            vec![host.clone()]
+        } else {
+            host.with_wildcards()
+        };
+        let owned_since = covering.iter().filter_map(checked_since).min();
+        let blocking = |other: &Pattern| {
+            let owner = self.unwilling_owner(namespace, std::slice::from_ref(other))?;
+            // A later route of a namespace that is no guest must not lock the owner out of its own hosts.
+            let mut foreign = claims
+                .in_order(other)
+                .filter(|(_, key)| key.namespace() != namespace);
+            let has_only_later_routes =
+                owned_since.is_some_and(|own| foreign.all(|(since, key)| since > own && !is_checked(key)));
+            let is_void = has_only_later_routes
+                && self
+                    .unwilling_owner(owner.namespace(), &covering)
+                    .is_some_and(|it| it.namespace() == namespace);
+            (!is_void).then_some(owner)
+        };
+        if checked_since(host).is_some() {
             return blocking(host);
         }
         claims.overlapping(host).iter().find_map(blocking)
