@@ -142,7 +142,8 @@ impl Forwarder<'_> {
             timer,
             &mut self.traffic,
         );
-        let (mut backend, mut response) = relay.send(&worker.pool, &worker.recorder).await?;
+        let is_endpoint = |pod| self.exchange.is_endpoint(&worker.server.table.load(), pod);
+        let (mut backend, mut response) = relay.send(&worker.pool, &worker.recorder, &is_endpoint).await?;
         self.exchange
             .on_response(&self.request.head, &mut response.head, relay.pod());
         worker.stamps.borrow_mut().add_date(&mut response.head.fields);

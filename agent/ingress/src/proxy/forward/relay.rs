@@ -109,6 +109,7 @@ impl<'a> Relay<'a> {
         &mut self,
         pool: &Pool,
         recorder: &Recorder,
+        is_endpoint: &dyn Fn(SocketAddr) -> bool,
     ) -> Result<(Backend, Response), Failure> {
         let Request {
             head,
@@ -119,6 +120,10 @@ impl<'a> Relay<'a> {
         let start = self.timeouts.last_activity;
         let mut now = start;
         for (pod, tried) in self.upstream.pods.iter().zip(1..) {
+            // An attempt can take minutes, after which the address may belong to a pod of another namespace.
+            if tried > 1 && !is_endpoint(*pod) {
+                continue;
+            }
             let target = Target {
                 address: *pod,
                 is_secure: self.upstream.is_secure,

@@ -173,6 +173,12 @@ impl Exchange {
         }
     }
 
+    /// Returns whether an address still belongs to the request's backend.
+    pub(crate) fn is_endpoint(&self, table: &Table, pod: SocketAddr) -> bool {
+        let endpoints = self.backend.as_ref().and_then(|backend| table.endpoints(backend));
+        endpoints.is_some_and(|endpoints| endpoints.all().contains(&pod))
+    }
+
     /// Creates an error response in the format that the client can read.
     pub(crate) fn error_response(&mut self, status: StatusCode, text: &str) -> LocalResponse {
         self.grpc_failure = self.is_grpc.then_some(status);

@@ -3,7 +3,7 @@
 use rpc::v1::item;
 use testkit::eventually_true;
 
-use super::harness::{TestProxy, http_ingress, start_backend};
+use super::harness::{TestProxy, http_ingress, listener, start_backend};
 use super::raw::{OK, Site, message};
 use crate::proxy::routing::tests::{ingress_item, service};
 
@@ -41,6 +41,26 @@ async fn refused_connection_counts_although_another_pod_responds() {
     );
     assert_eq!(proxy.get("a.example.com", "/").await.0, 200);
     assert_eq!(counts(&proxy).await, [(1, 0), (1, 1)]);
+}
+
+#[tokio::test]
+async fn retry_skips_a_pod_that_has_left_the_service() {
+    let (backend, first) = listener().await;
+    let (removed, last) = (start_backend("gone").await, start_backend("last").await);
+    let ingress = ingress_item(&http_ingress("web", "/", "web", &[]));
+    let mut proxy = TestProxy::start(
+        vec![ingress, service("web", "", &[first, removed, last])],
+        Vec::new(),
+    );
+    let site = Site {
+        proxy: proxy.http_address,
+        backend,
+    };
+    let mut client = site.client(&message("GET /", "\r\n")).await;
+    let hanging = site.accept().await;
+    proxy.apply(vec![service("web", "", &[first, last])], Vec::new());
+    drop(hanging);
+    client.expect_response("200", "last").await;
 }
 
 #[tokio::test]
