@@ -90,6 +90,10 @@ fn https_only_annotations_become_a_forced_redirect() {
     for annotation in [
         "traefik.ingress.kubernetes.io/router.entrypoints: websecure",
         "traefik.ingress.kubernetes.io/router.tls: 'true'",
+        "traefik.ingress.kubernetes.io/router.tls.domains.0.main: shop.test",
+        r#"alb.ingress.kubernetes.io/listen-ports: '[{"HTTPS": 443}]'"#,
+        "haproxy.org/ssl-redirect: 'True'",
+        "konghq.com/protocols: 'https,grpcs'",
         "kubernetes.io/ingress.allow-http: 'false'",
         "ingress.kubernetes.io/force-ssl-redirect: 'true'",
     ] {

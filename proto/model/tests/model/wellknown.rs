@@ -267,6 +267,8 @@ fn tuning_and_unknown_keys_of_ingress_controllers_are_ignored() {
         "alb.ingress.kubernetes.io/target-type",
         "ingress.gcp.kubernetes.io/pre-shared-cert",
         "ingress.kubernetes.io/backends",
+        "ingress.kubernetes.io/browser-xss-filter",
+        "ingress.kubernetes.io/frame-deny",
         "ingress.kubernetes.io/hsts-max-age",
         "ingress.kubernetes.io/secure-backends",
         "networking.gke.io/v1beta1.FrontendConfig",
@@ -279,5 +281,30 @@ fn tuning_and_unknown_keys_of_ingress_controllers_are_ignored() {
         "traefik.ingress.kubernetes.io/router.priority",
     ] {
         assert_eq!(classify(key, "1"), Support::Ignored, "{key}");
+    }
+}
+
+#[test]
+fn restrictions_with_unusual_names_are_unsupported() {
+    let ports = "alb.ingress.kubernetes.io/listen-ports";
+    for (key, value) in [
+        (ports, r#"[{"HTTPS": 8443}]"#),
+        ("haproxy-ingress.github.io/path-type", "exact"),
+        ("haproxy-ingress.github.io/redirect-to", "https://a.test"),
+        ("haproxy.org/cr-backend", "default/office-only"),
+        ("haproxy.org/request-set-header", "X-Role guest"),
+        ("konghq.com/override", "read-only"),
+        ("konghq.com/snis", "a.test"),
+        ("nginx.org/mergeable-ingress-type", "minion"),
+        ("traefik.ingress.kubernetes.io/redirect-regex", "/admin"),
+    ] {
+        assert!(matches!(classify(key, value), Support::Unsupported(_)), "{key}");
+    }
+    for (key, value) in [
+        (ports, r#"[{"HTTP": 80}, {"HTTPS": 443}]"#),
+        ("konghq.com/protocols", "http,https"),
+        ("traefik.ingress.kubernetes.io/rule-type", "PathPrefix"),
+    ] {
+        assert_eq!(classify(key, value), Support::Ignored, "{key}");
     }
 }

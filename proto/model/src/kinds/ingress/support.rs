@@ -30,16 +30,11 @@ use crate::validate::{Errors, FieldError};
 const SERVED_SPEC: &str = "ingress.bulkhead.io/served-spec";
 const ENTRYPOINTS: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 /// Annotations of other controllers that keep a site off plain HTTP. They are enforced as a redirect to HTTPS.
-const HTTPS_ONLY: [(&str, &str); 9] = [
+const HTTPS_ONLY: [(&str, &str); 4] = [
     (ENTRYPOINTS, "websecure"),
     ("traefik.ingress.kubernetes.io/router.tls", "true"),
     ("kubernetes.io/ingress.allow-http", "false"),
     ("ingress.kubernetes.io/force-ssl-redirect", "true"),
-    ("alb.ingress.kubernetes.io/ssl-redirect", "443"),
-    ("haproxy-ingress.github.io/ssl-redirect", "true"),
-    ("haproxy.org/ssl-redirect", "true"),
-    ("konghq.com/protocols", "https"),
-    ("nginx.org/redirect-to-https", "true"),
 ];
 /// A backend name that no Service can have.
 pub const NO_SERVICE: &str = "(unsupported)";
@@ -65,7 +60,7 @@ pub fn classify(key: &str, value: &str) -> Support {
     if nginx::is_tuning(key, value) {
         return Support::Ignored;
     }
-    if admits_all || nginx::is_parsed(key) || HTTPS_ONLY.contains(&(key, value)) {
+    if admits_all || nginx::is_parsed(key) || is_https_only(key, value) {
         return Support::Accepted;
     }
     if crate::kinds::acme::is_cert_manager_annotation(key) {
@@ -150,7 +145,7 @@ pub fn for_nodes(ingress: &Ingress) -> Cow<'_, Ingress> {
         return Cow::Owned(block(&translated));
     }
     let mut annotations = ingress.metadata.iter().flat_map(|meta| &meta.annotations);
-    if annotations.any(|(key, value)| HTTPS_ONLY.contains(&(key.as_str(), value.as_str()))) {
+    if annotations.any(|(key, value)| is_https_only(key, value)) {
         annotate(translated.to_mut(), FORCED_REDIRECT, "true".to_owned());
     }
     if needs_request_filters(ingress) {
@@ -181,6 +176,10 @@ pub fn served_spec(ingress: &Ingress) -> Option<Cow<'_, IngressSpec>> {
 /// Whether the proxy may receive a Secret. An Ingress can name any Secret of its namespace, but must not expose others to every node.
 pub fn is_proxy_secret(secret: &Secret) -> bool {
     secret.r#type == TLS_SECRET || nginx::htpasswd::has_passwords(secret)
+}
+
+fn is_https_only(key: &str, value: &str) -> bool {
+    HTTPS_ONLY.contains(&(key, value)) || third_party::requires_https(key, value)
 }
 
 fn validate_paths(errors: &mut Errors, ingress: &Ingress) {

@@ -47,11 +47,13 @@ const HARMLESS_WORDS: &[&str] = &[
     "client-header-timeout",
     "content-security-policy",
     "cors",
+    "frame-deny",
     "frontendconfig",
     "hsts",
     "referrer-policy",
     "ssl-policy",
     "timeout-client",
+    "xss-filter",
 ];
 /// Any other name with one of these words is a restriction, even if it also has one of the [`TUNING_WORDS`], as in `auth-timeout`.
 const ACCESS_WORDS: &[&str] = &[
@@ -128,6 +130,26 @@ const FILTER_WORDS: &[&str] = &[
     "verify",
     "waf",
 ];
+/// Restrictions whose names have none of the words above.
+const RESTRICTING_NAMES: &[&str] = &[
+    // They refer to another object, which can have access rules: HAProxy's Backend, NGINX's master Ingress, and a KongIngress.
+    "cr-backend",
+    "mergeable-ingress-type",
+    "override",
+    // They narrow the requests that reach the backend.
+    "redirect-regex",
+    "redirect-to",
+    "request-redirect",
+    "snis",
+    "tcp-service-port",
+    // They overwrite request headers, which the backend may therefore trust.
+    "custom-request-headers",
+    "headers",
+    "proxy-set-headers",
+    "request-set-header",
+    // It verifies the backend.
+    "server-ca",
+];
 /// Values that restrict no client, of names that can restrict access.
 const OPEN_VALUES: [(&str, &str); 2] = [("scheme", "internet-facing"), ("inbound-cidrs", "0.0.0.0/0")];
 
@@ -147,17 +169,54 @@ pub(super) fn may_restrict_access(domain: &str, name: &str, value: &str) -> bool
     let name = name.to_ascii_lowercase().replace('_', "-");
     let has_word = |words: &[&str]| words.iter().any(|word| name.contains(word));
     // The user chooses the rest of these names, so its words mean nothing.
-    if ["actions.", "conditions.", "headers."]
+    if ["actions.", "conditions.", "headers.", "transforms."]
         .iter()
         .any(|start| name.starts_with(start))
     {
         return true;
+    }
+    match name.as_str() {
+        // A firewall may protect any other port.
+        "listen-ports" | "listen-ports-ssl" => return ports(value).any(|port| !matches!(port, "80" | "443")),
+        // The path is exact although its `pathType` may not be.
+        "path-type" | "rule-type" => return matches!(value, "exact" | "Path" | "PathStrip"),
+        name if RESTRICTING_NAMES.contains(&name) => return true,
+        _ => {}
     }
     if has_word(HARMLESS_WORDS) || OPEN_VALUES.contains(&(&name, value)) {
         return false;
     }
     let is_tuning = has_word(TUNING_WORDS) && !name.starts_with("force-");
     has_word(ACCESS_WORDS) || (!is_tuning && (has_word(FILTER_WORDS) || is_within(domain, ACCESS_DOMAINS)))
+}
+
+/// Whether an annotation keeps a site off plain HTTP, and has no other effect on access.
+pub(super) fn requires_https(key: &str, value: &str) -> bool {
+    match key {
+        "alb.ingress.kubernetes.io/listen-ports" => ports(value).eq(["443"]),
+        "alb.ingress.kubernetes.io/ssl-redirect" => value.parse::<u16>().is_ok(),
+        "konghq.com/protocols" => value
+            .split(',')
+            .all(|one| matches!(one.trim(), "https" | "grpcs" | "wss")),
+        "haproxy-ingress.github.io/ssl-redirect"
+        | "haproxy.org/ssl-redirect"
+        | "ingress.kubernetes.io/ssl-temporary-redirect"
+        | "nginx.org/redirect-to-https"
+        | "nginx.org/ssl-redirect"
+        | "traefik.ingress.kubernetes.io/ssl-redirect"
+        | "traefik.ingress.kubernetes.io/ssl-temporary-redirect" => ["true", "t", "1", "on", "enabled"]
+            .iter()
+            .any(|on| value.eq_ignore_ascii_case(on)),
+        // Any TLS setting makes a Traefik router ignore plain HTTP.
+        _ => key.starts_with("traefik.ingress.kubernetes.io/router.tls.domains.") && !is_disabled(key, value),
+    }
+}
+
+/// Returns the numbers in a value such as `80,8080` or `[{"HTTPS": 443}]`.
+fn ports(value: &str) -> impl Iterator<Item = &str> {
+    value
+        .split(|letter: char| !letter.is_ascii_digit())
+        .filter(|port| !port.is_empty())
 }
 
 fn is_within(domain: &str, parents: &[&str]) -> bool {
