@@ -10,7 +10,7 @@ use crate::attachment::{ParentState, ResolvedRoute};
 use crate::id::{GROUP, Id, Resource};
 use crate::listeners::{ListenerState, ResolvedGateway};
 use crate::parse::gateway::Listener;
-use crate::{CONTROLLER_NAME, Graph, Problem};
+use crate::{CONTROLLER_NAME, Graph, Problem, hostname};
 
 /// The features of the conformance suite that Bulkhead implements, in the alphabetical order that `status.supportedFeatures` requires.
 pub const SUPPORTED_FEATURES: &[&str] = &[
@@ -46,8 +46,9 @@ pub const SUPPORTED_FEATURES: &[&str] = &[
 ];
 /// Most addresses in the status of a Gateway, as in the standard CRDs.
 const ADDRESSES_MAX: usize = 16;
-/// The one condition that is absent unless it is true.
+/// The conditions that are absent unless they are true.
 const PARTIALLY_INVALID: &str = "PartiallyInvalid";
+const OVERLAPPING_TLS: &str = "OverlappingTLSConfig";
 
 /// The addresses of the ingress controller, or why it has none. They serve the Gateways without an address of their own.
 pub type SharedAddresses = Result<Vec<String>, String>;
@@ -131,6 +132,7 @@ impl Graph {
                 "conditions": stored.map(|stored| &stored["conditions"]),
             });
             write_listener(&mut entry, listener, state, problem.as_ref(), writer);
+            writer.set_or_remove(&mut entry, OVERLAPPING_TLS, tls_overlap(gateway, listener));
             entry
         });
         status["listeners"] = listeners.collect();
@@ -212,6 +214,20 @@ fn write_listener(
     );
 }
 
+/// `ListenerConditionOverlappingTLSConfig`: a client may reuse its connection to one listener for a host of the other.
+fn tls_overlap(gateway: &ResolvedGateway, listener: &Listener) -> Option<Problem> {
+    let has_tls = |it: &Listener| it.problem.is_none() && it.uses_tls();
+    let other = gateway.spec.listeners.iter().find(|other| {
+        has_tls(listener)
+            && has_tls(other)
+            && other.name != listener.name
+            && other.port == listener.port
+            && hostname::intersect(&other.hostname, &listener.hostname).is_some()
+    })?;
+    let message = format!("listener {} matches some of the same hosts", other.name);
+    Some(Problem::new("OverlappingHostnames", message))
+}
+
 const RESOLVED: &str = "all references are resolved";
 
 /// Returns the new `status.parents`; `None` if this controller has no entry to write or remove.
@@ -258,27 +274,22 @@ fn route_parents(
 fn write_parent(entry: &mut Value, route: &ResolvedRoute, state: &ParentState, writer: &ConditionWriter) {
     writer.set(entry, "Accepted", state.acceptance.as_deref());
     writer.set(entry, "ResolvedRefs", outcome(&route.backend_problem, RESOLVED));
-    match route
-        .spec
-        .rule_problems
-        .first()
-        .filter(|_| state.acceptance.is_ok())
+    let dropped = dropped_rules(&route.spec.rule_problems).filter(|_| state.acceptance.is_ok());
+    writer.set_or_remove(entry, PARTIALLY_INVALID, dropped);
+}
+
+/// `RouteConditionPartiallyInvalid` prescribes the first two words, and that the message identifies the rules.
+fn dropped_rules(problems: &[Problem]) -> Option<Problem> {
+    let (first, others) = problems.split_first()?;
+    let mut message = format!("Dropped Rule, whose requests get status 500: {}", first.message);
+    // Each message begins with `spec.rules[N]`.
+    for rule in others
+        .iter()
+        .filter_map(|it| it.message.split_inclusive(']').next())
     {
-        // `RouteConditionPartiallyInvalid` prescribes the first two words.
-        Some(problem) => {
-            let message = format!("Dropped Rule, whose requests get status 500: {}", problem.message);
-            writer.write(
-                entry,
-                PARTIALLY_INVALID,
-                true,
-                &Problem::new(problem.reason, message),
-            );
-        }
-        None => {
-            let others = items(&entry["conditions"]).filter(|it| it["type"] != PARTIALLY_INVALID);
-            entry["conditions"] = others.cloned().collect();
-        }
+        message.extend(["; also ", rule]);
     }
+    Some(Problem::new(first.reason, message))
 }
 
 fn outcome<'a>(problem: &'a Option<Problem>, otherwise: &'a str) -> Result<&'a str, &'a Problem> {
@@ -297,6 +308,17 @@ impl ConditionWriter {
         match outcome {
             Ok(message) => self.write(holder, kind, true, &Problem::new(kind, message)),
             Err(problem) => self.write(holder, kind, false, problem),
+        }
+    }
+
+    /// Sets a condition that must be absent unless it is true.
+    fn set_or_remove(&self, holder: &mut Value, kind: &str, cause: Option<Problem>) {
+        match cause {
+            Some(cause) => self.write(holder, kind, true, &cause),
+            None => {
+                let others = items(&holder["conditions"]).filter(|it| it["type"] != kind);
+                holder["conditions"] = others.cloned().collect();
+            }
         }
     }
 

@@ -426,3 +426,16 @@ fn update_of_an_older_gateway_reports_the_gateway_that_it_would_displace() {
         assert_eq!(displaced, displaces.then(|| id(MAIN)), "{hostname}");
     }
 }
+
+#[test]
+fn tls_listeners_report_overlapping_hostnames_while_they_overlap() {
+    let mut world = World::new();
+    let tls = |(name, host)| format!("{{name: {name}, port: 443, protocol: HTTPS, hostname: '{host}'}}");
+    for (wildcard, wanted) in [("*.a.test", "True OverlappingHostnames"), ("*.c.test", "absent ")] {
+        let listeners = [("shop", "shop.a.test"), ("all", wildcard), ("blog", "b.test")].map(tls);
+        world.gateway("infra/main", &format!("{HTTP}, {}", listeners.join(", ")));
+        let found = ["shop", "all", "blog", "http"]
+            .map(|name| condition(&world.listener("infra/main", name), "OverlappingTLSConfig"));
+        assert_eq!(found, [wanted, wanted, "absent ", "absent "]);
+    }
+}

@@ -335,3 +335,14 @@ fn route_gets_a_host_only_after_its_ingress_releases_it() {
     world.delete("Ingress/shop/site");
     assert_eq!(hostnames(&world, WEB), ["x.a.test"]);
 }
+
+#[test]
+fn partially_invalid_route_names_every_dropped_rule() {
+    let mut world = World::new();
+    world.gateway("infra/main", HTTP);
+    let mirror = "{filters: [{type: RequestMirror}]}";
+    world.route(WEB, &format!("rules: [{mirror}, {{{TO_WEB}}}, {mirror}]"));
+    let message = message(&world.parent(WEB), "PartiallyInvalid");
+    let named = [0, 1, 2].map(|index| message.contains(&format!("spec.rules[{index}]")));
+    assert_eq!(named, [true, false, true], "{message}");
+}
