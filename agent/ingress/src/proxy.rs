@@ -96,7 +96,7 @@ pub(crate) struct Server {
     workers: Workers,
     reports: Reports,
     /// For buffered request bodies, and for the growth of HTTP/2 windows.
-    buffer_budget: Budget,
+    buffer_slots: forward::BufferSlots,
     window_budget: Budget,
     clients: Arc<Clients>,
     /// True while the proxy drains: it accepts no connections and closes the existing ones gracefully.
@@ -112,7 +112,7 @@ impl Server {
             threads,
             workers: Workers::default(),
             reports: Reports::default(),
-            buffer_budget: Budget::new(forward::BUFFERED_BYTES_MAX),
+            buffer_slots: forward::BufferSlots::default(),
             window_budget: Budget::new(http2::WINDOW_GROWTH_BYTES_MAX),
             clients: Clients::new(limits),
             draining: watch::Sender::new(false),

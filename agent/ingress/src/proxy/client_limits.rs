@@ -348,7 +348,7 @@ impl Registry {
 }
 
 /// Returns the address that the limits apply to. An IPv6 host can use any address of its /64 (RFC 8981).
-fn source_address(address: IpAddr) -> IpAddr {
+pub(crate) fn source_address(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits((address.to_bits() >> 64) << 64).into(),
         address => address,

@@ -5,10 +5,12 @@
 //! | `relay.rs` | sends the request to a pod, with retries, and moves the bodies |
 //! | `attempt.rs` | decides whether an attempt counts against its pod; pure |
 //! | `buffering.rs` | reads a body of unknown length before the first attempt |
+//! | `buffer_slots.rs` | limits the memory of those bodies |
 //! | `request_body.rs` | limits the request's body, and records it for a retry |
 //! | `timeouts.rs` | computes the deadlines; pure |
 
 mod attempt;
+mod buffer_slots;
 mod buffering;
 mod relay;
 mod request_body;
@@ -29,7 +31,7 @@ use super::net::Timer;
 use super::pump::Pumps;
 use super::routing::{Decision, Exchange, HttpVersion, Outcome, Upstream};
 use attempt::Attempt;
-pub(crate) use buffering::BUFFERED_BYTES_MAX;
+pub(crate) use buffer_slots::BufferSlots;
 use relay::{Failure, Relay};
 pub(crate) use timeouts::STREAM_IDLE_TIMEOUT;
 
@@ -127,7 +129,8 @@ impl Forwarder<'_> {
                 upstream,
                 self.client,
                 timer,
-                &worker.server.buffer_budget,
+                &worker.server.buffer_slots,
+                self.exchange.client,
             );
             // Boxed, so that other requests do not pay for the size of this future.
             buffered = Box::pin(read).await.map_err(Failure::Status)?;

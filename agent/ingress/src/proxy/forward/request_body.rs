@@ -4,6 +4,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
+use super::buffering::UNCOUNTED_BYTES_MAX;
 use crate::proxy::forwarded::{is_ambiguous_name, remove_forwarded};
 use crate::proxy::head::Fields;
 use crate::proxy::message::{Frame, Length, Peer, PeerError, Request};
@@ -55,7 +56,7 @@ impl RequestBody {
         self.release_buffer();
     }
 
-    /// Returns the buffered data to the proxy's budget, once it is sent and no attempt can follow.
+    /// Frees the buffered data and its slot, once it is sent and no attempt can follow.
     fn release_buffer(&mut self) {
         if !self.can_rewind() && self.buffered_sent == self.buffered.len() {
             (self.buffered, self.buffered_sent) = (Bytes::new(), 0);
@@ -70,6 +71,9 @@ impl RequestBody {
         fields: &Fields,
     ) -> Poll<Result<Frame, PeerError>> {
         if self.buffered_sent < self.buffered.len() {
+            // A request that no other pod may receive must not occupy a slot while it waits for its response.
+            self.recorded
+                .take_if(|_| self.recorded_max == 0 && self.buffered.len() > UNCOUNTED_BYTES_MAX);
             // Each frame postpones the timeout, so a slow backend gets the data in several.
             let start = self.buffered_sent;
             self.buffered_sent = self.buffered.len().min(start + BUFFER_BYTES);

@@ -1,6 +1,6 @@
 //! Takes one request through the table: selects its route, runs the guards and filters, selects the pods, and records the outcome.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -78,6 +78,8 @@ pub(crate) struct Outcome {
 /// One request and its response. It keeps no reference to the table, so a long response neither delays nor notices a change.
 pub(crate) struct Exchange {
     begun: Instant,
+    /// The address of the client, also behind a trusted proxy. [`Self::identify_client`] sets it.
+    pub(crate) client: IpAddr,
     /// Set if the access log is enabled.
     logged_origin: Option<Origin>,
     route: Option<Arc<Route>>,
@@ -97,6 +99,7 @@ impl Exchange {
     pub(crate) fn begin() -> Self {
         Self {
             begun: Instant::now(),
+            client: Ipv4Addr::UNSPECIFIED.into(),
             logged_origin: None,
             route: None,
             backend: None,
@@ -116,6 +119,7 @@ impl Exchange {
         client: &ClientInfo,
     ) -> Origin {
         let origin = set_forwarded(head, client, &table.settings);
+        self.client = origin.address;
         self.is_grpc = head.is_grpc();
         self.logged_origin = table.settings.access_log.then_some(origin);
         origin

@@ -1,10 +1,14 @@
 //! The limits and exceptions of request buffering.
 
+use std::time::Duration;
+
 use http_body_util::BodyExt;
 use hyper::header::TRANSFER_ENCODING;
+use tokio::time::timeout;
 
 use super::harness::{TestProxy, get_request, http_ingress, start_backend, text};
-use super::raw::{Site, message};
+use super::raw::{Peer, Site, message};
+use super::retry::skip_time;
 use crate::proxy::routing::tests::{ingress_item, service};
 
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n\r\n";
@@ -18,6 +22,43 @@ async fn body_is_chunked_only_above_the_limit() {
         let (_, head) = site.accept().await;
         assert!(head.contains(framing), "{head}");
     }
+}
+
+/// Sends 17 bodies without their ends. One client has 16 slots for their size.
+async fn exceed_share(site: &Site, data: &str) -> Vec<Peer> {
+    let request = message("POST /", &format!("{CHUNKED}{:x}\r\n{data}\r\n", data.len()));
+    futures_util::future::join_all((0..17).map(|_| site.client(&request))).await
+}
+
+#[tokio::test(flavor = "local")]
+async fn body_waits_for_a_slot_but_not_for_other_responses() {
+    let (site, data) = (Site::start().await, "x".repeat(66_000));
+    let (mut clients, mut unanswered) = (exceed_share(&site, &data).await, Vec::new());
+    for client in &mut clients {
+        client.send("0\r\n\r\n").await;
+    }
+    for _ in &clients {
+        let (mut backend, head) = timeout(testkit::TIMEOUT, site.accept()).await.unwrap();
+        assert!(head.contains("Content-Length: 66000"), "{head}");
+        backend.expect(&data).await;
+        unanswered.push(backend);
+    }
+}
+
+#[tokio::test(flavor = "local")]
+async fn body_that_gets_no_slot_is_refused_instead_of_forwarded_chunked() {
+    let site = Site::annotated(&[("proxy-read-timeout", "86400")]).await;
+    let mut clients = exceed_share(&site, &"x".repeat(66_000)).await;
+    let mut first =
+        futures_util::future::select_all(clients.iter_mut().map(|client| Box::pin(client.head())));
+    // The proxy must have read the heads before their idle limit passes, so the first steps of the clock are small.
+    for seconds in 0..100 {
+        if let Ok((head, ..)) = timeout(Duration::from_millis(5), &mut first).await {
+            return assert!(head.starts_with("HTTP/1.1 503"), "{head}");
+        }
+        skip_time(seconds).await;
+    }
+    panic!("no body was refused");
 }
 
 #[tokio::test]
