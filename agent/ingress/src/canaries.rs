@@ -28,10 +28,9 @@ struct Canary {
 }
 
 impl Canaries {
-    /// Adds the requests of a proxy's report.
+    /// Adds the requests of a proxy's report, and replaces the stalled ones.
     pub fn record(&mut self, reported: &[EndpointRequests], now: u64) {
-        self.0
-            .retain(|_, canary| canary.queried_at.abs_diff(now) < EXPIRY_SECONDS);
+        self.expire(now);
         for Canary {
             canary,
             stable,
@@ -39,27 +38,42 @@ impl Canaries {
             ..
         } in self.0.values_mut()
         {
+            (traffic.canary_stalled, traffic.stable_stalled) = (0, 0);
             for one in reported {
-                let (requests, errors) = if canary.binary_search(&one.address).is_ok() {
-                    (&mut traffic.canary_requests, &mut traffic.canary_errors)
+                let (requests, errors, stalled) = if canary.binary_search(&one.address).is_ok() {
+                    (
+                        &mut traffic.canary_requests,
+                        &mut traffic.canary_errors,
+                        &mut traffic.canary_stalled,
+                    )
                 } else if stable.binary_search(&one.address).is_ok() {
-                    (&mut traffic.stable_requests, &mut traffic.stable_errors)
+                    (
+                        &mut traffic.stable_requests,
+                        &mut traffic.stable_errors,
+                        &mut traffic.stable_stalled,
+                    )
                 } else {
                     continue;
                 };
                 *requests = requests.saturating_add_unsigned(one.requests);
                 *errors = errors.saturating_add_unsigned(one.errors);
+                *stalled = stalled.saturating_add_unsigned(one.stalled);
             }
         }
     }
 
     /// Returns the counts of the requested canaries, and stores their current addresses.
     pub fn query(&mut self, request: &CanaryTrafficRequest, now: u64) -> CanaryTrafficResponse {
-        self.record(&[], now);
+        self.expire(now);
         let canaries = request.canaries.iter().map(|one| self.query_one(one, now));
         CanaryTrafficResponse {
             canaries: canaries.collect(),
         }
+    }
+
+    fn expire(&mut self, now: u64) {
+        self.0
+            .retain(|_, canary| canary.queried_at.abs_diff(now) < EXPIRY_SECONDS);
     }
 
     fn query_one(&mut self, endpoints: &CanaryEndpoints, now: u64) -> CanaryTraffic {
@@ -103,6 +117,7 @@ mod tests {
         [(1, 4), (2, 0), (3, 1), (4, 9)].map(|(address, errors)| EndpointRequests {
             address,
             requests: 10,
+            stalled: 1,
             errors,
         })
     }
@@ -127,5 +142,17 @@ mod tests {
         canaries.record(&report(), 1);
         assert_eq!(query(&mut canaries, "0", 1), [10, 4, 20, 1]);
         assert_eq!(query(&mut canaries, &CANARIES_MAX.to_string(), 1), [0; 4]);
+    }
+
+    #[test]
+    fn only_the_stalls_of_the_last_report_count() {
+        let mut canaries = Canaries::default();
+        query(&mut canaries, "web", 0);
+        for (reported, wanted) in [(&report()[..], (1, 2)), (&report(), (1, 2)), (&[], (0, 0))] {
+            canaries.record(reported, 1);
+            query(&mut canaries, "web", 1);
+            let traffic = canaries.0["web"].traffic;
+            assert_eq!((traffic.canary_stalled, traffic.stable_stalled), wanted);
+        }
     }
 }

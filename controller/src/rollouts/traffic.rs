@@ -13,7 +13,7 @@ use rpc::v1::{CanaryEndpoints, CanaryTrafficRequest, open};
 use state::State;
 use state::key::ObjectKey;
 use state::record::millis;
-use state::schema_level::{MANAGED_ROLLOUTS, agent_level};
+use state::schema_level::{MANAGED_ROLLOUTS, ROLLOUTS_IN_STATUS, agent_level};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -57,11 +57,15 @@ impl EvidenceCollector {
             } else {
                 counting_nodes(&state)
             };
+            let stores_stalls = state.level() >= ROLLOUTS_IN_STATUS;
             drop(state); // a slow node must not keep an old state in memory
             let interval = INTERVAL_PER_NODE * u32::try_from(nodes.len()).unwrap_or(u32::MAX);
             let sums = self.sum_traffic(nodes, &canaries).await;
             let is_write_due = next_write <= Instant::now();
-            for (canary, traffic) in canaries.iter().zip(sums) {
+            for (canary, mut traffic) in canaries.iter().zip(sums) {
+                if !stores_stalls {
+                    (traffic.canary_stalled, traffic.stable_stalled) = (0, 0);
+                }
                 self.update_status(&canary.key, &|status| canary.store(status, traffic, is_write_due))
                     .await;
             }
@@ -151,7 +155,7 @@ impl Canary {
         let stored = canary.traffic.replace(traffic).unwrap_or_default();
         match (judge_canary(&stored), judge_canary(&traffic)) {
             // Fewer errors mean that a node's counts are missing, which must not clear a canary.
-            (Verdict::Suspect | Verdict::Worse, Verdict::Acceptable | Verdict::Silent) => {
+            (Verdict::Suspect | Verdict::Worse, Verdict::Acceptable | Verdict::Silent | Verdict::Stalled) => {
                 traffic.canary_errors >= stored.canary_errors
             }
             (before, now) => before != now || (is_write_due && stored != traffic),
@@ -172,6 +176,8 @@ fn add(sum: &mut CanaryTraffic, part: CanaryTraffic) {
         (&mut sum.canary_errors, part.canary_errors),
         (&mut sum.stable_requests, part.stable_requests),
         (&mut sum.stable_errors, part.stable_errors),
+        (&mut sum.canary_stalled, part.canary_stalled),
+        (&mut sum.stable_stalled, part.stable_stalled),
     ] {
         *total = total.saturating_add(count.max(0));
     }

@@ -144,9 +144,10 @@ impl Forwarder<'_> {
             self.client,
             timer,
             &mut self.traffic,
+            &worker.recorder,
         );
         let is_endpoint = |pod| self.exchange.is_endpoint(&worker.server.table.load(), pod);
-        let (mut backend, mut response) = relay.send(&worker.pool, &worker.recorder, &is_endpoint).await?;
+        let (mut backend, mut response) = relay.send(&worker.pool, &is_endpoint).await?;
         self.exchange
             .on_response(&self.request.head, &mut response.head, relay.pod());
         worker.stamps.borrow_mut().add_date(&mut response.head.fields);

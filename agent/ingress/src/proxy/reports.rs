@@ -48,11 +48,19 @@ pub(crate) struct Reports(Mutex<Vec<Arc<Mutex<Buffer>>>>);
 #[derive(Debug)]
 pub(crate) struct Recorder(Arc<Mutex<Buffer>>);
 
+/// An attempt whose pod is silent. Every report includes it until it is dropped.
+pub(crate) struct Stall<'r> {
+    recorder: &'r Recorder,
+    address: u32,
+}
+
 #[derive(Debug, Default)]
 struct Buffer {
     /// By the address of the label, which the entry keeps valid.
     counts: BTreeMap<usize, (Arc<Label>, RouteSample)>,
     endpoints: BTreeMap<u32, EndpointRequests>,
+    /// The number of [`Stall`]s by address. The limit on requests bounds it.
+    stalled: BTreeMap<u32, u64>,
     log: Vec<u8>,
     dropped_lines: u64,
 }
@@ -96,9 +104,17 @@ impl Reports {
             let Buffer {
                 counts,
                 endpoints,
+                stalled,
                 log,
                 dropped_lines,
-            } = std::mem::take(&mut *lock(buffer));
+            } = lock(buffer).take();
+            report
+                .endpoints
+                .extend(stalled.into_iter().map(|(address, stalled)| EndpointRequests {
+                    address,
+                    stalled,
+                    ..EndpointRequests::default()
+                }));
             report.endpoints.extend(endpoints.into_values());
             report.access_log.extend(log);
             report.dropped_lines += dropped_lines;
@@ -149,6 +165,14 @@ impl Recorder {
         sample.response_bytes += outcome.response_bytes;
     }
 
+    pub(crate) fn begin_stall(&self, address: u32) -> Stall<'_> {
+        *lock(&self.0).stalled.entry(address).or_default() += 1;
+        Stall {
+            recorder: self,
+            address,
+        }
+    }
+
     pub(crate) fn log(&self, entry: &LogEntry<'_>) {
         let mut buffer = lock(&self.0);
         let start = buffer.log.len();
@@ -159,7 +183,23 @@ impl Recorder {
     }
 }
 
+impl Drop for Stall<'_> {
+    fn drop(&mut self) {
+        let stalled = &mut lock(&self.recorder.0).stalled;
+        if let Some(count @ 2..) = stalled.remove(&self.address) {
+            stalled.insert(self.address, count - 1);
+        }
+    }
+}
+
 impl Buffer {
+    /// Returns the content, and keeps only the stalls.
+    fn take(&mut self) -> Self {
+        let content = std::mem::take(self);
+        self.stalled.clone_from(&content.stalled);
+        content
+    }
+
     fn count_attempt(&mut self, pod: SocketAddr, result: AttemptResult) {
         let SocketAddr::V4(pod) = pod else {
             return;

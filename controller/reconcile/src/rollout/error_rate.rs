@@ -20,6 +20,8 @@ pub enum Verdict {
     Acceptable,
     /// Only the stable pods have completed requests. The canary's requests may hang, because a request counts when it finishes.
     Silent,
+    /// The canary would be suspect or worse if all stalled requests failed. They may also be slow, or long polls.
+    Stalled,
     /// The canary has more errors, but too few requests to exclude chance.
     Suspect,
     /// The canary has more errors than chance can explain.
@@ -28,11 +30,26 @@ pub enum Verdict {
 
 /// Judges a canary by its requests.
 pub fn judge_canary(traffic: &CanaryTraffic) -> Verdict {
+    let after_timeouts = CanaryTraffic {
+        canary_requests: traffic.canary_requests.saturating_add(traffic.canary_stalled),
+        canary_errors: traffic.canary_errors.saturating_add(traffic.canary_stalled),
+        stable_requests: traffic.stable_requests.saturating_add(traffic.stable_stalled),
+        stable_errors: traffic.stable_errors.saturating_add(traffic.stable_stalled),
+        ..CanaryTraffic::default()
+    };
+    match (judge_finished(traffic), judge_finished(&after_timeouts)) {
+        (Verdict::Acceptable | Verdict::Silent, Verdict::Suspect | Verdict::Worse) => Verdict::Stalled,
+        (verdict, _) => verdict,
+    }
+}
+
+fn judge_finished(traffic: &CanaryTraffic) -> Verdict {
     let CanaryTraffic {
         canary_requests,
         canary_errors,
         stable_requests,
         stable_errors,
+        ..
     } = *traffic;
     if canary_requests == 0 && stable_requests > 0 {
         return Verdict::Silent;

@@ -426,6 +426,7 @@ fn traffic([canary_requests, canary_errors, stable_requests, stable_errors]: [i6
         canary_errors,
         stable_requests,
         stable_errors,
+        ..CanaryTraffic::default()
     }
 }
 
@@ -487,6 +488,29 @@ fn canary_with_few_completed_requests_is_not_promoted_in_doubt() {
         for (seconds, phase) in [(25, early), (70, late)] {
             workload.run_for(seconds);
             assert_eq!(workload.status().phase, phase, "{counts:?}");
+        }
+    }
+}
+
+#[test]
+fn stalled_requests_postpone_a_promotion_but_abort_nothing() {
+    for (counts, [canary_stalled, stable_stalled], early) in [
+        ([0, 0, 0, 0], [1, 0], "Canary"),
+        ([90, 0, 300, 0], [10, 0], "Canary"),
+        ([90, 0, 270, 0], [10, 30], "Complete"),
+    ] {
+        let mut workload = Workload::running(Kind::Deployment, &[(CANARY, "1"), (CANARY_DURATION, "5s")]);
+        workload.apply(NEXT);
+        workload.run_until(Phase::Canary);
+        let traffic = CanaryTraffic {
+            canary_stalled,
+            stable_stalled,
+            ..traffic(counts)
+        };
+        workload.change_status(|it| it.canary.as_mut().unwrap().traffic = Some(traffic));
+        for (seconds, phase) in [(60, early), (35, "Complete")] {
+            workload.run_for(seconds);
+            assert_eq!(workload.status().phase, phase, "{traffic:?}");
         }
     }
 }

@@ -19,13 +19,15 @@ use crate::proxy::message::{Client, Frame, PeerError, Request, Response, may_hav
 use crate::proxy::net::Timer;
 use crate::proxy::pool::{Backend, Connection, Pool, Reuse, Target};
 use crate::proxy::pump::{Pump, PumpError, Stage};
-use crate::proxy::reports::Recorder;
+use crate::proxy::reports::{AttemptResult, Recorder, Stall};
 use crate::proxy::routing::{HttpVersion, Upstream};
 
 /// The maximum number of attempts per pod. A pod that is shutting down a connection can refuse several attempts in a row.
 const ATTEMPTS_PER_POD_MAX: usize = 3;
 /// Bytes of a request body that are kept until the response begins, to send the request again.
 const REPLAY_BYTES_MAX: usize = 64 << 10;
+/// A pod that owes data and is silent for this long is reported, so that a hanging canary is not promoted before its requests time out.
+const STALL_AFTER: Duration = Duration::from_secs(2);
 
 /// Why a request has no complete response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub(super) struct Relay<'a> {
     traffic: &'a mut Traffic,
     body: RequestBody,
     timeouts: Timeouts,
+    recorder: &'a Recorder,
+    stall: Option<Stall<'a>>,
 }
 
 impl AttemptError {
@@ -85,6 +89,7 @@ impl<'a> Relay<'a> {
         client: &'a mut dyn Client,
         timer: &'a mut Timer,
         traffic: &'a mut Traffic,
+        recorder: &'a Recorder,
     ) -> Self {
         let may_repeat =
             upstream.pods.len() > 1 && upstream.retries.may_repeat(request.head.method.is_idempotent());
@@ -98,6 +103,8 @@ impl<'a> Relay<'a> {
             client,
             timer,
             traffic,
+            recorder,
+            stall: None,
             body: RequestBody::new(request, buffered, upstream.body_bytes_max, recorded_max),
             timeouts: Timeouts::new(upstream, &request.head, Instant::now()),
         }
@@ -108,7 +115,6 @@ impl<'a> Relay<'a> {
     pub(super) async fn send(
         &mut self,
         pool: &Pool,
-        recorder: &Recorder,
         is_endpoint: &dyn Fn(SocketAddr) -> bool,
     ) -> Result<(Backend, Response), Failure> {
         let Request {
@@ -137,7 +143,9 @@ impl<'a> Relay<'a> {
                 if !self.body.rewind() {
                     return Err(BAD_GATEWAY);
                 }
-                let next = match self.attempt(pool, &target, reuse, now).await {
+                let attempted = self.attempt(pool, &target, reuse, now).await;
+                self.stall = None;
+                let next = match attempted {
                     Ok((_, response))
                         if self.may_repeat(RetryCause::Status(response.head.status.as_u16()))
                             && self.has_next_pod(tried, start) =>
@@ -148,7 +156,7 @@ impl<'a> Relay<'a> {
                     Err(error) => self.plan_retry(error, self.has_next_pod(tried, start))?,
                 };
                 if let Some(result) = std::mem::take(&mut self.traffic.attempt).result(&self.traffic.pumps) {
-                    recorder.count_attempt(*pod, result);
+                    self.recorder.count_attempt(*pod, result);
                 }
                 now = Instant::now();
                 match next {
@@ -371,8 +379,17 @@ impl<'a> Relay<'a> {
         }
         if self.traffic.pumps.take_activity() {
             self.timeouts.last_activity = Instant::now();
+            self.stall = None;
         }
         let deadline = self.timeouts.deadline(wait);
+        if self.stall.is_none()
+            && self.traffic.attempt.result(&self.traffic.pumps) == Some(AttemptResult::Failure)
+            && let Some(SocketAddr::V4(pod)) = self.traffic.pod
+        {
+            let stalled_at = self.timeouts.last_activity + STALL_AFTER;
+            ready!(self.timer.poll_until(context, deadline.min(stalled_at)));
+            self.stall = Some(self.recorder.begin_stall(pod.ip().to_bits()));
+        }
         ready!(self.timer.poll_until(context, deadline));
         if wait == Wait::ResponseBody {
             self.traffic.attempt = Attempt::Failed;

@@ -12,7 +12,7 @@ async fn counts(proxy: &TestProxy) -> Vec<(u64, u64)> {
     let mut counts = std::collections::BTreeMap::<u32, (u64, u64)>::new();
     eventually_true("the report of the request", || {
         let report = proxy.server.reports.take();
-        for one in report.endpoints {
+        for one in report.endpoints.iter().filter(|one| one.requests > 0) {
             let (attempts, failures) = counts.entry(one.address).or_default();
             *attempts += one.requests;
             *failures += one.errors;
@@ -108,4 +108,37 @@ async fn closed_idle_connection_is_no_failure() {
     drop(idle);
     site.accept().await.0.send(OK).await;
     assert_eq!(counts(&proxy).await, [(1, 0)]);
+}
+
+#[tokio::test]
+async fn attempt_is_reported_as_stalled_while_its_pod_owes_data() {
+    let (proxy, site) = Site::start_on_thread().await;
+    let stalled = || -> u64 {
+        proxy
+            .server
+            .reports
+            .take()
+            .endpoints
+            .iter()
+            .map(|one| one.stalled)
+            .sum()
+    };
+    let mut pairs = Vec::new();
+    // A slow client and an idle stream are no stalls. A missing body and a missing head are.
+    for (rest, response) in [
+        ("Content-Length: 9\r\n\r\nhalf", ""),
+        ("\r\n", "HTTP/1.1 200 OK\r\n\r\n"),
+        ("\r\n", "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n"),
+        ("\r\n", ""),
+    ] {
+        let client = site.client(&message("POST /", rest)).await;
+        let (mut backend, _) = site.accept().await;
+        backend.send(response).await;
+        pairs.push((client, backend));
+    }
+    eventually_true("two stalls", || stalled() == 2).await;
+    pairs[3].1.send("HTTP/1.1 200 OK\r\n\r\n").await;
+    eventually_true("one stall", || stalled() == 1).await;
+    pairs.remove(2);
+    eventually_true("no stall", || stalled() == 0).await;
 }

@@ -12,7 +12,7 @@ use super::{Rollout, start_timer};
 use crate::rollout::error_rate::{Verdict, describe_traffic, judge_canary};
 use crate::rollout::pods::{Finding, is_unschedulable, revision_pods};
 
-/// How long the promotion of a canary without a completed request is postponed. The proxy's default read timeout is 60 seconds.
+/// How long the promotion of a silent or stalled canary is postponed. The proxy's default read timeout is 60 seconds.
 const SILENCE_WAIT_MS: i64 = 70_000;
 /// The duration of a canary that only rotates Secrets, if the workload sets none. No user expects to promote a renewed certificate.
 const ROTATION_CANARY_SECONDS: i64 = 30;
@@ -54,8 +54,11 @@ impl Rollout<'_> {
             Verdict::Silent if is_overdue_by(SILENCE_WAIT_MS) => {
                 self.promote("after its duration, although it received no request")
             }
+            Verdict::Stalled if is_overdue_by(SILENCE_WAIT_MS) => {
+                self.promote("after its duration, although some of its requests are slow")
+            }
             Verdict::Acceptable if is_overdue_by(0) => self.promote("after its duration"),
-            Verdict::Suspect | Verdict::Silent | Verdict::Acceptable => {}
+            Verdict::Suspect | Verdict::Silent | Verdict::Stalled | Verdict::Acceptable => {}
         }
     }
 
