@@ -38,6 +38,7 @@ use crate::key::ObjectKey;
 use crate::kinds::crds;
 use crate::kinds::namespaces;
 use crate::kinds::pod_cidr::NodeCidrs;
+use crate::rbac::legacy_verbs;
 use crate::record::{CompactStatus, PodRecord, Record};
 use crate::schema_level::LAST_APPLIED_IN_HISTORY;
 use crate::store::State;
@@ -277,6 +278,9 @@ impl ApplyContext {
                     self.state.forget_former_namespaces();
                 }
                 self.state.migrate_host_claims(before);
+                for (key, role) in legacy_verbs::migrated_roles(&self.state, before) {
+                    self.store(key, role);
+                }
                 self.label_nodes();
                 Ok(())
             }

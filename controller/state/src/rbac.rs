@@ -5,6 +5,7 @@
 
 pub mod aggregate;
 pub mod defaults;
+pub mod legacy_verbs;
 mod rule_coverage;
 
 use std::collections::BTreeMap;

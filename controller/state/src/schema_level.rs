@@ -172,6 +172,8 @@ pub const HOST_OWNERS: u32 = 21;
 pub const ADDRESS_OUTAGES: u32 = 21;
 /// From this level on, an object may be created before the objects that it names, as in Kubernetes.
 pub const ANY_CREATION_ORDER: u32 = 21;
+/// A cluster or backup that reaches this level directly from below [`KUBERNETES_VERBS`] marks its roles, which then keep their meaning.
+pub(crate) const LEGACY_VERBS: u32 = 21;
 /// The level of retryable joins: a token records its users, and the node joins in the same command.
 pub const RETRYABLE_JOINS: u32 = 7;
 

@@ -30,6 +30,7 @@ mod ingress;
 mod ingress_features;
 mod job;
 mod join_token;
+mod legacy_verbs;
 mod lost_nodes;
 mod managed_rollout;
 mod namespace_deletion;

@@ -2,7 +2,7 @@
 
 use kube_api::RequestPermission;
 use state::State;
-use state::rbac::{self, Access, RbacUser};
+use state::rbac::{self, Access, RbacUser, legacy_verbs};
 use state::schema_level::KUBERNETES_VERBS;
 
 use super::{Requirement, RequirementKind};
@@ -25,12 +25,36 @@ pub(crate) fn for_kubernetes_request(
         };
         // Until every member serves the same permissions, a user keeps those that the previous version accepted.
         let keeps = || state.level() < KUBERNETES_VERBS && rbac::authorize(state, who, access).is_some();
-        if is_about(request, access) && !keeps() {
+        if is_about(request, access) && !keeps() && !is_granted_by_legacy_role(request, state, who, access) {
             replace(request, access);
             accept_either_events_group(state, who, access);
         }
     }
     needs
+}
+
+/// Whether a role from before [`KUBERNETES_VERBS`] grants the call's own permission, and that permission sufficed for the request then.
+fn is_granted_by_legacy_role(
+    request: &RequestPermission,
+    state: &State,
+    who: &RbacUser,
+    access: &Access,
+) -> bool {
+    let sufficed = match (request.verb, request.subresource) {
+        // Listing Secrets also needed `get`.
+        ("deletecollection", "") if access.group.is_empty() && access.resource == "secrets" => {
+            let get = Access {
+                verb: "get".to_owned(),
+                ..access.clone()
+            };
+            legacy_verbs::allows(state, who, &get)
+        }
+        ("deletecollection", "") | (_, "scale") | ("get", "status" | "resize" | "ephemeralcontainers") => {
+            true
+        }
+        _ => request.group == "metrics.k8s.io",
+    };
+    sufficed && legacy_verbs::allows(state, who, access)
 }
 
 fn is_about(request: &RequestPermission, access: &Access) -> bool {

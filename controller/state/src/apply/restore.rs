@@ -269,6 +269,7 @@ impl ApplyContext {
         self.state.rotation = new.rotation.clone();
         self.state.staged_restore = None;
         self.state.revision = revision;
+        self.restore_roles(backup_level);
         self.restore_pods();
         self.restore_pool_addresses();
         self.state.forget_staged_volumes();
@@ -281,6 +282,15 @@ impl ApplyContext {
                 RejectionReason::Invalid,
                 format!("the backup is inconsistent: {violation}"),
             ),
+        }
+    }
+
+    /// Migrates the roles as an upgrade from the backup's schema level would.
+    fn restore_roles(&mut self, backup_level: u32) {
+        for (key, mut role) in crate::rbac::legacy_verbs::migrated_roles(&self.state, backup_level) {
+            self.state.revision += 1;
+            object::meta_mut(&mut role).resource_version = self.state.revision.to_string();
+            self.state.insert(key, Record::Whole(Arc::new(role)));
         }
     }
 
