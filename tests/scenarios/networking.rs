@@ -1,6 +1,6 @@
 //! Scenarios of the pod network, Services, DNS, NetworkPolicies and Ingresses.
 
-mod gateway;
+pub(crate) mod gateway;
 mod ingress;
 mod load_balancers;
 mod network_policies;

@@ -1,5 +1,6 @@
 //! Clusters that mix the programs of a release with today's. `tests/run upgrade` builds the release and sets `BULKHEAD_RELEASED`.
 
+mod interface;
 mod node_state;
 mod ownership;
 

@@ -42,7 +42,7 @@ spec: {addresses: [10.89.0.200-10.89.0.229]}
 ";
 
 /// Installs CRDs without schemas, so the controller gets no defaults and no validation from them.
-pub(super) fn install_crds(cluster: &Cluster) {
+pub(crate) fn install_crds(cluster: &Cluster) {
     if let Ok(path) = std::env::var(CRDS_VARIABLE) {
         cluster.ctl_ok(&["apply", "-f", &path]);
         return;
