@@ -2,6 +2,7 @@
 //!
 //! Start at [`check`], which needs no cluster and does no I/O. It parses the input as `ctl apply` does, and admits the objects to a new
 //! cluster in memory with the controller's own rules. [`kubernetes::export`] reads the input from a Kubernetes API server.
+//! [`upgrade`] predicts the effect of an upgrade on the objects of a Bulkhead cluster.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -9,6 +10,7 @@ mod cluster;
 mod isolation;
 pub mod kubernetes;
 pub mod report;
+pub mod upgrade;
 
 use std::collections::BTreeMap;
 

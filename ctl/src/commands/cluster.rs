@@ -1,6 +1,8 @@
 //! `ctl cluster members`: lists the controllers with their roles and progress. `ctl cluster remove`: removes one. The backup
 //! subcommands are in `backup.rs`.
 
+mod check_upgrade;
+
 use clap::Subcommand;
 use rpc::v1::{MembersRequest, RemoveMemberRequest};
 
@@ -27,6 +29,8 @@ enum ClusterCommand {
     Verify(backup::VerifyArgs),
     /// Restore a backup into a new cluster to which nothing has been applied yet
     Restore(backup::RestoreArgs),
+    /// List the objects whose meaning changes with an upgrade to this version; exits with 1 if there are any
+    CheckUpgrade,
 }
 
 #[derive(clap::Args)]
@@ -50,6 +54,7 @@ pub(crate) async fn run(
         ClusterCommand::Backup(args) => backup::backup(args, &open()?, out).await,
         ClusterCommand::Verify(args) => backup::verify(args, open, out).await,
         ClusterCommand::Restore(args) => backup::restore(args, &open()?, out).await,
+        ClusterCommand::CheckUpgrade => check_upgrade::run(&open()?, out).await,
     }
 }
 

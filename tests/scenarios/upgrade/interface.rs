@@ -60,6 +60,7 @@ fn responses_and_traffic_are_the_same_after_an_upgrade() {
     let permissions = clients.record_permissions(level);
     let stored = clients.record_objects(level);
     let (output, pids) = (clients.record_output(old), pids_by_pod(&cluster));
+    assert_check_names_changes(new, level);
 
     cluster.upgrade("controller-1", &current);
     migrations::wait_for_newest_level(&cluster);
@@ -113,4 +114,21 @@ fn assert_unchanged(before: &Recording, record: impl Fn() -> Recording) {
         (lines.is_empty() || Instant::now() > deadline).then_some(lines)
     });
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// Asserts that `ctl cluster check-upgrade` names exactly the objects whose meaning changes.
+fn assert_check_names_changes(new: Ctl, level: u32) {
+    let expected = match level {
+        ..17 => "role/list",
+        20 => {
+            "backuprepository/idle backuprepository/local daemonset/daemons deployment/configured statefulset/stateful"
+        }
+        _ => "",
+    };
+    let checked = new.run(&["cluster", "check-upgrade"]);
+    let rows = checked.stdout.lines().skip(1);
+    let mut named = Vec::from_iter(rows.filter_map(|row| row.split_whitespace().nth(1)));
+    named.dedup();
+    assert_eq!(named.join(" "), expected, "{checked:?}");
+    assert_eq!(checked.code, i32::from(!expected.is_empty()), "{checked:?}");
 }

@@ -1,0 +1,114 @@
+use super::*;
+
+/// Returns the changed objects among manifests in flow style, without their outer braces.
+fn changed(level: u32, manifests: &[String]) -> Vec<String> {
+    let text = format!("---\n{{{}}}", manifests.join("}\n---\n{"));
+    let parsed = model::read::manifests("test.yaml", text.as_bytes()).unwrap();
+    let objects: Vec<Object> = parsed.into_iter().map(|manifest| manifest.object).collect();
+    find_changes(level, &objects)
+        .into_iter()
+        .map(|change| change.object)
+        .collect()
+}
+
+#[test]
+fn role_is_reported_only_if_it_gains_access_to_a_secret() {
+    let role = |name: &str, rules: &[&str]| {
+        let rules = Vec::from_iter(rules.iter().map(|rule| format!("{{apiGroups: [''], {rule}}}")));
+        format!(
+            "apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {{name: {name}}}, rules: [{}]",
+            rules.join(", ")
+        )
+    };
+    let get_one = "resources: [secrets], verbs: [get], resourceNames: [a]";
+    let roles = [
+        role("all", &["resources: ['*'], verbs: [list]"]),
+        role("more", &[get_one, "resources: [secrets], verbs: [patch]"]),
+        role(
+            "same",
+            &[
+                get_one,
+                "resources: [secrets], verbs: [patch], resourceNames: [a]",
+            ],
+        ),
+        role("reader", &["resources: [secrets], verbs: ['*']"]),
+        role("pods", &["resources: [pods], verbs: [list]"]),
+    ];
+    assert_eq!(changed(15, &roles), ["role/all", "role/more"]);
+    assert!(changed(17, &roles).is_empty());
+}
+
+#[test]
+fn ingress_is_reported_only_if_its_responses_change() {
+    let ingress = |name: &str, host: &str, annotation: &str, secret: &str| {
+        let tls = match secret {
+            "" => String::new(),
+            _ => format!("{{hosts: [{host}], secretName: {secret}}}"),
+        };
+        format!(
+            "apiVersion: networking.k8s.io/v1, kind: Ingress, \
+             metadata: {{name: {name}, annotations: {{nginx.ingress.kubernetes.io/{annotation}}}}}, \
+             spec: {{ingressClassName: nginx, tls: [{tls}], rules: [{{host: {host}, http: {{paths: [\
+             {{path: /a, pathType: ImplementationSpecific, backend: {{service: {{name: a, port: {{number: 80}}}}}}}}]}}}}]}}"
+        )
+    };
+    let (harmless, ranges) = ("proxy-body-size: 1m", "allowlist-source-range: 10.0.0.0/8");
+    let mut objects = vec![
+        "apiVersion: v1, kind: Secret, metadata: {name: present}".to_owned(),
+        ingress("certified", "a.test", harmless, "present"),
+        ingress("neighbour", "a.test", harmless, ""),
+        ingress("missing", "b.test", harmless, "missing"),
+        ingress("opted-out", "c.test", "ssl-redirect: 'false'", "missing"),
+        ingress("restricted", "d.test", ranges, ""),
+        ingress("prefix", "e.test", ranges, "").replace("ImplementationSpecific", "Prefix"),
+        ingress("snippet", "f.test", "server-snippet: deny all", ""),
+    ];
+    let expected = ["missing", "neighbour", "restricted", "snippet"].map(|name| format!("ingress/{name}"));
+    assert_eq!(changed(20, &objects), expected);
+    assert!(changed(21, &objects).is_empty());
+    let class = "apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: nginx}, spec: {controller: example.com/a}";
+    objects.push(class.to_owned());
+    assert!(changed(20, &objects).is_empty());
+}
+
+#[test]
+fn policy_is_reported_only_if_it_matches_a_newly_reviewed_creation() {
+    let policy = |name: &str, operation: &str, resource: &str| {
+        format!(
+            "apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {{name: {name}}}, \
+             spec: {{validations: [{{expression: 'true'}}], matchConstraints: {{resourceRules: [\
+             {{operations: [{operation}], apiGroups: ['*'], apiVersions: [v1], resources: [{resource}]}}]}}}}"
+        )
+    };
+    let policies = [
+        policy("a", "CREATE", "jobs"),
+        policy("b", "DELETE", "jobs"),
+        policy("c", "CREATE", "pods/exec"),
+    ];
+    assert_eq!(changed(20, &policies), ["validatingadmissionpolicy/a"]);
+}
+
+#[test]
+fn slice_is_reported_only_with_the_label_of_the_slice_controller() {
+    let slice = |name: &str, manager: &str| {
+        format!(
+            "apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, \
+             metadata: {{name: {name}, labels: {{{SERVICE_NAME_LABEL}: web, {MANAGED_BY}: {manager}}}}}"
+        )
+    };
+    let service =
+        "apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {a: b}, ports: [{port: 80}]}";
+    let objects = [
+        service.to_owned(),
+        slice("a", BY_SELECTOR),
+        slice("b", "example.com"),
+    ];
+    assert_eq!(changed(20, &objects), ["endpointslice/a"]);
+}
+
+#[test]
+fn only_kinds_that_the_cluster_knows_are_listed() {
+    assert!(required_kinds(6).contains(&Kind::Role) && !required_kinds(6).contains(&Kind::Ingress));
+    assert!(required_kinds(20).contains(&Kind::BackupRepository));
+    assert!(required_kinds(state::SCHEMA_LEVEL).is_empty());
+}
