@@ -168,7 +168,8 @@ async fn issue(
         let mut own_config = Config::read(config)?;
         if own_config.contexts.iter().any(|known| known.name == name) {
             return Err(CtlError::rejected(format!(
-                "context {name} already exists; delete it with `ctl config delete-context {name}`"
+                "context {name} already exists; delete it with `ctl config delete-context {}`",
+                model::suggestion::target(&name, "")
             )));
         }
         own_config.contexts.push(context(name.clone()));

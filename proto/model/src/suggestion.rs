@@ -7,8 +7,10 @@ use std::borrow::Cow;
 
 use crate::{Kind, default};
 
-/// The commands that do not contact a cluster.
-const LOCAL_VERBS: [&str; 4] = ["api-resources", "check", "config", "dev"];
+/// The commands that use no configuration file.
+const LOCAL_VERBS: [&str; 2] = ["api-resources", "check"];
+/// The commands that change the configuration file, and name their context in an operand.
+const CONFIG_VERBS: [&str; 2] = ["config", "dev"];
 /// The commands that are about nodes, controllers or credentials.
 const CLUSTER_VERBS: [&str; 8] = [
     "auth", "cluster", "cordon", "drain", "image", "taint", "token", "uncordon",
@@ -51,7 +53,9 @@ impl CommandScope {
         if LOCAL_VERBS.contains(&verb) || words.contains(&"--help") {
             return String::new();
         }
-        let is_namespaced = !CLUSTER_VERBS.contains(&verb)
+        let contacts_cluster = !CONFIG_VERBS.contains(&verb);
+        let is_namespaced = contacts_cluster
+            && !CLUSTER_VERBS.contains(&verb)
             && !words.contains(&"-A")
             && !names_only_cluster_kinds(verb, &words[1..]);
         let namespace = self.namespace.as_ref();
@@ -59,7 +63,7 @@ impl CommandScope {
             namespace.filter(|name| is_namespaced && !name.is_empty() && *name != default::NAMESPACE);
         [
             ("-n", namespace),
-            ("--context", self.context.as_ref()),
+            ("--context", self.context.as_ref().filter(|_| contacts_cluster)),
             ("--config", self.config.as_ref()),
         ]
         .into_iter()
@@ -173,5 +177,18 @@ mod tests {
                 format!("{subject}|-n|default|")
             );
         }
+    }
+
+    #[test]
+    fn context_is_deleted_from_the_file_that_the_message_is_about() {
+        let scope = CommandScope {
+            namespace: Some("shop".to_owned()),
+            context: Some("eu".to_owned()),
+            config: Some("lab.yaml".to_owned()),
+        };
+        assert_eq!(
+            scope.complete("`ctl config delete-context ann`"),
+            "`ctl config delete-context ann --config lab.yaml`"
+        );
     }
 }
