@@ -20,6 +20,7 @@ use kube_api::{ByteCharge, Channel, KubeEndpoint};
 use model::crd::Definitions;
 use rpc::tls::Corked;
 use state::kinds::services;
+use state::rbac::{self, Access, RbacUser};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::either::Either;
@@ -34,6 +35,7 @@ use crate::run::{RunError, bind, wait_for_stop};
 use crate::security::account_token;
 use crate::security::authorities::Authorities;
 use crate::security::ca::{Authority, CaError, IssuedCertificate, Subject};
+use crate::security::identity::Identity;
 use crate::security::listen::{self, Connection};
 use crate::security::member_certificate::{ReloadableCertificate, is_due};
 use crate::security::revocations::RevocationList;
@@ -43,6 +45,8 @@ use crate::security::unix_now;
 const PORT_OFFSET: u16 = 1000;
 /// From this schema level on every member has the port.
 const PORT_SCHEMA_LEVEL: u32 = 10;
+/// The only group of a client without credentials.
+const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The connection limit. It is separate from the API port's limit, so dashboards cannot lock agents out.
 const CONNECTIONS_MAX: usize = 4096;
 /// Concurrent requests on one connection.
@@ -110,6 +114,21 @@ impl kube_api::Process for Process {
             algorithm: account_token::ALGORITHM,
             keys: self.authorities.token_keys(),
         })
+    }
+
+    fn is_public(&self, path: &str) -> bool {
+        let anonymous = RbacUser {
+            name: Identity::Anonymous.to_string(),
+            groups: vec![UNAUTHENTICATED.to_owned()],
+            uid: String::new(),
+            extra: Default::default(),
+        };
+        let access = Access {
+            verb: "get".to_owned(),
+            resource: path.to_owned(),
+            ..Access::default()
+        };
+        rbac::authorize(&self.node.local_state(), &anonymous, &access).is_some()
     }
 
     fn token_seconds_max(&self) -> u32 {

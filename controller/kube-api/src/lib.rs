@@ -107,6 +107,8 @@ pub trait Process: Send + Sync {
     fn definitions(&self) -> Definitions;
     /// Returns the issuer of ServiceAccount tokens; `None` while the cluster signs no tokens with a public key.
     fn token_issuer(&self) -> Option<TokenIssuer>;
+    /// Whether RBAC allows anonymous users to `get` a path. The gRPC API accepts no call of theirs.
+    fn is_public(&self, path: &str) -> bool;
     /// Returns the longest lifetime of a requested ServiceAccount token.
     fn token_seconds_max(&self) -> u32;
     /// Whether the cluster uses Kubernetes' defaults where Bulkhead's are stricter.
@@ -282,6 +284,9 @@ impl KubeEndpoint {
                 Ok(()) => text(StatusCode::OK, "ok".to_owned()),
                 Err(cause) => text(StatusCode::SERVICE_UNAVAILABLE, cause),
             },
+            Route::Oidc(document) if method == Method::GET && self.process.is_public(document.path()) => {
+                return Some(oidc::render(*document, self.process.token_issuer()));
+            }
             _ => return None,
         };
         Some(require_method(&Method::GET, method).map(|()| response))

@@ -31,7 +31,7 @@ pub(crate) enum Document {
 }
 
 impl Document {
-    fn path(self) -> &'static str {
+    pub(crate) fn path(self) -> &'static str {
         match self {
             Self::Configuration => "/.well-known/openid-configuration",
             Self::Keys => "/openid/v1/jwks",
@@ -53,6 +53,11 @@ pub(crate) async fn serve(
         "system:service-account-issuer-discovery",
     )
     .await?;
+    render(document, issuer)
+}
+
+/// Returns a document without an access check.
+pub(crate) fn render(document: Document, issuer: Option<TokenIssuer>) -> Result<Response<Body>, Failure> {
     let issuer = issuer.ok_or_else(failure::path_not_found)?;
     let (media_type, content) = match document {
         Document::Configuration => (

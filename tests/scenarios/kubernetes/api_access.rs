@@ -138,6 +138,31 @@ fn check_oidc_discovery(api: &KubeClient) {
     let (_, signature) = for_vault.rsplit_once('.').expect("a JWT");
     let forged = api.with_token(&format!("{signed}.{signature}"));
     forged.get(keys).fails(401, "not issued by this cluster");
+    check_anonymous_discovery(api, keys);
+}
+
+/// A binding opens the two documents to anonymous users, and no other path.
+fn check_anonymous_discovery(api: &KubeClient, keys: &str) {
+    let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+    let (discovery, anonymous) = ("system:service-account-issuer-discovery", api.anonymous());
+    for (role, kind, name, code) in [
+        (discovery, "Group", "system:unauthenticated", 200),
+        (discovery, "Group", "system:authenticated", 401),
+        ("cluster-admin", "User", "system:anonymous", 200),
+        ("view", "Group", "system:unauthenticated", 401),
+    ] {
+        let binding = json!({
+            "metadata": { "name": "public" }, "roleRef": { "kind": "ClusterRole", "name": role }, "subjects": [{ "kind": kind, "name": name }],
+        });
+        api.post(bindings, &binding).ok();
+        for path in ["/.well-known/openid-configuration", keys] {
+            assert_eq!(anonymous.get(path).code, code, "{role} {name} {path}");
+        }
+        for path in ["/metrics", "/api/v1/pods"] {
+            assert_eq!(anonymous.get(path).code, 401, "{role} {name} {path}");
+        }
+        api.delete(&format!("{bindings}/public")).ok();
+    }
 }
 
 fn check_token_secrets(cluster: &Cluster, api: &KubeClient) {
