@@ -161,6 +161,8 @@ pub const MANAGED_ROLLOUTS: u32 = 20;
 pub const VOLUME_OPERATIONS: u32 = 20;
 /// From this level on, volumes and their snapshots record their lineage, and backups are verified.
 pub const VOLUME_LINEAGE: u32 = 21;
+/// From this level on, a released volume is deleted when its reclaim policy changes to `Delete`.
+pub(crate) const LATE_RECLAIM: u32 = 21;
 /// From this level on, configuration rollouts leave a workload's template unchanged, and a rollout's status records trusted revisions and
 /// rotated Secrets.
 pub const ROLLOUTS_IN_STATUS: u32 = 21;

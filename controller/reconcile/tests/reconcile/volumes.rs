@@ -1,5 +1,7 @@
 //! PersistentVolumeClaims are bound with their first pod, and keep later pods on the volume's node.
 
+mod reclaim;
+
 use std::collections::BTreeMap;
 
 use model::kinds::storage_class;

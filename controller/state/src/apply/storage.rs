@@ -22,7 +22,7 @@ use crate::identity;
 use crate::key::ObjectKey;
 use crate::kinds::storage::{self, format_nodes};
 use crate::record::{Record, Template, controller_ref};
-use crate::schema_level::VOLUME_SIZE_LIMITS;
+use crate::schema_level::{LATE_RECLAIM, VOLUME_SIZE_LIMITS};
 
 /// The phase of an unbound volume.
 const AVAILABLE: &str = "Available";
@@ -201,6 +201,7 @@ impl ApplyContext {
     pub(super) fn keep_binding(&self, new: &mut Object, old: &Object) -> Result<(), Rejection> {
         if let Some(volume) = object::of::<PersistentVolume>(old) {
             keep_claim_ref(new, volume);
+            self.reclaim_after_policy_change(new, volume);
             return Ok(());
         }
         let Some(before) = object::of::<PersistentVolumeClaim>(old) else {
@@ -228,6 +229,28 @@ impl ApplyContext {
         }
         *new = object::from(claim);
         Ok(())
+    }
+
+    /// Deletes a released volume whose reclaim policy changes to `Delete`, as Kubernetes does. Only the change counts: a released volume
+    /// may have had that policy since an earlier schema level, and its data must survive the upgrade.
+    fn reclaim_after_policy_change(&self, new: &mut Object, before: &PersistentVolume) {
+        let Some(volume) = object::of::<PersistentVolume>(new) else {
+            return;
+        };
+        let is_released = volume
+            .status
+            .as_ref()
+            .is_some_and(|status| status.phase == RELEASED);
+        let was_retained_by_policy = is_provisioned(before) && storage::is_retained(before);
+        // A `claimRef` that names an existing claim reserves the data for that claim.
+        if self.state.level() >= LATE_RECLAIM
+            && is_released
+            && was_retained_by_policy
+            && !storage::is_retained(volume)
+            && !self.state.has_uid(&claim_ref_of(volume).uid)
+        {
+            object::meta_mut(new).deletion_timestamp.get_or_insert(self.time);
+        }
     }
 
     fn check_expandable(&self, volume: &PersistentVolume) -> Result<(), Rejection> {
