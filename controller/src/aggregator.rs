@@ -39,6 +39,8 @@ const AGGREGATOR_GROUP: &str = "system:masters";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size limit of a response to them. A custom metrics adapter lists thousands of metrics as resources.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
+/// The time limit of a request for a metric: the default `--request-timeout` of kube-apiserver.
+const METRIC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A member's client for aggregated APIs. Clones share their caches.
 #[derive(Clone)]
@@ -93,7 +95,17 @@ impl Aggregator {
         method: Method,
         path: &str,
     ) -> Result<Response<Bytes>, TunnelError> {
-        self.request_from(api, None, method, path).await
+        self.request_from(api, None, method, path, REQUEST_TIMEOUT).await
+    }
+
+    /// Like [`Self::request`], for the value of a metric.
+    pub(crate) async fn get_metric(
+        &self,
+        api: &ApiService,
+        path: &str,
+    ) -> Result<Response<Bytes>, TunnelError> {
+        self.request_from(api, None, Method::GET, path, METRIC_TIMEOUT)
+            .await
     }
 
     /// Like [`Self::request`]. `replica` selects one pod of the server.
@@ -103,6 +115,7 @@ impl Aggregator {
         replica: Option<&Route>,
         method: Method,
         path: &str,
+        timeout: Duration,
     ) -> Result<Response<Bytes>, TunnelError> {
         let (route, tls) = self.connection_settings(api)?;
         let request = Request::builder()
@@ -120,10 +133,8 @@ impl Aggregator {
                 .fetch(replica.unwrap_or(&route), &tls, request, RESPONSE_BYTES_MAX)
                 .await
         };
-        let late = |_| TunnelError::Request(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()));
-        tokio::time::timeout(REQUEST_TIMEOUT, sending)
-            .await
-            .map_err(late)?
+        let late = |_| TunnelError::Request(format!("no response within {} s", timeout.as_secs()));
+        tokio::time::timeout(timeout, sending).await.map_err(late)?
     }
 }
 

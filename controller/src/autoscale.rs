@@ -2,6 +2,7 @@
 //! decisions. It sends no query if there are no autoscalers.
 
 mod adapters;
+mod poller;
 
 use std::time::Duration;
 

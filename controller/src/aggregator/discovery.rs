@@ -129,7 +129,9 @@ impl Aggregator {
     }
 
     async fn download_from(&self, api: &ApiService, replica: Option<&Route>) -> Result<Bytes, TunnelError> {
-        let response = self.request_from(api, replica, Method::GET, "").await?;
+        let response = self
+            .request_from(api, replica, Method::GET, "", super::REQUEST_TIMEOUT)
+            .await?;
         match response.status().is_success() {
             true => Ok(response.into_body()),
             false => Err(TunnelError::Request(format!(
