@@ -177,7 +177,13 @@ impl Dispatcher {
         if !result.map_err(from_policy)? {
             return Ok(false);
         }
-        let normalized = normalize(scope.state, schema, &before, request.object.take()).await?;
+        let normalized = normalize(
+            unknown_fields(scope.state),
+            schema,
+            &before,
+            request.object.take(),
+        )
+        .await?;
         request.object = normalized.map_err(|cause| {
             Denial::internal(&format!(
                 "a MutatingAdmissionPolicy produced an invalid object: {cause}"
@@ -224,7 +230,7 @@ impl Dispatcher {
                         .convert(scope, request, patched, &request.resource.version)
                         .await?;
                 }
-                let normalized = normalize(scope.state, schema, &request.object, patched).await?;
+                let normalized = normalize_patched(scope, webhook, schema, &request.object, patched).await?;
                 mutated = Some(normalized.map_err(invalid)?).filter(|it| *it != request.object);
             }
         }
@@ -397,9 +403,44 @@ impl Dispatcher {
     }
 }
 
+/// Like [`normalize`]. Kubernetes drops unknown fields, so those of an optional webhook cause a warning instead of blocking every write.
+async fn normalize_patched(
+    scope: Scope<'_>,
+    webhook: &Webhook<'_>,
+    schema: Schema<'_>,
+    before: &Value,
+    patched: Value,
+) -> Result<Result<Value, String>, Denial> {
+    let copy = webhook.ignores_failure.then(|| patched.clone());
+    let normalized = normalize(unknown_fields(scope.state), schema, before, patched).await?;
+    let (Err(cause), Some(patched)) = (&normalized, copy) else {
+        return Ok(normalized);
+    };
+    let pruned = normalize(UnknownFields::Drop, schema, before, patched).await?;
+    if pruned.is_ok() {
+        tracing::warn!(
+            webhook = webhook.name,
+            "dropping unknown fields from the patch of a webhook"
+        );
+        let warning = format!(
+            "dropped a part of the patch of webhook {:?}: {cause}",
+            webhook.name
+        );
+        scope.notes.warn(scope.item, &warning);
+    }
+    Ok(pruned)
+}
+
+fn unknown_fields(state: &State) -> UnknownFields {
+    match state.is_compatibility_mode() {
+        true => UnknownFields::Drop,
+        false => UnknownFields::Refuse,
+    }
+}
+
 /// Checks and defaults the result of one mutation.
 async fn normalize(
-    state: &State,
+    unknown_fields: UnknownFields,
     schema: Schema<'_>,
     before: &Value,
     mut mutated: Value,
@@ -408,10 +449,6 @@ async fn normalize(
         return Ok(keep_identity(before, &mut mutated).map(|()| mutated));
     };
     let (object_type, before) = (object_type.clone(), before.clone());
-    let unknown_fields = match state.is_compatibility_mode() {
-        true => UnknownFields::Drop,
-        false => UnknownFields::Refuse,
-    };
     blocking(move || object_type.normalize_mutation(&before, mutated, part, unknown_fields)).await
 }
 

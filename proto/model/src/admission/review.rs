@@ -96,6 +96,9 @@ impl Review<'_> {
             Value::Null => false,
             allowed => allowed.as_bool().ok_or("response.allowed must be a boolean")?,
         };
+        if is_allowed && matches!(self.phase, Phase::Mutating) && !patch.is_empty() {
+            check_decodable(&patch).map_err(|cause| format!("the patch {cause}"))?;
+        }
         let warnings = response["warnings"].as_array().into_iter().flatten();
         let annotations = response["auditAnnotations"].as_object().into_iter().flatten();
         let annotations =
@@ -139,6 +142,15 @@ impl Review<'_> {
             (Phase::Validating, false, _) => "validating webhook may not return response.patchType",
         };
         Err(problem.to_owned())
+    }
+}
+
+/// An undecodable patch is a failed call, so `failurePolicy` applies to it (Kubernetes, apiserver/pkg/admission/plugin/webhook/mutating).
+fn check_decodable(patch: &[u8]) -> Result<(), String> {
+    match parse_json(patch)? {
+        Value::Null => Ok(()),
+        Value::Array(operations) if operations.iter().all(Value::is_object) => Ok(()),
+        _ => Err("is not a list of operations".to_owned()),
     }
 }
 

@@ -12,7 +12,8 @@ use super::{Check, MUTATING, Setup, VALIDATING, add, config_map, workload};
 
 pub(super) const CHECKS: &[Check] = &[
     ("broken", failed_call_follows_the_failure_policy),
-    ("patches", bad_patch_is_never_ignored),
+    ("patches", inapplicable_patch_is_never_ignored),
+    ("optional", unknown_field_of_an_optional_webhook_is_dropped),
     ("deletable", dead_webhook_can_be_deleted),
     ("shop", example_of_the_manual_blocks_its_namespace),
 ];
@@ -24,6 +25,9 @@ fn failed_call_follows_the_failure_policy(setup: &Setup) {
             "garbage" => Answer::Raw(200, b"<html>".to_vec()),
             "error" => Answer::Raw(503, b"overloaded".to_vec()),
             "huge" => Answer::Raw(200, vec![b' '; 5 << 20]),
+            "text" => call
+                .respond(json!({ "allowed": true, "patchType": "JSONPatch", "patch": base64(b"nonsense") })),
+            "single" => call.patch(&json!({ "op": "remove", "path": "/data" })),
             "empty" => Answer::Json(json!({})),
             _ => Answer::Json(json!({ "response": { "uid": "another", "allowed": true } })),
         });
@@ -32,6 +36,8 @@ fn failed_call_follows_the_failure_policy(setup: &Setup) {
         ("garbage", "is not JSON"),
         ("error", "503 Service Unavailable: overloaded"),
         ("huge", "the response has more than"),
+        ("text", "the patch is not JSON"),
+        ("single", "the patch is not a list"),
         ("empty", "webhook response was absent"),
         ("stranger", "response.uid differs"),
     ];
@@ -73,13 +79,11 @@ fn failed_call_follows_the_failure_policy(setup: &Setup) {
     assert!(stranger.calls().is_empty());
 }
 
-fn bad_patch_is_never_ignored(setup: &Setup) {
+fn inapplicable_patch_is_never_ignored(setup: &Setup) {
     let server =
         WebhookServer::on_loopback(|call| match call.request()["name"].as_str().unwrap_or_default() {
             "missing" => call.patch(&add("/no/such/path", json!(1))),
-            "unknown" => call.patch(&add("/dta", json!({}))),
-            "text" => call
-                .respond(json!({ "allowed": true, "patchType": "JSONPatch", "patch": base64(b"nonsense") })),
+            "number" => call.patch(&add("/data", json!(1))),
             // Each operation doubles the object.
             "bomb" => call.patch(&Value::from_iter((0..64).map(
                 |number| json!({ "op": "copy", "from": "/data", "path": format!("/data/{number}") }),
@@ -93,8 +97,7 @@ fn bad_patch_is_never_ignored(setup: &Setup) {
     );
     for (name, problem) in [
         ("missing", "the path does not exist"),
-        ("unknown", "dta: unknown field"),
-        ("text", "the patch is not JSON"),
+        ("number", "data: "),
         ("bomb", "the patch copies more than"),
     ] {
         let reply = setup
@@ -116,6 +119,29 @@ fn bad_patch_is_never_ignored(setup: &Setup) {
         .get(&setup.core("configmaps?fieldSelector=metadata.name!=kube-root-ca.crt"))
         .ok();
     assert_eq!(names["items"], json!([]));
+}
+
+fn unknown_field_of_an_optional_webhook_is_dropped(setup: &Setup) {
+    let server = WebhookServer::on_loopback(|call| {
+        call.patch(&Value::from_iter(
+            ["/dta", "/data"].map(|path| add(path, json!({ "k": "v" }))[0].take()),
+        ))
+    });
+    let [required, optional] = ["Fail", "Ignore"].map(|policy| {
+        let fields = json!({ "failurePolicy": policy, "timeoutSeconds": 30 });
+        setup.install(
+            MUTATING,
+            &[setup.webhook("new", server.url_config("/"), &["configmaps"], fields)],
+        );
+        let reply = setup
+            .api
+            .post(&setup.core("configmaps"), &config_map("a", json!({})));
+        setup.remove_webhooks();
+        reply
+    });
+    required.fails(500, "dta: unknown field");
+    assert!(optional.warnings().concat().contains("dta: unknown field"));
+    assert_eq!(optional.ok()["data"]["k"], "v");
 }
 
 fn dead_webhook_can_be_deleted(setup: &Setup) {
