@@ -1,5 +1,6 @@
 //! The Deployment controller: one ReplicaSet per revision of the template, and the replicas of each.
 
+mod annotations;
 mod config_versions;
 mod managed;
 mod rollout;
@@ -9,7 +10,6 @@ use std::cell::LazyCell;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use model::annotations::rollout::ANNOTATIONS;
 use model::apply::equality;
 use model::config_rollout::replica_set_template;
 use model::name::SUBDOMAIN_MAX;
@@ -254,24 +254,14 @@ impl<'a> DeploymentSync<'a> {
         }
     }
 
-    /// Copies the annotations that control rollouts to those of a ReplicaSet. `kubectl rollout undo` replaces the Deployment's annotations
-    /// with the ReplicaSet's, which would otherwise turn these features off.
-    fn copy_rollout_annotations(&self, annotations: &mut BTreeMap<String, String>) {
-        for key in ANNOTATIONS {
-            match self.meta.annotations.get(key) {
-                Some(value) => annotations.insert(key.to_owned(), value.clone()),
-                None => annotations.remove(key),
-            };
-        }
-    }
-
     /// Writes the replicas of each ReplicaSet and the number of the current revision.
     fn commit(&mut self, revisions: &[&Revision], current: Option<(&Revision, u64)>) {
         for revision in revisions {
             let Some(meta) = revision.meta() else { continue };
             let mut annotations = meta.annotations.clone();
-            self.copy_rollout_annotations(&mut annotations);
+            self.copy_shared_annotations(&mut annotations);
             if let Some((_, number)) = current.filter(|(current, _)| current.key == revision.key) {
+                self.copy_user_annotations(&mut annotations);
                 annotations.insert(REVISION_ANNOTATION.to_owned(), number.to_string());
                 let before = revisions.iter().filter(|other| other.key != revision.key);
                 let before = before.max_by_key(|other| other.number());
@@ -381,7 +371,8 @@ impl<'a> DeploymentSync<'a> {
         if let Some(cause) = self.meta.annotations.get(CHANGE_CAUSE) {
             annotations.insert(CHANGE_CAUSE.to_owned(), cause.clone());
         }
-        self.copy_rollout_annotations(&mut annotations);
+        self.copy_shared_annotations(&mut annotations);
+        self.copy_user_annotations(&mut annotations);
         let set = ReplicaSet {
             metadata: Some(ObjectMeta {
                 namespace: self.meta.namespace.clone(),

@@ -72,6 +72,52 @@ fn each_revision_keeps_its_change_cause() {
     assert_eq!(causes, [text("2", "second"), text("3", "first")]);
 }
 
+/// Stores the Deployment, and returns the annotation keys of each revision, oldest first.
+fn annotate(cluster: &mut Cluster, image: &str, keys: &[&str], value: &str) -> Vec<String> {
+    let mut object = model::object::from(deployment("web", 1, image));
+    let annotations = keys.iter().map(|key| ((*key).to_owned(), value.to_owned()));
+    model::object::meta_mut(&mut object)
+        .annotations
+        .extend(annotations);
+    cluster.put(object);
+    cluster.converge(|_| {});
+    let sets = cluster.state.list(model::Kind::ReplicaSet, None, None);
+    let mut revisions = Vec::from_iter(sets.map(|set| {
+        let mut annotations = model::object::meta(&set).annotations.clone();
+        let number = annotations.remove(state::REVISION_ANNOTATION).unwrap();
+        format!("{number}: {}", Vec::from_iter(annotations.into_keys()).join(" "))
+    }));
+    revisions.sort();
+    revisions
+}
+
+#[test]
+fn revisions_have_the_annotations_that_an_undo_restores() {
+    let mut cluster = Cluster::new(&["n1"]);
+    annotate(
+        &mut cluster,
+        "web:1",
+        &["a", "kubectl.kubernetes.io/last-applied-configuration"],
+        "{}",
+    );
+    assert_eq!(annotate(&mut cluster, "web:1", &["a", "b"], "x"), ["1: a b"]);
+    assert_eq!(
+        annotate(&mut cluster, "web:2", &["c", "meta.helm.sh/release-name"], "x"),
+        [
+            "1: a b meta.helm.sh/release-name",
+            "2: c meta.helm.sh/release-name"
+        ]
+    );
+}
+
+#[test]
+fn removed_annotations_do_not_accumulate_in_a_revision() {
+    let (mut cluster, large) = (Cluster::new(&["n1"]), "x".repeat(100 << 10));
+    for (key, kept) in [("a", "1: a"), ("b", "1: a b"), ("c", "1: c")] {
+        assert_eq!(annotate(&mut cluster, "web:1", &[key], &large), [kept]);
+    }
+}
+
 #[test]
 fn failed_pod_is_replaced_after_the_clock_is_set_back() {
     const HOUR_MS: i64 = 3_600_000;
