@@ -73,7 +73,10 @@ pub(crate) async fn fetch_crds(cluster: &Cluster) -> Result<(), CtlError> {
 
 /// Converts an object to its user-facing JSON.
 pub(crate) fn to_json(object: &Object) -> Value {
-    displayed_version(object).map_or_else(|| write::json(object), |version| version.to_client_json(object))
+    displayed_version(object).map_or_else(
+        || crate::defaults::effective_json(object),
+        |version| version.to_client_json(object),
+    )
 }
 
 /// Converts an object to its user-facing YAML.

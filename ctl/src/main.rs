@@ -9,6 +9,7 @@ mod command_line;
 mod commands;
 mod create_options;
 mod custom_resources;
+mod defaults;
 mod dev;
 mod help;
 mod manifest_files;

@@ -129,7 +129,9 @@ pub(crate) async fn run(args: WaitArgs, cluster: &Cluster, out: &mut Output) -> 
                 watch_until::until(cluster, &key, &args.what, left, out, |object| {
                     evaluate(object, |object| {
                         // A missing value may appear later.
-                        let found = path.render(&model::write::json(object)).unwrap_or_default();
+                        let found = path
+                            .render(&crate::defaults::effective_json(object))
+                            .unwrap_or_default();
                         !found.is_empty() && (value.is_empty() || found == *value)
                     })
                 })
