@@ -137,21 +137,17 @@ impl Admission<'_> {
             self.refuse(item, &path, Reason::Invalid, "unknown field");
         }
         version.apply_defaults(&mut body);
-        let check = |body: serde_json::Value| {
-            let mut errors = version.validate(&version.with_header(body, object));
-            // The status subresource validates the status.
-            errors.retain(|error| !(version.has_status() && is_in_status(error)));
-            errors
-        };
-        let mut errors = check(body.clone());
+        let document = version.with_header(body.clone(), object);
+        let mut errors = version.validate(&document);
         if !errors.is_empty()
-            && let Some(mut live) = live.and_then(crd::body)
+            && let Some(mut before) = live.and_then(crd::body)
         {
-            // The schema may be newer than the object, so errors that the stored object already has are tolerated.
-            version.apply_defaults(&mut live);
-            let existing_errors = check(live);
-            errors.retain(|error| !existing_errors.contains(error));
+            version.prune(&mut before);
+            version.apply_defaults(&mut before);
+            errors = version.validate_update(&document, &version.with_header(before, object));
         }
+        // The status subresource validates the status.
+        errors.retain(|error| !(version.has_status() && is_in_status(error)));
         crd::set_body(object, body);
         crd::set_version(
             object,
@@ -212,6 +208,12 @@ impl Admission<'_> {
         version.prune(&mut applied);
         version.apply_defaults(&mut applied);
         let mut errors = version.validate(&applied);
+        if !errors.is_empty() {
+            let mut before = crd::content(&live);
+            version.prune(&mut before);
+            version.apply_defaults(&mut before);
+            errors = version.validate_update(&applied, &before);
+        }
         errors.retain(is_in_status);
         self.check_schema_and_rules(item, errors, &version, &whole, Some(&live));
         let fresh = self.check_preconditions(item, &object, &live);

@@ -5,6 +5,7 @@ mod creation_order;
 mod lease;
 mod operator_writes;
 mod pod_security;
+mod ratcheting;
 mod rbac;
 mod rest;
 mod rest_clients;

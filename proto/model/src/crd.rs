@@ -289,7 +289,13 @@ impl<'a> Version<'a> {
 
     /// Validates a defaulted object against the OpenAPI schema.
     pub fn validate(&self, object: &Value) -> Vec<FieldError> {
-        validation::validate_object(self.schema(), object)
+        validation::validate_object(self.schema(), object, None)
+    }
+
+    /// Like [`Self::validate`]. The schema may be newer than the object, so values that `before` has too are exempt (Kubernetes,
+    /// "Validation ratcheting").
+    pub fn validate_update(&self, object: &Value, before: &Value) -> Vec<FieldError> {
+        validation::validate_object(self.schema(), object, Some(before))
     }
 
     /// Adds `apiVersion`, `kind` and `metadata` to a body, for validation: a schema may require them and restrict the name.

@@ -61,6 +61,14 @@ pub(super) enum ListType {
 }
 
 impl ListType {
+    /// Returns the key by which an update finds an item's previous value. As in Kubernetes, only the items of a map have one.
+    pub(super) fn correlation_key(&self, item: &Value) -> Option<String> {
+        match self {
+            Self::Atomic | Self::Set => None,
+            Self::Map(_) => self.key(item),
+        }
+    }
+
     /// Returns the key that identifies an item, or `None` in an atomic list.
     pub(super) fn key(&self, item: &Value) -> Option<String> {
         match self {

@@ -1,5 +1,6 @@
 //! Validates a value against an OpenAPI schema.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use serde_json::{Map, Value};
@@ -11,10 +12,10 @@ use crate::text::excerpt;
 use crate::validate::{Cause, FieldError};
 use cel::format;
 
-/// Validates a whole custom resource.
-pub(super) fn validate_object(schema: &Schema, object: &Value) -> Vec<FieldError> {
+/// Validates a whole custom resource. In all functions here, `before` is the value that an update replaces.
+pub(super) fn validate_object(schema: &Schema, object: &Value, before: Option<&Value>) -> Vec<FieldError> {
     let mut check = Validator::default();
-    check.validate_value(schema, object);
+    check.validate_value(schema, object, before);
     check.errors
 }
 
@@ -43,18 +44,19 @@ impl Validator {
         self.stop_at_first_error && !self.errors.is_empty()
     }
 
-    fn validate_child(&mut self, step: &str, schema: &Schema, value: &Value) {
+    fn validate_child(&mut self, step: &str, schema: &Schema, value: &Value, before: Option<&Value>) {
         let length = self.path.len();
         if !self.path.is_empty() && !step.starts_with('[') {
             self.path.push('.');
         }
         self.path.push_str(step);
-        self.validate_value(schema, value);
+        self.validate_value(schema, value, before);
         self.path.truncate(length);
     }
 
-    fn validate_value(&mut self, schema: &Schema, value: &Value) {
-        if self.should_stop() || value.is_null() && schema.nullable {
+    fn validate_value(&mut self, schema: &Schema, value: &Value, before: Option<&Value>) {
+        let is_unchanged = before.is_some_and(|before| json_equal(before, value));
+        if self.should_stop() || is_unchanged || value.is_null() && schema.nullable {
             return;
         }
         if let Some(wanted) = self.type_mismatch(schema, value) {
@@ -64,12 +66,12 @@ impl Validator {
             );
         }
         match value {
-            Value::Object(fields) => self.validate_fields(schema, fields),
-            Value::Array(items) => self.validate_items(schema, items),
+            Value::Object(fields) => self.validate_fields(schema, fields, before),
+            Value::Array(items) => self.validate_items(schema, items, before),
             _ => {}
         }
         if let Some(limits) = &schema.constraints {
-            self.validate_constraints(limits, value);
+            self.validate_constraints(limits, value, before);
         }
     }
 
@@ -89,19 +91,20 @@ impl Validator {
         (!is_right).then_some(wanted)
     }
 
-    fn validate_fields(&mut self, schema: &Schema, fields: &Map<String, Value>) {
+    fn validate_fields(&mut self, schema: &Schema, fields: &Map<String, Value>, before: Option<&Value>) {
         for (name, value) in fields {
+            let before = before.and_then(|before| before.get(name));
             if self.path.is_empty() && name == "metadata" {
-                self.validate_metadata_names(schema, value);
+                self.validate_metadata_names(schema, value, before);
                 continue;
             }
             let is_resource = self.path.is_empty() || schema.embedded;
             if let Some(below) = schema.properties.get(name) {
-                self.validate_child(name, below, value);
+                self.validate_child(name, below, value, before);
             } else if let Some(below) = &schema.additional_properties
                 && !(is_resource && HEADER_FIELDS.contains(&name.as_str()))
             {
-                self.validate_child(&format!("[{name}]"), below, value);
+                self.validate_child(&format!("[{name}]"), below, value, before);
             }
         }
         if schema.embedded {
@@ -117,13 +120,18 @@ impl Validator {
     }
 
     /// At the root, a schema can restrict only these fields of `metadata` (apiextensions-apiserver, pkg/apiserver/schema/validation.go).
-    fn validate_metadata_names(&mut self, root: &Schema, metadata: &Value) {
+    fn validate_metadata_names(&mut self, root: &Schema, metadata: &Value, before: Option<&Value>) {
         let Some(schema) = root.properties.get("metadata") else {
             return;
         };
         for name in ["name", "generateName"] {
             if let (Some(schema), Some(value)) = (schema.properties.get(name), metadata.get(name)) {
-                self.validate_child(&format!("metadata.{name}"), schema, value);
+                self.validate_child(
+                    &format!("metadata.{name}"),
+                    schema,
+                    value,
+                    before.and_then(|before| before.get(name)),
+                );
             }
         }
     }
@@ -138,15 +146,29 @@ impl Validator {
         self.path.truncate(length);
     }
 
-    fn validate_items(&mut self, schema: &Schema, items: &[Value]) {
+    fn validate_items(&mut self, schema: &Schema, items: &[Value], before: Option<&Value>) {
+        let list_type = &schema.list_type;
+        let old_items = || before.and_then(Value::as_array).into_iter().flatten();
+        let by_key: BTreeMap<String, &Value> = old_items()
+            .filter_map(|item| Some((list_type.correlation_key(item)?, item)))
+            .collect();
         for (index, item) in items.iter().enumerate() {
             if let Some(below) = &schema.items {
-                self.validate_child(&format!("[{index}]"), below, item);
+                let before = before.and_then(|_| by_key.get(&list_type.correlation_key(item)?).copied());
+                self.validate_child(&format!("[{index}]"), below, item, before);
             }
         }
-        let mut seen = std::collections::BTreeSet::new();
+        // A list that had duplicates before its type was set may keep them.
+        let mut seen = BTreeSet::new();
+        if old_items()
+            .filter_map(|item| list_type.key(item))
+            .any(|key| !seen.insert(key))
+        {
+            return;
+        }
+        seen.clear();
         for (index, item) in items.iter().enumerate() {
-            if schema.list_type.key(item).is_some_and(|key| !seen.insert(key)) {
+            if list_type.key(item).is_some_and(|key| !seen.insert(key)) {
                 let length = self.path.len();
                 write!(self.path, "[{index}]").unwrap_or_default();
                 self.add_error_as(Cause::Duplicate, "appears twice");
@@ -155,7 +177,7 @@ impl Validator {
         }
     }
 
-    fn validate_constraints(&mut self, limits: &Constraints, value: &Value) {
+    fn validate_constraints(&mut self, limits: &Constraints, value: &Value, before: Option<&Value>) {
         match value {
             Value::String(text) => self.validate_string(limits, text),
             Value::Number(number) => self.validate_number(limits, number.as_f64().unwrap_or_default()),
@@ -177,7 +199,7 @@ impl Validator {
                 format!("must be one of {}, is {}", values.join(", "), json_excerpt(value)),
             );
         }
-        self.validate_combinators(limits, value);
+        self.validate_combinators(limits, value, before);
     }
 
     fn validate_string(&mut self, limits: &Constraints, text: &str) {
@@ -236,9 +258,9 @@ impl Validator {
         }
     }
 
-    fn validate_combinators(&mut self, limits: &Constraints, value: &Value) {
+    fn validate_combinators(&mut self, limits: &Constraints, value: &Value, before: Option<&Value>) {
         for schema in &limits.all_of {
-            self.validate_value(schema, value);
+            self.validate_value(schema, value, before);
         }
         let holds = |schema: &Schema| {
             let mut trial = Validator {
@@ -246,7 +268,7 @@ impl Validator {
                 stop_at_first_error: true,
                 ..Validator::default()
             };
-            trial.validate_value(schema, value);
+            trial.validate_value(schema, value, None);
             trial.errors.is_empty()
         };
         let any = limits.any_of.is_empty() || limits.any_of.iter().any(holds);

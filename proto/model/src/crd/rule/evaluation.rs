@@ -145,7 +145,8 @@ impl RuleEvaluator<'_> {
             (schema.items.as_deref().filter(|own| own.has_rules()), now.0)
         {
             for (index, json) in items.iter().enumerate() {
-                let before = before.and_then(|before| item_by_key(before, &schema.list_type.key(json)?));
+                let before =
+                    before.and_then(|before| item_by_key(before, &schema.list_type.correlation_key(json)?));
                 below(format!("[{index}]"), own, item(now, index), before);
             }
         }
