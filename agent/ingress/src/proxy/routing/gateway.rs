@@ -58,6 +58,12 @@ pub(super) struct Listener {
     pub(super) certificates: Vec<String>,
 }
 
+impl Listener {
+    pub(super) fn is_in(&self, namespace: &str) -> bool {
+        self.id.split('/').next() == Some(namespace)
+    }
+}
+
 impl Gateways {
     /// Adds or removes the listeners of a Gateway.
     pub(super) fn edit_gateway(&mut self, operation: Operation, gateway: &GatewayView) {

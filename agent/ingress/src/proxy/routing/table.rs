@@ -28,6 +28,8 @@ use crate::proxy::head::{ClientInfo, RequestHead};
 
 /// The port for plain HTTP at the shared addresses.
 const HTTP_PORT: u16 = 80;
+/// The port for TLS at the shared addresses.
+const HTTPS_PORT: u16 = 443;
 
 /// The current configuration. A clone shares its memory with the original.
 #[derive(Clone, Default)]
@@ -145,10 +147,10 @@ impl Table {
     ) -> Result<&Arc<Route>, NoRoute> {
         let (host, search) = (head.host.name.as_str(), Search::new(head, path));
         let route = match self.site(client.local, host) {
-            Site::Ingresses => self.ingresses.find(host, &search),
+            Site::Ingresses => self.ingress_route(host, &search),
             Site::Gateway(None) => None,
             Site::Gateway(Some(listener)) => self.listener_route(listener, client, host, &search)?,
-            Site::Both(listener) => match self.ingresses.find(host, &search) {
+            Site::Both(listener) => match self.ingress_route(host, &search) {
                 None => self.listener_route(listener, client, host, &search)?,
                 route => route,
             },
@@ -168,6 +170,19 @@ impl Table {
     pub(super) fn ingress_certificate(&self, host: &str) -> Option<&Arc<CertifiedKey>> {
         let named = self.ingresses.certificate(&self.secrets, host);
         named.or_else(|| self.ingresses.fallback_certificate(&self.secrets))
+    }
+
+    /// A Gateway that names a host on one shared port keeps it from other namespaces' Ingresses without a host on the other port too.
+    fn ingress_route(&self, host: &str, search: &Search<'_>) -> Option<&Arc<Route>> {
+        let route = self.ingresses.find(host, search)?;
+        let is_foreign = [HTTP_PORT, HTTPS_PORT].into_iter().any(|port| {
+            self.gateways
+                .listener((None, port), host)
+                .is_some_and(|listener| {
+                    !listener.is_in(&route.rule.label.namespace) && self.gateways.has_host(listener, host)
+                })
+        });
+        (!is_foreign || self.ingresses.has_host(host)).then_some(route)
     }
 
     fn listener_route(

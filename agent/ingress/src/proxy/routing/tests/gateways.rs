@@ -167,6 +167,33 @@ fn ingress_host_wins_over_gateway_host_and_both_over_rules_without_a_host() {
 }
 
 #[test]
+fn foreign_ingress_without_a_host_does_not_get_a_gateway_host_on_the_other_port() {
+    let mut foreign = ingress("foreign", "", "/", "1");
+    foreign.metadata.as_mut().unwrap().namespace = "tenant".to_owned();
+    let backend = Item {
+        key: "Service/tenant/1".to_owned(),
+        ..service("1", "", &[1])
+    };
+    for (listeners, port) in [
+        (&[("named", "HTTPS", 443, "a.test")][..], 80),
+        (&[("named", "HTTPS", 443, "")], 80),
+        (&[("named", "TLS", 443, "*.test"), ("any", "HTTP", 80, "")], 80),
+        (&[("named", "HTTP", 80, "a.test")], 443),
+    ] {
+        let table = TableBuilder::with_items([
+            gateway("", listeners),
+            route("HTTPRoute/named", "named", "a.test", vec![rule("/", 3)]),
+            ingress_item(&foreign),
+            backend.clone(),
+            ingress_item(&ingress("own", "", "/own", "2")),
+        ]);
+        let client = client(&format!("192.0.2.1:{port}"), None);
+        let results = ["a.test/", "a.test/own", "x.example/"].map(|url| table.send_as(&client, url).result());
+        assert_eq!(results, [404, 2, 1], "{listeners:?}");
+    }
+}
+
+#[test]
 fn own_address_serves_only_the_listeners_of_its_gateway() {
     let mut table = TableBuilder::with_items([
         gateway(
