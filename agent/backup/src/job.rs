@@ -69,6 +69,7 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
         Action::Verify(query) => read(&open()?, query, None),
         Action::List(listing) => snapshots::list(store.clone(), listing.depth, password, tracker),
         Action::Forget(rules) => snapshots::forget(&open()?, rules),
+        Action::RequireEmpty(_) => Err(Error::invalid("the agent itself checks volumes")),
     }
 }
 

@@ -47,6 +47,7 @@ pub(crate) fn read(snapshot: &SnapshotFile) -> Option<SnapshotOrigin> {
         lineage: value(LINEAGE_TAG),
         empty_start: empty_start.map(|time| SystemTime::from(time).into()),
         requester: value(REQUESTER_TAG),
+        ..SnapshotOrigin::default()
     };
     (origin != SnapshotOrigin::default()).then_some(origin)
 }

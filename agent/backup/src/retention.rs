@@ -83,6 +83,7 @@ mod tests {
                 lineage: lineage.to_owned(),
                 requester: requester.to_owned(),
                 empty_start: None,
+                ..SnapshotOrigin::default()
             };
             let mut snapshot = SnapshotFile {
                 time: Timestamp::from_second(second).unwrap().to_zoned(TimeZone::UTC),

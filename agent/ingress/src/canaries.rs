@@ -118,6 +118,7 @@ mod tests {
             address,
             requests: 10,
             stalled: 1,
+            slow: 2,
             errors,
         })
     }

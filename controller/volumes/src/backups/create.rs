@@ -136,6 +136,7 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
         origin: plan.origin.clone(),
         expected_repository_id: plan.location.repository_id.clone(),
         location_in_use: plan.location.is_used,
+        ..CreateSnapshot::default()
     });
     operation.begin_step("Copying").await?;
     let (snapshot, result) = plan.worker.run_for_snapshot(operation, create).await?;
@@ -189,5 +190,6 @@ fn forget_action(retention: &BackupRetention, tag: &str, origin: &SnapshotOrigin
         keep_daily: retention.keep_daily.unsigned_abs(),
         keep_weekly: retention.keep_weekly.unsigned_abs(),
         keep_monthly: retention.keep_monthly.unsigned_abs(),
+        ..ForgetSnapshots::default()
     })
 }

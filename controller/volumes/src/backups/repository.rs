@@ -99,6 +99,7 @@ impl<'a> Repository<'a> {
                     access_key_id: entry(ACCESS_KEY_ENTRY)?,
                     secret_access_key: entry(SECRET_KEY_ENTRY)?,
                     session_token: entry(SESSION_TOKEN_ENTRY).unwrap_or_default(),
+                    ..ResticBucket::default()
                 });
             }
             Some(Location::Directory(directory)) => access.directory.clone_from(directory),

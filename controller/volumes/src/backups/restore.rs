@@ -319,6 +319,7 @@ fn fill_action(
         }),
         claim: format!("{namespace}/{}", spec.claim_name),
         require_empty: old.map(|old| old.volume),
+        ..RestoreSnapshot::default()
     }))
 }
 

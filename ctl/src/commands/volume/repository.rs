@@ -119,6 +119,7 @@ impl RepositoryArgs {
                     .map(read)
                     .transpose()?
                     .unwrap_or_default(),
+                ..BackupBucket::default()
             })),
             None if !self.location.starts_with('/') => {
                 usage("the location must be s3:https://HOST/BUCKET[/PREFIX] or an absolute path")

@@ -86,6 +86,7 @@ impl Selection {
             latest_version: latest.to_owned(),
             current_version: current.to_owned(),
             changed: false,
+            rotation_time: None,
         });
     }
 }

@@ -123,6 +123,7 @@ impl Replacement {
         self.operation(Step::Switch(SwitchVolume {
             is_empty: false,
             lineage: lineage.to_owned(),
+            ..SwitchVolume::default()
         }))
     }
 

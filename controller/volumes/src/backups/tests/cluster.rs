@@ -198,6 +198,7 @@ impl TestCluster {
             Action::List(_) | Action::Verify(_) => with_id("abababab"),
             Action::Restore(request) => with_id(&request.snapshot.as_ref().unwrap().id),
             Action::Forget(_) => with_id("cdcdcdcd"),
+            Action::RequireEmpty(_) => Vec::new(),
         };
         BackupJobResult {
             snapshots,
