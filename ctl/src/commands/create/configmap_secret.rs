@@ -241,11 +241,11 @@ impl DataSources {
             None => Ok(()),
             Some(_) => Err(CtlError::Usage(format!("the key `{key}` is given twice"))),
         };
-        for argument in &self.from_literal {
+        for (number, argument) in (1..).zip(&self.from_literal) {
             match argument.split_once('=') {
                 Some((key, value)) if !key.is_empty() => add(key.to_owned(), value.as_bytes().to_vec())?,
                 _ => {
-                    let message = format!("--from-literal {argument}: expected KEY=VALUE");
+                    let message = format!("--from-literal number {number}: expected KEY=VALUE");
                     return Err(CtlError::Usage(message));
                 }
             }
@@ -267,7 +267,7 @@ impl DataSources {
             let (name, bytes) = manifest_files::load(path)?;
             let text = String::from_utf8(bytes)
                 .map_err(|_| CtlError::rejected(format!("{name}: not valid UTF-8")))?;
-            for (key, value) in parse_env_file(&text) {
+            for (key, value) in parse_env_file(&name, &text)? {
                 add(key, value.into_bytes())?;
             }
         }
@@ -277,14 +277,27 @@ impl DataSources {
 
 /// Parses an env file as kubectl does: quotes have no meaning, and `#` starts a comment only at the beginning of a line. A single CR
 /// also ends a line; otherwise the first value would contain the rest of the file.
-fn parse_env_file(text: &str) -> impl Iterator<Item = (String, String)> {
+fn parse_env_file(file: &str, text: &str) -> Result<Vec<(String, String)>, CtlError> {
     let text = text.trim_start_matches('\u{feff}');
-    let lines = text.split(['\n', '\r']).map(str::trim_start);
-    let entries = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    entries.map(|line| match line.split_once('=') {
-        Some((key, value)) => (key.to_owned(), value.to_owned()),
-        None => (line.to_owned(), std::env::var(line).unwrap_or_default()),
-    })
+    let lines = text.lines().flat_map(|line| line.split('\r'));
+    let mut entries = Vec::new();
+    for (number, line) in (1..).zip(lines.map(str::trim_start)) {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let (key, value) = match line.split_once('=') {
+            Some((key, value)) => (key, value.to_owned()),
+            None => (line, std::env::var(line).unwrap_or_default()),
+        };
+        // The validator's message quotes the key, which contains the value if the line lacks its `=`.
+        if model::name::validate_config_key(key).is_err() {
+            return Err(CtlError::rejected(format!(
+                "{file}:{number}: expected KEY=VALUE, with a key of at most 253 letters, digits, `-`, `_` and `.`"
+            )));
+        }
+        entries.push((key.to_owned(), value));
+    }
+    Ok(entries)
 }
 
 /// Returns `path` itself if it is a file, or else the files directly in that directory.
@@ -334,8 +347,21 @@ mod tests {
     fn env_file_is_read_with_any_line_end() {
         for end in ["\n", "\r\n", "\r"] {
             let text = "\u{feff}# comment\nA=1\n\nB=2\n".replace('\n', end);
-            let entries = Vec::from_iter(parse_env_file(&text).map(|(key, value)| key + &value));
-            assert_eq!(entries, ["A1", "B2"]);
+            let entries = parse_env_file("f", &text).unwrap();
+            assert_eq!(entries, [("A".into(), "1".into()), ("B".into(), "2".into())]);
+        }
+    }
+
+    #[test]
+    fn invalid_line_of_an_env_file_is_located_but_not_quoted() {
+        for line in ["B hunter2", "B: hunter2==", "hunter2/+"] {
+            let error = parse_env_file("f", &format!("A=1\r\n{line}\r\n"))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.starts_with("f:2: ") && !error.contains("hunter2"),
+                "{error}"
+            );
         }
     }
 }
