@@ -102,15 +102,24 @@ impl Output {
     /// Prints one unaligned row after its table, as a watch does.
     pub(crate) fn row(&mut self, cells: Vec<String>) -> Result<(), CtlError> {
         let cells: Vec<String> = cells.into_iter().map(|cell| sanitize_cell(&cell)).collect();
-        self.line(cells.join("   "))
+        self.line(self.row_scope().complete(&cells.join("   ")))
     }
 
     /// Prints a table without borders, with two spaces between columns. No cell is truncated.
     pub(crate) fn table(&mut self, table: &Table) -> Result<(), CtlError> {
+        let scope = self.row_scope();
         for line in table.lines() {
-            self.line(line)?;
+            self.line(scope.complete(&line))?;
         }
         Ok(())
+    }
+
+    /// Returns the flags for the commands in a table, whose rows can be from different namespaces.
+    fn row_scope(&self) -> CommandScope {
+        CommandScope {
+            namespace: None,
+            ..self.scope.clone()
+        }
     }
 }
 

@@ -109,7 +109,9 @@ pub async fn restart(cluster: &Cluster, key: &Key) -> Result<ApplyResponse, CtlE
     });
     let annotate = |object: &mut Object| {
         if object::of::<Deployment>(object).is_some_and(is_paused) {
-            let message = format!("{} is paused: run `ctl rollout resume` first", display_key(key));
+            let subject = display_key(key);
+            let target = model::suggestion::target(&subject, &key.namespace);
+            let message = format!("{subject} is paused: run `ctl rollout resume {target}` first");
             return Err(CtlError::rejected(message));
         }
         let pods = object::workload_mut(object).ok_or_else(unexpected_kind)?;

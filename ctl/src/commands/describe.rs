@@ -200,7 +200,7 @@ async fn describe(object: &Object, cluster: &Cluster, out: &mut Output) -> Resul
             format!("  {}{times}", age::since(last.as_ref())),
             event.r#type,
             event.reason,
-            event.message,
+            model::suggestion::in_namespace(&event.message, &meta.namespace),
         ]);
     }
     out.table(&table)
