@@ -19,6 +19,7 @@ mod progress;
 mod prune;
 mod rows;
 mod selection;
+mod settings;
 mod target;
 mod update;
 mod watch_until;
@@ -209,6 +210,7 @@ fn main() -> ExitCode {
     };
     let mut output = Output::new();
     output.scope = arguments.global.scope();
+    settings::warn_about_unknown(&mut output);
     let result = runtime.block_on(run(arguments, &mut output));
     // A blocked read of standard input must not delay the exit.
     runtime.shutdown_background();
