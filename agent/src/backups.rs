@@ -58,6 +58,11 @@ pub async fn serve() -> Result<(), Status> {
 impl JobRunner<'_> {
     /// Runs the job. Do not drop the future: cancel the job and await it, because it must thaw pods and release the volume.
     pub(crate) async fn run(&self) -> Result<BackupJobResult, Status> {
+        if let Some(Action::RequireEmpty(volume)) = &self.job.action {
+            let (node, volume) = (self.node.clone(), volume.clone());
+            return spawn_job(move || require_empty(&node, &volume).map(|()| BackupJobResult::default()))
+                .await;
+        }
         let permits = if matches!(self.job.action, Some(Action::List(_))) {
             &LISTINGS
         } else {

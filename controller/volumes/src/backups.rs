@@ -1,6 +1,7 @@
 //! Backups of claims, their restores and their schedules. The nodes do the work with the restic repositories.
 
 mod create;
+mod empty_volumes;
 mod job;
 mod lineage;
 mod listing;
@@ -15,6 +16,7 @@ mod tests;
 mod verification;
 
 pub(crate) use create::back_up;
+pub(crate) use empty_volumes::release_filled_volumes;
 pub use listing::list_snapshots;
 pub(crate) use restore::restore;
 pub use schedule::failing_repositories;

@@ -59,6 +59,7 @@ pub async fn run(cluster: Arc<dyn Cluster>, mut changes: BoxStream<'static, Chan
     tokio::select! {
         () = observe => {}
         () = start_tasks(&cluster, own_changed.clone(), changed.clone()) => {}
+        () = backups::release_filled_volumes(&*cluster, own_changed.clone()) => {}
         () = do_periodic_work(&*cluster, own_changed) => {}
         () = replace::sweep(cluster.clone(), changed) => {}
     }

@@ -11,7 +11,7 @@ use state::key::ObjectKey;
 use state::kinds::storage::replacement::foreign_volume_reason;
 use state::kinds::storage::{capacity_bytes, claim_names};
 use state::record::PodRecord;
-use state::schema_level::{VOLUME_OPERATIONS, agent_level};
+use state::schema_level::{VOLUME_LINEAGE, VOLUME_OPERATIONS, agent_level};
 
 use crate::operation::Failure;
 
@@ -93,6 +93,13 @@ pub(super) fn check_node(state: &State, name: &str) -> Result<(), String> {
 pub(super) fn has_joined(state: &State, name: &str) -> bool {
     let status = state.node(name).and_then(|node| node.status.as_ref());
     status.is_some_and(|status| status.node_info.is_some())
+}
+
+/// Whether a node's agent knows the fields of a job that [`VOLUME_LINEAGE`] adds.
+pub(super) fn supports_lineages(state: &State, name: &str) -> bool {
+    state
+        .node(name)
+        .is_some_and(|node| agent_level(node) >= VOLUME_LINEAGE)
 }
 
 /// Selects the node for a job that only reads a repository. The claim's own node is preferred, because a directory may exist only there.

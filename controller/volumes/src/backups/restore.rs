@@ -12,6 +12,7 @@ use state::kinds::storage::reattach::NewerData;
 use state::kinds::storage::replacement::{Owner, Pods, Replacement};
 use state::{State, identity};
 
+use super::empty_volumes;
 use super::job::Worker;
 use super::lineage::{continued_lineage, default_snapshot};
 use super::placement::{self, find_claim, local_volume};
@@ -83,6 +84,7 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
 /// Returns the node's report, which names the entries and attributes that it could not restore.
 async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
     let (namespace, name) = (operation.key.namespace(), spec.claim_name.as_str());
+    empty_volumes::record(operation, name).await?;
     let (repository, former) = source(&operation.cluster.state(), namespace, spec)?;
     let (replacement, node) = stage(operation, spec).await?;
     placement::check_node(&operation.cluster.state(), &node).map_err(Failure::Wait)?;
@@ -125,7 +127,10 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         .unwrap_or(&replacement.volume_uid);
     let switch = transaction([replacement.switch_to_lineage(lineage, state.level())]);
     operation
-        .commit(switch, |status| SWITCHED.clone_into(&mut status.step))
+        .commit(switch, |status| {
+            SWITCHED.clone_into(&mut status.step);
+            status.volume_may_be_empty = false;
+        })
         .await?;
     let mut report = result.summary;
     if spec.snapshot.is_empty() {

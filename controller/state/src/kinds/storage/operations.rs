@@ -13,7 +13,7 @@ use crate::store::State;
 
 impl State {
     /// Returns why no pod may start with a claim that has no data: a restore into it is unfinished or has failed. The pod would initialize
-    /// an empty volume. The wait lasts until a later restore succeeds or the VolumeRestore is deleted.
+    /// an empty volume. The wait lasts until a later restore succeeds, the node finds files in the volume, or the VolumeRestore is deleted.
     pub(super) fn awaited_restore(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         let meta = claim.metadata.as_ref()?;
         if self.level() < VOLUME_LINEAGE {
@@ -32,12 +32,17 @@ impl State {
             );
             let fills_claim =
                 spec.claim_name == meta.name && RestoreMode::from_spec(spec) != RestoreMode::Verify;
-            fills_claim.then_some((order, key.name(), phase))
+            // Until the node has checked the volume, the mode is the only evidence.
+            let may_be_empty = status.is_some_and(|it| it.volume_may_be_empty)
+                || (phase == Phase::Pending && RestoreMode::from_spec(spec) == RestoreMode::IfEmpty);
+            fills_claim.then_some((order, key.name(), phase, may_be_empty))
         });
-        let (_, name, phase) = restores.max_by_key(|(order, ..)| *order)?;
+        let (_, name, phase, may_be_empty) = restores.max_by_key(|(order, ..)| *order)?;
         match phase {
             Phase::Succeeded => None,
-            _ if self.has_existing_data(claim) => None,
+            _ if self.has_existing_data(claim) && !(may_be_empty && self.bound_volume(claim).is_some()) => {
+                None
+            }
             Phase::Pending | Phase::Running => Some(format!(
                 "volumerestore/{name} has not restored its data yet; the pod starts afterwards"
             )),

@@ -44,7 +44,9 @@ pub(super) struct TestCluster {
     snapshots: Mutex<Vec<ResticSnapshot>>,
     /// The repository ID in every result.
     pub(super) repository_id: Mutex<&'static str>,
-    /// The error of every job.
+    /// Whether the volumes have files.
+    pub(super) has_files: Mutex<bool>,
+    /// The error of every job on a repository.
     pub(super) failure: Mutex<Option<Status>>,
     /// The number of commits after which one is applied but reported as failed.
     pub(super) lost_reply: Mutex<Option<usize>>,
@@ -63,6 +65,7 @@ impl TestCluster {
             jobs: Mutex::default(),
             snapshots: Mutex::default(),
             repository_id: Mutex::new("restic-id"),
+            has_files: Mutex::new(true),
             failure: Mutex::default(),
             lost_reply: Mutex::default(),
             user: Mutex::new("admin"),
@@ -252,11 +255,18 @@ impl Cluster for TestCluster {
         };
         let (path, action) = (job.repository.unwrap().path, job.action.unwrap());
         let result = self.simulate(&path, &action);
+        let failure = match action {
+            Action::RequireEmpty(_) => self
+                .has_files
+                .lock()
+                .unwrap()
+                .then(|| Status::already_exists("has files")),
+            _ => self.failure.lock().unwrap().clone(),
+        };
         self.jobs.lock().unwrap().push((path, action));
         let output = Some(Output::Result(result));
         let frame = Some(carry_up::Frame::BackupJob(BackupJobOutput { output }));
         let ((sender, up), (down, _)) = (mpsc::channel(1), mpsc::channel(1));
-        let failure = self.failure.lock().unwrap().clone();
         sender
             .try_send(failure.map_or(Ok(CarryUp { frame }), Err))
             .unwrap();

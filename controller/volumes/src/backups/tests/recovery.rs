@@ -77,3 +77,30 @@ async fn restore_yields_to_a_moved_volume_that_a_node_reports() {
     );
     assert_eq!(obstacle(&cluster, "db"), "");
 }
+
+#[tokio::test(start_paused = true)]
+async fn failed_restore_holds_a_provisioned_volume_until_it_has_files() {
+    for settings in ["", "mode: Overwrite", "repository: misspelled"] {
+        let cluster = with_repository("");
+        cluster.join("n2");
+        *cluster.has_files.lock().unwrap() = false;
+        *cluster.failure.lock().unwrap() = Some(Status::failed_precondition("wrong password"));
+        let leader = cluster.lead();
+        restore(&cluster, &format!("claimName: db, {settings}")).await;
+        leader.abort();
+        cluster.lead();
+        cluster.move_claim("moved", "n2");
+        sleep(MINUTE).await;
+        assert!(obstacle(&cluster, "db").contains("has failed"), "{settings}");
+        *cluster.has_files.lock().unwrap() = true;
+        sleep(MINUTE).await;
+        assert_eq!(obstacle(&cluster, "db"), "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_restore_holds_a_volume_that_it_expects_to_be_empty() {
+    let cluster = with_repository("");
+    cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: db");
+    assert!(obstacle(&cluster, "db").contains("has not restored its data yet"));
+}

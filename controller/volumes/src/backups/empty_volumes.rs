@@ -1,0 +1,104 @@
+//! Maintains `status.volumeMayBeEmpty` of VolumeRestores, which keeps pods from starting on a provisioned volume without files.
+//!
+//! A restore sets the flag before any step that can fail. A running pod, an import or an administrator may fill the volume after the
+//! failure, so the leader repeats the check until the flag is obsolete.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use model::kinds::volume_operations::{self, Phase};
+use proto::state::v1::Transaction;
+use proto::v1::Object;
+use rpc::v1::ResticRepository;
+use rpc::v1::backup_job::Action;
+use state::State;
+use state::schema_level::VOLUME_LINEAGE;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use super::job::Worker;
+use super::placement::{self, LocalVolume};
+use crate::cluster::Cluster;
+use crate::operation::{Failure, Operation};
+use crate::{queue, store};
+
+/// The pause between two rounds of checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time limit of one check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most checks that are in flight at once.
+const CHECKS_MAX: usize = 4;
+
+/// Sets the flag of an unfinished restore.
+pub(super) async fn record(operation: &Operation, claim: &str) -> Result<(), Failure> {
+    let flag = may_be_empty(&*operation.cluster, operation.key.namespace(), claim).await;
+    operation.update(|status| status.volume_may_be_empty = flag).await
+}
+
+/// Clears the flag of the failed restores whose volumes have files. Runs until `changed` closes.
+pub(crate) async fn release_filled_volumes(cluster: &dyn Cluster, mut changed: watch::Receiver<()>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let flagged = flagged_restores(&cluster.state());
+        if flagged.is_empty() && changed.changed().await.is_err() {
+            return;
+        }
+        let release = |restore| release_if_filled(cluster, restore);
+        stream::iter(flagged)
+            .for_each_concurrent(CHECKS_MAX, release)
+            .await;
+    }
+}
+
+fn flagged_restores(state: &State) -> Vec<Object> {
+    let flagged = queue::operations(state).filter(|(_, stored)| {
+        queue::phase(stored) == Phase::Failed
+            && volume_operations::status(stored).is_some_and(|status| status.volume_may_be_empty)
+    });
+    flagged.map(|(_, stored)| stored.clone()).collect()
+}
+
+async fn release_if_filled(cluster: &dyn Cluster, mut restore: Object) {
+    let claim = volume_operations::claim_name(&restore).unwrap_or_default();
+    if may_be_empty(cluster, &model::object::meta(&restore).namespace, claim).await {
+        return;
+    }
+    if let Some(status) = volume_operations::status_mut(&mut restore) {
+        status.volume_may_be_empty = false;
+    }
+    let mut transaction = Transaction::default();
+    store::set_status(&mut transaction, &restore);
+    if let Err(cause) = cluster.commit(transaction).await {
+        tracing::info!(
+            cause,
+            "a failed restore has not released its volume; trying again"
+        );
+    }
+}
+
+/// A failed check counts as an empty volume.
+async fn may_be_empty(cluster: &dyn Cluster, namespace: &str, claim: &str) -> bool {
+    let Some(LocalVolume { node, volume }) = checkable_volume(&cluster.state(), namespace, claim) else {
+        return false;
+    };
+    if placement::check_node(&cluster.state(), &node).is_err() {
+        return true;
+    }
+    let repository = ResticRepository::default();
+    let worker = Worker { node, repository };
+    let checked = timeout(
+        CHECK_TIMEOUT,
+        worker.call(cluster, Action::RequireEmpty(volume), None),
+    )
+    .await;
+    !matches!(checked, Ok(Err(status)) if status.code() == Code::AlreadyExists)
+}
+
+/// Returns `None` for a volume on an older agent, which could never release the pods.
+fn checkable_volume(state: &State, namespace: &str, claim: &str) -> Option<LocalVolume> {
+    let local = placement::local_volume(state, state.claim(namespace, claim)?).ok()??;
+    let is_outdated =
+        placement::has_joined(state, &local.node) && !placement::supports_lineages(state, &local.node);
+    (state.level() >= VOLUME_LINEAGE && !is_outdated).then_some(local)
+}
