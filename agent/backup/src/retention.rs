@@ -1,13 +1,14 @@
 //! Selects the snapshots that a retention expires. Pure.
 //!
 //! A backup competes only with the snapshots that have its tag, lineage and requester, as `restic forget` groups snapshots by host and
-//! path. So neither another volume nor another user can displace a snapshot.
+//! path. So neither another volume nor another user can displace a snapshot. The ancestors of a volume count as its lineage.
 
-use rpc::v1::{ForgetSnapshots, SnapshotOrigin};
+use rpc::v1::ForgetSnapshots;
 use rustic_core::KeepOptions;
 use rustic_core::jiff::Zoned;
 use rustic_core::repofile::SnapshotFile;
 
+use crate::create::HOSTNAME;
 use crate::error::Error;
 use crate::origin;
 
@@ -37,8 +38,7 @@ pub(crate) fn select_expired(
 
     // A snapshot from a node with a wrong clock must not displace the one that was just written.
     snapshots.retain(|snapshot| snapshot.tags.contains(&rules.tag) && snapshot.time <= *now);
-    let own = series(rules.origin.clone());
-    snapshots.retain(|snapshot| series(origin::read(snapshot)) == own);
+    snapshots.retain(|snapshot| is_superseded(snapshot, rules));
     // The backups of a volume that has lost its files must not displace the last copy of them.
     let last_filled = snapshots
         .iter()
@@ -52,8 +52,22 @@ pub(crate) fn select_expired(
         .collect())
 }
 
-fn series(origin: Option<SnapshotOrigin>) -> Option<(String, String)> {
-    origin.map(|origin| (origin.lineage, origin.requester))
+fn is_superseded(snapshot: &SnapshotFile, rules: &ForgetSnapshots) -> bool {
+    let time = snapshot.time.timestamp().as_millisecond();
+    let is_ancestor = |lineage: &str| {
+        let mut spans = rules.ancestors.iter();
+        spans.any(|span| {
+            span.lineage == lineage && (span.start_milliseconds..=span.end_milliseconds).contains(&time)
+        })
+    };
+    match (origin::read(snapshot), &rules.origin) {
+        (Some(its), Some(own)) => {
+            its.requester == own.requester && (its.lineage == own.lineage || is_ancestor(&its.lineage))
+        }
+        (None, Some(_)) => snapshot.hostname == HOSTNAME && is_ancestor(""),
+        // A controller below schema level 21 sends no origin.
+        (its, None) => its.is_none(),
+    }
 }
 
 fn has_files(snapshot: &SnapshotFile) -> bool {
@@ -65,6 +79,7 @@ fn has_files(snapshot: &SnapshotFile) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use rpc::v1::SnapshotOrigin;
     use rustic_core::jiff::Timestamp;
     use rustic_core::jiff::tz::TimeZone;
 
@@ -72,21 +87,31 @@ mod tests {
 
     /// Applies `keepLast: 1` for the last of these lineages, requesters and numbers of files. Returns the expired positions.
     fn expire(snapshots: &[(&str, &str, u64)]) -> Vec<i64> {
+        expire_with(snapshots, &[])
+    }
+
+    /// Each ancestor has its lineage, and its first and last position. The requester `restic` stands for a snapshot of stock restic.
+    fn expire_with(snapshots: &[(&str, &str, u64)], ancestors: &[(&str, i64, i64)]) -> Vec<i64> {
         let mut rules = ForgetSnapshots {
             tag: "manual".to_owned(),
             keep_last: 1,
             ..ForgetSnapshots::default()
         };
+        rules.ancestors.resize_with(ancestors.len(), Default::default);
+        for (span, (lineage, first, last)) in rules.ancestors.iter_mut().zip(ancestors) {
+            (*lineage).clone_into(&mut span.lineage);
+            (span.start_milliseconds, span.end_milliseconds) = (first * 1000, last * 1000);
+        }
         let mut stored = Vec::new();
         for (second, &(lineage, requester, files)) in (0..).zip(snapshots) {
             let origin = SnapshotOrigin {
                 lineage: lineage.to_owned(),
-                requester: requester.to_owned(),
-                empty_start: None,
+                requester: requester.replace("restic", ""),
                 ..SnapshotOrigin::default()
             };
             let mut snapshot = SnapshotFile {
                 time: Timestamp::from_second(second).unwrap().to_zoned(TimeZone::UTC),
+                hostname: if requester == "restic" { "laptop" } else { HOSTNAME }.to_owned(),
                 ..SnapshotFile::default()
             };
             snapshot.summary.get_or_insert_default().total_files_processed = files;
@@ -108,6 +133,19 @@ mod tests {
             [3]
         );
         assert_eq!(expire(&[own, unknown, unknown]), [1]);
+    }
+
+    #[test]
+    fn ancestors_expire_only_within_their_period() {
+        let (old, new, unknown) = (("old", "admin", 1), ("new", "admin", 1), ("", "", 1));
+        assert_eq!(
+            expire_with(&[old, ("old", "tenant", 1), old, old, new], &[("old", 0, 2)]),
+            [0, 2]
+        );
+        assert_eq!(
+            expire_with(&[unknown, unknown, ("", "restic", 1), new], &[("", 1, 9)]),
+            [1]
+        );
     }
 
     #[test]

@@ -172,9 +172,7 @@ impl Import {
     }
 
     async fn switch(&self) -> Result<(), Status> {
-        let switch = self
-            .replacement
-            .switch_to_lineage(&self.replacement.volume_uid, self.level);
+        let switch = self.replacement.switch_to_new_lineage(Vec::new(), self.level);
         match self.host.commit(store::transaction([switch])).await {
             Ok(()) => Ok(()),
             Err(status) if status.code() == Code::Unavailable => Err(Status::unavailable(format!(

@@ -1,19 +1,19 @@
 //! Executes a VolumeBackup: writes the snapshot, verifies it if requested, and applies the retention.
 
 use model::kinds::volume_operations::{LIVE, short_id};
-use proto::v1::{BackupRetention, BoundVolume, VolumeBackupSpec, VolumeOperationStatus};
+use proto::v1::{BackupRetention, BoundVolume, LineageSpan, VolumeBackupSpec, VolumeOperationStatus};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotOrigin, SnapshotQuery};
 use state::kinds::storage;
-use state::schema_level::{VOLUME_LINEAGE, agent_level};
+use state::schema_level::VOLUME_LINEAGE;
 use state::{State, format_bytes};
 
 use super::job::Worker;
-use super::lineage::volume_origin;
+use super::lineage::{ancestors, volume_origin};
 use super::location::KnownLocation;
 use super::placement::{self, LocalVolume};
 use super::repository::Repository;
-use super::tenants::requester;
+use super::tenants::{is_administrator, requester};
 use crate::operation::{Failure, Operation, saturate};
 
 /// The inputs of one attempt.
@@ -24,6 +24,7 @@ struct Plan {
     retention: Option<BackupRetention>,
     /// `None` if the agent cannot record it.
     origin: Option<SnapshotOrigin>,
+    ancestors: Vec<LineageSpan>,
     location: KnownLocation,
 }
 
@@ -60,7 +61,10 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
         };
         let forgotten = plan
             .worker
-            .run(operation, forget_action(retention, &spec.tag, origin))
+            .run(
+                operation,
+                forget_action(retention, &spec.tag, origin, &plan.ancestors),
+            )
             .await;
         let context = format!("snapshot {id} was written, but old snapshots were not deleted");
         let forgotten = forgotten.map_err(|it| it.with_context(&context))?;
@@ -103,14 +107,17 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
         "" => repository.spec.consistency.as_str(),
         own => own,
     };
-    let is_supported = state
-        .node(&node)
-        .is_some_and(|node| agent_level(node) >= VOLUME_LINEAGE);
+    let requester = requester(state, &operation.key, &operation.uid);
+    let mut ancestors = ancestors(state, claim);
+    if !is_administrator(state, repository.key, &requester) {
+        // A snapshot without a lineage records no requester either, so it may be an administrator's.
+        ancestors.retain(|span| !span.lineage.is_empty());
+    }
     let origin = state
         .bound_volume(claim)
-        .filter(|_| is_supported)
+        .filter(|_| placement::supports_lineages(state, &node))
         .map(|volume| SnapshotOrigin {
-            requester: requester(state, &operation.key, &operation.uid),
+            requester,
             ..volume_origin(volume)
         });
     let location = KnownLocation::find(state, repository.key, namespace, name, &node);
@@ -123,6 +130,7 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
         freeze: consistency != LIVE,
         retention: repository.spec.retention,
         origin,
+        ancestors,
         location,
     })
 }
@@ -181,7 +189,12 @@ fn summarize(status: &VolumeOperationStatus) -> String {
     )
 }
 
-fn forget_action(retention: &BackupRetention, tag: &str, origin: &SnapshotOrigin) -> Action {
+fn forget_action(
+    retention: &BackupRetention,
+    tag: &str,
+    origin: &SnapshotOrigin,
+    ancestors: &[LineageSpan],
+) -> Action {
     Action::Forget(ForgetSnapshots {
         tag: tag.to_owned(),
         origin: Some(origin.clone()),
@@ -190,6 +203,6 @@ fn forget_action(retention: &BackupRetention, tag: &str, origin: &SnapshotOrigin
         keep_daily: retention.keep_daily.unsigned_abs(),
         keep_weekly: retention.keep_weekly.unsigned_abs(),
         keep_monthly: retention.keep_monthly.unsigned_abs(),
-        ..ForgetSnapshots::default()
+        ancestors: ancestors.to_vec(),
     })
 }

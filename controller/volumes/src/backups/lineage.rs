@@ -3,21 +3,19 @@
 //! All claims that have had one name share a restic repository, so its snapshots can come from unrelated volumes. A *lineage* is one
 //! history of data, in which each snapshot supersedes the earlier ones.
 //!
-//! | event | lineage of the volume |
-//! |---|---|
-//! | provisioning, an import | a new one |
-//! | a move | unchanged |
-//! | a restore of the last snapshot of a lineage | that lineage |
-//! | any other restore | a new one, so that later backups do not expire the snapshots with newer data |
+//! A move keeps the lineage. Provisioning, an import and a restore start a new one. A restore cannot continue a lineage, because another
+//! disk or repository may have later snapshots of it. The volume instead records its *ancestors*: the snapshots up to the restored one.
 
 use model::kinds::volume_operations::short_id;
-use proto::v1::PersistentVolume;
+use proto::v1::{LineageSpan, PersistentVolume, PersistentVolumeClaim};
 use rpc::v1::{ResticSnapshot, SnapshotOrigin};
-use state::identity;
 use state::record::millis;
+use state::{State, identity};
 
 /// The age from which a recreated volume counts as the intended successor of the earlier one. A loss of data is noticed before that.
 const ESTABLISHED_MS: i64 = 30 * 24 * 60 * 60 * 1000;
+/// The most lineages that a volume records as ancestors. The snapshots of earlier ones do not expire.
+const ANCESTORS_MAX: usize = 16;
 /// The start of the tag with a snapshot's lineage. An agent below schema level 21 lists it as an ordinary tag.
 const LINEAGE_TAG: &str = "lineage=";
 
@@ -80,11 +78,57 @@ pub(super) fn default_snapshot(snapshots: &[ResticSnapshot]) -> Result<Option<&R
     }
 }
 
-/// Returns the lineage that a restore of the snapshot with this ID or prefix continues.
-pub(super) fn continued_lineage<'a>(snapshots: &'a [ResticSnapshot], id: &str) -> Option<&'a str> {
-    let restored = snapshots.iter().find(|it| it.id.starts_with(id))?;
-    let is_last = last_of_lineage(snapshots, restored).id == restored.id;
-    Some(lineage(restored)).filter(|lineage| is_last && !lineage.is_empty())
+/// Returns the snapshots outside its own lineage that the data of a claim supersedes.
+pub(super) fn ancestors(state: &State, claim: &PersistentVolumeClaim) -> Vec<LineageSpan> {
+    let Some(volume) = state.bound_volume(claim) else {
+        return Vec::new();
+    };
+    if let Some(status) = volume.status.as_ref().filter(|status| !status.lineage.is_empty()) {
+        return status.ancestors.clone();
+    }
+    // A snapshot from before schema level 21 has no lineage. It is from this volume if both the claim and the volume existed.
+    let created = [&claim.metadata, &volume.metadata].into_iter().flatten();
+    let start = created.map(|meta| millis(meta.creation_timestamp.as_ref())).max();
+    Vec::from_iter(start.map(|start_milliseconds| LineageSpan {
+        lineage: String::new(),
+        start_milliseconds,
+        end_milliseconds: i64::MAX,
+    }))
+}
+
+/// Returns the ancestors that a claim has after a restore of its own snapshot with this ID or prefix.
+pub(super) fn ancestors_after_restore(
+    state: &State,
+    claim: &PersistentVolumeClaim,
+    snapshots: &[ResticSnapshot],
+    id: &str,
+) -> Vec<LineageSpan> {
+    // A user who returns to an older snapshot may be searching for intact data, and need the neighbouring ones too.
+    let restored = snapshots.iter().find(|it| it.id.starts_with(id));
+    let Some(restored) = restored.filter(|it| last_of_lineage(snapshots, it).id == it.id) else {
+        return Vec::new();
+    };
+    let (lineage, time) = (lineage(restored), millis(restored.time.as_ref()));
+    let mut spans = ancestors(state, claim);
+    let is_own = state
+        .bound_volume(claim)
+        .is_some_and(|volume| volume_origin(volume).lineage == lineage);
+    if !is_own {
+        spans.retain(|span| lineage.is_empty() && span.lineage.is_empty());
+    }
+    for span in &mut spans {
+        span.end_milliseconds = span.end_milliseconds.min(time);
+    }
+    if !lineage.is_empty() {
+        let parent = LineageSpan {
+            lineage: lineage.to_owned(),
+            start_milliseconds: 0,
+            end_milliseconds: time,
+        };
+        spans.insert(0, parent);
+    }
+    spans.truncate(ANCESTORS_MAX);
+    spans
 }
 
 fn last_of_lineage<'a>(snapshots: &'a [ResticSnapshot], member: &'a ResticSnapshot) -> &'a ResticSnapshot {

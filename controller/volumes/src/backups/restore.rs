@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use model::Kind;
-use model::kinds::volume_operations::{RestoreMode, SHARED_NAMESPACE, short_id, source_claim};
+use model::kinds::volume_operations::{RestoreMode, short_id, source_claim};
 use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{BackupJobResult, ResticRepository, RestoreSnapshot, SnapshotListing, SnapshotQuery};
@@ -14,7 +13,7 @@ use state::{State, identity};
 
 use super::empty_volumes;
 use super::job::Worker;
-use super::lineage::{continued_lineage, default_snapshot};
+use super::lineage::{ancestors_after_restore, default_snapshot};
 use super::placement::{self, find_claim, local_volume};
 use super::repository::Repository;
 use super::tenants::FormerNamespace;
@@ -122,10 +121,16 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         worker.run(operation, fill()?).await?;
     }
     let state = operation.cluster.state();
-    let lineage = continued_lineage(&listed.snapshots, &id)
-        .filter(|_| is_complete_history(&state, namespace, spec, &listed))
-        .unwrap_or(&replacement.volume_uid);
-    let switch = transaction([replacement.switch_to_lineage(lineage, state.level())]);
+    let ancestors = match source_claim(spec) == name && spec.path.is_empty() {
+        true => ancestors_after_restore(
+            &state,
+            find_claim(&state, namespace, name)?,
+            &listed.snapshots,
+            &id,
+        ),
+        false => Vec::new(),
+    };
+    let switch = transaction([replacement.switch_to_new_lineage(ancestors, state.level())]);
     operation
         .commit(switch, |status| {
             SWITCHED.clone_into(&mut status.step);
@@ -278,18 +283,6 @@ async fn pin_snapshot(
         .update(|status| status.snapshot.clone_from(&chosen.id))
         .await?;
     Ok(chosen.id.clone())
-}
-
-/// Whether a listing has all snapshots that the claim's later backups could expire.
-fn is_complete_history(
-    state: &State,
-    namespace: &str,
-    spec: &VolumeRestoreSpec,
-    listed: &BackupJobResult,
-) -> bool {
-    let repositories = state.entries(Kind::BackupRepository, None, None);
-    let usable = repositories.filter(|(key, _)| [namespace, SHARED_NAMESPACE].contains(&key.namespace()));
-    source_claim(spec) == spec.claim_name && listed.unreadable_snapshots == 0 && usable.count() == 1
 }
 
 fn fill_action(

@@ -29,9 +29,20 @@ pub(super) fn requester(state: &State, key: &ObjectKey, uid: &str) -> String {
         return SCHEDULE.to_owned();
     }
     match history.iter().rfind(|change| change.created) {
-        Some(creation) => identity::uid(&["user", &creation.actor]), // a name may be too long for a tag, or contain commas
+        Some(creation) => user_id(&creation.actor),
         None => uid.to_owned(),
     }
+}
+
+/// Whether a requester is the schedule, or a user who has written the BackupRepository and so controls its retention anyway.
+pub(super) fn is_administrator(state: &State, repository: &ObjectKey, requester: &str) -> bool {
+    let mut changes = state.history(&repository.to_proto()).into_iter();
+    requester == SCHEDULE || changes.any(|change| user_id(&change.actor) == requester)
+}
+
+/// A name may be too long for a tag, or contain commas.
+fn user_id(name: &str) -> String {
+    identity::uid(&["user", name])
 }
 
 /// The time between the creation of a shared BackupRepository and the creation of a namespace. A snapshot from that time belongs to a

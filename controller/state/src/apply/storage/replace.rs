@@ -156,6 +156,7 @@ impl ApplyContext {
         status.image = held.image;
         if !switch.lineage.is_empty() {
             status.lineage.clone_from(&switch.lineage);
+            status.ancestors.clone_from(&switch.ancestors);
         }
         self.erase(&staged_key(&replace.claim_uid));
         if let Some(previous) = previous {

@@ -21,7 +21,7 @@ use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::replace_volume::Step;
 use proto::state::v1::{HoldClaim, ReplaceVolume, StageVolume, SwitchVolume};
 use proto::v1::persistent_volume_spec::Source;
-use proto::v1::{PersistentVolume, PersistentVolumeClaim, StorageClass};
+use proto::v1::{LineageSpan, PersistentVolume, PersistentVolumeClaim, StorageClass};
 
 use super::capacity_bytes;
 use crate::key::ObjectKey;
@@ -116,14 +116,14 @@ impl Replacement {
     }
 
     /// Like [`Replacement::switch`], for data that does not come from the previous volume. `level` is the cluster's schema level.
-    pub fn switch_to_lineage(&self, lineage: &str, level: u32) -> Op {
+    pub fn switch_to_new_lineage(&self, ancestors: Vec<LineageSpan>, level: u32) -> Op {
         if level < VOLUME_LINEAGE {
             return self.switch();
         }
         self.operation(Step::Switch(SwitchVolume {
             is_empty: false,
-            lineage: lineage.to_owned(),
-            ..SwitchVolume::default()
+            lineage: self.volume_uid.clone(),
+            ancestors,
         }))
     }
 

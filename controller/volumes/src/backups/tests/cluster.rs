@@ -41,7 +41,7 @@ pub(super) struct TestCluster {
     /// The repository path and the action of every job so far.
     pub(super) jobs: Mutex<Vec<(String, Action)>>,
     /// The snapshots that jobs have created. None expires.
-    snapshots: Mutex<Vec<ResticSnapshot>>,
+    pub(super) snapshots: Mutex<Vec<ResticSnapshot>>,
     /// The repository ID in every result.
     pub(super) repository_id: Mutex<&'static str>,
     /// Whether the volumes have files.

@@ -5,9 +5,54 @@ use state::schema_level::VOLUME_OPERATIONS;
 
 use super::*;
 
+/// Backs the claim `db` up, and returns the ancestors that the retention receives.
+async fn expirable_ancestors(cluster: &TestCluster) -> Vec<proto::v1::LineageSpan> {
+    back_up(cluster).await;
+    match cluster.jobs.lock().unwrap().pop() {
+        Some((_, Action::Forget(rules))) => rules.ancestors,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_volume_supersedes_no_snapshot_after_the_restored_one() {
+    let cluster = with_repository("retention: {keepLast: 1}");
+    cluster.lead();
+    let lineage = back_up(&cluster).await.origin.unwrap().lineage;
+    let rotated_ms = cluster.now_ms();
+    back_up(&cluster).await;
+    cluster.snapshots.lock().unwrap().pop(); // it is on another disk
+    restore(&cluster, "claimName: db, mode: Overwrite").await;
+    let ancestors = expirable_ancestors(&cluster).await;
+    assert_ne!(last_backup(&cluster).origin.unwrap().lineage, lineage);
+    assert!(
+        ancestors
+            .iter()
+            .map(|span| span.lineage.as_str())
+            .eq([&lineage, ""])
+    );
+    assert!(ancestors.iter().all(|span| span.end_milliseconds < rotated_ms));
+
+    for restores in 1..20 {
+        restore(&cluster, "claimName: db, mode: Overwrite").await;
+        assert_eq!(expirable_ancestors(&cluster).await.len(), (2 + restores).min(16));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_administrator_expires_snapshots_from_before_the_upgrade() {
+    let cluster = with_repository("retention: {keepLast: 1}");
+    let created_ms = cluster.now_ms();
+    cluster.lead();
+    let span = expirable_ancestors(&cluster).await.remove(0);
+    assert_eq!((span.lineage.as_str(), span.start_milliseconds), ("", created_ms));
+    *cluster.user.lock().unwrap() = "tenant";
+    assert_eq!(expirable_ancestors(&cluster).await, []);
+}
+
 #[tokio::test(start_paused = true)]
 async fn lineage_survives_a_move_and_forks_at_the_restore_of_an_older_snapshot() {
-    let cluster = with_repository("");
+    let cluster = with_repository("retention: {keepLast: 1}");
     cluster.join("n2");
     cluster.lead();
     let first = back_up(&cluster).await.origin.unwrap();
@@ -19,16 +64,10 @@ async fn lineage_survives_a_move_and_forks_at_the_restore_of_an_older_snapshot()
         (&first.lineage, first.empty_start)
     );
 
-    restore(&cluster, "claimName: db, mode: Overwrite").await;
-    let continued = back_up(&cluster).await.origin.unwrap();
-    assert_eq!(
-        (&continued.lineage, continued.empty_start),
-        (&first.lineage, None)
-    );
-
     restore(&cluster, "claimName: db, mode: Overwrite, snapshot: a0000000").await;
     let forked = back_up(&cluster).await.origin.unwrap().lineage;
     assert_ne!(forked, first.lineage);
+    assert_eq!(expirable_ancestors(&cluster).await, []);
     cluster.move_claim("returned", "n1");
     assert_eq!(back_up(&cluster).await.origin.unwrap().lineage, forked);
 }
