@@ -10,6 +10,8 @@ const LINEAGE_TAG: &str = "lineage=";
 /// The value is in milliseconds since the Unix epoch.
 const EMPTY_START_TAG: &str = "empty-start=";
 const REQUESTER_TAG: &str = "requester=";
+const NAMESPACE_TAG: &str = "namespace-uid=";
+const CLUSTER_TAG: &str = "cluster-uid=";
 /// The characters that are read of each value, which bounds the size of a listing.
 const VALUE_CHARS_MAX: usize = 64;
 
@@ -23,6 +25,8 @@ pub(crate) fn to_tags(origin: &SnapshotOrigin) -> Vec<String> {
         (LINEAGE_TAG, &origin.lineage),
         (EMPTY_START_TAG, &empty_start),
         (REQUESTER_TAG, &origin.requester),
+        (NAMESPACE_TAG, &origin.namespace_uid),
+        (CLUSTER_TAG, &origin.cluster_uid),
     ]
     .into_iter()
     .filter(|(_, value)| !value.is_empty())
@@ -47,13 +51,20 @@ pub(crate) fn read(snapshot: &SnapshotFile) -> Option<SnapshotOrigin> {
         lineage: value(LINEAGE_TAG),
         empty_start: empty_start.map(|time| SystemTime::from(time).into()),
         requester: value(REQUESTER_TAG),
-        ..SnapshotOrigin::default()
+        namespace_uid: value(NAMESPACE_TAG),
+        cluster_uid: value(CLUSTER_TAG),
     };
     (origin != SnapshotOrigin::default()).then_some(origin)
 }
 
 pub(crate) fn is_origin_tag(tag: &str) -> bool {
-    [LINEAGE_TAG, EMPTY_START_TAG, REQUESTER_TAG]
-        .iter()
-        .any(|prefix| tag.starts_with(prefix))
+    [
+        LINEAGE_TAG,
+        EMPTY_START_TAG,
+        REQUESTER_TAG,
+        NAMESPACE_TAG,
+        CLUSTER_TAG,
+    ]
+    .iter()
+    .any(|prefix| tag.starts_with(prefix))
 }

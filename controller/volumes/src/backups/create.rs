@@ -1,6 +1,6 @@
 //! Executes a VolumeBackup: writes the snapshot, verifies it if requested, and applies the retention.
 
-use model::kinds::volume_operations::{LIVE, short_id};
+use model::kinds::volume_operations::{LIVE, SHARED_NAMESPACE, short_id};
 use proto::v1::{BackupRetention, BoundVolume, LineageSpan, VolumeBackupSpec, VolumeOperationStatus};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotOrigin, SnapshotQuery};
@@ -13,7 +13,7 @@ use super::lineage::{ancestors, volume_origin};
 use super::location::KnownLocation;
 use super::placement::{self, LocalVolume};
 use super::repository::Repository;
-use super::tenants::{is_administrator, requester};
+use super::tenants::{is_administrator, namespace_uid, requester};
 use crate::operation::{Failure, Operation, saturate};
 
 /// The inputs of one attempt.
@@ -118,14 +118,13 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
         .filter(|_| placement::supports_lineages(state, &node))
         .map(|volume| SnapshotOrigin {
             requester,
+            namespace_uid: namespace_uid(state, namespace),
+            cluster_uid: namespace_uid(state, SHARED_NAMESPACE),
             ..volume_origin(volume)
         });
     let location = KnownLocation::find(state, repository.key, namespace, name, &node);
     Ok(Plan {
-        worker: Worker {
-            node,
-            repository: access,
-        },
+        worker: access.grant(state, node).map_err(Failure::Permanent)?,
         volume,
         freeze: consistency != LIVE,
         retention: repository.spec.retention,

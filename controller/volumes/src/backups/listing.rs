@@ -61,10 +61,9 @@ fn listed_path(request: &ListSnapshotsRequest) -> Result<(String, u32), String> 
 
 fn find_worker(state: &State, request: &ListSnapshotsRequest, path: String) -> Result<Worker, String> {
     let repository = Repository::resolve(state, &request.namespace, &request.repository)?;
-    Ok(Worker {
-        repository: repository.access(state, path)?,
-        node: placement::reader(state, &request.namespace, &request.claim)?,
-    })
+    let access = repository.access(state, path)?;
+    let node = placement::reader(state, &request.namespace, &request.claim, &access.excluded_nodes)?;
+    access.grant(state, node)
 }
 
 fn convert(snapshot: ResticSnapshot) -> Option<ListedSnapshot> {

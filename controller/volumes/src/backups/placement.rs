@@ -103,12 +103,18 @@ pub(super) fn supports_lineages(state: &State, name: &str) -> bool {
 }
 
 /// Selects the node for a job that only reads a repository. The claim's own node is preferred, because a directory may exist only there.
-pub(super) fn reader(state: &State, namespace: &str, claim: &str) -> Result<String, String> {
+pub(super) fn reader(
+    state: &State,
+    namespace: &str,
+    claim: &str,
+    excluded: &[String],
+) -> Result<String, String> {
     let home = state
         .claim(namespace, claim)
         .and_then(|it| node_name(state.bound_volume(it)?));
     let mut candidates = home.into_iter().chain(node_names(state));
-    let found = candidates.find(|node| check_node(state, node).is_ok());
+    let found =
+        candidates.find(|node| check_node(state, node).is_ok() && !excluded.iter().any(|it| it == node));
     let none = || "no node is ready to read the repository: join or upgrade one".to_owned();
     found.map(str::to_owned).ok_or_else(none)
 }

@@ -8,6 +8,7 @@ use rpc::v1::{ResticBucket, ResticRepository};
 use state::State;
 use state::key::ObjectKey;
 
+use super::job::Worker;
 use crate::store;
 
 /// The optional entry of the Secret for temporary credentials.
@@ -18,6 +19,35 @@ const SESSION_TOKEN_ENTRY: &str = "AWS_SESSION_TOKEN";
 pub(super) struct Repository<'a> {
     pub(super) key: &'a ObjectKey,
     pub(super) spec: &'a BackupRepositorySpec,
+}
+
+/// The location and the credentials of a restic repository, before a node is chosen to receive them.
+pub(super) struct Access {
+    repository: ResticRepository,
+    pub(super) excluded_nodes: Vec<String>,
+}
+
+impl Access {
+    /// Returns the worker for the jobs on a node, or the reason why that node must not receive them.
+    pub(super) fn grant(self, state: &State, node: String) -> Result<Worker, String> {
+        let repository = self.repository;
+        if self.excluded_nodes.contains(&node) {
+            return Err(format!(
+                "the BackupRepository lists node {node} in spec.excludedNodes: use another node or repository"
+            ));
+        }
+        let has_new_settings = repository.s3.as_ref().is_some_and(|bucket| {
+            bucket.access_key_id.is_empty()
+                || bucket.bucket_lookup == "DNS"
+                || !bucket.client_certificate.is_empty()
+        });
+        if has_new_settings && !super::placement::supports_lineages(state, &node) {
+            return Err(format!(
+                "the agent of node {node} does not support the S3 settings of the BackupRepository: upgrade it"
+            ));
+        }
+        Ok(Worker { node, repository })
+    }
 }
 
 impl<'a> Repository<'a> {
@@ -60,7 +90,7 @@ impl<'a> Repository<'a> {
 
     /// Returns the location and credentials for a path below the repository. The path is the only separation between namespaces, so it
     /// must consist of validated names.
-    pub(super) fn access(&self, state: &State, path: String) -> Result<ResticRepository, String> {
+    pub(super) fn access(&self, state: &State, path: String) -> Result<Access, String> {
         let (namespace, name) = (self.key.namespace(), &self.spec.secret_name);
         let secret = store::find::<Secret>(state, namespace, name);
         let owner = format!(
@@ -105,6 +135,9 @@ impl<'a> Repository<'a> {
             Some(Location::Directory(directory)) => access.directory.clone_from(directory),
             None => return Err(format!("{} has no location", self.key)),
         }
-        Ok(access)
+        Ok(Access {
+            repository: access,
+            excluded_nodes: self.spec.excluded_nodes.clone(),
+        })
     }
 }

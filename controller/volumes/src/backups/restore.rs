@@ -6,7 +6,7 @@ use std::time::Duration;
 use model::kinds::volume_operations::{RestoreMode, short_id, source_claim};
 use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
-use rpc::v1::{BackupJobResult, ResticRepository, RestoreSnapshot, SnapshotListing, SnapshotQuery};
+use rpc::v1::{BackupJobResult, RestoreSnapshot, SnapshotListing, SnapshotQuery};
 use state::kinds::storage::reattach::NewerData;
 use state::kinds::storage::replacement::{Owner, Pods, Replacement};
 use state::{State, identity};
@@ -15,7 +15,7 @@ use super::empty_volumes;
 use super::job::Worker;
 use super::lineage::{ancestors_after_restore, default_snapshot};
 use super::placement::{self, find_claim, local_volume};
-use super::repository::Repository;
+use super::repository::{Access, Repository};
 use super::tenants::FormerNamespace;
 use crate::operation::{Failure, Operation};
 use crate::store::transaction;
@@ -48,26 +48,38 @@ pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> 
 
 async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
     let namespace = operation.key.namespace();
-    let (repository, former) = source(&operation.cluster.state(), namespace, spec)?;
+    let (access, former) = source(&operation.cluster.state(), namespace, spec)?;
     let node = match spec.node_name.as_str() {
-        "" => placement::reader(&operation.cluster.state(), namespace, source_claim(spec)),
+        "" => placement::reader(
+            &operation.cluster.state(),
+            namespace,
+            source_claim(spec),
+            &access.excluded_nodes,
+        ),
         node => placement::check_node(&operation.cluster.state(), node).map(|()| node.to_owned()),
     };
     let node = node.map_err(Failure::Wait)?;
     let _slot = operation.start_on(&node).await?;
-    let query = SnapshotQuery {
+    let mut query = SnapshotQuery {
         id: spec.snapshot.clone(),
     };
-    let worker = Worker { node, repository };
+    let worker = access
+        .grant(&operation.cluster.state(), node)
+        .map_err(Failure::Permanent)?;
+    let mut warning = String::new();
     if let Some(former) = former {
-        let listed = worker.run(operation, LIST).await?;
-        former
-            .check_readable(listed.snapshots, &spec.snapshot)
-            .map_err(Failure::Permanent)?;
+        let mut listed = list_readable(operation, spec, &worker, &former).await?;
+        let newest = listed.snapshots.pop();
+        if query.id.is_empty() && listed.unreadable_snapshots > 0 {
+            warning = format!("; a newer snapshot may exist, because {}", listed.summary);
+        }
+        if let Some(newest) = newest.filter(|_| query.id.is_empty()) {
+            query.id = newest.id;
+        }
     }
     let (snapshot, result) = worker.run_for_snapshot(operation, Action::Verify(query)).await?;
     let summary = format!(
-        "snapshot {} is intact; {}",
+        "snapshot {} is intact; {}{warning}",
         short_id(&snapshot.id),
         result.summary
     );
@@ -84,21 +96,18 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
 async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
     let (namespace, name) = (operation.key.namespace(), spec.claim_name.as_str());
     empty_volumes::record(operation, name).await?;
-    let (repository, former) = source(&operation.cluster.state(), namespace, spec)?;
+    let (access, former) = source(&operation.cluster.state(), namespace, spec)?;
     let (replacement, node) = stage(operation, spec).await?;
     placement::check_node(&operation.cluster.state(), &node).map_err(Failure::Wait)?;
     let _slot = operation.start_on(&node).await?;
-    let worker = Worker { node, repository };
+    let worker = access
+        .grant(&operation.cluster.state(), node)
+        .map_err(Failure::Permanent)?;
     let listed = match former {
-        Some(_) => worker.run(operation, LIST).await?,
+        Some(former) => list_readable(operation, spec, &worker, &former).await?,
         None => list_source(operation, spec, &worker).await?,
     };
     let id = pin_snapshot(operation, spec, &listed).await?;
-    if let Some(former) = former {
-        former
-            .check_readable(listed.snapshots.clone(), &id)
-            .map_err(Failure::Permanent)?;
-    }
     let fill = || fill_action(&operation.cluster.state(), namespace, spec, &replacement, &id);
     let (snapshot, result) = worker.run_for_snapshot(operation, fill()?).await?;
 
@@ -153,7 +162,7 @@ fn source(
     state: &State,
     namespace: &str,
     spec: &VolumeRestoreSpec,
-) -> Result<(ResticRepository, Option<FormerNamespace>), Failure> {
+) -> Result<(Access, Option<FormerNamespace>), Failure> {
     let repository = Repository::resolve(state, namespace, &spec.repository);
     let path = format!("{namespace}/{}", source_claim(spec));
     repository
@@ -246,6 +255,33 @@ fn target_node(
     };
     placement::check_node(state, &node).map_err(Failure::Wait)?;
     Ok(node)
+}
+
+/// Lists the snapshots that the namespace may read. Fails if the restore would need another one.
+async fn list_readable(
+    operation: &Operation,
+    spec: &VolumeRestoreSpec,
+    worker: &Worker,
+    former: &FormerNamespace,
+) -> Result<BackupJobResult, Failure> {
+    let mut listed = worker.run(operation, LIST).await?;
+    // The default considers all snapshots, because the owner of the earlier ones may have recreated the namespace by mistake.
+    let needed = match spec.snapshot.is_empty() && RestoreMode::from_spec(spec) != RestoreMode::Verify {
+        true => default_snapshot(&listed.snapshots)
+            .ok()
+            .flatten()
+            .map(|it| it.id.clone()),
+        false => Some(spec.snapshot.clone()),
+    };
+    if former.hide(&mut listed.snapshots)
+        && !needed.is_some_and(|id| listed.snapshots.iter().any(|it| it.id.starts_with(&id)))
+    {
+        return Err(Failure::Permanent(format!(
+            "{}; --snapshot selects one of the current namespace",
+            former.refusal
+        )));
+    }
+    Ok(listed)
 }
 
 /// Lists the snapshots of the source claim. A snapshot with a known ID can be restored even if the repository cannot be listed.

@@ -22,6 +22,7 @@ use state::{State, identity};
 use super::location;
 use super::placement::local_volume;
 use super::repository::Repository;
+use super::tenants::record_namespaces;
 use super::verification::Verifications;
 use crate::{queue, store};
 
@@ -84,6 +85,8 @@ pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
             plan.next_ms = plan.next_ms.into_iter().chain(next_ms).min();
         }
         if state.level() >= VOLUME_LINEAGE {
+            status.namespace_ui_ds.clone_from(&old.namespace_ui_ds);
+            record_namespaces(state, key, &mut status.namespace_ui_ds);
             verifications.report(key, &selected, &mut status);
             if location::is_used(state, key, repository, None) {
                 status.used_location_id = location::location_id(repository);

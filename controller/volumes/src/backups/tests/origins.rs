@@ -130,3 +130,85 @@ async fn recreated_namespace_needs_a_grant_for_earlier_snapshots() {
         assert_eq!(response.snapshots.len(), listed);
     }
 }
+
+/// Returns the number of snapshots that the namespace `shop` can list.
+async fn count_listed(cluster: &TestCluster) -> usize {
+    let request = ListSnapshotsRequest {
+        namespace: "shop".to_owned(),
+        ..ListSnapshotsRequest::default()
+    };
+    crate::list_snapshots(cluster, &request)
+        .await
+        .unwrap()
+        .snapshots
+        .len()
+}
+
+/// Returns a cluster whose namespace `shop` is older than a snapshot of another namespace under its name, as after a clock error.
+async fn with_foreign_snapshot() -> Arc<TestCluster> {
+    let cluster = with_repository("");
+    cluster.create("{apiVersion: v1, kind: Namespace, metadata: {name: shop}}");
+    cluster.lead();
+    back_up(&cluster).await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn namespace_is_recognized_by_its_uid_whatever_the_time_of_the_snapshot() {
+    let cluster = with_foreign_snapshot().await;
+    assert_eq!(count_listed(&cluster).await, 0);
+    let own = object::meta(&cluster.get(Kind::Namespace, "shop")).uid.clone();
+    cluster.snapshots.lock().unwrap()[0]
+        .origin
+        .as_mut()
+        .unwrap()
+        .namespace_uid = own;
+    assert_eq!(count_listed(&cluster).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshots_from_another_cluster_pass_from_its_last_namespace_to_our_first() {
+    let cluster = with_foreign_snapshot().await;
+    back_up(&cluster).await;
+    for snapshot in cluster.snapshots.lock().unwrap().iter_mut() {
+        let origin = snapshot.origin.as_mut().unwrap();
+        (origin.cluster_uid, origin.namespace_uid) = ("lost".to_owned(), snapshot.id.clone());
+    }
+    assert_eq!(count_listed(&cluster).await, 1);
+    cluster.create_own(
+        Kind::VolumeRestore,
+        "name: r, namespace: shop",
+        "claimName: db, mode: Verify",
+    );
+    sleep(MINUTE).await;
+    assert_eq!(count_listed(&cluster).await, 1);
+    cluster.write(store::delete(&cluster.get(Kind::VolumeRestore, "r")));
+    cluster.write(store::delete(&cluster.get(Kind::Namespace, "shop")));
+    cluster.create("{apiVersion: v1, kind: Namespace, metadata: {name: shop}}");
+    assert_eq!(count_listed(&cluster).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn excluded_node_receives_no_credentials() {
+    let cluster = with_repository("excludedNodes: [n1]");
+    cluster.lead();
+    for (kind, settings) in [
+        (Kind::VolumeBackup, ""),
+        (Kind::VolumeRestore, "mode: Overwrite"),
+        (Kind::VolumeRestore, "mode: Verify, nodeName: n1"),
+    ] {
+        let status = operate(&cluster, kind, &format!("claimName: db, {settings}")).await;
+        assert!(status.message.contains("excludedNodes"), "{status:?}");
+    }
+    assert!(
+        crate::list_snapshots(&*cluster, &ListSnapshotsRequest::default())
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        count_jobs(&cluster, |action| !matches!(action, Action::RequireEmpty(_))),
+        0
+    );
+    cluster.join("n2");
+    assert_eq!(restore(&cluster, "claimName: db, mode: Verify").await.node, "n2");
+}

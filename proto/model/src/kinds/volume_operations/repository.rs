@@ -51,6 +51,12 @@ impl KindRules for BackupRepository {
                 crate::name::validate_dns1123_label(namespace),
             );
         }
+        for (index, node) in spec.excluded_nodes.iter().enumerate() {
+            errors.check(
+                format!("spec.excludedNodes[{index}]"),
+                crate::name::validate_dns1123_subdomain(node),
+            );
+        }
         validate_schedule(spec, errors);
         if let Some(retention) = &spec.retention {
             validate_retention(retention, errors);
