@@ -66,15 +66,14 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    /// The gRPC code. The controller repeats a job that fails with UNAVAILABLE.
+    /// The gRPC code. The controller repeats a job that fails with UNAVAILABLE, and a backup for much longer after ABORTED.
     pub(crate) fn code(&self) -> Code {
         match self {
             Self::S3(error) if error.is_transient() => Code::Unavailable,
-            Self::Locked { .. }
-            | Self::LockLost
-            | Self::Freeze { .. }
-            | Self::Repaired { .. }
-            | Self::Cancelled => Code::Unavailable,
+            Self::Locked { .. } => Code::Aborted,
+            Self::LockLost | Self::Freeze { .. } | Self::Repaired { .. } | Self::Cancelled => {
+                Code::Unavailable
+            }
             Self::Damaged { .. } => Code::DataLoss,
             Self::NoRepository { .. } | Self::NoSnapshot { .. } => Code::NotFound,
             Self::Invalid { .. } => Code::InvalidArgument,

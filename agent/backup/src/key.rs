@@ -88,9 +88,13 @@ pub(crate) fn create_file(master: &MasterKey, password: &[u8]) -> Result<Vec<u8>
 pub(crate) fn open_file(name: &str, content: &[u8], password: &Password) -> Result<Option<MasterKey>, Error> {
     // Key files are not authenticated, so anyone who can write to the location chooses their parameters.
     let cost = |file: &KeyFile| (u64::from(file.n) * u64::from(file.r)).saturating_mul(file.p.into());
-    let file = serde_json::from_slice::<KeyFile>(content).ok();
-    let file = file.filter(|file| (1..=COST_MAX).contains(&cost(file)));
-    let file = file.ok_or_else(|| Error::damaged(format!("{name} has no acceptable scrypt parameters")))?;
+    let file = serde_json::from_slice::<KeyFile>(content);
+    let file = file.map_err(|_| Error::damaged(format!("{name} is not a key file in JSON format")))?;
+    if !(1..=COST_MAX).contains(&cost(&file)) {
+        return Err(Error::damaged(format!(
+            "{name} has no acceptable scrypt parameters"
+        )));
+    }
     for candidate in password.candidates() {
         let (encrypt, mac_k, mac_r) = file.kdf_key(&candidate)?.to_keys();
         if let Some(plain) = Cipher::new(&encrypt, &mac_k, &mac_r)?.decrypt(&file.data) {

@@ -81,6 +81,16 @@ pub(crate) fn expired(state: &State, now_ms: i64) -> Vec<&Object> {
     expired
 }
 
+/// Whether an unfinished operation of another kind needs a claim of `running`.
+pub(crate) fn blocks_other_kind(state: &State, running: &Object) -> bool {
+    operations(state).any(|(key, other)| {
+        key.kind != object::kind(running)
+            && key.namespace() == object::meta(running).namespace
+            && !phase(other).is_finished()
+            && claims(other).any(|claim| claims(running).any(|own| own == claim))
+    })
+}
+
 pub(crate) fn phase(stored: &Object) -> Phase {
     Phase::from_status(volume_operations::status(stored))
 }

@@ -142,15 +142,15 @@ fn each_defect_of_a_repository_is_named() {
     fixture.location.password = "wrong".to_owned();
     assert_fails(fixture.run(create(false)), "set RESTIC_PASSWORD");
     let key = br#"{"kdf": "scrypt", "N": 1073741824, "r": 8, "p": 1, "data": "", "salt": ""}"#;
-    fs::write(
-        fixture
+    for (key, cause) in [(&key[..], "scrypt parameters"), (&key[..9], "JSON format")] {
+        let path = fixture
             .repository_dir()
             .join("keys")
-            .join(hash(key).to_hex().as_str()),
-        key,
-    )
-    .unwrap();
-    assert_fails(verify(&fixture, ""), "scrypt parameters");
+            .join(hash(key).to_hex().as_str());
+        fs::write(&path, key).unwrap();
+        assert_fails(verify(&fixture, ""), cause);
+        fs::remove_file(path).unwrap();
+    }
     fs::remove_file(fixture.repository_dir().join("config")).unwrap();
     assert_fails(fixture.run(create(false)), "config is missing");
     fixture.location.path = "../escape".to_owned();

@@ -1,13 +1,23 @@
 //! Runs jobs on a restic repository through a call to a node.
 
+use std::time::Duration;
+
+use model::Kind;
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::carry_up::Frame;
 use rpc::v1::{BackupJob, BackupJobOutput, BackupJobResult, ResticRepository, ResticSnapshot, open};
+use state::record::millis;
 use tonic::{Code, Status};
 
 use crate::cluster::Cluster;
 use crate::operation::{Failure, Operation};
+use crate::queue;
+
+/// The time for which a backup waits for a locked repository: twice the lifetime of the lock of a dead restic process.
+const LOCK_WAIT_MS: i64 = 60 * 60 * 1000;
+/// The pause between two attempts at a locked repository. Each derives a key with scrypt.
+const LOCK_PAUSE: Duration = Duration::from_secs(10);
 
 /// A restic repository, and the node that works on it.
 pub(super) struct Worker {
@@ -23,6 +33,17 @@ impl Worker {
         action: Action,
     ) -> Result<BackupJobResult, Failure> {
         let result = self.call(&*operation.cluster, action, Some(operation)).await;
+        if let Err(locked) = &result
+            && locked.code() == Code::Aborted
+            && may_wait_for_lock(operation)?
+        {
+            let message = format!("waiting, because {}", locked.message());
+            operation
+                .update(|status| status.message.clone_from(&message))
+                .await?;
+            tokio::time::sleep(LOCK_PAUSE).await;
+            return Err(Failure::Wait(message));
+        }
         result.map_err(|status| match status.code() {
             Code::AlreadyExists => Failure::Permanent(
                 "the volume has data, so nothing was restored: pass --overwrite to replace it, or restore into another claim with --from"
@@ -71,4 +92,12 @@ impl Worker {
             "node {node} closed the call without a result"
         )))
     }
+}
+
+/// A restore or a move needs no lock, so a waiting backup must not block it for long.
+fn may_wait_for_lock(operation: &Operation) -> Result<bool, Failure> {
+    let elapsed_ms = operation.cluster.now_ms() - millis(operation.status()?.start_time.as_ref());
+    Ok(operation.key.kind == Kind::VolumeBackup
+        && elapsed_ms < LOCK_WAIT_MS
+        && !queue::blocks_other_kind(&operation.cluster.state(), &operation.object()?))
 }

@@ -312,3 +312,29 @@ async fn backup_on_a_nodes_own_disk_is_expected_only_on_that_node() {
         assert_eq!(back_up(&cluster).await.location_in_use, is_shared);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_outwaits_a_dead_lock_unless_it_blocks_a_restore() {
+    for (minutes, has_restore, phase) in [
+        (31, false, "Succeeded"),
+        (66, false, "Failed"),
+        (6, true, "Failed"),
+    ] {
+        let cluster = with_repository("");
+        *cluster.failure.lock().unwrap() = Some(Status::aborted("the repository is locked"));
+        cluster.create_own(Kind::VolumeBackup, "name: b", "claimName: db");
+        if has_restore {
+            cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: db");
+        }
+        let leader = cluster.lead();
+        sleep(minutes * MINUTE).await;
+        *cluster.failure.lock().unwrap() = None;
+        sleep(MINUTE).await;
+        leader.abort();
+        assert_eq!(
+            status(&cluster, Kind::VolumeBackup, "b").phase,
+            phase,
+            "{minutes}"
+        );
+    }
+}
