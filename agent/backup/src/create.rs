@@ -99,6 +99,7 @@ pub(crate) fn create(
             ..snapshots::result(repository, snapshot, summary)
         });
     }
+    let is_first_snapshot = existing.is_empty();
     // A snapshot from a node with a wrong clock would remain the newest one, and stop the rotation of the verified share.
     let now = Zoned::now();
     let previous = existing
@@ -125,6 +126,7 @@ pub(crate) fn create(
     let (snapshot, verification) = backup.publish(outcome.time, previous.as_ref(), tags)?;
     Ok(BackupJobResult {
         verification: Some(verification),
+        is_first_snapshot,
         frozen_milliseconds: u64::try_from(outcome.frozen.as_millis()).unwrap_or(u64::MAX),
         ..snapshots::result(repository, &snapshot, outcome.summary)
     })

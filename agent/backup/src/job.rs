@@ -47,6 +47,7 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
             let repository = Repository::open_or_create(&store, password, request, medium, tracker)?;
             let mut result =
                 repair::repair_on_failure(&repository, |attempt| create::create(attempt, request, &volume))?;
+            result.directory_id = store.directory_id();
             if medium == Medium::NodeDisk {
                 // Each node has a directory of its own, so the claim's next backup may find another repository or none.
                 result.repository_id.clear();

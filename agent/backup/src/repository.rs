@@ -69,6 +69,9 @@ impl Repository {
         let (path, expected) = (&store.path, &request.expected_repository_id);
         let cause = match Self::open(store, password, tracker)? {
             Some(repository) if repository.id() == *expected => return Ok(repository),
+            None if request.used_directory_i_ds.contains(&store.directory_id()) => {
+                format!("the repository of the claim's earlier backups was deleted from {path}")
+            }
             found if expected.is_empty() || matches!(medium, Medium::MountPoint | Medium::OtherDisk) => {
                 store.check_mounted(medium, request.location_in_use)?;
                 return found.map_or_else(|| Self::create(store, password, tracker), Ok);

@@ -69,6 +69,14 @@ impl Store {
         }
     }
 
+    /// Identifies the location's directory. Empty if that is impossible.
+    pub(crate) fn directory_id(&self) -> String {
+        match &*self.location {
+            Location::S3(_) => String::new(),
+            Location::Directory(directory) => directory.id.clone(),
+        }
+    }
+
     /// Fails if a backup would be on the node's own disk by mistake.
     pub(crate) fn check_mounted(&self, medium: Medium, had_backups: bool) -> Result<(), Error> {
         match &*self.location {

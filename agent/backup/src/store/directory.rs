@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use rustic_core::Id;
 use s3_client::Listing;
@@ -22,6 +23,8 @@ const MOUNTS: &str = "/proc/self/mounts";
 pub(super) struct Directory {
     path: PathBuf,
     device: u64,
+    /// The inode number and the creation time, which survive a remount and differ between disks. Empty without a creation time.
+    pub(super) id: String,
     /// Keeps the file system busy, so that an automounter does not unmount it during the job.
     _handle: File,
 }
@@ -36,9 +39,18 @@ impl Directory {
         }
         let failed = |error| Error::file("open", path, error);
         let handle = File::open(path).map_err(failed)?;
+        let status = handle.metadata().map_err(failed)?;
+        let created = status
+            .created()
+            .ok()
+            .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let created = created.filter(|time| !time.is_zero());
         Ok(Self {
             path: path.to_owned(),
-            device: handle.metadata().map_err(failed)?.dev(),
+            device: status.dev(),
+            id: created.map_or_else(String::new, |time| {
+                format!("{}-{}", status.ino(), time.as_nanos())
+            }),
             _handle: handle,
         })
     }

@@ -258,3 +258,25 @@ fn backups_continue_on_rotated_disks() {
         assert_eq!(fixture.files("snapshots").len(), 2);
     }
 }
+
+#[test]
+fn deleted_repository_is_not_recreated_in_the_same_directory() {
+    let mut fixture = Fixture::new();
+    let directory = fixture.run(create(false)).unwrap().directory_id;
+    if fixture.volume.metadata().unwrap().created().is_err() {
+        testkit::skip(
+            "deleted_repository_is_not_recreated_in_the_same_directory",
+            "needs creation times in tmpfs",
+        );
+        return;
+    }
+    let next = Action::Create(CreateSnapshot {
+        used_directory_i_ds: vec![directory],
+        ..CreateSnapshot::default()
+    });
+    assert!(!fixture.run(next.clone()).unwrap().is_first_snapshot);
+    fs::remove_dir_all(fixture.repository_dir()).unwrap();
+    assert_fails(fixture.run(next.clone()), "was deleted from shop/db");
+    fixture.location.directory = fixture.new_dir().display().to_string();
+    assert!(fixture.run(next).unwrap().is_first_snapshot);
+}

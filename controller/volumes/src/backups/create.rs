@@ -34,9 +34,7 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
     let queued = plan_now()?;
     let _slot = operation.start_on(&queued.worker.node).await?;
     let plan = plan_now()?;
-    if operation.status()?.snapshot.is_empty() {
-        create_snapshot(operation, spec, &plan).await?;
-    }
+    let is_first = operation.status()?.snapshot.is_empty() && create_snapshot(operation, spec, &plan).await?;
     let status = operation.status()?;
     let id = short_id(&status.snapshot);
     let mut summary = summarize(&status);
@@ -50,6 +48,9 @@ pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> R
             .update(|status| status.verification_time = operation.verification_time())
             .await?;
         summary.push_str(", verified");
+    }
+    if is_first && plan.location.has_backup {
+        summary.push_str("; warning: the location has none of the claim's earlier snapshots, so the disk is new or they were deleted");
     }
     if let Some(retention) = &plan.retention {
         let Some(origin) = &plan.origin else {
@@ -134,7 +135,12 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
     })
 }
 
-async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &Plan) -> Result<(), Failure> {
+/// Returns whether the snapshot is the first in its restic repository.
+async fn create_snapshot(
+    operation: &Operation,
+    spec: &VolumeBackupSpec,
+    plan: &Plan,
+) -> Result<bool, Failure> {
     let create = Action::Create(CreateSnapshot {
         volume: Some(plan.volume.clone()),
         operation_uid: operation.uid.clone(),
@@ -143,7 +149,7 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
         origin: plan.origin.clone(),
         expected_repository_id: plan.location.repository_id.clone(),
         location_in_use: plan.location.is_used,
-        ..CreateSnapshot::default()
+        used_directory_i_ds: plan.location.directory_ids.iter().cloned().collect(),
     });
     operation.begin_step("Copying").await?;
     let (snapshot, result) = plan.worker.run_for_snapshot(operation, create).await?;
@@ -164,9 +170,11 @@ async fn create_snapshot(operation: &Operation, spec: &VolumeBackupSpec, plan: &
         if operation.cluster.state().level() >= VOLUME_LINEAGE {
             status.location_id.clone_from(&plan.location.id);
             status.repository_id = result.repository_id;
+            status.directory_id = result.directory_id;
         }
     };
-    operation.update(record).await
+    operation.update(record).await?;
+    Ok(result.is_first_snapshot)
 }
 
 fn is_bound(state: &State, volume_uid: &str) -> bool {

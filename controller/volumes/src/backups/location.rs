@@ -3,6 +3,8 @@
 //!
 //! A node reports no repository ID for a directory on its own disk. Such a backup is evidence only for later backups on the same node.
 
+use std::collections::BTreeSet;
+
 use model::Kind;
 use proto::v1::backup_repository_spec::Location;
 use proto::v1::{BackupRepository, VolumeBackup, VolumeOperationStatus};
@@ -20,6 +22,10 @@ pub(super) struct KnownLocation {
     pub(super) is_used: bool,
     /// The ID of the claim's restic repository; empty if it is unknown.
     pub(super) repository_id: String,
+    /// Whether the claim, and not only an earlier one with its name, has a backup in the location.
+    pub(super) has_backup: bool,
+    /// The directories that the node has written those backups to.
+    pub(super) directory_ids: BTreeSet<String>,
 }
 
 impl KnownLocation {
@@ -34,12 +40,26 @@ impl KnownLocation {
             .filter_map(|(_, record)| {
                 let backup = record.typed::<VolumeBackup>()?;
                 let (spec, status) = (backup.spec.as_ref()?, backup.status.as_ref()?);
-                (spec.claim_name == claim && status.location_id == id && !status.repository_id.is_empty())
-                    .then_some(status)
+                (spec.claim_name == claim && status.location_id == id).then_some(status)
             });
-        let newest = backups.max_by_key(|status| millis(status.start_time.as_ref()));
+        let backups = Vec::from_iter(backups);
+        let meta = state
+            .claim(namespace, claim)
+            .and_then(|claim| claim.metadata.as_ref());
+        let created_ms = millis(meta.and_then(|meta| meta.creation_timestamp.as_ref()));
+        let mut own = backups
+            .iter()
+            .filter(|status| millis(status.start_time.as_ref()) >= created_ms);
+        // Nodes from one machine image have directories with the same ID.
+        let local = own
+            .clone()
+            .filter(|status| status.node == node && !status.directory_id.is_empty());
+        let identified = backups.iter().filter(|status| !status.repository_id.is_empty());
+        let newest = identified.max_by_key(|status| millis(status.start_time.as_ref()));
         Self {
             id,
+            has_backup: own.next().is_some(),
+            directory_ids: local.map(|status| status.directory_id.clone()).collect(),
             is_used: is_used(state, key, repository, Some(node)),
             repository_id: newest.map_or("", |status| &status.repository_id).to_owned(),
         }

@@ -338,3 +338,15 @@ async fn backup_outwaits_a_dead_lock_unless_it_blocks_a_restore() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_names_its_earlier_directories_and_warns_about_missing_snapshots() {
+    let cluster = with_repository("");
+    cluster.lead();
+    for is_repeated in [false, true] {
+        let status = operate(&cluster, Kind::VolumeBackup, "claimName: db").await;
+        assert_eq!(status.message.contains("warning"), is_repeated);
+        assert_eq!(last_backup(&cluster).used_directory_i_ds == ["disk"], is_repeated);
+        cluster.snapshots.lock().unwrap().clear();
+    }
+}

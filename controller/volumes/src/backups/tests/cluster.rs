@@ -206,6 +206,8 @@ impl TestCluster {
         BackupJobResult {
             snapshots,
             repository_id: (*self.repository_id.lock().unwrap()).to_owned(),
+            directory_id: "disk".to_owned(),
+            is_first_snapshot: stored.len() == 1,
             verification: Some(SnapshotVerification::default()),
             ..BackupJobResult::default()
         }
