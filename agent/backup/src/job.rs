@@ -65,9 +65,9 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
                 ));
             }
             let writer = Writer::new(open_directory(&start.volume)?.as_fd(), Origin::User)?;
-            read(&repository, &query, Some(writer))
+            read(&repository, &query, &request.path, Some(writer))
         }
-        Action::Verify(query) => read(&open()?, query, None),
+        Action::Verify(query) => read(&open()?, query, "", None),
         Action::List(listing) => snapshots::list(store.clone(), listing.depth, password, tracker),
         Action::Forget(rules) => snapshots::forget(&open()?, rules),
         Action::RequireEmpty(_) => Err(Error::invalid("the agent itself checks volumes")),
@@ -77,11 +77,12 @@ fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJ
 fn read(
     repository: &Repository,
     query: &SnapshotQuery,
+    directory: &str,
     writer: Option<Writer>,
 ) -> Result<BackupJobResult, Error> {
     let result = repository.read_locked(|| {
         let (snapshot, warning) = snapshots::find(repository, &query.id)?;
-        let summary = restore::read_snapshot(repository, &snapshot, writer)?;
+        let summary = restore::read_snapshot(repository, &snapshot, directory, writer)?;
         Ok((snapshot, summary, warning))
     });
     if matches!(result, Err(Error::Damaged { .. })) {

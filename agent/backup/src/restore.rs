@@ -42,9 +42,12 @@ struct Restore<'a> {
 }
 
 /// Reads a snapshot into `writer`, or only checks it. Returns a summary for the user.
+///
+/// `directory` is the part of the snapshot to read. If it is empty, that is the directory that was backed up.
 pub(crate) fn read_snapshot(
     repository: &Repository,
     snapshot: &SnapshotFile,
+    directory: &str,
     writer: Option<Writer>,
 ) -> Result<String, Error> {
     let tracker = &repository.tracker;
@@ -73,7 +76,10 @@ pub(crate) fn read_snapshot(
             .as_ref()
             .map_or(0, |summary| summary.total_bytes_processed),
     );
-    let root = restore.find_root(snapshot)?;
+    let root = match directory {
+        "" => restore.find_root(snapshot)?,
+        _ => restore.find_directory(snapshot, directory)?,
+    };
     match &root {
         Some(root) => restore.read_node(Path::new(""), root, 0)?,
         None => restore.read_directory(Path::new(""), &snapshot.tree, 0)?,
@@ -84,10 +90,10 @@ pub(crate) fn read_snapshot(
         .transpose()?
         .unwrap_or_default();
     // The snapshot does not record whether restic's argument was relative, so the user must be able to check the choice.
-    if root.is_some() && snapshot.hostname != HOSTNAME {
+    if directory.is_empty() && root.is_some() && snapshot.hostname != HOSTNAME {
         let path = snapshot.paths.to_string();
         warnings.push(format!(
-            "the snapshot's directory {:.PATH_CHARS_MAX$} is the root of the volume",
+            "without --path, the snapshot's directory {:.PATH_CHARS_MAX$} is the root of the volume",
             path.escape_debug().to_string()
         ));
     }
@@ -123,6 +129,25 @@ impl Restore<'_> {
             }
         }
         Ok(root)
+    }
+
+    /// Returns `None` for the top tree, which has no node.
+    fn find_directory(&mut self, snapshot: &SnapshotFile, path: &str) -> Result<Option<Node>, Error> {
+        let (mut tree, mut found) = (snapshot.tree, None);
+        for name in Path::new(path).iter().filter(|name| *name != "/") {
+            found = self
+                .read_tree(&tree)?
+                .nodes
+                .into_iter()
+                .find(|node| node.is_dir() && *node.name() == *name);
+            let missing = || {
+                Error::invalid(format!(
+                    "the snapshot has no directory {path:?}; `restic ls` shows its paths"
+                ))
+            };
+            tree = found.as_ref().and_then(|node| node.subtree).ok_or_else(missing)?;
+        }
+        Ok(found)
     }
 
     fn read_directory(&mut self, path: &Path, tree: &Id, depth: usize) -> Result<(), Error> {

@@ -44,6 +44,7 @@ struct UsedSnapshot<'a> {
     completed_ms: i64,
     repository: &'a str,
     id: &'a str,
+    path: &'a str,
 }
 
 impl<'a> LastSnapshots<'a> {
@@ -67,6 +68,7 @@ impl<'a> LastSnapshots<'a> {
                 completed_ms: millis(status.completion_time.as_ref()),
                 repository,
                 id: &status.snapshot,
+                path: restore.map_or("", |spec| &spec.path),
             };
             let known = self.0.entry((namespace, claim)).or_insert(found);
             *known = found.max(*known);
@@ -117,6 +119,7 @@ impl RecordedVolumes {
                 claim_name: key.name().to_owned(),
                 repository: snapshot.repository.to_owned(),
                 snapshot: snapshot.id.to_owned(),
+                path: snapshot.path.to_owned(),
                 ..VolumeRestoreSpec::default()
             };
             volumes.restores.push((key.namespace().to_owned(), spec));
@@ -136,6 +139,7 @@ impl RecordedVolumes {
             mode.as_str().clone_into(&mut spec.mode);
             if choice == SnapshotChoice::Latest {
                 spec.snapshot.clear();
+                spec.path.clear();
             }
             volume_operations::restore(namespace, spec)
         });

@@ -220,6 +220,18 @@ fn snapshot_of_a_relative_path_is_restored_whole() {
         summary.ends_with("/volume is the root of the volume"),
         "{summary}"
     );
+    let restore = |path: &str| {
+        let request = RestoreSnapshot {
+            path: path.to_owned(),
+            ..RestoreSnapshot::default()
+        };
+        let target = fixture.new_dir();
+        let restored = fixture.run_on(Action::Restore(request), &target, &IDLE_PODS);
+        restored.map(|_| describe(&target))
+    };
+    assert!(restore("/").unwrap().keys().eq(describe(&fixture.volume).keys()));
+    assert_eq!(restore("/dev").unwrap(), describe(&fixture.volume.join("dev")));
+    assert_fails(restore("/dev/.."), "has no directory");
 }
 
 #[test]

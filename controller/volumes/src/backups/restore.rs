@@ -334,6 +334,12 @@ fn fill_action(
         .filter(|it| it.uid == replacement.volume_uid);
     let staged = staged.ok_or_else(cancelled)?;
     check_no_newer_data(state, spec, claim)?;
+    if !spec.path.is_empty() && !placement::supports_lineages(state, staged.node) {
+        return Err(Failure::Permanent(format!(
+            "the agent of node {} does not support --path: upgrade it",
+            staged.node
+        )));
+    }
     let is_guarded = RestoreMode::from_spec(spec) == RestoreMode::IfEmpty;
     // The deletion of a node abandons its data, unless the machine joins again before the switch, which would order it to delete that data.
     let old = local_volume(state, claim)?.filter(|old| is_guarded && state.node(&old.node).is_some());
@@ -353,7 +359,7 @@ fn fill_action(
         }),
         claim: format!("{namespace}/{}", spec.claim_name),
         require_empty: old.map(|old| old.volume),
-        ..RestoreSnapshot::default()
+        path: spec.path.clone(),
     }))
 }
 

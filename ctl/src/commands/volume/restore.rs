@@ -37,6 +37,9 @@ pub(super) struct RestoreArgs {
     /// Node for the data, if the claim is not bound or its node was deleted
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
+    /// Directory of the snapshot that becomes the volume's root; / for a snapshot of `restic backup .` [default: the one that was backed up]
+    #[arg(long, value_name = "PATH")]
+    path: Option<String>,
 }
 
 impl VerifyArgs {
@@ -59,6 +62,7 @@ pub(super) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     let spec = VolumeRestoreSpec {
         source_claim_name: args.from.unwrap_or_default(),
         node_name: args.node.unwrap_or_default(),
+        path: args.path.unwrap_or_default(),
         ..args.source.spec(mode)
     };
     let operation = volume_operations::restore(&cluster.namespace, spec);

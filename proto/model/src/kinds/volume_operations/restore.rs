@@ -11,6 +11,8 @@ use crate::validate::Errors;
 pub(super) const SHORT_ID_BYTES: usize = 8;
 /// The length of a snapshot ID: a SHA-256 digest in hexadecimal.
 const ID_BYTES: usize = 64;
+/// The longest `spec.path`: PATH_MAX of Linux.
+const PATH_BYTES_MAX: usize = 4096;
 
 /// The value of `spec.mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +66,12 @@ impl KindRules for VolumeRestore {
         validate_reference(errors, "spec.repository", &spec.repository);
         validate_reference(errors, "spec.sourceClaimName", &spec.source_claim_name);
         validate_reference(errors, "spec.nodeName", &spec.node_name);
+        if !spec.path.is_empty() && (!spec.path.starts_with('/') || spec.path.len() > PATH_BYTES_MAX) {
+            errors.add(
+                "spec.path",
+                format!("must be an absolute path of at most {PATH_BYTES_MAX} bytes"),
+            );
+        }
         let id = spec.snapshot.as_bytes();
         let is_id = (SHORT_ID_BYTES..=ID_BYTES).contains(&id.len())
             && id.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
