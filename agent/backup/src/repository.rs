@@ -67,6 +67,10 @@ impl Repository {
         tracker: &Tracker,
     ) -> Result<Self, Error> {
         let (path, expected) = (&store.path, &request.expected_repository_id);
+        // A bucket that has disappeared with its backups must be noticed.
+        if !request.location_in_use {
+            store.create_missing_bucket()?;
+        }
         let cause = match Self::open(store, password, tracker)? {
             Some(repository) if repository.id() == *expected => return Ok(repository),
             None if request.used_directory_i_ds.contains(&store.directory_id()) => {

@@ -6,14 +6,16 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use rpc::v1::ResticRepository;
-use s3_client::{Client, Config, Listing};
+use rpc::v1::{ResticBucket, ResticRepository};
+use s3_client::{Authentication, BucketLookup, Client, Config, Listing, ProxySettings};
 
 use self::directory::Directory;
 use crate::error::Error;
 
 /// The size limit of a file that is read whole. restic and rustic write index files of less than 50 MiB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
+/// The EC2 instance metadata service, unless `AWS_EC2_METADATA_SERVICE_ENDPOINT` names another. A job cannot choose it.
+const METADATA_ENDPOINT: &str = "http://169.254.169.254";
 
 /// A directory of a location. Names are relative to it.
 #[derive(Clone)]
@@ -47,14 +49,7 @@ impl Store {
             return Err(Error::invalid(format!("`{path}` is not a plain relative path")));
         }
         let location = match &repository.s3 {
-            Some(bucket) => Location::S3(Box::new(Client::new(&Config {
-                url: &bucket.url,
-                region: &bucket.region,
-                ca_bundle: &bucket.ca_bundle,
-                access_key_id: &bucket.access_key_id,
-                secret_access_key: &bucket.secret_access_key,
-                session_token: &bucket.session_token,
-            })?)),
+            Some(bucket) => Location::S3(Box::new(connect(bucket)?)),
             None => Location::Directory(Directory::open(repository.directory.as_ref())?),
         };
         let location = Arc::new(location);
@@ -82,6 +77,14 @@ impl Store {
         match &*self.location {
             Location::S3(_) => Ok(()),
             Location::Directory(directory) => directory.check_mounted(medium, had_backups),
+        }
+    }
+
+    /// Creates a missing bucket, as `restic init` does.
+    pub(crate) fn create_missing_bucket(&self) -> Result<(), Error> {
+        match &*self.location {
+            Location::S3(client) => Ok(client.create_missing_bucket(&self.key("config"))?),
+            Location::Directory(_) => Ok(()),
         }
     }
 
@@ -162,4 +165,31 @@ impl Store {
             path => format!("{path}/{name}"),
         }
     }
+}
+
+fn connect(bucket: &ResticBucket) -> Result<Client, s3_client::Error> {
+    let endpoint = std::env::var("AWS_EC2_METADATA_SERVICE_ENDPOINT");
+    Client::new(&Config {
+        url: &bucket.url,
+        region: &bucket.region,
+        ca_bundle: &bucket.ca_bundle,
+        client_certificate: &bucket.client_certificate,
+        authentication: match bucket.authentication.as_str() {
+            "Anonymous" => Authentication::Anonymous,
+            "InstanceRole" => Authentication::InstanceRole {
+                endpoint: endpoint.as_deref().unwrap_or(METADATA_ENDPOINT),
+            },
+            _ => Authentication::Keys {
+                id: &bucket.access_key_id,
+                secret: &bucket.secret_access_key,
+                session_token: &bucket.session_token,
+            },
+        },
+        lookup: match bucket.bucket_lookup.as_str() {
+            "DNS" => BucketLookup::Dns,
+            "Path" => BucketLookup::Path,
+            _ => BucketLookup::Auto,
+        },
+        proxy: ProxySettings::from_environment(),
+    })
 }

@@ -11,8 +11,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tonic::Status;
 
-/// The environment variables that the worker inherits. They configure logging and the root certificates.
-const ENVIRONMENT: [&str; 4] = ["BULKHEAD_LOG", "JOURNAL_STREAM", "SSL_CERT_DIR", "SSL_CERT_FILE"];
+/// The environment variables that the worker inherits. They configure logging, the root certificates, the proxy and the instance role.
+const ENVIRONMENT: [&str; 9] = [
+    "AWS_EC2_METADATA_SERVICE_ENDPOINT",
+    "HTTPS_PROXY",
+    "https_proxy",
+    "NO_PROXY",
+    "no_proxy",
+    "BULKHEAD_LOG",
+    "JOURNAL_STREAM",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
+];
 /// A worker reports every second. This much silence means that it is stopped or stuck.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 

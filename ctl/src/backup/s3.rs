@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use backup::atomic_file::AtomicFile;
-use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, SECRET_KEY_ENTRY};
-use s3_client::{Client, Config};
+use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, SECRET_KEY_ENTRY};
+use s3_client::{Authentication, BucketLookup, Client, Config, ProxySettings};
 
 use crate::error::CtlError;
 
@@ -46,15 +46,22 @@ impl S3Object {
             let message = format!("{SCHEME}{url} is not an S3 object; expected s3:https://HOST/BUCKET/KEY");
             return Err(CtlError::Usage(message));
         };
-        let ca_bundle = std::env::var_os("AWS_CA_BUNDLE").map(fs::read).transpose();
-        let ca_bundle = ca_bundle.map_err(CtlError::io("failed to read the file in AWS_CA_BUNDLE"))?;
         let client = Client::new(&Config {
             url: bucket,
             region: &std::env::var("AWS_DEFAULT_REGION").unwrap_or_default(),
-            ca_bundle: &ca_bundle.unwrap_or_default(),
-            access_key_id: &required_variable(ACCESS_KEY_ENTRY)?,
-            secret_access_key: &required_variable(SECRET_KEY_ENTRY)?,
-            session_token: &std::env::var(SESSION_TOKEN).unwrap_or_default(),
+            ca_bundle: &read_optional_file("AWS_CA_BUNDLE")?,
+            client_certificate: &read_optional_file(CLIENT_CERTIFICATE_ENTRY)?,
+            authentication: Authentication::Keys {
+                id: &required_variable(ACCESS_KEY_ENTRY)?,
+                secret: &required_variable(SECRET_KEY_ENTRY)?,
+                session_token: &std::env::var(SESSION_TOKEN).unwrap_or_default(),
+            },
+            lookup: match std::env::var("AWS_S3_ADDRESSING_STYLE").as_deref() {
+                Ok("virtual") => BucketLookup::Dns,
+                Ok("path") => BucketLookup::Path,
+                _ => BucketLookup::Auto,
+            },
+            proxy: ProxySettings::from_environment(),
         });
         Ok(Some(Self {
             client: client.map_err(convert)?,
@@ -117,7 +124,11 @@ pub(crate) fn parse_location(location: &str) -> Option<String> {
     let url = location.strip_prefix(SCHEME)?;
     Some(match url.contains("://") {
         true => url.to_owned(),
-        false => format!("https://{}", url.trim_start_matches("//")),
+        // restic does not decode these forms.
+        false => {
+            let literal = url.trim_start_matches("//").replace('%', "%25");
+            format!("https://{}", literal.replace('?', "%3F").replace('#', "%23"))
+        }
     })
 }
 
@@ -125,6 +136,14 @@ pub(crate) fn parse_location(location: &str) -> Option<String> {
 pub(crate) fn required_variable(name: &str) -> Result<String, CtlError> {
     let value = std::env::var(name).ok().filter(|value| !value.is_empty());
     value.ok_or_else(|| CtlError::Usage(format!("an S3 location needs the environment variable {name}")))
+}
+
+/// Returns the content of the file that an environment variable names, or nothing if the variable is unset.
+fn read_optional_file(variable: &str) -> Result<Vec<u8>, CtlError> {
+    let content = std::env::var_os(variable)
+        .filter(|path| !path.is_empty())
+        .map_or(Ok(Vec::new()), fs::read);
+    content.map_err(CtlError::io(format!("failed to read the file in {variable}")))
 }
 
 fn convert(error: s3_client::Error) -> CtlError {

@@ -7,7 +7,9 @@ const CODE_CHARS_MAX: usize = 64;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// The URL cannot be parsed.
-    #[error("`{url}` is not the URL of a bucket; expected http[s]://HOST[:PORT]/BUCKET[/PREFIX]")]
+    #[error(
+        "`{url}` is not the URL of a bucket; expected http[s]://HOST[:PORT]/BUCKET[/PREFIX], with a host name for the bucket lookup DNS"
+    )]
     Url {
         /// The given URL.
         url: String,
@@ -18,6 +20,15 @@ pub enum Error {
         /// The bucket's URL.
         url: String,
         /// The reason.
+        cause: String,
+    },
+    /// The client certificate cannot be used.
+    #[error("RESTIC_TLS_CLIENT_CERT must have a certificate and its unencrypted key in PEM format")]
+    ClientCertificate,
+    /// The metadata service has not returned credentials.
+    #[error("cannot get the keys of the instance role: {cause}; check that the machine has a role")]
+    InstanceRole {
+        /// The failure.
         cause: String,
     },
     /// Every attempt timed out, lost its connection or received a server error.
@@ -53,7 +64,7 @@ pub enum Error {
 impl Error {
     /// Returns whether a later attempt can succeed.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Unavailable { .. })
+        matches!(self, Self::Unavailable { .. } | Self::InstanceRole { .. })
     }
 
     /// Returns whether the server has no space for an object.

@@ -1,5 +1,7 @@
 //! Tests against a scripted server on loopback. The scenarios use a real one.
 
+mod settings;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::mpsc;
@@ -36,9 +38,12 @@ fn client(url: &str, ca_bundle: &[u8]) -> Result<Client, Error> {
         url,
         region: "",
         ca_bundle,
-        access_key_id: "id",
-        secret_access_key: "secret",
-        session_token: "token",
+        authentication: Authentication::Keys {
+            id: "id",
+            secret: "secret",
+            session_token: "token",
+        },
+        ..Config::default()
     };
     Ok(Client {
         first_retry_delay: Duration::ZERO,
@@ -243,7 +248,7 @@ fn requests_have_the_session_token_and_the_region_that_the_server_reports() {
     }
     let endpoint = |region| {
         Some(
-            relocate("https://s3.amazonaws.com/b", region)?
+            relocate("https://s3.amazonaws.com/b", region, BucketLookup::Auto)?
                 .base_url()
                 .to_string(),
         )

@@ -8,22 +8,22 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::{WantsClientCert, WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, SignatureScheme,
-    StreamOwned,
+    CertificateError, ClientConfig, ClientConnection, ConfigBuilder, DigitallySignedStruct, RootCertStore,
+    SignatureScheme, StreamOwned,
 };
 use ureq::unversioned::transport::{
-    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport, TransportAdapter,
+    Buffers, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout, Transport, TransportAdapter,
 };
 
-use crate::crypto_provider;
+use crate::{Config, Error, crypto_provider};
 
-/// Starts TLS on every connection.
-#[derive(Debug)]
+/// Starts TLS on every connection, except that to an HTTP proxy.
+#[derive(Clone, Debug)]
 pub(crate) struct TlsConnector(Arc<ClientConfig>);
 
 pub(crate) struct TlsTransport {
@@ -38,8 +38,26 @@ struct Verifier {
 }
 
 impl TlsConnector {
+    pub(crate) fn new(config: &Config<'_>) -> Result<Self, Error> {
+        let builder = Self::trust(config.ca_bundle).map_err(|cause| Error::Certificate {
+            url: config.url.to_owned(),
+            cause: cause.to_string(),
+        })?;
+        let pem = config.client_certificate;
+        if pem.is_empty() {
+            return Ok(Self(builder.with_no_client_auth().into()));
+        }
+        // The parser's errors could quote the key.
+        let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
+        let identity = chain.ok().zip(PrivateKeyDer::from_pem_slice(pem).ok());
+        let tls = identity.and_then(|(chain, key)| builder.with_client_auth_cert(chain, key).ok());
+        Ok(Self(tls.ok_or(Error::ClientCertificate)?.into()))
+    }
+
     /// Trusts the PEM certificates, or the root certificates of the machine if `ca_bundle` is empty.
-    pub(crate) fn new(ca_bundle: &[u8]) -> Result<Self, Box<dyn std::error::Error>> {
+    fn trust(
+        ca_bundle: &[u8],
+    ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Box<dyn std::error::Error>> {
         let trusted = match ca_bundle {
             [] => rustls_native_certs::load_native_certs().certs,
             pem => CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?,
@@ -54,19 +72,22 @@ impl TlsConnector {
             .with_safe_default_protocol_versions()?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(Verifier { trusted, chains }));
-        Ok(Self(config.with_no_client_auth().into()))
+        Ok(config)
     }
 }
 
 impl<Tcp: Transport> Connector<Tcp> for TlsConnector {
-    type Out = TlsTransport;
+    type Out = Either<Tcp, TlsTransport>;
 
     fn connect(
         &self,
         details: &ConnectionDetails<'_>,
         tcp: Option<Tcp>,
-    ) -> Result<Option<TlsTransport>, ureq::Error> {
+    ) -> Result<Option<Self::Out>, ureq::Error> {
         let Some(tcp) = tcp else { return Ok(None) };
+        if !details.needs_tls() {
+            return Ok(Some(Either::A(tcp)));
+        }
         let host = details.uri.host().unwrap_or_default().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned()).map_err(|_| ureq::Error::BadUri(host.to_owned()))?;
         let socket = TransportAdapter::new(tcp.boxed(), details.current_time.clone());
@@ -77,7 +98,7 @@ impl<Tcp: Transport> Connector<Tcp> for TlsConnector {
             details.config.input_buffer_size(),
             details.config.output_buffer_size(),
         );
-        Ok(Some(TlsTransport { stream, buffers }))
+        Ok(Some(Either::B(TlsTransport { stream, buffers })))
     }
 }
 

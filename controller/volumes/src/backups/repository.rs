@@ -1,7 +1,10 @@
 //! Resolves the name of a BackupRepository, and builds its location and credentials for a node. Pure.
 
 use model::Kind;
-use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE};
+use model::kinds::volume_operations::{
+    ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE,
+    uses_keys, validate_authentication,
+};
 use proto::v1::backup_repository_spec::Location;
 use proto::v1::{BackupRepository, BackupRepositorySpec, Secret};
 use rpc::v1::{ResticBucket, ResticRepository};
@@ -122,14 +125,28 @@ impl<'a> Repository<'a> {
         };
         match &self.spec.location {
             Some(Location::S3(bucket)) => {
+                validate_authentication(bucket, namespace)?;
+                let key = |name| {
+                    if uses_keys(bucket) {
+                        entry(name)
+                    } else {
+                        Ok(String::new())
+                    }
+                };
                 access.s3 = Some(ResticBucket {
                     url: bucket.url.clone(),
                     region: bucket.region.clone(),
                     ca_bundle: bucket.ca_bundle.clone(),
-                    access_key_id: entry(ACCESS_KEY_ENTRY)?,
-                    secret_access_key: entry(SECRET_KEY_ENTRY)?,
-                    session_token: entry(SESSION_TOKEN_ENTRY).unwrap_or_default(),
-                    ..ResticBucket::default()
+                    access_key_id: key(ACCESS_KEY_ENTRY)?,
+                    secret_access_key: key(SECRET_KEY_ENTRY)?,
+                    session_token: key(SESSION_TOKEN_ENTRY).unwrap_or_default(),
+                    bucket_lookup: bucket.bucket_lookup.clone(),
+                    authentication: bucket.authentication.clone(),
+                    client_certificate: secret
+                        .data
+                        .get(CLIENT_CERTIFICATE_ENTRY)
+                        .cloned()
+                        .unwrap_or_default(),
                 });
             }
             Some(Location::Directory(directory)) => access.directory.clone_from(directory),

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY};
+use model::kinds::volume_operations::{
+    ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, uses_keys,
+};
 use model::object;
 use proto::v1::backup_repository_spec::Location;
 use proto::v1::{
@@ -32,6 +34,15 @@ pub(super) struct RepositoryArgs {
     /// PEM certificates that verify the S3 server, instead of the nodes' root certificates
     #[arg(long, value_name = "FILE")]
     ca_bundle: Option<PathBuf>,
+    /// PEM file with a client certificate for the S3 server, and its key
+    #[arg(long, value_name = "FILE")]
+    tls_client_cert: Option<PathBuf>,
+    /// Place of the bucket's name in requests: DNS for virtual-hosted URLs [default: Auto]
+    #[arg(long, value_name = "STYLE", value_parser = ["Auto", "DNS", "Path"])]
+    bucket_lookup: Option<String>,
+    /// Source of the S3 credentials. InstanceRole is allowed only in kube-system [default: Keys]
+    #[arg(long, value_name = "SOURCE", value_parser = ["Keys", "Anonymous", "InstanceRole"])]
+    authentication: Option<String>,
     /// Back up all claims at these times, in cron format and UTC
     #[arg(long, value_name = "CRON")]
     schedule: Option<String>,
@@ -74,7 +85,10 @@ impl RepositoryArgs {
         }
         let mut data = BTreeMap::from([(PASSWORD_ENTRY.to_owned(), password)]);
         let location = self.location()?;
-        if matches!(location, Location::S3(_)) {
+        if let Some(path) = &self.tls_client_cert {
+            data.insert(CLIENT_CERTIFICATE_ENTRY.to_owned(), read(path)?);
+        }
+        if matches!(&location, Location::S3(bucket) if uses_keys(bucket)) {
             for entry in [ACCESS_KEY_ENTRY, SECRET_KEY_ENTRY] {
                 data.insert(entry.to_owned(), required_variable(entry)?.into_bytes());
             }
@@ -119,13 +133,20 @@ impl RepositoryArgs {
                     .map(read)
                     .transpose()?
                     .unwrap_or_default(),
-                ..BackupBucket::default()
+                bucket_lookup: self.bucket_lookup.clone().unwrap_or_default(),
+                authentication: self.authentication.clone().unwrap_or_default(),
             })),
             None if !self.location.starts_with('/') => {
                 usage("the location must be s3:https://HOST/BUCKET[/PREFIX] or an absolute path")
             }
             None if self.region.is_some() || self.ca_bundle.is_some() => {
                 usage("--region and --ca-bundle apply only to an S3 location")
+            }
+            None if self.tls_client_cert.is_some()
+                || self.bucket_lookup.is_some()
+                || self.authentication.is_some() =>
+            {
+                usage("--tls-client-cert, --bucket-lookup and --authentication apply only to an S3 location")
             }
             None => Ok(Location::Directory(self.location.clone())),
         }

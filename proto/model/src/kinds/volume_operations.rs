@@ -13,7 +13,10 @@ use crate::rules::{
 use crate::validate::Errors;
 use crate::{Kind, name};
 pub use backup::{CLUSTER_TAG, LIVE, SCHEDULED_TAG};
-pub use repository::{ACCESS_KEY_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE, validate_s3_url};
+pub use repository::{
+    ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE,
+    uses_keys, validate_authentication, validate_s3_url,
+};
 pub use restore::{RestoreMode, source_claim};
 
 /// The `apiVersion` of these kinds.

@@ -23,6 +23,8 @@ pub const PASSWORD_ENTRY: &str = "RESTIC_PASSWORD";
 pub const ACCESS_KEY_ENTRY: &str = "AWS_ACCESS_KEY_ID";
 /// The entry with the S3 secret key.
 pub const SECRET_KEY_ENTRY: &str = "AWS_SECRET_ACCESS_KEY";
+/// The optional entry with a client certificate and its key.
+pub const CLIENT_CERTIFICATE_ENTRY: &str = "RESTIC_TLS_CLIENT_CERT";
 
 /// The longest location. An S3 key has at most 1,024 bytes, and a namespace, a claim and restic's file names follow the prefix.
 const LOCATION_BYTES_MAX: usize = 512;
@@ -40,7 +42,15 @@ impl KindRules for BackupRepository {
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else { return };
         match &spec.location {
-            Some(Location::S3(bucket)) => validate_bucket(bucket, errors),
+            Some(Location::S3(bucket)) => {
+                validate_bucket(bucket, errors);
+                if let Some(meta) = self.metadata.as_ref().filter(|meta| !meta.namespace.is_empty()) {
+                    errors.check(
+                        "spec.s3.authentication",
+                        validate_authentication(bucket, &meta.namespace),
+                    );
+                }
+            }
             Some(Location::Directory(path)) => errors.check("spec.directory", validate_directory(path)),
             None => errors.add_required("spec", "must have either `s3` or `directory`"),
         }
@@ -115,7 +125,22 @@ impl Status for BackupRepositoryStatus {
     }
 }
 
-/// Validates `http[s]://HOST[:PORT]/BUCKET[/PREFIX]`. The prefix has only characters that need no escaping.
+/// Whether the requests to a bucket are signed with the access key in the Secret.
+pub fn uses_keys(bucket: &BackupBucket) -> bool {
+    matches!(bucket.authentication.as_str(), "" | "Keys")
+}
+
+/// Checks that the BackupRepository of a tenant's namespace does not act with the identity of the nodes.
+pub fn validate_authentication(bucket: &BackupBucket, namespace: &str) -> Result<(), String> {
+    match bucket.authentication == "InstanceRole" && namespace != SHARED_NAMESPACE {
+        true => Err(format!(
+            "only a BackupRepository in {SHARED_NAMESPACE} may use InstanceRole"
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Validates `http[s]://HOST[:PORT]/BUCKET[/PREFIX]`. The prefix is percent-decoded, as in restic.
 pub fn validate_s3_url(url: &str) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"));
     let (host, path) = rest.and_then(|rest| rest.split_once('/')).unwrap_or_default();
@@ -124,9 +149,18 @@ pub fn validate_s3_url(url: &str) -> Result<(), String> {
         !text.is_empty() && text.bytes().all(is_allowed)
     };
     let mut segments = path.strip_suffix('/').unwrap_or(path).split('/');
-    let is_segment = |segment: &str| consists_of(segment, b"-_.") && !matches!(segment, "." | "..");
-    if !consists_of(host, b"-.:[]") || !segments.all(is_segment) {
-        return Err("must be a URL such as https://s3.example.com/bucket/prefix, whose path has only letters, digits, `-`, `_` and `.`".to_owned());
+    let is_bucket = segments
+        .clone()
+        .next()
+        .is_some_and(|name| consists_of(name, b"-_.:"));
+    let is_escape = |rest: &str| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 2;
+    let is_segment = |segment: &str| {
+        !matches!(segment, "" | "." | "..")
+            && !segment.contains(|one: char| one.is_control() || "?#".contains(one))
+            && segment.split('%').skip(1).all(is_escape)
+    };
+    if !consists_of(host, b"-_.:[]") || !is_bucket || !segments.all(is_segment) {
+        return Err("must be a URL such as https://s3.example.com/bucket/prefix, with `%`, `?` and `#` percent-encoded".to_owned());
     }
     validate_length(url)
 }
@@ -198,5 +232,31 @@ fn validate_retention(retention: &BackupRetention, errors: &mut Errors) {
     if rules.iter().all(|(_, count)| *count == 0) {
         let message = "must keep at least one snapshot; omit `retention` to keep all";
         errors.add("spec.retention", message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_may_have_any_character_that_a_url_can_express() {
+        let is_valid = |path| validate_s3_url(&format!("https://s3.test/{path}")).is_ok();
+        assert!(["b", "b/env=prod/ü +@", "b/%23%25/"].into_iter().all(is_valid));
+        assert!(
+            !["", "b b", "b/../c", "b/a?x", "b/100%", "b/\n"]
+                .into_iter()
+                .any(is_valid)
+        );
+    }
+
+    #[test]
+    fn only_a_shared_repository_may_use_the_instance_role() {
+        let bucket = BackupBucket {
+            authentication: "InstanceRole".to_owned(),
+            ..BackupBucket::default()
+        };
+        assert!(validate_authentication(&bucket, SHARED_NAMESPACE).is_ok());
+        assert!(validate_authentication(&bucket, "shop").is_err());
     }
 }
