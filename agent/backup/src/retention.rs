@@ -62,7 +62,9 @@ fn is_superseded(snapshot: &SnapshotFile, rules: &ForgetSnapshots) -> bool {
     };
     match (origin::read(snapshot), &rules.origin) {
         (Some(its), Some(own)) => {
-            its.requester == own.requester && (its.lineage == own.lineage || is_ancestor(&its.lineage))
+            // A restored cluster may have a stale copy of the volume that the lost cluster has backed up.
+            let is_own = its.lineage == own.lineage && its.cluster_uid == own.cluster_uid;
+            its.requester == own.requester && (is_own || is_ancestor(&its.lineage))
         }
         (None, Some(_)) => snapshot.hostname == HOSTNAME && is_ancestor(""),
         // A controller below schema level 21 sends no origin.
@@ -104,7 +106,9 @@ mod tests {
         }
         let mut stored = Vec::new();
         for (second, &(lineage, requester, files)) in (0..).zip(snapshots) {
+            let (lineage, cluster) = lineage.split_once('@').unwrap_or((lineage, ""));
             let origin = SnapshotOrigin {
+                cluster_uid: cluster.to_owned(),
                 lineage: lineage.to_owned(),
                 requester: requester.replace("restic", ""),
                 ..SnapshotOrigin::default()
@@ -144,6 +148,14 @@ mod tests {
         );
         assert_eq!(
             expire_with(&[unknown, unknown, ("", "restic", 1), new], &[("", 1, 9)]),
+            [1]
+        );
+    }
+
+    #[test]
+    fn restored_cluster_keeps_the_snapshots_of_the_lost_one() {
+        assert_eq!(
+            expire(&["a@lost", "a@new", "a@new"].map(|it| (it, "admin", 1))),
             [1]
         );
     }

@@ -1,6 +1,6 @@
 //! Executes a VolumeBackup: writes the snapshot, verifies it if requested, and applies the retention.
 
-use model::kinds::volume_operations::{LIVE, SHARED_NAMESPACE, short_id};
+use model::kinds::volume_operations::{LIVE, short_id};
 use proto::v1::{BackupRetention, BoundVolume, LineageSpan, VolumeBackupSpec, VolumeOperationStatus};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotOrigin, SnapshotQuery};
@@ -13,7 +13,7 @@ use super::lineage::{ancestors, volume_origin};
 use super::location::KnownLocation;
 use super::placement::{self, LocalVolume};
 use super::repository::Repository;
-use super::tenants::{is_administrator, namespace_uid, requester};
+use super::tenants::{cluster_uid, is_administrator, namespace_uid, requester};
 use crate::operation::{Failure, Operation, saturate};
 
 /// The inputs of one attempt.
@@ -104,6 +104,11 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
         true => Failure::Transient,
         false => Failure::Permanent,
     })?;
+    if let Some(why) = state.rival_volume(claim) {
+        return Err(Failure::Permanent(format!(
+            "pvc/{name} is not backed up, because {why}"
+        )));
+    }
     let consistency = match spec.consistency.as_str() {
         "" => repository.spec.consistency.as_str(),
         own => own,
@@ -120,7 +125,7 @@ fn plan(state: &State, operation: &Operation, spec: &VolumeBackupSpec) -> Result
         .map(|volume| SnapshotOrigin {
             requester,
             namespace_uid: namespace_uid(state, namespace),
-            cluster_uid: namespace_uid(state, SHARED_NAMESPACE),
+            cluster_uid: cluster_uid(state),
             ..volume_origin(volume)
         });
     let location = KnownLocation::find(state, repository.key, namespace, name, &node);

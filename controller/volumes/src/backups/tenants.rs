@@ -48,7 +48,14 @@ fn user_id(name: &str) -> String {
     identity::uid(&["user", name])
 }
 
-/// Returns the UID of a namespace. That of kube-system identifies the cluster.
+/// Identifies the cluster. A restored cluster differs from the one that was backed up.
+pub(super) fn cluster_uid(state: &State) -> String {
+    identity::uid(&[
+        "cluster",
+        state.settings().map_or("", |settings| &settings.cluster_id),
+    ])
+}
+
 pub(super) fn namespace_uid(state: &State, name: &str) -> String {
     let record = state.records().get(&ObjectKey::new(Kind::Namespace, "", name));
     record.map_or("", |record| record.uid()).to_owned()
@@ -118,7 +125,7 @@ impl FormerNamespace {
         );
         Some(Self {
             namespace_uid: current.uid().to_owned(),
-            cluster_uid: namespace_uid(state, SHARED_NAMESPACE),
+            cluster_uid: cluster_uid(state),
             is_recorded: first.is_some_and(|uid| uid != current.uid()),
             period_ms: millis(stored.created().as_ref())..millis(current.created().as_ref()),
             refusal,

@@ -61,6 +61,10 @@ pub(super) fn movable_volume<'a>(
     if let Some(why) = replacement::foreign_volume_reason(volume) {
         return Err(refuse(&why));
     }
+    // The copy would no longer be recognized as stale.
+    if let Some(why) = state.rival_volume(claim) {
+        return Err(refuse(&why));
+    }
     let node = node_name(volume).ok_or_else(|| refuse("its volume names no node"))?;
     Ok((volume, node))
 }

@@ -104,3 +104,19 @@ async fn queued_restore_holds_a_volume_that_it_expects_to_be_empty() {
     cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: db");
     assert!(obstacle(&cluster, "db").contains("has not restored its data yet"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn volume_that_may_be_stale_is_neither_moved_nor_backed_up() {
+    let cluster = with_repository("");
+    cluster.join("n2");
+    cluster.report("n1", SCHEMA_LEVEL, &["original"]);
+    cluster.report("n2", SCHEMA_LEVEL, &["moved"]);
+    cluster.lead();
+    for kind in [Kind::VolumeBackup, Kind::VolumeMove] {
+        let status = operate(&cluster, kind, "claimName: db").await;
+        assert!(
+            status.phase == "Failed" && status.message.contains("node n2 has another volume"),
+            "{status:?}"
+        );
+    }
+}
