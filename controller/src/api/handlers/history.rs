@@ -128,6 +128,10 @@ pub(crate) fn admit_undo(
 ) -> Result<(admission::Decision, u64), Status> {
     let key = target_key(state, request)?;
     let wanted = target_revision(state, request)?;
+    if key.kind == model::Kind::VolumeRestore.as_str() && !state.contains(&key) {
+        let message = "recreating a VolumeRestore would run it again, and could overwrite newer data: use `ctl volume restore`";
+        return Err(reject(Reason::Invalid, message.to_owned()));
+    }
     let revision = wanted.revision;
     let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
     let applied = match knows {

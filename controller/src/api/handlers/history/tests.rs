@@ -138,6 +138,26 @@ fn undoing_a_deletion_recreates_the_object_with_a_new_uid() {
 }
 
 #[test]
+fn undo_does_not_repeat_a_volume_restore() {
+    let mut cluster = Cluster::new();
+    let level = proto::state::v1::RaiseLevel {
+        level: state::SCHEMA_LEVEL,
+    };
+    cluster.0.execute_as("", "", Body::RaiseLevel(level));
+    let manifest = "{apiVersion: storage.bulkhead.io/v1, kind: VolumeRestore, metadata: {name: r}, spec: {claimName: db}}";
+    let mut restore = testkit_state::parse_all(manifest).remove(0);
+    object::meta_mut(&mut restore).uid = "uid-r".to_owned();
+    let request = UndoRequest {
+        key: Some(object::key(&restore)),
+        ..Default::default()
+    };
+    cluster.write("ada", testkit_state::put(restore));
+    cluster.write("ada", testkit_state::delete(model::Kind::VolumeRestore, "r"));
+    let refused = cluster.undo(&request).unwrap_err();
+    assert!(refused.message().contains("run it again"), "{refused}");
+}
+
+#[test]
 fn undo_without_an_earlier_revision_fails() {
     let mut cluster = Cluster::new();
     assert_eq!(
