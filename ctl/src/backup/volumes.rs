@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use client::volume_operations;
 use model::kinds::persistent_volume::is_provisioned;
-use model::kinds::volume_operations::{CLUSTER_TAG, Phase, RestoreMode, source_claim, status};
+use model::kinds::volume_operations::{
+    CLUSTER_TAG, OPTIONAL_RESTORE_ANNOTATION, Phase, RestoreMode, SHARED_NAMESPACE, source_claim, status,
+};
 use model::{Kind, object};
 use proto::v1::{
     Object, PersistentVolume, PersistentVolumeClaim, VolumeBackup, VolumeBackupSpec, VolumeRestore,
@@ -12,6 +14,7 @@ use proto::v1::{
 };
 use state::State;
 use state::record::{Record, controller_ref, millis};
+use state::schema_level::VOLUME_LINEAGE;
 
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
@@ -31,6 +34,8 @@ pub(crate) enum SnapshotChoice {
 pub(crate) struct RecordedVolumes {
     /// The restore of each claim that has a snapshot, with its namespace.
     restores: Vec<(String, VolumeRestoreSpec)>,
+    /// The namespace and name of each other claim that may have been backed up after the cluster.
+    unrecorded: Vec<(String, String)>,
     /// The claims that have data on a node and no snapshot, as NAMESPACE/NAME.
     pub(crate) without_snapshot: Vec<String>,
 }
@@ -63,6 +68,7 @@ impl<'a> LastSnapshots<'a> {
         };
         if let Some(status) = status(operation)
             && Phase::from_status(Some(status)) == Phase::Succeeded
+            && !status.snapshot.is_empty()
         {
             let found = UsedSnapshot {
                 completed_ms: millis(status.completion_time.as_ref()),
@@ -86,8 +92,8 @@ impl<'a> LastSnapshots<'a> {
 }
 
 impl RecordedVolumes {
-    /// Finds the snapshot of each claim that has data.
-    pub(crate) fn from_state(state: &State) -> Self {
+    /// Finds the snapshot of each claim that has data. `level` is from the backup's header, because its records have a lower one.
+    pub(crate) fn from_state(state: &State, level: u32) -> Self {
         let mut last = LastSnapshots::default();
         for kind in [Kind::VolumeBackup, Kind::VolumeRestore] {
             for (key, record) in state.entries(kind, None, None) {
@@ -103,6 +109,9 @@ impl RecordedVolumes {
                 .filter(|claim| is_lasting(claim));
             let volume = claim.and_then(|claim| state.bound_volume(claim));
             let Some(volume) = volume.filter(|volume| has_local_data(volume)) else {
+                if claim.is_some() && volume.is_none_or(is_provisioned) {
+                    volumes.add_unrecorded(state, key.namespace(), key.name());
+                }
                 continue;
             };
             let created = volume
@@ -110,6 +119,7 @@ impl RecordedVolumes {
                 .as_ref()
                 .and_then(|meta| meta.creation_timestamp.as_ref());
             let Some(snapshot) = last.find(key.namespace(), key.name(), millis(created)) else {
+                volumes.add_unrecorded(state, key.namespace(), key.name());
                 volumes
                     .without_snapshot
                     .push(format!("{}/{}", key.namespace(), key.name()));
@@ -124,7 +134,19 @@ impl RecordedVolumes {
             };
             volumes.restores.push((key.namespace().to_owned(), spec));
         }
+        if level < VOLUME_LINEAGE {
+            volumes.unrecorded.clear(); // the cluster may not know optional restores
+        }
         volumes
+    }
+
+    /// An optional restore needs a default BackupRepository.
+    fn add_unrecorded(&mut self, state: &State, namespace: &str, claim: &str) {
+        let counts = [namespace, SHARED_NAMESPACE]
+            .map(|home| state.entries(Kind::BackupRepository, Some(home), None).count());
+        if matches!(counts, [1, _] | [0, 1]) {
+            self.unrecorded.push((namespace.to_owned(), claim.to_owned()));
+        }
     }
 
     /// Returns the number of claims with a snapshot.
@@ -143,7 +165,24 @@ impl RecordedVolumes {
             }
             volume_operations::restore(namespace, spec)
         });
-        operations.collect()
+        let unrecorded = self
+            .unrecorded
+            .iter()
+            .filter(|_| choice == SnapshotChoice::Latest);
+        let optional = unrecorded.map(|(namespace, claim)| {
+            let spec = VolumeRestoreSpec {
+                claim_name: claim.clone(),
+                mode: mode.as_str().to_owned(),
+                ..VolumeRestoreSpec::default()
+            };
+            let mut restore = volume_operations::restore(namespace, spec);
+            object::meta_mut(&mut restore)
+                .annotations
+                .insert(OPTIONAL_RESTORE_ANNOTATION.to_owned(), "true".to_owned());
+            restore
+        });
+        // These come first, because only their VolumeRestore holds the pods of an unbound claim.
+        optional.chain(operations).collect()
     }
 }
 

@@ -355,9 +355,13 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     let Some((volumes, choice)) = volumes else {
         return Ok(());
     };
+    let exception = match choice {
+        SnapshotChoice::Recorded => "",
+        SnapshotChoice::Latest => " unless a VolumeRestore below finds a later one",
+    };
     for claim in &volumes.without_snapshot {
         out.note(format_args!(
-            "warning: the backup records no snapshot of the claim {claim}, so its data is not restored"
+            "warning: the backup records no snapshot of the claim {claim}, so its data is not restored{exception}"
         ));
     }
     let operations = volumes.operations(RestoreMode::IfEmpty, choice);

@@ -55,6 +55,14 @@ pub(super) fn default_snapshot(snapshots: &[ResticSnapshot]) -> Result<Option<&R
         return Ok(snapshots.last());
     };
     let newest = last_of_lineage(snapshots, last_filled);
+    if !has_files(&newest) {
+        return Err(format!(
+            "the volume was empty at its last backup, so nothing was restored: pass `--snapshot {}` for its last files, or `--snapshot {}` \
+             for the empty volume",
+            short_id(&last_filled.id),
+            short_id(&newest.id)
+        ));
+    }
     let Some(start) = newest.origin.as_ref().and_then(|origin| origin.empty_start) else {
         return Ok(Some(newest));
     };
@@ -181,13 +189,18 @@ mod tests {
     }
 
     #[test]
+    fn emptied_volume_has_no_default() {
+        let refusal = choose(&[(2, "a", Some(1), 9), (4, "a", Some(1), 0)]).unwrap_err();
+        assert!(refusal.contains("`--snapshot 2` for its last files"), "{refusal}");
+    }
+
+    #[test]
     fn newest_snapshot_is_the_default_if_no_volume_was_lost() {
         let upgraded = [(2, "", None, 9), (4, "a", Some(1), 9)];
         let restored = [(2, "a", Some(1), 9), (4, "b", None, 9)];
-        let emptied = [(2, "a", Some(1), 9), (4, "a", Some(1), 0)];
         let never_filled = [(2, "a", Some(1), 0), (4, "b", Some(3), 0)];
         let by_restic = [(2, "a", Some(1), 9), (4, "", None, 0)];
-        for snapshots in [upgraded, restored, emptied, never_filled, by_restic] {
+        for snapshots in [upgraded, restored, never_filled, by_restic] {
             assert_eq!(choose(&snapshots).unwrap(), "4", "{snapshots:?}");
         }
     }

@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
-use model::kinds::volume_operations::{RestoreMode, short_id, source_claim};
+use model::kinds::volume_operations::{OPTIONAL_RESTORE_ANNOTATION, RestoreMode, short_id, source_claim};
+use model::object;
 use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{BackupJobResult, RestoreSnapshot, SnapshotListing, SnapshotQuery};
 use state::kinds::storage::reattach::NewerData;
 use state::kinds::storage::replacement::{Owner, Pods, Replacement};
+use state::record::millis;
 use state::{State, identity};
 
 use super::empty_volumes;
@@ -18,10 +20,15 @@ use super::placement::{self, find_claim, local_volume};
 use super::repository::{Access, Repository};
 use super::tenants::FormerNamespace;
 use crate::operation::{Failure, Operation};
+use crate::queue;
 use crate::store::transaction;
 
 /// The time after which a restore reports that pods are still terminating.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which a restore from a manifest waits for its claim, its BackupRepository and their Secret.
+const APPLY_ORDER_MS: i64 = 30_000;
+/// The tolerated difference between the clocks of a snapshot's writer and the leader.
+const CLOCK_SKEW_MS: i64 = 5 * 60_000;
 /// The step that is stored together with the staged volume.
 const STAGED: &str = "Preparing";
 /// The step that is stored together with the switch.
@@ -34,6 +41,13 @@ pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> 
     if RestoreMode::from_spec(spec) == RestoreMode::Verify {
         return verify(operation, spec).await;
     }
+    await_referenced_objects(operation, spec)?;
+    if is_unnecessary(operation, spec).await? {
+        return Ok(format!(
+            "pvc/{} has no snapshot, so nothing was restored",
+            spec.claim_name
+        ));
+    }
     let report = match operation.status()?.step.as_str() {
         SWITCHED => "an earlier attempt restored the files".to_owned(),
         _ => replace_volume(operation, spec).await?,
@@ -44,6 +58,55 @@ pub(crate) async fn restore(operation: &Operation, spec: &VolumeRestoreSpec) -> 
         "snapshot {id} is restored into pvc/{claim} on node {}; {report}",
         status.node
     ))
+}
+
+/// Manifests are applied in any order. A restore with a generated name comes from a command, whose user needs the error at once.
+fn await_referenced_objects(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(), Failure> {
+    let (state, namespace, stored) = (
+        operation.cluster.state(),
+        operation.key.namespace(),
+        operation.object()?,
+    );
+    let may_wait = object::meta(&stored).generate_name.is_empty()
+        && operation.cluster.now_ms() - queue::created_ms(&stored) < APPLY_ORDER_MS;
+    match find_claim(&state, namespace, &spec.claim_name).and_then(|_| source(&state, namespace, spec)) {
+        Err(Failure::Permanent(cause)) if may_wait => Err(Failure::Wait(cause)),
+        _ => Ok(()),
+    }
+}
+
+/// Whether the restore is optional, and the repository has no snapshot from the lifetime of the claim.
+async fn is_unnecessary(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<bool, Failure> {
+    let is_optional = object::meta(&operation.object()?)
+        .annotations
+        .contains_key(OPTIONAL_RESTORE_ANNOTATION);
+    if !is_optional || operation.status()?.start_time.is_some() {
+        return Ok(false);
+    }
+    let (state, namespace) = (operation.cluster.state(), operation.key.namespace());
+    let claim = find_claim(&state, namespace, &spec.claim_name)?;
+    let created_ms = millis(
+        claim
+            .metadata
+            .as_ref()
+            .and_then(|meta| meta.creation_timestamp.as_ref()),
+    );
+    let (access, _) = source(&state, namespace, spec)?;
+    let node = placement::reader(&state, namespace, &spec.claim_name, &access.excluded_nodes);
+    let worker = node
+        .and_then(|node| access.grant(&state, node))
+        .map_err(Failure::Wait)?;
+    // Progress would set `status.step`, which marks a staged volume.
+    let listed = worker.call(&*operation.cluster, LIST, None).await?;
+    if listed
+        .snapshots
+        .iter()
+        .all(|it| millis(it.time.as_ref()) < created_ms)
+    {
+        return Ok(true);
+    }
+    // The start time keeps a waiting restore from repeating the listing.
+    operation.start_on(&worker.node).await.map(|_| false)
 }
 
 async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
@@ -315,6 +378,13 @@ async fn pin_snapshot(
             source_claim(spec)
         )));
     };
+    if listed.snapshots.len() > 1 && millis(chosen.time.as_ref()) > operation.cluster.now_ms() + CLOCK_SKEW_MS
+    {
+        return Err(Failure::Permanent(format!(
+            "the time of snapshot {} is in the future, so the newest one is unknown: pass --snapshot",
+            short_id(&chosen.id)
+        )));
+    }
     operation
         .update(|status| status.snapshot.clone_from(&chosen.id))
         .await?;

@@ -17,7 +17,7 @@ pub use repository::{
     ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE,
     uses_keys, validate_authentication, validate_s3_url,
 };
-pub use restore::{RestoreMode, source_claim};
+pub use restore::{OPTIONAL_RESTORE_ANNOTATION, RestoreMode, source_claim};
 
 /// The `apiVersion` of these kinds.
 pub const API_VERSION: &str = "storage.bulkhead.io/v1";

@@ -120,3 +120,46 @@ async fn volume_that_may_be_stale_is_neither_moved_nor_backed_up() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn restore_may_be_applied_before_its_claim() {
+    let cluster = with_repository("");
+    cluster.lead();
+    cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: new");
+    sleep(Duration::from_secs(10)).await;
+    cluster.create_claim("new");
+    sleep(MINUTE).await;
+    assert_eq!(status(&cluster, Kind::VolumeRestore, "r").phase, "Succeeded");
+}
+
+#[tokio::test(start_paused = true)]
+async fn optional_restore_uses_only_a_snapshot_from_the_lifetime_of_its_claim() {
+    let cluster = with_repository("");
+    cluster.lead();
+    cluster.create_claim("early");
+    back_up(&cluster).await;
+    cluster.create_claim("late");
+    for (claim, snapshot) in [("early", "a0000000"), ("late", "")] {
+        let metadata =
+            format!("name: {claim}, annotations: {{storage.bulkhead.io/optional-restore: 'true'}}");
+        cluster.create_own(Kind::VolumeRestore, &metadata, &format!("claimName: {claim}"));
+        sleep(MINUTE).await;
+        assert_eq!(status(&cluster, Kind::VolumeRestore, claim).snapshot, snapshot);
+        assert_eq!(obstacle(&cluster, claim), "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_from_the_future_is_not_the_default() {
+    let cluster = with_repository("");
+    cluster.lead();
+    back_up(&cluster).await;
+    back_up(&cluster).await;
+    cluster.snapshots.lock().unwrap()[1]
+        .time
+        .as_mut()
+        .unwrap()
+        .seconds += 3600;
+    let status = restore(&cluster, "claimName: db, mode: Overwrite").await;
+    assert!(status.message.contains("in the future"), "{status:?}");
+}

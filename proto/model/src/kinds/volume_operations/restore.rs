@@ -7,6 +7,8 @@ use crate::default;
 use crate::rules::{self, Cell, KindInfo, KindRules, Progress, WorkloadFields, cell};
 use crate::validate::Errors;
 
+/// The annotation of a restore that succeeds without a change if its claim has never been backed up.
+pub const OPTIONAL_RESTORE_ANNOTATION: &str = "storage.bulkhead.io/optional-restore";
 /// The length of an abbreviated snapshot ID, as restic prints it.
 pub(super) const SHORT_ID_BYTES: usize = 8;
 /// The length of a snapshot ID: a SHA-256 digest in hexadecimal.
