@@ -47,7 +47,9 @@ impl Repository {
                 && backend.list(FileType::Index)?.is_empty()
             {
                 true => Ok(None),
-                false => Err(Error::damaged("the file config is missing")),
+                false => Err(Error::damaged(
+                    "the file config is missing (replace it from a copy, or move the repository away)",
+                )),
             };
         }
         Self::new(
