@@ -108,7 +108,8 @@ impl State {
         )))
     }
 
-    /// Returns why no pod, move or backup may be the first in this cluster to use a claim's volume: a node has, or may have, another volume of the claim.
+    /// Returns why no pod, move or backup may be the first in this cluster to use a claim's volume: a node has, or may have,
+    /// another volume of the claim.
     pub fn rival_volume(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         if self.level() < VOLUME_LINEAGE || self.volume_report(claim)?.claim.is_empty() {
             return None;
