@@ -22,7 +22,6 @@ mod traffic;
 mod updates;
 
 use std::io;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +35,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 use crate::events::now;
 use crate::items::ClusterItems;
 use crate::node::Node;
-use process::ProxyProcess;
+use process::{Directories, ProxyProcess};
 use reports::ReportSink;
 use resolver::Resolver;
 pub(crate) use traffic::SharedTraffic;
@@ -57,9 +56,12 @@ pub(crate) async fn run(
     mut services: watch::Receiver<Arc<ClusterItems>>,
     applied: watch::Sender<u64>,
 ) {
-    let directory = node.context.settings.run_dir.join("ingress");
+    let directories = Directories {
+        control: node.context.settings.run_dir.join("ingress"),
+        spool: node.context.settings.data_dir.join("ingress"),
+    };
     loop {
-        let cause = match sync_proxy(&node, &directory, &mut services, &applied).await {
+        let cause = match sync_proxy(&node, &directories, &mut services, &applied).await {
             Ok(()) => return, // the agent exits, and the proxy keeps running
             Err(cause) => cause.to_string(),
         };
@@ -93,7 +95,7 @@ struct Connection {
 /// Sends changes to the proxy until the agent exits or an operation fails.
 async fn sync_proxy(
     node: &Node,
-    directory: &Path,
+    directories: &Directories,
     services: &mut watch::Receiver<Arc<ClusterItems>>,
     applied: &watch::Sender<u64>,
 ) -> io::Result<()> {
@@ -112,11 +114,11 @@ async fn sync_proxy(
         // At revision 0 the Ingresses are unknown, and a running proxy keeps serving.
         if now.revision > 0 {
             if now.needs_proxy() && !is_excluded {
-                let mut connection = connect(proxy.take(), directory, has_certificates).await?;
+                let mut connection = connect(proxy.take(), directories, has_certificates).await?;
                 send_changes(node, &mut connection, &now, &mut resolver).await?;
                 proxy = Some(connection);
             } else {
-                stop(proxy.take(), directory, &mut reports).await?;
+                stop(proxy.take(), directories, &mut reports).await?;
             }
             set_unavailable_condition(node, None);
         }
@@ -152,7 +154,7 @@ async fn sync_proxy(
 /// Returns the connection to a proxy. An outdated proxy is replaced once the agent has the certificates for the new one.
 async fn connect(
     existing: Option<Connection>,
-    directory: &Path,
+    directories: &Directories,
     has_certificates: bool,
 ) -> io::Result<Connection> {
     let new = |process| Connection {
@@ -161,22 +163,26 @@ async fn connect(
     };
     let connection = match existing {
         Some(connection) => connection,
-        None => new(ProxyProcess::adopt_or_start(directory).await?),
+        None => new(ProxyProcess::adopt_or_start(directories).await?),
     };
     match connection.process.is_outdated() && has_certificates {
-        true => connection.process.replace(directory).await.map(new),
+        true => connection.process.replace(directories).await.map(new),
         false => Ok(connection),
     }
 }
 
 /// Fetches the last report of a proxy, and stops the proxy.
-async fn stop(existing: Option<Connection>, directory: &Path, reports: &mut ReportSink) -> io::Result<()> {
+async fn stop(
+    existing: Option<Connection>,
+    directories: &Directories,
+    reports: &mut ReportSink,
+) -> io::Result<()> {
     if let Some(mut connection) = existing.filter(|connection| !connection.process.is_outdated())
         && let Err(cause) = reports.fetch(&mut connection.process).await
     {
         tracing::warn!(%cause, "cannot fetch the last report of the ingress proxy");
     }
-    ProxyProcess::stop(directory).await
+    ProxyProcess::stop(directories).await
 }
 
 async fn send_changes(

@@ -12,6 +12,8 @@ use rpc::v1::{Desired, ProxyReport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
+/// The environment variable with the directory in which the proxy buffers request bodies.
+pub const SPOOL_VARIABLE: &str = "INGRESS_SPOOL_DIRECTORY";
 /// The size limit of a message. It fits all Ingresses, Services and certificates of a large cluster.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// The acknowledgement of a message.

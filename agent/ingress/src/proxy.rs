@@ -43,8 +43,9 @@ mod worker;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixListener as StdUnixListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,6 +61,7 @@ use tokio::time::timeout;
 use crate::protocol::{self, Greeting, Request};
 use budget::Budget;
 use client_limits::{Clients, Connection, Limits, SourceKind};
+use forward::Spool;
 use reports::Reports;
 use routing::{Table, TableBuilder};
 use tls::Terminator;
@@ -95,8 +97,8 @@ pub(crate) struct Server {
     threads: usize,
     workers: Workers,
     reports: Reports,
-    /// For buffered request bodies, and for the growth of HTTP/2 windows.
-    buffer_slots: forward::BufferSlots,
+    spool: Arc<Spool>,
+    /// For the growth of HTTP/2 windows.
     window_budget: Budget,
     clients: Arc<Clients>,
     /// True while the proxy drains: it accepts no connections and closes the existing ones gracefully.
@@ -104,7 +106,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    fn new(limits: Limits, threads: usize) -> io::Result<Arc<Self>> {
+    fn new(limits: Limits, threads: usize, spool: Spool) -> io::Result<Arc<Self>> {
         let table: Arc<ArcSwap<Table>> = Arc::default();
         Ok(Arc::new(Self {
             tls: Terminator::new(table.clone())?,
@@ -112,7 +114,7 @@ impl Server {
             threads,
             workers: Workers::default(),
             reports: Reports::default(),
-            buffer_slots: forward::BufferSlots::default(),
+            spool: Arc::new(spool),
             window_budget: Budget::new(http2::WINDOW_GROWTH_BYTES_MAX),
             clients: Clients::new(limits),
             draining: watch::Sender::new(false),
@@ -141,7 +143,7 @@ impl Server {
 }
 
 /// Serves clients until a handover, or until no Ingress is left. Standard input is the listening control socket.
-/// `directory` becomes the root directory of the process.
+/// `directory` becomes the root directory of the process, unless [`protocol::SPOOL_VARIABLE`] names a usable one.
 pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let agents = io::stdin().as_fd().try_clone_to_owned();
@@ -160,12 +162,26 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
         tracing::warn!(target: LOG_TARGET, %cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
     }
-    drop_privileges(directory).map_err(failed("drop privileges"))?;
+    drop_privileges(spool_directory().as_deref().unwrap_or(directory)).map_err(failed("drop privileges"))?;
     let limits = Limits::new(getrlimit(Resource::Nofile).current);
-    let server = Server::new(limits, threads.min(THREADS_MAX)).map_err(failed("set up TLS"))?;
+    let server = Server::new(limits, threads.min(THREADS_MAX), Spool::new("/".into()))
+        .map_err(failed("set up TLS"))?;
     let agents = UnixListener::from_std(agents).map_err(failed("listen on the control socket"))?;
     let served = serve_control_socket(&server, &agents);
     served.await.map_err(failed("serve Ingresses"))
+}
+
+/// Prepares the directory for temporary files. A full or read-only disk must not keep the proxy from serving other requests.
+fn spool_directory() -> Option<PathBuf> {
+    let directory = PathBuf::from(std::env::var_os(protocol::SPOOL_VARIABLE)?);
+    let prepared = std::fs::create_dir_all(&directory)
+        .and_then(|()| chown(&directory, None, Some(USER)))
+        .and_then(|()| std::fs::set_permissions(&directory, PermissionsExt::from_mode(0o730)));
+    if let Err(cause) = prepared {
+        tracing::error!(target: LOG_TARGET, %cause, ?directory, "failed to create the directory for request bodies; large chunked uploads will fail");
+        return None;
+    }
+    Some(directory)
 }
 
 /// Drops all privileges. Call it before any thread starts: these system calls affect only the calling thread.

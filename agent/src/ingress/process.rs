@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -28,6 +28,14 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The environment variables that the proxy inherits. They configure logging.
 const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
 
+/// The directories of the proxy.
+pub(super) struct Directories {
+    /// For its control socket.
+    pub(super) control: PathBuf,
+    /// For request bodies. It is on a disk, unlike `control`.
+    pub(super) spool: PathBuf,
+}
+
 /// A control connection to the proxy.
 pub(super) struct ProxyProcess {
     stream: UnixStream,
@@ -36,10 +44,13 @@ pub(super) struct ProxyProcess {
 
 impl ProxyProcess {
     /// Adopts the running proxy, of any version, or starts one.
-    pub(super) async fn adopt_or_start(directory: &Path) -> io::Result<Self> {
-        let Ok(stream) = UnixStream::connect(directory.join(SOCKET)).await else {
-            return Self::start_with_ports(directory, [listen_on_port(PORTS[0])?, listen_on_port(PORTS[1])?])
-                .await;
+    pub(super) async fn adopt_or_start(directories: &Directories) -> io::Result<Self> {
+        let Ok(stream) = UnixStream::connect(directories.control.join(SOCKET)).await else {
+            return Self::start_with_ports(
+                directories,
+                [listen_on_port(PORTS[0])?, listen_on_port(PORTS[1])?],
+            )
+            .await;
         };
         let is_outdated = !runs_same_executable(&stream)?;
         protocol::send_greeting(&stream, Greeting::Continue, &[]).await?;
@@ -52,14 +63,14 @@ impl ProxyProcess {
     }
 
     /// Starts a new proxy with the ports of this one. The new proxy has no routes and no certificates.
-    pub(super) async fn replace(self, directory: &Path) -> io::Result<Self> {
+    pub(super) async fn replace(self, directories: &Directories) -> io::Result<Self> {
         drop(self); // the proxy reads one connection at a time
-        let stream = UnixStream::connect(directory.join(SOCKET)).await?;
-        Self::start_with_ports(directory, hand_over(&stream).await?).await
+        let stream = UnixStream::connect(directories.control.join(SOCKET)).await?;
+        Self::start_with_ports(directories, hand_over(&stream).await?).await
     }
 
-    async fn start_with_ports(directory: &Path, ports: [OwnedFd; 2]) -> io::Result<Self> {
-        let stream = start(directory).await?;
+    async fn start_with_ports(directories: &Directories, ports: [OwnedFd; 2]) -> io::Result<Self> {
+        let stream = start(directories).await?;
         protocol::send_greeting(&stream, Greeting::Serve, &[ports[0].as_fd(), ports[1].as_fd()]).await?;
         Ok(Self {
             stream,
@@ -68,10 +79,10 @@ impl ProxyProcess {
     }
 
     /// Makes a running proxy close its ports and exit after its last connection.
-    pub(super) async fn stop(directory: &Path) -> io::Result<()> {
-        if let Ok(stream) = UnixStream::connect(directory.join(SOCKET)).await {
+    pub(super) async fn stop(directories: &Directories) -> io::Result<()> {
+        if let Ok(stream) = UnixStream::connect(directories.control.join(SOCKET)).await {
             hand_over(&stream).await?;
-            fs::remove_file(directory.join(SOCKET))?;
+            fs::remove_file(directories.control.join(SOCKET))?;
         }
         Ok(())
     }
@@ -124,12 +135,12 @@ fn runs_same_executable(stream: &UnixStream) -> io::Result<bool> {
 }
 
 /// Starts a proxy that outlives the agent. The agent creates the control socket, because the proxy lacks the permission.
-async fn start(directory: &Path) -> io::Result<UnixStream> {
+async fn start(directories: &Directories) -> io::Result<UnixStream> {
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(directory)?;
-    let path = directory.join(SOCKET);
+        .create(&directories.control)?;
+    let path = directories.control.join(SOCKET);
     match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -140,9 +151,10 @@ async fn start(directory: &Path) -> io::Result<UnixStream> {
     let child = Command::new("/proc/self/exe") // works even if the path was replaced
         .arg0("bulkhead-agent")
         .arg("ingress")
-        .arg(directory)
+        .arg(&directories.control)
         .env_clear()
         .envs(environment)
+        .env(protocol::SPOOL_VARIABLE, std::path::absolute(&directories.spool)?)
         .current_dir("/")
         .stdin(Stdio::from(OwnedFd::from(listener)))
         .stdout(Stdio::null())

@@ -5,24 +5,23 @@
 //! | `relay.rs` | sends the request to a pod, with retries, and moves the bodies |
 //! | `attempt.rs` | decides whether an attempt counts against its pod; pure |
 //! | `buffering.rs` | reads a body of unknown length before the first attempt |
-//! | `buffer_slots.rs` | limits the memory of those bodies |
+//! | `spool.rs` | stores the larger of those bodies in temporary files |
 //! | `request_body.rs` | limits the request's body, and records it for a retry |
 //! | `timeouts.rs` | computes the deadlines; pure |
 
 mod attempt;
-mod buffer_slots;
 mod buffering;
 mod relay;
 mod request_body;
+mod spool;
 mod timeouts;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
 
-use bytes::Bytes;
 use http::StatusCode;
 
-use super::client_limits::RequestGuard;
+use super::client_limits::{RequestGuard, source_address};
 use super::connection::Session;
 use super::head::{LocalResponse, RequestHead};
 use super::hop_by_hop::count_external_hop;
@@ -31,8 +30,9 @@ use super::net::Timer;
 use super::pump::Pumps;
 use super::routing::{Decision, Exchange, HttpVersion, Outcome, Upstream};
 use attempt::Attempt;
-pub(crate) use buffer_slots::BufferSlots;
 use relay::{Failure, Relay};
+pub(crate) use spool::Spool;
+use spool::{SpoolFile, Uploader};
 pub(crate) use timeouts::STREAM_IDLE_TIMEOUT;
 
 /// Log filters depend on this name, so it does not follow the module path.
@@ -122,18 +122,16 @@ impl Forwarder<'_> {
     async fn forward(&mut self, upstream: &mut Upstream, timer: &mut Timer) -> Result<(), Failure> {
         prepare(self.request, upstream).map_err(Failure::Status)?;
         let worker = &self.session.worker;
-        let mut buffered = Bytes::new();
+        let mut buffered = None;
         if buffering::is_buffered(self.request, upstream) {
-            let read = buffering::read_body(
-                self.request,
-                upstream,
-                self.client,
-                timer,
-                &worker.server.buffer_slots,
-                self.exchange.client,
-            );
+            let uploader = Uploader {
+                namespace: self.exchange.namespace().to_owned(),
+                client: source_address(self.exchange.client),
+            };
+            let file = SpoolFile::new(&worker.server.spool, uploader);
+            let read = buffering::read_body(self.request, upstream, self.client, timer, file);
             // Boxed, so that other requests do not pay for the size of this future.
-            buffered = Box::pin(read).await.map_err(Failure::Status)?;
+            buffered = Some(Box::pin(read).await.map_err(Failure::Status)?);
             self.exchange
                 .refresh_pods(&worker.server.table.load(), &mut upstream.pods);
         }
@@ -247,6 +245,9 @@ fn error_text(status: StatusCode) -> &'static str {
         StatusCode::NOT_IMPLEMENTED => "the transfer coding is not supported",
         StatusCode::SERVICE_UNAVAILABLE => "no backend is available; try again",
         StatusCode::GATEWAY_TIMEOUT => "timed out waiting for the backend",
+        StatusCode::INSUFFICIENT_STORAGE => {
+            "cannot buffer the request body; try again, or send Content-Length"
+        }
         StatusCode::LOOP_DETECTED => "the backend routes back to this Ingress",
         _ => "the backend sent no valid response",
     }

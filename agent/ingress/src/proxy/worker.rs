@@ -39,6 +39,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A thread passes a new connection on if it has more than this many connections above the thread with the fewest. Without that, the thread
 /// that happens to run takes a whole burst.
 const IMBALANCE_MAX: usize = 2;
+/// The threads of one worker that access temporary files and hash passwords. They exit when they are idle.
+const BLOCKING_THREADS_MAX: usize = 8;
 
 /// The state that the connections of one thread share.
 pub(crate) struct Worker {
@@ -120,6 +122,7 @@ pub(crate) fn spawn_worker(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Re
         let mut builder = Builder::new_current_thread();
         builder
             .enable_all()
+            .max_blocking_threads(BLOCKING_THREADS_MAX)
             .build_local(LocalOptions::default())?
             .block_on(async {
                 tokio::select! {

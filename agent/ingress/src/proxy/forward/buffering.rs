@@ -1,34 +1,39 @@
 //! Reads a request body of unknown length before it is forwarded (nginx, `proxy_request_buffering`).
 //!
-//! WSGI and CGI programs read only a body that has a `Content-Length`. The proxy has no access to files, so it buffers in memory. A body
-//! above [`BODY_BYTES_MAX`] is forwarded chunked. Other requests can delay a body, but never change its framing.
+//! WSGI and CGI programs read only a body that has a `Content-Length`. A small body stays in memory, and a larger one goes to the spool.
+//! A body that outgrows the spool is forwarded chunked, and its request fails if the backend responds without reading it.
 
 use std::future::poll_fn;
-use std::net::IpAddr;
-use std::task::Poll;
-use std::time::Duration;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::StatusCode;
-use tokio::time::{Instant, timeout};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::Instant;
 
 use super::LOG_TARGET;
-use super::buffer_slots::{BODY_BYTES_MAX, BufferSlots, Slot};
+use super::spool::{SpoolError, SpoolFile};
 use super::timeouts::{Timeouts, Wait};
 use crate::proxy::message::{Client, Length, Request};
-use crate::proxy::net::Timer;
+use crate::proxy::net::{BUFFER_BYTES, Timer};
 use crate::proxy::routing::{HttpVersion, Upstream};
 
-/// How long a body waits for a slot. A parallel upload of the same client needs this time to fill the largest slot at 28 kB/s.
-const SLOT_TIMEOUT: Duration = Duration::from_secs(600);
-/// A body up to this size needs no slot, so that slow uploads cannot affect ordinary forms. The limit on requests bounds this memory.
-pub(super) const UNCOUNTED_BYTES_MAX: usize = 64 << 10;
+/// A body has at most this much data in memory, and one frame. The limit on requests bounds the total.
+const MEMORY_BYTES_MAX: usize = 64 << 10;
+/// A smaller body is never forwarded chunked. It could fit into the socket buffers, which would hide that the backend has not read it.
+const CHUNKED_BYTES_MIN: u64 = 32 << 20;
 
-/// Data that occupies its slot until it is dropped.
-#[derive(Default)]
-struct Buffer {
-    data: Vec<u8>,
-    slot: Option<Slot>,
+/// The data that was read before the first attempt: `spooled` bytes in the file, followed by `tail`.
+pub(super) struct BufferedBody {
+    file: Arc<SpoolFile>,
+    spooled: u64,
+    tail: Bytes,
+    /// The number of bytes that the current attempt has received.
+    sent: u64,
+    reading: Option<JoinHandle<Result<Vec<u8>, SpoolError>>>,
 }
 
 /// Returns whether the body of a request is buffered. An HTTP/2 backend needs no length, and its calls may stream in both directions.
@@ -45,10 +50,9 @@ pub(super) async fn read_body(
     upstream: &Upstream,
     client: &mut dyn Client,
     timer: &mut Timer,
-    slots: &BufferSlots,
-    source: IpAddr,
-) -> Result<Bytes, StatusCode> {
-    let mut buffer = Buffer::default();
+    file: SpoolFile,
+) -> Result<Box<BufferedBody>, StatusCode> {
+    let (mut body, mut data) = (Box::new(BufferedBody::new(file)), Vec::new());
     let mut timeouts = Timeouts::new(upstream, &request.head, Instant::now());
     loop {
         let frame = poll_fn(|context| match client.poll_receive(context) {
@@ -61,42 +65,83 @@ pub(super) async fn read_body(
                 .map(|()| Err(StatusCode::REQUEST_TIMEOUT)),
         })
         .await?;
-        let length = (buffer.data.len() + frame.data().len()) as u64;
+        let length = body.spooled + (data.len() + frame.data().len()) as u64;
         if upstream.body_bytes_max.is_some_and(|limit| length > limit) {
             return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }
-        tokio::select! {
-            biased;
-            appended = timeout(SLOT_TIMEOUT, buffer.append(frame.data(), slots, source)) => {
-                appended.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
+        data.extend_from_slice(frame.data());
+        if frame.is_last() {
+            (request.length, body.tail) = (Length::Exact(length), data.into());
+            return Ok(body);
+        }
+        if data.len() > MEMORY_BYTES_MAX
+            && let Err(error) = body.spool(std::mem::take(&mut data).into()).await
+        {
+            let host = &request.head.host.name;
+            if body.spooled < CHUNKED_BYTES_MIN || matches!(error, SpoolError::Evicted) {
+                tracing::warn!(target: LOG_TARGET, host, length, %error, "cannot buffer the body of a request");
+                return Err(StatusCode::INSUFFICIENT_STORAGE);
             }
-            () = poll_fn(|context| client.poll_cancelled(context)) => return Err(StatusCode::BAD_REQUEST),
+            tracing::warn!(target: LOG_TARGET, host, length, %error, "forwarding the body of a request without Content-Length");
+            return Ok(body);
         }
         timeouts.last_activity = Instant::now();
-        if frame.is_last() {
-            request.length = Length::Exact(length);
-        }
-        if frame.is_last() || buffer.data.len() > BODY_BYTES_MAX {
-            return Ok(Bytes::from_owner(buffer));
-        }
     }
 }
 
-impl Buffer {
-    /// Appends the data of one frame. No frame may follow the one that exceeds [`BODY_BYTES_MAX`].
-    async fn append(&mut self, data: &[u8], slots: &BufferSlots, source: IpAddr) {
-        let length = self.data.len() + data.len();
-        let capacity = length.next_power_of_two().min(BODY_BYTES_MAX);
-        if capacity > self.slot.as_ref().map_or(UNCOUNTED_BYTES_MAX, |slot| slot.bytes) {
-            self.slot = slots.acquire(source, capacity).await;
+impl BufferedBody {
+    fn new(file: SpoolFile) -> Self {
+        Self {
+            file: Arc::new(file),
+            spooled: 0,
+            tail: Bytes::new(),
+            sent: 0,
+            reading: None,
         }
-        self.data.reserve_exact(capacity.max(length) - self.data.len());
-        self.data.extend_from_slice(data);
     }
-}
 
-impl AsRef<[u8]> for Buffer {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
+    pub(super) fn length(&self) -> u64 {
+        self.spooled + self.tail.len() as u64
+    }
+
+    pub(super) fn is_spooled(&self) -> bool {
+        self.spooled > 0
+    }
+
+    pub(super) fn is_sent(&self) -> bool {
+        self.sent == self.length()
+    }
+
+    pub(super) fn rewind(&mut self) {
+        (self.sent, self.reading) = (0, None);
+    }
+
+    /// Returns the next data. Do not call it once the body is sent.
+    pub(super) fn poll_data(&mut self, context: &mut Context<'_>) -> Poll<Result<Bytes, SpoolError>> {
+        if self.sent == self.spooled {
+            self.sent = self.length();
+            return Poll::Ready(Ok(self.tail.clone()));
+        }
+        let reading = self.reading.get_or_insert_with(|| {
+            let (file, offset) = (self.file.clone(), self.sent);
+            let bytes = BUFFER_BYTES.min(usize::try_from(self.spooled - offset).unwrap_or(usize::MAX));
+            spawn_blocking(move || file.read(offset, bytes))
+        });
+        let read = ready!(Pin::new(reading).poll(context));
+        self.reading = None;
+        let data = read.map_err(io::Error::from)??;
+        self.sent += data.len() as u64;
+        Poll::Ready(Ok(data.into()))
+    }
+
+    /// Appends data to the file. After a failure, the data is the tail.
+    async fn spool(&mut self, data: Bytes) -> Result<(), SpoolError> {
+        self.tail = data.clone();
+        let (file, length) = (self.file.clone(), self.spooled);
+        spawn_blocking(move || file.append(length, &data))
+            .await
+            .map_err(io::Error::from)??;
+        self.spooled += std::mem::take(&mut self.tail).len() as u64;
+        Ok(())
     }
 }

@@ -1,16 +1,17 @@
 //! Sends a request to a backend, with retries, and moves the bodies in both directions.
 
 use std::future::poll_fn;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::{Method, StatusCode};
 use model::kinds::ingress::retry::RetryCause;
 use tokio::time::Instant;
 
 use super::attempt::Attempt;
+use super::buffering::BufferedBody;
 use super::request_body::RequestBody;
 use super::timeouts::{Timeouts, Wait};
 use super::{LOG_TARGET, Traffic};
@@ -84,7 +85,7 @@ impl AttemptError {
 impl<'a> Relay<'a> {
     pub(super) fn new(
         request: &'a Request,
-        buffered: Bytes,
+        buffered: Option<Box<BufferedBody>>,
         upstream: &'a Upstream,
         client: &'a mut dyn Client,
         timer: &'a mut Timer,
@@ -151,6 +152,13 @@ impl<'a> Relay<'a> {
                             && self.has_next_pod(tried, start) =>
                     {
                         NextAttempt::OtherPod
+                    }
+                    // A WSGI program takes a chunked body for an empty one. Its client must not receive a success.
+                    Ok((_, response))
+                        if self.body.is_oversized_and_unsent()
+                            && matches!(response.head.status.as_u16(), 200..=303) =>
+                    {
+                        return Err(Failure::Status(StatusCode::PAYLOAD_TOO_LARGE));
                     }
                     Ok(responded) => return Ok(responded),
                     Err(error) => self.plan_retry(error, self.has_next_pod(tried, start))?,
@@ -330,6 +338,9 @@ impl<'a> Relay<'a> {
         self.log(&error, "cannot forward the body of a request");
         let status = match error {
             PumpError::Sender(PeerError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
+            PumpError::Sender(PeerError::Io(error)) if error.kind() == ErrorKind::StorageFull => {
+                StatusCode::INSUFFICIENT_STORAGE
+            }
             PumpError::Sender(_) | PumpError::Receiver(PeerError::Invalid(_)) => StatusCode::BAD_REQUEST,
             PumpError::Receiver(_) => return Poll::Ready(Ok(())),
         };

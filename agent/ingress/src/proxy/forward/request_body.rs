@@ -1,22 +1,21 @@
 //! The body of a request on its way to a backend: its size limit, and a copy for another attempt.
 
+use std::io;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
-use super::buffering::UNCOUNTED_BYTES_MAX;
+use super::buffering::BufferedBody;
 use crate::proxy::forwarded::{is_ambiguous_name, remove_forwarded};
 use crate::proxy::head::Fields;
 use crate::proxy::message::{Frame, Length, Peer, PeerError, Request};
-use crate::proxy::net::BUFFER_BYTES;
 
 /// The body of one request, shared by its attempts.
 pub(super) struct RequestBody {
     /// Bytes that remain until the size limit.
     left: u64,
-    /// The data that was read before the first attempt, and the number of its bytes that the current attempt has received.
-    buffered: Bytes,
-    buffered_sent: usize,
+    buffered: Option<Box<BufferedBody>>,
+    was_buffered: bool,
     /// All data read since; `None` once the body cannot be sent again.
     recorded: Option<Vec<u8>>,
     recorded_max: usize,
@@ -27,16 +26,27 @@ pub(super) struct RequestBody {
 
 impl RequestBody {
     /// The body can be sent again until more than `recorded_max` bytes were read after `buffered`.
-    pub(super) fn new(request: &Request, buffered: Bytes, limit: Option<u64>, recorded_max: usize) -> Self {
+    pub(super) fn new(
+        request: &Request,
+        buffered: Option<Box<BufferedBody>>,
+        limit: Option<u64>,
+        recorded_max: usize,
+    ) -> Self {
+        let length = buffered.as_ref().map_or(0, |body| body.length());
         Self {
-            left: limit.unwrap_or(u64::MAX).saturating_sub(buffered.len() as u64),
+            left: limit.unwrap_or(u64::MAX).saturating_sub(length),
             recorded: Some(Vec::new()),
             recorded_max,
             is_rewound: false,
-            is_finished: request.length.is_empty() || request.length == Length::Exact(buffered.len() as u64),
+            is_finished: request.length.is_empty() || request.length == Length::Exact(length),
+            was_buffered: buffered.is_some(),
             buffered,
-            buffered_sent: 0,
         }
+    }
+
+    /// Whether the body was too large to be buffered, and the backend has not received its end.
+    pub(super) fn is_oversized_and_unsent(&self) -> bool {
+        self.was_buffered && !self.is_finished
     }
 
     pub(super) fn can_rewind(&self) -> bool {
@@ -46,7 +56,9 @@ impl RequestBody {
     /// Prepares an attempt. Returns false if the beginning of the body is lost.
     pub(super) fn rewind(&mut self) -> bool {
         self.is_rewound = self.recorded.as_ref().is_some_and(|data| !data.is_empty());
-        self.buffered_sent = 0;
+        if let Some(body) = &mut self.buffered {
+            body.rewind();
+        }
         self.can_rewind()
     }
 
@@ -56,10 +68,10 @@ impl RequestBody {
         self.release_buffer();
     }
 
-    /// Frees the buffered data and its slot, once it is sent and no attempt can follow.
+    /// Frees the buffered data, once it is sent and no attempt can follow.
     fn release_buffer(&mut self) {
-        if !self.can_rewind() && self.buffered_sent == self.buffered.len() {
-            (self.buffered, self.buffered_sent) = (Bytes::new(), 0);
+        if !self.can_rewind() {
+            self.buffered.take_if(|body| body.is_sent());
         }
     }
 
@@ -70,14 +82,13 @@ impl RequestBody {
         client: &mut dyn Peer,
         fields: &Fields,
     ) -> Poll<Result<Frame, PeerError>> {
-        if self.buffered_sent < self.buffered.len() {
-            // A request that no other pod may receive must not occupy a slot while it waits for its response.
+        if let Some(body) = self.buffered.as_mut().filter(|body| !body.is_sent()) {
+            // A request that no other pod may receive must not occupy disk space while it waits for its response.
             self.recorded
-                .take_if(|_| self.recorded_max == 0 && self.buffered.len() > UNCOUNTED_BYTES_MAX);
-            // Each frame postpones the timeout, so a slow backend gets the data in several.
-            let start = self.buffered_sent;
-            self.buffered_sent = self.buffered.len().min(start + BUFFER_BYTES);
-            return Poll::Ready(Ok(Frame::Data(self.buffered.slice(start..self.buffered_sent))));
+                .take_if(|_| self.recorded_max == 0 && body.is_spooled());
+            let data = ready!(body.poll_data(context))
+                .map_err(|error| io::Error::new(io::ErrorKind::StorageFull, error))?;
+            return Poll::Ready(Ok(Frame::Data(data)));
         }
         self.release_buffer();
         if std::mem::take(&mut self.is_rewound)

@@ -177,6 +177,11 @@ impl Exchange {
         }
     }
 
+    /// Returns the namespace of the request's rule.
+    pub(crate) fn namespace(&self) -> &str {
+        self.rule().map_or("", |rule| &rule.label.namespace)
+    }
+
     /// Returns whether an address still belongs to the request's backend.
     pub(crate) fn is_endpoint(&self, table: &Table, pod: SocketAddr) -> bool {
         let endpoints = self.backend.as_ref().and_then(|backend| table.endpoints(backend));

@@ -1,80 +1,86 @@
 //! The limits and exceptions of request buffering.
 
-use std::time::Duration;
-
+use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use hyper::header::TRANSFER_ENCODING;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
-use super::harness::{TestProxy, get_request, http_ingress, start_backend, text};
-use super::raw::{Peer, Site, message};
-use super::retry::skip_time;
-use crate::proxy::routing::tests::{ingress_item, service};
+use super::harness::{BUFFERED_BYTES_MAX, get_request, listener, read_response, start_backend, text};
+use super::raw::{OK, Site, message};
+use super::retry::start_annotated_proxy;
+use crate::proxy::routing::tests::service;
 
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n\r\n";
 
+/// Returns a request with one chunk and without the end of its body.
+fn unfinished_upload(bytes: u64) -> String {
+    let data = "x".repeat(bytes.try_into().unwrap());
+    message("POST /", &format!("{CHUNKED}{bytes:x}\r\n{data}\r\n"))
+}
+
 #[tokio::test(flavor = "local")]
-async fn body_is_chunked_only_above_the_limit() {
+async fn large_body_gets_its_length_while_other_uploads_stall() {
+    let (site, request) = (Site::start().await, unfinished_upload(200_000));
+    let _stalled = futures_util::future::join_all((0..70).map(|_| site.client(&request))).await;
+    let upload = async {
+        let _client = site.client(&(unfinished_upload(20_000_000) + "0\r\n\r\n")).await;
+        let (mut backend, head) = site.accept().await;
+        assert!(head.contains("Content-Length: 20000000"), "{head}");
+        backend.expect(&"x".repeat(20_000_000)).await;
+    };
+    timeout(testkit::TIMEOUT, upload).await.unwrap();
+}
+
+#[tokio::test(flavor = "local")]
+async fn backend_that_ignores_a_body_above_the_limit_cannot_report_success() {
     let site = Site::start().await;
-    for (size, framing) in [(16 << 20, "Content-Length: 16777216"), ((16 << 20) + 1, CHUNKED)] {
-        let body = format!("{CHUNKED}{size:x}\r\n{}\r\n0\r\n\r\n", "x".repeat(size));
-        let _client = site.client(&message("POST /", &body)).await;
-        let (_, head) = site.accept().await;
-        assert!(head.contains(framing), "{head}");
-    }
-}
-
-/// Sends 17 bodies without their ends. One client has 16 slots for their size.
-async fn exceed_share(site: &Site, data: &str) -> Vec<Peer> {
-    let request = message("POST /", &format!("{CHUNKED}{:x}\r\n{data}\r\n", data.len()));
-    futures_util::future::join_all((0..17).map(|_| site.client(&request))).await
+    let mut client = site.client(&unfinished_upload(BUFFERED_BYTES_MAX + 66_000)).await;
+    let (mut backend, head) = site.accept().await;
+    assert!(head.contains(CHUNKED), "{head}");
+    backend.send(OK).await;
+    client.expect_response("413", "").await;
 }
 
 #[tokio::test(flavor = "local")]
-async fn body_waits_for_a_slot_but_not_for_other_responses() {
-    let (site, data) = (Site::start().await, "x".repeat(66_000));
-    let (mut clients, mut unanswered) = (exceed_share(&site, &data).await, Vec::new());
-    for client in &mut clients {
-        client.send("0\r\n\r\n").await;
+async fn spooled_body_is_sent_again_to_the_next_pod() {
+    let ((first, one), (second, other)) = (listener().await, listener().await);
+    let proxy = start_annotated_proxy(service("web", "", &[one, other]), &[]).await;
+    let sites = [first, second].map(|backend| Site { proxy, backend });
+    let _client = sites[0]
+        .client(&(unfinished_upload(300_000).replace("POST", "PUT") + "1\r\ny\r\n0\r\n\r\n"))
+        .await;
+    for _ in &sites {
+        let ((mut backend, _), ..) =
+            futures_util::future::select_all(sites.iter().map(|site| Box::pin(site.accept()))).await;
+        backend.expect(&("x".repeat(300_000) + "y")).await;
     }
-    for _ in &clients {
-        let (mut backend, head) = timeout(testkit::TIMEOUT, site.accept()).await.unwrap();
-        assert!(head.contains("Content-Length: 66000"), "{head}");
-        backend.expect(&data).await;
-        unanswered.push(backend);
-    }
-}
-
-#[tokio::test(flavor = "local")]
-async fn body_that_gets_no_slot_is_refused_instead_of_forwarded_chunked() {
-    let site = Site::annotated(&[("proxy-read-timeout", "86400")]).await;
-    let mut clients = exceed_share(&site, &"x".repeat(66_000)).await;
-    let mut first =
-        futures_util::future::select_all(clients.iter_mut().map(|client| Box::pin(client.head())));
-    // The proxy must have read the heads before their idle limit passes, so the first steps of the clock are small.
-    for seconds in 0..100 {
-        if let Ok((head, ..)) = timeout(Duration::from_millis(5), &mut first).await {
-            return assert!(head.starts_with("HTTP/1.1 503"), "{head}");
-        }
-        skip_time(seconds).await;
-    }
-    panic!("no body was refused");
 }
 
 #[tokio::test]
 async fn body_above_the_limit_arrives_intact() {
-    let items = vec![
-        ingress_item(&http_ingress("web", "/", "web", &[])),
-        service("web", "", &[start_backend("echo").await]),
-    ];
-    let proxy = TestProxy::start(items, Vec::new());
-    let large = Vec::from_iter(0..251_u8).repeat(70_000);
-    let mut request = get_request("a.example.com", "/echo").map(|_| text(large.clone()));
+    let (proxy, site) = Site::start_on_thread().await;
+    let large = Bytes::from(Vec::from_iter(0..251_u8).repeat(150_000));
+    let mut request = get_request("a.example.com", "/").map(|_| text(large.clone()));
     request
         .headers_mut()
         .insert(TRANSFER_ENCODING, "chunked".parse().unwrap());
+    tokio::spawn(async move {
+        let compare = service_fn(|request: Request<Incoming>| async {
+            let is_chunked = request.headers().contains_key(TRANSFER_ENCODING);
+            let is_intact = request.into_body().collect().await?.to_bytes() == large;
+            hyper::Result::Ok(Response::new(text(format!("{is_chunked} {is_intact}"))))
+        });
+        let stream = TokioIo::new(site.backend.accept().await.unwrap().0);
+        hyper::server::conn::http1::Builder::new()
+            .serve_connection(stream, compare)
+            .await
+    });
     let response = proxy.connect().await.send_request(request).await.unwrap();
-    assert!(response.into_body().collect().await.unwrap().to_bytes() == large);
+    assert_eq!(read_response(response).await.1, "true true");
 }
 
 #[tokio::test(flavor = "local")]

@@ -20,11 +20,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::proxy::Server;
 use crate::proxy::client_limits::Limits;
 use crate::proxy::routing::TableBuilder;
 use crate::proxy::routing::tests::ingress;
 use crate::proxy::worker::{WorkerThread, spawn_worker};
+use crate::proxy::{Server, Spool};
+
+/// The largest request body that the proxies of tests buffer.
+pub(crate) const BUFFERED_BYTES_MAX: u64 = 33 << 20;
 
 pub(crate) type Body = http_body_util::combinators::BoxBody<Bytes, Infallible>;
 
@@ -128,7 +131,7 @@ impl TestProxy {
         for port in &ports {
             port.set_nonblocking(true).unwrap();
         }
-        let server = Server::new(Limits::new(None), 1).unwrap();
+        let server = Server::new(Limits::new(None), 1, Spool::with_body_limit(BUFFERED_BYTES_MAX)).unwrap();
         let thread = spawn_worker(&server, &ports.map(OwnedFd::from)).unwrap();
         let mut proxy = Self {
             server,

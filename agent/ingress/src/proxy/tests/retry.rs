@@ -13,7 +13,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
-use super::harness::{http_ingress, listener};
+use super::harness::{BUFFERED_BYTES_MAX, http_ingress, listener};
+use crate::proxy::Spool;
 use crate::proxy::client_limits::Limits;
 use crate::proxy::routing::TableBuilder;
 use crate::proxy::routing::tests::{ingress_item, service};
@@ -45,7 +46,7 @@ fn start_proxy_at(
     let backend = path.backend.as_mut().unwrap().service.as_mut().unwrap();
     backend.port.as_mut().unwrap().number = port.into();
     let (server, mut builder) = (
-        Server::new(Limits::new(None), 1).unwrap(),
+        Server::new(Limits::new(None), 1, Spool::with_body_limit(BUFFERED_BYTES_MAX)).unwrap(),
         TableBuilder::default(),
     );
     for web in updates {
