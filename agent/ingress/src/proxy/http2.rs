@@ -7,10 +7,12 @@
 //! | `server.rs`, `backend.rs` | the connections of clients and to backends |
 //! | `window.rs` | sizes the flow-control window of a client's connection |
 //! | `batch.rs` | combines the writes to a client |
+//! | `path_escape.rs` | percent-encodes the characters of a path that `h2` refuses; pure |
 
 mod backend;
 mod batch;
 mod convert;
+mod path_escape;
 mod server;
 mod stream;
 mod window;

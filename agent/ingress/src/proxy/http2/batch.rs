@@ -1,4 +1,4 @@
-//! Combines the writes to an HTTP/2 client.
+//! Combines the writes to an HTTP/2 client, and passes its input through the [`PathEscaper`].
 //!
 //! `h2` flushes after every DATA frame above a few hundred bytes, which costs a system call and a TLS record per response. Here its writes
 //! only fill a buffer, and the connection's task flushes once, when all of its streams have made their progress.
@@ -10,19 +10,31 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::path_escape::PathEscaper;
 use crate::proxy::net::{BUFFER_BYTES, Wire};
 
 /// A connection that is shared between `h2` and the code that flushes it.
-pub(super) struct Batch<'a>(RefCell<&'a mut Wire>);
+pub(super) struct Batch<'a> {
+    wire: RefCell<&'a mut Wire>,
+    escaper: RefCell<PathEscaper>,
+}
 
 impl<'a> Batch<'a> {
     pub(super) fn new(wire: &'a mut Wire) -> Self {
-        Self(RefCell::new(wire))
+        Self {
+            wire: RefCell::new(wire),
+            escaper: RefCell::new(PathEscaper::new()),
+        }
+    }
+
+    /// See [`PathEscaper::has_table_diverged`].
+    pub(super) fn has_table_diverged(&self) -> bool {
+        self.escaper.borrow().has_table_diverged
     }
 
     /// Writes the buffer as far as the socket accepts it. The task is woken when it accepts more.
     pub(super) fn flush(&self, context: &mut Context<'_>) -> io::Result<()> {
-        match self.0.borrow_mut().poll_flush(context) {
+        match self.wire.borrow_mut().poll_flush(context) {
             Poll::Ready(flushed) => flushed,
             Poll::Pending => Ok(()),
         }
@@ -35,7 +47,25 @@ impl AsyncRead for &Batch<'_> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.0.borrow_mut().poll_read(context, buffer)
+        let (mut wire, mut escaper) = (self.wire.borrow_mut(), self.escaper.borrow_mut());
+        // Usually all input passes, so it is read directly into the buffer of `h2`.
+        if wire.input().is_empty() && !escaper.has_output() {
+            let start = buffer.filled().len();
+            ready!(wire.poll_read(context, buffer))?;
+            let end = start + escaper.pass(&buffer.filled()[start..]);
+            wire.input().extend_from_slice(&buffer.filled()[end..]);
+            buffer.set_filled(end);
+            if end > start || wire.input().is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        loop {
+            let released = escaper.release(wire.input(), buffer.remaining());
+            if !released.is_empty() || ready!(wire.poll_fill(context))? == 0 {
+                buffer.put_slice(&released);
+                return Poll::Ready(Ok(()));
+            }
+        }
     }
 }
 
@@ -49,7 +79,7 @@ impl AsyncWrite for &Batch<'_> {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut wire = self.0.borrow_mut();
+        let mut wire = self.wire.borrow_mut();
         if wire.queued() >= BUFFER_BYTES {
             ready!(wire.poll_flush(context))?;
         }
@@ -71,6 +101,6 @@ impl AsyncWrite for &Batch<'_> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.borrow_mut().poll_shutdown(context)
+        self.wire.borrow_mut().poll_shutdown(context)
     }
 }

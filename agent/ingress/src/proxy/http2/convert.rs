@@ -4,6 +4,7 @@ use http::header::{CONTENT_LENGTH, TE};
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, request, response};
 
+use super::path_escape::REFUSED;
 use crate::proxy::head::{Fields, ResponseHead};
 use crate::proxy::hop_by_hop::{HopFields, is_end_to_end};
 use crate::proxy::message::{Length, PeerError, Rejection, Request, Response};
@@ -54,7 +55,7 @@ pub(super) fn export_request(request: &Request, scheme: Scheme) -> Result<http::
     let target = PathAndQuery::try_from(head.target.as_str()).or_else(|_| {
         // An HTTP/1 client may send these characters, which the crate `http` refuses.
         let mut escaped = String::new();
-        push_escaped(&mut escaped, head.target.as_bytes(), b"\"<>`");
+        push_escaped(&mut escaped, head.target.as_bytes(), REFUSED);
         PathAndQuery::try_from(escaped)
     });
     let uri = Uri::builder()

@@ -65,7 +65,7 @@ pub(crate) async fn serve(session: &Session, wire: &mut Wire) -> Result<(), Peer
                 timers.push(timer);
                 lifetime.record_request(streams.is_empty());
             }
-            let is_draining = draining.as_mut().poll(context).is_ready();
+            let is_draining = draining.as_mut().poll(context).is_ready() || batch.has_table_diverged();
             match lifetime.poll(context, streams.len(), is_draining) {
                 Poll::Ready(Shutdown::Graceful) => {
                     connection.graceful_shutdown();
@@ -106,7 +106,7 @@ struct Lifetime {
 #[derive(Clone, Copy)]
 enum Phase {
     Open,
-    /// GOAWAY was sent because the proxy drains. Requests in progress are completed.
+    /// GOAWAY was sent because the proxy drains or the client needs a new connection. Requests in progress are completed.
     Draining,
     /// GOAWAY was sent because the connection had no request.
     Expired,

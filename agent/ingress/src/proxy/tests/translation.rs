@@ -436,3 +436,38 @@ async fn invalid_responses_are_tolerated_as_by_nginx() {
     }
     assert!(differences.0.is_empty(), "{:#?}", differences.0);
 }
+
+/// The client of `h2` cannot send these characters. curl uses the Huffman code if that is shorter, as for the long query.
+#[tokio::test(flavor = "local")]
+async fn http2_client_may_send_every_printable_character_in_a_query() {
+    let proxy = start_proxy(service("web", "", &[start_backend().await.0])).await;
+    let printable = String::from_iter(('!'..='~').filter(|letter| *letter != '#'));
+    let shifted = (8..16).map(|letters| "a".repeat(letters) + "\"");
+    for query in shifted.chain(["<>".to_owned(), printable + &"a".repeat(200)]) {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-qgsS",
+            "--noproxy",
+            "*",
+            "--http2-prior-knowledge",
+            "-H",
+            "Host: a.example.com",
+        ]);
+        let Ok(output) = curl.arg(format!("http://{proxy}/?{query}")).output().await else {
+            return skip(
+                "http2_client_may_send_every_printable_character_in_a_query",
+                "curl is not installed",
+            );
+        };
+        let escaped = query
+            .replace('"', "%22")
+            .replace('<', "%3C")
+            .replace('>', "%3E")
+            .replace('`', "%60");
+        assert_eq!(
+            String::from_utf8_lossy(&output.stdout),
+            format!("/?{escaped}"),
+            "{output:?}"
+        );
+    }
+}
