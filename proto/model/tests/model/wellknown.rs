@@ -308,3 +308,21 @@ fn restrictions_with_unusual_names_are_unsupported() {
         assert_eq!(classify(key, value), Support::Ignored, "{key}");
     }
 }
+
+#[test]
+fn unknown_restriction_is_recognized_by_its_value_or_by_its_name_in_ingress_nginx() {
+    for ranges in ["192.0.2.0/24", "[\"2001:db8::/32\"]"] {
+        assert!(matches!(
+            classify("haproxy.org/only-from", ranges),
+            Support::Unsupported(_)
+        ));
+    }
+    for (key, value) in [
+        ("haproxy.org/only-from", "0.0.0.0/0"),
+        ("nginx.ingress.kubernetes.io/set-real-ip-from", "10.0.0.0/8"),
+        ("nginx.ingress.kubernetes.io/auth-tls-verify-depth", "2"),
+        ("internal.example.com/whitelist-source-range", "10.0.0.0/8"),
+    ] {
+        assert_eq!(classify(key, value), Support::Ignored, "{key}");
+    }
+}

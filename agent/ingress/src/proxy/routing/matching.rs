@@ -282,39 +282,12 @@ fn grpc_method(path: &[u8]) -> Option<&[u8]> {
 
 /// Returns the whole segments with which every match of a regular expression begins: `/api` for `/api/v[12]/.*`.
 fn leading_segments(regex: &str) -> &str {
-    if may_have_alternatives(regex) {
-        return "";
-    }
-    let regex = regex.strip_prefix('^').unwrap_or(regex);
-    let is_literal = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '/' | '-' | '_');
-    let (literal, rest) = regex.split_at(regex.find(|letter| !is_literal(letter)).unwrap_or(regex.len()));
-    let is_optional = |rest: &str| rest.starts_with(['?', '*', '{']);
-    if rest
+    let (literal, rest) = pattern::split_leading_text(regex);
+    match rest
         .strip_prefix("(/|$)")
-        .is_some_and(|rest| !is_optional(rest) && !rest.starts_with('+'))
+        .is_some_and(|rest| !rest.starts_with(pattern::QUANTIFIERS))
     {
-        return literal;
+        true => literal,
+        false => &literal[..literal.rfind('/').unwrap_or(0)],
     }
-    // A quantifier may remove the last character.
-    let certain = literal
-        .len()
-        .saturating_sub(usize::from(is_optional(rest) || rest.starts_with('+')));
-    &literal[..literal[..certain].rfind('/').unwrap_or(0)]
-}
-
-/// Returns whether a `|` may be outside all groups. A parenthesis that is escaped, in a class or in a comment makes that uncertain.
-fn may_have_alternatives(regex: &str) -> bool {
-    let Some((before, _)) = regex.rsplit_once('|') else {
-        return false;
-    };
-    let mut depth = 0_usize;
-    let is_outside = |letter: char| {
-        match letter {
-            '(' => depth += 1,
-            ')' => depth = depth.saturating_sub(1),
-            _ => {}
-        }
-        letter == '|' && depth == 0
-    };
-    before.contains(['\\', '[', '#']) || regex.chars().any(is_outside)
 }

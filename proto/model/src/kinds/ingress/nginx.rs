@@ -50,14 +50,36 @@ const NAMES: [&[&str]; 11] = [
     &limits::NAMES,
     &canary::NAMES,
 ];
+/// The annotations with which ingress-nginx rejects requests or verifies a peer, and that [`NginxOptions`] does not cover. The source is
+/// the complete list in its user guide, "Annotations Scope and Risk".
+const UNENFORCED_GUARDS: [&str; 15] = [
+    "auth-proxy-set-headers",
+    "auth-snippet",
+    "auth-tls-match-cn",
+    "auth-tls-secret",
+    "auth-tls-verify-client",
+    "configuration-snippet",
+    "enable-global-auth",
+    "enable-modsecurity",
+    "enable-owasp-core-rules",
+    "modsecurity-snippet",
+    "proxy-ssl-secret",
+    "proxy-ssl-verify",
+    "server-snippet",
+    "ssl-passthrough",
+    "stream-snippet",
+];
 /// Annotations that only tune a feature, although their names may suggest a restriction. Ignoring them admits no additional request.
-const TUNING_NAMES: [&str; 11] = [
+const TUNING_NAMES: [&str; 14] = [
     "auth-cache-duration",
     "auth-cache-key",
     "auth-keepalive",
     "auth-keepalive-requests",
     "auth-keepalive-share-vars",
     "auth-keepalive-timeout",
+    "auth-tls-error-page",
+    "auth-tls-verify-depth",
+    "fastcgi-params-configmap",
     "modsecurity-transaction-id",
     "proxy-ssl-verify-depth",
     "session-cookie-change-on-failure",
@@ -149,6 +171,17 @@ impl NginxOptions {
 pub fn is_parsed(key: &str) -> bool {
     let name = key.strip_prefix(PREFIX);
     name.is_some_and(|name| NAMES.iter().any(|names| names.contains(&name)))
+}
+
+/// Whether ingress-nginx restricts access with an annotation of this name.
+pub(super) fn is_guard_name(name: &str) -> bool {
+    let lists: [&[&str]; 4] = [
+        &UNENFORCED_GUARDS,
+        &ALLOW_LIST,
+        &DENY_LIST,
+        &["auth-secret", "auth-url"],
+    ];
+    lists.iter().any(|names| names.contains(&name))
 }
 
 /// Whether an annotation only tunes a supported feature, and is ignored.

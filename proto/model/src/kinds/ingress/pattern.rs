@@ -29,6 +29,8 @@ const SUPPORTED_SUFFIXES: [(&str, u8); 8] = [
 ];
 /// The characters that mark a path as a regular expression.
 const METACHARACTERS: [char; 12] = ['*', '(', ')', '[', ']', '$', '^', '|', '\\', '?', '+', '{'];
+/// The characters that repeat the preceding item, or make it optional.
+pub const QUANTIFIERS: [char; 4] = ['?', '*', '{', '+'];
 
 /// How the path of a rule is compared with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,6 +140,46 @@ pub(super) fn literal_prefix(path: &str) -> &str {
         return prefix.trim_end_matches('.');
     }
     prefix.rsplit_once('/').map_or("", |(parent, _)| parent)
+}
+
+/// Splits a regular expression after the text with which every match begins: `/api/v` and `[12]` for `/api/v[12]`.
+pub fn split_leading_text(regex: &str) -> (&str, &str) {
+    if may_have_alternatives(regex) {
+        return ("", regex);
+    }
+    let regex = regex.strip_prefix('^').unwrap_or(regex);
+    let is_literal = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '/' | '-' | '_');
+    let end = regex.find(|letter| !is_literal(letter)).unwrap_or(regex.len());
+    // A quantifier may remove the last character.
+    regex.split_at(end.saturating_sub(usize::from(regex[end..].starts_with(QUANTIFIERS))))
+}
+
+/// Returns whether a `|` may be outside all groups. A parenthesis that is escaped, in a class or in a comment makes that uncertain.
+fn may_have_alternatives(regex: &str) -> bool {
+    let Some((before, _)) = regex.rsplit_once('|') else {
+        return false;
+    };
+    let mut depth = 0_usize;
+    let is_outside = |letter: char| {
+        match letter {
+            '(' => depth += 1,
+            ')' => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        letter == '|' && depth == 0
+    };
+    before.contains(['\\', '[', '#']) || regex.chars().any(is_outside)
+}
+
+/// Returns an expression for all paths that begin with `text`. It has the priority of an expression of `length` bytes.
+pub(super) fn covering_regex(text: &str, length: usize) -> String {
+    // Few enough characters for the size limit of a compiled program.
+    const TEXT_BYTES_MAX: usize = 128;
+    let text = &text[..text.floor_char_boundary(TEXT_BYTES_MAX)];
+    let padding = length
+        .min(REGEX_BYTES_MAX)
+        .saturating_sub(text.len() + "[/]?".len());
+    format!("{text}[/{}]?", "/".repeat(padding))
 }
 
 /// Whether serving the Ingress requires agents that support regular expression paths.

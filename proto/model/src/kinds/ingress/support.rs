@@ -76,12 +76,19 @@ pub fn classify(key: &str, value: &str) -> Support {
     match known.map(|row| (row, row.check(value))) {
         Some((_, Ok(()))) => return Support::Accepted,
         Some((row, Err(message))) if !is_domain_row(row) => return Support::Unsupported(message),
-        None if !third_party::is_controller_domain(domain) => return Support::Accepted,
+        // ingress-nginx can run with another `--annotations-prefix`, but the key may also belong to an unrelated tool.
+        None if !third_party::is_controller_domain(domain) => {
+            return if nginx::is_guard_name(name) {
+                Support::Ignored
+            } else {
+                Support::Accepted
+            };
+        }
         Some(_) | None => {}
     }
     if third_party::is_disabled(name, value) {
         Support::Accepted
-    } else if !third_party::may_restrict_access(domain, name, value) {
+    } else if !nginx::is_guard_name(name) && !third_party::may_restrict_access(domain, name, value) {
         Support::Ignored
     } else {
         let message = "not supported: it may restrict access, and the built-in ingress controller would not enforce it; \
@@ -263,11 +270,20 @@ fn add_root_paths(spec: &mut IngressSpec) {
 }
 
 /// Returns [`without_backends`], with the regular expressions in [`SERVED_SPEC`]. Their literal prefixes are not enough: `/api` loses to
-/// an open rule for `/api/v1`, which `/api/v[12]/keys` would outrank.
+/// an open rule for `/api/v1`, which `/api/v[12]/keys` would outrank. An expression that the proxy cannot evaluate blocks every path
+/// that it might match.
 fn block(ingress: &Ingress) -> Ingress {
     let mut blocked = without_backends(ingress);
-    let regexes = paths(ingress).filter(|path| pattern::literal_prefix(&path.path) != path.path);
-    if !pattern::is_regex_enabled(ingress) || !(1..=REGEXES_MAX).contains(&regexes.count()) {
+    let is_enabled = pattern::is_regex_enabled(ingress);
+    // Another Ingress can enable expressions for the whole host. The glob `/shop/*` of other controllers is only a prefix.
+    let is_regex = |path: &HttpIngressPath| match path.path.strip_prefix(pattern::literal_prefix(&path.path))
+    {
+        Some("") => false,
+        Some("/*") => is_enabled,
+        _ => is_enabled || looks_like_pattern(path),
+    };
+    let count = paths(ingress).filter(|path| is_regex(path)).count();
+    if count == 0 {
         return blocked;
     }
     let mut spec = blocked.spec.clone().unwrap_or_default();
@@ -277,11 +293,21 @@ fn block(ingress: &Ingress) -> Ingress {
         for (path, original) in http.paths.iter_mut().zip(&mut originals) {
             // With `use-regex`, the proxy would also compile an exact path that looks like an expression.
             path.path = pattern::literal_prefix(&original.path).to_owned();
-            if path.path != original.path && pattern::compile(&original.path).is_ok() {
+            if is_regex(original) {
                 regexes.push(HttpIngressPath {
                     backend: path.backend.clone(),
                     ..original.clone()
                 });
+            }
+        }
+        if count > REGEXES_MAX {
+            regexes = Vec::from_iter(regexes.into_iter().max_by_key(|regex| regex.path.len()));
+        }
+        for HttpIngressPath { path, .. } in &mut regexes {
+            if count > REGEXES_MAX {
+                *path = pattern::covering_regex("/", path.len());
+            } else if !is_enabled || pattern::compile(path).is_err() {
+                *path = pattern::covering_regex(pattern::split_leading_text(path).0, path.len());
             }
         }
         http.paths.extend(regexes);

@@ -1,6 +1,9 @@
 //! Recognizes access restrictions among the annotations of ingress controllers that the built-in controller does not implement.
 //!
-//! These controllers have hundreds of annotations and keep adding more, so the words in a name decide.
+//! These controllers have hundreds of annotations and keep adding more, so the words in a name and the form of its value decide.
+
+use super::address_ranges::AddressRanges;
+use super::nginx::{ALL_CLIENTS, PREFIX};
 
 /// Domains, with their subdomains, of ingress controllers' annotations. The table of well-known keys has further domains.
 const CONTROLLER_DOMAINS: [&str; 23] = [
@@ -187,7 +190,17 @@ pub(super) fn may_restrict_access(domain: &str, name: &str, value: &str) -> bool
         return false;
     }
     let is_tuning = has_word(TUNING_WORDS) && !name.starts_with("force-");
-    has_word(ACCESS_WORDS) || (!is_tuning && (has_word(FILTER_WORDS) || is_within(domain, ACCESS_DOMAINS)))
+    // All restrictions of ingress-nginx are known, and it ignores other names such as `set-real-ip-from`.
+    let has_ranges = PREFIX.strip_suffix('/') != Some(domain) && lists_address_ranges(value);
+    has_word(ACCESS_WORDS)
+        || (!is_tuning && (has_word(FILTER_WORDS) || has_ranges || is_within(domain, ACCESS_DOMAINS)))
+}
+
+/// Whether a value contains a CIDR range that excludes some clients, in any list syntax.
+fn lists_address_ranges(value: &str) -> bool {
+    let mut words = value.split(|letter: char| !letter.is_ascii_alphanumeric() && !".:/".contains(letter));
+    !ALL_CLIENTS.contains(&value)
+        && words.any(|word| word.contains('/') && word.parse::<AddressRanges>().is_ok())
 }
 
 /// Whether an annotation keeps a site off plain HTTP, and has no other effect on access.

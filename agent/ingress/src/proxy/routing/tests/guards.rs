@@ -225,3 +225,24 @@ fn rule_that_rewrites_the_path_of_an_acme_solver_is_authenticated() {
     )
     .assert_results(&[("/.well-known/acme-challenge/admin", 500)]);
 }
+
+#[test]
+fn expression_that_cannot_be_evaluated_blocks_every_path_that_it_might_match() {
+    let mut table = site(
+        IMPLEMENTATION_SPECIFIC,
+        &["/admin(?!-help)", "/api/(?!v2)../keys"],
+        &[CLOSED, REGEX],
+    );
+    table.put([ingress_item(&ingress("api", "", "/api/v1", "8"))]);
+    table.assert_results(&[("/Admin/users", 503), ("/api/v1/keys", 503), ("/shop", 9)]);
+    site(IMPLEMENTATION_SPECIFIC, &["/a/(?!b)|/setup"], &[CLOSED, REGEX]).assert_results(&[("/setup", 503)]);
+    site(IMPLEMENTATION_SPECIFIC, &["/admin*"], &[CLOSED]).assert_results(&[("/admin", 503), ("/shop", 9)]);
+    site(IMPLEMENTATION_SPECIFIC, &["/(a|b)"; 101], &[CLOSED, REGEX]).assert_results(&[("/a", 503)]);
+    let long = format!("/{}", "a".repeat(2_000));
+    site(
+        IMPLEMENTATION_SPECIFIC,
+        &[&format!("{long}[0-9]")],
+        &[CLOSED, REGEX],
+    )
+    .assert_results(&[(&format!("{long}1"), 503), ("/shop", 9)]);
+}
