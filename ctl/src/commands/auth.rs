@@ -174,9 +174,10 @@ async fn issue(
         }
         own_config.contexts.push(context(name.clone()));
         own_config.write(config)?;
-        return out.line(format_args!(
-            "context {name} is user {}, until {expires}; `ctl config use-context {name}` makes it current",
-            args.name
+        return out.advice(format_args!(
+            "context {name} is user {}, until {expires}; `ctl config use-context {}` makes it current",
+            args.name,
+            model::suggestion::target(&name, "")
         ));
     }
     let mut user_config = Config::default();

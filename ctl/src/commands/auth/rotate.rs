@@ -62,7 +62,10 @@ pub(super) async fn run(args: RotateCaArgs, cluster: &Cluster, out: &mut Output)
         progress = send_step(cluster, "", false).await?;
     }
     out.line("a new CA signs from now on, the old one is trusted as before; nodes renew their certificates by themselves")?;
-    out.line("next: `ctl auth renew` in each context, then `ctl auth rotate-ca --finish` retires the old CA")
+    let finish = out.scope.complete("`ctl auth rotate-ca --finish`");
+    out.line(format_args!(
+        "next: `ctl auth renew` in each context, then {finish} retires the old CA"
+    ))
 }
 
 async fn send_step(cluster: &Cluster, step: &str, force: bool) -> Result<RotateCaResponse, CtlError> {
