@@ -31,7 +31,7 @@ pub fn findings(object: &Object) -> Vec<Finding> {
     for (holder, prefix) in others.chain(listeners) {
         for condition in items(&holder["conditions"]).filter(|it| is_problem(it)) {
             let (reason, message) = (text(&condition["reason"]), text(&condition["message"]));
-            if reason != "ListenersNotValid" && !seen.contains(&message) {
+            if !matches!(reason, "ListenersNotValid" | "ListenersNotResolved") && !seen.contains(&message) {
                 findings.push(Finding {
                     reason: reason.to_owned(),
                     message: format!("{prefix}{message}"),

@@ -9,19 +9,19 @@ pub(crate) mod inputs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use model::{Kind, object};
+use model::{Kind, crd, object};
 use proto::node::v1::{GatewayView, RouteView};
 use proto::v1::{Ingress, Object, Service};
 
 use self::inputs::{Dependencies, Input, Precedence, Reader, Tables};
-use crate::Cluster;
 use crate::attachment::ResolvedRoute;
-use crate::id::{Id, Name, Resource};
+use crate::id::{GROUP, Id, Name, Resource};
 use crate::listeners::ResolvedGateway;
 use crate::parse::gateway::Gateway;
 use crate::parse::grant::Grant;
 use crate::parse::route::Route;
 use crate::parse::{Class, tls_policy_targets};
+use crate::{Cluster, Problem, versions};
 
 /// The Gateway API objects of a cluster and their evaluation.
 ///
@@ -31,6 +31,8 @@ pub struct Graph {
     /// All parsed Gateways and routes, including those of other controllers.
     gateway_specs: BTreeMap<Name, Arc<Gateway>>,
     route_specs: BTreeMap<Id, Arc<Route>>,
+    /// By the name of the CRD.
+    unsupported_versions: BTreeMap<String, String>,
     tables: Tables,
     /// The routes with a parent of the built-in controller.
     routes: BTreeMap<Id, ResolvedRoute>,
@@ -54,6 +56,17 @@ impl Graph {
             Some(Kind::Secret) => self.invalidate(&Input::Secret(name())),
             Some(Kind::IngressClass) => self.invalidate(&Input::IngressClasses),
             Some(Kind::Ingress) => self.observe_ingress(&name(), before, after),
+            Some(Kind::CustomResourceDefinition) if crd::split_plural_and_group(&meta.name).1 == GROUP => {
+                if replace(
+                    &mut self.unsupported_versions,
+                    &meta.name,
+                    after.and_then(versions::unsupported_version),
+                ) {
+                    let classes = self.tables.classes.keys();
+                    self.affected
+                        .extend(classes.map(|name| Id::new(Resource::GatewayClass, "", name)));
+                }
+            }
             Some(Kind::Service) => {
                 let [old, new] = [before, after].map(|side| Some(&object::of::<Service>(side?)?.spec));
                 if old != new {
@@ -105,6 +118,10 @@ impl Graph {
     pub(crate) fn listener_hostnames(&self) -> impl Iterator<Item = (&str, Id)> {
         let claims = self.tables.claims.iter();
         claims.map(|((_, host), (_, gateway))| (host.as_str(), Id::gateway(gateway)))
+    }
+
+    pub(crate) fn version_problem(&self) -> Option<Problem> {
+        versions::describe(self.unsupported_versions.values().map(String::as_str).collect())
     }
 
     pub(crate) fn class(&self, name: &str) -> Option<&Class> {

@@ -17,6 +17,7 @@ mod ownership;
 mod parse;
 mod service;
 mod status;
+mod versions;
 
 pub use graph::Graph;
 pub use id::{GATEWAYS, GROUP, Id, Name, Resource};

@@ -71,8 +71,13 @@ impl Graph {
         };
         match id.resource {
             Resource::GatewayClass => {
-                let outcome = outcome(&self.class(&id.name.name)?.problem, "Bulkhead serves this class");
-                writer.set(&mut status, "Accepted", outcome);
+                let accepted = outcome(&self.class(&id.name.name)?.problem, "Bulkhead serves this class");
+                writer.set(&mut status, "Accepted", accepted);
+                writer.set(
+                    &mut status,
+                    "SupportedVersion",
+                    outcome(&self.version_problem(), "the installed CRDs are supported"),
+                );
                 let features = SUPPORTED_FEATURES.iter().map(|name| json!({ "name": name }));
                 status["supportedFeatures"] = features.collect();
             }
@@ -136,6 +141,11 @@ impl Graph {
             entry
         });
         status["listeners"] = listeners.collect();
+        writer.set(
+            status,
+            "ResolvedRefs",
+            outcome(&unresolved_listeners(gateway), RESOLVED),
+        );
     }
 }
 
@@ -169,6 +179,16 @@ fn gateway_acceptance(gateway: &ResolvedGateway) -> Result<Option<Problem>, Prob
         count if count < gateway.listeners.len() => Ok(Some(problem)),
         _ => Err(problem),
     }
+}
+
+/// `GatewayConditionResolvedRefs` summarizes the conditions of the listeners.
+fn unresolved_listeners(gateway: &ResolvedGateway) -> Option<Problem> {
+    let listeners = gateway.spec.listeners.iter().zip(&gateway.listeners);
+    let unresolved = listeners
+        .filter(|(listener, state)| listener.kind_problem.is_some() || state.certificate_problem.is_some());
+    let names = Vec::from_iter(unresolved.map(|(listener, _)| listener.name.as_str()));
+    let message = format!("these listeners have unresolved references: {}", names.join(", "));
+    (!names.is_empty()).then(|| Problem::new("ListenersNotResolved", message))
 }
 
 /// `gateway_problem` is the reason why the whole Gateway is not programmed.

@@ -439,3 +439,39 @@ fn tls_listeners_report_overlapping_hostnames_while_they_overlap() {
         assert_eq!(found, [wanted, wanted, "absent ", "absent "]);
     }
 }
+
+#[test]
+fn class_reports_whether_the_version_of_the_crds_is_supported() {
+    let (mut world, target) = (
+        World::new(),
+        format!("CustomResourceDefinition//{}", crate::GATEWAYS),
+    );
+    for (version, expected) in [
+        (None, "False UnsupportedVersion"),
+        (Some("v1.6.1"), "True SupportedVersion"),
+        (Some("v1.60.0"), "False UnsupportedVersion"),
+    ] {
+        let mut definition = object::with_key(Kind::CustomResourceDefinition, "", crate::GATEWAYS);
+        let annotation = version.map(|it| (format!("{}/bundle-version", crate::GROUP), it.to_owned()));
+        object::meta_mut(&mut definition).annotations.extend(annotation);
+        world.replace(&target, Some(definition));
+        let status = world.status("GatewayClass//edge");
+        assert_eq!(condition(&status, "SupportedVersion"), expected);
+        assert_eq!(condition(&status, "Accepted"), "True Accepted");
+    }
+}
+
+#[test]
+fn gateway_summarizes_the_references_of_its_listeners() {
+    let mut world = World::new();
+    world.gateway("infra/main", &https("{name: tls}"));
+    assert_eq!(
+        condition(&world.status(MAIN), "ResolvedRefs"),
+        "False ListenersNotResolved"
+    );
+    world.put("Secret/infra/tls", KEY_PAIR);
+    assert_eq!(
+        condition(&world.status(MAIN), "ResolvedRefs"),
+        "True ResolvedRefs"
+    );
+}

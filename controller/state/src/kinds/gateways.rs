@@ -56,9 +56,12 @@ impl GatewayCache {
         self.is_build_due = false;
         if self.graph.is_none() && self.is_wanted && state.level() >= GATEWAY_API {
             let graph = self.graph.insert(Graph::default());
-            let ingresses = state.entries(Kind::Ingress, None, None);
-            let ingresses = ingresses.filter_map(|(_, record)| whole(record));
-            for object in ingresses.chain(state.gateway_api_objects()) {
+            let kinds = [Kind::Ingress, Kind::CustomResourceDefinition].into_iter();
+            let records = kinds.flat_map(|kind| state.entries(kind, None, None));
+            for object in records
+                .filter_map(|(_, record)| whole(record))
+                .chain(state.gateway_api_objects())
+            {
                 graph.observe(None, Some(object));
             }
         }
