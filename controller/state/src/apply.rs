@@ -281,6 +281,9 @@ impl ApplyContext {
                 for (key, role) in legacy_verbs::migrated_roles(&self.state, before) {
                     self.store(key, role);
                 }
+                for (key, slice) in self.state.migrated_slices(before) {
+                    self.store(key, slice);
+                }
                 self.label_nodes();
                 Ok(())
             }

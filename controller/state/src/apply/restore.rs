@@ -269,7 +269,7 @@ impl ApplyContext {
         self.state.rotation = new.rotation.clone();
         self.state.staged_restore = None;
         self.state.revision = revision;
-        self.restore_roles(backup_level);
+        self.migrate_objects(backup_level);
         self.restore_pods();
         self.restore_pool_addresses();
         self.state.forget_staged_volumes();
@@ -285,12 +285,13 @@ impl ApplyContext {
         }
     }
 
-    /// Migrates the roles as an upgrade from the backup's schema level would.
-    fn restore_roles(&mut self, backup_level: u32) {
-        for (key, mut role) in crate::rbac::legacy_verbs::migrated_roles(&self.state, backup_level) {
+    /// Migrates roles and EndpointSlices as an upgrade from the backup's schema level would.
+    fn migrate_objects(&mut self, backup_level: u32) {
+        let roles = crate::rbac::legacy_verbs::migrated_roles(&self.state, backup_level);
+        for (key, mut migrated) in roles.into_iter().chain(self.state.migrated_slices(backup_level)) {
             self.state.revision += 1;
-            object::meta_mut(&mut role).resource_version = self.state.revision.to_string();
-            self.state.insert(key, Record::Whole(Arc::new(role)));
+            object::meta_mut(&mut migrated).resource_version = self.state.revision.to_string();
+            self.state.insert(key, Record::Whole(Arc::new(migrated)));
         }
     }
 

@@ -1,6 +1,6 @@
 //! Warnings for values that Kubernetes accepts, although they rarely have the effect that their author expects.
 
-use model::kinds::endpoint_slice::{FQDN, IPV6};
+use model::kinds::endpoint_slice::{FQDN, HEADLESS_LABEL, IPV6};
 use model::kinds::pod_disruption_budget::has_no_bounds;
 use model::kinds::resource_quota::counted_crds;
 use proto::v1::Object;
@@ -19,6 +19,10 @@ pub(super) fn warning(state: &State, object: &Object) -> Option<FieldWarning> {
         Any::EndpointSlice(slice) if slice.address_type == IPV6 && !slice.endpoints.is_empty() => (
             "addressType".to_owned(),
             "no traffic is routed to the endpoints of a slice of the type IPv6, because Services have only IPv4 addresses",
+        ),
+        Any::EndpointSlice(_) if state.is_ignored_as_headless(object) => (
+            format!("metadata.labels[{HEADLESS_LABEL}]"),
+            "no traffic is routed to the endpoints of a slice with this label, because its Service is not headless",
         ),
         Any::PodDisruptionBudget(budget) if has_no_bounds(budget) => (
             "spec".to_owned(),

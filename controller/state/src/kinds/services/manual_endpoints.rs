@@ -4,9 +4,10 @@ use std::net::Ipv4Addr;
 
 use imbl::OrdSet;
 use model::kinds::endpoint_slice::{
-    BY_SELECTOR, FQDN, IPV6, MANAGED_BY, SERVICE_NAME_LABEL, SKIP_MIRROR, port_for_service_port,
+    BY_SELECTOR, FQDN, HEADLESS_LABEL, IGNORE_HEADLESS_LABEL, IPV6, MANAGED_BY, SERVICE_NAME_LABEL,
+    SKIP_MIRROR, port_for_service_port,
 };
-use model::kinds::service::EXTERNAL_NAME;
+use model::kinds::service::{EXTERNAL_NAME, has_cluster_ip};
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, Endpoints, Object, Service};
@@ -14,7 +15,7 @@ use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, End
 use super::service_address_range;
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::ANY_CREATION_ORDER;
+use crate::schema_level::{ANY_CREATION_ORDER, HEADLESS_SLICES};
 use crate::store::State;
 
 /// Endpoints with the same ports.
@@ -122,6 +123,39 @@ impl State {
             .then(|| ObjectKey::new(Kind::Endpoints, written.namespace(), written.name()))
     }
 
+    /// Whether an EndpointSlice is labelled as that of a headless Service, although its Service has a cluster IP.
+    pub(crate) fn is_ignored_as_headless(&self, slice: &Object) -> bool {
+        let meta = object::meta(slice);
+        let spec = || {
+            super::as_service(self.records.get(&service_of(slice)?)?)?
+                .spec
+                .as_ref()
+        };
+        self.level() >= HEADLESS_SLICES
+            && meta.labels.contains_key(HEADLESS_LABEL)
+            && meta
+                .annotations
+                .get(IGNORE_HEADLESS_LABEL)
+                .is_none_or(|value| value != "true")
+            && spec().is_some_and(has_cluster_ip)
+    }
+
+    /// Returns the annotated slices that keep their traffic after the schema level has risen from `before`. Removing the label would last
+    /// only until the next apply of the manifest.
+    pub(crate) fn migrated_slices(&self, before: u32) -> Vec<(ObjectKey, Object)> {
+        let slices = self.entries(Kind::EndpointSlice, None, None);
+        let migrated = slices.filter_map(|(key, record)| {
+            let Record::Whole(slice) = record else { return None };
+            let mut slice = (before < HEADLESS_SLICES && self.is_ignored_as_headless(slice))
+                .then(|| Object::clone(slice))?;
+            object::meta_mut(&mut slice)
+                .annotations
+                .insert(IGNORE_HEADLESS_LABEL.to_owned(), "true".to_owned());
+            Some((key.clone(), slice))
+        });
+        migrated.collect()
+    }
+
     /// Returns the manual endpoints of a Service.
     pub(crate) fn manual_endpoints(&self, service: &ObjectKey) -> Vec<EndpointGroup> {
         let mut all = Vec::new();
@@ -135,6 +169,7 @@ impl State {
                 continue;
             }
             match &object.object {
+                Some(Any::EndpointSlice(_)) if self.is_ignored_as_headless(object) => {}
                 Some(Any::EndpointSlice(slice)) => all.push(EndpointGroup {
                     ports: slice.ports.clone(),
                     endpoints: slice.endpoints.clone(),
