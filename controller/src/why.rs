@@ -158,6 +158,7 @@ impl Diagnoser<'_> {
                 .diagnose_gateway_api(object)
                 .unwrap_or_else(|| self.generic_causes(object)),
         };
+        causes.extend(self.contested_hosts(object));
         causes.extend(config_rollout::causes(object));
         rollout::explain(object, &mut causes, self.now_ms);
         causes.extend(self.blocked_by_finalizers(object));

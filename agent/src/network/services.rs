@@ -225,13 +225,17 @@ impl ServicePlanner {
 
     /// Returns the endpoints of a frontend, or `None` if no Service claims it.
     fn endpoints(&self, frontend: Frontend) -> Option<Endpoints> {
-        let (_, key) = self
-            .claims
-            .range((frontend, String::new())..)
-            .next()
-            .filter(|claim| claim.0 == frontend)?;
-        let view = self.views.get(key)?;
-        let (_, place) = service_frontends(view, self.address).find(|(other, _)| *other == frontend)?;
+        let claims = self.claims.range((frontend, String::new())..);
+        let claimants = claims
+            .take_while(|claim| claim.0 == frontend)
+            .filter_map(|(_, key)| {
+                let view = self.views.get(key)?;
+                let (_, place) =
+                    service_frontends(view, self.address).find(|(other, _)| *other == frontend)?;
+                Some((view, place))
+            });
+        // Any Service can list an external IP, so it must not displace the Service to which that address was allocated.
+        let (view, place) = claimants.min_by_key(|(_, place)| place.address_kind == AddressKind::External)?;
         Some(Endpoints::new(view, place, self))
     }
 

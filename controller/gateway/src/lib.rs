@@ -21,7 +21,7 @@ mod versions;
 
 pub use graph::Graph;
 pub use id::{GATEWAYS, GROUP, Id, Name, Resource};
-pub use ownership::displaced_gateway;
+pub use ownership::displaced_gateways;
 pub use service::ServicePlan;
 pub use status::{SUPPORTED_FEATURES, SharedAddresses};
 

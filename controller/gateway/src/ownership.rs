@@ -10,14 +10,16 @@ use proto::v1::Object;
 use crate::id::{Id, Resource};
 use crate::{Cluster, Graph, hostname};
 
-/// Returns a Gateway of another namespace with a listener that overlaps a hostname which an update of a Gateway adds. `objects` are the
+/// Returns the Gateways of other namespaces with a listener that overlaps a hostname which an update of a Gateway adds. `objects` are the
 /// Gateway API objects before the update, and `updated` has its creation time.
-pub fn displaced_gateway(
+pub fn displaced_gateways(
     cluster: &dyn Cluster,
     objects: &mut dyn Iterator<Item = &Object>,
     updated: &Object,
-) -> Option<Id> {
-    let own = Id::from_object(updated).filter(|id| id.resource == Resource::Gateway)?;
+) -> Vec<Id> {
+    let Some(own) = Id::from_object(updated).filter(|id| id.resource == Resource::Gateway) else {
+        return Vec::new();
+    };
     let mut before = Graph::default();
     for object in objects.filter(|object| Id::from_object(object).is_some_and(|id| !id.resource.is_route())) {
         before.observe(None, Some(object));
@@ -34,11 +36,13 @@ pub fn displaced_gateway(
         has.difference(&had)
             .any(|new| hostname::intersect(new, host).is_some())
     };
-    let mut others = before
+    let others = before
         .listener_hostnames()
         .filter(|(host, _)| overlaps(host))
         .map(|(_, id)| id);
-    others.find(|id| !is_shared_with(cluster, id, &own.name.namespace))
+    others
+        .filter(|id| !is_shared_with(cluster, id, &own.name.namespace))
+        .collect()
 }
 
 /// Whether `guest` is the namespace of a Gateway, or may share its hosts.

@@ -1,19 +1,23 @@
-//! Rules for non-administrators in a namespace that enforces `baseline` or `restricted`.
+//! Rules for non-administrators that protect other namespaces.
 //!
 //! Pod Security confines pods. These rules close the other ways to affect other namespaces: `externalIPs` intercept traffic for any
 //! address (CVE-2020-8554), a `system-` priority class preempts any pod, and an Ingress rule can take paths of any host.
+//! The hosts and addresses that have an owner in the cluster are always protected. The other rules need the level `baseline` or `restricted`.
 
 use std::cell::LazyCell;
 
 use model::kinds::service::INGRESS_CLASS;
-use model::object;
 use model::pod_security::Level;
 use model::validate::FieldError;
+use model::{Kind, object};
 use proto::state::v1::Transaction;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodSpec, Service};
 use rpc::v1::ApplyItem;
+use state::key::ObjectKey;
+use state::kinds::gateways::Id;
+use state::kinds::services::is_cluster_address;
 use state::rbac::{self, Access, RbacUser};
 use state::{HostOwners, State};
 use tonic::Status;
@@ -39,18 +43,26 @@ pub(crate) fn check(
     for new in written_objects(transaction) {
         let namespace = &object::meta(new).namespace;
         let level = state.pod_security(namespace).enforce.level;
-        if namespace.is_empty() || level == Level::Privileged || *is_administrator {
+        let is_confined = level != Level::Privileged;
+        let routes_traffic =
+            matches!(object::kind(new), Kind::Service | Kind::Ingress) || Id::from_object(new).is_some();
+        if namespace.is_empty() || !(is_confined || routes_traffic) || *is_administrator {
             continue;
         }
         let old = state.get(&object::key(new));
         let old = old.as_ref();
         let error = match &new.object {
-            Some(Any::Service(service)) => {
-                check_external_ips(old.and_then(object::of), service).or_else(|| check_ingress_class(service))
+            Some(Any::Service(service)) if !is_confined => {
+                check_external_ips(old.and_then(object::of), service, |text| {
+                    state
+                        .settings()
+                        .zip(text.parse().ok())
+                        .is_some_and(|(settings, address)| is_cluster_address(settings, address))
+                })
             }
-            Some(Any::Ingress(_) | Any::CustomObject(_)) => hosts
-                .conflict(old, new)
-                .or_else(|| state.gateway_listener_conflict(old, new)),
+            Some(Any::Service(service)) => check_external_ips(old.and_then(object::of), service, |_| true)
+                .or_else(|| check_ingress_class(service)),
+            Some(Any::Ingress(_) | Any::CustomObject(_)) => check_hosts(state, &hosts, who, level, old, new),
             // The priority class of a pod is immutable, so only a new pod is checked.
             Some(Any::Pod(pod)) => pod
                 .spec
@@ -67,10 +79,13 @@ pub(crate) fn check(
             _ => check_template_priority(old, new),
         };
         if let Some(FieldError { path, message, .. }) = error {
-            let message = format!(
-                "{message} (namespace {namespace} enforces Pod Security level {})",
-                level.as_str()
-            );
+            let message = match is_confined {
+                true => format!(
+                    "{message} (namespace {namespace} enforces Pod Security level {})",
+                    level.as_str()
+                ),
+                false => message,
+            };
             refusals.push(refusal(
                 item_index(new, items, request),
                 &path,
@@ -110,13 +125,40 @@ fn item_index(written: &Object, items: &[ApplyItem], request: &str) -> usize {
     found.unwrap_or_default()
 }
 
+/// A writer who could annotate the owner's object, such as a deployment tool for several namespaces, needs no annotation. That excludes the
+/// Ingresses and Gateways of a confined namespace, because an operator may write them on a tenant's request.
+fn check_hosts(
+    state: &State,
+    hosts: &HostOwners<'_>,
+    who: &RbacUser,
+    level: Level,
+    old: Option<&Object>,
+    new: &Object,
+) -> Option<FieldError> {
+    let is_route = Id::from_object(new).is_some_and(|id| id.resource.is_route());
+    let may_consent = |owner: &ObjectKey| {
+        let access = |verb| Access::for_object(verb, owner.kind, owner.namespace(), owner.name());
+        (level == Level::Privileged || is_route)
+            && ["patch", "update"]
+                .into_iter()
+                .any(|verb| rbac::authorize(state, who, &access(verb)).is_some())
+    };
+    hosts
+        .conflict_unless(old, new, &may_consent)
+        .or_else(|| state.gateway_listener_conflict(old, new, &may_consent))
+}
+
 /// Like Kubernetes' DenyServiceExternalIPs: addresses that an administrator assigned may stay.
-fn check_external_ips(old: Option<&Service>, new: &Service) -> Option<FieldError> {
+fn check_external_ips(
+    old: Option<&Service>,
+    new: &Service,
+    is_protected: impl Fn(&str) -> bool,
+) -> Option<FieldError> {
     let assigned = old
         .and_then(|old| old.spec.as_ref())
         .map_or(&[][..], |spec| &spec.external_i_ps);
     let mut addresses = new.spec.as_ref()?.external_i_ps.iter();
-    let added = addresses.find(|address| !assigned.contains(address))?;
+    let added = addresses.find(|address| !assigned.contains(address) && is_protected(address))?;
     Some(FieldError {
         cause: model::validate::Cause::Forbidden,
         path: "spec.externalIPs".to_owned(),

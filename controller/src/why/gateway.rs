@@ -1,8 +1,10 @@
 //! Diagnoses GatewayClasses, Gateways and routes: their conditions, the pods of their backends, and their certificates.
 
 use model::kinds::acme::requested_issuer;
+use model::kinds::ingress::SHARE_HOSTS;
 use model::{Kind, object};
 use proto::v1::{IngressServiceBackend, Object, ServiceBackendPort};
+use state::HostOwners;
 use state::kinds::gateways::diagnosis::{self, RouteReferences};
 use state::kinds::gateways::{CONTROLLER_NAME, Id, Resource};
 use state::schema_level::GATEWAY_API;
@@ -30,6 +32,36 @@ impl Diagnoser<'_> {
             causes.push(cause(Severity::Error, &subject, "NotServed", message).hint(hint));
         }
         Some(causes)
+    }
+
+    /// Reports the hosts of an Ingress, Gateway or route that several namespaces use without the owner's consent.
+    pub(super) fn contested_hosts(&self, object: &Object) -> Vec<Cause> {
+        let owners = HostOwners::new(self.state);
+        let report = |reason, message: String| {
+            let subject = Id::from_object(object).map_or_else(
+                || format!("ingress/{}", object::meta(object).name),
+                |id| subject(&id),
+            );
+            cause(Severity::Info, &subject, reason, message)
+        };
+        let as_guest = owners
+            .unshared_host(object)
+            .map(|error| report("HostNotShared", error.message));
+        let as_owner = owners.uninvited_guest(object).map(|(guest, host)| {
+            let host = if host.is_empty() {
+                "all unnamed hosts"
+            } else {
+                &host
+            };
+            report(
+                "HostContested",
+                format!("namespace {guest} also has rules for {host}, and can receive those requests"),
+            )
+            .hint(format!(
+                "have those rules removed, or allow them with the annotation {SHARE_HOSTS}={guest}"
+            ))
+        });
+        as_guest.into_iter().chain(as_owner).collect()
     }
 
     fn diagnose_gateway(&self, id: &Id, gateway: &Object) -> Option<Vec<Cause>> {

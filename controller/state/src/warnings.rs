@@ -22,13 +22,13 @@ use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodSpec, PolicyRule, RoleRef, Subject, TemplateContent};
 
-use crate::SCHEMA_LEVEL;
 use crate::admission::service_account_token::{account_name, named_account as account};
 use crate::key::ObjectKey;
 use crate::rbac::defaults::{self, BULKHEAD_GROUP};
 use crate::rbac::{self, Access, RbacUser};
 use crate::record::{Record, controller_ref};
 use crate::store::State;
+use crate::{HostOwners, SCHEMA_LEVEL};
 
 /// Most warnings for one request.
 const WARNINGS_MAX: usize = 100;
@@ -61,6 +61,7 @@ pub fn for_applied(state: &State, who: &RbacUser, applied: &[Option<&Object>]) -
     let context = WarningContext {
         state,
         user: who,
+        hosts: HostOwners::new(state),
         applied_keys: keys.collect(),
         bindings: AccountBindings::collect(state, applied),
     };
@@ -188,6 +189,7 @@ fn namespace_of_accounts(subject: &Subject) -> Option<&str> {
 struct WarningContext<'a> {
     state: &'a State,
     user: &'a RbacUser,
+    hosts: HostOwners<'a>,
     /// The objects of the request.
     applied_keys: BTreeSet<ObjectKey>,
     bindings: AccountBindings<'a>,
@@ -208,6 +210,7 @@ impl WarningContext<'_> {
         warnings.extend(pod_spec::warnings(self.state, object));
         warnings.extend(policy::warning(self.state, object));
         warnings.extend(ingress::warnings(self.state, object));
+        warnings.extend(self.hosts.unshared_host(object).map(|it| (it.path, it.message)));
         warnings.extend(service::warning(self.state, object));
         warnings.extend(self.blocked_port_warning(object));
         warnings.extend(other_controllers::warnings(self.state, object));

@@ -11,7 +11,8 @@ use model::kinds::endpoint_slice::{BY_SELECTOR, MANAGED_BY, SERVICE_NAME_LABEL};
 use model::{Kind, object, write};
 use proto::v1::{Object, PolicyRule, Service};
 use serde_json::Value;
-use state::{rbac, schema_level};
+use state::kinds::gateways::{Id, Resource};
+use state::{HostOwners, rbac, schema_level};
 
 pub use ingresses::required_secrets;
 
@@ -27,7 +28,7 @@ const ADMISSION: &[Kind] = &[
     Kind::ValidatingAdmissionPolicy,
 ];
 /// The kinds that checks only look up.
-const REFERENCED: [Kind; 2] = [Kind::IngressClass, Kind::Service];
+const REFERENCED: [Kind; 3] = [Kind::IngressClass, Kind::Namespace, Kind::Service];
 
 /// The schema level that introduces each change, the kinds that it affects, and its check.
 const CHECKS: [(u32, &[Kind], Check); 8] = [
@@ -52,6 +53,43 @@ pub struct Change {
     pub message: String,
 }
 
+impl Change {
+    fn new(stored: &Object, message: String) -> Self {
+        let meta = object::meta(stored);
+        let object = match Id::from_object(stored) {
+            Some(id) => format!("{}/{}", id.resource.kind().to_ascii_lowercase(), id.name.name),
+            None => format!("{}/{}", object::kind(stored).singular(), meta.name),
+        };
+        Self {
+            namespace: meta.namespace.clone(),
+            object,
+            message,
+        }
+    }
+}
+
+/// Returns the stored kind and the field selector of each type of custom resource that [`find_changes`] needs.
+pub fn required_custom_resources(level: u32) -> Vec<(Kind, String)> {
+    let all = [
+        Resource::GatewayClass,
+        Resource::Gateway,
+        Resource::HttpRoute,
+        Resource::GrpcRoute,
+        Resource::TlsRoute,
+    ];
+    let needed = all
+        .into_iter()
+        .filter(|_| (schema_level::GATEWAY_API..schema_level::HOST_OWNERS).contains(&level));
+    needed
+        .map(|it| {
+            (
+                it.stored_kind(),
+                format!("metadata.name={}", Id::new(it, "", "").stored_name()),
+            )
+        })
+        .collect()
+}
+
 /// Returns the kinds that [`find_changes`] needs from a cluster at this schema level, in addition to the [`required_secrets`].
 pub fn required_kinds(level: u32) -> Vec<Kind> {
     let is_read = |kind: &Kind| {
@@ -67,13 +105,24 @@ pub fn find_changes(level: u32, objects: &[Object]) -> Vec<Change> {
     let mut changes = Vec::new();
     for (_, kinds, check) in CHECKS.iter().filter(|(since, ..)| level < *since) {
         for stored in objects.iter().filter(|it| kinds.contains(&object::kind(it))) {
-            let meta = object::meta(stored);
-            changes.extend(check(stored, objects).into_iter().map(|message| Change {
-                namespace: meta.namespace.clone(),
-                object: format!("{}/{}", object::kind(stored).singular(), meta.name),
-                message,
-            }));
+            changes.extend(
+                check(stored, objects)
+                    .into_iter()
+                    .map(|message| Change::new(stored, message)),
+            );
         }
+    }
+    if level < schema_level::HOST_OWNERS {
+        let unshared = HostOwners::unshared_hosts_before_upgrade(objects).into_iter();
+        changes.extend(unshared.map(|(stored, error)| {
+            Change::new(
+                stored,
+                format!(
+                    "its rules will stay, but new ones will need consent: {}",
+                    error.message
+                ),
+            )
+        }));
     }
     changes.sort();
     changes.dedup();

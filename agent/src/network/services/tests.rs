@@ -336,3 +336,20 @@ fn traffic_distribution_prefers_the_nearest_endpoints() {
         "falls back to another zone"
     );
 }
+
+#[test]
+fn external_ip_does_not_displace_a_cluster_ip() {
+    let taker = ServiceView {
+        external_i_ps: vec!["10.96.0.2".to_owned()],
+        ..service("10.96.0.1", [endpoint("10.244.2.1", "n2")])
+    };
+    let mut table = table();
+    table.set_services(&views([
+        ("a", taker),
+        ("b", service("10.96.0.2", [endpoint("10.244.2.2", "n2")])),
+    ]));
+    let served = table
+        .endpoints(frontend_at("10.96.0.2", Protocol::Tcp, 80))
+        .unwrap();
+    assert_eq!(served.all, ["10.244.2.2:8080".parse().unwrap()].into());
+}

@@ -422,8 +422,12 @@ fn update_of_an_older_gateway_reports_the_gateway_that_it_would_displace() {
             with_hostname(hostname)
         );
         let updated = build("Gateway/shop/old", &spec);
-        let displaced = crate::displaced_gateway(&world.store, &mut world.store.0.values(), &updated);
-        assert_eq!(displaced, displaces.then(|| id(MAIN)), "{hostname}");
+        let displaced = crate::displaced_gateways(&world.store, &mut world.store.0.values(), &updated);
+        assert_eq!(
+            displaced,
+            Vec::from_iter(displaces.then(|| id(MAIN))),
+            "{hostname}"
+        );
     }
 }
 

@@ -76,11 +76,7 @@ impl Cluster {
     /// Writes the route of a namespace, with the status that the Gateway of namespace `a` gives it.
     fn put_route(&mut self, namespace: &str, hosts: &[&str], accepted: &str) {
         let parent = json!({ "namespace": "a", "name": "web" });
-        let route = custom(
-            "httproutes",
-            namespace,
-            json!({ "hostnames": hosts, "parentRefs": [parent] }),
-        );
+        let route = route(namespace, hosts);
         let key = object::key(&route);
         self.put(route);
         let mut route = self.0.get(&key).unwrap();
@@ -155,6 +151,14 @@ fn gateway(namespace: &str, host: &str) -> Object {
     )
 }
 
+fn route(namespace: &str, hosts: &[&str]) -> Object {
+    custom(
+        "httproutes",
+        namespace,
+        json!({ "hostnames": hosts, "parentRefs": [{ "namespace": "a", "name": "web" }] }),
+    )
+}
+
 fn ingress(namespace: &str, name: &str, host: &str) -> Object {
     parse(&format!(
         "{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {{name: {name}, namespace: {namespace}}}, spec: {{rules: [{{host: '{host}', \
@@ -204,7 +208,6 @@ fn later_route_does_not_lock_the_owner_of_a_wildcard_out() {
     cluster.put(ingress("c", "all", "*.x.test"));
     cluster.put_route("b", &["w.x.test", "*.test"], "True");
     assert!(cluster.admits(&ingress("c", "web", "w.x.test")));
-    assert!(!cluster.admits(&ingress("c", "web", "y.test")));
     cluster.put(ingress("c", "web", "w.x.test"));
     assert!(cluster.admits(&ingress("c", "more", "w.x.test")));
     assert!(!cluster.admits(&ingress("b", "web", "w.x.test")));
@@ -242,6 +245,45 @@ fn upgrade_and_restore_keep_the_owners_of_the_previous_level() {
         assert_eq!(certified, ["c", "bc", "a", "ab"]);
         assert!(cluster.admits(&ingress("c", "more", "x.test")));
         assert!(cluster.admits(&ingress("b", "newer", "x.test")));
+    }
+}
+
+#[test]
+fn wildcard_of_a_top_level_domain_does_not_lock_other_namespaces_out() {
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    cluster.put(gateway("a", ""));
+    cluster.put_route("b", &["*.com", "*.test", "*.b.com"], "True");
+    cluster.put(ingress("b", "all", "*.com"));
+    assert!(!cluster.admits(&ingress("c", "web", "w.b.com")));
+    for host in ["c.com", "w.c.com", "c.test"] {
+        assert!(cluster.admits(&ingress("c", "web", host)), "{host}");
+        cluster.put(ingress("c", "web", host));
+        assert_eq!(cluster.certified(host), "c");
+        assert!(!cluster.admits(&ingress("b", "web", host)), "{host}");
+    }
+}
+
+#[test]
+fn routes_of_two_namespaces_share_only_the_hostname_of_their_listener() {
+    for (listener, is_shared) in [("", false), ("*.x.test", false), ("w.x.test", true)] {
+        let mut cluster = Cluster::new(HOST_OWNERS);
+        cluster.put(gateway("a", listener));
+        cluster.put(custom("httproutes", "c", json!({ "hostnames": ["w.x.test"] })));
+        assert!(cluster.admits(&route("b", &["w.x.test"])));
+        cluster.put_route("b", &["w.x.test"], "True");
+        assert!(cluster.admits(&route("c", &["v.x.test"])));
+        assert_eq!(cluster.admits(&route("c", &["*.x.test"])), !listener.is_empty());
+        let second = route("c", &["w.x.test"]);
+        assert_eq!(cluster.admits(&second), is_shared, "{listener}");
+        cluster.put_route("c", &["w.x.test"], "True");
+        assert!(cluster.admits(&second));
+        let owners = HostOwners::new(&cluster.0);
+        assert_eq!(owners.unshared_host(&second).is_none(), is_shared);
+        assert_eq!(owners.unshared_host(&route("b", &[])), None);
+        assert_eq!(
+            owners.uninvited_guest(&route("b", &[])),
+            (!is_shared).then(|| ("c".to_owned(), "w.x.test".to_owned()))
+        );
     }
 }
 

@@ -301,3 +301,30 @@ async fn finalize_changes_only_finalizers_and_releases_a_stuck_namespace() {
     call("PUT", "/finalize", r#"{"spec":{"finalizers":[]}}"#).await;
     assert!(finalizers().await.is_null());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn editor_of_a_default_namespace_takes_no_host_or_address_of_another() {
+    let (one, _) = member_with_namespaces("").await;
+    let binding = "{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: ann, namespace: shop}, \
+                   roleRef: {kind: ClusterRole, name: edit}, subjects: [{kind: User, name: ann}]}";
+    apply(&one, ADMIN, binding).await.unwrap();
+    apply(&one, ADMIN, &ingress("other", "", "nginx", "a.test", "/"))
+        .await
+        .unwrap();
+    let (own, refusal) = (
+        |path| ingress("shop", "", "nginx", "a.test", path),
+        "served by namespace other",
+    );
+    assert_refused(&one, "ann", &own("/shop"), refusal).await;
+    // This user may edit both namespaces.
+    let warnings = apply(&one, TENANT, &own("/shop")).await.unwrap();
+    assert!(warnings.concat().contains(refusal), "{warnings:?}");
+    apply(&one, "ann", &own("/shop").replace("web", "next"))
+        .await
+        .unwrap();
+    assert_refused(&one, "ann", &own("/login"), refusal).await;
+    for address in ["10.96.0.77", "10.244.1.2"] {
+        let taking = service(&format!("externalIPs: [{address}], ports: [{{port: 80}}]"));
+        assert_refused(&one, "ann", &taking, "only an administrator may add").await;
+    }
+}

@@ -136,11 +136,17 @@ impl State {
 
     /// Rejects an update of a Gateway that adds a hostname which a Gateway of another namespace serves. A new Gateway needs no check,
     /// because it loses every conflict.
-    pub fn gateway_listener_conflict(&self, old: Option<&Object>, new: &Object) -> Option<FieldError> {
+    pub fn gateway_listener_conflict(
+        &self,
+        old: Option<&Object>,
+        new: &Object,
+        may_consent: &dyn Fn(&ObjectKey) -> bool,
+    ) -> Option<FieldError> {
         let created = object::meta(old.filter(|_| self.is_built_in_gateway(new))?).creation_timestamp;
         let mut updated = new.clone();
         object::meta_mut(&mut updated).creation_timestamp = created;
-        let owner = gateway::displaced_gateway(self, &mut self.gateway_api_objects(), &updated)?;
+        let displaced = gateway::displaced_gateways(self, &mut self.gateway_api_objects(), &updated);
+        let owner = displaced.into_iter().find(|id| !may_consent(&stored_key(id)))?;
         let message = format!(
             "a new hostname overlaps one that namespace {} serves; to share, annotate that namespace or its Gateway with {SHARE_HOSTS}={}",
             owner.name.namespace,

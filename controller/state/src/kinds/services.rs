@@ -445,6 +445,14 @@ fn service_address_range(settings: &ClusterSettings) -> Option<RangeInclusive<u3
     (prefix <= PREFIX_MAX).then(|| base + 1..=base + (size - 2))
 }
 
+/// Whether an address is in the range of pods or of cluster IPs.
+pub fn is_cluster_address(settings: &ClusterSettings, address: Ipv4Addr) -> bool {
+    let mut ranges = [&settings.pod_cidr, &settings.service_cidr]
+        .into_iter()
+        .filter_map(|text| pod_cidr::parse(text));
+    ranges.any(|(base, prefix)| (base ^ address.to_bits()).leading_zeros() >= prefix)
+}
+
 /// Validates the Service CIDR of a new cluster. Existing clusters are not checked.
 pub fn validate_service_cidr(settings: &ClusterSettings) -> Result<(), String> {
     let text = &settings.service_cidr;

@@ -112,3 +112,21 @@ fn only_kinds_that_the_cluster_knows_are_listed() {
     assert!(required_kinds(20).contains(&Kind::BackupRepository));
     assert!(required_kinds(state::SCHEMA_LEVEL).is_empty());
 }
+
+#[test]
+fn ingress_is_reported_if_another_namespace_owns_its_host_and_does_not_share_it() {
+    let objects = [("owner", 1), ("guest", 2), ("stranger", 3)].map(|(name, seconds)| {
+        let text = format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: Ingress, spec: {{rules: [{{host: a.test}}]}}, \
+             metadata: {{name: {name}, namespace: {name}, annotations: {{ingress.bulkhead.io/share-hosts-with: guest}}}}}}"
+        );
+        let mut ingress = model::read::manifests("test.yaml", text.as_bytes()).unwrap().remove(0).object;
+        object::meta_mut(&mut ingress).creation_timestamp = Some(proto::Timestamp { seconds, nanos: 0 });
+        ingress
+    });
+    let changes = find_changes(20, &objects).into_iter();
+    assert_eq!(
+        Vec::from_iter(changes.map(|change| change.object)),
+        ["ingress/stranger"]
+    );
+}

@@ -24,9 +24,13 @@ pub(super) async fn run(cluster: &Cluster, out: &mut Output) -> Result<(), CtlEr
         ));
     }
     let mut objects = Vec::new();
-    for kind in upgrade::required_kinds(level) {
+    let built_in = upgrade::required_kinds(level)
+        .into_iter()
+        .map(|kind| (kind, String::new()));
+    for (kind, fields) in built_in.chain(upgrade::required_custom_resources(level)) {
         let query = Query {
             kind: kind.as_str().to_owned(),
+            fields,
             ..Query::default()
         };
         objects.extend(cluster.list(&query).await?.items);

@@ -5,8 +5,10 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use gateway::Id;
+use gateway::diagnosis::RouteReferences;
 use model::kinds::ingress::SHARE_HOSTS;
 use model::validate::{Cause, FieldError};
 use model::{Kind, object};
@@ -16,8 +18,15 @@ use super::claims::HostClaims;
 use super::pattern::Pattern;
 use super::uses::{Source, host_uses, is_shared_with};
 use crate::key::ObjectKey;
+use crate::kinds::gateways::{stored_key, whole};
+use crate::record::Record;
 use crate::schema_level::HOST_OWNERS;
 use crate::store::State;
+
+/// No organization owns these top-level domains, nor those of two letters. Any other can be the domain of a private network.
+const PUBLIC_DOMAINS: [&str; 3] = ["com", "net", "org"];
+/// The most claims that [`HostOwners::uninvited_guest`] visits.
+const DIAGNOSED_CLAIMS_MAX: usize = 10_000;
 
 /// The owners of all hosts in a state.
 pub struct HostOwners<'a> {
@@ -36,46 +45,180 @@ impl<'a> HostOwners<'a> {
 
     /// Returns the first host of another namespace for which `new` has a rule, path, listener or certificate that `old` lacks.
     pub fn conflict(&self, old: Option<&Object>, new: &Object) -> Option<FieldError> {
-        if !Source::is_checked(new) {
-            return None;
-        }
-        let (namespace, is_ingress) = (&object::meta(new).namespace, object::kind(new) == Kind::Ingress);
+        self.conflict_unless(old, new, &|_| false)
+    }
+
+    /// As [`Self::conflict`], for a writer who can consent on behalf of some objects.
+    pub fn conflict_unless(
+        &self,
+        old: Option<&Object>,
+        new: &Object,
+        may_consent: &dyn Fn(&ObjectKey) -> bool,
+    ) -> Option<FieldError> {
+        let (source, key, parents) = (
+            Source::from_object(new)?,
+            ObjectKey::from_object(new)?,
+            parent_gateways(new),
+        );
+        // A route that no Gateway has accepted must not keep a host in reserve for another parent.
+        let old = old.filter(|old| parent_gateways(old) == parents);
         let (before, after) = (old.map(host_uses).unwrap_or_default(), host_uses(new));
         let mut hosts = BTreeSet::from_iter(after.difference(&before).map(|(host, _)| host));
         // Nodes prefer every Ingress to a listener without a hostname, and `gateway_listener_conflict` protects other Gateways from it.
-        hosts.retain(|host| is_ingress || !host.is_hostless());
-        let (host, owner) = hosts
-            .into_iter()
-            .find_map(|host| Some((host, self.blocking_object(namespace, host)?)))?;
-        let subject = match host.is_hostless() {
-            true => "requests without a matching host are".to_owned(),
-            false => format!("host {host} is"),
-        };
-        let kind = Id::from_stored(owner.kind, "", owner.name()).map_or("Ingress", |id| id.resource.kind());
-        let message = format!(
-            "{subject} served by namespace {}; to share, annotate that namespace or its {kind} with {SHARE_HOSTS}={namespace}",
-            owner.namespace()
+        hosts.retain(|host| source == Source::Ingress || !host.is_hostless());
+        hosts.into_iter().find_map(|host| {
+            let owner = match source {
+                Source::Ingress | Source::Gateway => self.blocking_object(key.namespace(), host, may_consent),
+                Source::Route => self.object_blocking_route(&key, &parents, host, may_consent),
+            };
+            Some(describe_conflict(source, key.namespace(), host, &owner?))
+        })
+    }
+
+    /// Returns the first host that a stored object uses without the consent of its owner. Such an object predates the check or the
+    /// owner's revocation, or its writer was exempt.
+    pub fn unshared_host(&self, stored: &Object) -> Option<FieldError> {
+        let (source, key) = (Source::from_object(stored)?, ObjectKey::from_object(stored)?);
+        let mut hosts = self.claims().held_by(&key);
+        hosts.find_map(|(host, _)| {
+            Some(describe_conflict(
+                source,
+                key.namespace(),
+                host,
+                &self.bypassed_owner(&key, host)?,
+            ))
+        })
+    }
+
+    /// Returns a namespace that uses a host of a stored object without the consent of the object's namespace, and that host.
+    pub fn uninvited_guest(&self, stored: &Object) -> Option<(String, String)> {
+        let (claims, key) = (
+            Source::from_object(stored).map(|_| self.claims())?,
+            ObjectKey::from_object(stored)?,
         );
-        let path = if is_ingress {
-            "spec.rules"
-        } else {
-            "spec.listeners"
-        };
-        Some(FieldError::with_cause(Cause::Forbidden, path, message))
+        let hosts = Vec::from_iter(
+            claims
+                .held_by(&key)
+                .flat_map(|(host, _)| claims.overlapping(host))
+                .take(DIAGNOSED_CLAIMS_MAX),
+        );
+        let users = hosts
+            .iter()
+            .flat_map(|host| claims.in_order(host).map(move |(_, user)| (user, host)));
+        let (guest, host) = users.take(DIAGNOSED_CLAIMS_MAX).find(|(user, host)| {
+            self.bypassed_owner(user, host)
+                .is_some_and(|owner| owner.namespace() == key.namespace())
+        })?;
+        Some((guest.namespace().to_owned(), host.to_string()))
+    }
+
+    /// Returns [`Self::unshared_host`] for the objects of a cluster that does not store the owners of hosts yet.
+    pub fn unshared_hosts_before_upgrade(objects: &[Object]) -> Vec<(&Object, FieldError)> {
+        let mut state = State::new();
+        state.level = HOST_OWNERS - 1;
+        let is_read =
+            |key: &ObjectKey| key.kind.is_custom() || [Kind::Ingress, Kind::Namespace].contains(&key.kind);
+        for object in objects {
+            if let Some(key) = ObjectKey::from_object(object).filter(is_read) {
+                state.records.insert(key, Record::Whole(Arc::new(object.clone())));
+            }
+        }
+        let owners = HostOwners::new(&state);
+        objects
+            .iter()
+            .filter_map(|object| Some((object, owners.unshared_host(object)?)))
+            .collect()
     }
 
     /// Returns the owner of an exact host, unless that is `namespace` or shares the host with it.
     pub fn foreign_owner(&self, namespace: &str, host: &str) -> Option<String> {
-        let owner = self.unwilling_owner(namespace, &Pattern::new(host).with_wildcards())?;
+        let owner = self.unwilling_owner(namespace, &self.covering(&Pattern::new(host)))?;
         Some(owner.namespace().to_owned())
+    }
+
+    /// Returns the owner that has not shared a host which `user` claims.
+    fn bypassed_owner(&self, user: &ObjectKey, host: &Pattern) -> Option<ObjectKey> {
+        let owner = self.unwilling_owner(user.namespace(), &self.covering(host))?;
+        let parents = self
+            .state
+            .records
+            .get(user)
+            .and_then(whole)
+            .map(parent_gateways)
+            .unwrap_or_default();
+        let listeners = self.listener_hosts(&parents);
+        match host.with_wildcards().iter().position(|it| listeners.contains(it)) {
+            None => Some(owner),
+            Some(0) => None,
+            Some(_) => self.unwilling_owner(user.namespace(), std::slice::from_ref(host)),
+        }
+    }
+
+    /// A listener shares its hostname with the routes that it allows. A host below its wildcard belongs to the first of them.
+    fn object_blocking_route(
+        &self,
+        route: &ObjectKey,
+        parents: &[Id],
+        host: &Pattern,
+        may_consent: &dyn Fn(&ObjectKey) -> bool,
+    ) -> Option<ObjectKey> {
+        let (claims, listeners) = (self.claims(), self.listener_hosts(parents));
+        if claims.held_by(route).any(|(held, _)| held == host) {
+            return None;
+        }
+        let is_settled = claims.in_namespace(host, route.namespace()).next().is_some()
+            || host.with_wildcards().iter().any(|it| listeners.contains(it));
+        let rivals = if is_settled {
+            vec![host.clone()]
+        } else {
+            self.overlapping(host)
+        };
+        let rivals = rivals.into_iter().filter(|other| !listeners.contains(other));
+        rivals
+            .filter_map(|other| self.unwilling_owner(route.namespace(), &[other]))
+            .find(|owner| !may_consent(owner))
+    }
+
+    fn listener_hosts(&self, gateways: &[Id]) -> BTreeSet<Pattern> {
+        let keys = Vec::from_iter(gateways.iter().map(stored_key));
+        keys.iter()
+            .flat_map(|key| self.claims().held_by(key))
+            .map(|(host, _)| host.clone())
+            .collect()
+    }
+
+    /// Returns a pattern and the wildcards that reserve it.
+    fn covering(&self, host: &Pattern) -> Vec<Pattern> {
+        let all = host.with_wildcards().into_iter();
+        all.filter(|other| other == host || self.reserves_hosts(other))
+            .collect()
+    }
+
+    /// Returns [`Self::covering`], and the claimed patterns that `host` reaches.
+    fn overlapping(&self, host: &Pattern) -> Vec<Pattern> {
+        let all = self.claims().overlapping(host).into_iter();
+        all.filter(|other| other == host || host.reaches(other) || self.reserves_hosts(other))
+            .collect()
+    }
+
+    /// A wildcard such as `*.com` would lock out all other namespaces. Like a rule without a host, it gets only the hosts that remain.
+    fn reserves_hosts(&self, pattern: &Pattern) -> bool {
+        pattern.whole_top_level_domain().is_none_or(|domain| {
+            domain.len() > 2
+                && !PUBLIC_DOMAINS.contains(&domain)
+                && self.claims().in_order(pattern).any(|(_, key)| is_checked(key))
+        })
     }
 
     /// Finds an object that keeps `namespace` from routing `host`. A new host also needs the consent of the wildcards that cover it, and a
     /// new wildcard needs the consent of every host that it covers.
-    fn blocking_object(&self, namespace: &str, host: &Pattern) -> Option<ObjectKey> {
+    fn blocking_object(
+        &self,
+        namespace: &str,
+        host: &Pattern,
+        may_consent: &dyn Fn(&ObjectKey) -> bool,
+    ) -> Option<ObjectKey> {
         let claims = self.claims();
-        // The claim of a route has not passed this check, so it proves no earlier consent.
-        let is_checked = |key: &ObjectKey| Source::from_stored(key.kind, key.name()) != Some(Source::Route);
         let checked_since = |pattern: &Pattern| {
             let mut own = claims.in_namespace(pattern, namespace);
             own.find_map(|(since, key)| is_checked(key).then_some(since))
@@ -83,7 +226,7 @@ impl<'a> HostOwners<'a> {
         let covering = if host.wildcard_prefix().is_some() {
             vec![host.clone()]
         } else {
-            host.with_wildcards()
+            self.covering(host)
         };
         let owned_since = covering.iter().filter_map(checked_since).min();
         let blocking = |other: &Pattern| {
@@ -98,12 +241,12 @@ impl<'a> HostOwners<'a> {
                 && self
                     .unwilling_owner(owner.namespace(), &covering)
                     .is_some_and(|it| it.namespace() == namespace);
-            (!is_void).then_some(owner)
+            (!is_void && !may_consent(&owner)).then_some(owner)
         };
         if checked_since(host).is_some() {
             return blocking(host);
         }
-        claims.overlapping(host).iter().find_map(blocking)
+        self.overlapping(host).iter().find_map(blocking)
     }
 
     /// Returns the object with the earliest claim to any of `hosts`, unless its namespace is `guest` or shares one of them with `guest`.
@@ -138,4 +281,35 @@ impl<'a> HostOwners<'a> {
             false => self.derived.get_or_init(|| self.state.host_claims_by_age()),
         }
     }
+}
+
+/// The claim of a route may rest only on the consent of its Gateway, so it permits no Ingress or listener.
+fn is_checked(key: &ObjectKey) -> bool {
+    Source::from_stored(key.kind, key.name()) != Some(Source::Route)
+}
+
+/// Returns no Gateways for an object that is not a route.
+fn parent_gateways(object: &Object) -> Vec<Id> {
+    let route = Id::from_object(object).filter(|id| id.resource.is_route());
+    route
+        .map(|id| RouteReferences::from_route(&id, object).gateways)
+        .unwrap_or_default()
+}
+
+fn describe_conflict(source: Source, namespace: &str, host: &Pattern, owner: &ObjectKey) -> FieldError {
+    let subject = match host.is_hostless() {
+        true => "requests without a matching host are".to_owned(),
+        false => format!("host {host} is"),
+    };
+    let kind = Id::from_stored(owner.kind, "", owner.name()).map_or("Ingress", |id| id.resource.kind());
+    let message = format!(
+        "{subject} served by namespace {}; to share, annotate that namespace or its {kind} with {SHARE_HOSTS}={namespace}",
+        owner.namespace()
+    );
+    let path = match source {
+        Source::Ingress => "spec.rules",
+        Source::Gateway => "spec.listeners",
+        Source::Route => "spec.hostnames",
+    };
+    FieldError::with_cause(Cause::Forbidden, path, message)
 }

@@ -40,6 +40,13 @@ impl Pattern {
         self.0.ends_with('*').then(|| self.0.trim_end_matches('*'))
     }
 
+    /// Returns `com` for `*.com`, and `None` unless this is the wildcard of a top-level domain.
+    pub(super) fn whole_top_level_domain(&self) -> Option<&str> {
+        self.wildcard_prefix()?
+            .strip_suffix('.')
+            .filter(|domain| !domain.contains('.'))
+    }
+
     /// Whether this is a wildcard that matches hosts of a pattern in its domain.
     pub(super) fn reaches(&self, inner: &Self) -> bool {
         let labels = self

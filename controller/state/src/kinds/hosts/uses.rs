@@ -55,7 +55,7 @@ impl Source {
         }
     }
 
-    /// Whether admission checks the hosts of an object. A route needs only the consent of its Gateway, in `allowedRoutes`.
+    /// Whether an object claims its hosts with the write that admission has checked. A route claims them later, when it is accepted.
     pub(super) fn is_checked(object: &Object) -> bool {
         matches!(Self::from_object(object), Some(Self::Ingress | Self::Gateway))
     }
