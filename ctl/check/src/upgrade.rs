@@ -174,7 +174,8 @@ fn check_repository(repository: &Object, _: &[Object]) -> Vec<String> {
         .is_some_and(|rules| !rules.is_empty())
     {
         changes.push(
-            "its existing snapshots will not expire; delete them later with `restic forget --prune ID`"
+            "its existing snapshots will expire only through backups of the same volume by the schedule or by a user who has \
+             written this object; delete the others with `restic forget --prune ID`"
                 .to_owned(),
         );
     }
@@ -187,14 +188,23 @@ fn check_repository(repository: &Object, _: &[Object]) -> Vec<String> {
 }
 
 fn check_admission_rules(configuration: &Object, _: &[Object]) -> Vec<String> {
-    const REVIEWED: [(&str, &str, &str); 3] = [
+    /// The operation, the API group, the resource and a description.
+    const REVIEWED: [(&str, &str, &str, &str); 5] = [
         (
+            "CREATE",
             "",
             "persistentvolumeclaims",
             "the claims of StatefulSets and ephemeral volumes",
         ),
-        ("batch", "jobs", "the Jobs of CronJobs"),
-        ("", "pods", "the token volume and default tolerations of new pods"),
+        ("CREATE", "batch", "jobs", "the Jobs of CronJobs"),
+        (
+            "CREATE",
+            "",
+            "pods",
+            "the token volume and default tolerations of new pods",
+        ),
+        ("CREATE", "apps", "replicasets", "the ReplicaSets of Deployments"),
+        ("UPDATE", "apps", "replicasets", "the ReplicaSets of Deployments"),
     ];
     let json = write::json(configuration);
     let rules = items(&json["webhooks"]).flat_map(|webhook| items(&webhook["rules"]));
@@ -205,15 +215,23 @@ fn check_admission_rules(configuration: &Object, _: &[Object]) -> Vec<String> {
         let mut names = items(list).filter_map(Value::as_str);
         names.any(|name| [wanted, "*"].contains(&name.trim_end_matches("/*")))
     };
-    let matched = REVIEWED.iter().filter(|(group, resource, _)| {
+    let matched = REVIEWED.iter().filter(|(operation, group, resource, _)| {
         rules.iter().any(|rule| {
-            has(&rule["operations"], "CREATE")
+            has(&rule["operations"], operation)
                 && has(&rule["apiGroups"], group)
                 && has(&rule["resources"], resource)
         })
     });
+    let is_scale =
+        |name: &str| name.ends_with("/scale") || ["*/*", "deployments/*", "statefulsets/*"].contains(&name);
+    let reviews_scaling = rules.iter().any(|rule| {
+        has(&rule["operations"], "UPDATE")
+            && items(&rule["resources"]).filter_map(Value::as_str).any(is_scale)
+    });
     matched
-        .map(|(.., subject)| format!("will also review {subject}; check that it allows them"))
+        .map(|(.., subject)| *subject)
+        .chain(reviews_scaling.then_some("the changes of autoscalers"))
+        .map(|subject| format!("will also review {subject}; check that it allows them"))
         .collect()
 }
 

@@ -72,7 +72,7 @@ fn ingress_is_reported_only_if_its_responses_change() {
 }
 
 #[test]
-fn policy_is_reported_only_if_it_matches_a_newly_reviewed_creation() {
+fn policy_is_reported_only_if_it_matches_a_newly_reviewed_write() {
     let policy = |name: &str, operation: &str, resource: &str| {
         format!(
             "apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {{name: {name}}}, \
@@ -84,8 +84,13 @@ fn policy_is_reported_only_if_it_matches_a_newly_reviewed_creation() {
         policy("a", "CREATE", "jobs"),
         policy("b", "DELETE", "jobs"),
         policy("c", "CREATE", "pods/exec"),
+        policy("d", "UPDATE", "replicasets"),
+        policy("e", "UPDATE", "deployments/scale"),
     ];
-    assert_eq!(changed(20, &policies), ["validatingadmissionpolicy/a"]);
+    assert_eq!(
+        changed(20, &policies),
+        ["a", "d", "e"].map(|name| format!("validatingadmissionpolicy/{name}"))
+    );
 }
 
 #[test]
