@@ -8,7 +8,7 @@ use proto::v1::{Ingress, Secret};
 use super::{Cause, Diagnoser, Severity, cause};
 
 impl Diagnoser<'_> {
-    /// Reports an unusable password Secret, an unreachable authentication service, and canary paths without a main Ingress.
+    /// Reports an unusable password Secret, an unreachable authentication service, a shadowed restriction, and canary paths without a main Ingress.
     pub(super) fn diagnose_filters(&self, subject: &str, namespace: &str, ingress: &Ingress) -> Vec<Cause> {
         let options = NginxOptions::from_ingress(ingress).unwrap_or_default();
         if options.canary.is_some() {
@@ -26,7 +26,11 @@ impl Diagnoser<'_> {
                 let hint = "use a Service of this namespace, or the public URL of the authentication service";
                 Some(cause(Severity::Error, subject, reason, message).hint(hint))
             });
-        passwords.into_iter().chain(service).collect()
+        let shadowed = self
+            .state
+            .shadowed_restriction(ingress)
+            .map(|message| cause(Severity::Error, subject, "RestrictionShadowed", message));
+        passwords.into_iter().chain(service).chain(shadowed).collect()
     }
 
     fn diagnose_passwords(&self, subject: &str, namespace: &str, auth: &BasicAuth) -> Option<Cause> {

@@ -287,6 +287,32 @@ fn routes_of_two_namespaces_share_only_the_hostname_of_their_listener() {
     }
 }
 
+#[test]
+fn restriction_is_reported_if_an_older_ingress_has_its_path() {
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    for (name, host, is_shadowed) in [
+        ("old", "x.test", false),
+        ("new", "x.test", true),
+        ("other", "y.test", false),
+    ] {
+        let guarded = annotated(
+            ingress("a", name, host),
+            "nginx.ingress.kubernetes.io/allowlist-source-range",
+            "10.0.0.0/8",
+        );
+        cluster.put(annotated(guarded.clone(), "kubernetes.io/ingress.class", "nginx"));
+        let stored = cluster.0.get(&object::key(&guarded)).unwrap();
+        assert_eq!(
+            cluster
+                .0
+                .shadowed_restriction(object::of(&stored).unwrap())
+                .is_some(),
+            is_shadowed,
+            "{name}"
+        );
+    }
+}
+
 /// A namespace, a pattern, and whether that is a wildcard for any number of labels.
 type Claim = (&'static str, &'static str, bool);
 

@@ -1,6 +1,9 @@
 //! Which Ingresses the built-in controller serves, and their conflicts over the ingress ports 80 and 443.
 
-use model::kinds::ingress::{CLASS_ANNOTATION, PORTS, class_name, support};
+use std::collections::BTreeSet;
+
+use model::kinds::ingress::nginx::NginxOptions;
+use model::kinds::ingress::{CLASS_ANNOTATION, EXACT, PORTS, class_name, support};
 use model::kinds::ingress_class::{CONTROLLER, EMULATED_CLASSES, is_default, is_served};
 use model::kinds::service::uses_built_in_balancer;
 use model::validate::FieldError;
@@ -41,6 +44,31 @@ impl State {
             errors.extend(self.missing_upgrade_for_filters());
         }
         errors
+    }
+
+    /// Describes a path whose access restriction has no effect, because an older Ingress has the same path.
+    pub fn shadowed_restriction(&self, ingress: &Ingress) -> Option<String> {
+        NginxOptions::from_ingress(ingress).filter(|it| it.restricts_access() && it.canary.is_none())?;
+        let (own, meta) = (
+            BTreeSet::from_iter(matched_paths(ingress)),
+            ingress.metadata.as_ref()?,
+        );
+        let age = (
+            millis(meta.creation_timestamp.as_ref()),
+            meta.namespace.as_str(),
+            meta.name.as_str(),
+        );
+        self.entries(Kind::Ingress, None, None).find_map(|(key, record)| {
+            let other = record.typed::<Ingress>()?;
+            let (host, path, _) = matched_paths(other).find(|path| own.contains(path))?;
+            let wins = (millis(other.metadata.as_ref()?.creation_timestamp.as_ref()), key.namespace(), key.name()) < age
+                && self.has_built_in_class(other)
+                && NginxOptions::from_ingress(other).is_none_or(|it| it.canary.is_none());
+            wins.then(|| format!(
+                "its access restriction has no effect on {host}{path}: an older Ingress in namespace {} has the same path; remove the path there",
+                key.namespace()
+            ))
+        })
     }
 
     /// Names a controller or agent of an earlier version, because of which nodes would answer a filtered Ingress with 503.
@@ -142,6 +170,19 @@ impl State {
             super::gateways::describe(key)
         ))
     }
+}
+
+/// Returns the host and the text of each path, and whether the path is exact.
+fn matched_paths(ingress: &Ingress) -> impl Iterator<Item = (&str, &str, bool)> {
+    ingress.spec.iter().flat_map(|spec| &spec.rules).flat_map(|rule| {
+        rule.http
+            .iter()
+            .flat_map(|http| &http.paths)
+            .map(|path| match path.path_type == EXACT {
+                true => (rule.host.as_str(), path.path.as_str(), true),
+                false => (rule.host.as_str(), path.path.trim_end_matches('/'), false),
+            })
+    })
 }
 
 fn uses_ingress_ports(service: &Service) -> bool {

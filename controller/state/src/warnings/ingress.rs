@@ -43,6 +43,11 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
             let message = "the source ranges and the authentication of a canary have no effect: those of the main Ingress apply";
             found.push(("metadata.annotations".to_owned(), message.to_owned()));
         }
+        found.extend(
+            state
+                .shadowed_restriction(ingress)
+                .map(|message| ("spec.rules".to_owned(), message)),
+        );
         return found;
     }
     // Without a cluster, the existing classes are unknown. An Ingress without a class gets the cluster's default.

@@ -368,17 +368,45 @@ fn find_route<'t>(
         NoRoute::Undecided => UNDECIDED,
     })?;
     // Many backends decode `%2F`, so `/admin%2Fusers` must not reach them through the rule for `/` if `/admin` restricts access.
-    let Some(decoded) = with_decoded_slashes(path) else {
-        return Ok(route);
-    };
-    match table.route(client, head, &decoded) {
-        // The rules of one Ingress share their label and their guards.
-        Ok(other) if other.rule.is_guarded && !Arc::ptr_eq(&other.rule.label, &route.rule.label) => {
-            Err(MALFORMED)
+    for reading in other_readings(path) {
+        match table.route(client, head, &reading) {
+            // The rules of one Ingress share their label and their guards.
+            Ok(other) if other.rule.is_guarded && !Arc::ptr_eq(&other.rule.label, &route.rule.label) => {
+                return Err(MALFORMED);
+            }
+            Err(NoRoute::Undecided) => return Err(UNDECIDED),
+            Ok(_) | Err(NoRoute::NotFound | NoRoute::Misdirected) => {}
         }
-        Err(NoRoute::Undecided) => Err(UNDECIDED),
-        Ok(_) | Err(NoRoute::NotFound | NoRoute::Misdirected) => Ok(route),
     }
+    Ok(route)
+}
+
+/// Returns the other paths for which a backend may take this one: with `%2F` decoded, and also without the `.` segments that this
+/// reveals, and also without an end that C strings or the `$` of PCRE ignore.
+fn other_readings(path: &str) -> Vec<String> {
+    if !path.contains('%') {
+        return Vec::new();
+    }
+    let mut readings = Vec::from_iter(with_decoded_slashes(path));
+    if let Some(decoded) = readings.first() {
+        let segments = decoded.split('/').map(|segment| {
+            if matches!(segment, "." | "%2e" | "%2E") {
+                ""
+            } else {
+                segment
+            }
+        });
+        readings.push(Vec::from_iter(segments).join("/"));
+    }
+    let whole = readings.last().map_or(path, String::as_str);
+    let start = whole
+        .split_once("%00")
+        .map(|(start, _)| start)
+        .or(whole.strip_suffix("%0a"))
+        .or(whole.strip_suffix("%0A"));
+    readings.extend(start.map(str::to_owned));
+    readings.dedup();
+    readings
 }
 
 /// Selects a backend by weight, or the route's canary. A canary without a ready pod receives nothing, and an affinity cookie keeps a client

@@ -246,3 +246,16 @@ fn expression_that_cannot_be_evaluated_blocks_every_path_that_it_might_match() {
     )
     .assert_results(&[(&format!("{long}1"), 503), ("/shop", 9)]);
 }
+
+#[test]
+fn escapes_that_a_backend_drops_do_not_avoid_a_guard() {
+    site("Prefix", &["/admin"], &[CLOSED]).assert_results(&[
+        ("/.%2fadmin/x", 400),
+        ("/%2e%2Fadmin", 400),
+        ("/%2f./admin", 400),
+        ("/admin%00x", 400),
+        ("/.%2fshop%00", 9),
+    ]);
+    site(IMPLEMENTATION_SPECIFIC, &[r"/.*\.php$"], &[CLOSED, REGEX])
+        .assert_results(&[("/a.php%0a", 400), ("/a%0a", 9)]);
+}
