@@ -313,6 +313,27 @@ fn restriction_is_reported_if_an_older_ingress_has_its_path() {
     }
 }
 
+#[test]
+fn www_redirect_owns_its_host_unless_another_namespace_names_it() {
+    let redirecting = |host| {
+        annotated(
+            ingress("a", host, host),
+            "nginx.ingress.kubernetes.io/from-to-www-redirect",
+            "true",
+        )
+    };
+    let mut old = Cluster::new(HOST_OWNERS - 1);
+    old.run(["www.x.test", "www.y.test"].map(|host| put(redirecting(host))));
+    old.put(ingress("b", "web", "y.test"));
+    let mut cluster = old.restored();
+    cluster.put(redirecting("z.test"));
+    assert_eq!(
+        ["x.test", "y.test", "www.z.test"].map(|host| cluster.certified(host)),
+        ["a", "b", "a"]
+    );
+    assert!(!cluster.admits(&ingress("b", "more", "x.test")));
+}
+
 /// A namespace, a pattern, and whether that is a wildcard for any number of labels.
 type Claim = (&'static str, &'static str, bool);
 

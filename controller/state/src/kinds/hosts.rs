@@ -90,7 +90,12 @@ impl State {
             let held = self.hosts.held_by(&key).map(|(host, _)| host.clone()).collect();
             let object = self.records.get(&key).and_then(whole);
             let claimed = object.map(|object| uses::claimed_hosts(self, object, &held));
-            let claimed = claimed.unwrap_or_default();
+            let mut claimed = claimed.unwrap_or_default();
+            claimed.extend(
+                object
+                    .into_iter()
+                    .flat_map(|object| uses::claimed_aliases(&self.hosts, &key, object)),
+            );
             for host in claimed.difference(&held) {
                 self.hosts.acquire(host, &key, change.revision);
             }
@@ -139,6 +144,11 @@ impl State {
                         claims.backdate(&host, key.namespace(), since);
                     }
                 }
+            }
+        }
+        for (_, key, object) in &sources {
+            for alias in uses::claimed_aliases(&claims, key, object) {
+                claims.acquire(&alias, key, self.revision);
             }
         }
         claims

@@ -9,9 +9,11 @@ use std::collections::BTreeSet;
 use gateway::{Id, Resource};
 use model::annotations::load_balancer::POOL;
 use model::kinds::ingress::SHARE_HOSTS;
+use model::kinds::ingress::nginx::www_alias;
 use model::{Kind, crd, object};
 use proto::v1::{CustomObject, Ingress, IngressSpec, Object};
 
+use super::claims::HostClaims;
 use super::pattern::Pattern;
 use crate::key::ObjectKey;
 use crate::kinds::gateways::whole;
@@ -113,6 +115,38 @@ pub(super) fn claimed_hosts(state: &State, object: &Object, held: &BTreeSet<Patt
         Some(Source::Ingress | Source::Route) | None => {}
     }
     hosts
+}
+
+/// Returns the hosts that an Ingress redirects with `from-to-www-redirect`. Nodes prefer any rule to that redirect and admission does not
+/// check it, so it acquires only the hosts that no other namespace has.
+pub(super) fn claimed_aliases(claims: &HostClaims, key: &ObjectKey, object: &Object) -> Vec<Pattern> {
+    let flag = object::meta(object)
+        .annotations
+        .get("nginx.ingress.kubernetes.io/from-to-www-redirect");
+    let is_enabled = flag.is_some_and(|flag| ["true", "True", "TRUE", "t", "T", "1"].contains(&flag.trim()));
+    let spec = object::of::<Ingress>(object)
+        .filter(|_| is_enabled)
+        .and_then(|it| it.spec.as_ref());
+    let aliases = spec
+        .into_iter()
+        .flat_map(|spec| &spec.rules)
+        .filter_map(|rule| www_alias(&rule.host));
+    let is_foreign = |host: &Pattern| {
+        claims
+            .in_order(host)
+            .next()
+            .is_some_and(|(_, first)| first.namespace() != key.namespace())
+    };
+    let is_available = |host: &Pattern| {
+        claims
+            .in_namespace(host, key.namespace())
+            .any(|(_, holder)| holder == key)
+            || !host.with_wildcards().iter().any(is_foreign)
+    };
+    aliases
+        .map(|alias| Pattern::new(&alias))
+        .filter(is_available)
+        .collect()
 }
 
 /// Whether an object or its namespace allows the namespace `guest` to use the object's hosts. A route also allows the namespaces of its
