@@ -60,6 +60,7 @@ pub(crate) const REGEX: &str = "nginx.ingress.kubernetes.io/use-regex";
 pub(crate) const PROTOCOL: &str = "nginx.ingress.kubernetes.io/backend-protocol";
 pub(crate) const BODY_SIZE: &str = "nginx.ingress.kubernetes.io/proxy-body-size";
 pub(crate) const REQUEST_BUFFERING: &str = "nginx.ingress.kubernetes.io/proxy-request-buffering";
+pub(crate) const FORWARDED_PREFIX: &str = "nginx.ingress.kubernetes.io/x-forwarded-prefix";
 pub(crate) const ACCESS_LOG: &str = "nginx.ingress.kubernetes.io/enable-access-log";
 pub(crate) const TIMEOUTS: [&str; 2] = [
     "nginx.ingress.kubernetes.io/proxy-read-timeout",
@@ -420,6 +421,8 @@ pub struct IngressOptions {
     pub omits_access_log: bool,
     /// Whether a request body of unknown length is forwarded while it arrives.
     pub streams_requests: bool,
+    /// The value of `X-Forwarded-Prefix` for a rewritten request.
+    pub forwarded_prefix: Option<String>,
 }
 
 impl IngressOptions {
@@ -442,8 +445,23 @@ impl IngressOptions {
             body_bytes_max: get(BODY_SIZE).and_then(parse_size).filter(|most| *most > 0),
             backend_timeout_seconds: seconds.max().filter(|seconds| *seconds > 0),
             omits_access_log: get(ACCESS_LOG) == Some("false"),
+            forwarded_prefix: get(FORWARDED_PREFIX)
+                .filter(|text| check_forwarded_prefix(text).is_ok())
+                .map(str::to_owned),
             streams_requests: get(REQUEST_BUFFERING) == Some("off"),
         }
+    }
+}
+
+pub(crate) fn check_forwarded_prefix(text: &str) -> Result<(), String> {
+    const BYTES_MAX: usize = 4_096;
+    let is_literal = text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'$');
+    match text.starts_with('/') && is_literal && text.len() <= BYTES_MAX {
+        true => Ok(()),
+        false => Err(format!(
+            "must be a path of at most {BYTES_MAX} bytes without variables, is `{}`",
+            excerpt(text)
+        )),
     }
 }
 

@@ -103,6 +103,12 @@ pub const INGRESSES: &[WellKnownKey] = &[
         ingress::REWRITE,
         Honored(ingress::pattern::check_rewrite),
     ),
+    row(
+        Annotation,
+        INGRESS,
+        ingress::FORWARDED_PREFIX,
+        Honored(ingress::check_forwarded_prefix),
+    ),
     row(Annotation, INGRESS, ingress::REGEX, Honored(validate_bool)),
     row(
         Annotation,

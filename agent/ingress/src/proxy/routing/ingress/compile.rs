@@ -11,7 +11,7 @@ use model::kinds::ingress::{
     EXACT, IMPLEMENTATION_SPECIFIC, IngressOptions, Redirect, backends, certificates, pattern,
 };
 use proto::v1::{HttpIngressPath, IngressBackend, IngressRule, IngressSpec, ObjectMeta};
-use rpc::v1::RouteRedirect;
+use rpc::v1::{HeaderChanges, NameValue, RouteRedirect};
 
 use super::guarded_paths::GuardedPath;
 use crate::proxy::guards::Guards;
@@ -20,7 +20,7 @@ use crate::proxy::routing::canary::CanaryRoute;
 use crate::proxy::routing::matching::{PathMatch, Route};
 use crate::proxy::routing::path::normalize;
 use crate::proxy::routing::rewrite::PathRewrite;
-use crate::proxy::routing::rule::{Backend, HttpsRedirect, Rule, Split, Transport};
+use crate::proxy::routing::rule::{Backend, HeaderFilters, HttpsRedirect, Rule, Split, Transport};
 use crate::proxy::routing::services::PortReference;
 use crate::references::service_key;
 
@@ -190,6 +190,7 @@ impl<'i> Compiler<'i> {
             guards: self.guards.clone(),
             is_guarded: self.is_guarded,
             path_rewrite: options.rewrite.clone().map(PathRewrite::Target),
+            headers: self.prefix_header(),
             transport: Transport {
                 uses_http2: options.is_grpc,
                 uses_tls: options.uses_backend_tls,
@@ -202,6 +203,26 @@ impl<'i> Compiler<'i> {
             omits_access_log: options.omits_access_log,
             ..Rule::default()
         }))
+    }
+
+    /// ingress-nginx sets the field only together with a rewrite (template.go, `buildProxyPass`).
+    fn prefix_header(&self) -> Option<Box<HeaderFilters>> {
+        let value = self
+            .options
+            .rewrite
+            .as_ref()
+            .and(self.options.forwarded_prefix.clone())?;
+        let set = vec![NameValue {
+            name: "X-Forwarded-Prefix".to_owned(),
+            value,
+        }];
+        HeaderFilters::new(
+            Some(&HeaderChanges {
+                set,
+                ..HeaderChanges::default()
+            }),
+            None,
+        )
     }
 
     fn backend(&self, backend: Option<&IngressBackend>) -> Option<Arc<Backend>> {

@@ -259,3 +259,19 @@ fn escapes_that_a_backend_drops_do_not_avoid_a_guard() {
     site(IMPLEMENTATION_SPECIFIC, &[r"/.*\.php$"], &[CLOSED, REGEX])
         .assert_results(&[("/a.php%0a", 400), ("/a%0a", 9)]);
 }
+
+#[test]
+fn forwarded_prefix_replaces_that_of_the_client() {
+    for (value, expected) in [("/shop", Some(&b"/shop"[..])), ("/$1", None)] {
+        let table = site(
+            "Prefix",
+            &["/shop"],
+            &[("rewrite-target", "/"), ("x-forwarded-prefix", value)],
+        );
+        let routed = table.send("/shop X-Forwarded-Prefix:/admin");
+        assert_eq!(
+            (routed.result(), routed.head.fields.get("x-forwarded-prefix")),
+            (1, expected)
+        );
+    }
+}

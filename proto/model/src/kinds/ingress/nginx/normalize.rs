@@ -16,7 +16,7 @@ use crate::text::excerpt;
 use crate::validate::FieldError;
 
 /// The beginnings of the names whose invalid values are always removed.
-const OPTIONAL_PREFIXES: [&str; 20] = [
+const OPTIONAL_PREFIXES: [&str; 21] = [
     "affinity",
     "app-root",
     "canary-",
@@ -37,6 +37,7 @@ const OPTIONAL_PREFIXES: [&str; 20] = [
     "ssl-redirect",
     "temporal-redirect-code",
     "use-regex",
+    "x-forwarded-prefix",
 ];
 
 /// Returns an Ingress with canonical annotations, and a warning for each value that was removed.
