@@ -1,4 +1,4 @@
-//! Repairs a response head that is invalid but that nginx forwards. Only a head that the strict parser has rejected comes here. Pure.
+//! Repairs a head that is invalid but that nginx forwards. Only a head that the strict parser has rejected comes here. Pure.
 //!
 //! A defect in a field that frames the body is never repaired.
 
@@ -7,11 +7,27 @@ use crate::proxy::head::is_token;
 const MALFORMED: &str = "the head is malformed";
 const FRAMING_NAMES: [&[u8]; 2] = [b"content-length", b"transfer-encoding"];
 
-/// Returns the size of the head at the start of `input` and its replacement, or `None` if the head is incomplete.
+/// Returns the size of the response head at the start of `input` and its replacement, or `None` if the head is incomplete.
 pub(super) fn repair_head(input: &[u8]) -> Result<Option<(usize, Vec<u8>)>, &'static str> {
     if !input.starts_with(b"HTTP/1.") {
         return Err(MALFORMED);
     }
+    repair_lines(input, put_status_line)
+}
+
+/// As [`repair_head`], for a request. It is the last of its connection, because a proxy in front may have read it differently.
+pub(super) fn repair_request_head(input: &[u8]) -> Result<Option<(usize, Vec<u8>)>, &'static str> {
+    // Another protocol, such as TLS, may never send a line end.
+    if !input.split(|byte| *byte == b' ').next().is_some_and(is_token) || input.starts_with(b"PRI ") {
+        return Err(MALFORMED);
+    }
+    repair_lines(input, put_request_line)
+}
+
+fn repair_lines(
+    input: &[u8],
+    put_first_line: impl Fn(&mut Vec<u8>, &[u8]) -> Result<(), &'static str>,
+) -> Result<Option<(usize, Vec<u8>)>, &'static str> {
     let (mut size, mut head) = (0, Vec::new());
     for line in input.split_inclusive(|byte| *byte == b'\n') {
         size += line.len();
@@ -22,7 +38,7 @@ pub(super) fn repair_head(input: &[u8]) -> Result<Option<(usize, Vec<u8>)>, &'st
         if line.contains(&0) || line.contains(&b'\r') {
             return Err(MALFORMED);
         } else if head.is_empty() {
-            put_status_line(&mut head, line)?;
+            put_first_line(&mut head, line)?;
         } else if line.is_empty() {
             head.extend_from_slice(b"\r\n");
             return Ok(Some((size, head)));
@@ -31,6 +47,23 @@ pub(super) fn repair_head(input: &[u8]) -> Result<Option<(usize, Vec<u8>)>, &'st
         }
     }
     Ok(None)
+}
+
+/// Removes repeated spaces, and percent-encodes the bytes of the target that are not ASCII.
+fn put_request_line(head: &mut Vec<u8>, line: &[u8]) -> Result<(), &'static str> {
+    let words = line.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
+    let [method, target, version @ (b"HTTP/1.0" | b"HTTP/1.1")] = Vec::from_iter(words.take(4))[..] else {
+        return Err(MALFORMED);
+    };
+    head.extend([method, b" "].concat());
+    for byte in target {
+        match byte.is_ascii() {
+            true => head.push(*byte),
+            false => head.extend(format!("%{byte:02X}").bytes()),
+        }
+    }
+    head.extend([b" ", version, b"\r\nConnection: close\r\n"].concat());
+    Ok(())
 }
 
 /// Keeps only the version and the status code.

@@ -290,3 +290,18 @@ async fn large_bodies_are_echoed_intact_between_all_http_versions() {
         }
     }
 }
+
+#[tokio::test(flavor = "local")]
+async fn repaired_request_is_the_last_of_its_connection() {
+    let site = Site::start().await;
+    let mut client = site.client("GET /").await;
+    client.0.write_u8(0xe9).await.unwrap();
+    client
+        .send(&(message("", "Connection: keep-alive\r\n\r\n") + &message("GET /..", "\r\n")))
+        .await;
+    let (mut backend, head) = site.accept().await;
+    assert!(head.starts_with("GET /%E9 "), "{head}");
+    backend.send(OK).await;
+    client.expect_response("200", "ok").await;
+    assert_eq!(client.rest().await, "");
+}
