@@ -334,6 +334,22 @@ fn www_redirect_owns_its_host_unless_another_namespace_names_it() {
     assert!(!cluster.admits(&ingress("b", "more", "x.test")));
 }
 
+#[test]
+fn route_does_not_carry_the_host_of_one_parent_to_another() {
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    cluster.put(gateway("a", "x.test"));
+    let parents = ["a", "b"].map(|namespace| json!({ "namespace": namespace, "name": "web" }));
+    let both = custom(
+        "httproutes",
+        "c",
+        json!({ "hostnames": ["x.test"], "parentRefs": parents }),
+    );
+    for (listener, is_admitted) in [("y.test", true), ("", false)] {
+        cluster.put(gateway("b", listener));
+        assert_eq!(cluster.admits(&both), is_admitted);
+    }
+}
+
 /// A namespace, a pattern, and whether that is a wildcard for any number of labels.
 type Claim = (&'static str, &'static str, bool);
 

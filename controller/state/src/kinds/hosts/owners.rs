@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 use gateway::Id;
 use gateway::diagnosis::RouteReferences;
+use model::Kind;
 use model::kinds::ingress::SHARE_HOSTS;
 use model::validate::{Cause, FieldError};
-use model::{Kind, object};
 use proto::v1::Object;
 
 use super::claims::HostClaims;
 use super::pattern::Pattern;
-use super::uses::{Source, host_uses, is_shared_with};
+use super::uses::{Source, host_uses, is_shared_with, named_hosts};
 use crate::key::ObjectKey;
-use crate::kinds::gateways::{stored_key, whole};
+use crate::kinds::gateways::whole;
 use crate::record::Record;
 use crate::schema_level::HOST_OWNERS;
 use crate::store::State;
@@ -69,7 +69,10 @@ impl<'a> HostOwners<'a> {
         hosts.into_iter().find_map(|host| {
             let owner = match source {
                 Source::Ingress | Source::Gateway => self.blocking_object(key.namespace(), host, may_consent),
-                Source::Route => self.object_blocking_route(&key, &parents, host, may_consent),
+                // Any route can name the owner's Gateway as a further parent, so that must not excuse the other parents.
+                Source::Route => parents
+                    .chunk_by(|one, other| one.name.namespace == other.name.namespace)
+                    .find_map(|parents| self.object_blocking_route(&key, parents, host, may_consent)),
             };
             Some(describe_conflict(source, key.namespace(), host, &owner?))
         })
@@ -163,7 +166,11 @@ impl<'a> HostOwners<'a> {
         may_consent: &dyn Fn(&ObjectKey) -> bool,
     ) -> Option<ObjectKey> {
         let (claims, listeners) = (self.claims(), self.listener_hosts(parents));
-        if claims.held_by(route).any(|(held, _)| held == host) {
+        let can_attach = listeners.is_empty()
+            || listeners
+                .iter()
+                .any(|it| it.is_hostless() || it == host || it.reaches(host) || host.reaches(it));
+        if !can_attach || claims.held_by(route).any(|(held, _)| held == host) {
             return None;
         }
         let is_settled = claims.in_namespace(host, route.namespace()).next().is_some()
@@ -180,10 +187,10 @@ impl<'a> HostOwners<'a> {
     }
 
     fn listener_hosts(&self, gateways: &[Id]) -> BTreeSet<Pattern> {
-        let keys = Vec::from_iter(gateways.iter().map(stored_key));
-        keys.iter()
-            .flat_map(|key| self.claims().held_by(key))
-            .map(|(host, _)| host.clone())
+        gateways
+            .iter()
+            .filter_map(|id| self.state.gateway_api_object(id))
+            .flat_map(named_hosts)
             .collect()
     }
 
