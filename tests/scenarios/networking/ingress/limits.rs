@@ -1,13 +1,14 @@
-//! One client opens more connections than the ingress proxy allows for one source address.
+//! The limits of the ingress proxy's process.
 
 use std::io::{ErrorKind, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use tests::cluster::run;
 use tests::{Cluster, MemoryCap, can_run, wait_for};
 
-use super::{MINUTE, NODE, curl, plain_site, proxy_pids, wait_until_served};
+use super::{HOST, MINUTE, NODE, curl, plain_site, proxy_pids, wait_until_served};
 
 /// Without a limit, the incomplete request heads of this many connections would take 240 MB.
 const CONNECTIONS: usize = 4_000;
@@ -67,4 +68,31 @@ fn idle_connections_of_one_client_exhaust_neither_memory_nor_the_proxy() {
         assert!(curl(NODE, "http", "/", options).1.ends_with(" 200"));
     }
     assert!(cap.is_process_running());
+}
+
+#[test]
+fn confined_proxy_buffers_an_upload_in_a_file_until_its_client_disconnects() {
+    let name = "confined_proxy_buffers_an_upload_in_a_file_until_its_client_disconnects";
+    if !can_run(name, &["ip", "nft", "curl"]) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(&plain_site());
+    wait_until_served("http", "/", &[]);
+    let descriptors = format!("/proc/{}/fd", proxy_pids(&cluster)[0]);
+    let has_file = || {
+        let open = std::fs::read_dir(&descriptors).expect("the proxy runs");
+        let mut files = open.filter_map(|entry| std::fs::metadata(entry.ok()?.path()).ok());
+        files.any(|file| file.nlink() == 0 && file.len() > 500_000)
+    };
+    let mut upload = TcpStream::connect((NODE, 80)).expect("the proxy accepts");
+    let data = "x".repeat(1_000_000);
+    write!(
+        upload,
+        "POST / HTTP/1.1\r\nHost: {HOST}\r\nTransfer-Encoding: chunked\r\n\r\nffffff\r\n{data}"
+    )
+    .expect("the proxy reads");
+    wait_for("a temporary file", MINUTE, || has_file().then_some(()));
+    drop(upload);
+    wait_for("its deletion", MINUTE, || (!has_file()).then_some(()));
 }
