@@ -27,9 +27,9 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// See [`PathEscaper::has_table_diverged`].
-    pub(super) fn has_table_diverged(&self) -> bool {
-        self.escaper.borrow().has_table_diverged
+    /// See [`PathEscaper::may_lose_entries`].
+    pub(super) fn may_lose_entries(&self) -> bool {
+        self.escaper.borrow().may_lose_entries()
     }
 
     /// Writes the buffer as far as the socket accepts it. The task is woken when it accepts more.

@@ -12,10 +12,13 @@ pub(super) const REFUSED: &[u8] = b"\"<>`";
 /// RFC 9113, 3.4, 4.1 and 6.2. The proxy does not raise SETTINGS_MAX_FRAME_SIZE.
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
+const TYPE_OFFSET: usize = 3;
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
+/// HEADERS frames of this total size fill about half of the dynamic table, which has 4,096 bytes.
+const UNEVICTED_BYTES_MAX: usize = 768;
 /// `:path` is among these first entries of a block: two table size updates, and five pseudo-header fields.
 const LEADING_ENTRIES_MAX: usize = 7;
 /// The lengths of the Huffman codes that cover printable ASCII, each with its symbols (RFC 7541, appendix B). The code is canonical:
@@ -40,9 +43,9 @@ pub(super) struct PathEscaper {
     unchanged: usize,
     /// The part of a rewritten frame that is not released yet.
     rewritten: BytesMut,
-    /// A longer path has entered the dynamic table of `h2`, which will therefore evict entries before the client does. An index never
-    /// selects a wrong entry, but may select a missing one, so the connection should be closed gracefully.
-    pub(super) has_table_diverged: bool,
+    has_indexed_escapes: bool,
+    /// The total size of the HEADERS frames so far.
+    header_bytes: usize,
 }
 
 /// The frame at the start of some input.
@@ -63,8 +66,15 @@ impl PathEscaper {
         Self {
             unchanged: PREFACE_BYTES,
             rewritten: BytesMut::new(),
-            has_table_diverged: false,
+            has_indexed_escapes: false,
+            header_bytes: 0,
         }
+    }
+
+    /// Whether the connection should be closed gracefully. With a longer path in its dynamic table, `h2` evicts entries before the client
+    /// does. An index then never selects a wrong entry, but may select a missing one.
+    pub(super) fn may_lose_entries(&self) -> bool {
+        self.has_indexed_escapes && self.header_bytes > UNEVICTED_BYTES_MAX
     }
 
     pub(super) fn has_output(&self) -> bool {
@@ -74,6 +84,7 @@ impl PathEscaper {
     /// Returns the number of leading bytes that pass unchanged. The remaining input must leave through [`Self::release`] before the next call.
     pub(super) fn pass(&mut self, input: &[u8]) -> usize {
         while let Some(NextFrame::Unchanged { bytes }) = input.get(self.unchanged..).map(next_frame) {
+            self.count(input[self.unchanged + TYPE_OFFSET], bytes);
             self.unchanged += bytes;
         }
         let passed = self.unchanged.min(input.len());
@@ -86,7 +97,10 @@ impl PathEscaper {
         if self.unchanged == 0 && !self.has_output() {
             match next_frame(input) {
                 NextFrame::Incomplete => {}
-                NextFrame::Unchanged { bytes } => self.unchanged = bytes,
+                NextFrame::Unchanged { bytes } => {
+                    self.count(input[TYPE_OFFSET], bytes);
+                    self.unchanged = bytes;
+                }
                 NextFrame::Rewritten {
                     bytes,
                     frame,
@@ -94,7 +108,8 @@ impl PathEscaper {
                 } => {
                     input.advance(bytes);
                     self.rewritten = frame[..].into();
-                    self.has_table_diverged |= is_indexed;
+                    self.has_indexed_escapes |= is_indexed;
+                    self.count(HEADERS, frame.len());
                 }
             }
         }
@@ -104,6 +119,12 @@ impl PathEscaper {
         let released = self.unchanged.min(input.len()).min(limit);
         self.unchanged -= released;
         input.split_to(released)
+    }
+
+    fn count(&mut self, kind: u8, bytes: usize) {
+        if kind == HEADERS {
+            self.header_bytes = self.header_bytes.saturating_add(bytes);
+        }
     }
 }
 
@@ -286,6 +307,18 @@ mod tests {
             &[&[4], &encode_length(6_000)[..], &b"/<<<<<<<<<".repeat(600)].concat(),
         );
         assert_eq!(filter(&long, 999), long);
+    }
+
+    #[test]
+    fn connection_with_an_indexed_escape_is_closed_before_its_table_is_full() {
+        for (block, is_closed) in [(b"\x44\x03/?\"", true), (b"\x04\x03/?\"", false)] {
+            let mut escaper = PathEscaper::new();
+            escaper.pass(&[0; PREFACE_BYTES]);
+            escaper.release(&mut frame(HEADERS, 0, block)[..].into(), usize::MAX);
+            assert!(!escaper.may_lose_entries());
+            escaper.pass(&frame(HEADERS, 0, &[0x82; UNEVICTED_BYTES_MAX]));
+            assert_eq!(escaper.may_lose_entries(), is_closed);
+        }
     }
 
     proptest! {

@@ -65,7 +65,7 @@ pub(crate) async fn serve(session: &Session, wire: &mut Wire) -> Result<(), Peer
                 timers.push(timer);
                 lifetime.record_request(streams.is_empty());
             }
-            let is_draining = draining.as_mut().poll(context).is_ready() || batch.has_table_diverged();
+            let is_draining = draining.as_mut().poll(context).is_ready() || batch.may_lose_entries();
             match lifetime.poll(context, streams.len(), is_draining) {
                 Poll::Ready(Shutdown::Graceful) => {
                     connection.graceful_shutdown();
