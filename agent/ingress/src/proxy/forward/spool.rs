@@ -17,8 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The size limits of the spool. The minimum keeps ordinary uploads working on a nearly full disk.
 const CAPACITY_MIN: u64 = 256 << 20;
 const CAPACITY_MAX: u64 = 64 << 30;
-/// The part of the file system that the spool leaves free. By default, the agent evicts pods below 10 %.
-const RESERVED_PERCENT: u64 = 15;
+/// The part of the file system that the spool leaves free. By default, the agent evicts pods below it.
+const RESERVED_PERCENT: u64 = 10;
 /// The number of bodies of the maximum size that fill the spool.
 const LARGEST_BODIES: u64 = 4;
 /// The maximum number of files. Each needs a file descriptor, and choosing one to evict visits all.
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn spool_takes_half_of_the_space_above_the_reserve() {
-        assert_eq!(capacity(100 << 30, 55 << 30), 20 << 30);
-        assert_eq!(capacity(100 << 30, 12 << 30), CAPACITY_MIN);
+        assert_eq!(capacity(100 << 30, 50 << 30), 20 << 30);
+        assert_eq!(capacity(100 << 30, 9 << 30), CAPACITY_MIN);
     }
 }
