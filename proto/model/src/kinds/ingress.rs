@@ -543,6 +543,7 @@ mod tests {
             backend_timeout_seconds: Some(20),
             omits_access_log: false,
             streams_requests: false,
+            forwarded_prefix: None,
         };
         assert_eq!(all, wanted);
         assert_eq!(
