@@ -109,6 +109,7 @@ impl Diagnoser<'_> {
         causes.extend(certificates);
         causes.iter_mut().for_each(admission::add_pod_security_hint);
         causes.extend(self.selecting_policies(object));
+        causes.extend(self.contested_hosts(object));
         causes.sort_by_key(|cause| cause.severity); // a stable sort keeps the order within each severity
         let namespace = &object::meta(object).namespace;
         let converted = causes.into_iter().map(|cause| Reason {
@@ -158,7 +159,6 @@ impl Diagnoser<'_> {
                 .diagnose_gateway_api(object)
                 .unwrap_or_else(|| self.generic_causes(object)),
         };
-        causes.extend(self.contested_hosts(object));
         causes.extend(config_rollout::causes(object));
         rollout::explain(object, &mut causes, self.now_ms);
         causes.extend(self.blocked_by_finalizers(object));
