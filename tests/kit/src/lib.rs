@@ -1,7 +1,8 @@
-//! The helpers that the tests of every crate share: waiting for a condition, time limits, and skipping a test.
+//! The helpers that the tests of every crate share: waiting for a condition, time limits, skipping a test, and fuzz corpora.
 //!
 //! This crate imports no other workspace crate, so any crate can use it as a development dependency.
 
+pub mod corpus;
 mod limits;
 mod skip;
 mod wait;

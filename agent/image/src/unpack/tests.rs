@@ -476,14 +476,11 @@ fn truncated_archive_fails_and_empty_archive_succeeds() {
 
 #[path = "../../../../tests/fuzz/checks/layer.rs"]
 mod layer_checks;
-#[path = "../../../../tests/fuzz/checks/replay.rs"]
-mod replay;
 
 /// Replays the fuzzer's corpus, so that every input that `tests/fuzz` has found remains a regression test.
 #[test]
 fn fuzz_corpus_never_escapes_or_creates_forbidden_files() {
-    let corpora = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus");
-    replay::replay(corpora, "layer", |bytes| {
+    testkit::corpus::replay("layer", |bytes| {
         layer_checks::layer(bytes, |root, bytes| {
             let read =
                 super::super::layer::read(root, &LowerLayers::default(), bytes, bytes.len() as u64, true);

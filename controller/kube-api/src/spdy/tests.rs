@@ -200,11 +200,8 @@ fn replies_have_no_headers() {
 
 #[test]
 fn fuzz_corpus_passes() {
-    let corpora = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fuzz/corpus");
-    replay::replay(corpora, "spdy", frames::frames);
+    testkit::corpus::replay("spdy", frames::frames);
 }
 
 #[path = "../../../../tests/fuzz/checks/frames.rs"]
 mod frames;
-#[path = "../../../../tests/fuzz/checks/replay.rs"]
-mod replay;
