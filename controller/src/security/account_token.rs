@@ -6,26 +6,24 @@
 //! From the schema level `SIGNED_TOKENS` on, tokens have a public-key signature (`signing`). Below it they have a MAC whose key is derived
 //! from the CA's key, because older members verify only that. Both forms are accepted at every level.
 
+mod encoding;
+mod error;
 mod secret;
 mod signing;
 
-pub(crate) use secret::{NO_EXPIRY, SecretClaims};
+pub(crate) use encoding::{AccountKey, Claims, NO_EXPIRY, SecretClaims};
+pub(crate) use error::AccountTokenError;
 pub(crate) use signing::{ALGORITHM, SigningKey};
 
 use std::collections::BTreeMap;
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use model::pod_spec::audience;
 use model::{Kind, object};
 use proto::v1::{ObjectMeta, Pod};
-use ring::hkdf::{HKDF_SHA256, Salt};
-use ring::hmac;
-use serde::{Deserialize, Serialize};
 use state::schema_level::SIGNED_TOKENS;
 use state::{State, rbac};
 
-use self::secret::SecretBinding;
+use self::encoding::{KubernetesClaims, NameAndUid};
 use super::identity::{Authenticated, Identity};
 use super::{new_uuid, revocations};
 
@@ -35,127 +33,11 @@ pub(crate) const LIFE_SECONDS: u32 = 60 * 60;
 pub(crate) const LIFETIME_SECONDS_MIN: u32 = 10 * 60;
 /// The longest lifetime; a client that needs more requests another token.
 pub(crate) const LIFETIME_SECONDS_MAX: u32 = 24 * 60 * 60;
-/// The size limit of a token. A token with the longest names has half of it.
-pub(crate) const TOKEN_BYTES_MAX: usize = 4 << 10;
 /// The allowed clock skew between members, as in Kubernetes.
 const LEEWAY_SECONDS: u64 = 60;
 
-/// The only valid header of a token with a MAC. It is compared and never parsed, so a client cannot choose the algorithm.
-const HEADER: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
 /// The issuer of tokens with a MAC.
 const MAC_ISSUER: &str = "bulkhead";
-/// The HKDF context, which separates this key from keys for other purposes.
-const PURPOSE: &[u8] = b"bulkhead service account tokens 1";
-
-/// Signs and verifies tokens with a MAC.
-#[derive(Clone)]
-pub(crate) struct AccountKey(hmac::Key);
-
-/// The claims of a token.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Claims {
-    iss: String,
-    sub: String,
-    /// The audiences. The cluster's own audience is the issuer's URL, or the cluster's id in a token with a MAC.
-    aud: Vec<String>,
-    exp: u64,
-    iat: u64,
-    nbf: u64,
-    jti: String,
-    #[serde(rename = "kubernetes.io")]
-    about: KubernetesClaims,
-    /// Set for the token in a Secret, whose encoded claims are [`SecretClaims`].
-    #[serde(skip)]
-    secret: Option<SecretBinding>,
-}
-
-/// A token with the expected header.
-struct TokenParts<'a> {
-    /// The encoded header and claims, which the signature covers.
-    signed: &'a [u8],
-    claims: &'a [u8],
-    signature: Vec<u8>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct KubernetesClaims {
-    namespace: String,
-    serviceaccount: NameAndUid,
-    /// The pod that the token is bound to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pod: Option<NameAndUid>,
-    /// The pod's node, for information only. A pod never changes its node, so checking the pod's uid is sufficient.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    node: Option<NameAndUid>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NameAndUid {
-    name: String,
-    uid: String,
-}
-
-/// Why a token does not authenticate its bearer.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AccountTokenError {
-    /// The token exceeds [`TOKEN_BYTES_MAX`].
-    #[error("the bearer token has {bytes} bytes, more than {TOKEN_BYTES_MAX}")]
-    TooLarge {
-        /// Its size.
-        bytes: usize,
-    },
-    /// This cluster did not issue the token, or it was altered.
-    #[error("the bearer token was not issued by this cluster")]
-    Foreign,
-    /// The token's key was derived from a retired CA.
-    #[error("the bearer token was signed before the cluster changed its CA; ask for a new one")]
-    Retired,
-    /// The token is for another audience.
-    #[error("the bearer token is for another audience")]
-    Audience,
-    /// The token is not valid yet.
-    #[error("the bearer token is not valid yet: do the clocks differ?")]
-    Early,
-    /// The token has expired.
-    #[error("the bearer token of {name} has expired; ask for a new one")]
-    Expired {
-        /// The token's subject.
-        name: String,
-    },
-    /// The ServiceAccount was deleted; another one may have its name.
-    #[error("the bearer token belongs to {name}, a service account that no longer exists")]
-    Account {
-        /// The token's subject.
-        name: String,
-    },
-    /// The bound pod has terminated.
-    #[error("the bearer token of {name} was for the pod {pod}, which has ended")]
-    Pod {
-        /// The token's subject.
-        name: String,
-        /// Name of the pod.
-        pod: String,
-    },
-    /// The token's Secret was deleted, or has another token.
-    #[error(
-        "the bearer token of {name} belongs to the Secret {secret}, which was deleted or has another token"
-    )]
-    Secret {
-        /// The token's subject.
-        name: String,
-        /// Name of the Secret.
-        secret: String,
-    },
-    /// The token was revoked.
-    #[error("the tokens of {name} that were issued so far were revoked; ask for a new one")]
-    Revoked {
-        /// The token's subject.
-        name: String,
-    },
-}
 
 /// Why a token cannot be issued.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -187,65 +69,6 @@ pub(crate) enum IssueError {
         /// The pod's name.
         pod: String,
     },
-}
-
-impl AccountKey {
-    /// Derives the key from the CA's private key in DER.
-    pub(crate) fn derive(ca_key: &[u8]) -> Self {
-        let secret = Salt::new(HKDF_SHA256, &[]).extract(ca_key);
-        let key = secret.expand(&[PURPOSE], hmac::HMAC_SHA256);
-        Self(hmac::Key::from(key.expect("HKDF gives as much as one hash")))
-    }
-
-    /// Returns a token with these claims.
-    pub(crate) fn sign(&self, claims: &Claims) -> String {
-        let claims = serde_json::to_vec(claims).expect("strings and numbers serialize to JSON");
-        self.encode_and_sign(HEADER.as_bytes(), &claims)
-    }
-
-    fn encode_and_sign(&self, header: &[u8], claims: &[u8]) -> String {
-        let signed = format!("{}.{}", BASE64URL.encode(header), BASE64URL.encode(claims));
-        let signature = hmac::sign(&self.0, signed.as_bytes());
-        format!("{signed}.{}", BASE64URL.encode(signature.as_ref()))
-    }
-
-    /// Verifies a token's signature and returns its claims, without validating them.
-    pub(crate) fn verify(&self, token: &[u8]) -> Result<Claims, AccountTokenError> {
-        let parts = TokenParts::split(token, &BASE64URL.encode(HEADER))?;
-        hmac::verify(&self.0, parts.signed, &parts.signature).map_err(|_| AccountTokenError::Foreign)?;
-        serde_json::from_slice(&parts.decode_claims()?).map_err(|_| AccountTokenError::Foreign)
-    }
-}
-
-impl<'a> TokenParts<'a> {
-    /// Splits a token whose encoded header is `expected`.
-    fn split(token: &'a [u8], expected: &str) -> Result<Self, AccountTokenError> {
-        if token.len() > TOKEN_BYTES_MAX {
-            return Err(AccountTokenError::TooLarge { bytes: token.len() });
-        }
-        let mut parts = token.split(|byte| *byte == b'.');
-        let (Some(header), Some(claims), Some(signature), None) =
-            (parts.next(), parts.next(), parts.next(), parts.next())
-        else {
-            return Err(AccountTokenError::Foreign);
-        };
-        if header != expected.as_bytes() {
-            return Err(AccountTokenError::Foreign);
-        }
-        Ok(Self {
-            signed: &token[..header.len() + 1 + claims.len()],
-            claims,
-            signature: BASE64URL
-                .decode(signature)
-                .map_err(|_| AccountTokenError::Foreign)?,
-        })
-    }
-
-    fn decode_claims(&self) -> Result<Vec<u8>, AccountTokenError> {
-        BASE64URL
-            .decode(self.claims)
-            .map_err(|_| AccountTokenError::Foreign)
-    }
 }
 
 /// Returns the fully qualified name of the `kubernetes` Service; `None` until the cluster has settings with a valid domain.

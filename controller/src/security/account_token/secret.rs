@@ -4,43 +4,16 @@
 use model::Kind;
 use model::kinds::secret::{TOKEN_KEY, TOKEN_TYPE};
 use proto::v1::Secret;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use state::key::ObjectKey;
 use state::{State, rbac};
 
-use super::{Claims, KubernetesClaims, NameAndUid, account};
+use super::account;
+use super::encoding::{Claims, SecretBinding, SecretClaims};
 use crate::security::revocations;
 
 /// The issuer of these tokens in Kubernetes, by which clients recognize them.
 const ISSUER: &str = "kubernetes/serviceaccount";
-/// The expiry time of a token that does not expire.
-pub(crate) const NO_EXPIRY: u64 = u64::MAX;
-
-/// The claims of a token in a Secret.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct SecretClaims {
-    iss: String,
-    sub: String,
-    /// Kubernetes omits this claim. Revocation needs it.
-    iat: u64,
-    #[serde(rename = "kubernetes.io/serviceaccount/namespace")]
-    namespace: String,
-    #[serde(rename = "kubernetes.io/serviceaccount/secret.name")]
-    secret: String,
-    #[serde(rename = "kubernetes.io/serviceaccount/service-account.name")]
-    account: String,
-    #[serde(rename = "kubernetes.io/serviceaccount/service-account.uid")]
-    account_uid: String,
-}
-
-/// The Secret that must contain a token.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct SecretBinding {
-    pub(super) name: String,
-    token_sha256: [u8; 32],
-}
 
 impl SecretClaims {
     /// Creates the claims for a Secret; `None` if the ServiceAccount does not exist or is terminating.
@@ -69,32 +42,6 @@ impl SecretClaims {
             && existing.sub == self.sub
             && existing.account_uid() == self.account_uid
             && !revocations::is_revoked(state.revocations(), &existing.sub, existing.iat)
-    }
-
-    /// Converts the claims of a verified token with this digest.
-    pub(super) fn into_claims(self, token_sha256: [u8; 32]) -> Claims {
-        Claims {
-            iss: self.iss,
-            sub: self.sub,
-            aud: Vec::new(),
-            exp: NO_EXPIRY,
-            iat: self.iat,
-            nbf: 0,
-            jti: String::new(),
-            about: KubernetesClaims {
-                namespace: self.namespace,
-                serviceaccount: NameAndUid {
-                    name: self.account,
-                    uid: self.account_uid,
-                },
-                pod: None,
-                node: None,
-            },
-            secret: Some(SecretBinding {
-                name: self.secret,
-                token_sha256,
-            }),
-        }
     }
 }
 

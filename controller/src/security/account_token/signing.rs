@@ -17,7 +17,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{AccountTokenError, Claims, SecretClaims, TokenParts};
+use super::AccountTokenError;
+use super::encoding::{Claims, SecretClaims, TokenParts};
 
 /// The signature algorithm.
 pub(crate) const ALGORITHM: &str = "ES256";

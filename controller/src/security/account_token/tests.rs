@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use state::schema_level::SIGNED_TOKENS;
 use testkit_state::{TestState, delete, join, node, put};
 
-use super::{AccountKey, AccountTokenError, Claims, IssueError, TOKEN_BYTES_MAX, sign_raw};
+use super::encoding::TOKEN_BYTES_MAX;
+use super::{AccountKey, AccountTokenError, Claims, IssueError, sign_raw};
 use crate::security::ca::{ADMIN_CERT_LIFETIME, Authority};
 use crate::security::identity::Identity;
 use crate::security::revocations::revocation;
