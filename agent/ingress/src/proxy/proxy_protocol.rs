@@ -6,6 +6,8 @@ use proxy_header::{Error, ParseConfig, ProxyHeader};
 
 /// The maximum size of a header. Version 2 allows 64 KiB of extensions; load balancers send less than 300 bytes.
 const HEADER_BYTES_MAX: usize = 4_096;
+/// The maximum size of a version 1 header (section 2.1). The library enforces it only for a header that arrives in several reads.
+const LINE_BYTES_MAX: usize = 107;
 const HTTPS_PORT: u16 = 443;
 
 /// A complete header.
@@ -36,7 +38,11 @@ pub(crate) fn parse(received: &[u8]) -> Result<Option<Header>, HeaderError> {
         include_tlvs: false,
         ..ParseConfig::default()
     };
-    match ProxyHeader::parse(&received[..received.len().min(HEADER_BYTES_MAX)], config) {
+    let limit = match received.starts_with(b"PROXY") {
+        true => LINE_BYTES_MAX,
+        false => HEADER_BYTES_MAX,
+    };
+    match ProxyHeader::parse(&received[..received.len().min(limit)], config) {
         Ok((header, length)) => {
             let addresses = header.proxied_address();
             Ok(Some(Header {

@@ -23,6 +23,8 @@ pub(super) struct Decoder {
     state: State,
     /// The part of [`METADATA_BYTES_MAX`] that is unused.
     metadata_left: usize,
+    /// The length of the incomplete line at the start of the input. These bytes are not searched again.
+    searched: usize,
     tolerance: Tolerance,
 }
 
@@ -70,6 +72,7 @@ impl Decoder {
                 Framing::UntilClose => State::UntilClose,
             },
             metadata_left: METADATA_BYTES_MAX,
+            searched: 0,
             tolerance: Tolerance::Strict,
         }
     }
@@ -139,8 +142,12 @@ impl Decoder {
                 State::ChunkEnd if CRLF.starts_with(input) => return Ok(None),
                 State::ChunkEnd => return Err("a chunk is longer than its size"),
                 State::ChunkSize => {
-                    let Some(line) =
-                        take_line(input, SIZE_DIGITS_MAX + self.metadata_left, &mut self.tolerance)?
+                    let Some(line) = take_line(
+                        input,
+                        SIZE_DIGITS_MAX + self.metadata_left,
+                        &mut self.searched,
+                        &mut self.tolerance,
+                    )?
                     else {
                         return Ok(None);
                     };
@@ -149,17 +156,19 @@ impl Decoder {
                         size => State::ChunkData(size),
                     };
                 }
-                State::Trailers(fields) => match take_line(input, self.metadata_left, &mut self.tolerance)? {
-                    None => return Ok(None),
-                    Some(line) if line.is_empty() => return Ok(Some(self.finish())),
-                    Some(line) => {
-                        self.metadata_left = self
-                            .metadata_left
-                            .checked_sub(line.len())
-                            .ok_or("the trailer fields are too large")?;
-                        read_trailer(&line, fields).or_else(|defect| self.tolerance.accept(defect))?;
+                State::Trailers(fields) => {
+                    match take_line(input, self.metadata_left, &mut self.searched, &mut self.tolerance)? {
+                        None => return Ok(None),
+                        Some(line) if line.is_empty() => return Ok(Some(self.finish())),
+                        Some(line) => {
+                            self.metadata_left = self
+                                .metadata_left
+                                .checked_sub(line.len())
+                                .ok_or("the trailer fields are too large")?;
+                            read_trailer(&line, fields).or_else(|defect| self.tolerance.accept(defect))?;
+                        }
                     }
-                },
+                }
             }
         }
     }
@@ -203,10 +212,12 @@ fn take_data(input: &mut BytesMut, left: &mut u64) -> Bytes {
 fn take_line(
     input: &mut BytesMut,
     limit: usize,
+    searched: &mut usize,
     tolerance: &mut Tolerance,
 ) -> Result<Option<BytesMut>, &'static str> {
-    let mut searched = input.iter().take(limit + CRLF.len());
-    let Some(end) = searched.position(|byte| *byte == b'\n') else {
+    let start = std::mem::take(searched);
+    let Some(end) = (start..input.len().min(limit + CRLF.len())).find(|at| input[*at] == b'\n') else {
+        *searched = input.len();
         return match input.len() < limit + CRLF.len() {
             true => Ok(None),
             false => Err("the chunk extensions or trailer fields are too large"),
