@@ -53,6 +53,7 @@ pub(crate) fn resolve_path(definitions: &Definitions, path: &str) -> Option<Rout
     let (name, part) = match rest {
         [] => ("", None),
         [name] => (*name, None),
+        ["", _] => return None,
         [name, "status"] if found.has_status() => (*name, parts::find_by_name("status")),
         [name, "scale"] if found.scale().is_some() => (*name, parts::find_by_name("scale")),
         _ => return None,

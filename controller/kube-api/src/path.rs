@@ -157,6 +157,7 @@ impl Route {
         let (name, part) = match rest {
             [] => ("", None),
             [name] => (*name, None),
+            ["", _] => return Err(failure::path_not_found()),
             [name, part] => (
                 *name,
                 Some(subresource::find(kind, part).ok_or_else(failure::path_not_found)?),
