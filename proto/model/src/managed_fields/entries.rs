@@ -245,7 +245,9 @@ impl Entries {
                 &manager.api_version,
                 Subresource::None,
             );
-            let parts = [self.take(first), self.take(&manager)];
+            // The oldest entry is usually the combined one. Copying it for each manager would take quadratic time.
+            let first = (first.identity() != combined.identity()).then(|| self.take(first));
+            let parts = [first.flatten(), self.take(&manager)];
             let entry = self.entry(combined);
             for part in parts.into_iter().flatten() {
                 entry.fields.add(&part.fields);
