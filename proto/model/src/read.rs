@@ -7,6 +7,7 @@
 //! is ignored: `null` (as in Kubernetes), values that request the existing behaviour (most Kubernetes defaults, or a toleration
 //! of a taint that no node has), and a `status` exported from another cluster.
 
+mod budget;
 pub mod confidential;
 mod convert;
 mod custom_resource;
@@ -28,6 +29,7 @@ use proto::v1::{Object, ObjectMeta};
 
 use crate::crd::Definitions;
 use crate::{Kind, object, schema, text};
+use budget::Budget;
 pub use encoding::decode_text;
 pub use survey::{ObjectError, Survey, SurveyedObject, survey};
 
@@ -238,7 +240,7 @@ pub fn prune_metadata(metadata: &mut serde_json::Value) -> Vec<String> {
 /// Returns the line and the name of the first [`ERRORS_MAX`] keys that a YAML text repeats within one mapping.
 pub fn duplicate_keys(text: &str) -> Vec<(u32, String)> {
     let (start, mut found) = (Position { line: 1, column: 1 }, Vec::new());
-    tree::parse_documents(text, start, &mut 0, &mut |at, message| {
+    tree::parse_documents(text, start, &mut Budget::default(), &mut |at, message| {
         if let Some(key) = message.strip_prefix(tree::DUPLICATE_KEY)
             && found.len() < ERRORS_MAX
         {
@@ -384,8 +386,6 @@ struct Reader<'a> {
     /// If set, objects of unsupported kinds are recorded here and are not errors.
     skipped: Option<ManifestErrors>,
     manifests: Vec<Manifest>,
-    /// The number of values visited so far; see [`NODES_MAX`].
-    nodes: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -398,7 +398,6 @@ impl<'a> Reader<'a> {
             errors: ManifestErrors::default(),
             skipped: None,
             manifests: Vec::new(),
-            nodes: 0,
         }
     }
 
@@ -416,14 +415,14 @@ impl<'a> Reader<'a> {
             self.errors.push(manifest_error(file, at, "", message));
             Cow::Borrowed("")
         });
-        let mut nodes = 0;
+        let mut budget = Budget::default();
         for (origin, part) in json::split_values(&text) {
-            for document in tree::parse_documents(part, origin, &mut nodes, &mut |at, message| {
+            for document in tree::parse_documents(part, origin, &mut budget, &mut |at, message| {
                 self.errors.push(manifest_error(file, at, "", message))
             }) {
                 self.read_document(&document);
             }
-            if nodes > NODES_MAX {
+            if budget.is_exhausted() {
                 break; // already reported
             }
         }

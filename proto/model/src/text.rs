@@ -6,6 +6,8 @@ pub use cel::text::{escape_unprintable, excerpt};
 /// The number of lines above a syntax error to search for its cause. After a lookalike colon, the parser fails only on the next
 /// line.
 const LINES_ABOVE: usize = 2;
+/// The length of the part of a line that is searched. Each lookalike character costs a pass over that part.
+const LINE_BYTES_MAX: usize = 512;
 
 /// The class of a lookalike or invisible character.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +73,7 @@ pub fn lookalike_hint(message: &str) -> Option<String> {
         .char_indices()
         .find_map(|(at, c)| Some((at, c, classify(c)?)));
     let escape = message.match_indices("\\u{").find_map(|(at, start)| {
-        let (code, _) = message[at + start.len()..].split_once('}')?;
+        let (code, _) = message[at + start.len()..].split_once(|c: char| !c.is_ascii_hexdigit())?;
         let c = char::from_u32(u32::from_str_radix(code, 16).ok()?)?;
         Some((at, c, classify(c)?))
     });
@@ -93,7 +95,7 @@ pub(crate) fn find_syntax_lookalike(text: &str, number: usize) -> Option<(usize,
     let lines: Vec<&str> = text.lines().skip(first).take(number - first + 1).collect();
     let mut near = lines.into_iter().enumerate().rev();
     near.find_map(|(above, line)| {
-        let (column, c, like) = lookalike_in_line(line)?;
+        let (column, c, like) = lookalike_in_line(&line[..line.floor_char_boundary(LINE_BYTES_MAX)])?;
         Some((
             first + above,
             column,

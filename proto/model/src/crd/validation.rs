@@ -41,7 +41,7 @@ impl Validator {
     }
 
     fn should_stop(&self) -> bool {
-        self.stop_at_first_error && !self.errors.is_empty()
+        self.errors.len() >= if self.stop_at_first_error { 1 } else { ERRORS_MAX }
     }
 
     fn validate_child(&mut self, step: &str, schema: &Schema, value: &Value, before: Option<&Value>) {

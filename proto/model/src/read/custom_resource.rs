@@ -7,6 +7,7 @@ use proto::Message;
 use proto::v1::ObjectMeta;
 use serde_json::{Map, Value};
 
+use super::budget::Budget;
 use super::tree::{self, Node};
 use super::walk::Walker;
 use super::{Manifest, ManifestErrors, Position, Reader, Validation, manifest_error, nearest_position};
@@ -18,13 +19,12 @@ use crate::{default, validate};
 pub(super) fn read_metadata(file: &str, bytes: &[u8]) -> Result<ObjectMeta, ManifestErrors> {
     let mut refusals = ManifestErrors::default();
     let text = String::from_utf8_lossy(bytes);
-    let mut nodes = 0;
     let start = Position { line: 1, column: 1 };
-    let documents = tree::parse_documents(&text, start, &mut nodes, &mut |at, message| {
+    let documents = tree::parse_documents(&text, start, &mut Budget::default(), &mut |at, message| {
         refusals.push(manifest_error(file, at, "", message));
     });
     let meta = MessageInfo::get(METADATA);
-    let mut walk = Walker::new(meta, &mut nodes);
+    let mut walk = Walker::new(meta, &refusals);
     let mut metadata = None;
     if let Some(document) = documents.first() {
         let length = walk.enter("metadata", document.position);
@@ -61,7 +61,7 @@ impl Reader<'_> {
             return;
         };
         let meta = MessageInfo::get(METADATA);
-        let mut walk = Walker::new(meta, &mut self.nodes);
+        let mut walk = Walker::new(meta, &self.errors);
         let (mut metadata, mut content) = (ObjectMeta::default(), Map::new());
         for entry in entries {
             let length = walk.enter(&entry.key, entry.position);

@@ -8,8 +8,8 @@ use proto::v1::object::Object as Any;
 use super::tree::{Entry, Node, Value};
 use super::walk::{self, Walker};
 use super::{
-    DEPTH_MAX, ERRORS_MAX, Manifest, NODES_MAX, Position, Reader, Source, Validation, manifest_error,
-    nearest_position, parent,
+    DEPTH_MAX, ERRORS_MAX, Manifest, Position, Reader, Source, Validation, manifest_error, nearest_position,
+    parent,
 };
 use crate::kinds::{horizontal_pod_autoscaler, job, service};
 use crate::validate::FieldError;
@@ -46,18 +46,6 @@ impl Reader<'_> {
     /// Reads an object or a list. `levels` is the remaining nesting depth for lists. `of` is the default apiVersion and kind for
     /// the items of a typed list such as `PodList`.
     pub(super) fn read_item(&mut self, root: &Rc<Node>, levels: usize, of: Option<(&str, &str)>) {
-        self.nodes += 1;
-        if self.nodes > NODES_MAX {
-            // The limit is reported once, either here or in the walk.
-            if self.nodes == NODES_MAX + 1 {
-                self.add_error(
-                    root.position,
-                    "",
-                    format!("aliases expand to more than {NODES_MAX} values"),
-                );
-            }
-            return;
-        }
         if !matches!(root.value, Value::Map(_)) {
             let message = format!(
                 "an object is a mapping with apiVersion, kind and metadata; this is {}",
@@ -169,7 +157,7 @@ impl Reader<'_> {
 
     pub(super) fn read_object(&mut self, root: &Rc<Node>, kind: Kind) {
         let inner = schema::MessageInfo::get(&kind.message_name());
-        let mut walk = Walker::new(inner, &mut self.nodes);
+        let mut walk = Walker::new(inner, &self.errors);
         walk.source = self.source;
         let message = walk.read_message(root, inner);
         let (spellings, dropped) = (walk.spellings, walk.dropped);

@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
+use super::budget::Budget;
 use super::document::LIST_FIELDS;
 use super::tree::{self, Node, Value};
 use super::walk::find_entry;
 use super::{
-    DEPTH_MAX, Manifest, ManifestErrors, NODES_MAX, Reader, Validation, add_lookalike_hint, encoding, json,
+    DEPTH_MAX, Manifest, ManifestErrors, Reader, Validation, add_lookalike_hint, encoding, json,
     manifest_error,
 };
 use crate::Kind;
@@ -68,10 +69,10 @@ pub fn survey(file: &str, bytes: &[u8], definitions: &Definitions) -> Survey {
         return survey;
     }
     let mut reader = Reader::new(file, Validation::Full, Some(definitions));
-    let mut nodes = 0;
+    let mut budget = Budget::default();
     for (origin, part) in json::split_values(&text) {
         let mut report = |at, message| survey.errors.push(manifest_error(file, at, "", message));
-        for root in tree::parse_documents(part, origin, &mut nodes, &mut report) {
+        for root in tree::parse_documents(part, origin, &mut budget, &mut report) {
             if let Some((items, of)) = list_items(&root) {
                 let objects = items.iter().map(|item| reader.survey_object(item, of));
                 survey.objects.extend(objects);
@@ -81,7 +82,7 @@ pub fn survey(file: &str, bytes: &[u8], definitions: &Definitions) -> Survey {
                 survey.has_other_content = true;
             }
         }
-        if nodes > NODES_MAX {
+        if budget.is_exhausted() {
             break; // already reported
         }
     }
@@ -121,7 +122,7 @@ impl Reader<'_> {
             (None, Ok([manifest])) if errors.is_empty() => Ok(manifest),
             (None, _) => {
                 if errors.is_empty() {
-                    let message = "is not checked: it is a nested list, or the file has too many values";
+                    let message = "is not checked: it is a nested list";
                     errors.push(manifest_error(self.file, root.position, "", message.to_owned()));
                 }
                 Err(ObjectError::Fields(errors))

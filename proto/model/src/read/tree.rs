@@ -6,6 +6,7 @@ use std::rc::Rc;
 use granit_parser::{ErrorKind, Event, Marker, Options, Parser, ScalarStyle, ScanError};
 use serde_json::Value as Json;
 
+use super::budget::Budget;
 use super::scalar::{self, ScalarType};
 use super::{DEPTH_MAX, ERRORS_MAX, NODES_MAX, Position};
 use crate::text::excerpt;
@@ -14,6 +15,13 @@ use crate::text::excerpt;
 pub(super) const SYNTAX: &str = "not valid YAML";
 /// The prefix of the error for a repeated key. The key follows in backticks.
 pub(super) const DUPLICATE_KEY: &str = "duplicate key";
+/// Maximum length of a key; the parser buffers as much text. YAML's limit of 1,024 does not apply to JSON, and a key in `managedFields`
+/// contains a whole item of a set.
+const KEY_CHARS_MAX: usize = 64 << 10;
+/// The tags that an error may quote. Any other tag could be an unquoted password that begins with `!`.
+const STANDARD_TAGS: [&str; 8] = [
+    "!!binary", "!!bool", "!!float", "!!int", "!!map", "!!null", "!!seq", "!!str",
+];
 
 /// A value and its start position. Aliases share the node of their anchor.
 pub(super) struct Node {
@@ -114,11 +122,11 @@ enum OpenCollection {
 }
 
 /// Returns the non-empty documents that parse. After an error, parsing continues with the next document. `origin` is the position
-/// of `text` in the file. `nodes` counts the file's values; see [`NODES_MAX`].
+/// of `text` in the file.
 pub(super) fn parse_documents(
     text: &str,
     origin: Position,
-    nodes: &mut usize,
+    budget: &mut Budget,
     report: &mut dyn FnMut(Position, String),
 ) -> Vec<Rc<Node>> {
     let position = |marker: &Marker| offset_position(position(marker), origin);
@@ -134,24 +142,18 @@ pub(super) fn parse_documents(
     };
     let mut options = Options::default();
     options.emit_comments = false;
+    options.simple_key_max_lookahead = KEY_CHARS_MAX;
     options.block_nesting_limit = DEPTH_MAX;
     options.flow_nesting_limit = DEPTH_MAX;
     let mut parser = Parser::new_from_str_with_options(text, options);
     let mut documents = Vec::new();
-    let mut builder = Builder {
-        nodes: *nodes,
-        ..Builder::default()
-    };
+    let mut builder = Builder::default();
     loop {
-        *nodes = builder.nodes;
         let step = match parser.next_event() {
             None => return documents,
             Some(Ok((Event::StreamEnd, _))) => return documents,
             Some(Ok((Event::DocumentStart(..), _))) => {
-                builder = Builder {
-                    nodes: builder.nodes,
-                    ..Builder::default()
-                };
+                builder = Builder::default();
                 Ok(())
             }
             Some(Ok((Event::DocumentEnd, _))) => {
@@ -160,42 +162,46 @@ pub(super) fn parse_documents(
                     .take()
                     .filter(|root| !builder.broken && !root.is_null())
                 {
+                    if let Err((at, message)) = budget.charge_tree(&root, 0) {
+                        report(at, message);
+                        return documents;
+                    }
                     documents.push(root);
                 }
                 Ok(())
             }
-            Some(Ok((event, span))) => builder.handle_event(event, position(&span.start), report),
+            Some(Ok((event, span))) => {
+                let at = position(&span.start);
+                if let Err(message) = budget.charge_event() {
+                    report(at, message);
+                    return documents;
+                }
+                builder.handle_event(event, at, report)
+            }
             Some(Err(error)) => {
                 let (at, message) = syntax(&error);
                 report(at, message);
-                Err(Fatal::Document)
+                Err(Fatal)
             }
         };
-        match step {
-            Ok(()) => {}
-            Err(Fatal::File) => return documents,
-            Err(Fatal::Document) => {
-                builder.broken = true;
-                builder.root = None;
-                match parser.proceed_next_document() {
-                    Ok(true) => {}
-                    Ok(false) => return documents,
-                    Err(error) => {
-                        let (at, message) = syntax(&error);
-                        report(at, message);
-                        return documents;
-                    }
+        if step.is_err() {
+            builder.broken = true;
+            builder.root = None;
+            match parser.proceed_next_document() {
+                Ok(true) => {}
+                Ok(false) => return documents,
+                Err(error) => {
+                    let (at, message) = syntax(&error);
+                    report(at, message);
+                    return documents;
                 }
             }
         }
     }
 }
 
-/// An error that aborts the current document or the whole file.
-enum Fatal {
-    Document,
-    File,
-}
+/// An error that aborts the current document.
+struct Fatal;
 
 #[derive(Default)]
 struct Builder {
@@ -204,7 +210,7 @@ struct Builder {
     root: Option<Rc<Node>>,
     /// Set after an error that makes the tree differ from the author's intent.
     broken: bool,
-    nodes: usize,
+    duplicate_keys: usize,
 }
 
 impl Builder {
@@ -216,18 +222,11 @@ impl Builder {
     ) -> Result<(), Fatal> {
         if let Some(tag) = event.tag() {
             self.broken = true;
-            report(
-                at,
-                format!(
-                    "tags are not supported: remove `{}`; use quotes for a string",
-                    tag.original()
-                ),
-            );
-        }
-        self.nodes += 1;
-        if self.nodes > NODES_MAX {
-            report(at, format!("more than {NODES_MAX} values; split the file"));
-            return Err(Fatal::File);
+            let advice = match STANDARD_TAGS.iter().find(|name| **name == tag.original()) {
+                Some(name) => format!("remove `{name}`; use quotes for a string"),
+                None => "use quotes for a string that begins with `!`".to_owned(),
+            };
+            report(at, format!("tags are not supported: {advice}"));
         }
         match event {
             Event::Scalar(text, style, anchor, _) => {
@@ -303,20 +302,20 @@ impl Builder {
                         anchor,
                     ),
                     // Unreachable, because the parser balances start and end events.
-                    None => return Err(Fatal::Document),
+                    None => return Err(Fatal),
                 };
                 self.finish_node(node, anchor, report)
             }
             Event::Alias(id) => {
                 if self.wants_key() {
                     report(at, "an alias cannot be a key".to_owned());
-                    return Err(Fatal::Document);
+                    return Err(Fatal);
                 }
                 match self.anchors.get(&id).cloned() {
                     Some(node) => self.attach(node, at, report),
                     None => {
                         report(at, "the alias is inside the node that it refers to".to_owned());
-                        Err(Fatal::Document)
+                        Err(Fatal)
                     }
                 }
             }
@@ -332,7 +331,7 @@ impl Builder {
     ) -> Result<(), Fatal> {
         if self.open.len() >= DEPTH_MAX {
             report(at, format!("nested deeper than {DEPTH_MAX} levels"));
-            return Err(Fatal::Document);
+            return Err(Fatal);
         }
         self.open.push(open);
         Ok(())
@@ -354,7 +353,7 @@ impl Builder {
                 "a key must be a name, not a list or a mapping; is this a template that was not rendered?"
                     .to_owned(),
             );
-            return Err(Fatal::Document);
+            return Err(Fatal);
         }
         Ok(())
     }
@@ -387,7 +386,10 @@ impl Builder {
                 format!("the key `{shown}` must be quoted: YAML takes it for {taken_for}"),
             );
         } else if !seen.insert(text.clone()) {
-            // Both entries are well-formed, so the rest of the document can still be checked.
+            // Both entries are well-formed, so the rest of the document can still be checked. That takes a pass over the mapping for
+            // some keys, so their number is limited.
+            self.duplicate_keys += 1;
+            self.broken |= self.duplicate_keys > ERRORS_MAX;
             report(at, format!("{DUPLICATE_KEY} `{}`", excerpt(&text)));
         }
         *key = Some((text, at));
@@ -416,7 +418,7 @@ impl Builder {
     ) -> Result<(), Fatal> {
         if self.open.len() + node.height > DEPTH_MAX {
             report(at, format!("nested deeper than {DEPTH_MAX} levels"));
-            return Err(Fatal::Document);
+            return Err(Fatal);
         }
         match self.open.last_mut() {
             None => self.root = Some(node),

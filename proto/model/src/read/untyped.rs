@@ -13,9 +13,6 @@ const FLAT_FIELDS_MAX: usize = 4;
 impl Walker<'_> {
     /// Converts a node to JSON. Returns `None` after reporting an error.
     pub(super) fn untyped_value(&mut self, node: &Node) -> Option<Value> {
-        if !self.count_node(node.position) {
-            return None;
-        }
         match &node.value {
             tree::Value::Scalar { text, plain: false } => Some(Value::from(text.as_str())),
             tree::Value::Scalar { text, plain: true } => match plain_scalar_to_json(text) {

@@ -11,7 +11,7 @@ use super::scalar::{self, ScalarType};
 use super::tree::{Entry, Node, Value};
 use super::unsupported::{self, FieldContext};
 use super::untyped;
-use super::{ERRORS_MAX, NODES_MAX, Position, Source, UnknownFields};
+use super::{ERRORS_MAX, ManifestErrors, Position, Source, UnknownFields};
 use crate::client_view::shape;
 use crate::encoding::wire;
 use crate::schema::{
@@ -101,12 +101,12 @@ pub(super) struct Walker<'a> {
     root: &'a MessageInfo,
     /// The restart policy of the current pod.
     restart_policy: String,
-    /// The number of values visited in the whole file.
-    nodes: &'a mut usize,
+    /// The number of errors in the file's earlier objects.
+    earlier_errors: usize,
 }
 
 impl<'a> Walker<'a> {
-    pub(super) fn new(root: &'a MessageInfo, nodes: &'a mut usize) -> Walker<'a> {
+    pub(super) fn new(root: &'a MessageInfo, earlier: &ManifestErrors) -> Walker<'a> {
         Walker {
             path: String::new(),
             positions: HashMap::new(),
@@ -117,7 +117,7 @@ impl<'a> Walker<'a> {
             dropped: Vec::new(),
             root,
             restart_policy: String::new(),
-            nodes,
+            earlier_errors: earlier.errors.len(),
         }
     }
 
@@ -163,15 +163,6 @@ impl<'a> Walker<'a> {
         self.path.truncate(length);
     }
 
-    /// Counts a value. Returns false beyond the limit; the file is then treated as an alias bomb and the rest is skipped.
-    pub(super) fn count_node(&mut self, at: Position) -> bool {
-        *self.nodes += 1;
-        if *self.nodes == NODES_MAX + 1 {
-            self.add_error(at, format!("aliases expand to more than {NODES_MAX} values"));
-        }
-        *self.nodes <= NODES_MAX
-    }
-
     /// Returns the entries of a mapping, or reports an error for any other node.
     fn entries<'n>(&mut self, node: &'n Node) -> Option<&'n [Entry]> {
         match &node.value {
@@ -205,9 +196,6 @@ impl<'a> Walker<'a> {
         // For a duplicate key, which is already an error, only the last entry is checked further.
         let mut fields = BTreeMap::new();
         for entry in entries {
-            if !self.count_node(entry.position) {
-                return None;
-            }
             let name = unsupported::effective_field_name(entry, entries, outline.name());
             let field = outline.field(name);
             let Some(field) = field.filter(|field| !self.is_misplaced_init_container_field(outline, field))
@@ -290,7 +278,7 @@ impl<'a> Walker<'a> {
             }
             return self.leave(length);
         }
-        if self.errors.len() >= ERRORS_MAX {
+        if self.earlier_errors + self.errors.len() >= ERRORS_MAX {
             // Beyond the limit, errors are only counted. Skip the hint, because computing hints would slow down a file with many wrong
             // keys.
             return self.add_child_error(entry.position, &step, "unknown field");
@@ -347,9 +335,6 @@ impl<'a> Walker<'a> {
                 // Writing to a String cannot fail.
                 write!(self.path, "[{index}]").unwrap_or_default();
                 self.add_position(item.position);
-                if !self.count_node(item.position) {
-                    return None;
-                }
                 let value = if item.is_null() {
                     self.add_error(item.position, "an item must not be null");
                     None
@@ -369,9 +354,6 @@ impl<'a> Walker<'a> {
         let (pair, kind) = (field.value_type.message()?, field.element_type());
         let mut values = Vec::new();
         for entry in self.entries(node)? {
-            if !self.count_node(entry.position) {
-                return None;
-            }
             let length = self.enter(&format!("[{}]", entry.key), entry.position);
             let value = match (kind, entry.value.is_null()) {
                 // A label written as `app:` has an empty string as its value, as in Kubernetes.

@@ -266,6 +266,20 @@ fn kind_errors_distinguish_unsupported_unknown_and_missing() {
 }
 
 #[test]
+fn unquoted_password_with_yaml_punctuation_is_not_quoted_in_errors() {
+    for value in "!X !!X !X!a !<X> *X &X,a @X %X `X {X {X} [X [X] |X >X \"X 'X".split(' ') {
+        let value = value.replace('X', "HUNTER2");
+        let text =
+            format!("apiVersion: v1\nkind: Secret\nmetadata: {{name: a}}\nstringData:\n  a: {value}\n");
+        let refused = error_lines(&text).join("\n");
+        assert!(
+            !refused.is_empty() && !refused.contains("HUNTER2"),
+            "{value}: {refused}"
+        );
+    }
+}
+
+#[test]
 fn yaml_tags_and_merge_keys_are_rejected() {
     let refused = error_lines(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\ndata:\n  <<: {a: b}\n  c: !!str 5\n  on: x\n",

@@ -98,3 +98,30 @@ fn many_broken_documents_are_reported_quickly() {
     let long = error_lines_for_bytes(format!("apiVersion: v1\nkind: {kind}\n").as_bytes());
     assert!(long[0].len() < 200);
 }
+
+#[test]
+fn aliases_and_long_keys_cannot_multiply_the_text() {
+    let long = "x".repeat(50_000);
+    let aliases = error_lines(&format!("[&a {long}{}]", ", *a".repeat(1_000)));
+    assert_eq!(
+        aliases,
+        ["f.yaml:1:5: aliases expand to more than 32 MiB of text"]
+    );
+    let paths = error_lines(&format!("? {long}\n: [{}]", "1,".repeat(6_000)));
+    assert!(paths[0].ends_with("their paths exceed 256 MiB"), "{paths:?}");
+}
+
+#[test]
+fn json_key_may_exceed_the_limit_of_yaml() {
+    let json = format!(
+        r#"{{"managedFields": [{{"fieldsV1": {{"f:{}": {{}}}}}}]}}"#,
+        "x".repeat(2_000)
+    );
+    assert_eq!(
+        model::read::metadata("body", json.as_bytes())
+            .unwrap()
+            .managed_fields
+            .len(),
+        1
+    );
+}
