@@ -219,7 +219,7 @@ fn parse_json(bytes: &[u8]) -> Result<Value, Failure> {
         .map_err(|cause| failure::bad_request(format!("the body is not valid JSON: {cause}")))
 }
 
-fn parse_yaml(bytes: &[u8]) -> Result<Value, Failure> {
+pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Value, Failure> {
     let text = std::str::from_utf8(bytes)
         .map_err(|cause| failure::bad_request(format!("the body is not valid UTF-8: {cause}")))?;
     // Both limits count the expansion of aliases too.

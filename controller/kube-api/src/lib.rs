@@ -42,6 +42,14 @@ mod versions;
 mod watch;
 mod write;
 
+/// The checks of the fuzzers, which call private parsers.
+#[cfg(any(test, fuzzing))]
+#[path = "../../../tests/fuzz/parsers/checks"]
+pub mod fuzz {
+    pub mod api_path;
+    pub mod protobuf;
+}
+
 use std::convert::Infallible;
 use std::sync::Arc;
 

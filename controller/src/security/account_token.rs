@@ -310,3 +310,7 @@ pub(super) fn sign_raw(key: &AccountKey, header: &str, claims: &serde_json::Valu
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+#[path = "../../../tests/fuzz/parsers/checks/token.rs"]
+mod fuzz;

@@ -240,3 +240,6 @@ proptest! {
         }
     }
 }
+
+#[path = "../../../tests/fuzz/parsers/checks/cel.rs"]
+mod fuzz;

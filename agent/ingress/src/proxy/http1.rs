@@ -26,3 +26,7 @@ pub(crate) use stream::BodyStream;
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+#[path = "../../../../tests/fuzz/parsers/checks/http1.rs"]
+mod fuzz;

@@ -108,3 +108,7 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "../../../../tests/fuzz/parsers/checks/proxy_protocol.rs"]
+mod fuzz;

@@ -142,3 +142,7 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "../../../../tests/fuzz/parsers/checks/arp.rs"]
+mod fuzz;

@@ -41,3 +41,9 @@ mod text_encodings;
 mod validation;
 mod webhooks;
 mod wellknown;
+
+#[path = "../../../../tests/fuzz/parsers/checks/manifest.rs"]
+mod fuzz_manifest;
+
+#[path = "../../../../tests/fuzz/parsers/checks/patch.rs"]
+mod fuzz_patch;

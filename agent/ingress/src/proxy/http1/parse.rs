@@ -6,7 +6,7 @@ use bytes::{Buf, BytesMut};
 use http::{Method, StatusCode, Uri, Version};
 use httparse::{Header, ParserConfig, Status};
 
-use super::repair::repair_head;
+use super::repair::{repair_head, repair_request_head};
 use crate::proxy::head::{Fields, ResponseHead};
 use crate::proxy::hop_by_hop::{Coding, HopFields, Target};
 use crate::proxy::message::{
@@ -88,6 +88,15 @@ impl HeadParser {
         }
     }
 
+    /// As [`Self::request`], but repairs the defects that nginx tolerates.
+    pub(super) fn tolerant_request(
+        &mut self,
+        input: &mut BytesMut,
+    ) -> Result<Option<(Request, RequestOptions)>, Rejection> {
+        self.request(input)
+            .or_else(|rejection| parse_repaired(input, rejection))
+    }
+
     /// Returns `None` if the head of the final response is incomplete. Interim responses other than 101 are dropped.
     pub(super) fn response(
         &mut self,
@@ -147,6 +156,26 @@ impl HeadParser {
     fn consume(&mut self, input: &mut BytesMut, size: usize) {
         input.advance(size);
         self.incomplete = 0;
+    }
+}
+
+/// Parses a rejected head again, without the defects that nginx tolerates. Returns `None` if the head is incomplete.
+#[cold]
+fn parse_repaired(
+    input: &mut BytesMut,
+    rejection: Rejection,
+) -> Result<Option<(Request, RequestOptions)>, Rejection> {
+    match repair_request_head(&input[..input.len().min(REQUEST_HEAD_BYTES_MAX)]) {
+        _ if rejection != Rejection::Malformed => Err(rejection),
+        Ok(Some((size, head))) => {
+            let request = HeadParser::default()
+                .request(&mut head[..].into())?
+                .ok_or(rejection)?;
+            input.advance(size);
+            Ok(Some(request))
+        }
+        Ok(None) if input.len() < REQUEST_HEAD_BYTES_MAX => Ok(None),
+        Ok(None) | Err(_) => Err(rejection),
     }
 }
 

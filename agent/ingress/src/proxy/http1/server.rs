@@ -4,20 +4,16 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
-use bytes::Buf;
 use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFuture;
 
 use super::decode::Decoder;
 use super::encode::{CONTINUE, Encoder, put_response, response_framing};
 use super::parse::{Framing, HeadParser, RequestOptions};
-use super::repair::repair_request_head;
 use super::stream::BodyStream;
 use crate::proxy::connection::{CLOSE_TIMEOUT, IDLE_TIMEOUT, LOG_TARGET, Session};
 use crate::proxy::forward::{handle, reject};
-use crate::proxy::message::{
-    Client, Frame, Peer, PeerError, REQUEST_HEAD_BYTES_MAX, Rejection, Request, Response,
-};
+use crate::proxy::message::{Client, Frame, Peer, PeerError, Rejection, Request, Response};
 use crate::proxy::net::{Socket, Timer, Wire};
 
 /// The beginning of the HTTP/2 connection preface, up to the byte at which an HTTP/1 parser fails (RFC 9113, 3.4).
@@ -119,34 +115,9 @@ impl<'a> ClientConnection<'a> {
         timer.poll_until(context, *deadline).map(|()| Arrival::None)
     }
 
-    /// Parses a rejected head again, without the defects that nginx tolerates. Returns `None` if the head is incomplete.
-    #[cold]
-    fn parse_repaired(
-        &mut self,
-        rejection: Rejection,
-    ) -> Result<Option<(Request, RequestOptions)>, Rejection> {
-        let input = self.stream.wire.input();
-        match repair_request_head(&input[..input.len().min(REQUEST_HEAD_BYTES_MAX)]) {
-            _ if rejection != Rejection::Malformed => Err(rejection),
-            Ok(Some((size, head))) => {
-                let request = HeadParser::default()
-                    .request(&mut head[..].into())?
-                    .ok_or(rejection)?;
-                input.advance(size);
-                Ok(Some(request))
-            }
-            Ok(None) if input.len() < REQUEST_HEAD_BYTES_MAX => Ok(None),
-            Ok(None) | Err(_) => Err(rejection),
-        }
-    }
-
     fn poll_head(&mut self, context: &mut Context<'_>) -> Poll<Arrival> {
         loop {
-            match self
-                .parser
-                .request(self.stream.wire.input())
-                .or_else(|rejection| self.parse_repaired(rejection))
-            {
+            match self.parser.tolerant_request(self.stream.wire.input()) {
                 Ok(None) => {}
                 Ok(Some((request, options))) => {
                     self.stream.decoder = Decoder::new(request.length.into());

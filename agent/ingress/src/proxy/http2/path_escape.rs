@@ -330,3 +330,7 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "../../../../../tests/fuzz/parsers/checks/http2_path.rs"]
+mod fuzz;

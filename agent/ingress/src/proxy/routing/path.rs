@@ -123,3 +123,7 @@ mod tests {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "../../../../../tests/fuzz/parsers/checks/ingress_path.rs"]
+mod fuzz;
