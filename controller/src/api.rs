@@ -47,7 +47,7 @@ const RESPONSE_BYTES_MAX: usize = 24 << 20;
 /// The implementation of the API. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Service {
-    node: Node,
+    pub(crate) node: Node,
     events: Events,
     calls: NodeCalls,
     tunnel: Tunnel,
@@ -164,4 +164,4 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) 
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

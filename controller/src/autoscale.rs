@@ -3,17 +3,21 @@
 
 mod adapters;
 mod poller;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{Command, CommandReply, command};
 use reconcile::autoscaler::{
-    self, Autoscalers, ContainerUsage, Decision, Measurements, MetricsApi, PodUsages,
+    self, Autoscalers, ContainerUsage, Decision, Measurements, MetricsApi, PodUsages, ScaleReview,
 };
 use state::State;
+use tokio::task::JoinSet;
 
 use self::adapters::AdapterClient;
+use crate::admission::dynamic::{Dispatcher, ReviewLimits};
 use crate::aggregator::Aggregator;
 use crate::clock;
 use crate::events::Events;
@@ -48,10 +52,10 @@ pub(crate) async fn run(node: Node, calls: NodeCalls, aggregator: Aggregator, ev
 }
 
 async fn run_as_leader(node: &Node, calls: &NodeCalls, aggregator: &Aggregator, events: &Events) {
-    let mut autoscalers = Autoscalers::default();
+    let mut scaler = Scaler::new(node, events, Dispatcher::new(calls.tunnel()));
     let [mut custom, mut external] = [MetricsApi::Custom, MetricsApi::External].map(AdapterClient::new);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        scaler.finish_reviews_for(INTERVAL).await;
         let state = match node.read().await {
             Ok(state) if has_autoscalers(&state) => state,
             Ok(_) => continue,
@@ -67,13 +71,7 @@ async fn run_as_leader(node: &Node, calls: &NodeCalls, aggregator: &Aggregator, 
             external.fetch(aggregator, &state, &needed.queries),
         );
         responses.append(&mut more);
-        reconcile(
-            node,
-            events,
-            &mut autoscalers,
-            &Measurements { usages, responses },
-        )
-        .await;
+        scaler.reconcile(&Measurements { usages, responses }).await;
     }
 }
 
@@ -82,26 +80,98 @@ fn has_autoscalers(state: &State) -> bool {
     all.next().is_some()
 }
 
-async fn reconcile(node: &Node, events: &Events, autoscalers: &mut Autoscalers, measurements: &Measurements) {
-    for attempt in 0..ATTEMPTS_MAX {
-        let Ok(state) = node.read().await else { return };
-        let now = clock::now_ms();
-        let decisions = autoscalers.decide(&state, measurements, now);
-        let mut is_done = true;
-        for decision in decisions {
-            match propose(node, &decision).await {
-                Some(true) => {
-                    autoscalers.record_applied(&decision, now);
-                    events.record(decision.events);
+/// Proposes the decisions of one term. Their reviews run in the background, so that a slow webhook delays no other autoscaler.
+struct Scaler<'a> {
+    node: &'a Node,
+    events: &'a Events,
+    dispatcher: Dispatcher,
+    autoscalers: Autoscalers,
+    limits: ReviewLimits,
+    /// Each task returns the admitted replica count, or the reason of the denial.
+    reviews: JoinSet<(ScaleReview, Result<i32, String>)>,
+}
+
+impl<'a> Scaler<'a> {
+    fn new(node: &'a Node, events: &'a Events, dispatcher: Dispatcher) -> Self {
+        Self {
+            node,
+            events,
+            dispatcher,
+            autoscalers: Autoscalers::default(),
+            limits: ReviewLimits::default(),
+            reviews: JoinSet::new(),
+        }
+    }
+
+    async fn reconcile(&mut self, measurements: &Measurements) {
+        self.propose_with_retries(|autoscalers, state, now| autoscalers.decide(state, measurements, now))
+            .await;
+        self.limits.forget_idle_namespaces();
+        for review in self.autoscalers.take_reviews() {
+            let permits = self
+                .limits
+                .for_namespace(&model::object::meta(&review.target).namespace);
+            let (node, dispatcher) = (self.node.clone(), self.dispatcher.clone());
+            self.reviews.spawn(async move {
+                let verdict = async {
+                    let _permits = permits.acquire().await?;
+                    let state = node.local_state();
+                    let verdict = Box::pin(dispatcher.review_autoscaling(&state, &review)).await;
+                    verdict.map_err(|denial| denial.message)
+                };
+                let verdict = verdict.await;
+                (review, verdict)
+            });
+        }
+    }
+
+    /// Waits for `duration`, and meanwhile proposes the result of each review.
+    async fn finish_reviews_for(&mut self, duration: Duration) {
+        let end = tokio::time::Instant::now() + duration;
+        while let Ok(Some(joined)) = tokio::time::timeout_at(end, self.reviews.join_next()).await {
+            match joined {
+                Ok((review, verdict)) => self.finish_review(&review, &verdict).await,
+                Err(cause) => {
+                    tracing::error!(%cause, "the admission of an autoscaler's change failed");
+                    // The task's autoscaler is unknown, and would wait for its review forever.
+                    self.autoscalers = Autoscalers::default();
                 }
-                Some(false) => is_done = false,
-                None => return,
             }
         }
-        if is_done {
-            return;
+        tokio::time::sleep_until(end).await;
+    }
+
+    async fn finish_review(&mut self, review: &ScaleReview, verdict: &Result<i32, String>) {
+        self.propose_with_retries(|autoscalers, state, now| {
+            Vec::from_iter(autoscalers.finish_review(state, review, verdict, now))
+        })
+        .await;
+    }
+
+    /// Calls `decide` at least once. The local state is sufficient, because every decision has preconditions.
+    async fn propose_with_retries(
+        &mut self,
+        decide: impl Fn(&mut Autoscalers, &State, i64) -> Vec<Decision>,
+    ) {
+        for attempt in 0..ATTEMPTS_MAX {
+            let now = clock::now_ms();
+            let decisions = decide(&mut self.autoscalers, &self.node.local_state(), now);
+            let mut is_done = true;
+            for decision in decisions {
+                match propose(self.node, &decision).await {
+                    Some(true) => {
+                        self.autoscalers.record_applied(&decision, now);
+                        self.events.record(decision.events);
+                    }
+                    Some(false) => is_done = false,
+                    None => return,
+                }
+            }
+            if is_done {
+                return;
+            }
+            tokio::time::sleep(BACKOFF * (1 << attempt)).await;
         }
-        tokio::time::sleep(BACKOFF * (1 << attempt)).await;
     }
 }
 

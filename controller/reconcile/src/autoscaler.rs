@@ -7,6 +7,7 @@ mod adapter;
 mod behavior;
 mod metric;
 mod recommendation;
+mod review;
 mod status;
 mod target;
 
@@ -28,6 +29,7 @@ use state::record::timestamp;
 pub use self::adapter::{MetricQuery, MetricValues, MetricsApi};
 use self::behavior::{History, LimitedScale};
 use self::recommendation::{MetricFailure, Recommendation};
+pub use self::review::ScaleReview;
 use self::status::needs_status_update;
 use self::target::Target;
 use crate::controllers::{expect_version, set_status};
@@ -76,6 +78,8 @@ pub struct Measurements {
 #[derive(Clone, Debug, Default)]
 pub struct Autoscalers {
     by_key: BTreeMap<ObjectKey, AutoscalerMemory>,
+    /// Reviews that the leader has not taken yet.
+    reviews: Vec<ScaleReview>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -84,6 +88,8 @@ struct AutoscalerMemory {
     history: History,
     /// When its status was last written, in milliseconds since 1970.
     status_written_at: i64,
+    /// Its scaling waits for admission webhooks and policies, so it is not evaluated.
+    is_in_review: bool,
 }
 
 /// The scaling and status update for one autoscaler.
@@ -99,6 +105,7 @@ pub struct Decision {
 }
 
 /// The result of evaluating one autoscaler.
+#[derive(Clone, Debug)]
 struct Evaluation {
     current: i32,
     replicas: i32,
@@ -113,6 +120,8 @@ struct Evaluation {
 /// One evaluation of an autoscaler.
 struct AutoscalerSync<'a> {
     state: &'a State,
+    key: &'a ObjectKey,
+    stored: HorizontalPodAutoscalerStatus,
     meta: &'a ObjectMeta,
     spec: &'a HorizontalPodAutoscalerSpec,
     reference: &'a CrossVersionObjectReference,
@@ -165,7 +174,8 @@ pub fn needed_metrics(state: &State) -> NeededMetrics {
 }
 
 impl Autoscalers {
-    /// Returns a decision for each autoscaler that needs to scale or to update its status.
+    /// Returns a decision for each autoscaler that needs to scale or to update its status. A scaling to which an admission webhook or
+    /// policy may apply becomes a [`ScaleReview`] instead.
     pub fn decide(&mut self, state: &State, measurements: &Measurements, now: i64) -> Vec<Decision> {
         let mut sharing: BTreeMap<ObjectKey, u32> = BTreeMap::new();
         for (_, target) in resolved_targets(state) {
@@ -173,14 +183,7 @@ impl Autoscalers {
         }
         self.by_key.retain(|key, _| state.records().contains_key(key));
         let looked = active_autoscalers(state).filter_map(|(key, autoscaler)| {
-            let turn = AutoscalerSync {
-                state,
-                meta: autoscaler.metadata.as_ref()?,
-                spec: autoscaler.spec.as_ref()?,
-                reference: autoscaler.spec.as_ref()?.scale_target_ref.as_ref()?,
-                measurements,
-                now,
-            };
+            let turn = AutoscalerSync::new(state, key, autoscaler, measurements, now)?;
             let memory = self.by_key.entry(key.clone()).or_default();
             if memory.uid != turn.meta.uid {
                 *memory = AutoscalerMemory {
@@ -188,7 +191,21 @@ impl Autoscalers {
                     ..AutoscalerMemory::default()
                 };
             }
-            turn.run(key, autoscaler.status.as_ref(), &sharing, memory)
+            if memory.is_in_review {
+                return None;
+            }
+            let target = Target::resolve(state, key.namespace(), turn.reference);
+            let outcome = turn.run(&target, &sharing, &mut memory.history);
+            let target = target.ok();
+            if let Some(review) = target
+                .as_ref()
+                .and_then(|target| turn.needed_review(target, &outcome))
+            {
+                memory.is_in_review = true;
+                self.reviews.push(review);
+                return None;
+            }
+            turn.decision(target.as_ref(), &outcome, memory)
         });
         looked.collect()
     }
@@ -202,18 +219,35 @@ impl Autoscalers {
     }
 }
 
-impl AutoscalerSync<'_> {
+impl<'a> AutoscalerSync<'a> {
+    fn new(
+        state: &'a State,
+        key: &'a ObjectKey,
+        autoscaler: &'a HorizontalPodAutoscaler,
+        measurements: &'a Measurements,
+        now: i64,
+    ) -> Option<Self> {
+        let spec = autoscaler.spec.as_ref()?;
+        Some(Self {
+            state,
+            key,
+            stored: autoscaler.status.clone().unwrap_or_default(),
+            meta: autoscaler.metadata.as_ref()?,
+            spec,
+            reference: spec.scale_target_ref.as_ref()?,
+            measurements,
+            now,
+        })
+    }
+
     fn run(
         &self,
-        key: &ObjectKey,
-        stored: Option<&HorizontalPodAutoscalerStatus>,
+        target: &Result<Target<'_>, String>,
         sharing: &BTreeMap<ObjectKey, u32>,
-        memory: &mut AutoscalerMemory,
-    ) -> Option<Decision> {
-        let none = HorizontalPodAutoscalerStatus::default();
-        let stored = stored.unwrap_or(&none);
-        let target = Target::resolve(self.state, key.namespace(), self.reference);
-        let outcome = match &target {
+        history: &mut History,
+    ) -> Evaluation {
+        let stored = &self.stored;
+        let outcome = match target {
             Err(why) => self.keep_replicas(stored, condition("AbleToScale", false, "FailedGetScale", why)),
             Ok(target) if sharing.get(target.key).is_some_and(|count| *count > 1) => {
                 let why = format!(
@@ -225,13 +259,23 @@ impl AutoscalerSync<'_> {
                     condition("ScalingActive", false, "AmbiguousSelector", &why),
                 )
             }
-            Ok(target) => self.evaluate(target, &mut memory.history),
+            Ok(target) => self.evaluate(target, history),
         };
         if outcome.recommendation.is_some() {
-            memory.history.record(self.now, outcome.recommendation, 0);
+            history.record(self.now, outcome.recommendation, 0);
         }
+        outcome
+    }
+
+    fn decision(
+        &self,
+        target: Option<&Target<'_>>,
+        outcome: &Evaluation,
+        memory: &AutoscalerMemory,
+    ) -> Option<Decision> {
+        let (key, stored) = (self.key, &self.stored);
         let change = outcome.replicas - outcome.current;
-        let status = self.status(stored, &outcome);
+        let status = self.status(stored, outcome);
         if change == 0
             && !needs_status_update(
                 stored,
@@ -245,14 +289,14 @@ impl AutoscalerSync<'_> {
         let mut preconditions = vec![expect_version(key, &self.meta.resource_version)];
         let mut operations = Vec::new();
         if change != 0 {
-            let target = target.ok()?;
+            let target = target?;
             preconditions.push(expect_version(
                 target.key,
                 &target.record.resource_version().to_string(),
             ));
             operations.push(target.scale_to(outcome.replicas));
         }
-        let events = self.events(key, stored, &status, &outcome);
+        let events = self.events(key, stored, &status, outcome);
         let object = HorizontalPodAutoscaler {
             metadata: Some(ObjectMeta {
                 uid: self.meta.uid.clone(),
@@ -421,7 +465,11 @@ impl AutoscalerSync<'_> {
                 && now.reason != "ScalingDisabled"
                 && before.is_none_or(|before| before.reason != now.reason)
             {
-                events.push(subject.warning(&now.reason, now.message.clone()).into());
+                let reason = match now.reason.as_str() {
+                    review::FAILED_UPDATE => "FailedRescale",
+                    reason => reason,
+                };
+                events.push(subject.warning(reason, now.message.clone()).into());
             }
         }
         events

@@ -13,7 +13,7 @@
 //! Invariant (`tests/reconcile/incremental.rs`): an incrementally updated cache equals a new one, and if nothing is due, a full reconcile
 //! produces no step. A caller that has missed a change therefore rebuilds the cache.
 
-mod admission_attempts;
+pub(crate) mod admission_attempts;
 pub(crate) mod affinity_index;
 mod batch;
 mod finished_pods;
@@ -246,6 +246,7 @@ impl Reconciler {
             leases: &self.leases,
             rejected: &self.rejected,
             pod_admission: &self.pod_admission,
+            object_admission: &self.object_admission,
             gateways: self.gateways.graph(),
             surplus_pods: &surplus_pods,
             settled: self.settled,
@@ -281,12 +282,16 @@ impl Reconciler {
         }
         self.unsettled.extend(unsettled);
         self.quota_blocked.extend(short);
+        let reconciled = due.iter().filter(|key| !postponed.contains(key));
+        // The review wakes such a workload. If it stayed due, the loop would spin, and its ReplicaSets would be postponed forever.
+        for waiting in self.hold_back_objects(state, &mut steps, reconciled) {
+            postponed.remove(waiting);
+        }
         for (key, time) in again.into_iter().chain(postponed.iter().map(|key| (*key, now))) {
             self.queue.add(key.clone(), time);
         }
         // A postponed object has not had its retry yet, so it is not marked as attempted.
         let reconciled = due.iter().filter(|key| !postponed.contains(key));
-        self.hold_back_objects(state, &mut steps, reconciled.clone());
         self.hold_back_pods(state, &mut steps, &reviewed, reconciled.clone());
         for key in reconciled.chain(steps.iter().map(|(key, _)| *key)) {
             self.rejected.mark_attempted(key);

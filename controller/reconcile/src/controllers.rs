@@ -55,6 +55,7 @@ use state::event::PendingEvent;
 use state::key::ObjectKey;
 use state::record::Template;
 
+use crate::cache::object_admission::ObjectAdmission;
 use crate::cache::pod_admission::PodAdmission;
 use crate::cache::pod_classes::{PodClass, PodClasses};
 use crate::cache::retries::Retries;
@@ -187,6 +188,8 @@ pub(crate) struct ReconcileContext<'a> {
     pub(crate) rejected: &'a Retries,
     /// The workloads whose pods wait for admission webhooks and policies.
     pub(crate) pod_admission: &'a PodAdmission,
+    /// The workloads whose other objects wait for them.
+    pub(crate) object_admission: &'a ObjectAdmission,
     /// The evaluated Gateways and routes, if the cluster uses the Gateway API.
     pub(crate) gateways: Option<&'a ::gateway::Graph>,
     /// Finished pods above the cluster's threshold.

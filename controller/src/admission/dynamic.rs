@@ -2,12 +2,13 @@
 //!
 //! [`Dispatcher`] runs the mutating and the validating phase for one object. `apply` puts them around the built-in admission of an apply,
 //! `transaction` around the other writing calls, `subresource` around calls that store nothing, and `pods` around the pods of workloads.
-//! `objects` does the same for their claims and Jobs.
+//! `objects` does the same for their ReplicaSets, claims and Jobs.
 //!
 //! The webhooks and policies come from the state before the request. So a request that installs a webhook is not sent to that webhook.
 
 pub(crate) mod apply;
 pub(crate) mod call;
+mod controllers;
 mod dispatcher;
 mod implied;
 mod new_pod;
@@ -20,11 +21,14 @@ mod transaction;
 use model::admission::review::Denial;
 use model::admission::{Attributes, Operation, UserInfo};
 use serde_json::{Value, json};
+use state::State;
 use state::rbac::RbacUser;
 use tonic::Status;
 
 use super::refusal::{Reason, refusal, rejection_status};
+pub(crate) use controllers::{ReviewLimits, ReviewPermits};
 pub(crate) use dispatcher::Dispatcher;
+use dispatcher::Scope;
 pub(crate) use notes::Notes;
 
 /// Maximum number of objects of one request that are reviewed at the same time.
@@ -39,9 +43,19 @@ pub(crate) struct Origin<'a> {
     pub(crate) dry_run: bool,
 }
 
-impl Origin<'_> {
+impl<'a> Origin<'a> {
     pub(crate) fn with_dry_run(self, dry_run: bool) -> Self {
         Self { dry_run, ..self }
+    }
+
+    /// Completes the only request of a call, and returns the scope of its review.
+    fn begin(&self, state: &'a State, request: &mut Attributes) -> Scope<'a> {
+        self.complete(request);
+        Scope {
+            state,
+            notes: self.notes,
+            item: 0,
+        }
     }
 
     /// Adds the user and the options to the attributes of a request.

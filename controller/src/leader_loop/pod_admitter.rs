@@ -1,8 +1,5 @@
-//! Sends the pods, claims and Jobs of workloads to admission webhooks and policies in background tasks, so that the leader's loop never
+//! Sends the pods and other objects of workloads to admission webhooks and policies in background tasks, so that the leader's loop never
 //! waits for one.
-
-use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
 
 use futures_util::future::join_all;
 use model::Kind;
@@ -11,26 +8,18 @@ use proto::v1::{Object, PodTemplateSpec};
 use reconcile::{
     ObjectAdmissionOutcome, ObjectAdmissionRequest, PodAdmissionOutcome, PodAdmissionRequest, Reconciler,
 };
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinError, JoinSet};
 
-use crate::admission::dynamic::Dispatcher;
+use crate::admission::dynamic::{Dispatcher, ReviewLimits, ReviewPermits};
 use crate::clock;
 use crate::raft::Node;
-
-/// Maximum number of pods of one namespace in admission. A slow webhook can hold only the permits of the namespaces that it selects.
-const NAMESPACE_PODS_MAX: usize = 16;
-/// Maximum number of pods of all namespaces in admission. It bounds the memory of their reviews.
-const PODS_MAX: usize = 1024;
 
 /// The running admissions of one term. Dropping it cancels them; the next leader starts its own.
 pub(super) struct PodAdmitter {
     node: Node,
     dispatcher: Dispatcher,
     tasks: JoinSet<Outcome>,
-    all_permits: Arc<Semaphore>,
-    /// The permits of each namespace with a running task.
-    namespace_permits: BTreeMap<String, Weak<Semaphore>>,
+    limits: ReviewLimits,
 }
 
 /// A finished request.
@@ -54,8 +43,7 @@ impl PodAdmitter {
             node,
             dispatcher,
             tasks: JoinSet::new(),
-            all_permits: Arc::new(Semaphore::new(PODS_MAX)),
-            namespace_permits: BTreeMap::new(),
+            limits: ReviewLimits::default(),
         }
     }
 
@@ -64,8 +52,7 @@ impl PodAdmitter {
         if pods.is_empty() && objects.is_empty() {
             return;
         }
-        self.namespace_permits
-            .retain(|_, permits| permits.strong_count() > 0);
+        self.limits.forget_idle_namespaces();
         for request in pods {
             let task = self.new_task(request.namespace());
             self.tasks.spawn(task.run(request));
@@ -77,15 +64,10 @@ impl PodAdmitter {
     }
 
     fn new_task(&mut self, namespace: &str) -> Task {
-        let known = self.namespace_permits.entry(namespace.to_owned()).or_default();
-        let own = known
-            .upgrade()
-            .unwrap_or_else(|| Arc::new(Semaphore::new(NAMESPACE_PODS_MAX)));
-        *known = Arc::downgrade(&own);
         Task {
             node: self.node.clone(),
             dispatcher: self.dispatcher.clone(),
-            permits: [own, self.all_permits.clone()],
+            permits: self.limits.for_namespace(namespace),
         }
     }
 
@@ -107,8 +89,7 @@ impl PodAdmitter {
 struct Task {
     node: Node,
     dispatcher: Dispatcher,
-    /// The namespace's permits come first, so that its waiting pods hold none of the shared ones.
-    permits: [Arc<Semaphore>; 2],
+    permits: ReviewPermits,
 }
 
 impl Task {
@@ -140,21 +121,15 @@ impl Task {
         }))
     }
 
-    async fn acquire(&self) -> Result<[SemaphorePermit<'_>; 2], String> {
-        let [own, shared] = &self.permits;
-        let own = own.acquire().await.map_err(|cause| cause.to_string())?;
-        Ok([own, shared.acquire().await.map_err(|cause| cause.to_string())?])
-    }
-
     async fn admit_object(&self, owner: Kind, object: &Object) -> Result<Object, String> {
-        let _permits = self.acquire().await?;
+        let _permits = self.permits.acquire().await?;
         let state = self.node.local_state();
         let admitted = Box::pin(self.dispatcher.admit_workload_object(&state, owner, object)).await;
         admitted.map_err(|denial| denial.message)
     }
 
     async fn admit(&self, operation: &CreatePods, pod: &NewPod) -> Result<Option<PodTemplateSpec>, String> {
-        let _permits = self.acquire().await?;
+        let _permits = self.permits.acquire().await?;
         let state = self.node.local_state();
         // Boxed, so that a pod that waits for its permits takes little memory.
         let admitted = Box::pin(self.dispatcher.admit_workload_pod(&state, operation, pod)).await;

@@ -16,8 +16,15 @@ impl Diagnoser<'_> {
     pub(super) fn explain_webhooks(&self, object: &Object, causes: &mut Vec<Cause>) {
         let kind = object::kind(object);
         let has = |reason: &str| causes.iter().any(|cause| cause.reason == reason);
-        if kind == Kind::StatefulSet && has("Unavailable") && !has("FailedCreate") {
-            causes.extend(self.failed_creation(object));
+        let is_waiting = ["Unavailable", "RollingOut", "NotObserved"].into_iter().any(has);
+        if matches!(kind, Kind::StatefulSet | Kind::Deployment)
+            && is_waiting
+            && !has("FailedCreate")
+            && let Some(failure) = self.failed_creation(object)
+        {
+            // The hint of that cause suspects a missing leader.
+            causes.retain(|cause| cause.reason != "NotObserved");
+            causes.push(failure);
         }
         for (phase, configured) in self.all_webhooks() {
             let service = configured
@@ -56,11 +63,15 @@ impl Diagnoser<'_> {
         phases.flat_map(|phase| self.state.webhooks(phase).map(move |webhook| (phase, webhook)))
     }
 
-    /// A StatefulSet has no condition for a failed creation, so its latest event about pods is used.
+    /// No condition reports a StatefulSet's denied pod or a Deployment's denied ReplicaSet, so the latest event about them is used.
     fn failed_creation(&self, set: &Object) -> Option<Cause> {
         let events = (self.events)(&object::meta(set).uid).into_iter();
-        let events =
-            events.filter(|event| matches!(event.reason.as_str(), "FailedCreate" | "SuccessfulCreate"));
+        let events = events.filter(|event| {
+            matches!(
+                event.reason.as_str(),
+                "FailedCreate" | "SuccessfulCreate" | "ScalingReplicaSet"
+            )
+        });
         let time = |event: &proto::v1::Event| millis(event.last_timestamp.as_ref());
         let latest = events.max_by_key(time)?;
         let is_current = latest.reason == "FailedCreate" && self.now_ms - time(&latest) < EVENT_AGE_MS_MAX;

@@ -1,5 +1,6 @@
 //! The object that an autoscaler scales: a built-in workload, or a custom resource with the `scale` subresource.
 
+use model::admission::object_type::ObjectType;
 use model::kinds::horizontal_pod_autoscaler::{is_custom_target, target_kind};
 use model::selector::Labels;
 use model::{Kind, crd, managed_fields, object};
@@ -15,6 +16,7 @@ use state::record::{PodRecord, Record};
 pub(super) struct Target<'a> {
     pub(super) key: &'a ObjectKey,
     pub(super) record: &'a Record,
+    pub(super) object_type: ObjectType,
     /// The desired number of replicas.
     pub(super) replicas: i32,
     /// The selector of its pods. `None` for a custom resource that reports none.
@@ -48,6 +50,7 @@ impl<'a> Target<'a> {
         Ok(Self {
             key,
             record,
+            object_type: ObjectType::BuiltIn(key.kind),
             replicas: record.replicas().unwrap_or(1),
             selector: selector.and_then(|selector| Labels::from_selector(&selector).ok()),
             custom: None,
@@ -84,6 +87,10 @@ impl<'a> Target<'a> {
         Ok(Self {
             key,
             record,
+            object_type: ObjectType::Custom {
+                definition: definition.clone(),
+                version: version.name().to_owned(),
+            },
             replicas,
             selector,
             custom: Some(CustomScale {

@@ -11,7 +11,7 @@ pub(super) const BACKOFF_MS_MAX: i64 = 10_000;
 /// A request without an outcome is repeated after this time.
 const REQUEST_MS_MAX: i64 = 600_000;
 /// Maximum length of a failure in a condition and an event.
-const FAILURE_BYTES_MAX: usize = 1 << 10;
+pub(crate) const FAILURE_BYTES_MAX: usize = 1 << 10;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Attempts {

@@ -1,4 +1,5 @@
-//! Holds back the claims of StatefulSets and the Jobs of CronJobs until admission webhooks and policies have reviewed them.
+//! Holds back the ReplicaSets of Deployments, the claims of StatefulSets and the Jobs of CronJobs until admission webhooks and policies have
+//! reviewed them.
 //!
 //! As in `pod_admission`, the leader runs a request in the background, and its outcome wakes the workload. That reconcile plans its steps
 //! again. A step is proposed only if each object that it writes is equal to a reviewed one.
@@ -6,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Kind, object};
+use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Object, StatefulSet};
 use state::State;
@@ -18,7 +20,8 @@ use super::pod_admission::creation_step;
 use crate::controllers::Step;
 
 /// Each kind of workload with the kind of the objects that it builds from a user's template.
-const REVIEWED_WRITES: [(Kind, Kind); 2] = [
+const REVIEWED_WRITES: [(Kind, Kind); 3] = [
+    (Kind::Deployment, Kind::ReplicaSet),
     (Kind::StatefulSet, Kind::PersistentVolumeClaim),
     (Kind::CronJob, Kind::Job),
 ];
@@ -48,7 +51,7 @@ pub struct ObjectAdmissionOutcome {
 
 /// The workloads whose objects need admission.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ObjectAdmission {
+pub(crate) struct ObjectAdmission {
     workloads: BTreeMap<ObjectKey, Workload>,
     /// Requests that the leader has not taken yet.
     requests: Vec<ObjectAdmissionRequest>,
@@ -59,8 +62,10 @@ struct Workload {
     attempts: Attempts,
     /// The admitted objects that are not proposed yet.
     reviews: BTreeMap<ObjectKey, Review>,
-    /// The objects that the last reconcile proposed.
-    proposed: BTreeSet<ObjectKey>,
+    /// The objects that the last reconcile proposed, before their mutations.
+    proposed: BTreeMap<ObjectKey, Object>,
+    /// The start time of the latest request.
+    requested_at: i64,
 }
 
 #[derive(Clone, Debug)]
@@ -69,49 +74,83 @@ struct Review {
     admitted: Object,
 }
 
+/// An operation to which a webhook or policy may apply.
+struct PlannedWrite<'s> {
+    key: ObjectKey,
+    /// The object after the operation.
+    object: Object,
+    operation: &'s mut Op,
+}
+
 /// The reviewed writes of one reconcile.
 #[derive(Default)]
 struct Turn {
-    proposed: BTreeSet<ObjectKey>,
+    proposed: BTreeMap<ObjectKey, Object>,
     /// The objects of the steps that are held back.
     held: BTreeSet<ObjectKey>,
     /// The held objects without a review.
     unreviewed: Vec<Object>,
 }
 
+impl ObjectAdmission {
+    /// Returns the start time of a workload's request that is running, or whose admitted objects are not proposed yet.
+    pub(crate) fn pending_since(&self, owner: &ObjectKey, now: i64) -> Option<i64> {
+        let workload = self.workloads.get(owner)?;
+        (workload.attempts.is_running(now) || !workload.reviews.is_empty()).then_some(workload.requested_at)
+    }
+}
+
+impl Review {
+    /// Whether the review applies to a newly planned object. The uid of a new object depends on the revision at which it is planned, and
+    /// the status of a ReplicaSet may change faster than a webhook responds, so the review takes both from `planned`.
+    fn carry_over(&mut self, planned: &Object) -> bool {
+        let current = object::meta(planned);
+        for known in [&mut self.submitted, &mut self.admitted] {
+            object::copy_status(known, planned);
+            let meta = object::meta_mut(known);
+            meta.uid.clone_from(&current.uid);
+            meta.resource_version.clone_from(&current.resource_version);
+        }
+        self.submitted == *planned
+    }
+}
+
 impl Workload {
-    /// Replaces the objects of one step with their admitted forms. Returns false if the step must wait.
-    fn admit_step(&mut self, objects: Vec<(ObjectKey, &mut Object)>, turn: &mut Turn) -> bool {
+    /// Applies the mutations of their reviews to the writes of one step. Returns false if the step must wait.
+    fn admit_step(&mut self, writes: Vec<PlannedWrite>, turn: &mut Turn) -> bool {
         let earlier = turn.unreviewed.len();
-        for (key, planned) in &objects {
-            // The uid of a new object depends on the revision at which it is planned.
-            let is_reviewed = self.reviews.get_mut(key).is_some_and(|review| {
-                for known in [&mut review.submitted, &mut review.admitted] {
-                    object::meta_mut(known).uid.clone_from(&object::meta(planned).uid);
-                }
-                review.submitted == **planned
-            });
-            if !is_reviewed {
-                turn.unreviewed.push(Object::clone(planned));
+        for write in &writes {
+            let review = self.reviews.get_mut(&write.key);
+            if !review.is_some_and(|review| review.carry_over(&write.object)) {
+                turn.unreviewed.push(write.object.clone());
             }
         }
         if turn.unreviewed.len() > earlier {
-            turn.held.extend(objects.into_iter().map(|(key, _)| key));
+            turn.held.extend(writes.into_iter().map(|write| write.key));
             return false;
         }
-        for (key, planned) in objects {
-            if let Some(review) = self.reviews.remove(&key) {
-                *planned = review.admitted;
+        for write in writes {
+            let admitted = self.reviews.remove(&write.key).map(|review| review.admitted);
+            if let Some(mutated) = admitted.filter(|admitted| *admitted != write.object) {
+                *write.operation = Op::Put(Box::new(Put {
+                    object: Some(mutated),
+                }));
             }
-            turn.proposed.insert(key);
+            turn.proposed.insert(write.key, write.object);
         }
         true
+    }
+
+    /// Whether the last reconcile proposed the same spec for this object.
+    fn is_repeated(&self, planned: &Object) -> bool {
+        let proposed = ObjectKey::from_object(planned).and_then(|key| self.proposed.get(&key));
+        proposed.is_some_and(|proposed| object::spec_equal(proposed, planned))
     }
 
     /// Returns the next request, if one may start.
     fn finish_turn(&mut self, owner: &ObjectKey, mut turn: Turn, now: i64) -> Option<ObjectAdmissionRequest> {
         // Raft has rejected the write, or a mutation has undone it. Each repetition calls the webhooks again.
-        if !self.proposed.is_disjoint(&turn.held) {
+        if turn.unreviewed.iter().any(|planned| self.is_repeated(planned)) {
             self.attempts.back_off(now);
         }
         self.proposed = turn.proposed;
@@ -122,7 +161,7 @@ impl Workload {
         if turn.unreviewed.is_empty() || is_backing_off || self.attempts.is_running(now) {
             return None;
         }
-        self.attempts.running_since = Some(now);
+        (self.attempts.running_since, self.requested_at) = (Some(now), now);
         // Creations come first, so that a denied update blocks no new pod.
         turn.unreviewed
             .sort_by_key(|one| !object::meta(one).resource_version.is_empty());
@@ -135,21 +174,30 @@ impl Workload {
     }
 }
 
-/// Returns the objects of a step to which a webhook or policy may apply.
-fn reviewed_objects<'s>(
-    state: &State,
-    owner: &ObjectKey,
-    step: &'s mut Step,
-) -> Vec<(ObjectKey, &'s mut Object)> {
-    let objects = step.operations.iter_mut().filter_map(|operation| {
-        let Op::Put(put) = operation else { return None };
-        let object = put.object.as_mut()?;
-        let key = ObjectKey::from_object(object)?;
-        let is_reviewed = REVIEWED_WRITES.contains(&(owner.kind, key.kind))
-            && state.may_review(&state.write_attributes(object));
-        is_reviewed.then_some((key, object))
+/// Returns the writes of a step to which a webhook or policy may apply.
+fn reviewed_writes<'s>(state: &State, owner: &ObjectKey, step: &'s mut Step) -> Vec<PlannedWrite<'s>> {
+    let is_reviewed = |object: &Object| {
+        REVIEWED_WRITES.contains(&(owner.kind, object::kind(object)))
+            && state.may_review(&state.write_attributes(object))
+    };
+    let writes = step.operations.iter_mut().filter_map(|operation| {
+        let object = match &*operation {
+            Op::Put(put) => put.object.as_ref().filter(|it| is_reviewed(it))?.clone(),
+            // Kubernetes' Deployment controller updates the whole ReplicaSet, not its `scale` subresource.
+            Op::Scale(scale) => {
+                let mut scaled = state.get(scale.key.as_ref()?).filter(is_reviewed)?;
+                *object::workload_mut(&mut scaled)?.replicas? = Some(scale.replicas);
+                scaled
+            }
+            _ => return None,
+        };
+        Some(PlannedWrite {
+            key: ObjectKey::from_object(&object)?,
+            object,
+            operation,
+        })
     });
-    objects.collect()
+    writes.collect()
 }
 
 /// Removes the pods from a step whose claims are held back and do not exist, as Kubernetes creates no pod before its claims. Returns
@@ -186,7 +234,7 @@ fn keep_pods_with_claims(
 }
 
 impl Reconciler {
-    /// Returns the requests for claims and Jobs that the leader must start.
+    /// Returns the requests for ReplicaSets, claims and Jobs that the leader must start.
     pub fn take_object_admission_requests(&mut self) -> Vec<ObjectAdmissionRequest> {
         std::mem::take(&mut self.object_admission.requests)
     }
@@ -211,22 +259,23 @@ impl Reconciler {
         self.triggers.keys.insert(request.owner);
     }
 
-    /// Removes the steps of one turn whose objects are not admitted yet, and requests their admission.
+    /// Removes the steps of one turn whose objects are not admitted yet, and requests their admission. Returns the workloads that have
+    /// no step left.
     pub(super) fn hold_back_objects<'k>(
         &mut self,
         state: &State,
         steps: &mut Vec<(&'k ObjectKey, Step)>,
         reconciled: impl Iterator<Item = &'k ObjectKey>,
-    ) {
+    ) -> BTreeSet<&'k ObjectKey> {
         let (admission, now) = (&mut self.object_admission, self.now);
         if admission.workloads.is_empty() && !state.has_dynamic_admission() {
-            return;
+            return BTreeSet::new();
         }
         let mut turns: BTreeMap<&ObjectKey, Turn> = BTreeMap::new();
         steps.retain_mut(|(owner, step)| {
             let owner = *owner;
-            let objects = reviewed_objects(state, owner, step);
-            if objects.is_empty() {
+            let writes = reviewed_writes(state, owner, step);
+            if writes.is_empty() {
                 return turns
                     .get(owner)
                     .is_none_or(|turn| keep_pods_with_claims(state, owner, step, &turn.held, now));
@@ -239,7 +288,7 @@ impl Reconciler {
                     ..Workload::default()
                 };
             }
-            workload.admit_step(objects, turns.entry(owner).or_default())
+            workload.admit_step(writes, turns.entry(owner).or_default())
         });
         for owner in reconciled.filter(|owner| !turns.contains_key(owner)) {
             if admission
@@ -249,6 +298,10 @@ impl Reconciler {
             {
                 admission.workloads.remove(owner);
             }
+        }
+        let mut waiting = BTreeSet::from_iter(turns.keys().copied());
+        for (owner, _) in steps.iter() {
+            waiting.remove(owner);
         }
         for (owner, turn) in turns {
             let Some(workload) = admission.workloads.get_mut(owner) else {
@@ -261,5 +314,6 @@ impl Reconciler {
             };
             self.queue.add(owner.clone(), next);
         }
+        waiting
     }
 }

@@ -225,14 +225,17 @@ impl CronJobSync<'_> {
         let shown = cron::format_in_zone(time, &zone);
         if let Some(seconds) = self.spec.starting_deadline_seconds {
             let deadline = time.saturating_add(i64::from(seconds));
-            if self.now > deadline {
+            // Kubernetes checks the deadline before it sends the Job, so the duration of the Job's admission does not count.
+            let submitted = self.view.object_admission.pending_since(self.key, self.view.now);
+            let submitted = submitted.map(|ms| ms.div_euclid(1000)).filter(|at| *at >= time);
+            if submitted.unwrap_or(self.now) > deadline {
                 let message =
                     format!("Missed scheduled time to start a job: {shown}, more than {seconds} s ago");
                 events.push(self.subject().warning("MissSchedule", message));
                 status.counts_from = Some(timestamp(time * 1000));
                 return None;
             }
-            result.requeue(Some(deadline.saturating_add(1).saturating_mul(1000)));
+            result.requeue((self.now <= deadline).then(|| deadline.saturating_add(1).saturating_mul(1000)));
         }
         match self.spec.concurrency_policy.as_str() {
             FORBID | REPLACE if active.is_empty() => Some((time, shown)),

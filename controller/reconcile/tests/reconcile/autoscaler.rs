@@ -344,3 +344,37 @@ proptest! {
         prop_assert!(each <= REQUEST * 11 / 20 || replicas == 20, "{} use {}", replicas, each);
     }
 }
+
+#[test]
+fn admitted_count_applies_unless_the_target_was_scaled_during_the_review() {
+    let webhook = "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: w, uid: w}, \
+        webhooks: [{name: w.example.com, clientConfig: {url: 'https://w.invalid'}, sideEffects: None, admissionReviewVersions: [v1], \
+        rules: [{operations: [UPDATE], apiGroups: [apps], apiVersions: [v1], resources: [deployments/scale]}]}]}";
+    for (meanwhile, expected) in [(2, 3), (7, 7)] {
+        let mut fixture = Fixture::new(2, &[("cpu", "100m")]);
+        fixture
+            .leader
+            .run(vec![put(testkit_state::parse_all(webhook).remove(0))]);
+        for _ in 0..8 {
+            assert_eq!(fixture.run_period(10 * REQUEST), 2);
+        }
+        let reviews = fixture.autoscalers.take_reviews();
+        assert_eq!(reviews.len(), 1);
+        fixture
+            .leader
+            .run(vec![put(object::from(deployment("web", meanwhile, "web:2")))]);
+        let now = fixture.leader.now;
+        if let Some(decision) =
+            fixture
+                .autoscalers
+                .finish_review(&fixture.leader.state, &reviews[0], &Ok(3), now)
+        {
+            assert!(
+                fixture
+                    .leader
+                    .apply(&command(now, Body::Transaction(decision.transaction)))
+            );
+        }
+        assert_eq!(fixture.replicas(), expected);
+    }
+}

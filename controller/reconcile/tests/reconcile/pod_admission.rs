@@ -31,7 +31,7 @@ impl Leader {
     fn with_webhook_for(resource: &str, workload: Object) -> Self {
         let text = "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: w, uid: w}, \
             webhooks: [{name: w.example.com, clientConfig: {url: 'https://w.invalid'}, sideEffects: None, admissionReviewVersions: [v1], \
-            objectSelector: {matchLabels: {app: web}}, rules: [{operations: [CREATE], apiGroups: ['*'], apiVersions: [v1], resources: [NAME]}]}]}";
+            objectSelector: {matchLabels: {app: web}}, rules: [{operations: [CREATE, UPDATE], apiGroups: ['*'], apiVersions: [v1], resources: [NAME]}]}]}";
         let webhook = testkit_state::parse_all(&text.replace("NAME", resource)).remove(0);
         let mut state = cluster();
         raise_level(&mut state, SCHEMA_LEVEL);
@@ -243,4 +243,81 @@ fn job_of_a_cron_job_waits_for_admission() {
     assert!(leader.next_object_request().is_none());
     let job = leader.state.list(Kind::Job, None, None).next().unwrap();
     assert!(object::meta(&job).annotations.contains_key("seen"));
+}
+
+#[test]
+fn starting_deadline_excludes_the_duration_of_an_admission_but_not_its_retries() {
+    let text = "{apiVersion: batch/v1, kind: CronJob, metadata: {name: tick, uid: tick}, spec: {schedule: '* * * * *', \
+        startingDeadlineSeconds: 45, jobTemplate: {spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}}}}}";
+    for (denial, jobs) in [(None, 1), (Some("no".to_owned()), 0)] {
+        // The leader's clock starts 40 s after a full minute.
+        let mut leader = Leader::with_webhook_for("jobs", testkit_state::parse_all(text).remove(0));
+        let request = leader.next_object_request().unwrap();
+        leader.now += 10_000;
+        assert!(
+            leader
+                .reconciler
+                .next_batches(&leader.state, leader.now)
+                .is_empty()
+        );
+        assert!(
+            leader.reconciler.next_due() > Some(leader.now),
+            "the wait is not busy"
+        );
+        leader.review_objects(request, denial);
+        leader.now += 1_000;
+        assert!(leader.next_object_request().is_none());
+        assert_eq!(leader.state.count(Kind::Job), jobs);
+    }
+}
+
+impl Leader {
+    fn scale_web(&mut self, replicas: i32) {
+        self.apply(&transaction(
+            self.now,
+            vec![put(from(deployment("web", replicas, "web:1")))],
+        ));
+    }
+}
+
+#[test]
+fn creation_and_scaling_of_a_replica_set_wait_for_admission() {
+    let mut leader = Leader::with_webhook_for("replicasets", from(deployment("web", 1, "web:1")));
+    // Consecutive writes to one ReplicaSet cause no backoff, and a change of its status repeats no review.
+    for replicas in 1..=4 {
+        let request = leader.next_object_request().unwrap();
+        leader.settle();
+        assert_eq!(leader.state.count(Kind::Pod), replicas - 1);
+        leader.review_objects(request, None);
+        for batch in leader.reconciler.reconcile_due(&leader.state, leader.now) {
+            leader.apply(&batch.command);
+        }
+        leader.scale_web(i32::try_from(replicas).unwrap() + 1);
+    }
+    let request = leader.next_object_request().unwrap();
+    leader.review_objects(request, Some("too many".to_owned()));
+    leader.settle();
+    assert_eq!(leader.state.count(Kind::Pod), 4);
+}
+
+#[test]
+fn mutation_that_undoes_a_scaling_is_retried_with_backoff() {
+    let mut leader = Leader::with_webhook_for("replicasets", from(deployment("web", 5, "web:1")));
+    let (end, mut attempts) = (leader.now + 60_000, 0);
+    while leader.now < end {
+        let Some(request) = leader.next_object_request() else {
+            continue;
+        };
+        attempts += 1;
+        let mut admitted = request.objects.clone();
+        *object::workload_mut(&mut admitted[0]).unwrap().replicas.unwrap() = Some(2);
+        let outcome = ObjectAdmissionOutcome {
+            request,
+            admitted,
+            denial: None,
+        };
+        leader.reconciler.record_object_admission(outcome, leader.now);
+    }
+    assert!((2..=12).contains(&attempts), "{attempts}");
+    assert_eq!(leader.state.count(Kind::Pod), 2);
 }

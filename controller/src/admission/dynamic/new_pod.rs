@@ -10,9 +10,9 @@ use model::admission::{Attributes, Operation};
 use proto::v1::ObjectMeta;
 use serde_json::{Value, json};
 
+use super::controllers::controller_user;
 use super::dispatcher::{Schema, Scope};
 use super::implied::ImpliedValues;
-use super::pods::controller_user;
 use super::{Dispatcher, Origin};
 
 const CLAIM: ObjectType = ObjectType::BuiltIn(Kind::PersistentVolumeClaim);

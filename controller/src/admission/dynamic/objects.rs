@@ -1,15 +1,19 @@
-//! The pipeline for a claim that a StatefulSet writes, or a Job that a CronJob creates.
+//! The pipeline for a ReplicaSet of a Deployment, a claim of a StatefulSet, or a Job of a CronJob.
 
 use model::admission::object_type::{ObjectType, WrittenPart};
 use model::admission::review::Denial;
 use model::{Kind, object, validate};
-use proto::v1::Object;
+use proto::v1::object::Object as Any;
+use proto::v1::{Object, ReplicaSet};
 use serde_json::Value;
 use state::{State, schema_level};
 
-use super::dispatcher::Scope;
-use super::pods::{controller_user, validate_mutated};
-use super::{Dispatcher, Notes, Origin, blocking, invalid_mutation};
+use super::controllers::ControllerCall;
+use super::pods::validate_mutated;
+use super::{Dispatcher, blocking, invalid_mutation};
+
+/// The prefixes of the annotations in which a Deployment records the revision of a ReplicaSet.
+const REVISION_ANNOTATIONS: [&str; 2] = ["deployment.kubernetes.io/", "bulkhead.io/"];
 
 impl Dispatcher {
     /// Admits an object that a workload of the kind `owner` writes. Returns it with its mutations.
@@ -19,21 +23,11 @@ impl Dispatcher {
         owner: Kind,
         planned: &Object,
     ) -> Result<Object, Denial> {
-        let (user, notes) = (controller_user(Some(owner)), Notes::default());
-        let origin = Origin {
-            user: &user,
-            notes: &notes,
-            dry_run: false,
-        };
-        let scope = Scope {
-            state,
-            notes: &notes,
-            item: 0,
-        };
+        let call = ControllerCall::new(Some(owner));
         let (kind, live) = (object::kind(planned), state.get(&object::key(planned)));
         let to_json = move |object: &Object| ObjectType::BuiltIn(kind).to_json(object);
         let mut request = state.write_attributes(planned);
-        origin.complete(&mut request);
+        let scope = call.begin(state, &mut request);
 
         // As in Kubernetes, a new object gets its uid after the mutations. The selector of a Job depends on it.
         let (mut submitted, uid) = (planned.clone(), object::meta(planned).uid.clone());
@@ -72,7 +66,10 @@ fn apply_mutation(
 ) -> Result<Object, String> {
     let object_type = ObjectType::BuiltIn(object::kind(submitted));
     let mutated = object_type.apply_mutation(submitted, mutated, WrittenPart::Content)?;
-    let mutated = validate_mutated(submitted, mutated)?;
+    let mut mutated = validate_mutated(submitted, mutated)?;
+    if let (Some(Any::ReplicaSet(set)), Some(planned)) = (&mut mutated.object, object::of(submitted)) {
+        keep_revision(set, planned);
+    }
     // A workload finds its objects by these references.
     if object::meta(&mutated).owner_references != object::meta(submitted).owner_references {
         return Err("metadata.ownerReferences cannot be changed".to_owned());
@@ -86,4 +83,31 @@ fn apply_mutation(
         Some(error) => Err(error.to_string()),
         None => Ok(mutated),
     }
+}
+
+/// Restores the fields by which a Deployment recognizes a ReplicaSet. Otherwise it would create further ReplicaSets without end.
+fn keep_revision(mutated: &mut ReplicaSet, planned: &ReplicaSet) {
+    let (Some(meta), Some(spec)) = (&planned.metadata, &planned.spec) else {
+        return;
+    };
+    let new_spec = mutated.spec.get_or_insert_default();
+    new_spec.template.clone_from(&spec.template);
+    new_spec.selector.clone_from(&spec.selector);
+    let new_meta = mutated.metadata.get_or_insert_default();
+    let template = spec.template.as_ref().and_then(|it| it.metadata.as_ref());
+    let is_selected = |key: &String| template.is_some_and(|it| it.labels.contains_key(key));
+    new_meta.labels.extend(
+        meta.labels
+            .clone()
+            .into_iter()
+            .filter(|(key, _)| is_selected(key)),
+    );
+    let is_revision = |key: &str| REVISION_ANNOTATIONS.iter().any(|prefix| key.starts_with(prefix));
+    new_meta.annotations.retain(|key, _| !is_revision(key));
+    new_meta.annotations.extend(
+        meta.annotations
+            .clone()
+            .into_iter()
+            .filter(|(key, _)| is_revision(key)),
+    );
 }

@@ -7,14 +7,11 @@ use model::{Kind, client_view, object, validate};
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{Object, PodTemplateSpec};
 use state::State;
-use state::rbac::{self, RbacUser};
 
-use super::dispatcher::Scope;
-use super::{Dispatcher, Notes, Origin, blocking};
+use super::controllers::ControllerCall;
+use super::{Dispatcher, blocking};
 use crate::clock;
 
-/// The namespace of the service accounts of Kubernetes' controllers.
-const CONTROLLERS_NAMESPACE: &str = "kube-system";
 const POD: ObjectType = ObjectType::BuiltIn(Kind::Pod);
 
 impl Dispatcher {
@@ -29,17 +26,7 @@ impl Dispatcher {
             .owner
             .as_ref()
             .and_then(|owner| Kind::from_name(&owner.kind));
-        let (user, notes) = (controller_user(owner), Notes::default());
-        let origin = Origin {
-            user: &user,
-            notes: &notes,
-            dry_run: false,
-        };
-        let scope = Scope {
-            state,
-            notes: &notes,
-            item: 0,
-        };
+        let call = ControllerCall::new(owner);
         let inputs = || (state.clone(), create.clone(), new.clone());
 
         let (base, operation, pod) = inputs();
@@ -50,7 +37,7 @@ impl Dispatcher {
         });
         let (submitted, json) = submitted.await?.map_err(|cause| Denial::internal(&cause))?;
         let mut request = POD.attributes(Operation::Create, object::meta(&submitted));
-        origin.complete(&mut request);
+        let scope = call.begin(state, &mut request);
         request.object = json;
         let is_mutated = self
             .mutate(scope, &mut request, Some((&POD, WrittenPart::Content)))
@@ -103,19 +90,4 @@ pub(super) fn validate_mutated(submitted: &Object, mut mutated: Object) -> Resul
 /// Returns the start of the pods' names. Errors use it, so that they do not change with each attempt.
 fn object_prefix(create: &CreatePods) -> String {
     format!("{}-", create.owner.as_ref().map_or("", |owner| &owner.name))
-}
-
-/// Returns the user as which Kubernetes creates the objects of this kind of owner. Policies exempt these users by name.
-pub(super) fn controller_user(owner: Option<Kind>) -> RbacUser {
-    let account = match owner {
-        Some(Kind::Pod) => "ephemeral-volume-controller",
-        Some(Kind::CronJob) => "cronjob-controller",
-        Some(Kind::StatefulSet) => "statefulset-controller",
-        Some(Kind::DaemonSet) => "daemon-set-controller",
-        Some(Kind::Job) => "job-controller",
-        Some(Kind::ReplicationController) => "replication-controller",
-        _ => "replicaset-controller",
-    };
-    let groups = rbac::account_groups(CONTROLLERS_NAMESPACE);
-    RbacUser::authenticated(rbac::account_user(CONTROLLERS_NAMESPACE, account), &groups)
 }

@@ -7,10 +7,12 @@ use model::admission::{Attributes, GroupVersionKind, Operation};
 use model::{Kind, object};
 use proto::state::v1::Key;
 use proto::v1::{Object, ObjectMeta};
+use reconcile::autoscaler::ScaleReview;
 use serde_json::{Value, json};
 use state::State;
 use tonic::Status;
 
+use super::controllers::ControllerCall;
 use super::dispatcher::Scope;
 use super::{Dispatcher, Origin};
 
@@ -56,7 +58,9 @@ impl Dispatcher {
             true => Ok(()),
             false => Err(format!("a mutation of {} is not supported", request.kind.kind)),
         };
-        self.review_unstored(state, origin, &mut request, check).await
+        let scope = origin.begin(state, &mut request);
+        let verdict = self.review_unstored(scope, &mut request, check).await;
+        verdict.map_err(|denial| origin.reject(0, denial))
     }
 
     /// Runs both phases for a change of the replica count. Returns the count, which a mutation may have changed.
@@ -67,39 +71,57 @@ impl Dispatcher {
         live: &Object,
         replicas: i32,
     ) -> Result<i32, Status> {
-        let object_type = ObjectType::BuiltIn(object::kind(live));
-        let Some(paths) = ScalePaths::for_type(&object_type).filter(|_| object::kind(live).has_replicas())
-        else {
+        let kind = object::kind(live);
+        let request = kind
+            .has_replicas()
+            .then(|| scale_request(&ObjectType::BuiltIn(kind), live, replicas));
+        let Some(mut request) = request.flatten() else {
             return Ok(replicas); // the call rejects the kind
         };
-        let mut request = object_type.attributes(Operation::Update, object::meta(live));
-        paths.describe_request(&mut request, &object_type.to_json(live), replicas.into());
-        self.review_unstored(state, origin, &mut request, |request| {
-            scale::replicas(&request.object)
-        })
-        .await
+        let scope = origin.begin(state, &mut request);
+        let verdict = self
+            .review_unstored(scope, &mut request, requested_replicas)
+            .await;
+        verdict.map_err(|denial| origin.reject(0, denial))
+    }
+
+    /// Like [`Self::review_scale`], for an autoscaler.
+    pub(crate) async fn review_autoscaling(
+        &self,
+        state: &State,
+        review: &ScaleReview,
+    ) -> Result<i32, Denial> {
+        let request = scale_request(&review.target_type, &review.target, review.replicas());
+        let mut request = request.ok_or_else(|| Denial::internal("the target has no scale subresource"))?;
+        let call = ControllerCall::new(Some(Kind::HorizontalPodAutoscaler));
+        let scope = call.begin(state, &mut request);
+        self.review_unstored(scope, &mut request, requested_replicas)
+            .await
     }
 
     /// `check` reads the result of the mutating phase.
     async fn review_unstored<T>(
         &self,
-        state: &State,
-        origin: Origin<'_>,
+        scope: Scope<'_>,
         request: &mut Attributes,
         check: impl FnOnce(&Attributes) -> Result<T, String>,
-    ) -> Result<T, Status> {
-        let scope = Scope {
-            state,
-            notes: origin.notes,
-            item: 0,
-        };
-        let denied = |denial: Denial| origin.reject(0, denial);
-        origin.complete(request);
-        self.mutate(scope, request, None).await.map_err(denied)?;
-        let result = check(request).map_err(|cause| denied(Denial::internal(&cause)))?;
-        self.validate(scope, request).await.map_err(denied)?;
+    ) -> Result<T, Denial> {
+        self.mutate(scope, request, None).await?;
+        let result = check(request).map_err(|cause| Denial::internal(&cause))?;
+        self.validate(scope, request).await?;
         Ok(result)
     }
+}
+
+fn scale_request(object_type: &ObjectType, live: &Object, replicas: i32) -> Option<Attributes> {
+    let paths = ScalePaths::for_type(object_type)?;
+    let mut request = object_type.attributes(Operation::Update, object::meta(live));
+    paths.describe_request(&mut request, &object_type.to_json(live), replicas.into());
+    Some(request)
+}
+
+fn requested_replicas(request: &Attributes) -> Result<i32, String> {
+    scale::replicas(&request.object)
 }
 
 /// Removes the zero values. A webhook in Go adds or drops them when it encodes an object again.

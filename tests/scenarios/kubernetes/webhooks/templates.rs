@@ -1,4 +1,4 @@
-//! The claims that the cluster creates from templates.
+//! The claims and ReplicaSets that the cluster creates from templates.
 
 use serde_json::{Value, json};
 use tests::rest::PatchType;
@@ -8,6 +8,7 @@ use super::{Check, MUTATING, Setup, VALIDATING, add, pod, workload};
 
 pub(super) const CHECKS: &[Check] = &[
     ("set-claims", claims_of_a_stateful_set_are_reviewed),
+    ("replica-sets", replica_sets_of_a_deployment_are_reviewed),
     ("ephemeral", claims_of_ephemeral_volumes_are_reviewed),
 ];
 
@@ -109,4 +110,37 @@ fn claims_of_ephemeral_volumes_are_reviewed(setup: &Setup) {
     set["spec"]["template"]["spec"]["volumes"] = volumes("1Gi");
     api.post(&setup.apps("replicasets"), &set).ok();
     wait_for_denial(setup, "large");
+}
+
+fn replica_sets_of_a_deployment_are_reviewed(setup: &Setup) {
+    let server = WebhookServer::on_loopback(|call| {
+        if call.request()["object"]["spec"]["replicas"] == 2 {
+            return call.deny("too large");
+        }
+        let stamp = json!({ "by": call.request()["userInfo"]["username"] });
+        let paths = ["/metadata/annotations", "/spec/template/metadata/annotations"];
+        call.patch(&json!(paths.map(|path| add(path, stamp.clone())[0].take())))
+    });
+    let webhook = setup.webhook("sets", server.url_config("/"), &["replicasets"], json!({}));
+    setup.install(MUTATING, &[webhook]);
+    let (api, web) = (&setup.api, setup.apps("deployments/web"));
+    api.post(&setup.apps("deployments"), &workload("web", Some(1)))
+        .ok();
+    api.wait_until(&web, |it| it["status"]["updatedReplicas"] == 1);
+    api.patch(&web, PatchType::Merge, &json!({ "spec": { "replicas": 2 } }))
+        .ok();
+    setup
+        .cluster
+        .wait_for_output(&["-n", setup.namespace, "why", "deployment/web"], &["too large"]);
+
+    let sets = api.get(&setup.apps("replicasets")).ok();
+    let [set] = sets["items"].as_array().expect("a list").as_slice() else {
+        panic!("the mutation of the template created another revision: {sets}");
+    };
+    assert_written_by(set, "deployment-controller");
+    assert_eq!(
+        set["metadata"]["annotations"]["deployment.kubernetes.io/revision"],
+        "1"
+    );
+    assert_eq!(set["spec"]["replicas"], 1);
 }

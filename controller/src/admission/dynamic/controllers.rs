@@ -1,0 +1,104 @@
+//! The identities and the concurrency limits of the reviews that the cluster's own controllers request.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use model::Kind;
+use model::admission::Attributes;
+use state::State;
+use state::rbac::{self, RbacUser};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use super::dispatcher::Scope;
+use super::{Notes, Origin};
+
+/// The namespace of the service accounts of Kubernetes' controllers.
+const CONTROLLERS_NAMESPACE: &str = "kube-system";
+/// Maximum number of reviews of one namespace. A slow webhook can hold only the permits of the namespaces that it selects.
+const NAMESPACE_REVIEWS_MAX: usize = 16;
+/// Maximum number of reviews of all namespaces. It bounds their memory.
+const REVIEWS_MAX: usize = 1024;
+
+/// Limits the concurrent reviews of one loop of the leader.
+pub(crate) struct ReviewLimits {
+    all: Arc<Semaphore>,
+    /// The permits of each namespace with a running task.
+    by_namespace: BTreeMap<String, Weak<Semaphore>>,
+}
+
+/// The limits that apply to one namespace. Its own permits come first, so that its waiting reviews hold none of the shared ones.
+pub(crate) struct ReviewPermits([Arc<Semaphore>; 2]);
+
+impl Default for ReviewLimits {
+    fn default() -> Self {
+        Self {
+            all: Arc::new(Semaphore::new(REVIEWS_MAX)),
+            by_namespace: BTreeMap::new(),
+        }
+    }
+}
+
+impl ReviewLimits {
+    pub(crate) fn for_namespace(&mut self, namespace: &str) -> ReviewPermits {
+        let known = self.by_namespace.entry(namespace.to_owned()).or_default();
+        let own = known
+            .upgrade()
+            .unwrap_or_else(|| Arc::new(Semaphore::new(NAMESPACE_REVIEWS_MAX)));
+        *known = Arc::downgrade(&own);
+        ReviewPermits([own, self.all.clone()])
+    }
+
+    pub(crate) fn forget_idle_namespaces(&mut self) {
+        self.by_namespace.retain(|_, permits| permits.strong_count() > 0);
+    }
+}
+
+impl ReviewPermits {
+    pub(crate) async fn acquire(&self) -> Result<[SemaphorePermit<'_>; 2], String> {
+        let [own, shared] = &self.0;
+        let own = own.acquire().await.map_err(|cause| cause.to_string())?;
+        Ok([own, shared.acquire().await.map_err(|cause| cause.to_string())?])
+    }
+}
+
+/// One write of a controller. It has no client, so its warnings are discarded.
+pub(super) struct ControllerCall {
+    user: RbacUser,
+    notes: Notes,
+}
+
+impl ControllerCall {
+    pub(super) fn new(owner: Option<Kind>) -> Self {
+        Self {
+            user: controller_user(owner),
+            notes: Notes::default(),
+        }
+    }
+
+    /// See [`Origin::begin`].
+    pub(super) fn begin<'a>(&'a self, state: &'a State, request: &mut Attributes) -> Scope<'a> {
+        let origin = Origin {
+            user: &self.user,
+            notes: &self.notes,
+            dry_run: false,
+        };
+        origin.begin(state, request)
+    }
+}
+
+/// Returns the user as which Kubernetes writes the objects of this kind of owner. Policies exempt these users by name.
+pub(super) fn controller_user(owner: Option<Kind>) -> RbacUser {
+    let account = match owner {
+        Some(Kind::Pod) => "ephemeral-volume-controller",
+        Some(Kind::Deployment) => "deployment-controller",
+        Some(Kind::HorizontalPodAutoscaler) => "horizontal-pod-autoscaler",
+        Some(Kind::CronJob) => "cronjob-controller",
+        Some(Kind::StatefulSet) => "statefulset-controller",
+        Some(Kind::DaemonSet) => "daemon-set-controller",
+        Some(Kind::Job) => "job-controller",
+        Some(Kind::ReplicationController) => "replication-controller",
+        _ => "replicaset-controller",
+    };
+    let groups = rbac::account_groups(CONTROLLERS_NAMESPACE);
+    RbacUser::authenticated(rbac::account_user(CONTROLLERS_NAMESPACE, account), &groups)
+}
