@@ -7,11 +7,11 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 
 use model::{Kind, object};
 use proto::state::v1::Key;
-use proto::v1::{EndpointSlice, Object, ObjectMeta};
+use proto::v1::Object;
+use state::key::ObjectKey;
 use state::kinds::services::KUBERNETES;
 use state::node_view::slices::{self, PodCache, SliceGenerator};
 use state::{Change, ChangeType, State};
-use tonic::Status;
 
 use crate::api::Service;
 use crate::api::filter::Filter;
@@ -114,9 +114,9 @@ impl GeneratedWatch {
     }
 
     /// Returns the events that these changes cause. The state may be newer than the changes; later changes then cause no further events.
-    pub(crate) fn events(&mut self, changes: &[Change], filter: &Filter) -> Result<Vec<QueuedEvent>, Status> {
+    pub(crate) fn events(&mut self, changes: &[Change], filter: &Filter) -> Vec<QueuedEvent> {
         let Some(last) = changes.last() else {
-            return Ok(Vec::new());
+            return Vec::new();
         };
         let unseen = changes.partition_point(|change| change.revision <= self.since);
         let unseen = &changes[..unseen];
@@ -135,14 +135,11 @@ impl GeneratedWatch {
         let watched = filter.scope().namespace;
         touched.retain(|(namespace, _)| watched.is_none_or(|watched| watched == namespace));
         touched.retain(|(_, name)| filter.service().is_none_or(|watched| watched == name));
-        let mut events = self.unseen_deletions(&state, unseen, filter, last.revision)?;
+        let mut events = Vec::new();
         for (namespace, name) in touched {
             let service = object::make_key(Kind::Service, &namespace, &name);
             let now = self.slices(&state).generate_for_service(self.kind, &service);
             let is_again = again.contains(&(namespace, name));
-            if is_again {
-                events.extend(self.possible_deletions(&service, now.len(), unseen.len(), last.revision));
-            }
             let now = now
                 .into_iter()
                 .filter(|object| filter.matches(object))
@@ -150,74 +147,40 @@ impl GeneratedWatch {
                 .collect();
             events.extend(self.diff_events(service, now, is_again, last.revision));
         }
-        Ok(events)
+        events
     }
 
-    /// Reports the objects that a resuming client knows from earlier versions of Services, and that no longer exist or match the filter.
-    fn unseen_deletions(
+    /// Reports as deleted the objects that a client may know at `revision`, and that no longer exist or match the filter. `unseen` leads
+    /// from that revision to `state`. Clients ignore the deletion of an unknown object.
+    pub(crate) fn unseen_deletions(
         &self,
         state: &State,
         unseen: &[Change],
         filter: &Filter,
         revision: u64,
-    ) -> Result<Vec<QueuedEvent>, Status> {
-        let (slices, mut deleted) = (self.slices(state), BTreeMap::new());
-        for change in unseen.iter().filter(|change| changes_a_service(change)) {
-            let before = change.before().unwrap_or_else(|| change.object());
-            let meta = object::meta(before);
-            if self.kind == Kind::EndpointSlice {
-                // The number of the earlier slices depends on the pods of that time, which are unknown.
-                let is_watched = filter.scope().namespace.is_none_or(|name| name == meta.namespace)
-                    && filter.service().is_none_or(|name| name == meta.name);
-                if is_watched && may_remove_slices(change) {
-                    return Err(Status::out_of_range(
-                        "a Service changed after the requested revision: list again",
-                    ));
+    ) -> impl Iterator<Item = QueuedEvent> {
+        let is_watched = |service: &ObjectKey| {
+            filter
+                .scope()
+                .namespace
+                .is_none_or(|name| name == service.namespace())
+                && filter.service().is_none_or(|name| name == service.name())
+        };
+        let mut deleted = BTreeMap::new();
+        self.slices(state)
+            .visit_earlier(self.kind, unseen, is_watched, |old| {
+                let service = (
+                    object::meta(&old).namespace.clone(),
+                    slices::service_name(&old).to_owned(),
+                );
+                let mut current = self.sent.get(&service).into_iter().flatten();
+                if filter.matches(&old) && current.all(|new| identity(new) != identity(&old)) {
+                    deleted.insert(object::meta(&old).uid.clone(), intern(old));
                 }
-                continue;
-            }
-            let current = self.sent.get(&(meta.namespace.clone(), meta.name.clone()));
-            for old in slices.generate_without_pods(self.kind, before) {
-                if filter.matches(&old)
-                    && current
-                        .into_iter()
-                        .flatten()
-                        .all(|new| identity(new) != identity(&old))
-                {
-                    deleted.insert(object::meta(&old).uid.clone(), Arc::new(old));
-                }
-            }
-        }
-        Ok(deleted
-            .into_values()
-            .map(|old| event(ChangeType::Deleted, revision, old))
-            .collect())
-    }
-
-    /// Reports as deleted the EndpointSlices that a resuming client may still know. Each unseen change removed at most one. Clients ignore
-    /// the deletion of an unknown object.
-    fn possible_deletions(
-        &self,
-        service: &Key,
-        count: usize,
-        unseen: usize,
-        revision: u64,
-    ) -> Vec<QueuedEvent> {
-        if self.kind != Kind::EndpointSlice {
-            return Vec::new();
-        }
-        let gone = (count..count + unseen).map(|index| {
-            let slice = object::from(EndpointSlice {
-                metadata: Some(ObjectMeta {
-                    namespace: service.namespace.clone(),
-                    name: slices::slice_name(&service.namespace, &service.name, index),
-                    ..ObjectMeta::default()
-                }),
-                ..EndpointSlice::default()
             });
-            event(ChangeType::Deleted, revision, Arc::new(slice))
-        });
-        gone.collect()
+        deleted
+            .into_values()
+            .map(move |old| event(ChangeType::Deleted, revision, old))
     }
 
     /// Compares the objects generated from a Service with the versions that the client knows.
@@ -250,25 +213,8 @@ impl GeneratedWatch {
     }
 }
 
-/// Returns whether a change modifies or deletes a Service.
-fn changes_a_service(change: &Change) -> bool {
-    change.change_type != ChangeType::Added && change.kind() == Some(Kind::Service)
-}
-
-/// Whether the change of a Service is more than an update of its status or annotations.
-fn may_remove_slices(change: &Change) -> bool {
-    let after = change.object();
-    let before = change
-        .before()
-        .filter(|_| change.change_type == ChangeType::Modified);
-    before.is_none_or(|before| {
-        !object::spec_equal(before, after) || object::meta(before).labels != object::meta(after).labels
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use futures_util::StreamExt;
     use proto::v1::Endpoints;
     use rpc::v1::api_server::Api;
     use rpc::v1::{GetRequest, ListRequest, WatchRequest};
@@ -335,9 +281,8 @@ mod tests {
         let mut received = BTreeSet::new();
         while received.len() < 3 {
             let (happened, name) = next_event(&mut later).await;
-            if happened != "DELETED" {
-                received.insert(name);
-            }
+            assert_ne!(happened, "DELETED", "{name}");
+            received.insert(name);
         }
         assert_eq!(received, [first("web"), first("db"), "outside".to_owned()].into());
     }
@@ -432,7 +377,30 @@ mod tests {
             next_event(&mut open(of_db).await).await,
             ("ADDED".to_owned(), "outside".to_owned())
         );
-        let expired = open(watch("EndpointSlice", begun)).await.next().await;
-        assert_eq!(expired.unwrap().unwrap_err().code(), Code::OutOfRange);
+        let mut events = open(watch("EndpointSlice", begun)).await;
+        let first = slices::slice_name("default", "web", 0);
+        assert_eq!(next_event(&mut events).await, ("DELETED".to_owned(), first));
+        assert_eq!(
+            next_event(&mut events).await,
+            ("ADDED".to_owned(), "outside".to_owned())
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn resumed_watch_deletes_exactly_the_slices_that_a_service_has_lost() {
+        let one = TestMember::at_newest_level().await;
+        one.apply(service("db", "{}"), "r1").await.unwrap();
+        let two_groups = "{apiVersion: v1, kind: Endpoints, metadata: {name: db}, subsets: [\
+            {addresses: [{ip: 192.0.2.1}], ports: [{port: 1}]}, {addresses: [{ip: 192.0.2.2}], ports: [{port: 2}]}]}";
+        one.apply(read(two_groups), "r2").await.unwrap();
+        let begun = one.service.node.local_state().revision();
+        one.apply(endpoints("db"), "r3").await.unwrap();
+        one.apply(service("db", "{app: db}"), "r4").await.unwrap();
+        let request = admin_request(watch("EndpointSlice", begun));
+        let mut events = one.service.watch(request).await.unwrap().into_inner();
+        for (happened, index) in [("DELETED", 1), ("MODIFIED", 0)] {
+            let name = slices::slice_name("default", "db", index);
+            assert_eq!(next_event(&mut events).await, (happened.to_owned(), name));
+        }
     }
 }

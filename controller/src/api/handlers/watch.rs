@@ -138,16 +138,14 @@ impl Service {
             true => self.state().await?,
             false => self.node.local_state(),
         };
-        let made = match slices::is_generated_kind(filter.kind) {
+        let (made, next) = match slices::is_generated_kind(filter.kind) {
             true => {
-                let (service, state, filter) = (self.clone(), state.clone(), filter.clone());
-                Some(
-                    self.pages
-                        .scan(move || GeneratedWatch::new(service, &state, &filter))
-                        .await?,
-                )
+                let (made, next) = self
+                    .open_generated(state.clone(), filter.clone(), request.revision)
+                    .await?;
+                (Some(made), next)
             }
-            false => None,
+            false => (None, VecDeque::new()),
         };
         let (listing, revision) = match (is_new, events) {
             (true, true) => {
@@ -163,11 +161,6 @@ impl Service {
             }
             (false, _) => (None, request.revision),
         };
-        let next = made
-            .iter()
-            .filter(|_| is_new)
-            .flat_map(GeneratedWatch::initial_events)
-            .collect();
         let kind = made.is_none().then_some(filter.kind);
         let watching = WatchState {
             ring: ring.clone(),
@@ -190,6 +183,48 @@ impl Service {
             return Ok(stream::iter([Err(foreign)]).boxed());
         }
         Ok(stream::unfold(Some(watching), next_event).boxed())
+    }
+
+    /// Begins a watch of generated objects, and returns it with its first events. `revision` is 0 for a new watch.
+    async fn open_generated(
+        &self,
+        state: State,
+        filter: Filter,
+        revision: u64,
+    ) -> Result<(GeneratedWatch, VecDeque<QueuedEvent>), Status> {
+        let mut unseen = Vec::new();
+        if revision > 0 {
+            // A state is published before its changes.
+            let (mut news, mut stopped) = (self.ring.subscribe(None), self.stopped.clone());
+            while self.ring.head() < state.revision() {
+                tokio::select! {
+                    biased;
+                    _ = stopped.wait_for(|stopped| *stopped) => return Err(stopping()),
+                    changed = news.changed() => changed.map_err(|_| stopping())?,
+                }
+            }
+            // If the revision has expired, the first step of the watch reports that.
+            if let Ok(batch) = self.ring.after(revision, None, usize::MAX) {
+                unseen.extend(
+                    batch
+                        .changes
+                        .into_iter()
+                        .filter(|it| it.revision <= state.revision()),
+                );
+            }
+        }
+        let service = self.clone();
+        let open = move || {
+            let watch = GeneratedWatch::new(service, &state, &filter);
+            let first = match revision {
+                0 => watch.initial_events().collect(),
+                _ => watch
+                    .unseen_deletions(&state, &unseen, &filter, revision)
+                    .collect(),
+            };
+            (watch, first)
+        };
+        self.pages.scan(open).await
     }
 }
 
@@ -341,7 +376,7 @@ impl WatchState {
         }
         let changes = last.map_or(&changes[..], |last| &changes[..=last]);
         if let Some(generated) = &mut self.generated {
-            self.queue.extend(generated.events(changes, &self.filter)?);
+            self.queue.extend(generated.events(changes, &self.filter));
             events.retain(|(change, _)| !generated.supersedes(change.object()));
         }
         self.queue.extend(events.into_iter().map(|(_, event)| event));

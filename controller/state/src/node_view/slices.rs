@@ -1,6 +1,7 @@
 //! EndpointSlices and Endpoints as in Kubernetes. They are generated from Services and pods when they are read, and never stored. Objects
 //! that users wrote are returned beside them.
 
+mod earlier;
 mod listing;
 
 pub use listing::PodCache;
@@ -133,22 +134,17 @@ impl SliceGenerator<'_> {
             None if *key == kubernetes_key() => self.state.settings().and_then(kubernetes_service),
             _ => None,
         };
-        self.generate_from(kind, key, stored.or(own.as_ref()), pods)
+        self.generate_from(kind, key, stored.or(own.as_ref()), pods, &[])
     }
 
-    /// Returns the objects of any version of a Service as if it had no pods. They have the names, uids and labels of that version's first
-    /// objects.
-    pub fn generate_without_pods(&self, kind: Kind, service: &Object) -> Vec<Object> {
-        let generate = |key| self.generate_from(kind, &key, object::of::<Service>(service), &BTreeSet::new());
-        ObjectKey::from_object(service).map(generate).unwrap_or_default()
-    }
-
+    /// `earlier` has previous versions of the selected pods or of the mirrored Endpoints, which count in addition to the current ones.
     fn generate_from(
         &self,
         kind: Kind,
         key: &ObjectKey,
         service: Option<&Service>,
         pods: &BTreeSet<ObjectKey>,
+        earlier: &[&(ObjectKey, Record)],
     ) -> Vec<Object> {
         let Some(Service {
             metadata: Some(meta),
@@ -167,10 +163,10 @@ impl SliceGenerator<'_> {
             spec.selector.is_empty(),
         ) {
             (true, _) => (BY_SELECTOR, vec![self.api_group(spec)]),
-            (false, false) => (BY_SELECTOR, self.pod_groups(key, spec, pods)),
+            (false, false) => (BY_SELECTOR, self.pod_groups(key, spec, pods, earlier)),
             // Users write the Endpoints of a Service without a selector, and those are mirrored to EndpointSlices.
             (false, true) if kind == Kind::Endpoints => return Vec::new(),
-            (false, true) => (BY_ENDPOINTS, self.mirrored_groups(key)),
+            (false, true) => (BY_ENDPOINTS, self.mirrored_groups(key, earlier)),
         };
         let meta = ObjectMeta {
             namespace: key.namespace().to_owned(),
@@ -216,14 +212,26 @@ impl SliceGenerator<'_> {
         }
     }
 
-    fn mirrored_groups(&self, service: &ObjectKey) -> Vec<EndpointGroup> {
+    /// Returns the groups of the version of the Endpoints that needs the most slices.
+    fn mirrored_groups(&self, service: &ObjectKey, earlier: &[&(ObjectKey, Record)]) -> Vec<EndpointGroup> {
         let key = ObjectKey::new(Kind::Endpoints, service.namespace(), service.name());
-        let Some(Record::Whole(object)) = self.state.records.get(&key) else {
-            return Vec::new();
-        };
-        let counts = service_of(object).is_some();
-        let written = object::of::<Endpoints>(object).filter(|_| counts);
-        written.into_iter().flat_map(endpoint_groups).collect()
+        let versions = earlier
+            .iter()
+            .map(|(_, record)| record)
+            .chain(self.state.records.get(&key));
+        let groups = versions.filter_map(|record| {
+            let Record::Whole(object) = record else {
+                return None;
+            };
+            let written = object::of::<Endpoints>(object).filter(|_| service_of(object).is_some());
+            Some(Vec::from_iter(
+                written
+                    .into_iter()
+                    .flat_map(endpoint_groups)
+                    .flat_map(split_group),
+            ))
+        });
+        groups.max_by_key(Vec::len).unwrap_or_default()
     }
 
     /// Groups the pods of a Service by their port numbers. Without pods, there is one group without ports, as in Kubernetes.
@@ -232,6 +240,7 @@ impl SliceGenerator<'_> {
         key: &ObjectKey,
         spec: &ServiceSpec,
         pods: &BTreeSet<ObjectKey>,
+        earlier: &[&(ObjectKey, Record)],
     ) -> Vec<EndpointGroup> {
         let numbers = |pod: &PodSpec| -> Vec<u32> {
             let ports = spec.ports.iter();
@@ -239,9 +248,11 @@ impl SliceGenerator<'_> {
         };
         let none = PodSpec::default();
         let mut groups: BTreeMap<Vec<u32>, Vec<Endpoint>> = BTreeMap::new();
-        for pod_key in pods {
-            let pod = self.state.records.get(pod_key).and_then(Record::pod);
-            let Some(pod) = pod.filter(|pod| pod.is_bound() && !pod.status.finished) else {
+        let current = pods
+            .iter()
+            .filter_map(|key| self.state.records.get_key_value(key));
+        for (pod_key, record) in current.chain(earlier.iter().map(|(key, record)| (key, record))) {
+            let Some(pod) = record.pod().filter(|pod| pod.is_bound() && !pod.status.finished) else {
                 continue;
             };
             if let Some(endpoint) = self.endpoint(key, spec, pod_key, pod) {
