@@ -1,13 +1,13 @@
 //! Chooses between JSON and protobuf for the objects of a response.
 //!
-//! Protobuf is used for whole objects of built-in kinds. Everything else is JSON, which every client accepts as its second choice: tables,
-//! metadata, custom resources and their definitions, other API versions of a kind, and errors.
+//! Protobuf is used for whole objects of built-in kinds, and for the metadata of any kind. Everything else is JSON, which every client
+//! accepts as its second choice: tables, custom resources and their definitions, other API versions of a kind, and errors.
 
 use http::header::ACCEPT;
 use http::{HeaderMap, Response, StatusCode};
 use model::Kind;
 use proto::v1::Object;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
 use tonic::Status;
 use tonic::body::Body;
@@ -15,8 +15,8 @@ use tonic::body::Body;
 use crate::context::RequestContext;
 use crate::failure::{self, Failure};
 use crate::path::Target;
-use crate::protobuf::{self, KindMessage, ValueWriter};
-use crate::response::{self, ResponseFormat};
+use crate::protobuf::{self, Content, KindMessage, ValueWriter};
+use crate::response::{self, META_API_VERSION, ResponseFormat};
 
 /// The encoding of one response.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -28,13 +28,13 @@ pub(crate) enum Encoding {
 impl Encoding {
     pub(crate) fn select(call: &RequestContext, target: &Target) -> Self {
         let kind = target.kind;
-        let is_supported = call.format == ResponseFormat::Full
-            && !kind.is_custom()
-            && kind != Kind::CustomResourceDefinition;
-        if !is_supported || !prefers_protobuf(call.headers()) {
-            return Self::Json;
-        }
-        KindMessage::find(kind.api_version(), kind.as_str()).map_or(Self::Json, Self::Protobuf)
+        let is_built_in = !kind.is_custom() && kind != Kind::CustomResourceDefinition;
+        let message = match call.format {
+            format if preferred_protobuf(call.headers()) != Some(format) => None,
+            ResponseFormat::Metadata => KindMessage::find(META_API_VERSION, "PartialObjectMetadata"),
+            _ => KindMessage::find(kind.api_version(), kind.as_str()).filter(|_| is_built_in),
+        };
+        message.map_or(Self::Json, Self::Protobuf)
     }
 
     pub(crate) fn media_type(self) -> &'static str {
@@ -55,9 +55,7 @@ impl Encoding {
             return Ok(target.serialize(call, object));
         };
         let mut encoded = Vec::new();
-        message.append_object(&mut encoded, |writer: ValueWriter<'_>| {
-            model::client_view::serialize(object, writer)
-        })?;
+        message.append_object(&mut encoded, protobuf_content(call.format, target, object))?;
         Ok(encoded)
     }
 
@@ -79,6 +77,21 @@ impl Encoding {
                 Self::Protobuf(KindMessage::find("v1", "Status").expect("the table has Status"))
             }
         }
+    }
+}
+
+/// Returns the protobuf content of an object, or of only its metadata.
+pub(crate) fn protobuf_content(format: ResponseFormat, target: &Target, mut object: Object) -> impl Content {
+    move |writer: ValueWriter<'_>| match (format, &target.crd) {
+        (ResponseFormat::Metadata, Some(custom)) => {
+            custom.format_object(format, &object, 0).serialize(writer)
+        }
+        (ResponseFormat::Metadata, None) => {
+            model::default::apply_defaults(&mut object);
+            model::client_view::show_deletion_deadline(&mut object);
+            writer.collect_map([("metadata", model::write::client_metadata(&object))])
+        }
+        _ => model::client_view::serialize(object, writer),
     }
 }
 
@@ -118,14 +131,27 @@ pub(crate) fn require_acceptable(call: &RequestContext) -> Result<(), Failure> {
     }
 }
 
-/// Whether the first media type in `Accept` is protobuf for whole objects.
-fn prefers_protobuf(headers: &HeaderMap) -> bool {
+/// Returns the format of the first media type in `Accept`, if that type is protobuf.
+fn preferred_protobuf(headers: &HeaderMap) -> Option<ResponseFormat> {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     let first = accept
         .and_then(|accept| accept.split(',').next())
         .unwrap_or_default();
     let mut parts = first.split(';').map(str::trim);
-    parts.next() == Some(protobuf::MEDIA_TYPE) && parts.all(|parameter| parameter == "stream=watch")
+    parts.next().filter(|name| *name == protobuf::MEDIA_TYPE)?;
+    let mut parameters = parts.filter(|parameter| *parameter != "stream=watch").peekable();
+    if parameters.peek().is_none() {
+        return Some(ResponseFormat::Full);
+    }
+    let metadata = [
+        "as=PartialObjectMetadata",
+        "as=PartialObjectMetadataList",
+        "g=meta.k8s.io",
+        "v=v1",
+    ];
+    parameters
+        .all(|parameter| metadata.contains(&parameter))
+        .then_some(ResponseFormat::Metadata)
 }
 
 #[cfg(test)]
@@ -133,22 +159,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protobuf_is_used_only_as_the_first_choice_for_whole_objects() {
+    fn protobuf_is_used_only_as_the_first_choice_for_objects_or_metadata() {
         for (accept, expected) in [
-            ("application/vnd.kubernetes.protobuf, */*", true),
+            ("PROTOBUF, */*", Some(ResponseFormat::Full)),
             (
-                "application/vnd.kubernetes.protobuf;stream=watch,application/json",
-                true,
+                "PROTOBUF;stream=watch,application/json",
+                Some(ResponseFormat::Full),
             ),
-            ("application/json, application/vnd.kubernetes.protobuf", false),
+            ("application/json, PROTOBUF", None),
             (
-                "application/vnd.kubernetes.protobuf;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
-                false,
+                "PROTOBUF;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
+                Some(ResponseFormat::Metadata),
             ),
-            ("", false),
+            ("PROTOBUF;as=Table;g=meta.k8s.io;v=v1", None),
+            ("", None),
         ] {
+            let accept = accept.replace("PROTOBUF", protobuf::MEDIA_TYPE);
             let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().unwrap())]);
-            assert_eq!(prefers_protobuf(&headers), expected, "{accept}");
+            assert_eq!(preferred_protobuf(&headers), expected, "{accept}");
         }
     }
 }

@@ -228,7 +228,7 @@ pub(crate) async fn page_response(
     page: Page,
 ) -> Result<Response<Body>, Failure> {
     if let Encoding::Protobuf(message) = Encoding::select(call, target) {
-        return protobuf::page_response(call, message, page).await;
+        return protobuf::page_response(call, target, message, page).await;
     }
     let prefix = list_prefix(call, target, list_metadata(&page.position));
     let mut chunks = serialize_items(call, target, Some(prefix), page.items).await?;

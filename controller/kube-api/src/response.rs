@@ -73,12 +73,8 @@ impl ResponseFormat {
         let Self::Table(_) = self else {
             return self.write_item(object, now, text);
         };
-        let table = json!({
-            "kind": "Table", "apiVersion": META_API_VERSION,
-            "metadata": { "resourceVersion": object::meta(&object).resource_version },
-            "columnDefinitions": object::try_kind(&object).map(table::columns),
-        });
-        text.extend_from_slice(serialize_up_to_items(&table, "rows").as_bytes());
+        let columns = object::try_kind(&object).map(table::columns);
+        text.extend_from_slice(table_prefix(&object, columns).as_bytes());
         self.write_item(object, now, text);
         text.extend(b"]}");
     }
@@ -175,6 +171,15 @@ impl ResponseFormat {
         }
         object
     }
+}
+
+/// Returns the text before the row in the table of a single object.
+pub(crate) fn table_prefix(object: &Object, columns: Option<Value>) -> String {
+    let table = json!({
+        "kind": "Table", "apiVersion": META_API_VERSION,
+        "metadata": { "resourceVersion": object::meta(object).resource_version }, "columnDefinitions": columns,
+    });
+    serialize_up_to_items(&table, "rows")
 }
 
 /// Serializes a list or a table up to the opening bracket of its items.

@@ -15,6 +15,7 @@ use http::{Response, StatusCode, Uri};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use model::object;
+use proto::v1::Object;
 use rpc::load;
 use rpc::v1::{ListRequest, WatchEvent, WatchRequest};
 use serde_json::Value;
@@ -123,6 +124,8 @@ struct EventWriter {
     wants_bookmarks: bool,
     /// The client waits for the bookmark that ends the initial events.
     awaits_initial_end: AtomicBool,
+    /// As in Kubernetes, only the table of the first object has the column definitions.
+    has_sent_columns: AtomicBool,
 }
 
 pub(crate) async fn serve_watch(
@@ -174,6 +177,7 @@ pub(crate) async fn serve_watch(
             },
             wants_bookmarks: options.bookmarks,
             awaits_initial_end: options.initial_end.into(),
+            has_sent_columns: false.into(),
         }),
         events,
         end: seconds.and_then(|seconds| Instant::now().checked_add(Duration::from_secs(seconds))),
@@ -255,6 +259,18 @@ impl EventWriter {
         }
     }
 
+    /// Serializes a table with one row and without column definitions.
+    fn serialize_row(&self, object: Object) -> Vec<u8> {
+        let (format, now) = (self.form.format, self.call.now());
+        let mut text = response::table_prefix(&object, None).into_bytes();
+        match &self.target.crd {
+            Some(custom) => response::append_json(&custom.format_item(format, &object, now), &mut text),
+            None => format.write_item(object, now, &mut text),
+        }
+        text.extend(b"]}");
+        text
+    }
+
     fn format_event(&self, event: WatchEvent) -> Result<Option<Bytes>, Status> {
         let (form, encoding) = (self.form.format, self.form.encoding);
         let Some(mut object) = event.object else {
@@ -276,7 +292,12 @@ impl EventWriter {
         if event.r#type == "DELETED" && event.revision > 0 {
             object::meta_mut(&mut object).resource_version = event.revision.to_string();
         }
-        let object = encoding.serialize(&self.call, &self.target, object)?;
+        let object = match form {
+            ResponseFormat::Table(_) if self.has_sent_columns.swap(true, Ordering::Relaxed) => {
+                self.serialize_row(object)
+            }
+            _ => encoding.serialize(&self.call, &self.target, object)?,
+        };
         Ok(Some(format_line(encoding, &event.r#type, &object)))
     }
 }

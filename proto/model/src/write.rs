@@ -37,11 +37,20 @@ pub fn client_json(object: &Object) -> Value {
 
 /// Appends only the client JSON of an object's `metadata` to `text`.
 pub fn append_client_metadata(object: &Object, text: &mut Vec<u8>) {
+    metadata_document(object).append_json(text);
+}
+
+/// Returns the content of [`append_client_metadata`] for another serializer.
+pub fn client_metadata(object: &Object) -> impl Serialize {
+    metadata_document(object)
+}
+
+fn metadata_document(object: &Object) -> Document<'_> {
     let (bytes, audience) = (
         object::meta(object).encode_to_vec(),
         Audience::Clients(Aliases::Shown),
     );
-    Document::from_encoded(METADATA, bytes, object::try_kind(object), audience).append_json(text);
+    Document::from_encoded(METADATA, bytes, object::try_kind(object), audience)
 }
 
 /// Returns the JSON text of the encoded values of one field.

@@ -14,6 +14,7 @@
   - {send: GET /api/v1/namespaces/$ns/secrets, headers: {accept: 'application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io'}}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?includeObject=Object', headers: {accept: 'application/json;as=Table;v=v1;g=meta.k8s.io'}}
   - {send: GET /api/v1/namespaces/$ns/secrets, headers: {accept: 'application/json;as=Table;v=v1beta1;g=meta.k8s.io'}}
+  - {send: 'WATCH /api/v1/namespaces/$ns/secrets?watch=1', headers: {accept: 'application/json;as=Table;v=v1;g=meta.k8s.io'}}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?labelSelector=size+in+(s,m)'}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?labelSelector=!size'}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?labelSelector=size+in'}

@@ -84,6 +84,7 @@ fn built_in_kinds_are_served_as_protobuf() {
     object_written_back_is_unchanged(&api);
     lists_have_pages_and_span_pages(&api);
     watches_are_framed(&api);
+    metadata_is_equal_in_gets_lists_and_watches(&api);
 }
 
 fn open(bytes: &[u8]) -> Envelope {
@@ -201,4 +202,23 @@ fn watches_are_framed(api: &KubeClient) {
         events(api, &format!("{path}&timeoutSeconds=2")),
         ["DELETED ConfigMap"]
     );
+}
+
+/// client-go's metadata client removes the type from a fetched object, but keeps it in the items of a JSON list.
+fn metadata_is_equal_in_gets_lists_and_watches(api: &KubeClient) {
+    let request = |path: &str, kind: &str| {
+        let accept = [PROTOBUF, "application/json"].map(|it| format!("{it};as={kind};g=meta.k8s.io;v=v1"));
+        let path = format!("/apis/apps/v1/namespaces/default/deployments{path}");
+        api.send("GET", &path, &[("accept", &accept.join(","))], "").bytes
+    };
+    let fetched = open(&request("/web", "PartialObjectMetadata"));
+    assert_eq!(fetched.type_meta.kind, "PartialObjectMetadata");
+    assert_eq!(
+        Item::decode(&fetched.raw[..]).expect("an object").metadata.name,
+        "web"
+    );
+    let listed = open(&request("", "PartialObjectMetadataList"));
+    assert_eq!(listed.type_meta.kind, "PartialObjectMetadataList");
+    assert!(listed.raw.ends_with(&fetched.raw));
+    assert!(request("?watch=1&timeoutSeconds=1", "PartialObjectMetadata").ends_with(&fetched.raw));
 }

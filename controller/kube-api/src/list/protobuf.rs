@@ -13,9 +13,10 @@ use tonic::body::Body;
 use super::page::{Page, PageItem, hold_until_all_sent, list_metadata};
 use super::{chunked_response, fetch_later_page};
 use crate::context::RequestContext;
+use crate::encoding::protobuf_content;
 use crate::failure::Failure;
 use crate::path::Target;
-use crate::protobuf::{KindMessage, MEDIA_TYPE, ValueWriter};
+use crate::protobuf::{KindMessage, MEDIA_TYPE};
 
 /// The most bytes that one list may buffer before its last page, about 25,000 pods.
 const BUFFERED_BYTES_MAX: usize = 64 << 20;
@@ -23,10 +24,11 @@ const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// The response that consists of one page, with its `continue` token.
 pub(super) async fn page_response(
     call: &RequestContext,
+    target: &Target,
     message: KindMessage,
     page: Page,
 ) -> Result<Response<Body>, Failure> {
-    let mut chunks = encode_items(call, message, page.items).await?;
+    let mut chunks = encode_items(call, target, message, page.items).await?;
     hold_until_all_sent(&mut chunks, page.charge);
     respond(message, &list_metadata(&page.position), chunks)
 }
@@ -41,7 +43,7 @@ pub(super) async fn whole_response(
 ) -> Result<Option<Response<Body>>, Failure> {
     let (mut chunks, mut buffered) = (Vec::new(), 0);
     loop {
-        let mut items = encode_items(call, message, page.items).await?;
+        let mut items = encode_items(call, target, message, page.items).await?;
         if page.position.r#continue.is_empty() {
             // The last page's charge also limits the time in which the client must read the whole response.
             chunks.append(&mut items);
@@ -68,13 +70,13 @@ pub(super) async fn whole_response(
 
 async fn encode_items(
     call: &RequestContext,
+    target: &Target,
     message: KindMessage,
     items: Vec<PageItem>,
 ) -> Result<Vec<Bytes>, Status> {
+    let (format, target) = (call.format, target.clone());
     let append = move |object: Object, out: &mut Vec<u8>| {
-        message.append_item(out, |writer: ValueWriter<'_>| {
-            model::client_view::serialize(object, writer)
-        })
+        message.append_item(out, protobuf_content(format, &target, object))
     };
     call.converter().convert_all(items, Arc::new(append)).await
 }

@@ -202,7 +202,10 @@ fn operation(resource: &Resource, action: Action, is_scale: bool, format: Format
     }
     let code = if action == Action::Post { "201" } else { "200" };
     described["responses"] = json!({ code: response });
-    described["parameters"] = parameters.into();
+    // Go's types omit an empty list, so a document with one would change when a client encodes it again.
+    if !parameters.is_empty() {
+        described["parameters"] = parameters.into();
+    }
     (method.to_owned(), described)
 }
 

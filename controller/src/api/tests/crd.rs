@@ -121,6 +121,10 @@ async fn new_crd_appears_in_discovery_and_openapi() {
     let (_, paths) = send_as_admin(&endpoint, "GET", "/openapi/v3", Value::Null).await;
     assert!(paths["paths"]["apis/example.com/v1"]["serverRelativeURL"].is_string());
     let (_, schemas) = send_as_admin(&endpoint, "GET", "/openapi/v3/apis/example.com/v1", Value::Null).await;
+    assert!(
+        !schemas.to_string().contains(":[]"),
+        "Go clients drop empty lists"
+    );
     let schema = &schemas["components"]["schemas"]["com.example.v1.Widget"];
     assert_eq!(schema["x-kubernetes-group-version-kind"][0]["kind"], "Widget");
     assert_eq!(schema["properties"]["spec"]["properties"]["size"]["maximum"], 9);
