@@ -1,6 +1,7 @@
 //! Errors as Kubernetes `Status` objects. Clients branch on the reason and the code, and display the message.
 
 mod cause;
+mod wording;
 
 use http::header::RETRY_AFTER;
 use http::{HeaderValue, Method, Response, StatusCode};
@@ -347,7 +348,7 @@ impl Subject<'_> {
             }
             "Conflict" => format!("Operation cannot be fulfilled on {what}: {detail}"),
             "Forbidden" if is_at("metadata.namespace") => return self.namespace_terminating(),
-            "Forbidden" => format!("{what} is forbidden: {detail}"),
+            "Forbidden" => format!("{what} is forbidden: {}", wording::reword(detail)),
             "Invalid" => return self.invalid(failure),
             _ => return failure,
         };

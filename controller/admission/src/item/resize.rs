@@ -29,6 +29,17 @@ pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> 
         stored.spec.as_ref().unwrap_or(&none),
         pod.spec.as_ref().unwrap_or(&none),
     );
+    let pairs = before.containers.iter().zip(&after.containers).enumerate();
+    let renamed = pairs.filter(|(_, (old, new))| old.name != new.name);
+    let renamed = Vec::from_iter(renamed.flat_map(|(index, _)| {
+        refuse(
+            &format!("spec.containers[{index}].name"),
+            "containers may not be renamed or reordered on resize",
+        )
+    }));
+    if !renamed.is_empty() {
+        return renamed;
+    }
     let resized = match resize::apply_resize(before, after) {
         Ok(spec) => object::from(Pod {
             spec: Some(spec),
@@ -36,8 +47,14 @@ pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> 
         }),
         Err(errors) => return errors,
     };
-    match super::pod_subresource::find_forbidden_change(stored, pod) {
-        Some(path) => refuse(path, "a resize can change only the CPU and memory of containers"),
-        None => validate::update(&resized, wanted),
+    if let Some(path) = super::pod_subresource::find_forbidden_change(stored, pod) {
+        return refuse(path, "a resize can change only the CPU and memory of containers");
     }
+    let mut errors = validate::update(&resized, wanted);
+    for error in &mut errors {
+        if error.cause == validate::Cause::Forbidden && error.path.contains(".resources.") {
+            "only cpu and memory resources are mutable".clone_into(&mut error.message);
+        }
+    }
+    errors
 }

@@ -53,7 +53,7 @@ pub(super) fn aggregate_message(refusals: &[Refusal]) -> String {
         Some(cause) if !refusal.path.is_empty() => {
             format!("{}: {}", refusal.path, error_body(cause, refusal))
         }
-        _ => refusal.message.clone(),
+        _ => super::wording::reword(&refusal.message),
     });
     let text = lines.collect::<Vec<_>>().join(", ");
     if refusals.len() > 1 {

@@ -174,3 +174,71 @@ async fn conflict_reports_that_the_object_has_been_modified() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refusals_of_quotas_limit_ranges_and_resizes_have_the_phrases_of_kubernetes() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let sized = |name: &str, resources: Value| json!({ "containers": [{ "name": name, "image": "hello:1", "resources": resources }] });
+    let cpu = |request: &str, limit: &str| json!({ "requests": { "cpu": request, "memory": "8Mi" }, "limits": { "cpu": limit, "memory": "8Mi" } });
+    let range = |of: &str| json!({ "type": of, "min": { "cpu": "1" }, "max": { "cpu": "8" } });
+    for (resource, spec) in [
+        ("resourcequotas", json!({ "hard": { "cpu": "4" } })),
+        (
+            "limitranges",
+            json!({ "limits": [range("Container"), range("Pod")] }),
+        ),
+        ("pods", sized("main", cpu("2", "3"))),
+    ] {
+        let object = json!({ "metadata": { "name": "a" }, "spec": spec });
+        create(&endpoint, &format!("{CORE}/{resource}"), object).await;
+    }
+    let mut with_storage = cpu("2", "3");
+    with_storage["requests"]["ephemeral-storage"] = "1Mi".into();
+    for (name, resources, phrase) in [
+        (
+            "main",
+            cpu("5", "6"),
+            "forbidden: exceeded quota: a, requested: cpu=3, used: cpu=2, limited: cpu=4",
+        ),
+        (
+            "main",
+            cpu("2", "9"),
+            "forbidden: maximum cpu usage per Container is 8, but limit is 9",
+        ),
+        (
+            "main",
+            cpu("2", "9"),
+            "maximum cpu usage per Pod is 8, but limit is 9",
+        ),
+        (
+            "main",
+            cpu("5m", "3"),
+            "forbidden: minimum cpu usage per Container is 1, but request is 5m",
+        ),
+        (
+            "main",
+            cpu("5m", "3"),
+            "minimum cpu usage per Pod is 1, but request is 5m",
+        ),
+        (
+            "main",
+            cpu("3", "3"),
+            "Pod QOS Class may not change as a result of resizing",
+        ),
+        ("main", json!({}), "resource limits cannot be removed"),
+        ("main", with_storage, "only cpu and memory resources are mutable"),
+        (
+            "other",
+            cpu("2", "3"),
+            "spec.containers[0].name: Forbidden: containers may not be renamed",
+        ),
+    ] {
+        let patch = json!({ "spec": sized(name, resources) });
+        let (_, status) = as_admin(&endpoint, "PATCH", &format!("{CORE}/pods/a/resize"), patch).await;
+        assert!(
+            status["message"].to_string().contains(phrase),
+            "{phrase}: {status}"
+        );
+    }
+}

@@ -72,7 +72,11 @@ impl Scope<'_> {
         if purpose == Purpose::Message && uses_authorizer {
             return Err("`authorizer` is not available in a messageExpression".to_owned());
         }
-        let found = type_check::infer_type(&expression, vec![StaticType::Unknown; names.len()])?;
+        let found = type_check::infer_type(
+            &expression,
+            vec![StaticType::Unknown; names.len()],
+            type_check::Purpose::Validation,
+        )?;
         match (result_type, found.cel_type()) {
             (Some(wanted), Some(found)) if wanted != found => Err(format!(
                 "must evaluate to {} but got {}",

@@ -8,7 +8,7 @@ use super::policy::compile_validating;
 use super::program::{PARAMS_INDEX, PREDEFINED, Program};
 use crate::Kind;
 use crate::admission::GroupVersionKind;
-use crate::crd::rule::type_check::{StaticType, infer_type};
+use crate::crd::rule::type_check::{Purpose, StaticType, infer_type};
 use crate::crd::{Definition, Definitions};
 
 /// Maximum number of kinds that a policy is checked against, as in Kubernetes.
@@ -66,6 +66,7 @@ fn infer<'a>(program: &Program, types: &[StaticType<'a>]) -> Result<StaticType<'
     infer_type(
         program.expression.as_ref().map_err(String::clone)?,
         types.to_vec(),
+        Purpose::Warning,
     )
 }
 

@@ -87,7 +87,7 @@ fn copy_resources(container: &mut Container, wanted: &Container, path: &str, err
                 errors.push(FieldError {
                     cause: crate::validate::Cause::Forbidden,
                     path: format!("{path}.{field}[{name}]"),
-                    message: "cannot be removed by a resize, only changed".to_owned(),
+                    message: format!("resource {field} cannot be removed by a resize, only changed"),
                 });
             } else if let Some(amount) = new.get(name) {
                 old.insert(name.to_owned(), amount.clone());

@@ -435,6 +435,7 @@ fn type_checking_reports_misspelled_fields_of_the_matched_kind() {
     let policy = parse(&validating_policy(json!({ "validations": [
         { "expression": "object.spec.template.spec.containers.all(c, c.image != '' && object.metadata.labels.app == 'x')" },
         { "expression": "object.spec.replicas > '1'", "messageExpression": "string(object.spec.replica)" },
+        { "expression": "'count: ' + object.spec.replicas != ''" },
     ] })));
     let spec = object::of::<ValidatingAdmissionPolicy>(&policy)
         .unwrap()
@@ -450,9 +451,16 @@ fn type_checking_reports_misspelled_fields_of_the_matched_kind() {
         paths,
         [
             "spec.validations[1].expression",
-            "spec.validations[1].messageExpression"
+            "spec.validations[1].messageExpression",
+            "spec.validations[2].expression"
         ]
     );
+    for (index, overload) in [
+        (0, "'_>_' applied to '(int, string)'"),
+        (2, "'_+_' applied to '(string, int)'"),
+    ] {
+        assert!(warnings[index].warning.ends_with(overload), "{warnings:?}");
+    }
     assert!(
         warnings[1]
             .warning

@@ -31,6 +31,15 @@ pub(crate) enum StaticType<'a> {
     Optional(Rc<StaticType<'a>>),
 }
 
+/// The consequence of a type error.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Purpose {
+    /// The expression is rejected. Arithmetic is not checked, because stored CRDs and policies must stay valid.
+    Validation,
+    /// A policy's status gets a warning, in the wording of Kubernetes.
+    Warning,
+}
+
 /// Checks that an expression can return a value of the type `gives`.
 pub(super) fn type_check(
     expression: &Expression,
@@ -44,15 +53,16 @@ pub(super) fn type_check(
     } else {
         own.clone()
     };
-    TypeChecker(vec![own, old]).infer(expression)?.require_type(gives)
+    infer_type(expression, vec![own, old], Purpose::Validation)?.require_type(gives)
 }
 
 /// Returns the type of an expression, given the types of its variables.
 pub(crate) fn infer_type<'a>(
     expression: &Expression,
     variables: Vec<StaticType<'a>>,
+    purpose: Purpose,
 ) -> Result<StaticType<'a>, String> {
-    TypeChecker(variables).infer(expression)
+    TypeChecker { variables, purpose }.infer(expression)
 }
 
 /// Returns the CEL type for a schema, or `None` if it allows several types.
@@ -187,19 +197,39 @@ impl<'a> StaticType<'a> {
     }
 }
 
-/// The types of the variables in scope, by index.
-struct TypeChecker<'a>(Vec<StaticType<'a>>);
+struct TypeChecker<'a> {
+    /// The types of the variables in scope, by index.
+    variables: Vec<StaticType<'a>>,
+    purpose: Purpose,
+}
 
 impl<'a> TypeChecker<'a> {
+    fn check_operands(&self, operator: Operator, left: Type, right: Type) -> Result<(), String> {
+        let may_differ = match operator.is_comparison() {
+            true => operator == Operator::In || left.is_number() && right.is_number(),
+            false => self.purpose == Purpose::Validation || [left, right].contains(&Type::Timestamp),
+        };
+        if left == right || may_differ {
+            return Ok(());
+        }
+        let (left, symbol, right) = (left.name(), operator.symbol(), right.name());
+        Err(match self.purpose {
+            Purpose::Validation => format!("no such overload: {left} {symbol} {right}"),
+            Purpose::Warning => {
+                format!("found no matching overload for '_{symbol}_' applied to '({left}, {right})'")
+            }
+        })
+    }
+
     fn infer(&mut self, expression: &Expression) -> Result<StaticType<'a>, String> {
         if let Expression::Comprehension(comprehension) = expression {
             return self.infer_comprehension(comprehension);
         }
         if let Expression::Bind { value, body } = expression {
             let value = self.infer(value)?;
-            self.0.push(value);
+            self.variables.push(value);
             let body = self.infer(body);
-            self.0.pop();
+            self.variables.pop();
             return body;
         }
         let mut parts = Vec::new();
@@ -220,7 +250,7 @@ impl<'a> TypeChecker<'a> {
                 StaticType::Unknown
             }
             Expression::Literal(value) => StaticType::Plain(value.type_of()),
-            Expression::Variable(place) => self.0[*place].clone(),
+            Expression::Variable(place) => self.variables[*place].clone(),
             Expression::List(_) => StaticType::Plain(Type::List),
             Expression::Map(_) => StaticType::Plain(Type::Map),
             Expression::Field {
@@ -239,22 +269,15 @@ impl<'a> TypeChecker<'a> {
                 StaticType::Plain(Type::Bool)
             }
             Expression::Negate(_) => parts[0].clone(),
-            Expression::Binary(operator, ..) if operator.is_comparison() => {
-                if let (Some(left), Some(right)) = (parts[0].cel_type(), parts[1].cel_type())
-                    && *operator != Operator::In
-                    && left != right
-                    && !(left.is_number() && right.is_number())
-                {
-                    return Err(format!(
-                        "no such overload: {} {} {}",
-                        left.name(),
-                        operator.symbol(),
-                        right.name()
-                    ));
+            Expression::Binary(operator, ..) => {
+                if let (Some(left), Some(right)) = (parts[0].cel_type(), parts[1].cel_type()) {
+                    self.check_operands(*operator, left, right)?;
                 }
-                StaticType::Plain(Type::Bool)
+                match operator.is_comparison() {
+                    true => StaticType::Plain(Type::Bool),
+                    false => StaticType::Unknown,
+                }
             }
-            Expression::Binary(..) => StaticType::Unknown,
             Expression::Conditional(_) => parts[0].require_type(Type::Bool).map(|()| StaticType::Unknown)?,
             Expression::Call(function, arguments) => match (function.name, arguments.get(1)) {
                 ("value" | "orValue", _) => parts[0].unwrap_optional(),
@@ -273,18 +296,18 @@ impl<'a> TypeChecker<'a> {
     }
 
     fn infer_comprehension(&mut self, comprehension: &Comprehension) -> Result<StaticType<'a>, String> {
-        let (of, outside) = (self.infer(&comprehension.range)?, self.0.len());
+        let (of, outside) = (self.infer(&comprehension.range)?, self.variables.len());
         match of.cel_type() {
-            _ if comprehension.has_two_variables => self.0.extend([StaticType::Unknown, of.item()]),
-            Some(Type::Optional) => self.0.push(of.unwrap_optional()),
-            Some(Type::List) => self.0.push(of.item()),
-            _ => self.0.push(StaticType::Unknown),
+            _ if comprehension.has_two_variables => self.variables.extend([StaticType::Unknown, of.item()]),
+            Some(Type::Optional) => self.variables.push(of.unwrap_optional()),
+            Some(Type::List) => self.variables.push(of.item()),
+            _ => self.variables.push(StaticType::Unknown),
         }
         if let Some(condition) = &comprehension.condition {
             self.infer(condition)?.require_type(Type::Bool)?;
         }
         let body = self.infer(&comprehension.body)?;
-        self.0.truncate(outside);
+        self.variables.truncate(outside);
         Ok(match comprehension.kind {
             Macro::All | Macro::Exists | Macro::ExistsOne => body
                 .require_type(Type::Bool)

@@ -1,0 +1,48 @@
+//! Rewords the refusals of quotas, LimitRanges and resizes as Kubernetes does, because batch systems parse these messages.
+//!
+//! The state machine produces them. Its replies are replicated and `ctl` prints them, so its own wording stays.
+
+/// Bulkhead's phrase, in which each `*` is a value, and Kubernetes' phrase, which refers to the values by their positions.
+#[rustfmt::skip]
+const PHRASES: [(&str, &str); 6] = [
+    ("*exceeded quota: *, limited: *, used: *, left: *", "exceeded quota: $1, used: $3, limited: $2, left: $4"),
+    ("*limitrange *: container *: the maximum * is *, and the limit is *", "maximum $3 usage per Container is $4, but limit is $5 (limitrange $1, container $2)"),
+    ("*limitrange *: container *: the minimum * is *, and the request is *", "minimum $3 usage per Container is $4, but request is $5 (limitrange $1, container $2)"),
+    ("*limitrange *: the pod: the maximum * is *, and the limit is *", "maximum $2 usage per Pod is $3, but limit is $4 (limitrange $1)"),
+    ("*limitrange *: the pod: the minimum * is *, and the request is *", "minimum $2 usage per Pod is $3, but request is $4 (limitrange $1)"),
+    ("* cannot be resized: its QoS class would change *", "Pod QOS Class may not change as a result of resizing: it would change $1"),
+];
+const SEPARATOR: &str = "; ";
+
+/// Rewords each known part of a message.
+pub(super) fn reword(message: &str) -> String {
+    let parts = message.split(SEPARATOR).map(|part| {
+        let reworded = PHRASES
+            .iter()
+            .find_map(|(own, theirs)| fill(theirs, &capture(own, part)?));
+        reworded.unwrap_or_else(|| part.to_owned())
+    });
+    Vec::from_iter(parts).join(SEPARATOR)
+}
+
+/// Returns the values of a pattern that begins and ends with `*`.
+fn capture<'a>(pattern: &str, mut text: &'a str) -> Option<Vec<&'a str>> {
+    let mut values = Vec::new();
+    for literal in pattern.trim_matches('*').split('*') {
+        let (value, rest) = text.split_once(literal)?;
+        values.push(value);
+        text = rest;
+    }
+    values.push(text);
+    Some(values)
+}
+
+fn fill(template: &str, values: &[&str]) -> Option<String> {
+    let mut pieces = template.split('$');
+    let mut text = pieces.next()?.to_owned();
+    for piece in pieces {
+        let (position, literal) = piece.split_at_checked(1)?;
+        text.extend([*values.get(position.parse::<usize>().ok()?)?, literal]);
+    }
+    Some(text)
+}
