@@ -5,5 +5,6 @@ mod debugging;
 mod deployments;
 mod jobs;
 mod manifests;
+mod pod_status;
 mod pods;
 mod quotas;

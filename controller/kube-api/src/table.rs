@@ -174,11 +174,10 @@ fn kubernetes_only_cell(object: &Object, column: &str, now: i64) -> String {
 }
 
 fn event_cell(stored: &Event, column: &str, now: i64) -> String {
+    let mut event = stored.clone();
+    event::show_kubernetes_reporter(&mut event);
     // Without the metadata, an Event that has no time of its own shows `<unknown>` instead of its age.
-    let mut event = Event {
-        metadata: None,
-        ..stored.clone()
-    };
+    event.metadata = None;
     event::fill_legacy_fields(&mut event);
     let source = event.source.unwrap_or_default();
     let instance = if source.host.is_empty() {

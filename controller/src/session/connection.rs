@@ -418,7 +418,8 @@ impl Session {
                 }
             }
             Up::Pods(reports) => {
-                let own = reports::filter_pod_reports(reports.pods, &self.view);
+                let mut own = reports::filter_pod_reports(reports.pods, &self.view);
+                reports::clear_newer_fields(&mut own, self.context.node.applied().borrow().state.level());
                 self.context.reports.submit_pods(&self.name, own);
             }
             Up::Node(status) => {

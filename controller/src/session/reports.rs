@@ -24,6 +24,9 @@ const REASON_BYTES_MAX: usize = 128;
 /// The maximum length of an event's message, as in the Kubernetes API.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
+/// The schema level of `user` in a container's status.
+const CONTAINER_USER: u32 = 21;
+
 /// Checks that the agent supports this version's minimum schema level and the level required by its node's pods.
 pub(super) fn check_level(hello: &Hello, pods: u32) -> Result<(), Status> {
     let needed = SCHEMA_LEVEL_MIN.max(pods);
@@ -114,6 +117,24 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u3
 pub(super) fn filter_pod_reports(reports: Vec<PodReport>, view: &AgentView) -> Vec<PodReport> {
     let own = reports.into_iter().filter(|report| view.has_pod(&report.uid));
     own.collect()
+}
+
+/// Clears the fields of pod reports that the cluster's schema level cannot store.
+pub(super) fn clear_newer_fields(reports: &mut [PodReport], cluster: u32) {
+    if cluster >= CONTAINER_USER {
+        return;
+    }
+    for status in reports.iter_mut().flat_map(|report| &mut report.status) {
+        let lists = [
+            &mut status.init_container_statuses,
+            &mut status.container_statuses,
+            &mut status.ephemeral_container_statuses,
+        ];
+        lists
+            .into_iter()
+            .flatten()
+            .for_each(|container| container.user = None);
+    }
 }
 
 /// Keeps the usage of the node and its own pods.
@@ -332,5 +353,32 @@ mod tests {
         let flood = vec![event("Node", "n1"); EVENTS_MAX + 1];
         let kept = filter_events(flood, &view, &State::new(), &node, proto::Timestamp::default());
         assert_eq!(kept.len(), EVENTS_MAX);
+    }
+
+    #[test]
+    fn pod_report_needs_no_level_above_that_of_the_cluster() {
+        let containers = vec![proto::v1::ContainerStatus {
+            user: Some(Default::default()),
+            ..Default::default()
+        }];
+        let status = proto::v1::PodStatus {
+            init_container_statuses: containers.clone(),
+            container_statuses: containers.clone(),
+            ephemeral_container_statuses: containers,
+            ..Default::default()
+        };
+        let needed_level = |cluster| {
+            let mut reports = [PodReport {
+                status: Some(status.clone()),
+                ..Default::default()
+            }];
+            clear_newer_fields(&mut reports, cluster);
+            state::schema_level::for_object(&object::from(Pod {
+                status: reports[0].status.take(),
+                ..Pod::default()
+            }))
+        };
+        assert_eq!(needed_level(CONTAINER_USER), CONTAINER_USER);
+        assert!(needed_level(CONTAINER_USER - 1) < CONTAINER_USER);
     }
 }

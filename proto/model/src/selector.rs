@@ -393,6 +393,7 @@ impl Fields {
                 (["type"], _) if let Some(secret) = secret => secret.r#type == *wanted,
                 (["source", "component"], _) if let Some(event) = crate::object::of::<Event>(object) => {
                     crate::kinds::event::reporter(event) == wanted
+                        || crate::kinds::event::kubernetes_reporter(event) == wanted
                 }
                 (["involvedObject", "name"], _) if let Some(involved) = involved => involved.name == *wanted,
                 (["involvedObject", "namespace"], _) if let Some(involved) = involved => {

@@ -22,6 +22,7 @@ use proto::v1::{
 };
 
 pub use metadata::annotation_errors;
+pub(crate) use pod::add_condition_generations;
 pub use pod::add_container_resources;
 
 use crate::kinds::ingress::check_addresses;

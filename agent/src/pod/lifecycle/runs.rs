@@ -205,6 +205,7 @@ impl Actor {
         };
         let has_begun = run.is_post_start_done(container);
         record.current = Some(run);
+        record.user = record::ProcessUser::from_spec(&spec);
         let live = self.live.entry(container.name.clone()).or_default();
         live.create_error = None;
         live.create_backoff.reset();

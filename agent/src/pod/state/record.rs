@@ -95,6 +95,34 @@ pub(crate) struct ContainerRecord {
     /// In seccomp audit mode: the counts of the unlisted system calls of all terminated runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) audited: Option<BTreeMap<String, u64>>,
+    /// The identity of the latest run that started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) user: Option<ProcessUser>,
+}
+
+/// The user and groups of a container's main process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ProcessUser {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+    pub(crate) groups: Vec<u32>,
+}
+
+impl ProcessUser {
+    /// An image can put its user into any number of groups, but the status is replicated and must stay small.
+    const GROUPS_MAX: usize = 64;
+
+    /// Returns `None` for a process with too many groups.
+    pub(crate) fn from_spec(spec: &runtime::spec::ContainerSpec) -> Option<Self> {
+        let user = spec.config.process().as_ref()?.user();
+        let groups = user.additional_gids().clone().unwrap_or_default();
+        (groups.len() <= Self::GROUPS_MAX).then(|| Self {
+            uid: user.uid(),
+            gid: user.gid(),
+            groups,
+        })
+    }
 }
 
 /// One run of a container.

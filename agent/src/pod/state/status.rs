@@ -3,7 +3,8 @@
 use proto::Timestamp;
 use proto::v1::{
     Condition, Container, ContainerState, ContainerStateRunning, ContainerStateTerminated,
-    ContainerStateWaiting, ContainerStatus, HostIp, Pod, PodIp, PodSpec, PodStatus,
+    ContainerStateWaiting, ContainerStatus, ContainerUser, HostIp, LinuxContainerUser, Pod, PodIp, PodSpec,
+    PodStatus,
 };
 
 use super::record::{self, ConditionRecord, ContainerRecord, PodRecord, Run, Termination};
@@ -176,6 +177,13 @@ fn container_status(
         restart_count: i32::try_from(record.restarts()).unwrap_or(i32::MAX),
         image_id: fact.image_id.clone().unwrap_or_default(),
         started: Some(false),
+        user: record.user.as_ref().map(|user| ContainerUser {
+            linux: Some(LinuxContainerUser {
+                uid: user.uid,
+                gid: user.gid,
+                supplemental_groups: user.groups.clone(),
+            }),
+        }),
         ..ContainerStatus::default()
     };
     let last = match &fact.state {

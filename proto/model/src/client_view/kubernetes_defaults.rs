@@ -27,6 +27,9 @@ pub(super) fn add(object: &mut Object, aliases: Aliases) {
     let mut extra = Vec::new();
     match &mut object.object {
         Some(Any::Pod(pod)) => add_to_pod(pod),
+        Some(Any::Event(event)) if aliases == Aliases::Shown => {
+            crate::kinds::event::show_kubernetes_reporter(event)
+        }
         Some(Any::Job(job)) => add_to_job(job, &mut extra),
         Some(Any::StatefulSet(set)) => set.spec.iter_mut().for_each(add_to_stateful_set),
         Some(Any::HorizontalPodAutoscaler(autoscaler)) => {
@@ -167,6 +170,9 @@ fn keep_job_defaults(new: &mut JobSpec, old: &JobSpec, job: &ObjectMeta) {
 
 fn add_to_pod(pod: &mut Pod) {
     crate::status::add_container_resources(pod);
+    pod.status
+        .iter_mut()
+        .for_each(crate::status::add_condition_generations);
     // Scheduling gates can only be set at creation.
     let created = pod.metadata.as_ref().and_then(|meta| meta.creation_timestamp);
     let conditions = pod.status.iter_mut().flat_map(|status| &mut status.conditions);

@@ -80,6 +80,27 @@ fn changed_fields(event: &Event, other: &Event) -> impl Iterator<Item = &'static
         .filter_map(|(path, is_changed)| is_changed.then_some(path))
 }
 
+/// Like [`reporter`], with Kubernetes' names for the agent and the scheduler. Only the events of clients have field managers.
+pub(crate) fn kubernetes_reporter(event: &Event) -> &str {
+    let is_own = event
+        .metadata
+        .as_ref()
+        .is_none_or(|meta| meta.managed_fields.is_empty());
+    match reporter(event) {
+        "agent" if is_own => "kubelet",
+        "scheduler" if is_own => "default-scheduler",
+        other => other,
+    }
+}
+
+/// Replaces the source of the cluster's own event with the name that Kubernetes clients expect.
+pub fn show_kubernetes_reporter(event: &mut Event) {
+    let shown = kubernetes_reporter(event).to_owned();
+    if shown != reporter(event) {
+        event.source.get_or_insert_default().component = shown;
+    }
+}
+
 /// Returns the component that reported the event, from the legacy field or the newer one.
 pub fn reporter(event: &Event) -> &str {
     let legacy = event.source.as_ref().map(|source| source.component.as_str());

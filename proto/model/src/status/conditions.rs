@@ -106,6 +106,10 @@ pub(super) fn merge(errors: &mut Errors, new: &mut Object, live: &Object) {
             let message = format!("`{}` occurs twice", excerpt(&condition.r#type));
             errors.add_as(Cause::Duplicate, format!("{path}.type"), message);
         }
+        // The client has read a derived value. Storing it would keep it from following the pod's status.
+        if kind == Kind::Pod && super::pod::OBSERVED_CONDITIONS.contains(&condition.r#type.as_str()) {
+            condition.observed_generation = 0;
+        }
         let before = stored.iter().find(|before| before.r#type == condition.r#type);
         let is_protected = is_protected(kind, &condition.r#type);
         match before {

@@ -8,11 +8,31 @@ use proto::v1::{Condition, ContainerStatus, Pod, PodStatus};
 use super::{keep, refuse_change};
 use crate::default::set_if_empty;
 use crate::kinds::job::GIVEN_UP;
+use crate::pod_spec::resize;
 use crate::pod_spec::scheduler::external_scheduler;
 use crate::rules::has_condition;
 use crate::validate::Errors;
 
 const REPORTED_BY_NODE: &str = "the pod's node reports it";
+
+/// The conditions that the kubelet computes for every status, so their generation is that of the status.
+pub(super) const OBSERVED_CONDITIONS: [&str; 6] = [
+    "PodScheduled",
+    "Initialized",
+    "ContainersReady",
+    "Ready",
+    resize::PENDING,
+    resize::IN_PROGRESS,
+];
+
+/// Adds `observedGeneration` to the conditions of a pod. It is stored only once, in the status.
+pub(crate) fn add_condition_generations(status: &mut PodStatus) {
+    for condition in &mut status.conditions {
+        if condition.observed_generation == 0 && OBSERVED_CONDITIONS.contains(&condition.r#type.as_str()) {
+            condition.observed_generation = status.observed_generation;
+        }
+    }
+}
 
 /// Adds `resources` and `allocatedResources` to the container statuses of a pod, as Kubernetes clients expect them.
 ///
