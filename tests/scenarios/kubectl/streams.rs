@@ -173,4 +173,7 @@ fn check_port_forward(tools: &Tools) {
         let page = round_trip(connector(&forwarding)(), "GET / HTTP/1.0\r\n\r\n");
         assert!(page.contains("Hello from Bulkhead"), "{target}: {page}");
     }
+    let to_closed_port = tools.spawn("port-forward pod/echo :7001 --address=127.0.0.1");
+    let _waiting = connector(&to_closed_port)();
+    to_closed_port.wait_for_line("error forwarding port 7001 to pod echo");
 }

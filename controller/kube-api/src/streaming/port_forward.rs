@@ -184,6 +184,29 @@ struct ConnectionInput {
     cancel_on_drop: oneshot::Sender<()>,
 }
 
+/// The output side of one connection.
+struct ConnectionOutput {
+    outgoing: Outgoing,
+    ends: StreamPair,
+    /// Neither side has closed the data stream.
+    is_open: bool,
+}
+
+impl ConnectionOutput {
+    /// Closes both streams. kubectl reports an error only after the data stream has closed (client-go, `handleConnection`).
+    async fn finish(self, error: Option<String>) {
+        let frames = [
+            error.map(|text| self.ends.error(&text)),
+            self.ends.close_data_frame().filter(|_| self.is_open),
+            self.ends.close_error_frame(),
+        ];
+        for frame in frames.into_iter().flatten() {
+            // A failed send means that the client disconnected; the read loop handles that.
+            self.outgoing.send(&frame).await;
+        }
+    }
+}
+
 struct PortForwarder {
     call: Arc<RequestContext>,
     pod: PodRef,
@@ -208,16 +231,20 @@ impl PortForwarder {
         );
         let (call, pod, outgoing) = (self.call.clone(), self.pod.clone(), self.outgoing.clone());
         self.connections.spawn(async move {
-            if let Err(status) = relay_connection(&call, &pod, port, inputs, cancelled, &outgoing, ends).await
-            {
-                let (name, why) = (&pod.name, status.message());
-                let text = format!("error forwarding port {port} to pod {name}: {why}");
-                outgoing.send(&ends.error(&text)).await;
-            }
-            // A failed send means that the client disconnected; the read loop handles that.
-            if let Some(end) = ends.close_error_frame() {
-                outgoing.send(&end).await;
-            }
+            let mut output = ConnectionOutput {
+                outgoing,
+                ends,
+                is_open: true,
+            };
+            let result = relay_connection(&call, &pod, port, inputs, cancelled, &mut output).await;
+            let describe = |status: Status| {
+                format!(
+                    "error forwarding port {port} to pod {}: {}",
+                    pod.name,
+                    status.message()
+                )
+            };
+            output.finish(result.err().map(describe)).await;
             number
         });
     }
@@ -396,8 +423,7 @@ async fn relay_connection(
     port: u16,
     inputs: mpsc::Receiver<Vec<u8>>,
     mut cancelled: oneshot::Receiver<()>,
-    outgoing: &Outgoing,
-    ends: StreamPair,
+    output: &mut ConnectionOutput,
 ) -> Result<(), Status> {
     let data = ReceiverStream::new(inputs).map(|data| PortForwardInput {
         input: Some(Input::Data(data)),
@@ -408,33 +434,34 @@ async fn relay_connection(
         .port_forward(call.grpc_request(inputs))
         .await?
         .into_inner();
-    let mut open = true;
     loop {
         // Cancellation is checked only between frames, so no frame is left incomplete.
         let answer = tokio::select! {
             biased;
-            _ = &mut cancelled => return Ok(()),
+            _ = &mut cancelled => {
+                output.is_open = false;
+                return Ok(());
+            }
             answer = answers.message() => answer?,
         };
         let frame = match answer.map(|answer| answer.output) {
-            Some(Some(Output::Data(bytes))) => Some(ends.data(&bytes)),
-            Some(Some(Output::Closed(_))) if open => {
-                open = false;
-                ends.close_data_frame()
+            Some(Some(Output::Data(bytes))) => Some(output.ends.data(&bytes)),
+            Some(Some(Output::Closed(_))) if output.is_open => {
+                output.is_open = false;
+                output.ends.close_data_frame()
             }
             Some(_) => None,
-            None => break,
+            None if output.is_open => {
+                return Err(Status::unavailable("the connection to the pod's node was lost"));
+            }
+            None => return Ok(()),
         };
         if let Some(frame) = frame
-            && !outgoing.send(&frame).await
+            && !output.outgoing.send(&frame).await
         {
             return Ok(());
         }
     }
-    if let Some(end) = ends.close_data_frame().filter(|_| open) {
-        outgoing.send(&end).await;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
