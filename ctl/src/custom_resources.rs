@@ -79,6 +79,11 @@ pub(crate) fn to_json(object: &Object) -> Value {
     )
 }
 
+/// Like [`to_json`], without the defaults that are not stored. Writing such a default explicitly changes nothing, so a diff omits them.
+pub(crate) fn to_stored_json(object: &Object) -> Value {
+    displayed_version(object).map_or_else(|| write::json(object), |version| version.to_client_json(object))
+}
+
 /// Converts an object to its user-facing YAML.
 pub(crate) fn to_yaml(object: &Object) -> String {
     write::value_yaml(&to_json(object))

@@ -96,7 +96,7 @@ async fn compare(
             "pruned" => (Some(merged), None),
             _ => (cluster.find(object::key(&merged)).await?, Some(merged)),
         };
-        let (old, new) = object_diff::render_pair(live, merged, &custom_resources::to_json);
+        let (old, new) = object_diff::render_pair(live, merged, &custom_resources::to_stored_json);
         let text = unified_diff::diff(&format!("LIVE/{name}"), &format!("MERGED/{name}"), &old, &new);
         differs |= !text.is_empty();
         out.text(&text)?;
