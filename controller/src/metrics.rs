@@ -7,6 +7,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
+use state::State;
 
 use crate::audit::Audit;
 use crate::process_metrics::ProcessMetrics;
@@ -45,20 +46,33 @@ impl Source for Sources {
 
 /// Encodes the metrics in the Prometheus text format.
 fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
-    let Sources {
-        node,
-        sessions,
-        process_metrics: figures,
-        audit,
-    } = sources;
     let mut registry = Registry::with_prefix("bulkhead");
-    let gauge = |registry: &mut Registry, name: &str, help: &str, value: i64| {
+    let state = sources.node.local_state();
+    for (name, help, value) in [member_gauges(&sources.node), cluster_gauges(sources, &state)].concat() {
         registry.register(name, help, ConstGauge::new(value));
-    };
-    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    }
+    let objects = Family::<[(&'static str, &'static str); 1], Gauge>::default();
+    for kind in Kind::ALL {
+        let count = number(state.count(kind) as u64);
+        objects.get_or_create(&[("kind", kind.as_str())]).set(count);
+    }
+    registry.register("objects", "Objects of each kind", objects);
+    register_activity(&mut registry, sources);
+    let mut text = String::new();
+    prometheus_text::encode(&mut text, &registry)?;
+    Ok(text)
+}
+
+/// The name, the help text and the value of a gauge.
+type GaugeSample = (&'static str, &'static str, i64);
+
+fn number(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+fn member_gauges(node: &Node) -> Vec<GaugeSample> {
     let progress = node.progress();
-    let state = node.local_state();
-    for (name, help, value) in [
+    vec![
         ("raft_term", "Current term", number(progress.term)),
         (
             "raft_last_log_index",
@@ -90,6 +104,11 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
             "1 when this controller rejects writes because its disk is nearly full",
             i64::from(node.nearly_full().is_some()),
         ),
+    ]
+}
+
+fn cluster_gauges(sources: &Sources, state: &State) -> Vec<GaugeSample> {
+    vec![
         (
             "state_revision",
             "Revision of the cluster state",
@@ -103,62 +122,59 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
         (
             "agent_sessions",
             "Agents that hold their session with this controller",
-            number(sessions.count() as u64),
+            number(sources.sessions.count() as u64),
         ),
         (
             "leases_lost",
             "Nodes whose lease has expired, on the leader",
-            figures.lost_nodes(),
+            sources.process_metrics.lost_nodes(),
         ),
         (
             "pods_unplaced",
             "Unschedulable pods, on the leader",
-            figures.unschedulable_pods(),
+            sources.process_metrics.unschedulable_pods(),
         ),
         (
             "backup_repositories_failing",
             "BackupRepositories with a failed or overdue scheduled backup",
-            number(volume_operations::failing_repositories(&state) as u64),
+            number(volume_operations::failing_repositories(state) as u64),
         ),
         (
             "backup_claims_unverified",
             "Scheduled claims whose newest snapshot is not verified",
-            volume_operations::unverified_claims(&state),
+            volume_operations::unverified_claims(state),
         ),
         (
             "backup_last_verification_timestamp_seconds",
             "The earliest of the BackupRepositories' last verifications",
-            volume_operations::oldest_verification_seconds(&state),
+            volume_operations::oldest_verification_seconds(state),
         ),
-    ] {
-        gauge(&mut registry, name, help, value);
-    }
-    let objects = Family::<[(&'static str, &'static str); 1], Gauge>::default();
-    for kind in Kind::ALL {
-        let count = number(state.count(kind) as u64);
-        objects.get_or_create(&[("kind", kind.as_str())]).set(count);
-    }
-    registry.register("objects", "Objects of each kind", objects);
+    ]
+}
+
+/// Registers the counters and histograms of this process.
+fn register_activity(registry: &mut Registry, sources: &Sources) {
+    let (node, process) = (&sources.node, &sources.process_metrics);
     // The library adds `_total` to counters.
     registry.register(
         "audit_lines_lost",
         "Lines of the audit log that could not be written",
-        ConstCounter::new(audit.lost()),
+        ConstCounter::new(sources.audit.lost()),
     );
     registry.register(
         "drive_passes",
         "Iterations of the leader's loop in this process",
-        figures.loop_iterations.clone(),
+        process.loop_iterations.clone(),
     );
     registry.register(
         "api_requests",
         "API requests, by call and status code",
-        figures.responses.clone(),
+        process.responses.clone(),
     );
     registry.register(
         "api_request_duration_seconds",
         "Time to the response of an API request, or to the start of a streaming response",
-        figures.request_durations.clone(),
+        process.request_durations.clone(),
     );
     registry.register(
         "raft_proposal_duration_seconds",
@@ -173,9 +189,6 @@ fn metrics(sources: &Sources) -> Result<String, std::fmt::Error> {
     registry.register(
         "pod_start_duration_seconds",
         "Time from a pod's creation until it is scheduled, and until its first container runs, on the leader",
-        figures.pod_starts.clone(),
+        process.pod_starts.clone(),
     );
-    let mut text = String::new();
-    prometheus_text::encode(&mut text, &registry)?;
-    Ok(text)
 }
