@@ -8,6 +8,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod call;
+mod claims;
 mod controllers;
 mod dispatcher;
 mod implied;

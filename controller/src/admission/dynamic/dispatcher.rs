@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use state::State;
 use state::admission::webhooks::ConfiguredWebhook;
 
+use super::claims::is_for_claim;
 use super::{Notes, blocking, call};
 use crate::admission::cel_policy;
 use crate::admission::conversion::Converter;
@@ -71,6 +72,7 @@ impl Dispatcher {
     ) -> Result<bool, Denial> {
         match request.creates_pod() {
             true => Box::pin(self.mutate_new_pod(scope, request, schema)).await,
+            false if is_for_claim(request) => Box::pin(self.mutate_claim(scope, request, schema)).await,
             false => self.mutate_object(scope, request, schema).await,
         }
     }
@@ -79,6 +81,7 @@ impl Dispatcher {
     pub(super) async fn validate(&self, scope: Scope<'_>, request: &Attributes) -> Result<(), Denial> {
         match request.creates_pod() {
             true => Box::pin(self.validate_new_pod(scope, request)).await,
+            false if is_for_claim(request) => Box::pin(self.validate_claim(scope, request)).await,
             false => self.validate_object(scope, request).await,
         }
     }

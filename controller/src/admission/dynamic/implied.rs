@@ -1,5 +1,5 @@
-//! The token volume and the default tolerations that Kubernetes writes into a new pod before webhooks see it (plugin/pkg/admission,
-//! `serviceaccount` and `defaulttolerationseconds`).
+//! The token volume, image pull secrets and default tolerations that Kubernetes writes into a new pod before webhooks see it
+//! (plugin/pkg/admission, `serviceaccount` and `defaulttolerationseconds`).
 //!
 //! In Bulkhead a pod behaves as if it had them, but does not store them. They are added for a review, and removed again unless a mutation
 //! has changed them or depends on them.
@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use model::pod_spec::taint::{NO_EXECUTE, UNREACHABLE};
 use model::pod_spec::token_volume::{self, MOUNT_PATH, NAME_PREFIX};
-use model::{client_view, object};
+use model::{Kind, client_view, default, object};
 use proto::v1::{Container, Pod, PodSpec};
 use serde_json::{Value, json};
 use state::State;
@@ -16,6 +16,7 @@ use state::State;
 const DEFAULT_TOLERATED_TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", UNREACHABLE];
 /// A toleration counts from the end of the node's lease, and pods are replaced at that time. Kubernetes writes 300.
 const DEFAULT_TOLERATION_SECONDS: i32 = 0;
+const PULL_SECRETS: &str = "imagePullSecrets";
 
 struct Token {
     volume: Value,
@@ -42,6 +43,7 @@ static TOKEN: LazyLock<Token> = LazyLock::new(|| {
 pub(super) struct ImpliedValues {
     tolerations: Vec<Value>,
     has_token: bool,
+    pull_secrets: Option<Value>,
 }
 
 impl ImpliedValues {
@@ -76,6 +78,7 @@ impl ImpliedValues {
         Self {
             tolerations,
             has_token,
+            pull_secrets: add_pull_secrets(state, namespace, spec),
         }
     }
 
@@ -84,6 +87,9 @@ impl ImpliedValues {
         remove_items(spec, "tolerations", |toleration| {
             self.tolerations.contains(toleration)
         });
+        if spec.get(PULL_SECRETS) == self.pull_secrets.as_ref() {
+            remove_items(spec, PULL_SECRETS, |_| true);
+        }
         if !self.has_token {
             return;
         }
@@ -99,6 +105,20 @@ impl ImpliedValues {
         remove_items(spec, "volumes", is_token);
         containers(spec).for_each(|container| remove_items(container, "volumeMounts", is_token));
     }
+}
+
+/// Gives a pod without image pull secrets those of its ServiceAccount, and returns them.
+fn add_pull_secrets(state: &State, namespace: &str, spec: &mut Value) -> Option<Value> {
+    if items(&spec[PULL_SECRETS]).next().is_some() {
+        return None;
+    }
+    let name = spec["serviceAccountName"]
+        .as_str()
+        .unwrap_or(default::SERVICE_ACCOUNT);
+    let account = state.get(&object::make_key(Kind::ServiceAccount, namespace, name))?;
+    let secrets = client_view::to_json(&account).get_mut(PULL_SECRETS)?.take();
+    spec[PULL_SECRETS] = secrets.clone();
+    Some(secrets)
 }
 
 /// Adds the mount to each container without one at its path. Returns whether there was such a container.

@@ -29,7 +29,7 @@ impl Dispatcher {
         implied.remove(&mut request.object["spec"]);
         for (index, mut claim) in claim_requests(scope, request) {
             if self
-                .mutate_object(scope, &mut claim, Some((&CLAIM, WrittenPart::Content)))
+                .mutate_claim(scope, &mut claim, Some((&CLAIM, WrittenPart::Content)))
                 .await?
             {
                 request.object["spec"]["volumes"][index]["ephemeral"]["volumeClaimTemplate"] =
@@ -49,7 +49,7 @@ impl Dispatcher {
         ImpliedValues::add(scope.state, &request.namespace, &mut shown.object["spec"]);
         self.validate_object(scope, &shown).await?;
         for (_, claim) in claim_requests(scope, request) {
-            self.validate_object(scope, &claim).await?;
+            self.validate_claim(scope, &claim).await?;
         }
         Ok(())
     }

@@ -242,3 +242,53 @@ async fn refusals_of_quotas_limit_ranges_and_resizes_have_the_phrases_of_kuberne
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policies_see_the_default_class_and_the_pull_secrets_of_the_account() {
+    let one = TestMember::new().await;
+    let endpoint = endpoint_with_roles(&one).await;
+    let class = json!({ "provisioner": "example.com/disks",
+        "metadata": { "name": "costly", "annotations": { "storageclass.kubernetes.io/is-default-class": "true" } } });
+    create(&endpoint, "/apis/storage.k8s.io/v1/storageclasses", class).await;
+    let account = json!({ "metadata": { "name": "puller" }, "imagePullSecrets": [{ "name": "registry" }] });
+    create(&endpoint, &format!("{CORE}/serviceaccounts"), account).await;
+    let rule = json!({ "operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods", "persistentvolumeclaims"] });
+    let expression =
+        "object.spec.?storageClassName.orValue('') != 'costly' && !has(object.spec.imagePullSecrets)";
+    let policy = json!({ "matchConstraints": { "resourceRules": [rule] }, "validations": [{ "expression": expression, "message": "seen" }] });
+    let binding = json!({ "policyName": "a", "validationActions": ["Deny"] });
+    for (resource, spec) in [("policies", policy), ("policybindings", binding)] {
+        let path = format!("/apis/admissionregistration.k8s.io/v1/validatingadmission{resource}");
+        create(
+            &endpoint,
+            &path,
+            json!({ "metadata": { "name": "a" }, "spec": spec }),
+        )
+        .await;
+    }
+    let claim =
+        json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } });
+    let pod_with = |field: &str, value: Value| {
+        let mut pod = pod(json!({ "name": "a" }));
+        pod["spec"][field] = value;
+        ("pods", pod)
+    };
+    for (resource, object) in [
+        (
+            "persistentvolumeclaims",
+            json!({ "metadata": { "name": "a" }, "spec": claim }),
+        ),
+        pod_with(
+            "volumes",
+            json!([{ "name": "v", "ephemeral": { "volumeClaimTemplate": { "spec": claim } } }]),
+        ),
+        pod_with("serviceAccountName", json!("puller")),
+    ] {
+        let (_, status) = as_admin(&endpoint, "POST", &format!("{CORE}/{resource}"), object).await;
+        assert!(
+            status["message"].as_str().is_some_and(|it| it.ends_with("seen")),
+            "{status}"
+        );
+    }
+    create(&endpoint, &format!("{CORE}/pods"), pod(json!({ "name": "a" }))).await;
+}

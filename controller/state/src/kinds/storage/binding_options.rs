@@ -134,6 +134,14 @@ impl State {
         (!has_volume).then(|| self.provisioning_step(claim, class))
     }
 
+    /// Returns the class that a claim without a class gets when it is bound: that of the volume in its `volumeName`, or the default.
+    pub fn class_at_binding(&self, volume_name: &str) -> Option<&str> {
+        let volume = self.volume(volume_name).and_then(|volume| volume.spec.as_ref());
+        volume
+            .map(|spec| spec.storage_class_name.as_str())
+            .or_else(|| self.default_storage_class())
+    }
+
     fn class_name<'a>(&'a self, spec: &'a PersistentVolumeClaimSpec) -> Option<&'a str> {
         let named = spec.storage_class_name.as_deref();
         named.or_else(|| self.default_storage_class())
