@@ -27,10 +27,20 @@ const MINIMAL: &str = "
 {apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: bare}}
 ";
 
+/// Quantities that Kubernetes clients read in another notation, in the kinds without a status.
+const QUANTITIES: &str = "
+{apiVersion: v1, kind: LimitRange, metadata: {name: half}, spec: {limits: [{type: Container, max: {cpu: '0.5', memory: 1024Mi}}]}}
+---
+{apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {name: half}, handler: runc, overhead: {podFixed: {cpu: '0.5'}}}
+---
+{apiVersion: v1, kind: PodTemplate, metadata: {name: half}, template: {spec: {containers: [{name: c, image: i, resources: {limits: {cpu: '0.5'}}}]}}}
+";
+
 #[test]
 fn second_apply_of_any_kind_writes_nothing() {
     let mut cluster = Cluster::new();
-    let manifests = [EXAMPLES, MINIMAL].map(|text| read::manifests("test", text.as_bytes()).unwrap());
+    let manifests =
+        [EXAMPLES, MINIMAL, QUANTITIES].map(|text| read::manifests("test", text.as_bytes()).unwrap());
     let mut rewritten = Vec::new();
     for manifest in manifests.into_iter().flatten() {
         let name = object::display(&manifest.object);
