@@ -1,4 +1,4 @@
-//! Simulated admission webhooks for all pods. During the fault phase they are slow, hang, fail, return garbage and deny pods.
+//! Simulated admission webhooks for all pods and ReplicaSets. During the fault phase they are slow, hang, fail, return garbage and deny.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -34,7 +34,8 @@ webhooks:
 - {name: check.example.com, clientConfig: {url: 'https://webhook.invalid/check'}, SETTINGS}
 ";
 const SETTINGS: &str = "sideEffects: None, timeoutSeconds: 2, admissionReviewVersions: [v1], \
-    rules: [{operations: [CREATE], apiGroups: [''], apiVersions: [v1], resources: [pods]}]";
+    rules: [{operations: [CREATE], apiGroups: [''], apiVersions: [v1], resources: [pods]}, \
+    {operations: [CREATE, UPDATE], apiGroups: [apps], apiVersions: [v1], resources: [replicasets]}]";
 
 /// A Deployment that is created after the webhooks, so all of its pods must have passed them.
 const DEPLOYMENT: &str = "
@@ -113,16 +114,19 @@ pub(crate) async fn respond(url: &str, body: &[u8]) -> Option<Result<Response<By
     Some(Ok(Response::new(review.to_string().into())))
 }
 
-/// Checks that no pod has bypassed the webhooks, whichever leader created it.
+/// Checks that no pod or ReplicaSet has bypassed the webhooks, whichever leader created it.
 pub(super) fn check_injected_pods(state: &State) -> Result<(), String> {
-    for pod in state.list(Kind::Pod, None, None) {
-        let meta = object::meta(&pod);
+    for one in [Kind::Pod, Kind::ReplicaSet]
+        .into_iter()
+        .flat_map(|kind| state.list(kind, None, None))
+    {
+        let meta = object::meta(&one);
         if meta.labels.get("app").is_some_and(|app| app == "injected")
             && !meta.annotations.contains_key(INJECTED)
         {
             return Err(format!(
                 "{} did not pass the mutating webhook",
-                object::display(&pod)
+                object::display(&one)
             ));
         }
     }
