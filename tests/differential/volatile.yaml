@@ -34,6 +34,8 @@
   # In a write to the status, only the additional fields come from controllers.
   - {path: *status, kubernetes: '^absent$', request: '/status\?', except: /widgets/}
   - {path: '\.status\.(phase|replicas)$', both: '^[^a]', request: '/status\?|/scale', except: /widgets/}
+  # The age of a Secret. Only the first table of a watch names its columns.
+  - {path: '\.cells\.3$', both: '^"', request: '/secrets\?watch'}
   - {path: '\.cells\.(Status|Request|Limit|Available)$', both: '^"', request: '/(jobs|persistentvolumes|resourcequotas|apiservices)'}
   - {path: '\.metadata\.annotations\.deployment\.kubernetes\.io/revision$', kubernetes: '^absent$'}
   - {path: '\.metadata\.annotations$', bulkhead: '^\{"deployment\.kubernetes\.io/revision":"\d+"\}$', kubernetes: '^absent$'}

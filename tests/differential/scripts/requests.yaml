@@ -14,7 +14,6 @@
   - {send: GET /api/v1/namespaces/$ns/secrets, headers: {accept: 'application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io'}}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?includeObject=Object', headers: {accept: 'application/json;as=Table;v=v1;g=meta.k8s.io'}}
   - {send: GET /api/v1/namespaces/$ns/secrets, headers: {accept: 'application/json;as=Table;v=v1beta1;g=meta.k8s.io'}}
-  - {send: 'WATCH /api/v1/namespaces/$ns/secrets?watch=1', headers: {accept: 'application/json;as=Table;v=v1;g=meta.k8s.io'}}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?labelSelector=size+in+(s,m)'}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?labelSelector=!size'}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?labelSelector=size+in'}
@@ -130,3 +129,10 @@
   - {send: 'GET /api/v1/namespaces/$ns/secrets?timeout=1m30s'}
   - {send: 'GET /api/v1/namespaces/$ns/secrets?timeout=30'}
   - {send: 'GET /version?timeout=soon'}
+
+- name: watch of tables
+  steps:
+  - {send: POST /api/v1/namespaces/$ns/secrets, body: {metadata: {name: a}}}
+  - {send: MERGE /api/v1/namespaces/$ns/secrets/a, body: {metadata: {labels: {size: s}}}}
+  - {send: DELETE /api/v1/namespaces/$ns/secrets/a}
+  - {send: 'WATCH /api/v1/namespaces/$ns/secrets?watch=1&resourceVersion=$firstVersion', headers: {accept: 'application/json;as=Table;v=v1;g=meta.k8s.io'}}
