@@ -1,5 +1,7 @@
 //! A container that the monitor owns: its streams, log and exit status.
 
+mod start;
+
 use std::borrow::Cow;
 use std::io;
 use std::os::fd::AsFd;
@@ -14,19 +16,15 @@ use serde::{Deserialize, Serialize};
 use sys::process::Termination;
 
 use super::evidence::EvidenceCollector;
-use super::hold::NOT_RELEASED;
-use super::log::{LogError, LogWriter, Output};
+use super::log::{LogWriter, Output};
 use super::oom::{self, OomGroupEmulator};
-use super::poller::{FdOwner, InputBuffer, OutputSource, Poller, ReadOutcome};
+use super::poller::{InputBuffer, OutputSource, Poller, ReadOutcome};
 use super::protocol::{ContainerState, Evidence, Exit, Hook, OomKill};
-use super::streams::{MonitorStreams, create_pipes, receive_master};
 use super::tail::{self, Tail};
-use crate::cgroup::{Cgroup, CgroupError, PrecreatedCgroup};
-use crate::container::{self, HookCallback, Options, RunningProcess, StartError, Stdio};
+use crate::binary;
+use crate::cgroup::{Cgroup, CgroupError};
+use crate::container::{self, Options, RunningProcess, StartError, Stdio};
 use crate::exec::{self, ExecTarget};
-use crate::sandbox::Sandbox;
-use crate::spec::{CgroupSpec, ContainerSpec, OOM_GROUP_ANNOTATION};
-use crate::{binary, transient};
 
 /// How long to keep reading the pipes after a process exits, if another process (such as a daemon it spawned) holds them open.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
@@ -49,47 +47,6 @@ pub(super) fn start_options() -> Options<'static> {
         die_with_parent: true,
         ..Options::default()
     }
-}
-
-/// An error from starting a container. The failed start leaves no resources behind.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ContainerStartError {
-    #[error(transparent)]
-    Log(#[from] LogError),
-    #[error("failed to {action}")]
-    Streams { action: &'static str, source: io::Error },
-    #[error("failed to create the container's cgroup")]
-    Cgroup(#[from] CgroupError),
-    #[error(transparent)]
-    Start(#[from] StartError),
-}
-
-impl ContainerStartError {
-    /// Returns the failure reason, using the Kubernetes name if there is one.
-    pub(super) fn reason(&self) -> &'static str {
-        match self {
-            // A transient host error does not indicate a problem with the program, so the start is retried.
-            ContainerStartError::Start(StartError::Program { errno, .. })
-                if transient::is_transient_errno(*errno) =>
-            {
-                "RunContainerError"
-            }
-            // The container's program failed, not the container's setup.
-            ContainerStartError::Start(StartError::Program { .. } | StartError::Died { .. }) => "StartError",
-            ContainerStartError::Start(StartError::Step { .. }) => "RunContainerError",
-            ContainerStartError::Start(StartError::IdmapLayer { source, .. })
-                if !transient::is_transient(source) =>
-            {
-                NEEDS_COPY
-            }
-            ContainerStartError::Start(StartError::Hook(_)) => NOT_RELEASED,
-            _ => "CreateContainerError",
-        }
-    }
-}
-
-fn stream_error(action: &'static str) -> impl FnOnce(io::Error) -> ContainerStartError {
-    move |source| ContainerStartError::Streams { action, source }
 }
 
 /// A container from its start to its removal.
@@ -144,179 +101,6 @@ enum Phase {
 }
 
 impl ManagedContainer {
-    /// Starts the container. If `released` is set, the program runs only after that callback returns.
-    pub(super) fn start(
-        spec: ContainerSpec,
-        sandbox: &Sandbox,
-        watch: &mut Poller,
-        released: Option<&mut HookCallback<'_>>,
-    ) -> Result<ManagedContainer, ContainerStartError> {
-        let log = spec.log.clone().map(LogWriter::open).transpose()?;
-        let linux = spec.config.linux().as_ref();
-        let cgroup = CgroupSpec {
-            path: match linux.and_then(|linux| linux.cgroups_path().clone()) {
-                Some(path) => path,
-                None => sandbox.cgroup().path().join(&spec.id),
-            },
-            resources: linux
-                .and_then(|linux| linux.resources().clone())
-                .unwrap_or_default(),
-        };
-        let cgroup = Cgroup::create_or_claim(
-            sandbox.cgroup().layout(),
-            &cgroup,
-            Some(PrecreatedCgroup::Container),
-        )?;
-        match Self::start_in_cgroup(spec, sandbox, watch, cgroup.clone(), log, released) {
-            Ok(owned) => Ok(owned),
-            Err(error) => {
-                if let Err(also) = cgroup.remove(REMOVE_TIMEOUT) {
-                    eprintln!("failed to remove the cgroup of a container that did not start: {also}");
-                }
-                Err(error)
-            }
-        }
-    }
-
-    fn start_in_cgroup(
-        spec: ContainerSpec,
-        sandbox: &Sandbox,
-        watch: &mut Poller,
-        cgroup: Cgroup,
-        log: Option<LogWriter>,
-        released: Option<&mut HookCallback<'_>>,
-    ) -> Result<ManagedContainer, ContainerStartError> {
-        let annotations = spec.config.annotations().as_ref();
-        let wants_oom_group = annotations.is_some_and(|all| all.contains_key(OOM_GROUP_ANNOTATION));
-        // If the kernel lacks group OOM kills, the monitor emulates them.
-        let watches_memory = wants_oom_group && !cgroup.enable_oom_group()?;
-        // Subscribe before the program starts, because the kernel does not report earlier events.
-        let oom_event = if watches_memory {
-            cgroup.oom_events()?
-        } else {
-            None
-        };
-        let process = spec.config.process().as_ref();
-        let seccomp = spec
-            .config
-            .linux()
-            .as_ref()
-            .and_then(|linux| linux.seccomp().as_ref());
-        let program = ExecSettings {
-            process: process.map(Cow::Borrowed),
-            seccomp: seccomp.map(Cow::Borrowed),
-            default_seccomp: spec.default_seccomp,
-        };
-        let program = serde_json::to_vec(&program)
-            .map_err(|error| stream_error("serialize the configuration")(error.into()))?;
-        let terminal = process.is_some_and(|process| process.terminal().unwrap_or(false));
-        let user = process.map_or((0, 0), |process| (process.user().uid(), process.user().gid()));
-        let host_user = host_ids(sandbox, user);
-        let evidence = EvidenceCollector::new(&spec);
-        let options = Options {
-            seccomp_reporting: evidence.reporting(),
-            ..start_options()
-        };
-        let start =
-            |stdio| container::start_with_hooks(&spec, Some(sandbox), &cgroup, stdio, &options, released);
-        let (running, ends) = if terminal {
-            let (ours, theirs) =
-                sys::socket::seqpacket_pair().map_err(stream_error("create a socket pair"))?;
-            let stdio = Stdio::Terminal {
-                socket: theirs,
-                size: None,
-                bare_newlines: false,
-            };
-            let running = start(stdio)?;
-            match receive_master(&ours)
-                .and_then(|master| Ok((sys::fd::dup_above(master.as_fd(), 3)?, master)))
-            {
-                Ok((stdin, stdout)) => (
-                    running,
-                    MonitorStreams {
-                        stdin: spec.stdin.then_some(stdin),
-                        stdout,
-                        stderr: None,
-                    },
-                ),
-                Err(error) => {
-                    kill_and_reap(&running);
-                    return Err(stream_error("receive the terminal")(error));
-                }
-            }
-        } else {
-            let (stdio, ends) = create_pipes(host_user, spec.stdin).map_err(stream_error("create pipes"))?;
-            (start(stdio)?, ends)
-        };
-        let key = watch.next_key();
-        let mut owned = ManagedContainer {
-            key,
-            id: spec.id,
-            running,
-            cgroup,
-            started_ms: Timestamp::now().as_millisecond(),
-            exec_settings: program,
-            host_user,
-            terminal,
-            stdout: None,
-            stderr: None,
-            input: None,
-            log,
-            stdout_tail: Tail::new(tail::STDOUT_BYTES_MAX),
-            stderr_tail: Tail::new(tail::STDERR_BYTES_MAX),
-            attached_clients: Vec::new(),
-            hooks: Vec::new(),
-            evidence,
-            stop_signal: spec.stop_signal.unwrap_or(libc::SIGTERM),
-            oom_group: None,
-            fenced: false,
-            phase: Phase::Running,
-        };
-        let connected = owned.connect(ends, watch);
-        let connected = connected.map_err(stream_error("wait for the container's output"));
-        let connected = connected.and_then(|()| {
-            if let Some(event) = oom_event {
-                let emulator = OomGroupEmulator::new(event, FdOwner::OomEvent(key), watch);
-                owned.oom_group = Some(emulator.map_err(stream_error("wait for OOM events"))?);
-            }
-            Ok(())
-        });
-        match connected {
-            Ok(()) => Ok(owned),
-            Err(error) => {
-                kill_and_reap(&owned.running);
-                owned.close(watch);
-                Err(error)
-            }
-        }
-    }
-
-    fn connect(&mut self, ends: MonitorStreams, watch: &mut Poller) -> io::Result<()> {
-        self.evidence
-            .syscalls
-            .add(self.running.listener.take(), self.key, watch)?;
-        self.stdout = Some(OutputSource::new(
-            ends.stdout,
-            FdOwner::Output(self.key, Output::Stdout),
-            watch,
-        )?);
-        if let Some(stderr) = ends.stderr {
-            self.stderr = Some(OutputSource::new(
-                stderr,
-                FdOwner::Output(self.key, Output::Stderr),
-                watch,
-            )?);
-        }
-        if let Some(stdin) = ends.stdin {
-            self.input = Some(InputBuffer::new(
-                stdin,
-                FdOwner::InputBuffer(self.key),
-                self.terminal,
-            )?);
-        }
-        Ok(())
-    }
-
     fn source(&mut self, output: Output) -> &mut Option<OutputSource> {
         match output {
             Output::Stdout => &mut self.stdout,
@@ -603,13 +387,4 @@ pub(super) fn kill_and_reap(running: &RunningProcess) {
     let ended = sys::process::pidfd_send_signal(running.pidfd.as_fd(), libc::SIGKILL)
         .and_then(|()| sys::process::wait(running.pidfd.as_fd()));
     ok_or_log("kill a process", ended);
-}
-
-/// Maps a container's UID and GID to host IDs.
-fn host_ids(sandbox: &Sandbox, (uid, gid): (u32, u32)) -> (u32, u32) {
-    match sandbox.users() {
-        // An ID outside the range is unmapped; the start reports that error.
-        Some(range) => (range.start.saturating_add(uid), range.start.saturating_add(gid)),
-        None => (uid, gid),
-    }
 }

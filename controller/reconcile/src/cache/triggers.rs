@@ -29,24 +29,21 @@
 //! | an AddressPool, a Service or a node | also the objects that `controllers/service/pool_triggers.rs` lists |
 //! | a Gateway API object, an object that one refers to, or the ingress addresses | the affected classes, Gateways and routes |
 
+mod objects;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use model::annotations::encryption;
+use model::Kind;
 use model::kinds::job::CONTROLLER_UID;
-use model::kinds::service::uses_node_ports_or_addresses;
 use model::selector::Labels;
-use model::{Kind, object};
-use proto::v1::{Node, Object, PersistentVolume, Service};
 use smol_str::SmolStr;
 use state::fit::NodeInfo;
 use state::key::ObjectKey;
-use state::kinds::disruption_budgets::provides_replicas;
 use state::kinds::gateways;
 use state::kinds::pod_ordinal;
-use state::kinds::storage;
 use state::record::{PodRecord, controller_ref};
-use state::{BeforeAfter, Change, State, is_adoptable};
+use state::{BeforeAfter, Change, State};
 
 use super::Reconciler;
 use super::pod_classes::{ClassKey, ClassSet, FixedHasher, PodOwner, needs_scheduling};
@@ -180,39 +177,6 @@ impl Triggers {
         due
     }
 
-    /// Records the change of a Node. `sides` holds the Node before and after the change.
-    fn record_node(&mut self, key: &ObjectKey, sides: [Option<&Object>; 2], is_new: bool, is_any_lost: bool) {
-        self.nodes.insert(key.name().into());
-        self.has_node_set_changed |= is_new;
-        let marks = sides.map(|side| {
-            let node = object::of::<Node>(side?)?;
-            let taints = node.spec.as_ref().map(|spec| &spec.taints);
-            Some((
-                &node.metadata.as_ref()?.labels,
-                taints,
-                state::kinds::nodes::is_lost(node),
-            ))
-        });
-        self.has_daemon_nodes_changed |= is_new || marks[0] != marks[1];
-        self.is_mass_loss_check_due |= is_any_lost;
-        let [was, is] = sides.map(|side| {
-            let node = side.and_then(object::of)?;
-            Some((
-                state::kinds::nodes::load_balancer_address(node),
-                controllers::ingress_address(node),
-            ))
-        });
-        self.has_ingress_address_changed |= was != is;
-        let [was, is] = sides.map(|side| {
-            side.and_then(object::of)
-                .and_then(controllers::counts_for_encryption)
-        });
-        if was != is {
-            let namespace = ObjectKey::new(Kind::Namespace, "", encryption::NAMESPACE);
-            self.keys.insert(namespace);
-        }
-    }
-
     fn record_owner(&mut self, pod: &PodRecord, at_once: bool) {
         if let Some(uid) = &pod.template.controller_uid {
             *self.owners.entry(uid.clone()).or_default() |= at_once;
@@ -323,124 +287,6 @@ impl Reconciler {
             if !pod.template.owners().is_empty() {
                 self.triggers.grown_classes.insert(class);
             }
-        }
-    }
-
-    fn observe_object(&mut self, key: ObjectKey, before: Option<&Object>, after: Option<&Object>) {
-        let metas = [before, after].map(|side| side.map(object::meta));
-        let [was, is] = metas.map(|meta| {
-            let meta = meta?;
-            let is_terminating = meta.deletion_timestamp.is_some();
-            Some((
-                &meta.uid,
-                is_terminating,
-                &meta.owner_references,
-                &meta.finalizers,
-            ))
-        });
-        let (is_new, has_lifecycle_changed) = (was.map(|was| was.0) != is.map(|is| is.0), was != is);
-        let triggers = &mut self.triggers;
-        for meta in metas.into_iter().flatten() {
-            if let Some(manager) = controller_ref(&meta.owner_references) {
-                triggers.owners.insert(manager.uid.as_str().into(), true);
-            }
-            if is_new {
-                triggers.uids.push(meta.uid.as_str().into());
-            }
-        }
-        let place: SmolStr = match key.kind {
-            Kind::Namespace => key.name().into(),
-            _ => key.namespace().into(),
-        };
-        // A terminating namespace reports the finalizers of its objects.
-        if has_lifecycle_changed && key.kind.namespaced() {
-            triggers.content_namespaces.insert(place.clone());
-        }
-        if provides_replicas(key.kind) {
-            triggers.budget_namespaces.insert(place.clone());
-        }
-        triggers.has_ownership_changed |= has_lifecycle_changed;
-        triggers.has_ingress_address_changed |= triggers.pools.record(key.kind, [before, after]);
-        let labels = metas.map(|meta| meta.map(|meta| &meta.labels));
-        if key.kind == Kind::Node && storage::reattach::affects_claims(before, after) {
-            self.pending.claims_changed();
-            triggers.has_storage_changed = true;
-        }
-        if key.kind == Kind::Namespace && labels[0] != labels[1] {
-            self.pending.topology_changed();
-            triggers.workload_namespaces.insert(place.clone());
-        }
-        if key.kind == Kind::Namespace {
-            let [was, is] = metas.map(|meta| meta?.annotations.get(model::pod_security::DEFAULT_LEVEL));
-            triggers.has_pod_admission_changed |= was != is;
-        }
-        match key.kind {
-            Kind::Node => triggers.record_node(&key, [before, after], is_new, self.is_any_lost),
-            Kind::Namespace if has_lifecycle_changed => {
-                triggers.workload_namespaces.insert(place);
-            }
-            Kind::ServiceAccount if is_new => {
-                triggers.keys.insert(ObjectKey::new(Kind::Namespace, "", &place));
-                triggers.workload_namespaces.insert(place);
-            }
-            // A ready pod that a Service selects is available only once all nodes route to it, so the workloads' counts may change.
-            Kind::Service => {
-                let mut sides = before.into_iter().chain(after).filter_map(object::of::<Service>);
-                triggers.has_pod_admission_changed |=
-                    sides.any(|side| side.spec.as_ref().is_some_and(uses_node_ports_or_addresses));
-                triggers.workload_namespaces.insert(place);
-            }
-            Kind::PersistentVolumeClaim => {
-                self.pending.claims_changed();
-                let sets = pod_ordinal::candidate_sets_of_claim(key.name());
-                let sets = sets.map(|set| ObjectKey::new(Kind::StatefulSet, key.namespace(), set));
-                triggers.keys.extend(sets);
-                // External provisioners name a volume after the uid of its claim.
-                if let [Some(deleted), None] = metas {
-                    let name = format!("pvc-{}", deleted.uid);
-                    triggers
-                        .keys
-                        .insert(ObjectKey::new(Kind::PersistentVolume, "", &name));
-                }
-            }
-            Kind::PersistentVolume => {
-                self.pending.claims_changed();
-                let volume = after.and_then(object::of::<PersistentVolume>);
-                triggers.has_storage_changed |= volume.is_some_and(|volume| !storage::is_bound(volume));
-            }
-            Kind::VolumeRestore => self.pending.claims_changed(),
-            Kind::StorageClass => {
-                self.pending.claims_changed();
-                triggers.has_storage_changed = true;
-            }
-            Kind::EndpointSlice | Kind::Endpoints => {
-                let sides = before.into_iter().chain(after);
-                triggers
-                    .keys
-                    .extend(sides.filter_map(state::kinds::services::manual_endpoints::service_of));
-            }
-            Kind::LimitRange => {
-                triggers.workload_namespaces.insert(place);
-            }
-            Kind::ResourceQuota => {
-                triggers.quota_namespaces.insert(place);
-            }
-            kind if kind.group() == model::admission::CONFIGURATION_GROUP => {
-                triggers.has_pod_admission_changed = true;
-            }
-            Kind::IngressClass => triggers.has_ingress_address_changed = true,
-            Kind::ClusterRole | Kind::ClusterRoleBinding => triggers.is_role_changed = true,
-            Kind::PriorityClass | Kind::RuntimeClass => triggers.has_pod_admission_changed = true,
-            kind if is_adoptable(kind) => {
-                let is_free = metas[1].is_some_and(|meta| controller_ref(&meta.owner_references).is_none());
-                if is_free && (has_lifecycle_changed || labels[0] != labels[1]) {
-                    triggers.workload_namespaces.insert(place);
-                }
-            }
-            _ => {}
-        }
-        if has_lifecycle_changed || controllers::is_watched(key.kind) {
-            triggers.keys.insert(key);
         }
     }
 

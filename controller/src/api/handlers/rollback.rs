@@ -21,6 +21,9 @@ use crate::admission::dynamic::Origin;
 use crate::admission::refusal::{Reason, reject};
 use crate::api::{Author, Service};
 
+/// The name and the pod template of a ReplicaSet or ControllerRevision.
+type Revision = (String, PodTemplateSpec);
+
 impl Service {
     pub(crate) async fn do_rollback(
         &self,
@@ -46,7 +49,7 @@ impl Service {
 
 /// Restores the pod template of an earlier revision, like `kubectl rollout undo`. Nothing changes if it is already the current template.
 pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32) -> Result<Change, Status> {
-    let Some(mut object) = state.get(key) else {
+    let Some(object) = state.get(key) else {
         return Err(not_found_status(kind, key));
     };
     let subject = object::display(&object);
@@ -56,17 +59,48 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
             "{subject} is paused: a paused deployment can't be rolled back; apply it with spec.paused false first"
         )));
     }
-    let meta = object::meta(&object).clone();
-    let revisions = revisions(state, &meta.uid);
+    let revisions = revisions(state, &object::meta(&object).uid);
+    let (number, (name, template)) = select_revision(&object, &revisions, revision)?;
+    let template = without_template_hash(template);
+    let workload = Workload::from_object(&object);
+    let is_current = workload.is_some_and(|it| it.revision_template() == template);
+    let written = workload.filter(|it| *it.template == template);
+    if written.is_some_and(|it| it.is_enabled()) && !is_current && versions(&template).is_empty() {
+        let message = format!(
+            "revision {number} of {subject} has the current template, and no copies of its configuration to restore"
+        );
+        return Err(reject(Reason::Invalid, message));
+    }
+    if is_current || written.is_some() {
+        return Ok(Change {
+            transaction: Transaction::default(),
+            unchanged_objects: vec![object],
+        });
+    }
+    let mut change = restore_template(state, key, &object, template);
+    change
+        .transaction
+        .operations
+        .extend(trust_operation(state, object, name));
+    Ok(change)
+}
+
+/// Returns the revision with this number, or for 0 the one that an undo returns to.
+fn select_revision<'a>(
+    workload: &Object,
+    revisions: &'a BTreeMap<u64, Revision>,
+    revision: u32,
+) -> Result<(&'a u64, &'a Revision), Status> {
+    let subject = object::display(workload);
     // The template's revision is a canary or has failed, so the stable revision serves the clients.
-    let held = rollout::status(&object).filter(|it| {
+    let held = rollout::status(workload).filter(|it| {
         let phase = Phase::from_status(it);
         matches!(phase, Phase::Canary | Phase::Failed) || phase.is_rollback()
     });
     let wanted = match revision {
         0 => {
             // A revision that was rolled back automatically would be rejected again.
-            let failures = rollout::status(&object).map_or(&[][..], |status| &status.failures);
+            let failures = rollout::status(workload).map_or(&[][..], |status| &status.failures);
             let is_rejected = |name: &str| failures.iter().any(|it| it.revision == name && !it.retried);
             let mut earlier = revisions.iter().rev().skip(1);
             let stable = held.and_then(|it| {
@@ -102,53 +136,37 @@ pub(super) fn plan_rollback(state: &State, kind: Kind, key: &Key, revision: u32)
         );
         return Err(reject(Reason::Invalid, message));
     }
-    let template = without_template_hash(&wanted.1.1);
-    let live = object.clone();
-    let current = Workload::from_object(&live).map(|it| it.revision_template());
-    let is_written =
-        Workload::from_object(&live).is_some_and(|it| it.is_enabled() && *it.template == template);
-    if is_written && current.as_ref() != Some(&template) && versions(&template).is_empty() {
-        let message = format!(
-            "revision {} of {subject} has the current template, and no copies of its configuration to restore",
-            wanted.0
-        );
-        return Err(reject(Reason::Invalid, message));
+    Ok(wanted)
+}
+
+/// Writes a template into a workload, with the field ownership that it had.
+fn restore_template(state: &State, key: &Key, live: &Object, template: PodTemplateSpec) -> Change {
+    let (meta, mut restored) = (object::meta(live), live.clone());
+    let last_applied = (state.level() >= schema_level::LAST_APPLIED_IN_HISTORY
+        && meta.managed_fields.is_empty())
+    .then(|| last_applied::last_applied_for_rollback(state, live, &template));
+    if let Some(fields) = object::workload_mut(&mut restored) {
+        *fields.template = Some(template);
     }
-    let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
-    let mut transaction = Transaction::default();
-    if let Some(pods) = object::workload_mut(&mut object)
-        && pods.template.as_ref() != Some(&template)
-        && current.as_ref() != Some(&template)
-    {
-        let last_applied = (knows && meta.managed_fields.is_empty())
-            .then(|| last_applied::last_applied_for_rollback(state, &live, &template));
-        *pods.template = Some(template);
-        transaction
-            .preconditions
-            .push(version_precondition(key.clone(), &meta));
-        if !meta.managed_fields.is_empty() {
-            object::meta_mut(&mut object).managed_fields =
-                last_applied::entries_for_rollback(state, &live, &object);
-        }
-        let object = Some(object.clone());
-        let operation = match last_applied {
-            Some(last_applied) => Op::Undo(Box::new(Undo {
-                object,
-                said: last_applied,
-            })),
-            None => Op::Put(Box::new(Put { object })),
-        };
-        transaction.operations.push(Operation {
-            operation: Some(operation),
-        });
-        transaction
-            .operations
-            .extend(trust_operation(state, live, &wanted.1.0));
+    if !meta.managed_fields.is_empty() {
+        object::meta_mut(&mut restored).managed_fields =
+            last_applied::entries_for_rollback(state, live, &restored);
     }
-    Ok(Change {
-        transaction,
-        unchanged_objects: vec![object],
-    })
+    let object = Some(restored.clone());
+    let operation = match last_applied {
+        Some(said) => Op::Undo(Box::new(Undo { object, said })),
+        None => Op::Put(Box::new(Put { object })),
+    };
+    Change {
+        transaction: Transaction {
+            preconditions: vec![version_precondition(key.clone(), meta)],
+            operations: vec![Operation {
+                operation: Some(operation),
+            }],
+            ..Transaction::default()
+        },
+        unchanged_objects: vec![restored],
+    }
 }
 
 /// Returns the operation that exempts the restored revision from a canary and from an earlier rejection.
@@ -166,8 +184,8 @@ fn trust_operation(state: &State, mut workload: Object, revision: &str) -> Optio
     })
 }
 
-/// Returns the name and the pod template of a workload's revisions, by number. A Deployment keeps them in ReplicaSets.
-fn revisions(state: &State, uid: &str) -> BTreeMap<u64, (String, PodTemplateSpec)> {
+/// Returns a workload's revisions by number. A Deployment keeps them in ReplicaSets.
+fn revisions(state: &State, uid: &str) -> BTreeMap<u64, Revision> {
     let numbered = state.owned_by(uid).filter_map(|object| match object.object? {
         Any::ReplicaSet(set) => {
             let template = replica_set_template(&set)?;
