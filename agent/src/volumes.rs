@@ -72,7 +72,7 @@ pub(crate) enum VolumeError {
         source: io::Error,
     },
     #[error(
-        "the volume's data is missing from this node (was the disk replaced?): restore {}, or delete the claim",
+        "the volume's data is missing from this node (was the disk replaced?): put {} back, restore a backup with `ctl volume restore`, or delete the claim",
         .path.display()
     )]
     Missing { path: PathBuf },
@@ -311,7 +311,7 @@ impl VolumeStore {
             // Free the space at once, because the next attempt may be much later.
             image::create(&new, bytes).or_else(|error| remove_volume_dir(&new).and(Err(error)))?;
         } else {
-            if subvolume::is_btrfs(&new) && self.disk.enforces_limits(&self.directory) {
+            if self.disk.enable_limits(&self.directory) && subvolume::is_btrfs(&new) {
                 subvolume::create(&data).map_err(file_error("create", &data))?;
             }
             create_directory(&data, 0o777)?;

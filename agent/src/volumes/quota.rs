@@ -49,6 +49,19 @@ impl QuotaSupport {
         !subvolume::is_btrfs(directory) && self.enforces_limits(directory)
     }
 
+    /// Like [`Self::enforces_limits`], but enables quotas where that is safe, and repeats a failed probe. The disk may have been full, or
+    /// an administrator may have enabled quotas since.
+    pub(super) fn enable_limits(&self, directory: &Path) -> bool {
+        if self.enforces_limits(directory) {
+            return true;
+        }
+        if let Err(error) = subvolume::enable_quotas_if_dedicated(directory) {
+            tracing::warn!(%error, "failed to enable btrfs quotas on the volumes' disk");
+        }
+        *lock_ignoring_poison(&self.0) = None;
+        self.enforces_limits(directory)
+    }
+
     /// Whether the kernel enforces limits in a directory. Each disk is probed once.
     pub(super) fn enforces_limits(&self, directory: &Path) -> bool {
         let mut known = lock_ignoring_poison(&self.0);
@@ -192,10 +205,21 @@ fn is_agent_project(project: u32) -> bool {
     (PROJECTS_BEGIN..PROJECTS_BEGIN + PROJECTS).contains(&project)
 }
 
-/// Limits a volume to `bytes`, regardless of its current usage. Returns whether the kernel enforces the limit, which is impossible if the
-/// volume had files before it had a project.
+/// Limits a volume to `bytes`. Returns whether the kernel enforces the limit, which is impossible if the volume had files before it had a
+/// project. A volume without a limit gets none that its data already exceeds.
 pub(super) fn limit_volume(data: &Path, uid: &str, bytes: u64) -> io::Result<bool> {
+    if let Some(project) = project(data) {
+        let found = quota::get(File::open(data)?.as_fd(), project)?;
+        if found.bytes_max == 0 && (found.bytes > bytes || found.files > inode_limit(bytes)) {
+            return Ok(false);
+        }
+    }
     set_limits(data, uid, bytes, inode_limit(bytes))
+}
+
+/// Gives an empty volume a project without limits, so that [`limit_volume`] can limit it after it has been filled.
+pub(super) fn count_usage(data: &Path, uid: &str) -> io::Result<()> {
+    set_limits(data, uid, 0, 0).map(drop)
 }
 
 /// The number of inodes that a volume of this size may use.

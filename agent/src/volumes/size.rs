@@ -158,6 +158,22 @@ impl VolumeStore {
         }
     }
 
+    /// Whether the volumes' disk enforces the sizes of new directories.
+    pub(crate) fn has_quotas(&self) -> bool {
+        self.disk.enforces_limits(&self.directory)
+    }
+
+    /// Whether a volume's data exceeds `bytes`. Its files are counted only if the last measurement does not show that already.
+    fn is_larger(&self, data: &Path, uid: &str, bytes: u64) -> Result<bool, VolumeError> {
+        let last = lock_ignoring_poison(&self.sizes)
+            .get(uid)
+            .map_or(0, |size| size.bytes.unsigned_abs());
+        Ok(last > bytes
+            || bytes_in(data)
+                .map_err(file_error("measure", data))?
+                .is_none_or(|used| used > bytes))
+    }
+
     /// Returns whether the kernel enforces the size.
     pub(super) fn apply_size(&self, path: &Path, uid: &str, bytes: u64) -> Result<bool, VolumeError> {
         let (data, is_image) = (path.join(DATA), image::is_image(path));
@@ -171,6 +187,10 @@ impl VolumeStore {
                 .map_err(file_error("set the quota of", &data));
         }
         let label = VolumeMetadata::read(path);
+        // A subvolume that was filled without a limit gets none that its data already exceeds.
+        if !is_image && label.held_bytes.is_none() && self.is_larger(&data, uid, bytes)? {
+            return Ok(false);
+        }
         let has_it = label.held_bytes.is_some_and(|held| held >= bytes);
         match is_image {
             true if has_it => {}

@@ -144,6 +144,10 @@ impl VolumeStore {
             // The claim may have been expanded since an earlier job.
             let resized = quota::with_resource_capability(|| self.apply_size(directory, &volume.uid, bytes));
             resized.map_err(file_error("set the size of", directory))??;
+        } else if !is_image && self.disk.has_project_quotas(&self.directory) {
+            // The data may exceed the claim's size. If it does not, the first pod's start sets the limit.
+            quota::count_usage(&directory.join(DATA), &volume.uid)
+                .map_err(file_error("set the project of", directory))?;
         }
         Ok(match is_image {
             true => image::data_dir(directory),

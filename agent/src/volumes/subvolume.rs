@@ -23,6 +23,28 @@ pub(super) fn is_subvolume(path: &Path) -> bool {
     is_btrfs(path) && fs::symlink_metadata(path).is_ok_and(|found| found.ino() == ROOT_INODE)
 }
 
+/// Enables quotas if a whole btrfs file system is mounted at the directory. A file system with other uses is left to its administrator,
+/// because quotas slow down the deletion of snapshots.
+pub(super) fn enable_quotas_if_dedicated(directory: &Path) -> io::Result<()> {
+    if !is_btrfs(directory) {
+        return Ok(());
+    }
+    let (directory, mounts) = (
+        fs::canonicalize(directory)?,
+        fs::read_to_string("/proc/thread-self/mountinfo")?,
+    );
+    // proc_pid_mountinfo(5): the fourth field is the mounted part of the file system, and the fifth is the mount point.
+    let root = mounts.lines().rev().find_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        let (root, point) = (fields.next()?, fields.next()?);
+        (Path::new(&runtime::inspect::unescape(point)) == directory).then_some(root)
+    });
+    match root {
+        Some("/") => btrfs::enable_quotas(File::open(&directory)?.as_fd()),
+        _ => Ok(()),
+    }
+}
+
 fn open_parent_and_name(path: &Path) -> io::Result<(File, &[u8])> {
     let name = path.file_name().unwrap_or_default();
     Ok((File::open(path.parent().unwrap_or(path))?, name.as_bytes()))

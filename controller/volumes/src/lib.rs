@@ -22,6 +22,7 @@ mod moves;
 mod operation;
 mod queue;
 mod replace;
+mod size_limit;
 mod slots;
 mod store;
 

@@ -8,6 +8,9 @@ use crate::cvt_int;
 const CREATE: libc::c_ulong = 0x5000_940e;
 const DESTROY: libc::c_ulong = 0x5000_940f;
 const LIMIT: libc::c_ulong = 0x8030_942b;
+const QUOTA_CONTROL: libc::c_ulong = 0xc010_9428;
+/// `BTRFS_QUOTA_CTL_ENABLE`.
+const ENABLE: u64 = 1;
 /// Limits all referenced data, whether shared or not (`BTRFS_QGROUP_LIMIT_MAX_RFER`).
 const REFERENCED: u64 = 1;
 
@@ -52,4 +55,12 @@ pub fn set_limit(subvolume: BorrowedFd<'_>, bytes: u64) -> io::Result<()> {
     let mut limits: [u64; 6] = [0, REFERENCED, bytes, 0, 0, 0];
     // SAFETY: the ioctl reads these six integers, which outlive the call.
     cvt_int(unsafe { libc::ioctl(subvolume.as_raw_fd(), LIMIT as _, &raw mut limits) }).map(drop)
+}
+
+/// Enables quotas on a directory's file system, permanently. It has no effect if they are enabled.
+pub fn enable_quotas(directory: BorrowedFd<'_>) -> io::Result<()> {
+    // `struct btrfs_ioctl_quota_ctl_args`: the command and a status.
+    let mut control: [u64; 2] = [ENABLE, 0];
+    // SAFETY: the ioctl accesses only these two integers, which outlive the call.
+    cvt_int(unsafe { libc::ioctl(directory.as_raw_fd(), QUOTA_CONTROL as _, &raw mut control) }).map(drop)
 }

@@ -234,6 +234,7 @@ impl Actor {
                 node.volumes.check_fence(&node.ledger, &volume.uid, &wanted)?;
                 node.volumes.publish(&node.ledger, &uid, &claim, volume)?;
                 as_before.extend(refresh::expand_claim(&node, name, volume));
+                refresh::warn_if_unlimited(&node, &wanted, name, volume);
             }
             Ok::<_, volumes::VolumeError>(as_before)
         });

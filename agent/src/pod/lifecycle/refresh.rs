@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use proto::v1::BoundVolume;
+use proto::v1::{BoundVolume, Pod};
 use runtime::monitor::error_chain;
 
 use super::backoff::Backoff;
@@ -95,6 +95,21 @@ pub(super) fn expand_claim(node: &NodeContext, name: &str, volume: &BoundVolume)
     Some(format!(
         "pvc/{name} was not expanded; the next pod that mounts it retries: {cause}"
     ))
+}
+
+/// Records a warning for the first pod of a claim whose size the node cannot enforce.
+pub(super) fn warn_if_unlimited(node: &NodeContext, pod: &Pod, name: &str, volume: &BoundVolume) {
+    let is_new_directory = !volume.made && volume.path.is_empty() && !volume.image;
+    if is_new_directory && !node.volumes.has_quotas() {
+        let message = format!(
+            "pvc/{name} can exceed its size and fill the disk of node {}, which has no quotas. Enable quotas for {}, or use a StorageClass \
+             with `backing: image`",
+            node.name,
+            node.settings.volumes_dir().display()
+        );
+        node.events
+            .record(pod, "Warning", "VolumeSizeNotEnforced", message);
+    }
 }
 
 pub(super) fn messages(failures: &[PrepareError]) -> Vec<String> {

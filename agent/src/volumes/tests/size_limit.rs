@@ -12,6 +12,7 @@ use testkit::skip;
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
 const MIB: i64 = 1 << 20;
 const IMAGES_NEED: &str = "needs root, loop devices and mkfs.ext4";
+const BTRFS_NEEDS: &str = "needs root, btrfs and its programs";
 
 fn sh(script: &str) -> Option<String> {
     let output = Command::new("sh").args(["-ec", script]).output().ok()?;
@@ -109,23 +110,93 @@ fn an_image_grows_while_it_is_mounted() {
     remove(&stub.node);
 }
 
-#[test]
-fn btrfs_enforces_the_size_once_quotas_are_enabled() {
-    let (stub, disk) = (StubNode::new(), tempfile::NamedTempFile::new().unwrap());
-    let node = &stub.node;
-    let directory = node.settings.volumes_dir();
-    let (file, place) = (disk.path().display(), directory.display());
-    let mount = format!(
-        "truncate -s 256M {file}; mkfs.btrfs -q {file}; mkdir -p {place}; mount -o loop {file} {place}"
-    );
-    if !enter_mount_namespace() || sh(&mount).is_none() {
-        return skip("on_btrfs_a_volume_is_held", "needs root, btrfs and its programs");
+/// A node whose volumes are on a new btrfs file system without quotas.
+struct BtrfsNode(StubNode);
+
+impl BtrfsNode {
+    fn new() -> Option<Self> {
+        let (stub, disk) = (StubNode::new(), tempfile::NamedTempFile::new().unwrap());
+        let directory = stub.node.settings.volumes_dir();
+        let (file, place) = (disk.path().display(), directory.display());
+        let mount = format!(
+            "truncate -s 256M {file}; mkfs.btrfs -q {file}; mkdir -p {place}; mount -o loop {file} {place}"
+        );
+        (enter_mount_namespace() && sh(&mount).is_some()).then(|| Self(stub))
     }
-    assert!(!QuotaSupport::default().enforces_limits(&directory));
+}
+
+impl Drop for BtrfsNode {
+    fn drop(&mut self) {
+        sh(&format!(
+            "umount --lazy {}",
+            self.0.node.settings.volumes_dir().display()
+        ))
+        .unwrap();
+    }
+}
+
+#[test]
+fn shared_btrfs_gets_quotas_only_from_its_administrator() {
+    let Some(disk) = BtrfsNode::new() else {
+        return skip(
+            "shared_btrfs_gets_quotas_only_from_its_administrator",
+            BTRFS_NEEDS,
+        );
+    };
+    let (support, part) = (
+        QuotaSupport::default(),
+        disk.0.node.settings.volumes_dir().join("part"),
+    );
+    let place = part.display();
+    sh(&format!(
+        "btrfs subvolume create {place}; mount --bind {place} {place}"
+    ))
+    .unwrap();
+    assert!(!support.enable_limits(&part));
     sh(&format!(
         "btrfs quota enable {place}; btrfs quota rescan -W {place}"
     ))
     .unwrap();
+    assert!(support.enable_limits(&part));
+}
+
+#[test]
+fn oversized_data_stays_writable_until_its_claim_is_large_enough() {
+    let Some(disk) = BtrfsNode::new() else {
+        return skip(
+            "oversized_data_stays_writable_until_its_claim_is_large_enough",
+            BTRFS_NEEDS,
+        );
+    };
+    let node = &disk.0.node;
+    let unlimited = rpc::v1::StagedVolume {
+        uid: UID.to_owned(),
+        ..Default::default()
+    };
+    let staging = node
+        .volumes
+        .stage(&node.ledger, &unlimited, Resume::No)
+        .unwrap()
+        .unwrap();
+    write(&staging.directory().join("data/moved"), 3).unwrap();
+    staging.commit(&node.ledger).unwrap();
+    let data = publish(node, 2 * MIB, false).unwrap();
+    write(&data.join("more"), 1).unwrap();
+    assert!(!node.volumes.statuses()[0].held);
+    publish(node, 8 * MIB, false).unwrap();
+    assert_eq!(
+        write(&data.join("much"), 5).unwrap_err().kind(),
+        ErrorKind::QuotaExceeded
+    );
+}
+
+#[test]
+fn dedicated_btrfs_enforces_the_size_without_any_setup() {
+    let Some(disk) = BtrfsNode::new() else {
+        return skip("dedicated_btrfs_enforces_the_size_without_any_setup", BTRFS_NEEDS);
+    };
+    let node = &disk.0.node;
+    assert!(!node.volumes.has_quotas());
     let data = publish(node, 8 * MIB, false).unwrap();
     assert_eq!(
         write(&data.join("much"), 9).unwrap_err().kind(),
@@ -144,7 +215,6 @@ fn btrfs_enforces_the_size_once_quotas_are_enabled() {
     .unwrap();
     write(&data.join("more"), 32).unwrap_err();
     remove(node);
-    sh(&format!("umount {place}")).unwrap();
 }
 
 #[test]

@@ -423,7 +423,9 @@ fn fill_action(
         snapshot: Some(SnapshotQuery { id: id.to_owned() }),
         volume: Some(BoundVolume {
             uid: staged.uid.to_owned(),
-            size: staged.size,
+            size: state
+                .bound_volume(claim)
+                .map_or(staged.size, |it| crate::size_limit::fill_limit(state, it)),
             image: staged.image,
             ..BoundVolume::default()
         }),

@@ -511,7 +511,7 @@ impl<'a> Planner<'a> {
             let target = rpc::v1::StagedVolume {
                 uid: it.staged.uid.to_owned(),
                 claim: format!("{}/{}", self.namespace, it.name),
-                size,
+                size: crate::size_limit::fill_limit(self.state, it.volume),
                 image,
             };
             Pass {

@@ -343,3 +343,19 @@ fn recovered_cluster_never_deletes_a_staged_copy() {
             .all(|key| key.kind != Kind::PersistentVolume)
     );
 }
+
+#[test]
+fn copy_has_a_size_limit_only_if_its_source_has_one() {
+    for held in [false, true] {
+        let mut world = World::new();
+        let volumes = CLAIMS.map(|claim| proto::v1::NodeVolume {
+            uid: world.location(claim).unwrap().1,
+            held,
+            ..Default::default()
+        });
+        world.start_move("toNode: n2");
+        world.report_node("n1", state::SCHEMA_LEVEL, volumes.into());
+        (0..ROUNDS).for_each(|_| world.step_move(Delivery::Complete));
+        assert_eq!(world.passes[0].receive.volume.as_ref().unwrap().size > 0, held);
+    }
+}

@@ -81,7 +81,7 @@ pub(super) struct World {
     /// The number of acknowledged rows of each claim.
     acknowledged: BTreeMap<String, u64>,
     /// All passes that any leader has started.
-    passes: Vec<Pass>,
+    pub(super) passes: Vec<Pass>,
     /// The volumes that a stale call may have created after their deletion.
     resurrected: BTreeSet<String>,
 }
