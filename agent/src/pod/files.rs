@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::mount::{MntFlags, MsFlags, umount2};
 use proto::v1::Pod;
@@ -334,8 +335,33 @@ pub(super) fn mount_memory(kind: &str, path: &Path, options: &str, owner: &Owner
     create_dir(path, 0o755)?;
     let label = owner.label.as_ref().map(|label| format!(",context=\"{label}\""));
     let options = format!("{options}{}", label.unwrap_or_default());
-    let mounted = nix::mount::mount(Some(kind), path, Some(kind), MEMORY_FLAGS, Some(options.as_str()));
+    let mounted = match kind {
+        "tmpfs" => mount_unswappable(path, MEMORY_FLAGS, &options),
+        _ => nix::mount::mount(Some(kind), path, Some(kind), MEMORY_FLAGS, Some(options.as_str())),
+    };
     mounted.map_err(|error| file_error("mount memory on", path)(error.into()))
+}
+
+/// Mounts or remounts a tmpfs with `noswap`, so that Secrets never reach a disk. Like the kubelet (pkg/kubelet/util/swap), it omits the
+/// option where the kernel rejects it: before Linux 6.4, and in a user namespace. A remount cannot add it either.
+fn mount_unswappable(path: &Path, flags: MsFlags, options: &str) -> nix::Result<()> {
+    /// The kernel logs each rejection, so the option is not tried again.
+    static IS_UNSUPPORTED: AtomicBool = AtomicBool::new(false);
+    let mount = |options: &str| nix::mount::mount(Some("tmpfs"), path, Some("tmpfs"), flags, Some(options));
+    if IS_UNSUPPORTED.load(Ordering::Relaxed) {
+        return mount(options);
+    }
+    match mount(&format!("noswap,{options}")) {
+        Err(nix::Error::EINVAL) => mount(options)?,
+        result => return result,
+    }
+    if !flags.contains(MsFlags::MS_REMOUNT) {
+        IS_UNSUPPORTED.store(true, Ordering::Relaxed);
+        tracing::info!(
+            "the kernel has no tmpfs option `noswap`: if this node has swap, Secrets can be written to it"
+        );
+    }
+    Ok(())
 }
 
 /// Raises the size of a mounted tmpfs to at least `bytes`. Its owner, mode and SELinux label stay unchanged.
@@ -344,7 +370,7 @@ pub(super) fn grow_tmpfs(path: &Path, bytes: u64) -> Result<(), FileError> {
         let current = rustix::fs::statvfs(path)?;
         if current.f_blocks.saturating_mul(current.f_frsize) < bytes {
             let (flags, size) = (MEMORY_FLAGS | MsFlags::MS_REMOUNT, format!("size={bytes}"));
-            nix::mount::mount(None::<&str>, path, None::<&str>, flags, Some(size.as_str()))?;
+            mount_unswappable(path, flags, &size)?;
         }
         Ok(())
     };

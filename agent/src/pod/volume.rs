@@ -397,20 +397,7 @@ impl<'a> PodVolumes<'a> {
         }
         options.insert(1, propagation::mount_option(&mount.mount_propagation, &source)?);
         if !mount.sub_path.is_empty() {
-            let writable = ownership != FileOwnership::Manifest;
-            let of_claims = self.owner_of_claims()?;
-            let give = match ownership {
-                FileOwnership::Node => None,
-                FileOwnership::Claim => Some(&of_claims),
-                FileOwnership::Manifest | FileOwnership::Pod => Some(self.owner),
-            };
-            let fd = sub_path::open(&source, &mount.sub_path, writable, give).map_err(|error| {
-                VolumeError::SubPath {
-                    sub_path: mount.sub_path.clone(),
-                    volume: volume.name.clone(),
-                    source: error,
-                }
-            })?;
+            let fd = self.open_sub_path(volume, &source, &mount.sub_path)?;
             source = sub_path::proc_fd_path(&fd);
             open_fds.push(fd);
         }
@@ -418,6 +405,30 @@ impl<'a> PodVolumes<'a> {
             options.extend(["ro", "rro"]);
         }
         Ok(bind(&mount.mount_path, &source, &options))
+    }
+
+    fn open_sub_path(&self, volume: &Volume, root: &Path, path: &str) -> Result<OwnedFd, VolumeError> {
+        let opened = match FileOwnership::for_volume(volume) {
+            FileOwnership::Node => sub_path::open(root, path, true, None),
+            FileOwnership::Claim => sub_path::open(root, path, true, Some(&self.owner_of_claims()?)),
+            FileOwnership::Pod => sub_path::open(root, path, true, Some(self.owner)),
+            FileOwnership::Manifest => match sub_path::open(root, path, false, None) {
+                // The kubelet mounts a missing key as an empty directory (kubelet_pods.go, makeMounts). That directory is outside the
+                // volume here, so it does not hide a key that is added later.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound && config::has_content(root) => {
+                    let empty = self.paths.volume(&format!(".{}", volume.name));
+                    files::create_dir(&empty, 0o755)?;
+                    self.owner.assign(&empty, 0, 0)?;
+                    sub_path::open(&empty, "", false, None)
+                }
+                opened => opened,
+            },
+        };
+        opened.map_err(|source| VolumeError::SubPath {
+            sub_path: path.to_owned(),
+            volume: volume.name.clone(),
+            source,
+        })
     }
 
     /// The read-only mounts in which the runtime may create mount points for nested mounts. The node's own directories are excluded

@@ -416,9 +416,19 @@ fn set_selinux_labels(config: &mut Spec, labels: Option<Labels>) {
 /// The mounts of /etc/hosts, hostname, resolv.conf and the termination message file. A manifest's own mounts override them.
 fn shared_files(paths: &Paths, container: &Container, message: &Path) -> Vec<Mount> {
     let options = ["bind", "rprivate"];
-    let mut mounts: Vec<Mount> = ["hosts", "hostname", "resolv.conf"]
-        .map(|name| volume::bind(&format!("/etc/{name}"), &paths.etc(name), &options))
-        .into();
+    let context = container.security_context.as_ref();
+    // containerd's two files follow the root (`linuxContainerMounts`). /etc/hosts is the kubelet's mount, which is always writable.
+    let like_root: &[&str] = match context.and_then(|it| it.read_only_root_filesystem) {
+        Some(true) => &["bind", "rprivate", "ro"],
+        _ => &options,
+    };
+    let mut mounts: Vec<Mount> = [
+        ("hosts", &options[..]),
+        ("hostname", like_root),
+        ("resolv.conf", like_root),
+    ]
+    .map(|(name, options)| volume::bind(&format!("/etc/{name}"), &paths.etc(name), options))
+    .into();
     if !container.termination_message_path.is_empty() {
         mounts.push(volume::bind(
             &container.termination_message_path,

@@ -11,6 +11,9 @@ use crate::configs::{Configs, NotText};
 use crate::node_status::ResourceAmounts;
 use agent_image::ImageConfig;
 
+/// The most that execve(2) accepts as arguments and environment, with any stack limit.
+const EXPANDED_BYTES_MAX: usize = 6 << 20;
+
 /// The reason why a container's configuration cannot be resolved yet. The messages follow Kubernetes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum EnvError {
@@ -36,10 +39,29 @@ pub(crate) enum EnvError {
     Field { path: String },
     #[error("no command specified: neither the container nor its image names a program")]
     NoCommand,
+    #[error(
+        "the variables or arguments expand to more than {EXPANDED_BYTES_MAX} bytes, which Linux cannot pass to a program"
+    )]
+    TooLarge,
     #[error("subPathExpr `{expression}` names a variable that the container does not have")]
     NoVariable { expression: String },
     #[error("subPathExpr `{expression}` expands to `{path}`, which points out of the volume")]
     Outside { expression: String, path: String },
+}
+
+/// Counts the bytes that references produce. Each variable can double the previous one, so a small manifest could exhaust the memory.
+#[derive(Default)]
+pub(crate) struct ExpansionBudget {
+    used: usize,
+}
+
+impl ExpansionBudget {
+    fn charge(&mut self, text: &str) -> Result<(), EnvError> {
+        self.used = self.used.saturating_add(text.len());
+        (self.used <= EXPANDED_BYTES_MAX)
+            .then_some(())
+            .ok_or(EnvError::TooLarge)
+    }
 }
 
 /// The sources that variables can reference.
@@ -99,7 +121,7 @@ pub(crate) fn container_variables(
     container: &Container,
     sources: &EnvSources<'_>,
 ) -> Result<Environment, EnvError> {
-    let mut environment = Environment::default();
+    let (mut environment, mut budget) = (Environment::default(), ExpansionBudget::default());
     let namespace = sources
         .pod
         .metadata
@@ -122,8 +144,10 @@ pub(crate) fn container_variables(
         };
         for key in content.env_keys() {
             let name = format!("{}{key}", from.prefix);
+            budget.charge(&name)?;
             match content.env_value(key) {
                 Some(Ok(value)) if model::name::validate_env_name(&name).is_ok() => {
+                    budget.charge(value)?;
                     environment.set(&name, value.to_owned())
                 }
                 _ => environment.skipped.push(format!("{place}: {key}")),
@@ -132,10 +156,14 @@ pub(crate) fn container_variables(
     }
     for variable in &container.env {
         let value = match &variable.value_from {
-            None => Some(expand(&variable.value, |name| {
+            None => Some(expand(&variable.value, &mut budget, |name| {
                 environment.get(name).or_else(|| sources.service_variable(name))
-            })),
-            Some(source) => resolve_reference(source, namespace, &container.name, sources)?,
+            })?),
+            Some(source) => {
+                let value = resolve_reference(source, namespace, &container.name, sources)?;
+                budget.charge(value.as_deref().unwrap_or_default())?;
+                value
+            }
         };
         if let Some(value) = value {
             environment.set(&variable.name, value);
@@ -224,10 +252,11 @@ pub(crate) fn build_command_and_env(
     sources: &EnvSources<'_>,
 ) -> Result<(Vec<String>, Environment), EnvError> {
     let own = container_variables(container, sources)?;
-    let words = |list: &[String]| -> Vec<String> {
+    let mut budget = ExpansionBudget::default();
+    let mut words = |list: &[String]| -> Result<Vec<String>, EnvError> {
         list.iter()
             .map(|word| {
-                expand(word, |name| {
+                expand(word, &mut budget, |name| {
                     own.get(name).or_else(|| sources.service_variable(name))
                 })
             })
@@ -235,14 +264,19 @@ pub(crate) fn build_command_and_env(
     };
     // Kubernetes, "Define a Command and Arguments for a Container": `command` replaces the image's entrypoint and arguments, and `args`
     // without `command` replaces only the image's arguments.
-    let mut line = words(&container.command);
+    let mut line = words(&container.command)?;
     if line.is_empty() {
-        line = image.entrypoint.clone().unwrap_or_default();
+        // `ENTRYPOINT [""]` removes the entrypoint of the base image (containerd, WithProcessArgs).
+        line = image
+            .entrypoint
+            .clone()
+            .filter(|words| *words != [""])
+            .unwrap_or_default();
         if container.args.is_empty() {
             line.extend(image.cmd.clone().unwrap_or_default());
         }
     }
-    line.extend(words(&container.args));
+    line.extend(words(&container.args)?);
     if line.first().is_none_or(String::is_empty) {
         return Err(EnvError::NoCommand);
     }
@@ -250,8 +284,11 @@ pub(crate) fn build_command_and_env(
     all.set("PATH", runtime::defaults::PATH.to_owned());
     all.set("HOSTNAME", hostname.to_owned());
     for variable in image.env.iter().flatten() {
-        let (name, value) = variable.split_once('=').unwrap_or((variable, ""));
-        all.set(name, value.to_owned());
+        match variable.split_once('=') {
+            Some((name, value)) => all.set(name, value.to_owned()),
+            // A name without a value unsets the variable (containerd, replaceOrAppendEnvValues).
+            None => all.variables.retain(|(name, _)| name != variable),
+        }
     }
     // There may be thousands of Service variables, so avoid a linear search for each.
     let mut links = sources.service_variables.clone();
@@ -269,7 +306,11 @@ pub(crate) fn build_command_and_env(
 
 /// Replaces `$(NAME)` with the variable's value and `$$` with a dollar sign. An unknown reference stays unchanged (Kubernetes,
 /// third_party/forked/golang/expansion).
-pub(crate) fn expand<'a>(text: &str, get: impl Fn(&str) -> Option<&'a str>) -> String {
+pub(crate) fn expand<'a>(
+    text: &str,
+    budget: &mut ExpansionBudget,
+    get: impl Fn(&str) -> Option<&'a str>,
+) -> Result<String, EnvError> {
     let mut expanded = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -280,7 +321,10 @@ pub(crate) fn expand<'a>(text: &str, get: impl Fn(&str) -> Option<&'a str>) -> S
             rest = after;
         } else if let Some((name, after)) = rest.strip_prefix('(').and_then(|inner| inner.split_once(')')) {
             match get(name) {
-                Some(value) => expanded.push_str(value),
+                Some(value) => {
+                    budget.charge(value)?;
+                    expanded.push_str(value);
+                }
                 None => {
                     expanded.push_str("$(");
                     expanded.push_str(name);
@@ -293,7 +337,7 @@ pub(crate) fn expand<'a>(text: &str, get: impl Fn(&str) -> Option<&'a str>) -> S
         }
     }
     expanded.push_str(rest);
-    expanded
+    Ok(expanded)
 }
 
 #[cfg(test)]

@@ -18,17 +18,18 @@ pub(crate) fn expand_sub_paths<'a>(
     }
     let own = env::container_variables(container, sources)?;
     let mut container = container.clone();
+    let mut budget = env::ExpansionBudget::default();
     for mount in &mut container.volume_mounts {
         let expression = std::mem::take(&mut mount.sub_path_expr);
         if expression.is_empty() {
             continue;
         }
         let is_known = Cell::new(true);
-        let path = env::expand(&expression, |name| {
+        let path = env::expand(&expression, &mut budget, |name| {
             let value = own.get(name);
             is_known.set(is_known.get() && value.is_some());
             value
-        });
+        })?;
         if !is_known.get() {
             return Err(EnvError::NoVariable { expression });
         }

@@ -77,7 +77,10 @@ pub(super) async fn probe_once(
 ) -> ProbeOutcome {
     match &probe.handler {
         Some(Handler::Exec(exec)) => {
-            let command = expand_command(&exec.command, container);
+            let command = match expand_command(&exec.command, container) {
+                Ok(command) => command,
+                Err(error) => return ProbeOutcome::Unknown(error.to_string()),
+            };
             let result = tokio::time::timeout(timeout + KILL_TIMEOUT, probe_exec(&command, target, timeout));
             result
                 .await
@@ -167,15 +170,16 @@ async fn probe_tcp(host: &str, port: u16, target: &Target, timeout: Duration) ->
 }
 
 /// Expands the variables in a command that have literal values in the manifest (Kubernetes, ExpandContainerCommandOnlyStatic).
-fn expand_command(command: &[String], container: &Container) -> Vec<String> {
+fn expand_command(command: &[String], container: &Container) -> Result<Vec<String>, env::EnvError> {
     let variables: BTreeMap<&str, &str> = container
         .env
         .iter()
         .map(|variable| (variable.name.as_str(), variable.value.as_str()))
         .collect();
-    let words = command.iter();
-    words
-        .map(|word| env::expand(word, |name| variables.get(name).copied()))
+    let mut budget = env::ExpansionBudget::default();
+    command
+        .iter()
+        .map(|word| env::expand(word, &mut budget, |name| variables.get(name).copied()))
         .collect()
 }
 
@@ -318,7 +322,7 @@ mod tests {
         };
         let command = ["nc", "$(PORT)", "$$(PORT)", "$(HOST)"].map(str::to_owned);
         assert_eq!(
-            expand_command(&command, &container),
+            expand_command(&command, &container).unwrap(),
             ["nc", "80", "$(PORT)", "$(HOST)"]
         );
     }

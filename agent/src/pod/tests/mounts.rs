@@ -54,7 +54,12 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
                 mount("single", "/etc/nginx/extra.conf", "colour"),
                 mount("above", "/etc/nginx", ""),
                 mount("node", "/node", ""),
+                mount("single", "/missing", "no-such-key"),
             ];
+            spec.containers[0]
+                .security_context
+                .get_or_insert_default()
+                .read_only_root_filesystem = Some(true);
             model::default::default_pod_spec(spec);
         }
         let (sender, handle) = fixture.start(&wanted);
@@ -68,6 +73,17 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
         );
         assert_eq!(sh("echo x > /etc/nginx/x || echo refused").await, "refused");
         assert!(absent.path().join("made/here").is_dir());
+
+        assert_eq!(sh("ls -A /missing/ && echo empty").await, "empty");
+        let writable =
+            "for name in hosts hostname resolv.conf; do echo >> /etc/$name && echo $name; done; true";
+        assert_eq!(sh(writable).await, "hosts");
+        assert_eq!(
+            sh("busybox grep ' /etc/nginx/conf.d ' /proc/mounts")
+                .await
+                .contains("noswap"),
+            has_noswap()
+        );
 
         // Filling /etc/hosts stops at the size of its tmpfs.
         let fill = "busybox head -c 100000000 /dev/zero > /etc/hosts || echo full";
@@ -97,6 +113,19 @@ fn a_container_has_nested_volumes_small_files_and_the_usual_defaults() {
         delete(&sender, handle).await;
         fixture.assert_clean();
     });
+}
+
+/// Whether the kernel has the tmpfs option `noswap`.
+fn has_noswap() -> bool {
+    let place = SharedMount(tempfile::tempdir().unwrap());
+    nix::mount::mount(
+        Some("tmpfs"),
+        place.0.path(),
+        Some("tmpfs"),
+        MsFlags::empty(),
+        Some("noswap"),
+    )
+    .is_ok()
 }
 
 /// A directory with shared mount propagation. Dropping it unmounts it.

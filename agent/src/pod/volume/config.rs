@@ -213,7 +213,8 @@ pub(super) fn write(
 
 /// Writes a new directory and points `..data` to it.
 fn replace(path: &Path, payload: &Payload, owner: &Owner, group: Option<u32>) -> Result<PathBuf, FileError> {
-    let mut number = 0u64;
+    // Programs detect an update by the target of `..data`, so a name is never reused. The kubelet's names are times too.
+    let mut number = jiff::Timestamp::now().as_nanosecond();
     let name = loop {
         let name = PathBuf::from(format!("..{number}"));
         match fs::create_dir(path.join(&name)) {

@@ -346,3 +346,13 @@ fn config_mounts_are_read_only_and_host_paths_are_idmapped() {
     };
     assert!(volumes.mounts(&unknown).is_err());
 }
+
+#[test]
+fn every_update_gives_the_data_link_a_new_target() {
+    let temp = tempfile::tempdir().unwrap();
+    let targets = ["1", "2", "3"].map(|value| {
+        prepare(temp.path(), &source(&[]), Some(map(&[("key", value)]))).unwrap();
+        fs::read_link(temp.path().join("..data")).unwrap()
+    });
+    assert_eq!(std::collections::BTreeSet::from(targets).len(), 3);
+}

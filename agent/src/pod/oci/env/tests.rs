@@ -218,7 +218,11 @@ fn expansion_matches_kubernetes() {
         ("$(A", "$(A"),
         ("a$(A)b$(A)", "a1b1"),
     ] {
-        assert_eq!(expand(text, get), expanded, "{text}");
+        assert_eq!(
+            expand(text, &mut ExpansionBudget::default(), get).unwrap(),
+            expanded,
+            "{text}"
+        );
     }
 }
 
@@ -320,4 +324,33 @@ fn optional_secret_is_required_until_the_first_sync() {
         line(&untold.with_change(&Change::default()).unwrap()).unwrap(),
         ["sh"]
     );
+}
+
+#[test]
+fn image_can_remove_the_entrypoint_and_a_variable_of_its_base() {
+    let image = ImageConfig {
+        entrypoint: Some(vec![String::new()]),
+        cmd: Some(vec!["sh".into()]),
+        env: Some(vec!["DEBUG=1".into(), "DEBUG".into()]),
+        ..ImageConfig::default()
+    };
+    let (line, env) = run(&Container::default(), &image).unwrap();
+    assert_eq!(line, ["sh"]);
+    assert!(!env.iter().any(|line| line.starts_with("DEBUG")), "{env:?}");
+}
+
+#[test]
+fn variables_that_double_each_other_are_limited() {
+    for (doublings, words, error) in [
+        (20, 6, None),
+        (20, 7, Some(EnvError::TooLarge)),
+        (24, 1, Some(EnvError::TooLarge)),
+    ] {
+        let container = Container {
+            command: vec!["$(A)".into(); words],
+            env: [vec![plain("A", "x")], vec![plain("A", "$(A)$(A)"); doublings]].concat(),
+            ..Container::default()
+        };
+        assert_eq!(run(&container, &ImageConfig::default()).err(), error);
+    }
 }
