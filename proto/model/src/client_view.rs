@@ -17,6 +17,7 @@
 mod edit;
 mod implied;
 mod kubernetes_defaults;
+mod outdated_config;
 mod record;
 pub(crate) mod shape;
 mod spellings;
@@ -168,6 +169,7 @@ fn to_shown(mut object: Object, aliases: Aliases) -> Object {
     if aliases == Aliases::Shown {
         crate::managed_fields::add_creator_entry(&mut object);
         show_deletion_deadline(&mut object);
+        outdated_config::show(&mut object);
     }
     apply_defaults(&mut object);
     implied::remove_implied(&mut object);

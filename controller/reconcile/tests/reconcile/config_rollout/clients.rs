@@ -87,3 +87,33 @@ fn upgrade_cleans_the_template_and_keeps_pods_and_pins() {
         fixture.assert_values("1");
     }
 }
+
+#[test]
+fn pin_is_stalled_for_kstatus_and_not_rolled_out_for_argo_cd() {
+    for kind in KINDS {
+        let mut fixture = Fixture::new(kind);
+        // Returns whether the workload is stalled, whether it has missed its deadline, and its updated pods.
+        let view = |fixture: &Fixture, annotation: &str| {
+            let mut workload = fixture.workload();
+            object::meta_mut(&mut workload)
+                .annotations
+                .insert(annotation.to_owned(), "shop".to_owned());
+            let status = &model::client_view::to_json(&workload)["status"];
+            let conditions = || status["conditions"].as_array().into_iter().flatten();
+            (
+                conditions().any(|it| it["type"] == "Stalled" && it["status"] == "True"),
+                conditions().any(|it| it["reason"] == "ProgressDeadlineExceeded"),
+                status["updatedReplicas"]
+                    .as_i64()
+                    .or(status["updatedNumberScheduled"].as_i64())
+                    .unwrap_or(0),
+            )
+        };
+        let tracked = "argocd.argoproj.io/tracking-id";
+        fixture.pin();
+        assert_eq!(view(&fixture, "team"), (true, false, 2), "{kind}");
+        assert_eq!(view(&fixture, tracked), (true, kind == "Deployment", 0), "{kind}");
+        fixture.set_value("3");
+        assert_eq!(view(&fixture, tracked), (false, false, 2), "{kind}");
+    }
+}
