@@ -208,6 +208,18 @@ pub(super) fn look_up(state: &State, (kind, key): &ObjectRef) -> Option<Object> 
     let (namespace, name) = key.split_once('/')?;
     let mut found = state.get(&object::make_key(*kind, namespace, name))?;
     object::meta_mut(&mut found).managed_fields.clear(); // agents do not use them
+    // A Secret rotation reaches the pods of an earlier revision under the name of the copy that they mount.
+    if let Some(Any::Secret(copy)) = &mut found.object
+        && let Some(name) = copy
+            .metadata
+            .as_ref()
+            .and_then(model::config_rollout::superseding_secret)
+        && let Some(rotated) = state
+            .get(&object::make_key(*kind, namespace, &name))
+            .and_then(object::into::<Secret>)
+    {
+        copy.data = rotated.data;
+    }
     Some(found)
 }
 

@@ -32,6 +32,8 @@ pub const CURRENT_VERSIONS_ANNOTATION: &str = "bulkhead.io/current-config-versio
 pub const OUTDATED: &str = "ConfigOutdated";
 /// The annotation of a copy with the name of its source.
 pub const SOURCE_ANNOTATION: &str = "bulkhead.io/copy-of";
+/// The annotation of a Secret's copy with the version whose values the nodes receive instead of the copy's own.
+pub const SUPERSEDED_ANNOTATION: &str = "bulkhead.io/superseded-by";
 /// The version of an optional source that does not exist. It has no copy, so its pods do not see a source that is created later.
 pub const ABSENT: &str = "absent";
 /// The prefix of a version that has no copy, so that its pods use the shared object. A resource version follows.
@@ -85,6 +87,14 @@ impl Source {
             kind: kinds.find(|one| one.as_str().eq_ignore_ascii_case(kind))?,
             name: name.to_owned(),
         })
+    }
+
+    /// Returns the name of the copy or the shared object that the pods of a version use.
+    pub fn object_name(&self, version: &str) -> String {
+        match is_shared(version) {
+            true => self.name.clone(),
+            false => self.copy_name(version),
+        }
     }
 
     /// Returns the name of the copy that holds a version.
@@ -305,10 +315,24 @@ pub fn use_copies(template: &mut PodTemplateSpec) {
             kind,
             name: name.clone(),
         };
-        if let Some(version) = versions.get(&source).filter(|it| !is_shared(it)) {
-            *name = source.copy_name(version);
+        if let Some(version) = versions.get(&source) {
+            *name = source.object_name(version);
         }
     });
+}
+
+/// Returns the name of the Secret whose values supersede those of a copy. It can only be the copy's source or another copy of it.
+pub fn superseding_secret(copy: &ObjectMeta) -> Option<String> {
+    let version = copy
+        .annotations
+        .get(SUPERSEDED_ANNOTATION)
+        .filter(|it| is_version(it))?;
+    let source = Source {
+        kind: Kind::Secret,
+        name: copy.annotations.get(SOURCE_ANNOTATION)?.clone(),
+    };
+    let (_, own_version) = copy.name.rsplit_once('-')?;
+    (copy.name == source.copy_name(own_version)).then(|| source.object_name(version))
 }
 
 /// Returns the sources whose version differs from that of the previous revision, as `configmap/NAME`.

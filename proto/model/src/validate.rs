@@ -361,6 +361,7 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
             && ([
                 POOL,
                 crate::config_rollout::SOURCE_ANNOTATION,
+                crate::config_rollout::SUPERSEDED_ANNOTATION,
                 crate::config_rollout::CURRENT_VERSIONS_ANNOTATION,
             ]
             .contains(&key.as_str())

@@ -98,8 +98,11 @@ fn configuration_is_rolled_out_and_back_with_the_template() {
     }
     let cluster = Cluster::shared();
     cluster.apply(&format!("{}---\n{}", secret("first"), secret_users()));
+    cluster.wait_ready("db-0");
+    ctl(&cluster, "rollout status daemonset/daemon");
+    cluster.apply(&secret("second"));
     config_map_is_rolled_out_and_pinned(&cluster);
-    restarted_container_keeps_its_secret(&cluster);
+    rotation_reaches_a_pod_that_is_not_replaced(&cluster);
 }
 
 fn config_map_is_rolled_out_and_pinned(cluster: &Cluster) {
@@ -156,13 +159,13 @@ fn config_map_is_rolled_out_and_pinned(cluster: &Cluster) {
     assert_eq!(cluster.list("replicasets", "app=greeter").len(), 3);
 }
 
-fn restarted_container_keeps_its_secret(cluster: &Cluster) {
+fn rotation_reaches_a_pod_that_is_not_replaced(cluster: &Cluster) {
     let passwords = |app: &str| exec(cluster, app, "echo $PASSWORD $(cat /login/PASSWORD)");
-    cluster.wait_ready("db-0");
-    ctl(cluster, "rollout status daemonset/daemon");
-    cluster.apply(&secret("second"));
     ctl(cluster, "rollout status daemonset/daemon");
     assert_eq!(passwords("daemon"), "second second");
+    wait_for("the rotated file in db-0", MINUTE, || {
+        (passwords("db") == "first second").then_some(())
+    });
 
     // The exit of the container may interrupt the command, so only its effect is checked.
     cluster.ctl(&["exec", "db-0", "--", "sh", "-c", ": > /work/exit"]);
@@ -170,5 +173,5 @@ fn restarted_container_keeps_its_secret(cluster: &Cluster) {
         let status = &cluster.get("pod/db-0")["status"]["containerStatuses"][0];
         (status["restartCount"] == 1 && status["ready"] == true).then_some(())
     });
-    assert_eq!(passwords("db"), "first first");
+    assert_eq!(passwords("db"), "second second");
 }

@@ -7,9 +7,13 @@
 //! 2. Adopt the orphaned copies that the revisions use.
 //! 3. Copy the sources that have new values ([`copies`]).
 //! 4. Write the versions to the status ([`versions`]), and remove those that a rollback has written into the template.
-//! 5. Delete the copies that nothing uses.
+//! 5. Revoke the rotated Secrets that were rolled back.
+//! 6. Delete the copies that nothing uses.
+//!
+//! When the workload's controller has no work either, the remaining pods get rotated Secrets [`in_place`].
 
 mod copies;
+mod in_place;
 mod secrets;
 mod versions;
 
@@ -48,6 +52,10 @@ pub(super) fn reconcile_before(
         return own;
     }
     let mut result = controller(view, key);
+    // A controller with work may be about to create the pod that tests the new values.
+    if result.steps.is_empty() {
+        sync.deliver_rotations(&mut result);
+    }
     result.is_quota_blocked |= own.is_quota_blocked;
     result
 }
@@ -66,8 +74,8 @@ struct ConfigSync<'a> {
     key: &'a ObjectKey,
     object: &'a Object,
     workload: Workload<'a>,
-    /// The templates of the workload's ReplicaSets or ControllerRevisions.
-    revisions: Vec<PodTemplateSpec>,
+    /// The templates of the workload's ReplicaSets or ControllerRevisions, by name.
+    revisions: BTreeMap<&'a str, PodTemplateSpec>,
     copies: Copies<'a>,
 }
 
@@ -96,7 +104,7 @@ impl<'a> ConfigSync<'a> {
             object,
             workload,
             revisions: owned
-                .filter_map(|(_, record)| revision_template(record))
+                .filter_map(|(key, record)| Some((key.name(), revision_template(record)?)))
                 .collect(),
             copies: Copies::new(view, key, workload.meta),
         })
@@ -108,7 +116,7 @@ impl<'a> ConfigSync<'a> {
         if result.requeue_at.is_some() {
             return result;
         }
-        let in_revisions = self.revisions.iter().flat_map(config_rollout::versions);
+        let in_revisions = self.revisions.values().flat_map(config_rollout::versions);
         let mut used: BTreeSet<(Source, String)> = in_revisions.collect();
         self.copies.adopt(&mut result, &used);
         if !result.steps.is_empty() {
@@ -139,6 +147,7 @@ impl<'a> ConfigSync<'a> {
         selection
             .current
             .retain(|source, _| own_sources.contains_key(source));
+        self.mark_rotations(&mut selection.status);
         events.extend(selection.events);
         if !message.is_empty() && self.workload.status.is_none_or(|it| it.message != message) {
             events.push(self.subject().warning("FailedConfigCopy", message.clone()));
@@ -150,7 +159,11 @@ impl<'a> ConfigSync<'a> {
         });
         self.write(&mut result, &selection.current, status, events);
         if result.steps.is_empty() {
+            self.revoke_rotations(&mut result);
+        }
+        if result.steps.is_empty() {
             used.extend(latest.into_iter().chain(selection.current));
+            used.extend(self.copies.superseding_versions());
             self.copies.delete_unused(&mut result, &used);
         }
         result

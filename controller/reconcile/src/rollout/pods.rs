@@ -69,7 +69,7 @@ pub(super) fn is_on_lost_node(state: &State, pod: &PodRecord) -> bool {
 }
 
 /// Whether the scheduler has found no node for a pod.
-pub(super) fn is_unschedulable(pod: &PodRecord) -> bool {
+pub(crate) fn is_unschedulable(pod: &PodRecord) -> bool {
     !pod.is_bound()
         && conditions::get(&pod.status.decoded().conditions, "PodScheduled")
             .is_some_and(|it| it.reason == "Unschedulable")

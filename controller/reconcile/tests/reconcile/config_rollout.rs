@@ -32,10 +32,15 @@ fn parse(text: &str) -> Object {
 }
 
 fn workload(kind: &str, image: &str) -> Object {
+    workload_with_spec(kind, image, "")
+}
+
+/// `fields` are further fields of the spec, each followed by a comma.
+fn workload_with_spec(kind: &str, image: &str, fields: &str) -> Object {
     let replicas = if kind == "DaemonSet" { "" } else { "replicas: 2," };
     let text = format!(
         "{{apiVersion: apps/v1, kind: {kind}, metadata: {{name: web, annotations: {{{ANNOTATION}: 'true'}}}},
-          spec: {{{replicas} revisionHistoryLimit: 1, selector: {{matchLabels: {{app: web}}}},
+          spec: {{{replicas} {fields} revisionHistoryLimit: 1, selector: {{matchLabels: {{app: web}}}},
           template: {{metadata: {{labels: {{app: web}}}}, spec: {{containers: [{{name: main, image: '{image}',
           envFrom: [{{configMapRef: {{name: app}}}}, {{secretRef: {{name: extra, optional: true}}}}]}}]}}}}}}}}"
     );

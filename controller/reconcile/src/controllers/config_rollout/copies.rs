@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::config_rollout::{SOURCE_ANNOTATION, Source, has_same_values};
+use model::config_rollout::{SOURCE_ANNOTATION, SUPERSEDED_ANNOTATION, Source, has_same_values};
 use model::name::SUFFIX_LEN;
 use model::{Kind, default, object};
 use proto::state::v1::command::Kind as Body;
@@ -66,6 +66,24 @@ impl<'a> Copies<'a> {
         self.all
             .get(source)
             .is_some_and(|versions| versions.contains_key(version))
+    }
+
+    /// Returns the copies of a source, with their versions.
+    pub(super) fn list(&self, source: &Source) -> impl Iterator<Item = (&'a str, &'a Object)> {
+        self.all
+            .get(source)
+            .into_iter()
+            .flatten()
+            .map(|(version, copy)| (*version, *copy))
+    }
+
+    /// Returns the versions whose values the nodes receive in place of another copy's.
+    pub(super) fn superseding_versions(&self) -> impl Iterator<Item = (Source, String)> {
+        self.all.iter().flat_map(|(source, versions)| {
+            versions
+                .values()
+                .filter_map(|copy| Some((source.clone(), superseded_by(copy)?.to_owned())))
+        })
     }
 
     /// Returns any ConfigMap or Secret of the workload's namespace.
@@ -199,6 +217,14 @@ impl<'a> Copies<'a> {
     fn key(&self, kind: Kind, name: &str) -> ObjectKey {
         ObjectKey::new(kind, self.owner_key.namespace(), name)
     }
+}
+
+/// Returns the version that supersedes a copy.
+pub(super) fn superseded_by(copy: &Object) -> Option<&str> {
+    object::meta(copy)
+        .annotations
+        .get(SUPERSEDED_ANNOTATION)
+        .map(String::as_str)
 }
 
 /// Returns the source and the version of a copy; `None` for any other object, and for a copy that is being deleted.

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use model::config_rollout::{self, Need, SHARED_PREFIX, SOURCES_MAX, Source, Versions};
 use model::{Kind, object, rollout};
-use proto::v1::{ConfigRolloutStatus, ConfigSourceStatus, Object, RolloutStatus};
+use proto::v1::{ConfigRolloutStatus, ConfigSourceStatus, Deployment, Object, RolloutStatus};
 use state::event::PendingEvent;
+use state::record::timestamp;
 use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::ConfigSync;
@@ -89,21 +90,59 @@ impl ConfigSync<'_> {
             return Vec::new();
         }
         let entries = || new.into_iter().flat_map(|it| &it.sources);
-        let has_changed = |entry: &ConfigSourceStatus| {
-            let before = Source::from_status(entry).and_then(|source| self.entry(&source));
-            before.is_some_and(|it| it.latest_version != entry.latest_version)
-        };
-        let is_secret = |entry: &ConfigSourceStatus| entry.kind == Kind::Secret.as_str();
         let last = find_template(self.view.state, self.key, &managed.revision);
-        let is_rotation = entries().all(|it| is_secret(it) || !has_changed(it))
+        let is_rotation = new.is_some_and(|it| self.changes_only_secrets(it))
             && last.is_some_and(|last| differ_only_in_versions(&last, self.workload.template));
         let unpinned = entries().filter(|it| is_secret(it) && it.current_version == it.latest_version);
         let rotated = unpinned.filter(|it| {
-            (is_rotation && has_changed(it)) || managed.rotated_versions.contains(&it.latest_version)
+            (is_rotation && self.has_changed(it)) || managed.rotated_versions.contains(&it.latest_version)
         });
         rotated
             .map(|it| it.latest_version.clone())
             .filter(|version| !version.is_empty())
             .collect()
     }
+
+    /// Sets `rotationTime` for the Secrets whose latest version is not part of a release.
+    pub(super) fn mark_rotations(&self, new: &mut ConfigRolloutStatus) {
+        let may_rotate = self.view.state.level() >= ROLLOUTS_IN_STATUS && self.changes_only_secrets(new);
+        for entry in new.sources.iter_mut().filter(|it| is_secret(it)) {
+            entry.rotation_time = match self.has_changed(entry) {
+                true => (may_rotate && !self.has_new_template()).then(|| timestamp(self.view.now)),
+                false => self.stored_entry(entry).and_then(|it| it.rotation_time),
+            };
+        }
+    }
+
+    /// Whether the template has changed together with the configuration.
+    fn has_new_template(&self) -> bool {
+        let spec = object::of::<Deployment>(self.object).and_then(|it| it.spec.as_ref());
+        // The template of a paused Deployment gets no revision. `changeTime` shows that the configuration was written separately.
+        let is_earlier = spec.is_some_and(|it| it.paused)
+            && self.workload.status.is_some_and(|it| it.change_time.is_some());
+        !is_earlier
+            && !self
+                .revisions
+                .values()
+                .any(|it| differ_only_in_versions(it, self.workload.template))
+    }
+
+    fn changes_only_secrets(&self, new: &ConfigRolloutStatus) -> bool {
+        new.sources
+            .iter()
+            .all(|it| is_secret(it) || !self.has_changed(it))
+    }
+
+    fn has_changed(&self, new: &ConfigSourceStatus) -> bool {
+        self.stored_entry(new)
+            .is_some_and(|it| it.latest_version != new.latest_version)
+    }
+
+    fn stored_entry(&self, new: &ConfigSourceStatus) -> Option<&ConfigSourceStatus> {
+        self.entry(&Source::from_status(new)?)
+    }
+}
+
+fn is_secret(entry: &ConfigSourceStatus) -> bool {
+    entry.kind == Kind::Secret.as_str()
 }

@@ -109,7 +109,7 @@ fn requested_versions(sync: &ConfigSync) -> Versions {
     let is_restored = |revision: &PodTemplateSpec| {
         config_rollout::versions(revision) == written && templates_equal(revision, template)
     };
-    if !written.is_empty() && sync.revisions.iter().any(is_restored) {
+    if !written.is_empty() && sync.revisions.values().any(is_restored) {
         written
     } else if is_still_pinned {
         in_use

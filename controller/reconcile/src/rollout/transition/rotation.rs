@@ -4,7 +4,7 @@
 //! controller then replaces the pods within the bounds of its strategy. If they fail, the previous stable revision returns.
 
 use model::Kind;
-use model::config_rollout::{self, Source, Workload, versions, with_versions};
+use model::config_rollout::{Source, Workload, versions, with_versions};
 use model::rollout::Phase;
 use proto::v1::{PodTemplateSpec, RolloutFailure, Secret};
 use state::key::ObjectKey;
@@ -161,15 +161,12 @@ impl Rollout<'_> {
         (wanted != versions(&stable)).then(|| with_versions(&stable, &wanted))
     }
 
-    fn template(&self, revision: &str) -> Option<PodTemplateSpec> {
+    pub(super) fn template(&self, revision: &str) -> Option<PodTemplateSpec> {
         find_template(self.seen.state, self.seen.subject.key, revision)
     }
 
     fn secret_keys(&self, source: &Source, version: &str) -> Option<Vec<&String>> {
-        let name = match config_rollout::is_shared(version) {
-            true => source.name.clone(),
-            false => source.copy_name(version),
-        };
+        let name = source.object_name(version);
         let key = ObjectKey::new(source.kind, self.seen.subject.key.namespace(), &name);
         let secret = self.seen.state.records().get(&key)?.typed::<Secret>()?;
         Some(secret.data.keys().collect())

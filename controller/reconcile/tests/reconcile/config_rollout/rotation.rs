@@ -1,5 +1,7 @@
 //! A changed Secret reaches the running pods during a rollback, during a canary and under a quota.
 
+mod in_place;
+
 use model::annotations::rollout::{AUTO_ROLLBACK, CANARY, PROGRESS_DEADLINE};
 use proto::v1::object::Object as Any;
 use state::State;
@@ -23,7 +25,9 @@ fn describe(state: &State, pod: &Pod) -> String {
         let env_from_source::Source::SecretRef(it) = from.source.as_ref()? else {
             return None;
         };
-        let secret: Secret = object::into(state.get(&key("Secret", &it.name))?)?;
+        let copy = state.get(&key("Secret", &it.name))?;
+        let name = config_rollout::superseding_secret(object::meta(&copy)).unwrap_or_else(|| it.name.clone());
+        let secret: Secret = object::into(get(state, "Secret", &name))?;
         Some(String::from_utf8_lossy(&secret.data["password"]).into_owned())
     });
     format!("{} {}", container.image, password.unwrap_or_default())
