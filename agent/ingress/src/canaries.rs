@@ -41,6 +41,7 @@ impl Canaries {
             (traffic.canary_stalled, traffic.stable_stalled) = (0, 0);
             for one in reported {
                 let (requests, errors, stalled) = if canary.binary_search(&one.address).is_ok() {
+                    traffic.canary_slow = traffic.canary_slow.saturating_add_unsigned(one.slow);
                     (
                         &mut traffic.canary_requests,
                         &mut traffic.canary_errors,
@@ -131,6 +132,7 @@ mod tests {
         canaries.record(&report(), 2);
         canaries.record(&report(), 3);
         assert_eq!(query(&mut canaries, "web", 4), [20, 8, 40, 2]);
+        assert_eq!(canaries.0["web"].traffic.canary_slow, 4);
         assert_eq!(query(&mut canaries, "web", 4 + EXPIRY_SECONDS), [0; 4]);
     }
 

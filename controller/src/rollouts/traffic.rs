@@ -41,6 +41,13 @@ struct Canary {
     endpoints: CanaryEndpoints,
 }
 
+/// The nodes whose counts a sum includes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Coverage {
+    AllNodes,
+    SomeNodes,
+}
+
 impl EvidenceCollector {
     pub(super) async fn count_canary_requests(&self, mut workloads: watch::Receiver<Workloads>) {
         let mut next_write = Instant::now();
@@ -60,14 +67,20 @@ impl EvidenceCollector {
             let stores_stalls = state.level() >= ROLLOUTS_IN_STATUS;
             drop(state); // a slow node must not keep an old state in memory
             let interval = INTERVAL_PER_NODE * u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-            let sums = self.sum_traffic(nodes, &canaries).await;
+            let (sums, coverage) = self.sum_traffic(nodes, &canaries).await;
             let is_write_due = next_write <= Instant::now();
             for (canary, mut traffic) in canaries.iter().zip(sums) {
                 if !stores_stalls {
-                    (traffic.canary_stalled, traffic.stable_stalled) = (0, 0);
+                    (
+                        traffic.canary_stalled,
+                        traffic.stable_stalled,
+                        traffic.canary_slow,
+                    ) = (0, 0, 0);
                 }
-                self.update_status(&canary.key, &|status| canary.store(status, traffic, is_write_due))
-                    .await;
+                self.update_status(&canary.key, &|status| {
+                    canary.store(status, traffic, coverage, is_write_due)
+                })
+                .await;
             }
             if is_write_due {
                 next_write = Instant::now() + WRITE_INTERVAL;
@@ -77,7 +90,7 @@ impl EvidenceCollector {
     }
 
     /// Returns the traffic of each canary. A node that does not respond is missing from both groups, so their rates stay comparable.
-    async fn sum_traffic(&self, nodes: Vec<String>, canaries: &[Canary]) -> Vec<CanaryTraffic> {
+    async fn sum_traffic(&self, nodes: Vec<String>, canaries: &[Canary]) -> (Vec<CanaryTraffic>, Coverage) {
         let request = &CanaryTrafficRequest {
             canaries: canaries.iter().map(|canary| canary.endpoints.clone()).collect(),
         };
@@ -90,15 +103,17 @@ impl EvidenceCollector {
         });
         let mut responses = queries.buffer_unordered(CONCURRENT_NODES_MAX);
         let mut sums = vec![CanaryTraffic::default(); canaries.len()];
+        let mut coverage = Coverage::AllNodes;
         while let Some((node, response)) = responses.next().await {
             match response {
                 Ok(parts) => sums.iter_mut().zip(parts).for_each(|(sum, part)| add(sum, part)),
                 Err(status) => {
+                    coverage = Coverage::SomeNodes;
                     tracing::debug!(node, %status, "cannot read a node's request counts for canaries")
                 }
             }
         }
-        sums
+        (sums, coverage)
     }
 
     async fn query_traffic(
@@ -146,7 +161,13 @@ impl Canary {
     }
 
     /// Sets the counts, and returns whether the status should be written.
-    fn store(&self, status: &mut RolloutStatus, traffic: CanaryTraffic, is_write_due: bool) -> bool {
+    fn store(
+        &self,
+        status: &mut RolloutStatus,
+        traffic: CanaryTraffic,
+        coverage: Coverage,
+        is_write_due: bool,
+    ) -> bool {
         let canary = status
             .canary
             .as_mut()
@@ -155,8 +176,13 @@ impl Canary {
         let stored = canary.traffic.replace(traffic).unwrap_or_default();
         match (judge_canary(&stored), judge_canary(&traffic)) {
             // Fewer errors mean that a node's counts are missing, which must not clear a canary.
-            (Verdict::Suspect | Verdict::Worse, Verdict::Acceptable | Verdict::Silent | Verdict::Stalled) => {
-                traffic.canary_errors >= stored.canary_errors
+            (
+                Verdict::Suspect | Verdict::Worse,
+                Verdict::Acceptable | Verdict::Silent | Verdict::Stalled | Verdict::Hanging,
+            ) => traffic.canary_errors >= stored.canary_errors,
+            // The unanswered requests may be on a node that has not responded.
+            (Verdict::Stalled | Verdict::Hanging, Verdict::Acceptable | Verdict::Silent) => {
+                coverage == Coverage::AllNodes
             }
             (before, now) => before != now || (is_write_due && stored != traffic),
         }
@@ -178,7 +204,35 @@ fn add(sum: &mut CanaryTraffic, part: CanaryTraffic) {
         (&mut sum.stable_errors, part.stable_errors),
         (&mut sum.canary_stalled, part.canary_stalled),
         (&mut sum.stable_stalled, part.stable_stalled),
+        (&mut sum.canary_slow, part.canary_slow),
     ] {
         *total = total.saturating_add(count.max(0));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_counts_of_a_node_do_not_clear_unanswered_requests() {
+        let canary = Canary {
+            key: ObjectKey::new(model::Kind::Deployment, "shop", "web"),
+            start_time: None,
+            endpoints: CanaryEndpoints::default(),
+        };
+        for (coverage, is_written) in [(Coverage::SomeNodes, false), (Coverage::AllNodes, true)] {
+            let mut status = RolloutStatus::default();
+            status
+                .canary
+                .get_or_insert_default()
+                .traffic
+                .get_or_insert_default()
+                .canary_stalled = 3;
+            assert_eq!(
+                canary.store(&mut status, CanaryTraffic::default(), coverage, true),
+                is_written
+            );
+        }
     }
 }

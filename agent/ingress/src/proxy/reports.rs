@@ -22,6 +22,8 @@ const LABELS_MAX: usize = 10_000;
 const ENDPOINTS_MAX: usize = 10_000;
 /// The size of one thread's log buffer. It lasts 0.3 s at 30,000 requests per second, and the agent fetches it ten times per second.
 const LOG_BYTES_MAX: usize = 4 << 20;
+/// A successful request of this duration shows that its pod answers long polls.
+const SLOW_AFTER: Duration = Duration::from_secs(2);
 
 /// The object and the backend to which a request is attributed. No part of it comes from the client, so clients cannot create series.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -141,13 +143,13 @@ impl Reports {
 impl Recorder {
     /// Counts an attempt that another one may follow. [`Self::count`] counts the last attempt under the same lock as its request.
     pub(crate) fn count_attempt(&self, pod: SocketAddr, result: AttemptResult) {
-        lock(&self.0).count_attempt(pod, result);
+        lock(&self.0).count_attempt(pod, result, Duration::ZERO);
     }
 
     pub(crate) fn count(&self, label: &Arc<Label>, outcome: &Outcome, latency: Duration) {
         let mut buffer = lock(&self.0);
         if let (Some(pod), Some(result)) = (outcome.pod, outcome.attempt) {
-            buffer.count_attempt(pod, result);
+            buffer.count_attempt(pod, result, latency);
         }
         let counts = &mut buffer.counts;
         let address = |label: &Arc<Label>| Arc::as_ptr(label).addr();
@@ -200,7 +202,7 @@ impl Buffer {
         content
     }
 
-    fn count_attempt(&mut self, pod: SocketAddr, result: AttemptResult) {
+    fn count_attempt(&mut self, pod: SocketAddr, result: AttemptResult, latency: Duration) {
         let SocketAddr::V4(pod) = pod else {
             return;
         };
@@ -210,6 +212,7 @@ impl Buffer {
             endpoint.address = address;
             endpoint.requests += 1;
             endpoint.errors += u64::from(result == AttemptResult::Failure);
+            endpoint.slow += u64::from(result == AttemptResult::Success && latency >= SLOW_AFTER);
         }
     }
 }

@@ -20,8 +20,10 @@ pub enum Verdict {
     Acceptable,
     /// Only the stable pods have completed requests. The canary's requests may hang, because a request counts when it finishes.
     Silent,
-    /// The canary would be suspect or worse if all stalled requests failed. They may also be slow, or long polls.
+    /// The canary has unanswered requests that may hang. They may also be slow, or long polls.
     Stalled,
+    /// Like `Stalled`, but no pod shows long polls: the stable pods respond promptly, and the canary has answered no slow request.
+    Hanging,
     /// The canary has more errors, but too few requests to exclude chance.
     Suspect,
     /// The canary has more errors than chance can explain.
@@ -30,6 +32,14 @@ pub enum Verdict {
 
 /// Judges a canary by its requests.
 pub fn judge_canary(traffic: &CanaryTraffic) -> Verdict {
+    match judge_finished(traffic) {
+        Verdict::Acceptable | Verdict::Silent if traffic.canary_stalled > 0 => judge_stalled(traffic),
+        verdict => verdict,
+    }
+}
+
+/// Accepts the canary's unanswered requests only with evidence that they are long polls.
+fn judge_stalled(traffic: &CanaryTraffic) -> Verdict {
     let after_timeouts = CanaryTraffic {
         canary_requests: traffic.canary_requests.saturating_add(traffic.canary_stalled),
         canary_errors: traffic.canary_errors.saturating_add(traffic.canary_stalled),
@@ -37,9 +47,13 @@ pub fn judge_canary(traffic: &CanaryTraffic) -> Verdict {
         stable_errors: traffic.stable_errors.saturating_add(traffic.stable_stalled),
         ..CanaryTraffic::default()
     };
-    match (judge_finished(traffic), judge_finished(&after_timeouts)) {
-        (Verdict::Acceptable | Verdict::Silent, Verdict::Suspect | Verdict::Worse) => Verdict::Stalled,
-        (verdict, _) => verdict,
+    let is_excessive = judge_finished(&after_timeouts) != Verdict::Acceptable;
+    let resembles_stable = traffic.stable_stalled > 0 && traffic.canary_requests > traffic.canary_errors;
+    let is_stable_prompt = traffic.stable_requests > 0 && traffic.stable_stalled == 0;
+    match is_excessive {
+        true if is_stable_prompt && traffic.canary_slow == 0 => Verdict::Hanging,
+        false if resembles_stable || traffic.canary_slow >= traffic.canary_stalled => Verdict::Acceptable,
+        _ => Verdict::Stalled,
     }
 }
 
@@ -96,8 +110,15 @@ fn cell(observed: f64, expected: f64) -> f64 {
 
 /// Describes both error rates.
 pub fn describe_traffic(traffic: &CanaryTraffic) -> String {
+    let unanswered = match traffic.canary_stalled {
+        0 => String::new(),
+        count => format!(
+            "; {count} more are unanswered, against {}",
+            traffic.stable_stalled
+        ),
+    };
     format!(
-        "{} of {} requests to canary pods got a 5xx response or none, against {} of {} to stable pods",
+        "{} of {} requests to canary pods got a 5xx response or none, against {} of {} to stable pods{unanswered}",
         traffic.canary_errors, traffic.canary_requests, traffic.stable_errors, traffic.stable_requests
     )
 }

@@ -183,8 +183,10 @@ impl<'a> Rollout<'a> {
             self.enter(Phase::Progressing);
         } else if self.rejection(self.seen.revision).is_some() {
             self.enter(Phase::RollingBack);
-            let message =
-                format!("Revision {number} has failed before; `ctl rollout retry` rolls it out again");
+            let message = format!(
+                "Revision {number} has failed before; {} rolls it out again",
+                self.suggest("retry")
+            );
             self.events
                 .push(self.seen.subject.warning("RevisionRejected", message));
         } else if self.seen.policy.canary.is_some()
@@ -397,6 +399,16 @@ impl<'a> Rollout<'a> {
 
     fn record(&mut self, reason: &str, message: String) {
         self.events.push(self.seen.subject.normal(reason, message));
+    }
+
+    /// Returns a `ctl rollout` command for this workload.
+    fn suggest(&self, action: &str) -> String {
+        let key = self.seen.subject.key;
+        let subject = format!("{}/{}", key.kind.singular(), key.name());
+        format!(
+            "`ctl rollout {action} {}`",
+            model::suggestion::target(&subject, key.namespace())
+        )
     }
 
     fn phase(&self) -> Phase {

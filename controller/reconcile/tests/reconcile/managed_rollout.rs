@@ -493,11 +493,19 @@ fn canary_with_few_completed_requests_is_not_promoted_in_doubt() {
 }
 
 #[test]
-fn stalled_requests_postpone_a_promotion_but_abort_nothing() {
-    for (counts, [canary_stalled, stable_stalled], early) in [
-        ([0, 0, 0, 0], [1, 0], "Canary"),
-        ([90, 0, 300, 0], [10, 0], "Canary"),
-        ([90, 0, 270, 0], [10, 30], "Complete"),
+fn canary_is_not_promoted_on_unanswered_requests_nor_aborted_for_long_polls() {
+    for (counts, [canary_stalled, stable_stalled, canary_slow], early, late) in [
+        ([90, 0, 300, 0], [10, 0, 0], "Canary", "RolledBack"),
+        ([0, 0, 300, 0], [1, 0, 0], "Canary", "RolledBack"),
+        // The only client hangs, at once or after many responses.
+        ([0, 0, 0, 0], [1, 0, 0], "Canary", "Canary"),
+        ([900, 0, 2700, 0], [1, 0, 0], "Canary", "Canary"),
+        // The stable pods have long polls, but the canary has answered nothing or has far more of them.
+        ([0, 0, 5, 0], [10, 30, 0], "Canary", "Canary"),
+        ([900, 0, 2700, 0], [100, 30, 200], "Canary", "Canary"),
+        // Long polls in both groups, and in a workload whose only pod is the canary.
+        ([90, 0, 270, 0], [10, 30, 0], "Complete", "Complete"),
+        ([20, 0, 0, 0], [10, 0, 20], "Complete", "Complete"),
     ] {
         let mut workload = Workload::running(Kind::Deployment, &[(CANARY, "1"), (CANARY_DURATION, "5s")]);
         workload.apply(NEXT);
@@ -505,12 +513,41 @@ fn stalled_requests_postpone_a_promotion_but_abort_nothing() {
         let traffic = CanaryTraffic {
             canary_stalled,
             stable_stalled,
+            canary_slow,
             ..traffic(counts)
         };
         workload.change_status(|it| it.canary.as_mut().unwrap().traffic = Some(traffic));
-        for (seconds, phase) in [(60, early), (35, "Complete")] {
+        for (seconds, phase) in [(60, early), (35, late)] {
             workload.run_for(seconds);
             assert_eq!(workload.status().phase, phase, "{traffic:?}");
         }
+    }
+}
+
+#[test]
+fn canary_that_its_service_cannot_reach_is_aborted() {
+    for (target_port, phase) in [("http", "RolledBack"), ("8080", "Complete")] {
+        let mut workload = Workload::new(Kind::Deployment, &[(CANARY, "1"), (CANARY_DURATION, "5s")]);
+        workload.cluster.put(testkit_state::parse(&format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: front, namespace: default}},
+              spec: {{clusterIP: None, selector: {{app: log}}, ports: [{{port: 80, protocol: TCP, targetPort: {target_port}}}]}}}}"
+        )));
+        workload.adjust = |it| {
+            let template = it.spec.as_mut().unwrap().template.as_mut().unwrap();
+            template.spec.as_mut().unwrap().containers[0].ports = vec![proto::v1::ContainerPort {
+                name: "http".to_owned(),
+                container_port: 8080,
+                protocol: "TCP".to_owned(),
+                ..Default::default()
+            }];
+        };
+        workload.apply(GOOD);
+        workload.run_for(20);
+        workload.adjust = |_| {};
+        workload.apply(NEXT);
+        workload.run_until(Phase::Canary);
+        workload.change_status(|it| it.canary.as_mut().unwrap().traffic = Some(traffic([0, 0, 500, 0])));
+        workload.run_for(130);
+        assert_eq!(workload.status().phase, phase);
     }
 }

@@ -141,4 +141,15 @@ async fn attempt_is_reported_as_stalled_while_its_pod_owes_data() {
     eventually_true("one stall", || stalled() == 1).await;
     pairs.remove(2);
     eventually_true("no stall", || stalled() == 0).await;
+    pairs.pop();
+    eventually_true("one slow response", || {
+        proxy
+            .server
+            .reports
+            .take()
+            .endpoints
+            .iter()
+            .any(|one| one.slow == 1)
+    })
+    .await;
 }

@@ -2,8 +2,9 @@
 
 use model::Kind;
 use model::display::age::format_duration;
+use model::kinds::service::pod_port;
 use model::rollout::Phase;
-use proto::v1::{CanaryStatus, CanaryTraffic};
+use proto::v1::{CanaryStatus, CanaryTraffic, PodTemplateSpec, Service, ServicePort, ServiceSpec};
 use state::fields::conditions;
 use state::record::{millis, timestamp};
 use state::schema_level::ROLLOUTS_IN_STATUS;
@@ -12,7 +13,8 @@ use super::{Rollout, start_timer};
 use crate::rollout::error_rate::{Verdict, describe_traffic, judge_canary};
 use crate::rollout::pods::{Finding, is_unschedulable, revision_pods};
 
-/// How long the promotion of a silent or stalled canary is postponed. The proxy's default read timeout is 60 seconds.
+/// How long the promotion of a silent canary is postponed, and the least time before a hanging one is aborted. The proxy's default
+/// read timeout is 60 seconds.
 const SILENCE_WAIT_MS: i64 = 70_000;
 /// The duration of a canary that only rotates Secrets, if the workload sets none. No user expects to promote a renewed certificate.
 const ROTATION_CANARY_SECONDS: i64 = 30;
@@ -45,21 +47,43 @@ impl Rollout<'_> {
         }
         let traffic = self.status.canary.and_then(|it| it.traffic).unwrap_or_default();
         let is_overdue_by = |wait: i64| promote_at.is_some_and(|time| time.saturating_add(wait) <= now);
+        let deadline = self.seen.deadline_seconds.saturating_mul(1000);
         match judge_canary(&traffic) {
             Verdict::Worse => self.fail_with_errors(&traffic),
             _ if !is_available => self.check_deadline(),
-            Verdict::Suspect if is_overdue_by(self.seen.deadline_seconds.saturating_mul(1000)) => {
+            Verdict::Suspect if is_overdue_by(deadline) => self.fail_with_errors(&traffic),
+            Verdict::Silent if is_overdue_by(SILENCE_WAIT_MS) => match self.find_lost_service_port() {
+                Some(finding) => self.fail("ErrorRate", finding),
+                None => self.promote("after its duration, although it received no request"),
+            },
+            Verdict::Hanging if is_overdue_by(deadline.max(SILENCE_WAIT_MS)) => {
                 self.fail_with_errors(&traffic)
             }
-            Verdict::Silent if is_overdue_by(SILENCE_WAIT_MS) => {
-                self.promote("after its duration, although it received no request")
-            }
-            Verdict::Stalled if is_overdue_by(SILENCE_WAIT_MS) => {
-                self.promote("after its duration, although some of its requests are slow")
-            }
             Verdict::Acceptable if is_overdue_by(0) => self.promote("after its duration"),
-            Verdict::Suspect | Verdict::Silent | Verdict::Stalled | Verdict::Acceptable => {}
+            Verdict::Suspect
+            | Verdict::Silent
+            | Verdict::Stalled
+            | Verdict::Hanging
+            | Verdict::Acceptable => {}
         }
+    }
+
+    /// Finds a Service port that routes to the stable pods but not to the canary. After a promotion, it would have no endpoints.
+    fn find_lost_service_port(&self) -> Option<Finding> {
+        let stable = self.template(&self.status.stable_revision)?;
+        let mut services =
+            self.seen
+                .state
+                .entries(Kind::Service, Some(self.seen.subject.key.namespace()), None);
+        services.find_map(|(key, record)| {
+            let spec = record.typed::<Service>()?.spec.as_ref()?;
+            let lost = spec.ports.iter().find(|port| routes_to(spec, port, &stable) && !routes_to(spec, port, self.seen.template))?;
+            let message = format!(
+                "the canary received no request, and port {} of service/{} routes only to the stable pods: check the new labels and port names",
+                lost.port, key.name()
+            );
+            Some(Finding { message, ..Finding::default() })
+        })
     }
 
     fn canary_seconds(&self) -> Option<i64> {
@@ -93,10 +117,17 @@ impl Rollout<'_> {
         let is_overdue = canary
             .promote_at
             .is_some_and(|time| millis(Some(&time)) <= self.now());
+        let verdict = judge_canary(&canary.traffic.unwrap_or_default());
         let promotion = match self.canary_seconds() {
+            _ if is_overdue && matches!(verdict, Verdict::Stalled | Verdict::Hanging) => {
+                format!(
+                    "its promotion waits for unanswered requests; if they are long polls, run {}",
+                    self.suggest("promote")
+                )
+            }
             _ if is_overdue => "its promotion is postponed until more of its requests succeed".to_owned(),
             Some(seconds) => format!("it is promoted after {}", format_duration(seconds)),
-            None => "`ctl rollout promote` promotes it".to_owned(),
+            None => format!("{} promotes it", self.suggest("promote")),
         };
         format!(
             "canary of revision {}: {} of {} pods are available; {promotion}",
@@ -115,4 +146,17 @@ impl Rollout<'_> {
                     .unready_pods(seen.revision)
                     .any(|(_, pod)| is_unschedulable(pod)))
     }
+}
+
+/// Whether the pods of a template are endpoints of a Service port.
+fn routes_to(service: &ServiceSpec, port: &ServicePort, template: &PodTemplateSpec) -> bool {
+    let (Some(meta), Some(pod)) = (&template.metadata, &template.spec) else {
+        return false;
+    };
+    !service.selector.is_empty()
+        && service
+            .selector
+            .iter()
+            .all(|(key, value)| meta.labels.get(key) == Some(value))
+        && pod_port(port, pod) != 0
 }
