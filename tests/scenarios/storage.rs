@@ -7,3 +7,4 @@ mod moves;
 mod persistent_volumes;
 pub(crate) mod volume_backups;
 mod volume_import;
+mod volume_model;

@@ -1,6 +1,7 @@
 //! Generates a sequence of writes to one object by several field managers, from a seed.
 
 use serde_json::{Value, json};
+use tests::Random;
 
 use super::requests::{Resource, Sequence, Step, nest, overlay};
 
@@ -8,22 +9,6 @@ const STEPS: usize = 12;
 const MANAGERS: [&str; 3] = ["alpha", "beta", "gamma"];
 /// The most changes that one request combines.
 const CHANGES_MAX: usize = 3;
-
-/// SplitMix64. A generator of our own keeps the meaning of a seed independent of library versions.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % limit as u64) as usize
-    }
-
-    fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
-        &items[self.below(items.len())]
-    }
-}
 
 pub(super) fn sequence(resources: &[Resource], seed: u64) -> Sequence {
     let mut random = Random(seed);
