@@ -22,7 +22,8 @@ use self::fixture::Fixture;
 use self::oracle::Oracle;
 use self::steps::{Crash, Source, Step};
 
-const FIRST_SEED: u64 = 0;
+/// Its short sequence backs up a recreated claim, and kills an agent, the leader and a worker.
+const FIRST_SEED: u64 = 12438;
 /// The number of sets of all operations in a long sequence.
 const LONG_SETS: usize = 3;
 
@@ -150,6 +151,8 @@ impl Model {
 
     fn recreate(&mut self) {
         self.fixture.replace_claim();
+        // A failed restore would hold the pod. Deleting it is the request for an empty volume.
+        self.fixture.ctl("delete volumerestores --all");
         self.oracle.recreate();
         self.fixture.create_workload();
         self.check_new_pod();
@@ -167,7 +170,7 @@ impl Model {
             });
         let command = format!("restore data --node {}", self.fixture.node);
         let status = self.run_restore(&command, source, crash);
-        self.check_restored(&status);
+        self.check_restored(&status, None);
     }
 
     fn restore(&mut self, source: Source, overwrite: bool, crash: Option<Crash>) {
@@ -178,7 +181,9 @@ impl Model {
         };
         let status = self.run_restore(command, source, crash);
         if overwrite || self.oracle.volume.listing.is_empty() {
-            self.check_restored(&status);
+            // A node that stays down beyond its lease loses its pod, whose successor may start before the restore completes.
+            let replaced = crash.map(|_| self.oracle.volume.listing.clone());
+            self.check_restored(&status, replaced);
         } else {
             assert!(has_failed_with(&status, "--overwrite"), "{status}");
             self.check_pod();
@@ -217,25 +222,45 @@ impl Model {
         assert_eq!(self.fixture.node, target);
     }
 
-    fn check_restored(&mut self, status: &Value) {
+    /// Pods may have started with the `replaced` listing, but not after a pod has started with the restored one.
+    fn check_restored(&mut self, status: &Value, replaced: Option<String>) {
         assert_succeeded(status);
         self.oracle.restore(&string_at(status, "/snapshot"));
-        self.check_new_pod();
+        let starts = self.await_pod();
+        let (_, earlier) = starts.split_last().expect("the record of a new pod");
+        let before_restore = earlier.iter().take_while(|it| Some(*it) == replaced.as_ref());
+        self.check_starts(&starts[before_restore.count()..]);
     }
 
     fn check_new_pod(&mut self) {
-        assert_ne!(self.check_pod(), 0, "no pod has recorded its start");
+        let starts = self.await_pod();
+        assert!(!starts.is_empty(), "no pod has recorded its start");
+        self.check_starts(&starts);
     }
 
-    /// Checks the pod's data, now and at each start since the last check. Returns the number of those starts.
-    fn check_pod(&mut self) -> usize {
-        let expected = &self.oracle.volume.listing;
-        assert_same_files("the volume", &self.fixture.await_pod(), expected);
-        let starts = self.fixture.take_starts();
-        for listing in &starts {
-            assert_same_files("the volume at the start of a pod", listing, expected);
+    fn check_pod(&mut self) {
+        let starts = self.await_pod();
+        self.check_starts(&starts);
+    }
+
+    /// Checks the pod's current data, and returns the listings at the starts since the last call.
+    fn await_pod(&mut self) -> Vec<String> {
+        assert_same_files(
+            "the volume",
+            &self.fixture.await_pod(),
+            &self.oracle.volume.listing,
+        );
+        self.fixture.take_starts()
+    }
+
+    fn check_starts(&self, starts: &[String]) {
+        for listing in starts {
+            assert_same_files(
+                "the volume at the start of a pod",
+                listing,
+                &self.oracle.volume.listing,
+            );
         }
-        starts.len()
     }
 
     fn check_with_restic(&self) {

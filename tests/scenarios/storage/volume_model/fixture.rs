@@ -106,13 +106,17 @@ impl Fixture {
         output.stdout
     }
 
-    /// Returns the listings with which pods have started since the last call.
+    /// Returns the listings with which pods have started since the last call, oldest first.
     pub(super) fn take_starts(&self) -> Vec<String> {
         let directory = self.path("starts");
-        let records = file_names(&directory)
-            .into_iter()
-            .filter(|name| name.ends_with(".done"));
-        Vec::from_iter(records.map(|name| {
+        let mut records = Vec::from_iter(file_names(&directory));
+        records.retain(|name| name.ends_with(".done"));
+        records.sort_by_key(|name| {
+            fs::metadata(directory.join(name))
+                .and_then(|it| it.modified())
+                .expect("a record")
+        });
+        Vec::from_iter(records.into_iter().map(|name| {
             let listing = fs::read_to_string(directory.join(&name)).expect("a record");
             fs::remove_file(directory.join(name)).expect("a record");
             listing

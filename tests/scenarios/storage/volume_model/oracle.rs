@@ -100,8 +100,21 @@ impl Oracle {
         );
     }
 
-    /// Returns whether the snapshots have files of unrelated volumes. Only then may a restore require the user to choose.
+    /// Returns whether a restore may require the user to choose, because a volume was recreated or emptied.
     pub(super) fn is_ambiguous(&self) -> bool {
+        let is_emptied = self.last_good().is_some_and(|good| {
+            self.snapshots
+                .iter()
+                .any(|it| !it.has_files() && it.data.history.contains(&good.id))
+        });
+        is_emptied || self.has_unrelated_volumes()
+    }
+
+    fn last_good(&self) -> Option<&Snapshot> {
+        self.snapshots.iter().rfind(|it| it.has_files())
+    }
+
+    fn has_unrelated_volumes(&self) -> bool {
         let filled = self.snapshots.iter().filter(|it| it.has_files());
         BTreeSet::from_iter(filled.map(|it| it.data.origin)).len() > 1
     }
@@ -109,15 +122,11 @@ impl Oracle {
     /// Checks the snapshot that a restore has chosen by default.
     pub(super) fn check_default(&self, id: &str) {
         let chosen = &self.find(id).data;
-        if let Some(last_good) = self.snapshots.iter().rfind(|it| it.has_files()) {
-            assert!(
-                chosen.history.contains(&last_good.id),
-                "the default {id} is stale or empty: it does not descend from {}",
-                last_good.id
-            );
+        if let Some(last_good) = self.last_good() {
+            assert_eq!(id, last_good.id, "the default snapshot is stale or empty");
         }
         assert!(
-            chosen.restore.is_some() || !self.is_ambiguous(),
+            chosen.restore.is_some() || !self.has_unrelated_volumes(),
             "the default {id} is from a recreated volume"
         );
     }

@@ -11,7 +11,7 @@ const NAMES: [&str; 8] = [
     r"\303\244 \377",
     r"\042q\042\n*",
     r"\134x41",
-    "%0255d",
+    "%255s",
 ];
 const MODES: [&str; 6] = ["0", "444", "640", "1777", "2750", "4755"];
 const CHANGES_PER_WRITE: usize = 12;
@@ -159,7 +159,7 @@ fn change_entry(random: &mut Random) -> String {
         // restic stores an empty directory as a tree blob with these bytes.
         2 | 3 => r#"echo '{"nodes":[]}' >"$path""#.to_owned(),
         4 => r#"ln -s ../missing "$path""#.to_owned(),
-        5 => r#"[ ! -f "$previous" ] || ln "$previous" "$path""#.to_owned(),
+        5 => r#"[ -f "$previous" ] || previous=version; ln "$previous" "$path""#.to_owned(),
         6 => r#"[ ! -f "$previous" ] || mv "$previous" "$path""#.to_owned(),
         // The data crosses a chunk boundary, between two holes.
         7 => format!(r#"truncate -s 1048573 "$path"; echo {number} >>"$path"; truncate -s 2200000 "$path""#),
