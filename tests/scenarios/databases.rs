@@ -8,7 +8,7 @@ mod moves;
 pub(crate) mod postgres;
 mod power_cuts;
 mod replica;
-mod writer;
+pub(crate) mod writer;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -14,6 +14,7 @@ mod kubernetes;
 mod namespaced;
 mod networking;
 mod node;
+mod programs;
 mod quickstart;
 mod reference;
 mod security;

@@ -25,7 +25,9 @@ fn the_python_client_works() {
         || !download_or_skip(
             test,
             "the Python client",
-            Command::new(clients.join("python")).arg(&packages),
+            Command::new(clients.join("python"))
+                .arg(&packages)
+                .arg("kubernetes==37.0.2"),
         )
     {
         return;
