@@ -152,8 +152,18 @@ pub fn value_yaml(value: &Value) -> String {
     text
 }
 
-/// Formats a JSON value with indentation. DEL is escaped: JSON allows it raw but YAML does not, and the manifest reader parses
-/// JSON as YAML.
+/// Formats a JSON value with indentation. The characters that only JSON allows raw are escaped (YAML 1.2.2, section 5.1), because the
+/// manifest reader parses JSON as YAML.
 pub fn value_json(value: &Value) -> String {
-    format!("{value:#}").replace('\u{7f}', "\\u007f")
+    let json = format!("{value:#}");
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        match c {
+            '\u{7f}'..='\u{9f}' | '\u{fffe}' | '\u{ffff}' => {
+                escaped.push_str(&format!("\\u{:04x}", u32::from(c)))
+            }
+            _ => escaped.push(c),
+        }
+    }
+    escaped
 }
