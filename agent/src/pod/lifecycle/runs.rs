@@ -124,7 +124,8 @@ impl Actor {
             }
         };
         for key in &built.skipped_env_keys {
-            let message = format!("Key {key} is not the name of a variable and was left out");
+            let message =
+                format!("Key {key} was skipped: it is not a variable name, or its value is not text");
             self.record_event("Warning", "InvalidEnvironmentVariableNames", message);
         }
         if built.omitted_services > 0 {
