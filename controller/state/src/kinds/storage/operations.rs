@@ -32,10 +32,14 @@ impl State {
             );
             let fills_claim =
                 spec.claim_name == meta.name && RestoreMode::from_spec(spec) != RestoreMode::Verify;
+            // A restore starts only with a claim, so this one was for a deleted claim with the same name.
+            let is_obsolete = phase.is_finished()
+                && status.is_some_and(|it| it.start_time.is_some())
+                && millis(time.as_ref()) < millis(meta.creation_timestamp.as_ref());
             // Until the node has checked the volume, the mode is the only evidence.
             let may_be_empty = status.is_some_and(|it| it.volume_may_be_empty)
                 || (phase == Phase::Pending && RestoreMode::from_spec(spec) == RestoreMode::IfEmpty);
-            fills_claim.then_some((order, key.name(), phase, may_be_empty))
+            (fills_claim && !is_obsolete).then_some((order, key.name(), phase, may_be_empty))
         });
         let (_, name, phase, may_be_empty) = restores.max_by_key(|(order, ..)| *order)?;
         match phase {

@@ -1,5 +1,7 @@
 //! No pod starts on empty or stale data.
 
+use proto::state::v1::Remove;
+use proto::state::v1::operation::Operation as Op;
 use proto::v1::Pod;
 use state::SCHEMA_LEVEL;
 use state::key::ObjectKey;
@@ -51,6 +53,29 @@ async fn claim_without_data_waits_until_a_restore_succeeds_or_is_deleted() {
     *cluster.failure.lock().unwrap() = None;
     assert_eq!(restore(&cluster, "claimName: new").await.phase, "Succeeded");
     assert_eq!(obstacle(&cluster, "new"), "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_restore_of_a_deleted_claim_does_not_hold_its_successor() {
+    let cluster = with_repository("");
+    *cluster.failure.lock().unwrap() = Some(Status::already_exists("the volume has files"));
+    cluster.lead();
+    assert_eq!(restore(&cluster, "claimName: db").await.phase, "Failed");
+    let claim = cluster.get(Kind::PersistentVolumeClaim, "db");
+    cluster.write(store::delete(&claim));
+    cluster.write(store::transaction([Op::Remove(Remove {
+        key: Some(object::key(&claim)),
+        uid: object::meta(&claim).uid.clone(),
+    })]));
+    sleep(MINUTE).await;
+    cluster.create_claim("db");
+    let state = cluster.state();
+    assert!(
+        state
+            .bound_volume(state.claim("default", "db").unwrap())
+            .is_none()
+    );
+    assert_eq!(obstacle(&cluster, "db"), "");
 }
 
 #[tokio::test(start_paused = true)]
