@@ -93,6 +93,7 @@ fn https_only_annotations_become_a_forced_redirect() {
         "traefik.ingress.kubernetes.io/router.tls.domains.0.main: shop.test",
         r#"alb.ingress.kubernetes.io/listen-ports: '[{"HTTPS": 443}]'"#,
         "haproxy.org/ssl-redirect: 'True'",
+        "ingress.cilium.io/force-https: enabled",
         "konghq.com/protocols: 'https,grpcs'",
         "kubernetes.io/ingress.allow-http: 'false'",
         "ingress.kubernetes.io/force-ssl-redirect: 'true'",

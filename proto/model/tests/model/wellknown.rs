@@ -319,6 +319,7 @@ fn unknown_restriction_is_recognized_by_its_value_or_by_its_name_in_ingress_ngin
     }
     for (key, value) in [
         ("haproxy.org/only-from", "0.0.0.0/0"),
+        ("ingress.kubernetes.io/set-real-ip-from", "10.0.0.0/8"),
         ("nginx.ingress.kubernetes.io/set-real-ip-from", "10.0.0.0/8"),
         ("nginx.ingress.kubernetes.io/auth-tls-verify-depth", "2"),
         ("internal.example.com/whitelist-source-range", "10.0.0.0/8"),

@@ -133,6 +133,8 @@ const FILTER_WORDS: &[&str] = &[
     "verify",
     "waf",
 ];
+/// With these words, address ranges identify the proxies in front of the controller and reject no client.
+const PROXY_WORDS: &[&str] = &["forwarded", "real-ip", "trusted-prox"];
 /// Restrictions whose names have none of the words above.
 const RESTRICTING_NAMES: &[&str] = &[
     // They refer to another object, which can have access rules: HAProxy's Backend, NGINX's master Ingress, and a KongIngress.
@@ -190,8 +192,9 @@ pub(super) fn may_restrict_access(domain: &str, name: &str, value: &str) -> bool
         return false;
     }
     let is_tuning = has_word(TUNING_WORDS) && !name.starts_with("force-");
-    // All restrictions of ingress-nginx are known, and it ignores other names such as `set-real-ip-from`.
-    let has_ranges = PREFIX.strip_suffix('/') != Some(domain) && lists_address_ranges(value);
+    // All restrictions of ingress-nginx are known, and it ignores other names.
+    let has_ranges =
+        PREFIX.strip_suffix('/') != Some(domain) && !has_word(PROXY_WORDS) && lists_address_ranges(value);
     has_word(ACCESS_WORDS)
         || (!is_tuning && (has_word(FILTER_WORDS) || has_ranges || is_within(domain, ACCESS_DOMAINS)))
 }
@@ -213,6 +216,7 @@ pub(super) fn requires_https(key: &str, value: &str) -> bool {
             .all(|one| matches!(one.trim(), "https" | "grpcs" | "wss")),
         "haproxy-ingress.github.io/ssl-redirect"
         | "haproxy.org/ssl-redirect"
+        | "ingress.cilium.io/force-https"
         | "ingress.kubernetes.io/ssl-temporary-redirect"
         | "nginx.org/redirect-to-https"
         | "nginx.org/ssl-redirect"
