@@ -4,6 +4,7 @@ use model::kinds::ingress::nginx::htpasswd::Passwords;
 use model::kinds::ingress::nginx::{BasicAuth, NginxOptions};
 use model::{Kind, object};
 use proto::v1::{Ingress, Secret};
+use state::HostOwners;
 
 use super::{Cause, Diagnoser, Severity, cause};
 
@@ -28,7 +29,7 @@ impl Diagnoser<'_> {
             });
         let shadowed = self
             .state
-            .shadowed_restriction(ingress)
+            .shadowed_restriction(&HostOwners::new(self.state), ingress)
             .map(|message| cause(Severity::Error, subject, "RestrictionShadowed", message));
         passwords.into_iter().chain(service).chain(shadowed).collect()
     }

@@ -209,7 +209,7 @@ impl WarningContext<'_> {
         warnings.extend(replicas::warning(self.state, object));
         warnings.extend(pod_spec::warnings(self.state, object));
         warnings.extend(policy::warning(self.state, object));
-        warnings.extend(ingress::warnings(self.state, object));
+        warnings.extend(ingress::warnings(self.state, &self.hosts, object));
         warnings.extend(self.hosts.unshared_host(object).map(|it| (it.path, it.message)));
         warnings.extend(service::warning(self.state, object));
         warnings.extend(self.blocked_port_warning(object));

@@ -305,7 +305,7 @@ fn restriction_is_reported_if_an_older_ingress_has_its_path() {
         assert_eq!(
             cluster
                 .0
-                .shadowed_restriction(object::of(&stored).unwrap())
+                .shadowed_restriction(&HostOwners::new(&cluster.0), object::of(&stored).unwrap())
                 .is_some(),
             is_shadowed,
             "{name}"

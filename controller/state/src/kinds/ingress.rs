@@ -13,6 +13,7 @@ use proto::v1::{Ingress, IngressClass, Object, Service};
 
 use crate::fields::quantity::HostPort;
 use crate::key::ObjectKey;
+use crate::kinds::hosts::HostOwners;
 use crate::kinds::services::ServiceIndex;
 use crate::record::millis;
 use crate::schema_level::{INGRESS_FILTERS, THIRD_PARTY_INGRESS_CLASSES};
@@ -47,7 +48,7 @@ impl State {
     }
 
     /// Describes a path whose access restriction has no effect, because an older Ingress has the same path.
-    pub fn shadowed_restriction(&self, ingress: &Ingress) -> Option<String> {
+    pub fn shadowed_restriction(&self, owners: &HostOwners<'_>, ingress: &Ingress) -> Option<String> {
         NginxOptions::from_ingress(ingress).filter(|it| it.restricts_access() && it.canary.is_none())?;
         let (own, meta) = (
             BTreeSet::from_iter(matched_paths(ingress)),
@@ -58,8 +59,10 @@ impl State {
             meta.namespace.as_str(),
             meta.name.as_str(),
         );
-        self.entries(Kind::Ingress, None, None).find_map(|(key, record)| {
-            let other = record.typed::<Ingress>()?;
+        let hosts = BTreeSet::from_iter(own.iter().map(|(host, ..)| *host));
+        let neighbours = BTreeSet::from_iter(hosts.into_iter().flat_map(|host| owners.claimants(host)));
+        neighbours.iter().find_map(|key| {
+            let other = self.records.get(key)?.typed::<Ingress>()?;
             let (host, path, _) = matched_paths(other).find(|path| own.contains(path))?;
             let wins = (millis(other.metadata.as_ref()?.creation_timestamp.as_ref()), key.namespace(), key.name()) < age
                 && self.has_built_in_class(other)

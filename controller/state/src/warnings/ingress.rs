@@ -7,12 +7,13 @@ use model::{Kind, object};
 use proto::v1::{Ingress, Object};
 
 use super::FieldWarning;
+use crate::HostOwners;
 use crate::store::State;
 
 /// The CRD that shows that cert-manager is installed.
 const CERTIFICATES: &str = "certificates.cert-manager.io";
 
-pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
+pub(super) fn warnings(state: &State, hosts: &HostOwners<'_>, applied: &Object) -> Vec<FieldWarning> {
     let Some(ingress) = object::of::<Ingress>(applied) else {
         return Vec::new();
     };
@@ -45,7 +46,7 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
         }
         found.extend(
             state
-                .shadowed_restriction(ingress)
+                .shadowed_restriction(hosts, ingress)
                 .map(|message| ("spec.rules".to_owned(), message)),
         );
         return found;

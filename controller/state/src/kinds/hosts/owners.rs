@@ -139,6 +139,15 @@ impl<'a> HostOwners<'a> {
         Some(owner.namespace().to_owned())
     }
 
+    /// Returns the objects that claim exactly this host of an Ingress rule.
+    pub(crate) fn claimants(&self, host: &str) -> Vec<ObjectKey> {
+        let pattern = Pattern::new(host);
+        self.claims()
+            .in_order(&pattern)
+            .map(|(_, key)| key.clone())
+            .collect()
+    }
+
     /// Returns the owner that has not shared a host which `user` claims.
     fn bypassed_owner(&self, user: &ObjectKey, host: &Pattern) -> Option<ObjectKey> {
         let owner = self.unwilling_owner(user.namespace(), &self.covering(host))?;
