@@ -144,9 +144,7 @@ impl Cluster {
             return CtlError::Unreachable {
                 endpoints: self.endpoints.clone(),
                 context: self.context.clone(),
-                cause: format_error_chain(&status)
-                    .trim_start_matches("status: ")
-                    .to_owned(),
+                cause: format_connection_error(&status),
             };
         }
         match status.code() {
@@ -323,6 +321,11 @@ fn uid_and_version(object: &Object) -> (String, (i64, i32)) {
     (meta.uid.clone(), version)
 }
 
+/// Formats the status of a failed connection. Its `Display` would include the debug output of its source.
+pub fn format_connection_error(status: &Status) -> String {
+    std::error::Error::source(status).map_or_else(|| status.message().to_owned(), format_error_chain)
+}
+
 /// Formats an error and all its causes as one line.
 pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
@@ -356,4 +359,22 @@ fn is_tls_rejection(status: &Status) -> bool {
 fn error_contains(status: &Status, needles: &[&str]) -> bool {
     let cause = format_error_chain(status);
     needles.iter().any(|word| cause.contains(word))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_error_has_no_debug_output() {
+        let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+        assert_eq!(
+            format_connection_error(&Status::from_error(refused.into())),
+            "connection refused"
+        );
+        assert_eq!(
+            format_connection_error(&Status::unavailable("no leader")),
+            "no leader"
+        );
+    }
 }

@@ -1,6 +1,6 @@
 //! The error of a call or stream, as the browser receives it.
 
-use client::cluster::format_error_chain;
+use client::cluster::format_connection_error;
 use client::error::{self, CtlError};
 use model::read::{ManifestError, ManifestErrors};
 use serde::Serialize;
@@ -48,7 +48,7 @@ impl ApiError {
 impl From<Status> for ApiError {
     fn from(status: Status) -> Self {
         if std::error::Error::source(&status).is_some() {
-            let cause = format_error_chain(&status);
+            let cause = format_connection_error(&status);
             return Self::new(
                 ErrorCode::Unavailable,
                 format!("the connection to the cluster failed: {cause}"),
