@@ -174,6 +174,17 @@ fn annotated(mut object: Object, key: &str, value: &str) -> Object {
 }
 
 #[test]
+fn hostless_ingress_excludes_only_confined_namespaces() {
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    cluster.put(ingress("a", "web", ""));
+    assert!(cluster.admits(&ingress("b", "web", "")));
+    cluster.put(parse(
+        "{apiVersion: v1, kind: Namespace, metadata: {name: tenant, labels: {pod-security.kubernetes.io/enforce: baseline}}}",
+    ));
+    assert!(!cluster.admits(&ingress("tenant", "web", "")));
+}
+
+#[test]
 fn gateway_with_its_own_address_owns_only_the_hosts_that_it_names() {
     let mut cluster = Cluster::new(HOST_OWNERS);
     let pooled = |host| annotated(gateway("a", host), "bulkhead.io/address-pool", "lan");

@@ -11,6 +11,7 @@ use gateway::Id;
 use gateway::diagnosis::RouteReferences;
 use model::Kind;
 use model::kinds::ingress::SHARE_HOSTS;
+use model::pod_security::Level;
 use model::validate::{Cause, FieldError};
 use proto::v1::Object;
 
@@ -267,6 +268,9 @@ impl<'a> HostOwners<'a> {
 
     /// Returns the object with the earliest claim to any of `hosts`, unless its namespace is `guest` or shares one of them with `guest`.
     fn unwilling_owner(&self, guest: &str, hosts: &[Pattern]) -> Option<ObjectKey> {
+        if hosts.iter().all(|host| self.is_open_to(guest, host)) {
+            return None;
+        }
         let claims = self.claims();
         let (earliest, owner) = hosts
             .iter()
@@ -289,6 +293,17 @@ impl<'a> HostOwners<'a> {
             .chain(later)
             .any(|(_, key)| is_shared_with(self.state, key, guest));
         (!is_shared).then(|| owner.clone())
+    }
+
+    /// In a cluster without DNS names, the Ingresses of all namespaces divide the paths of one address among them. So their rules
+    /// without a host exclude only confined namespaces.
+    fn is_open_to(&self, guest: &str, host: &Pattern) -> bool {
+        host.is_hostless()
+            && self.state.pod_security(guest).enforce.level == Level::Privileged
+            && self
+                .claims()
+                .in_order(host)
+                .all(|(_, key)| key.kind == Kind::Ingress)
     }
 
     fn claims(&self) -> &HostClaims {
