@@ -53,7 +53,7 @@ pub(super) fn validate_resize(state: &State, live: &Object, wanted: &Object) -> 
     let mut errors = validate::update(&resized, wanted);
     for error in &mut errors {
         if error.cause == validate::Cause::Forbidden && error.path.contains(".resources.") {
-            "only cpu and memory resources are mutable".clone_into(&mut error.message);
+            "cannot change: only cpu and memory resources are mutable".clone_into(&mut error.message);
         }
     }
     errors
