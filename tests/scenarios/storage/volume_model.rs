@@ -276,7 +276,16 @@ impl Model {
     }
 
     fn await_cleanup(&self) {
+        let mut printed = String::new();
         wait_until("staged and replaced volumes to be deleted", || {
+            let reports = fixture::NODES.map(|node| {
+                self.fixture.cluster.get(&format!("node/{node}"))["status"]["volumes"].to_string()
+            });
+            let volumes = self.fixture.ctl("get pv -o yaml") + &reports.join("\n");
+            if volumes != printed {
+                println!("{volumes}");
+                printed = volumes;
+            }
             self.fixture.ctl("get pv -o name").lines().count() == 1
         });
     }
