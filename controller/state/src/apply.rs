@@ -277,6 +277,7 @@ impl ApplyContext {
                 if before < LAST_APPLIED_IN_HISTORY && self.state.level() >= LAST_APPLIED_IN_HISTORY {
                     self.state.forget_former_namespaces();
                 }
+                self.state.migrate_uid_index(before);
                 self.state.migrate_host_claims(before);
                 for (key, role) in legacy_verbs::migrated_roles(&self.state, before) {
                     self.store(key, role);

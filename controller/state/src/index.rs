@@ -29,6 +29,7 @@ use crate::kinds::pod_cidr::first_address;
 use crate::kinds::services::ServiceIndex;
 use crate::record::{PodRecord, Record, Template, controller_ref};
 use crate::schema_level;
+use crate::schema_level::RENAMED_UIDS;
 use crate::select::RequestedNodes;
 use crate::store::State;
 
@@ -212,6 +213,22 @@ impl State {
             self.missing_owners.remove(&uid);
         }
         self.by_uid.insert(uid, key.clone());
+        // Only volumes are renamed, by a move, a restore or an import.
+        if key.kind == Kind::PersistentVolume
+            && self.level() >= RENAMED_UIDS
+            && new.is_some_and(|volume| !self.by_uid.contains_key(volume.uid()))
+        {
+            self.by_uid.rebuild(|_, _| true);
+        }
+    }
+
+    /// Recovers the uids of renamed volumes after the schema level has risen from `before`.
+    pub(crate) fn migrate_uid_index(&mut self, before: u32) {
+        if before < RENAMED_UIDS && self.level() >= RENAMED_UIDS {
+            self.by_uid.rebuild(|uid, key| {
+                key.kind != Kind::PersistentVolume || self.records.get(key).is_some_and(|it| it.uid() == uid)
+            });
+        }
     }
 
     fn index_owners(&mut self, key: &ObjectKey, old: Option<&Record>, new: Option<&Record>) {

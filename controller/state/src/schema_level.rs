@@ -168,6 +168,8 @@ pub(crate) const LATE_RECLAIM: u32 = 21;
 pub const ROLLOUTS_IN_STATUS: u32 = 21;
 /// From this level on, the pods of a Job with `backoffLimitPerIndex` have an annotation with the failures of their index.
 pub(crate) const JOB_INDEX_FAILURE_COUNT: u32 = 21;
+/// From this level on, a renamed PersistentVolume is always found by its uid.
+pub(crate) const RENAMED_UIDS: u32 = 21;
 /// From this level on, the state stores the owner of each host.
 pub const HOST_OWNERS: u32 = 21;
 /// From this level on, a Service with a cluster IP ignores EndpointSlices with the headless label.
