@@ -172,8 +172,8 @@ pub(crate) const JOB_INDEX_FAILURE_COUNT: u32 = 21;
 pub(crate) const RENAMED_UIDS: u32 = 21;
 /// From this level on, the state stores the owner of each host.
 pub const HOST_OWNERS: u32 = 21;
-/// From this level on, a Service with a cluster IP ignores EndpointSlices with the headless label.
-pub(crate) const HEADLESS_SLICES: u32 = 21;
+/// From this level on, the headless label, or that of Kubernetes' own controller, can exclude an EndpointSlice from its Service.
+pub(crate) const IGNORED_SLICES: u32 = 21;
 /// From this level on, an agent keeps reporting a pool address that it cannot announce after the address has moved.
 pub const ADDRESS_OUTAGES: u32 = 21;
 /// From this level on, an object may be created before the objects that it names, as in Kubernetes.

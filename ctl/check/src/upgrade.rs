@@ -7,9 +7,8 @@ mod ingresses;
 mod tests;
 
 use model::config_rollout::VERSIONS_ANNOTATION;
-use model::kinds::endpoint_slice::{BY_SELECTOR, MANAGED_BY, SERVICE_NAME_LABEL};
 use model::{Kind, object, write};
-use proto::v1::{Object, PolicyRule, Service};
+use proto::v1::{Object, PolicyRule};
 use serde_json::Value;
 use state::kinds::gateways::{Id, Resource};
 use state::{HostOwners, rbac, schema_level};
@@ -28,10 +27,10 @@ const ADMISSION: &[Kind] = &[
     Kind::ValidatingAdmissionPolicy,
 ];
 /// The kinds that checks only look up.
-const REFERENCED: [Kind; 3] = [Kind::IngressClass, Kind::Namespace, Kind::Service];
+const REFERENCED: [Kind; 2] = [Kind::IngressClass, Kind::Namespace];
 
 /// The schema level that introduces each change, the kinds that it affects, and its check.
-const CHECKS: [(u32, &[Kind], Check); 8] = [
+const CHECKS: [(u32, &[Kind], Check); 7] = [
     (17, ROLES, check_secret_access),
     (21, &[Kind::Ingress], ingresses::check_support),
     (21, &[Kind::Ingress], ingresses::check_redirects),
@@ -39,7 +38,6 @@ const CHECKS: [(u32, &[Kind], Check); 8] = [
     (21, &[Kind::BackupRepository], check_repository),
     (21, ADMISSION, check_admission_rules),
     (21, WORKLOADS, check_config_versions),
-    (21, &[Kind::EndpointSlice], check_slice_manager),
 ];
 
 /// A change in the meaning of a stored object.
@@ -240,25 +238,4 @@ fn check_config_versions(workload: &Object, _: &[Object]) -> Vec<String> {
     Vec::from_iter(annotations.get(VERSIONS_ANNOTATION).map(|_| {
         format!("its template will lose the annotation {VERSIONS_ANNOTATION}, without a rollout; read status.config instead")
     }))
-}
-
-fn check_slice_manager(slice: &Object, objects: &[Object]) -> Vec<String> {
-    let meta = object::meta(slice);
-    let service = meta.labels.get(SERVICE_NAME_LABEL);
-    let Some(service) = service.and_then(|name| find(objects, Kind::Service, &meta.namespace, name)) else {
-        return Vec::new();
-    };
-    // Lists also contain the slices that the cluster derives from a Service. The Service owns those.
-    let is_derived = meta
-        .owner_references
-        .iter()
-        .any(|owner| owner.uid == object::meta(service).uid);
-    let spec = object::of::<Service>(service).and_then(|service| service.spec.as_ref());
-    let is_ignored = !is_derived
-        && spec.is_some_and(|spec| !spec.selector.is_empty())
-        && meta
-            .labels
-            .get(MANAGED_BY)
-            .is_some_and(|name| name == BY_SELECTOR);
-    Vec::from_iter(is_ignored.then(|| format!("its Service will ignore it; change its label {MANAGED_BY}")))
 }

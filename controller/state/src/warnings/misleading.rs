@@ -20,7 +20,7 @@ pub(super) fn warning(state: &State, object: &Object) -> Option<FieldWarning> {
             "addressType".to_owned(),
             "no traffic is routed to the endpoints of a slice of the type IPv6, because Services have only IPv4 addresses",
         ),
-        Any::EndpointSlice(_) if state.is_ignored_as_headless(object) => (
+        Any::EndpointSlice(_) if state.excluding_label(object) == Some(HEADLESS_LABEL) => (
             format!("metadata.labels[{HEADLESS_LABEL}]"),
             "no traffic is routed to the endpoints of a slice with this label, because its Service is not headless",
         ),

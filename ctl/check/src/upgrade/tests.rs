@@ -94,24 +94,6 @@ fn policy_is_reported_only_if_it_matches_a_newly_reviewed_write() {
 }
 
 #[test]
-fn slice_is_reported_only_with_the_label_of_the_slice_controller() {
-    let slice = |name: &str, manager: &str| {
-        format!(
-            "apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, \
-             metadata: {{name: {name}, labels: {{{SERVICE_NAME_LABEL}: web, {MANAGED_BY}: {manager}}}}}"
-        )
-    };
-    let service =
-        "apiVersion: v1, kind: Service, metadata: {name: web}, spec: {selector: {a: b}, ports: [{port: 80}]}";
-    let objects = [
-        service.to_owned(),
-        slice("a", BY_SELECTOR),
-        slice("b", "example.com"),
-    ];
-    assert_eq!(changed(20, &objects), ["endpointslice/a"]);
-}
-
-#[test]
 fn only_kinds_that_the_cluster_knows_are_listed() {
     assert!(required_kinds(6).contains(&Kind::Role) && !required_kinds(6).contains(&Kind::Ingress));
     assert!(required_kinds(20).contains(&Kind::BackupRepository));

@@ -23,8 +23,9 @@ pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 pub const BY_SELECTOR: &str = "endpointslice-controller.k8s.io";
 /// kube-proxy ignores a slice with this label, whatever its value.
 pub const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
-/// If this annotation is `true`, [`HEADLESS_LABEL`] has no effect. The upgrade to schema level 21 sets it on the slices with that label.
-pub const IGNORE_HEADLESS_LABEL: &str = "networking.bulkhead.io/ignore-headless-label";
+/// If this annotation is `true`, a Service routes to the slice despite [`HEADLESS_LABEL`] or [`BY_SELECTOR`]. The upgrade to schema level 21
+/// sets it on the slices that would lose their traffic.
+pub const ALWAYS_ROUTE: &str = "networking.bulkhead.io/always-route";
 /// If this label is `true`, an Endpoints object is ignored, because an equivalent EndpointSlice exists.
 pub const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// The `addressType` of a slice that lists DNS names. No traffic is routed to them, as with kube-proxy.

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use imbl::OrdSet;
 use model::kinds::endpoint_slice::{
-    BY_SELECTOR, FQDN, HEADLESS_LABEL, IGNORE_HEADLESS_LABEL, IPV6, MANAGED_BY, SERVICE_NAME_LABEL,
-    SKIP_MIRROR, port_for_service_port,
+    ALWAYS_ROUTE, BY_SELECTOR, FQDN, HEADLESS_LABEL, IPV6, MANAGED_BY, SERVICE_NAME_LABEL, SKIP_MIRROR,
+    port_for_service_port,
 };
 use model::kinds::service::{EXTERNAL_NAME, has_cluster_ip};
 use model::{Kind, object};
@@ -15,7 +15,7 @@ use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, End
 use super::service_address_range;
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::{ANY_CREATION_ORDER, HEADLESS_SLICES};
+use crate::schema_level::{ANY_CREATION_ORDER, IGNORED_SLICES};
 use crate::store::State;
 
 /// Endpoints with the same ports.
@@ -123,21 +123,24 @@ impl State {
             .then(|| ObjectKey::new(Kind::Endpoints, written.namespace(), written.name()))
     }
 
-    /// Whether an EndpointSlice is labelled as that of a headless Service, although its Service has a cluster IP.
-    pub(crate) fn is_ignored_as_headless(&self, slice: &Object) -> bool {
+    /// Returns the label because of which a Service ignores an EndpointSlice.
+    pub(crate) fn excluding_label(&self, slice: &Object) -> Option<&'static str> {
         let meta = object::meta(slice);
-        let spec = || {
-            super::as_service(self.records.get(&service_of(slice)?)?)?
-                .spec
-                .as_ref()
-        };
-        self.level() >= HEADLESS_SLICES
-            && meta.labels.contains_key(HEADLESS_LABEL)
-            && meta
+        if self.level() < IGNORED_SLICES
+            || meta
                 .annotations
-                .get(IGNORE_HEADLESS_LABEL)
-                .is_none_or(|value| value != "true")
-            && spec().is_some_and(has_cluster_ip)
+                .get(ALWAYS_ROUTE)
+                .is_some_and(|value| value == "true")
+        {
+            return None;
+        }
+        let service = service_of(slice)?;
+        let spec = super::as_service(self.records.get(&service)?)?.spec.as_ref()?;
+        if meta.labels.contains_key(HEADLESS_LABEL) && has_cluster_ip(spec) {
+            return Some(HEADLESS_LABEL);
+        }
+        // A slice of Kubernetes' own controller comes from a backup and has stale addresses. That controller would rewrite it.
+        (meta.labels.get(MANAGED_BY)? == BY_SELECTOR && self.selects_pods(&service)).then_some(MANAGED_BY)
     }
 
     /// Returns the annotated slices that keep their traffic after the schema level has risen from `before`. Removing the label would last
@@ -146,11 +149,11 @@ impl State {
         let slices = self.entries(Kind::EndpointSlice, None, None);
         let migrated = slices.filter_map(|(key, record)| {
             let Record::Whole(slice) = record else { return None };
-            let mut slice = (before < HEADLESS_SLICES && self.is_ignored_as_headless(slice))
+            let mut slice = (before < IGNORED_SLICES && self.excluding_label(slice).is_some())
                 .then(|| Object::clone(slice))?;
             object::meta_mut(&mut slice)
                 .annotations
-                .insert(IGNORE_HEADLESS_LABEL.to_owned(), "true".to_owned());
+                .insert(ALWAYS_ROUTE.to_owned(), "true".to_owned());
             Some((key.clone(), slice))
         });
         migrated.collect()
@@ -163,13 +166,8 @@ impl State {
             let Some(Record::Whole(object)) = self.records.get(key) else {
                 continue;
             };
-            // A slice of Kubernetes' own controller comes from a backup and has stale addresses. That controller would rewrite it.
-            let manager = object::meta(object).labels.get(MANAGED_BY);
-            if manager.is_some_and(|name| name == BY_SELECTOR) && self.selects_pods(service) {
-                continue;
-            }
             match &object.object {
-                Some(Any::EndpointSlice(_)) if self.is_ignored_as_headless(object) => {}
+                Some(Any::EndpointSlice(_)) if self.excluding_label(object).is_some() => {}
                 Some(Any::EndpointSlice(slice)) => all.push(EndpointGroup {
                     ports: slice.ports.clone(),
                     endpoints: slice.endpoints.clone(),

@@ -530,34 +530,38 @@ fn first_service_address_routes_to_the_members() {
 }
 
 #[test]
-fn slice_with_the_headless_label_is_ignored_unless_it_predates_that_rule() {
-    let level = crate::schema_level::HEADLESS_SLICES;
-    let slice = |name: &str, address: &str| {
+fn slice_with_an_excluding_label_is_ignored_unless_it_predates_that_rule() {
+    let level = crate::schema_level::IGNORED_SLICES;
+    let slice = |name: &str, address: &str, label: (&'static str, &'static str)| {
         let mut slice = parse(&format!(
             "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, endpoints: [{{addresses: [{address}]}}], \
              ports: [{{port: 80}}], metadata: {{name: {name}}}}}"
         ));
-        object::meta_mut(&mut slice).labels = labels(&[
-            ("kubernetes.io/service-name", "db"),
-            ("service.kubernetes.io/headless", ""),
-        ]);
+        object::meta_mut(&mut slice).labels = labels(&[("kubernetes.io/service-name", "db"), label]);
         put(slice)
     };
-    for (cluster_ip, expected) in [
-        ("10.96.0.77", &["192.0.2.1"][..]),
-        ("None", &["192.0.2.1", "192.0.2.2"]),
+    let headless = ("service.kubernetes.io/headless", "");
+    let managed = (
+        "endpointslice.kubernetes.io/managed-by",
+        "endpointslice-controller.k8s.io",
+    );
+    for (label, field, expected) in [
+        (headless, "clusterIP: 10.96.0.77", &["192.0.2.1"][..]),
+        (headless, "clusterIP: None", &["192.0.2.1", "192.0.2.2"]),
+        (managed, "selector: {app: db}", &["192.0.2.1"]),
+        (managed, "clusterIP: 10.96.0.77", &["192.0.2.1", "192.0.2.2"]),
     ] {
         let mut state = cluster();
         state.level = level - 1;
         let db = format!(
-            "{{apiVersion: v1, kind: Service, metadata: {{name: db}}, spec: {{clusterIP: {cluster_ip}, ports: [{{port: 80}}]}}}}"
+            "{{apiVersion: v1, kind: Service, metadata: {{name: db}}, spec: {{{field}, ports: [{{port: 80}}]}}}}"
         );
         let raise = command(Body::RaiseLevel(proto::state::v1::RaiseLevel { level }));
         for step in [
             put(parse(&db)),
-            slice("early", "192.0.2.1"),
+            slice("early", "192.0.2.1", label),
             raise.clone(),
-            slice("late", "192.0.2.2"),
+            slice("late", "192.0.2.2", label),
             raise,
         ] {
             assert!(state.apply(&step).is_applied());
