@@ -88,4 +88,20 @@ async fn only_unchanged_values_with_an_identity_stay_invalid() {
             }
         }
     }
+
+    // The object lacks `note`, which becomes required.
+    let mut stricter = versions(&json!({ "type": "integer" }));
+    stricter[0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["required"] = json!(["note", "size"]);
+    let definition = format!("{DEFINITIONS}/shelves.example.com");
+    send(
+        "PATCH",
+        &definition,
+        json!({ "spec": { "versions": stricter } }),
+        200,
+    )
+    .await;
+    for (size, code) in [(json!(1), 200), (Value::Null, 422)] {
+        let patch = json!({ "spec": { "size": size } });
+        send("PATCH", &format!("{SHELVES}/a"), patch, code).await;
+    }
 }

@@ -71,8 +71,29 @@ impl Validator {
             _ => {}
         }
         if let Some(limits) = &schema.constraints {
+            let first = self.errors.len();
             self.validate_constraints(limits, value, before);
+            if let Some(before) = before.filter(|before| before.is_object() && value.is_object()) {
+                self.drop_existing_errors(first, limits, before);
+            }
         }
+    }
+
+    /// Drops the errors from index `first` on that a mapping already had, such as a missing required field. Unlike in Kubernetes, its
+    /// other fields therefore stay writable, which the clients of released versions rely on.
+    fn drop_existing_errors(&mut self, first: usize, limits: &Constraints, before: &Value) {
+        // A full list may lack a new error.
+        if self.errors.len() == first || self.should_stop() {
+            return;
+        }
+        let mut existing = Validator {
+            path: self.path.clone(),
+            ..Validator::default()
+        };
+        existing.validate_constraints(limits, before, None);
+        let found = self.errors.split_off(first).into_iter();
+        self.errors
+            .extend(found.filter(|error| !existing.errors.contains(error)));
     }
 
     fn type_mismatch(&self, schema: &Schema, value: &Value) -> Option<&'static str> {
