@@ -5,24 +5,26 @@
 /// Bulkhead's phrase, in which each `*` is a value, and Kubernetes' phrase, which refers to the values by their positions.
 #[rustfmt::skip]
 const PHRASES: [(&str, &str); 6] = [
-    ("*exceeded quota: *, limited: *, used: *, left: *", "exceeded quota: $1, used: $3, limited: $2, left: $4"),
-    ("*limitrange *: container *: the maximum * is *, and the limit is *", "maximum $3 usage per Container is $4, but limit is $5 (limitrange $1, container $2)"),
-    ("*limitrange *: container *: the minimum * is *, and the request is *", "minimum $3 usage per Container is $4, but request is $5 (limitrange $1, container $2)"),
-    ("*limitrange *: the pod: the maximum * is *, and the limit is *", "maximum $2 usage per Pod is $3, but limit is $4 (limitrange $1)"),
-    ("*limitrange *: the pod: the minimum * is *, and the request is *", "minimum $2 usage per Pod is $3, but request is $4 (limitrange $1)"),
-    ("* cannot be resized: its QoS class would change *", "Pod QOS Class may not change as a result of resizing: it would change $1"),
+    ("*exceeded quota: *, limited: *, used: *, left: *", "exceeded quota: $1, used: $3, limited: $2"),
+    ("*limitrange *: container *: the maximum * is *, and the limit is *", "maximum $3 usage per Container is $4, but limit is $5"),
+    ("*limitrange *: container *: the minimum * is *, and the request is *", "minimum $3 usage per Container is $4, but request is $5"),
+    ("*limitrange *: the pod: the maximum * is *, and the limit is *", "maximum $2 usage per Pod is $3, but limit is $4"),
+    ("*limitrange *: the pod: the minimum * is *, and the request is *", "minimum $2 usage per Pod is $3, but request is $4"),
+    ("* cannot be resized: its QoS class would change *", "Pod QOS Class may not change as a result of resizing"),
 ];
 const SEPARATOR: &str = "; ";
 
-/// Rewords each known part of a message.
+/// Returns Kubernetes' phrases for the known parts of a message. The whole message follows, because clients of released versions match it.
 pub(super) fn reword(message: &str) -> String {
-    let parts = message.split(SEPARATOR).map(|part| {
-        let reworded = PHRASES
+    let phrases = Vec::from_iter(message.split(SEPARATOR).filter_map(|part| {
+        PHRASES
             .iter()
-            .find_map(|(own, theirs)| fill(theirs, &capture(own, part)?));
-        reworded.unwrap_or_else(|| part.to_owned())
-    });
-    Vec::from_iter(parts).join(SEPARATOR)
+            .find_map(|(own, theirs)| fill(theirs, &capture(own, part)?))
+    }));
+    if phrases.is_empty() {
+        return message.to_owned();
+    }
+    format!("{} ({message})", phrases.join(SEPARATOR))
 }
 
 /// Returns the values of a pattern that begins and ends with `*`.
@@ -45,4 +47,18 @@ fn fill(template: &str, values: &[&str]) -> Option<String> {
         text.extend([*values.get(position.parse::<usize>().ok()?)?, literal]);
     }
     Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reworded_message_contains_the_released_one() {
+        for (pattern, _) in PHRASES {
+            let released = pattern.replace('*', "1");
+            let reworded = reword(&released);
+            assert!(reworded != released && reworded.contains(&released), "{reworded}");
+        }
+    }
 }
