@@ -3,6 +3,7 @@
 mod interface;
 mod node_state;
 mod ownership;
+mod volume_operations;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -336,6 +337,18 @@ fn assert_same_output(old: Ctl, new: Ctl) {
     }
 }
 
+/// Asserts that the cluster accepts the output of `ctl get`, which has defaults that an older controller may not know.
+#[track_caller]
+fn assert_exports_are_accepted(ctl: Ctl, targets: &[&str]) {
+    for target in targets {
+        let mut exported = ctl.json(&["get", target]);
+        let metadata = exported["metadata"].as_object_mut().expect("metadata");
+        metadata.remove("resourceVersion"); // the status may change meanwhile
+        ctl.cluster.write_file("exported.json", &exported.to_string());
+        ctl.ok(&["apply", "--dry-run=server", "-f", "exported.json"]);
+    }
+}
+
 /// Waits until all controllers are healthy and up to date.
 #[track_caller]
 fn wait_for_healthy_members(ctl: Ctl) {
@@ -416,6 +429,8 @@ fn rolling_upgrade_fails_no_write_and_restarts_no_container() {
     }
     ownership::write_before_upgrade(old);
     new.check_rollout_commands("early");
+    new.ok(&["cluster", "check-upgrade"]);
+    assert_exports_are_accepted(new, &["deployment/web", "namespace/default"]);
 
     // A node that is newer than its controllers.
     cluster.upgrade("node-2", &current);

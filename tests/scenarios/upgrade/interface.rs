@@ -1,7 +1,7 @@
 //! An upgrade changes no response: the release stores every kind and annotation family, and clients then see the same API and traffic.
 
 mod api;
-mod migrations;
+pub(super) mod migrations;
 mod traffic;
 
 use std::collections::BTreeMap;
@@ -61,6 +61,10 @@ fn responses_and_traffic_are_the_same_after_an_upgrade() {
     let stored = clients.record_objects(level);
     let (output, pids) = (clients.record_output(old), pids_by_pod(&cluster));
     assert_check_names_changes(new, level);
+    super::assert_exports_are_accepted(
+        new,
+        &["service/web", "statefulset/idle", "cronjob/idle", "pod/finished"],
+    );
 
     cluster.upgrade("controller-1", &current);
     migrations::wait_for_newest_level(&cluster);

@@ -58,7 +58,7 @@ pub(super) fn prepare(old: Ctl, level: u32, repository: &Path) {
 }
 
 /// Waits until the leader has raised the cluster's schema level, which runs the migrations.
-pub(super) fn wait_for_newest_level(cluster: &Cluster) {
+pub(in crate::upgrade) fn wait_for_newest_level(cluster: &Cluster) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_all().build().expect("a runtime");
     wait_for("the newest schema level", MINUTE, || {
@@ -140,7 +140,7 @@ fn wait_for_word(ctl: Ctl, workload: &str, word: &str) {
 }
 
 /// Waits until an application has exactly one pod, and runs a script in it.
-fn exec(ctl: Ctl, app: &str, script: &str) -> String {
+pub(in crate::upgrade) fn exec(ctl: Ctl, app: &str, script: &str) -> String {
     wait_for(&format!("`{script}` in {app}"), MINUTE, || {
         let [pod] = &ctl.cluster.list("pods", &format!("app={app}"))[..] else {
             return None;
