@@ -190,10 +190,22 @@ impl<'a> Relay<'a> {
         })?;
         let status = response.head.status;
         self.traffic.status = Some(status);
-        drop(response); // a stream can stay open for hours
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            return poll_fn(|context| self.poll_bodies(context, backend, status)).await;
+            // Dropped after the first poll, because a stream can stay open for hours.
+            let mut response = Some(response);
+            return poll_fn(|context| {
+                let polled = self.poll_bodies(context, backend, status);
+                if let (Some(response), Poll::Pending) = (response.take(), polled) {
+                    let now = self.timeouts.last_activity;
+                    self.traffic
+                        .attempt
+                        .classify_unfinished(&self.request.head, &response, now);
+                }
+                polled
+            })
+            .await;
         }
+        drop(response);
         let pumps = &mut self.traffic.pumps;
         let tunnel = pumps.tunnel(self.client, backend.peer(), self.timer, self.timeouts.idle);
         tunnel.await.map_err(|error| {
@@ -260,6 +272,10 @@ impl<'a> Relay<'a> {
         })?;
         let response = poll_fn(|context| self.poll_head(context, &mut backend, is_reused)).await?;
         self.traffic.attempt = Attempt::from_response(&response);
+        if self.upstream.http_version == HttpVersion::Http2 && response.length.is_empty() {
+            // gRPC sends the status of a call without messages in the head ("Trailers-Only").
+            self.traffic.attempt.record_trailers(&response.head.fields);
+        }
         Ok((backend, response))
     }
 
@@ -344,7 +360,7 @@ impl<'a> Relay<'a> {
             PumpError::Sender(_) | PumpError::Receiver(PeerError::Invalid(_)) => StatusCode::BAD_REQUEST,
             PumpError::Receiver(_) => return Poll::Ready(Ok(())),
         };
-        if self.traffic.attempt == Attempt::AwaitingHead {
+        if self.traffic.attempt != Attempt::Failed {
             self.traffic.attempt = Attempt::Uncounted;
         }
         Poll::Ready(Err(Failure::Status(status)))
@@ -357,9 +373,16 @@ impl<'a> Relay<'a> {
         status: StatusCode,
     ) -> Poll<Result<(), Failure>> {
         let upload = self.poll_upload(context, backend)?;
+        let Pump { stage, bytes, .. } = self.traffic.pumps.download;
         let has_body = may_have_body(self.request.head.method == Method::HEAD, status);
         let sender = &mut |context: &mut Context<'_>| match has_body {
-            true => backend.peer().poll_receive(context),
+            true => {
+                let received = backend.peer().poll_receive(context);
+                if let Poll::Ready(Ok(Frame::Trailers(fields))) = &received {
+                    self.traffic.attempt.record_trailers(fields);
+                }
+                received
+            }
             false => Poll::Ready(Ok(Frame::END)),
         };
         let wait = match self.traffic.pumps.download.poll(context, sender, self.client) {
@@ -372,6 +395,9 @@ impl<'a> Relay<'a> {
                 self.client.abort(cause);
                 if matches!(error, PumpError::Sender(_)) {
                     self.traffic.attempt = Attempt::Failed;
+                } else if self.traffic.pumps.download.bytes == bytes {
+                    // The cancellation of an HTTP/2 client appears as this error. The attempt is judged by the wait that it interrupted.
+                    self.traffic.pumps.download.stage = stage;
                 }
                 return Poll::Ready(Err(BAD_GATEWAY));
             }
@@ -390,6 +416,7 @@ impl<'a> Relay<'a> {
         }
         if self.traffic.pumps.take_activity() {
             self.timeouts.last_activity = Instant::now();
+            self.traffic.attempt.record_activity(self.timeouts.last_activity);
             self.stall = None;
         }
         let deadline = self.timeouts.deadline(wait);
@@ -402,7 +429,7 @@ impl<'a> Relay<'a> {
             self.stall = Some(self.recorder.begin_stall(pod.ip().to_bits()));
         }
         ready!(self.timer.poll_until(context, deadline));
-        if wait == Wait::ResponseBody {
+        if wait == Wait::ResponseBody && self.traffic.pumps.upload.stage != Stage::WaitingForSender {
             self.traffic.attempt = Attempt::Failed;
         }
         Poll::Ready(Failure::Status(match self.traffic.pumps.upload.stage {
