@@ -27,8 +27,8 @@ use state::record::timestamp;
 use state::schema_level::MANAGED_ROLLOUTS;
 
 pub use error_rate::{Verdict, describe_traffic, judge_canary};
-pub(crate) use pods::is_unschedulable;
 pub use pods::revision_pods;
+pub(crate) use pods::{describes_pull_failure, is_unschedulable, is_waiting_to_start};
 pub(crate) use templates::{differ_only_in_versions, find_template, revision_template};
 pub(crate) use transition::advance;
 

@@ -6,7 +6,7 @@ use proto::v1::Object;
 
 use super::{Cause, Severity, cause};
 
-/// Reports a failure to copy the configuration, and each pinned source.
+/// Reports a failure to copy the configuration, each blocked rotation, and each pinned source.
 pub(super) fn causes(object: &Object) -> Vec<Cause> {
     let Some(status) = Workload::from_object(object).and_then(|workload| workload.status) else {
         return Vec::new();
@@ -18,5 +18,16 @@ pub(super) fn causes(object: &Object) -> Vec<Cause> {
         let hint = format!("`ctl rollout history {subject}` lists the revisions and their changes");
         cause(Severity::Info, &subject, "ConfigPinned", notice).hint(hint)
     });
-    failure.into_iter().chain(pins).collect()
+    let blocked = Workload::from_object(object)
+        .into_iter()
+        .flat_map(|it| it.blocked_rotations());
+    let blocked = blocked.map(|notice| {
+        cause(
+            Severity::Error,
+            &subject,
+            config_rollout::ROTATION_BLOCKED,
+            notice,
+        )
+    });
+    failure.into_iter().chain(blocked).chain(pins).collect()
 }

@@ -30,6 +30,8 @@ pub const VERSIONS_ANNOTATION: &str = "bulkhead.io/config-versions";
 pub const CURRENT_VERSIONS_ANNOTATION: &str = "bulkhead.io/current-config-versions";
 /// The condition of a workload whose new pods do not get the values of the shared objects.
 pub const OUTDATED: &str = "ConfigOutdated";
+/// The reason of [`OUTDATED`], and of an event, if pods do not become ready with a rotated Secret.
+pub const ROTATION_BLOCKED: &str = "RotationBlocked";
 /// The annotation of a copy with the name of its source.
 pub const SOURCE_ANNOTATION: &str = "bulkhead.io/copy-of";
 /// The annotation of a Secret's copy with the version whose values the nodes receive instead of the copy's own.
@@ -169,7 +171,7 @@ impl<'a> Workload<'a> {
         let (reason, message) = match pinned.next() {
             _ if !failure.is_empty() => ("FailedConfigCopy", failure.clone()),
             Some((source, entry)) => ("ConfigPinned", pin_notice(&source, &entry.current_version)),
-            None => return None,
+            None => (ROTATION_BLOCKED, self.blocked_rotations().next()?),
         };
         Some(Condition {
             r#type: OUTDATED.to_owned(),
@@ -180,11 +182,24 @@ impl<'a> Workload<'a> {
         })
     }
 
+    /// Describes each blocked Secret rotation.
+    pub fn blocked_rotations(&self) -> impl Iterator<Item = String> + use<'a> {
+        let blocked = self.entries().filter(|(_, entry)| entry.rotation_blocked);
+        blocked.map(|(source, _)| blocked_rotation_notice(&source))
+    }
+
     /// Returns the status entry of each source.
     pub fn entries(&self) -> impl Iterator<Item = (Source, &'a ConfigSourceStatus)> + use<'a> {
         let entries = self.status.into_iter().flat_map(|status| &status.sources);
         entries.filter_map(|entry| Some((Source::from_status(entry)?, entry)))
     }
+}
+
+/// Describes the blocked rotation of a Secret.
+pub fn blocked_rotation_notice(source: &Source) -> String {
+    format!(
+        "no pod has become ready with the new values of {source}, so the ready pods keep the previous values; check the Secret and the new pods"
+    )
 }
 
 /// Replaces `status.config` of a workload. Other kinds are unchanged.

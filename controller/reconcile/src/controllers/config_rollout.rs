@@ -148,6 +148,7 @@ impl<'a> ConfigSync<'a> {
             .current
             .retain(|source, _| own_sources.contains_key(source));
         self.mark_rotations(&mut selection.status);
+        events.extend(self.mark_blocked_rotations(&mut selection.status));
         events.extend(selection.events);
         if !message.is_empty() && self.workload.status.is_none_or(|it| it.message != message) {
             events.push(self.subject().warning("FailedConfigCopy", message.clone()));

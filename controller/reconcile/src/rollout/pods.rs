@@ -75,6 +75,25 @@ pub(crate) fn is_unschedulable(pod: &PodRecord) -> bool {
             .is_some_and(|it| it.reason == "Unschedulable")
 }
 
+/// Whether a pod waits for its node, for example for an image or a volume, and none of its programs has failed or is unready.
+pub(crate) fn is_waiting_to_start(pod: &PodRecord) -> bool {
+    let status = pod.status.decoded();
+    let is_failing = |container: &ContainerStatus| {
+        container.state.as_ref().is_some_and(|state| {
+            (state.running.is_some() && !container.ready)
+                || state.terminated.as_ref().is_some_and(|it| it.exit_code != 0)
+        })
+    };
+    status.phase != "Running" && pod.status.restarts == 0 && !containers(&status).any(is_failing)
+}
+
+/// Whether a message of [`describe_unready`] reports an image that cannot be pulled. The message outlives its pod.
+pub(crate) fn describes_pull_failure(message: &str) -> bool {
+    message
+        .split_once("is waiting (")
+        .is_some_and(|(_, reason)| reason.starts_with("ErrImage") || reason.starts_with("ImagePull"))
+}
+
 /// Returns the evidence if one of a pod's containers is in a crash loop.
 pub(super) fn crash_loop(key: &ObjectKey, pod: &PodRecord) -> Option<Finding> {
     // The last exit has not led to a restart yet.

@@ -31,6 +31,8 @@ pub(crate) struct Cluster {
     pub is_broken: fn(&State, &Pod) -> bool,
     /// The status that the pods of an image report instead of the usual one.
     pub image_statuses: BTreeMap<String, proto::v1::PodStatus>,
+    /// The status that the pods report which start after this time.
+    pub new_pod_status: Option<(i64, proto::v1::PodStatus)>,
     /// When the agents first saw each pod, and when they saw its deletion.
     started_at: BTreeMap<String, i64>,
     terminating_since: BTreeMap<String, i64>,
@@ -53,6 +55,7 @@ impl Cluster {
             broken_images: BTreeSet::new(),
             is_broken: |_, _| false,
             image_statuses: BTreeMap::new(),
+            new_pod_status: None,
             started_at: BTreeMap::new(),
             terminating_since: BTreeMap::new(),
         };
@@ -179,7 +182,12 @@ impl Cluster {
         let ready = self.now >= seen + self.start_ms
             && !self.broken_images.contains(image)
             && !(self.is_broken)(&self.state, pod);
-        let status = self.image_statuses.get(image).cloned();
+        let new = self.new_pod_status.as_ref().filter(|(time, _)| seen > *time);
+        let status = self
+            .image_statuses
+            .get(image)
+            .or(new.map(|(_, status)| status))
+            .cloned();
         self.apply(&report_by_uid(
             self.now,
             &metadata.uid,

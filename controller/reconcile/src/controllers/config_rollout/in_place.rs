@@ -4,25 +4,31 @@
 //! changing, the copies that they still use get an annotation with the rotated version, and the nodes receive that version's values under
 //! the old names. The copies keep their own values, so a rollback only removes the annotation.
 //!
-//! Only evidence against the new values holds them back: pods that differ from ready ones by nothing else do not become ready.
+//! Only evidence against the new values holds them back: pods that differ from ready ones by nothing else run, but do not become ready.
+//! The status then reports the rotation as blocked.
 
-use model::config_rollout::{ABSENT, SUPERSEDED_ANNOTATION, Source, versions};
+use model::config_rollout::{
+    ABSENT, ROTATION_BLOCKED, SUPERSEDED_ANNOTATION, Source, blocked_rotation_notice, versions,
+};
 use model::{Kind, object, rollout};
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::object::Object as Any;
-use proto::v1::{ConfigSourceStatus, Object, PodTemplateSpec};
+use proto::v1::{ConfigRolloutStatus, ConfigSourceStatus, Object, PodTemplateSpec, Secret};
+use state::event::PendingEvent;
 use state::key::ObjectKey;
 use state::record::{PodRecord, millis};
 
 use super::ConfigSync;
 use super::copies::superseded_by;
 use crate::controllers::{ReconcileResult, expect_version};
-use crate::rollout::{differ_only_in_versions, is_unschedulable, revision_pods};
+use crate::rollout::{
+    describes_pull_failure, differ_only_in_versions, is_unschedulable, is_waiting_to_start, revision_pods,
+};
 
 /// A rollout has stopped if no pod has terminated or become available for this long.
 const QUIET_MS: i64 = 10_000;
-/// The longest wait for a rollout that has not stopped.
+/// The longest wait for a rollout that has not stopped, and for the start of a pod that tests the new values.
 const ROLLOUT_WAIT_MS_MAX: i64 = 300_000;
 
 /// The treatment of a Secret's latest version.
@@ -41,6 +47,27 @@ struct Revision<'a> {
     name: &'a str,
     template: &'a PodTemplateSpec,
     version: String,
+}
+
+/// A rotation that some pods have not received.
+struct PendingRotation<'a> {
+    rotated_at: i64,
+    /// The revisions with the new values.
+    rotated: Vec<Revision<'a>>,
+    /// The other revisions that have pods.
+    outdated: Vec<Revision<'a>>,
+    /// The copies to supersede.
+    copies: Vec<&'a Object>,
+    /// The Secret has lost a key, which can keep a pod from starting.
+    removes_keys: bool,
+    is_blocked: bool,
+}
+
+impl PendingRotation<'_> {
+    /// Returns the time from which unready pods block the rotation.
+    fn deadline(&self) -> i64 {
+        self.rotated_at.saturating_add(ROLLOUT_WAIT_MS_MAX)
+    }
 }
 
 impl ConfigSync<'_> {
@@ -62,10 +89,45 @@ impl ConfigSync<'_> {
     /// Supersedes the outdated copies that pods use, or schedules that.
     pub(super) fn deliver_rotations(&self, result: &mut ReconcileResult) {
         for (source, entry) in self.workload.entries() {
-            if let Delivery::Required(rotated_at) = self.delivery(&source, entry) {
-                self.deliver(result, &source, &entry.latest_version, rotated_at);
+            let Some(rotation) = self.pending_rotation(&source, entry) else {
+                continue;
+            };
+            let Some(proven_at) = self.trial_end(&rotation) else {
+                // After the deadline, a change of a pod's readiness triggers the next reconcile.
+                result.requeue(Some(rotation.deadline()).filter(|time| *time > self.view.now));
+                continue;
+            };
+            let due = proven_at.max(self.rollout_wait_end(&rotation.rotated, rotation.rotated_at));
+            if due > self.view.now {
+                result.requeue(Some(due));
+                continue;
+            }
+            for copy in rotation.copies {
+                self.supersede(result, &source, copy, Some(&entry.latest_version));
             }
         }
+    }
+
+    /// Sets `rotationBlocked`, and returns a warning for each rotation that becomes blocked.
+    pub(super) fn mark_blocked_rotations(&self, new: &mut ConfigRolloutStatus) -> Vec<PendingEvent> {
+        let mut events = Vec::new();
+        for entry in &mut new.sources {
+            let Some(source) = Source::from_status(entry) else {
+                continue;
+            };
+            let blocked = self
+                .pending_rotation(&source, entry)
+                .filter(|it| it.deadline() <= self.view.now && self.trial_end(it).is_none());
+            let was_blocked = blocked.map(|it| it.is_blocked);
+            entry.rotation_blocked = was_blocked.is_some();
+            if was_blocked == Some(false) {
+                events.push(
+                    self.subject()
+                        .warning(ROTATION_BLOCKED, blocked_rotation_notice(&source)),
+                );
+            }
+        }
+        events
     }
 
     fn delivery(&self, source: &Source, entry: &ConfigSourceStatus) -> Delivery {
@@ -82,15 +144,30 @@ impl ConfigSync<'_> {
             let template = self.revisions.get(it.revision.as_str());
             !it.retried && template.is_some_and(|it| versions(it).get(source) == Some(latest))
         });
+        // A retry tests the values again, so the waits for its pods restart.
+        let retry = blaming.filter(|it| {
+            it.failures
+                .iter()
+                .any(|one| one.retried && one.revision == it.revision)
+        });
+        let retried_at = millis(retry.and_then(|it| it.start_time.as_ref()));
         match failure {
             Some(it) if it.reason != "ProgressDeadlineExceeded" => Delivery::Revoked,
             // If the pod was unschedulable, the values have been delivered. If it never became ready, they have not.
-            Some(it) if !it.pod.is_empty() => Delivery::Suspended,
-            _ => Delivery::Required(millis(entry.rotation_time.as_ref())),
+            Some(it) if !it.pod.is_empty() && !describes_pull_failure(&it.message) => Delivery::Suspended,
+            _ => Delivery::Required(millis(entry.rotation_time.as_ref()).max(retried_at)),
         }
     }
 
-    fn deliver(&self, result: &mut ReconcileResult, source: &Source, latest: &str, rotated_at: i64) {
+    fn pending_rotation<'s>(
+        &'s self,
+        source: &'s Source,
+        entry: &ConfigSourceStatus,
+    ) -> Option<PendingRotation<'s>> {
+        let Delivery::Required(rotated_at) = self.delivery(source, entry) else {
+            return None;
+        };
+        let latest = entry.latest_version.as_str();
         let revisions = self.revisions.iter().filter_map(|(name, template)| {
             let version = versions(template).remove(source)?;
             Some(Revision {
@@ -104,24 +181,35 @@ impl ConfigSync<'_> {
         let pending = self.copies.list(source).filter(|(version, copy)| {
             superseded_by(copy) != Some(latest) && outdated.iter().any(|it| it.version == *version)
         });
-        let pending: Vec<&Object> = pending.map(|(_, copy)| copy).collect();
-        if pending.is_empty() {
-            return;
-        }
-        let Some(proven_at) = self.trial_end(&rotated, &outdated) else {
-            return; // a change of a pod's readiness triggers the next reconcile
-        };
-        let due = proven_at.max(self.rollout_wait_end(&rotated, rotated_at));
-        if due > self.view.now {
-            return result.requeue(Some(due));
-        }
-        for copy in pending {
-            self.supersede(result, source, copy, Some(latest));
-        }
+        let copies: Vec<&Object> = pending.map(|(_, copy)| copy).collect();
+        let shared = self
+            .copies
+            .stored(source.kind, &source.name)
+            .and_then(object::of::<Secret>);
+        let removes_keys = copies
+            .iter()
+            .copied()
+            .filter_map(object::of::<Secret>)
+            .flat_map(|copy| copy.data.keys())
+            .any(|key| shared.is_none_or(|it| !it.data.contains_key(key)));
+        let is_blocked = self
+            .entry(source)
+            .is_some_and(|it| it.rotation_blocked && it.latest_version == latest);
+        (!copies.is_empty()).then_some(PendingRotation {
+            rotated_at,
+            rotated,
+            outdated,
+            copies,
+            removes_keys,
+            is_blocked,
+        })
     }
 
-    /// Returns the time from which the new values count as working: 0 if no pod tests them, and `None` while no such pod is ready.
-    fn trial_end(&self, rotated: &[Revision], outdated: &[Revision]) -> Option<i64> {
+    /// Returns the time from which the new values count as working, or `None` while there is evidence against them.
+    fn trial_end(&self, rotation: &PendingRotation) -> Option<i64> {
+        let PendingRotation {
+            rotated, outdated, ..
+        } = rotation;
         let working = outdated
             .iter()
             .filter(|it| self.pods(it.name).any(|pod| pod.status.ready));
@@ -133,13 +221,22 @@ impl ConfigSync<'_> {
         });
         let trials: Vec<&str> = trials.map(|it| it.name).collect();
         let pods = trials.iter().flat_map(|name| self.pods(name));
-        let mut started = pods
+        let scheduled: Vec<&PodRecord> = pods
             .filter(|pod| pod.is_active() && self.view.state.is_node_alive(&pod.node))
-            .peekable();
-        if started.peek().is_none() {
-            return Some(0);
-        }
-        let available_at = started.filter_map(|pod| self.available_at(pod)).min()?;
+            .collect();
+        let Some(available_at) = scheduled.iter().filter_map(|pod| self.available_at(pod)).min() else {
+            let works_elsewhere = rotated
+                .iter()
+                .flat_map(|it| self.pods(it.name))
+                .any(|pod| pod.status.ready);
+            // Deleting or evicting the pods that have failed does not clear the values.
+            let has_failed = (rotation.is_blocked && !trials.is_empty() && !works_elsewhere)
+                || scheduled
+                    .iter()
+                    .any(|pod| rotation.removes_keys || !is_waiting_to_start(pod));
+            let created_at = scheduled.iter().map(|pod| millis(pod.created.as_ref())).min();
+            return (!has_failed).then(|| created_at.map_or(0, |it| it.saturating_add(ROLLOUT_WAIT_MS_MAX)));
+        };
         let managed = rollout::status(self.object).filter(|it| trials.contains(&it.revision.as_str()));
         let promote_at = millis(managed.and_then(|it| it.canary?.promote_at).as_ref());
         Some(available_at.max(promote_at).saturating_add(QUIET_MS))

@@ -87,6 +87,7 @@ impl Selection {
             current_version: current.to_owned(),
             changed: false,
             rotation_time: None,
+            rotation_blocked: false,
         });
     }
 }

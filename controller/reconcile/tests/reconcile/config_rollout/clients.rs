@@ -23,7 +23,7 @@ impl Fixture {
         }
     }
 
-    fn outdated_reason(&self) -> Option<String> {
+    pub(super) fn outdated_reason(&self) -> Option<String> {
         let workload = self.workload();
         let condition = object::conditions(&workload)
             .iter()

@@ -129,3 +129,75 @@ fn annotations_cannot_redirect_a_secret_that_is_no_copy() {
         assert_eq!(config_rollout::superseding_secret(&meta).as_deref(), wanted);
     }
 }
+
+#[test]
+fn blocked_rotation_is_reported_and_outlasts_its_failed_pods() {
+    for kind in KINDS {
+        let mut fixture = Fixture::with_spec(kind, "");
+        fixture.change(vec![put(secret(BAD))]);
+        assert_eq!(fixture.outdated_reason(), None);
+        fixture.cluster.now += 300_000;
+        fixture.assert_later(&["web:1 bad", "web:1 old"]);
+        for pod in fixture.cluster.pods() {
+            if describe(&fixture.cluster.state, &pod).contains(BAD) {
+                fixture.change(vec![delete("Pod", &pod.metadata.unwrap().name)]);
+            }
+        }
+        fixture.assert_later(&["web:1 bad", "web:1 old"]);
+        assert_eq!(fixture.outdated_reason().as_deref(), Some("RotationBlocked"));
+        // The previous password expires.
+        fixture.cluster.is_broken = |_, _| true;
+        fixture.assert_later(&["web:1 bad"]);
+        assert_eq!(fixture.outdated_reason(), None);
+    }
+}
+
+#[test]
+fn image_that_cannot_be_pulled_does_not_block_a_rotation() {
+    for (kind, policy) in [("Deployment", PLAIN), ("Deployment", AUTO), ("StatefulSet", AUTO)] {
+        let mut fixture = Fixture::with_password(kind, policy);
+        let mut container = proto::v1::ContainerStatus::default();
+        container
+            .state
+            .get_or_insert_default()
+            .waiting
+            .get_or_insert_default()
+            .reason = "ImagePullBackOff".to_owned();
+        let waiting = proto::v1::PodStatus {
+            phase: "Pending".to_owned(),
+            container_statuses: vec![container],
+            ..Default::default()
+        };
+        fixture.cluster.new_pod_status = Some((fixture.cluster.now, waiting));
+        fixture.change(vec![put(secret("new"))]);
+        fixture.cluster.now += 300_000;
+        fixture.assert_later(&["web:1 new"]);
+    }
+}
+
+#[test]
+fn late_retry_tests_a_rejected_rotation_again() {
+    for kind in KINDS {
+        let mut fixture = Fixture::with_password(kind, AUTO);
+        fixture.change(vec![put(secret(BAD))]);
+        fixture.cluster.now += 3_600_000;
+        let mut update = model::rollout::status_update(&fixture.workload());
+        model::rollout::status_mut(&mut update)
+            .unwrap()
+            .as_mut()
+            .unwrap()
+            .request = "Retry".to_owned();
+        fixture.change(vec![Op::SetStatus(Box::new(proto::state::v1::SetStatus {
+            object: Some(update),
+            remove_conditions: Vec::new(),
+        }))]);
+        fixture.assert_later(&["web:1 old"]);
+        assert_eq!(
+            model::rollout::status(&fixture.workload())
+                .unwrap()
+                .failures
+                .len(),
+            2
+        );
+    }
+}
