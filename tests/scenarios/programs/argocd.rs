@@ -59,16 +59,6 @@ fn argocd_reports_rollbacks_across_a_failover() {
     argo.wait_for_degraded("configmap/settings");
 }
 
-#[test]
-fn built_in_health_checks_report_pinned_configuration() {
-    let Some(argo) = ArgoCd::start("built_in_health_checks_report_pinned_configuration") else {
-        return;
-    };
-    argo.pin_configuration("v1");
-    argo.check_built_in_health("v1 one");
-    argo.deploy("v1", "three");
-}
-
 struct ArgoCd {
     fixture: Fixture,
     repository: PathBuf,

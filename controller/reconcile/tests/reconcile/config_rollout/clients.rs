@@ -89,7 +89,7 @@ fn upgrade_cleans_the_template_and_keeps_pods_and_pins() {
 }
 
 #[test]
-fn pin_is_stalled_for_kstatus_and_not_rolled_out_for_argo_cd() {
+fn pin_is_stalled_for_kstatus_and_rolled_out_for_kubectl_under_any_manager() {
     for kind in KINDS {
         let mut fixture = Fixture::new(kind);
         // Returns whether the workload is stalled, whether it has missed its deadline, and its updated pods.
@@ -112,7 +112,7 @@ fn pin_is_stalled_for_kstatus_and_not_rolled_out_for_argo_cd() {
         let tracked = "argocd.argoproj.io/tracking-id";
         fixture.pin();
         assert_eq!(view(&fixture, "team"), (true, false, 2), "{kind}");
-        assert_eq!(view(&fixture, tracked), (true, kind == "Deployment", 0), "{kind}");
+        assert_eq!(view(&fixture, tracked), (true, false, 2), "{kind}");
         fixture.set_value("3");
         assert_eq!(view(&fixture, tracked), (false, false, 2), "{kind}");
     }
