@@ -361,6 +361,52 @@ fn route_does_not_carry_the_host_of_one_parent_to_another() {
     }
 }
 
+#[test]
+fn only_the_first_of_two_simultaneous_routes_gets_a_new_host() {
+    let selector = |operator: &str| json!({ "from": "Selector", "selector": { "matchExpressions": [{ "key": "team", "operator": operator }] } });
+    for (allowed, is_reserved) in [
+        (None, true),
+        (Some(json!({ "from": "All" })), true),
+        (Some(selector("DoesNotExist")), true),
+        (Some(selector("Exists")), false),
+        (Some(json!({ "from": "Same" })), false),
+    ] {
+        let mut cluster = Cluster::new(HOST_OWNERS);
+        if let Some(allowed) = &allowed {
+            let listener = json!({ "hostname": "*.x.test", "allowedRoutes": { "namespaces": allowed } });
+            cluster.put(custom(
+                "gateways",
+                "a",
+                json!({ "gatewayClassName": "web", "listeners": [listener] }),
+            ));
+        }
+        let second = route("c", &["w.x.test"]);
+        assert!(cluster.admits(&second));
+        let Body::Transaction(mut write) = transaction([put(second.clone())]) else {
+            unreachable!()
+        };
+        write.hosts_revision = cluster.0.hosts_revision([&second].into_iter());
+        cluster.put(route("b", &["w.x.test"]));
+        assert_eq!(cluster.admits(&second), !is_reserved, "{allowed:?}");
+        assert_eq!(
+            cluster.execute(Body::Transaction(write)),
+            !is_reserved,
+            "{allowed:?}"
+        );
+        assert!(cluster.admits(&gateway("a", "*.x.test")));
+    }
+}
+
+#[test]
+fn route_with_a_later_claim_needs_consent_for_another_parent() {
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    cluster.put(ingress("c", "web", "x.test"));
+    cluster.run(["a", "b"].map(|namespace| put(gateway(namespace, ""))));
+    cluster.put_route("a", &["x.test"], "True");
+    let spec = json!({ "hostnames": ["x.test"], "parentRefs": [{ "namespace": "b", "name": "web" }] });
+    assert!(!cluster.admits(&custom("httproutes", "a", spec)));
+}
+
 /// A namespace, a pattern, and whether that is a wildcard for any number of labels.
 type Claim = (&'static str, &'static str, bool);
 

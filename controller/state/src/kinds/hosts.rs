@@ -9,12 +9,14 @@
 //! |---|---|
 //! | `pattern.rs` | hosts and wildcards, and their overlaps |
 //! | `uses.rs` | the hosts that an object names and claims |
+//! | `routes.rs` | the hosts that a route claims before it is accepted |
 //! | `claims.rs` | the stored claims and their indices |
 //! | `owners.rs` | the rules for other namespaces. Only this file may change without a new schema level |
 
 mod claims;
 mod owners;
 mod pattern;
+mod routes;
 mod uses;
 
 use model::{Kind, object};
@@ -36,7 +38,7 @@ use crate::store::State;
 impl State {
     /// Returns `Transaction.hostsRevision` for a write of these objects that is admitted against this state.
     pub fn hosts_revision<'a>(&self, mut objects: impl Iterator<Item = &'a Object>) -> u64 {
-        match self.level() >= HOST_OWNERS && objects.any(Source::is_checked) {
+        match self.level() >= HOST_OWNERS && objects.any(|object| Source::from_object(object).is_some()) {
             true => self.revision,
             false => 0,
         }
@@ -56,7 +58,7 @@ impl State {
             _ => None,
         });
         written
-            .filter(|object| Source::is_checked(object))
+            .filter(|object| Source::from_object(object).is_some())
             .find_map(|object| {
                 let namespace = object::meta(object).namespace.as_str();
                 let named = uses::named_hosts(object);
@@ -95,6 +97,11 @@ impl State {
                 object
                     .into_iter()
                     .flat_map(|object| uses::claimed_aliases(&self.hosts, &key, object)),
+            );
+            claimed.extend(
+                object
+                    .into_iter()
+                    .flat_map(|object| routes::reserved_hosts(self, object)),
             );
             for host in claimed.difference(&held) {
                 self.hosts.acquire(host, &key, change.revision);

@@ -79,6 +79,13 @@ impl HostClaims {
         claims.map_while(move |(other, since, key)| Some((*since, key.as_ref().filter(|_| other == host)?)))
     }
 
+    /// Whether another namespace has the earliest claim to exactly this pattern.
+    pub(super) fn is_foreign(&self, host: &Pattern, namespace: &str) -> bool {
+        self.in_order(host)
+            .next()
+            .is_some_and(|(_, first)| first.namespace() != namespace)
+    }
+
     /// Returns the claims of one namespace to exactly this pattern.
     pub(super) fn in_namespace(
         &self,

@@ -17,6 +17,7 @@ use proto::v1::Object;
 
 use super::claims::HostClaims;
 use super::pattern::Pattern;
+use super::routes::named_gateways;
 use super::uses::{Source, host_uses, is_shared_with, named_hosts};
 use crate::key::ObjectKey;
 use crate::kinds::gateways::whole;
@@ -180,7 +181,7 @@ impl<'a> HostOwners<'a> {
             || listeners
                 .iter()
                 .any(|it| it.is_hostless() || it == host || it.reaches(host) || host.reaches(it));
-        if !can_attach || claims.held_by(route).any(|(held, _)| held == host) {
+        if !can_attach {
             return None;
         }
         let is_settled = claims.in_namespace(host, route.namespace()).next().is_some()
@@ -322,9 +323,11 @@ fn is_checked(key: &ObjectKey) -> bool {
 /// Returns no Gateways for an object that is not a route.
 fn parent_gateways(object: &Object) -> Vec<Id> {
     let route = Id::from_object(object).filter(|id| id.resource.is_route());
-    route
-        .map(|id| RouteReferences::from_route(&id, object).gateways)
-        .unwrap_or_default()
+    let parsed = route
+        .into_iter()
+        .flat_map(|id| RouteReferences::from_route(&id, object).gateways);
+    // The parser stops at an invalid reference, through which the route can still reserve hosts.
+    Vec::from_iter(BTreeSet::from_iter(parsed.chain(named_gateways(object))))
 }
 
 fn describe_conflict(source: Source, namespace: &str, host: &Pattern, owner: &ObjectKey) -> FieldError {

@@ -20,7 +20,7 @@ use crate::kinds::gateways::whole;
 use crate::store::State;
 
 /// The most listeners, hostnames and parents that are read from one object. An object with more is not served.
-const ITEMS_MAX: usize = 64;
+pub(super) const ITEMS_MAX: usize = 64;
 
 /// A type of object that claims hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,11 +56,6 @@ impl Source {
             Resource::GatewayClass | Resource::ReferenceGrant | Resource::BackendTlsPolicy => None,
         }
     }
-
-    /// Whether an object claims its hosts with the write that admission has checked. A route claims them later, when it is accepted.
-    pub(super) fn is_checked(object: &Object) -> bool {
-        matches!(Self::from_object(object), Some(Self::Ingress | Self::Gateway))
-    }
 }
 
 pub(super) fn host_uses(object: &Object) -> BTreeSet<(Pattern, HostUse<'_>)> {
@@ -94,8 +89,8 @@ pub(super) fn named_hosts(object: &Object) -> BTreeSet<Pattern> {
 
 /// Returns the hosts that an object claims after a write. `held` are its claims before the write.
 ///
-/// A route acquires a host once a Gateway with a listener for that host has accepted the route. It keeps the host whatever its later
-/// status, because another namespace can cause a `HostnameConflict`.
+/// A route acquires a host at the latest when a Gateway with a listener for that host accepts the route. It keeps the host whatever its
+/// later status, because another namespace can cause a `HostnameConflict`.
 pub(super) fn claimed_hosts(state: &State, object: &Object, held: &BTreeSet<Pattern>) -> BTreeSet<Pattern> {
     let mut hosts = named_hosts(object);
     match Source::from_object(object) {
@@ -131,17 +126,14 @@ pub(super) fn claimed_aliases(claims: &HostClaims, key: &ObjectKey, object: &Obj
         .into_iter()
         .flat_map(|spec| &spec.rules)
         .filter_map(|rule| www_alias(&rule.host));
-    let is_foreign = |host: &Pattern| {
-        claims
-            .in_order(host)
-            .next()
-            .is_some_and(|(_, first)| first.namespace() != key.namespace())
-    };
     let is_available = |host: &Pattern| {
         claims
             .in_namespace(host, key.namespace())
             .any(|(_, holder)| holder == key)
-            || !host.with_wildcards().iter().any(is_foreign)
+            || !host
+                .with_wildcards()
+                .iter()
+                .any(|it| claims.is_foreign(it, key.namespace()))
     };
     aliases
         .map(|alias| Pattern::new(&alias))
