@@ -160,9 +160,13 @@ fn route(namespace: &str, hosts: &[&str]) -> Object {
 }
 
 fn ingress(namespace: &str, name: &str, host: &str) -> Object {
+    ingress_with_path(namespace, name, host, "/")
+}
+
+fn ingress_with_path(namespace: &str, name: &str, host: &str, path: &str) -> Object {
     parse(&format!(
         "{{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {{name: {name}, namespace: {namespace}}}, spec: {{rules: [{{host: '{host}', \
-         http: {{paths: [{{path: /, pathType: Prefix, backend: {{service: {{name: web, port: {{number: 80}}}}}}}}]}}}}]}}}}"
+         http: {{paths: [{{path: '{path}', pathType: ImplementationSpecific, backend: {{service: {{name: web, port: {{number: 80}}}}}}}}]}}}}]}}}}"
     ))
 }
 
@@ -405,6 +409,37 @@ fn route_with_a_later_claim_needs_consent_for_another_parent() {
     cluster.put_route("a", &["x.test"], "True");
     let spec = json!({ "hostnames": ["x.test"], "parentRefs": [{ "namespace": "b", "name": "web" }] });
     assert!(!cluster.admits(&custom("httproutes", "a", spec)));
+}
+
+#[test]
+fn operator_does_not_bring_a_foreign_host_into_a_namespace() {
+    let admits = |cluster: &Cluster, new: &Object| {
+        HostOwners::new(&cluster.0)
+            .conflict_unless(None, new, &|_| true)
+            .is_none()
+    };
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    cluster.put(gateway("a", ""));
+    cluster.put(ingress("c", "web", "x.test"));
+    let path = "/.well-known/acme-challenge/token";
+    let mut owned = ingress("b", "owned", "x.test");
+    assert!(admits(&cluster, &owned));
+    object::meta_mut(&mut owned)
+        .owner_references
+        .push(Default::default());
+    let solver = json!({
+        "hostnames": ["x.test"],
+        "parentRefs": [{ "namespace": "a", "name": "web" }],
+        "rules": [{ "matches": [{ "path": { "value": path } }] }],
+    });
+    let written = [
+        owned,
+        ingress_with_path("b", "solver", "x.test", path),
+        custom("httproutes", "b", solver),
+    ];
+    assert!(!written.iter().any(|it| admits(&cluster, it)));
+    cluster.put(ingress("b", "web", "x.test"));
+    assert!(written.iter().all(|it| admits(&cluster, it)));
 }
 
 /// A namespace, a pattern, and whether that is a wildcard for any number of labels.

@@ -9,16 +9,16 @@ use std::sync::Arc;
 
 use gateway::Id;
 use gateway::diagnosis::RouteReferences;
-use model::Kind;
 use model::kinds::ingress::SHARE_HOSTS;
 use model::pod_security::Level;
 use model::validate::{Cause, FieldError};
+use model::{Kind, crd, object};
 use proto::v1::Object;
 
 use super::claims::HostClaims;
 use super::pattern::Pattern;
 use super::routes::named_gateways;
-use super::uses::{Source, host_uses, is_shared_with, named_hosts};
+use super::uses::{HostUse, Source, host_uses, is_shared_with, named_hosts};
 use crate::key::ObjectKey;
 use crate::kinds::gateways::whole;
 use crate::record::Record;
@@ -29,6 +29,9 @@ use crate::store::State;
 const PUBLIC_DOMAINS: [&str; 3] = ["com", "net", "org"];
 /// The most claims that [`HostOwners::uninvited_guest`] visits.
 const DIAGNOSED_CLAIMS_MAX: usize = 10_000;
+
+/// A rule below this path can obtain a certificate for its host (RFC 8555, 8.3).
+const ACME_PATH: &str = "/.well-known/acme-challenge";
 
 /// The owners of all hosts in a state.
 pub struct HostOwners<'a> {
@@ -68,7 +71,15 @@ impl<'a> HostOwners<'a> {
         let mut hosts = BTreeSet::from_iter(after.difference(&before).map(|(host, _)| host));
         // Nodes prefer every Ingress to a listener without a hostname, and `gateway_listener_conflict` protects other Gateways from it.
         hosts.retain(|host| source == Source::Ingress || !host.is_hostless());
+        let is_delegated = is_written_by_operator(new);
         hosts.into_iter().find_map(|host| {
+            // An operator's permissions must not bring a host into a namespace. They do renew the certificate of a host that is there.
+            let is_writer_trusted = !is_delegated
+                || self
+                    .claims()
+                    .in_namespace(host, key.namespace())
+                    .any(|(_, own)| is_checked(own));
+            let may_consent = &|owner: &ObjectKey| is_writer_trusted && may_consent(owner);
             let owner = match source {
                 Source::Ingress | Source::Gateway => self.blocking_object(key.namespace(), host, may_consent),
                 // Any route can name the owner's Gateway as a further parent, so that must not excuse the other parents.
@@ -318,6 +329,16 @@ impl<'a> HostOwners<'a> {
 /// The claim of a route may rest only on the consent of its Gateway, so it permits no Ingress or listener.
 fn is_checked(key: &ObjectKey) -> bool {
     Source::from_stored(key.kind, key.name()) != Some(Source::Route)
+}
+
+/// Whether an operator may be writing an object on a tenant's request. cert-manager creates a solver with an owner reference, or adds the
+/// solver's path to an existing object (pkg/issuer/acme/http/ingress.go, `addChallengePathToIngress`).
+fn is_written_by_operator(written: &Object) -> bool {
+    !object::meta(written).owner_references.is_empty()
+        || host_uses(written)
+            .iter()
+            .any(|(_, it)| matches!(it, HostUse::Path(path, _) if path.starts_with(ACME_PATH)))
+        || crd::body(written).is_some_and(|body| body["spec"]["rules"].to_string().contains(ACME_PATH))
 }
 
 /// Returns no Gateways for an object that is not a route.
