@@ -178,10 +178,28 @@ fn annotated(mut object: Object, key: &str, value: &str) -> Object {
 }
 
 #[test]
-fn hostless_ingress_excludes_only_confined_namespaces() {
+fn hostless_ingress_keeps_its_paths_and_excludes_confined_namespaces() {
     let mut cluster = Cluster::new(HOST_OWNERS);
-    cluster.put(ingress("a", "web", ""));
-    assert!(cluster.admits(&ingress("b", "web", "")));
+    let hostless = |namespace, path| ingress_with_path(namespace, "web", "", path);
+    cluster.put(hostless("a", "/shop"));
+    for path in ["/", "/shop2", "/blog(/|$)(.*)"] {
+        assert!(cluster.admits(&hostless("b", path)), "{path}");
+    }
+    for path in [
+        "/shop",
+        "/SHOP/login",
+        "//shop/login",
+        "/%73hop/login",
+        "/.*/login",
+        "/x|/shop/login",
+    ] {
+        assert!(!cluster.admits(&hostless("b", path)), "{path}");
+    }
+    cluster.put(hostless("b", "/"));
+    assert!(cluster.admits(&hostless("a", "/shop/login")));
+    assert!(!cluster.admits(&hostless("c", "/blog")));
+    cluster.put(annotated(hostless("b", "/"), SHARE_HOSTS, "c"));
+    assert!(cluster.admits(&hostless("c", "/blog")));
     cluster.put(parse(
         "{apiVersion: v1, kind: Namespace, metadata: {name: tenant, labels: {pod-security.kubernetes.io/enforce: baseline}}}",
     ));

@@ -11,10 +11,11 @@
 //! | `uses.rs` | the hosts that an object names and claims |
 //! | `routes.rs` | the hosts that a route claims before it is accepted |
 //! | `claims.rs` | the stored claims and their indices |
-//! | `owners.rs` | the rules for other namespaces. Only this file may change without a new schema level |
+//! | `owners.rs`, `paths.rs` | the rules for other namespaces. Only these files may change without a new schema level |
 
 mod claims;
 mod owners;
+mod paths;
 mod pattern;
 mod routes;
 mod uses;

@@ -16,6 +16,7 @@ use model::{Kind, crd, object};
 use proto::v1::Object;
 
 use super::claims::HostClaims;
+use super::paths::PathScope;
 use super::pattern::Pattern;
 use super::routes::named_gateways;
 use super::uses::{HostUse, Source, host_uses, is_shared_with, named_hosts};
@@ -81,6 +82,11 @@ impl<'a> HostOwners<'a> {
                     .any(|(_, own)| is_checked(own));
             let may_consent = &|owner: &ObjectKey| is_writer_trusted && may_consent(owner);
             let owner = match source {
+                Source::Ingress if self.is_open_to(key.namespace(), host) => self.displaced_ingress(
+                    key.namespace(),
+                    &hostless_paths(after.difference(&before)),
+                    may_consent,
+                ),
                 Source::Ingress | Source::Gateway => self.blocking_object(key.namespace(), host, may_consent),
                 // Any route can name the owner's Gateway as a further parent, so that must not excuse the other parents.
                 Source::Route => parents
@@ -318,6 +324,37 @@ impl<'a> HostOwners<'a> {
                 .all(|(_, key)| key.kind == Kind::Ingress)
     }
 
+    /// Finds an Ingress of another namespace whose rules without a host would lose requests to the `added` paths.
+    fn displaced_ingress(
+        &self,
+        guest: &str,
+        added: &[PathScope],
+        may_consent: &dyn Fn(&ObjectKey) -> bool,
+    ) -> Option<ObjectKey> {
+        let (mut own, mut foreign) = (Vec::new(), Vec::new());
+        for key in self.claimants("") {
+            let uses = self
+                .state
+                .records
+                .get(&key)
+                .and_then(whole)
+                .map(host_uses)
+                .unwrap_or_default();
+            let paths = hostless_paths(uses.iter())
+                .into_iter()
+                .map(|path| (path, key.clone()));
+            if key.namespace() == guest {
+                own.extend(paths);
+            } else if !is_shared_with(self.state, &key, guest) && !may_consent(&key) {
+                foreign.extend(paths);
+            }
+        }
+        added
+            .iter()
+            .find_map(|path| path.displaced(&own, &foreign))
+            .cloned()
+    }
+
     fn claims(&self) -> &HostClaims {
         match self.state.level() >= HOST_OWNERS {
             true => &self.state.hosts,
@@ -339,6 +376,14 @@ fn is_written_by_operator(written: &Object) -> bool {
             .iter()
             .any(|(_, it)| matches!(it, HostUse::Path(path, _) if path.starts_with(ACME_PATH)))
         || crd::body(written).is_some_and(|body| body["spec"]["rules"].to_string().contains(ACME_PATH))
+}
+
+fn hostless_paths<'u>(uses: impl Iterator<Item = &'u (Pattern, HostUse<'u>)>) -> Vec<PathScope> {
+    let paths = uses.filter_map(|(host, it)| match it {
+        HostUse::Path(path, _) if host.is_hostless() => Some(PathScope::new(path)),
+        _ => None,
+    });
+    paths.collect()
 }
 
 /// Returns no Gateways for an object that is not a route.
