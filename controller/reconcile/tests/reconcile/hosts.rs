@@ -460,6 +460,38 @@ fn operator_does_not_bring_a_foreign_host_into_a_namespace() {
     assert!(written.iter().all(|it| admits(&cluster, it)));
 }
 
+#[test]
+fn namespaces_that_shared_a_host_before_the_upgrade_can_recreate_their_rules() {
+    for first in ["x.test", "*.test", ""] {
+        let host = first.replace('*', "x");
+        let shared = [
+            ingress("a", "web", first),
+            ingress_with_path("b", "web", &host, "/b"),
+        ];
+        let mut old = Cluster::new(HOST_OWNERS - 1);
+        shared.iter().for_each(|it| old.put(it.clone()));
+        let mut cluster = old.restored();
+        for object in shared.iter().rev().chain(&shared) {
+            cluster.run([delete(object)]);
+            cluster.0 = State::decode(cluster.0.encode()).unwrap();
+            assert!(cluster.admits(object), "{first}");
+            cluster.put(object.clone());
+        }
+        let more = ingress_with_path("b", "more", &host, "/more");
+        assert!(cluster.admits(&more));
+        let refusal = HostOwners::new(&cluster.0)
+            .conflict(None, &ingress("c", "web", &host))
+            .unwrap();
+        assert!(refusal.message.ends_with(&format!("{SHARE_HOSTS}=c")));
+        // The permission neither reserves the host, nor applies to a later owner.
+        cluster.run(shared.iter().map(delete));
+        assert!(cluster.admits(&ingress("c", "web", &host)));
+        cluster.put(ingress("c", "web", &host));
+        assert!(!cluster.admits(&more));
+        assert_eq!(invariant::check(&cluster.0), Ok(()));
+    }
+}
+
 /// A namespace, a pattern, and whether that is a wildcard for any number of labels.
 type Claim = (&'static str, &'static str, bool);
 

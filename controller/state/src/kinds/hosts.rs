@@ -20,6 +20,8 @@ mod pattern;
 mod routes;
 mod uses;
 
+use std::collections::BTreeSet;
+
 use model::{Kind, object};
 use proto::state::v1::Transaction;
 use proto::state::v1::operation::Operation as Op;
@@ -30,7 +32,7 @@ pub use owners::HostOwners;
 
 use self::uses::Source;
 use super::gateways::whole;
-use crate::change::Change;
+use crate::change::{Change, ChangeType};
 use crate::key::ObjectKey;
 use crate::record::millis;
 use crate::schema_level::HOST_OWNERS;
@@ -82,6 +84,9 @@ impl State {
         }
         let mut released = Vec::new();
         for change in changes {
+            if change.change_type == ChangeType::Deleted && change.kind() == Some(Kind::Namespace) {
+                self.hosts.forget_namespace(&object::meta(change.object()).name);
+            }
             let is_source = matches!(change.kind(), Some(Kind::Ingress | Kind::CustomObject))
                 && Source::from_object(change.object()).is_some();
             let Some(key) = is_source
@@ -154,11 +159,39 @@ impl State {
                 }
             }
         }
+        self.inherit_shared_hosts(&mut claims);
         for (_, key, object) in &sources {
             for alias in uses::claimed_aliases(&claims, key, object) {
                 claims.acquire(&alias, key, self.revision);
             }
         }
         claims
+    }
+
+    /// Records the hosts that overlap a host of another namespace. A route and a listener do not count: `allowedRoutes` relates them.
+    fn inherit_shared_hosts(&self, claims: &mut HostClaims) {
+        let before = claims.clone();
+        let source = |key: &ObjectKey| Source::from_stored(key.kind, key.name());
+        let keys = BTreeSet::from_iter(before.all().map(|(key, _)| key));
+        let users = keys.into_iter().flat_map(|key| {
+            before
+                .held_by(key)
+                .map(move |(host, _)| (key.namespace(), source(key), host))
+        });
+        for (namespace, own, host) in BTreeSet::from_iter(users) {
+            let is_peer = |other: &ObjectKey| {
+                let pair = [own, source(other)];
+                let is_attachment =
+                    pair.contains(&Some(Source::Route)) && pair.contains(&Some(Source::Gateway));
+                other.namespace() != namespace && !is_attachment
+            };
+            let is_shared = before
+                .overlapping(host)
+                .iter()
+                .any(|it| before.in_order(it).any(|(_, other)| is_peer(other)));
+            if is_shared && self.namespace(namespace).is_some() {
+                claims.inherit(namespace, host.clone());
+            }
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::ops::Bound;
 
 use imbl::{OrdMap, OrdSet};
+use model::Kind;
 use proto::state::v1::HostClaim;
 use smol_str::SmolStr;
 
@@ -18,12 +19,17 @@ pub(crate) struct HostClaims {
     by_object: OrdMap<(ObjectKey, Pattern), u64>,
     by_revision: OrdSet<(Pattern, u64, Option<ObjectKey>)>,
     by_namespace: OrdMap<(Pattern, SmolStr, Option<ObjectKey>), u64>,
+    /// The hosts that a namespace used together with another one before claims were stored. They outlast the objects that name them, and
+    /// own nothing. A snapshot stores them as claims of the Namespace.
+    inherited: OrdMap<SmolStr, OrdSet<Pattern>>,
 }
 
 impl HostClaims {
     /// Returns the claims of an object for a snapshot.
     pub(crate) fn to_stored(&self, key: &ObjectKey) -> Vec<HostClaim> {
-        let claims = self.held_by(key).map(|(host, since)| HostClaim {
+        let inherited = (key.kind == Kind::Namespace).then(|| self.inherited_by(key.name()));
+        let inherited = inherited.into_iter().flatten().map(|host| (host, 0));
+        let claims = self.held_by(key).chain(inherited).map(|(host, since)| HostClaim {
             pattern: host.0.to_string(),
             since,
         });
@@ -32,7 +38,23 @@ impl HostClaims {
 
     /// Adds a claim from a snapshot.
     pub(crate) fn load(&mut self, key: &ObjectKey, claim: &HostClaim) {
-        self.acquire(&Pattern(claim.pattern.as_str().into()), key, claim.since);
+        let host = Pattern(claim.pattern.as_str().into());
+        match key.kind == Kind::Namespace {
+            true => self.inherit(key.name(), host),
+            false => self.acquire(&host, key, claim.since),
+        }
+    }
+
+    pub(super) fn inherit(&mut self, namespace: &str, host: Pattern) {
+        self.inherited.entry(namespace.into()).or_default().insert(host);
+    }
+
+    pub(super) fn inherited_by(&self, namespace: &str) -> impl Iterator<Item = &Pattern> {
+        self.inherited.get(&SmolStr::new(namespace)).into_iter().flatten()
+    }
+
+    pub(super) fn forget_namespace(&mut self, namespace: &str) {
+        self.inherited.remove(&SmolStr::new(namespace));
     }
 
     /// Returns the object and the revision of every claim.

@@ -80,7 +80,9 @@ impl<'a> HostOwners<'a> {
                     .claims()
                     .in_namespace(host, key.namespace())
                     .any(|(_, own)| is_checked(own));
-            let may_consent = &|owner: &ObjectKey| is_writer_trusted && may_consent(owner);
+            let may_consent = &|owner: &ObjectKey| {
+                (is_writer_trusted && may_consent(owner)) || self.is_inherited(&key, host, owner)
+            };
             let owner = match source {
                 Source::Ingress if self.is_open_to(key.namespace(), host) => self.displaced_ingress(
                     key.namespace(),
@@ -353,6 +355,18 @@ impl<'a> HostOwners<'a> {
             .iter()
             .find_map(|path| path.displaced(&own, &foreign))
             .cloned()
+    }
+
+    /// Whether the namespaces of two objects shared a host below [`HOST_OWNERS`], where routes and unconfined namespaces needed no consent.
+    /// Each of them can still change and recreate its rules.
+    fn is_inherited(&self, guest: &ObjectKey, host: &Pattern, owner: &ObjectKey) -> bool {
+        let claims = self.claims();
+        let is_unconfined = self.state.pod_security(guest.namespace()).enforce.level == Level::Privileged;
+        (is_unconfined || !is_checked(guest))
+            && claims.inherited_by(guest.namespace()).any(|it| it == host)
+            && claims
+                .inherited_by(owner.namespace())
+                .any(|it| it == host || it.reaches(host) || host.reaches(it))
     }
 
     fn claims(&self) -> &HostClaims {

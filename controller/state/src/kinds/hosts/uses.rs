@@ -23,7 +23,7 @@ use crate::store::State;
 pub(super) const ITEMS_MAX: usize = 64;
 
 /// A type of object that claims hosts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Ingress,
     Gateway,
