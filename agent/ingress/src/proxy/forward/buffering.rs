@@ -37,11 +37,19 @@ pub(super) struct BufferedBody {
 }
 
 /// Returns whether the body of a request is buffered. An HTTP/2 backend needs no length, and its calls may stream in both directions.
+/// gRPC-Web has no client streams, so it is buffered like any other request.
 pub(super) fn is_buffered(request: &Request, upstream: &Upstream) -> bool {
+    let is_grpc_web = || {
+        request
+            .head
+            .fields
+            .get("content-type")
+            .is_some_and(|value| value.starts_with(b"application/grpc-web"))
+    };
     request.length == Length::Unknown
         && upstream.buffers_requests
         && upstream.http_version == HttpVersion::Http1
-        && !request.head.is_grpc()
+        && (!request.head.is_grpc() || is_grpc_web())
 }
 
 /// Returns the body, or its beginning if it is too large. For a whole body, it sets the request's length and drops the trailers.

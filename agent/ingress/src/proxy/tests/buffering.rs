@@ -93,9 +93,18 @@ async fn body_size_limit_applies_while_buffering() {
 }
 
 #[tokio::test(flavor = "local")]
+async fn grpc_web_call_gets_its_length() {
+    let site = Site::start().await;
+    let rest = format!("Content-Type: application/grpc-web+proto\r\n{CHUNKED}1\r\na\r\n0\r\n\r\n");
+    let _client = site.client(&message("POST /", &rest)).await;
+    let (_backend, head) = site.accept().await;
+    assert!(head.contains("Content-Length: 1\r\n"), "{head}");
+}
+
+#[tokio::test(flavor = "local")]
 async fn grpc_call_is_not_buffered() {
     let site = Site::start().await;
-    let rest = format!("Content-Type: application/grpc-web\r\n{CHUNKED}1\r\na\r\n");
+    let rest = format!("Content-Type: application/grpc\r\n{CHUNKED}1\r\na\r\n");
     let _client = site.client(&message("POST /", &rest)).await;
     site.accept().await.0.expect("1\r\na\r\n").await;
 }
