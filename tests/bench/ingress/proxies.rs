@@ -111,7 +111,8 @@ impl Site {
                     proxy_set_header Connection ''; proxy_set_header Host $http_host; proxy_set_header X-Request-Id $request_id;
                     proxy_set_header X-Forwarded-For $remote_addr; proxy_set_header X-Real-IP $remote_addr;
                     proxy_set_header X-Forwarded-Host $http_host; proxy_set_header X-Forwarded-Port $server_port;
-                    proxy_set_header X-Forwarded-Proto $scheme;
+                    proxy_set_header X-Forwarded-Proto $scheme; proxy_set_header X-Forwarded-Scheme $scheme;
+                    proxy_set_header X-Scheme $scheme;
                 }}
             }}",
             port + 1,
@@ -142,6 +143,8 @@ impl Site {
                 http-request set-header X-Forwarded-Host %[req.hdr(host)]
                 http-request set-header X-Forwarded-Port %[dst_port]
                 http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
+                http-request set-header X-Forwarded-Scheme %[ssl_fc,iif(https,http)]
+                http-request set-header X-Scheme %[ssl_fc,iif(https,http)]
                 server pod 127.0.0.1:{BACKEND_PORT}\n",
             port + 1,
             self.path("pair.pem").display(),
