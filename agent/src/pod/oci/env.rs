@@ -43,7 +43,7 @@ pub(crate) enum EnvError {
         "the variables or arguments expand to more than {EXPANDED_BYTES_MAX} bytes, which Linux cannot pass to a program"
     )]
     TooLarge,
-    #[error("subPathExpr `{expression}` names a variable that the container does not have")]
+    #[error("subPathExpr `{expression}` names a variable that the container does not have, or that is empty")]
     NoVariable { expression: String },
     #[error("subPathExpr `{expression}` expands to `{path}`, which points out of the volume")]
     Outside { expression: String, path: String },
@@ -78,7 +78,7 @@ pub(crate) struct EnvSources<'a> {
 }
 
 impl EnvSources<'_> {
-    fn service_variable(&self, name: &str) -> Option<&str> {
+    pub(super) fn service_variable(&self, name: &str) -> Option<&str> {
         self.service_variables.get(name).map(String::as_str)
     }
 }

@@ -26,7 +26,10 @@ pub(crate) fn expand_sub_paths<'a>(
         }
         let is_known = Cell::new(true);
         let path = env::expand(&expression, &mut budget, |name| {
-            let value = own.get(name);
+            // An empty value would mount the parent directory, with the data of other pods (Kubernetes, pkg/kubelet/container,
+            // ExpandContainerVolumeMounts).
+            let value = own.get(name).or_else(|| sources.service_variable(name));
+            let value = value.filter(|value| !value.is_empty());
             is_known.set(is_known.get() && value.is_some());
             value
         })?;
@@ -63,6 +66,7 @@ mod tests {
                 variable("POD", "web-1"),
                 variable("UP", "../x"),
                 variable("EMPTY", ""),
+                variable("ROOT", "/"),
             ],
             volume_mounts: vec![VolumeMount {
                 sub_path_expr: expression.to_owned(),
@@ -73,7 +77,7 @@ mod tests {
         let sources = EnvSources {
             pod: &Pod::default(),
             configs: &Configs::default(),
-            service_variables: &BTreeMap::new(),
+            service_variables: &BTreeMap::from([("DB_SERVICE_PORT".to_owned(), "5432".to_owned())]),
             host_ip: String::new(),
             pod_ip: String::new(),
             node_name: "n1",
@@ -86,13 +90,19 @@ mod tests {
     }
 
     #[test]
+    fn empty_or_missing_variable_is_refused() {
+        for expression in ["$(EMPTY)", "logs/$(EMPTY)", "$(EMPTY)$(POD)", "a/$(NONE)"] {
+            let refused = expand_one(expression).unwrap_err();
+            assert!(refused.contains(expression), "{refused}");
+        }
+    }
+
+    #[test]
     fn sub_path_expr_expands_variables_and_stays_in_the_volume() {
         assert_eq!(expand_one("logs/$(POD)/a").unwrap(), "logs/web-1/a");
-        assert_eq!(expand_one("$(EMPTY)").unwrap(), "", "the whole volume");
+        assert_eq!(expand_one("$(DB_SERVICE_PORT)").unwrap(), "5432");
         assert_eq!(expand_one("$$(POD)").unwrap(), "$(POD)");
-        let refused = expand_one("a/$(NONE)").unwrap_err();
-        assert!(refused.contains("a/$(NONE)"), "{refused}");
-        for expression in ["$(UP)", "a/$(UP)", "$(EMPTY)/etc"] {
+        for expression in ["$(UP)", "a/$(UP)", "$(ROOT)etc"] {
             let refused = expand_one(expression).unwrap_err();
             assert!(refused.contains("out of the volume"), "{refused}");
         }
