@@ -138,10 +138,12 @@ impl RunInputs {
 
 fn read_output(log: &Path) -> Option<String> {
     let tail = termination_message::read_last_lines(log, OUTPUT_LINES_MAX, OUTPUT_BYTES_MAX);
-    tail.unwrap_or_else(|error| {
+    let output = tail.unwrap_or_else(|error| {
         tracing::warn!(log = %log.display(), %error, "failed to read a container's log for its diagnosis");
         None
-    })
+    })?;
+    let output = output.trim_end();
+    (!output.is_empty()).then(|| output.to_owned())
 }
 
 /// Returns the past of the containers that have a stored diagnosis or audited calls.

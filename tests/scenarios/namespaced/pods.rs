@@ -315,7 +315,7 @@ fn active_deadline_and_termination_message_fallback_apply() {
     cluster.apply(&pod("words", "echo first; echo last; exit 3", "Never", policy));
     let words = cluster.wait_for_field("pod/words", "/status/phase", "Failed");
     let message = string_at(&container(&words), "/state/terminated/message");
-    assert_eq!(message, "first\nlast");
+    assert_eq!(message, "first\nlast\n");
     // Workflow engines terminate a pod in this way without deleting it.
     let later = pod("later", "sleep 3600", "Always", "");
     cluster.apply(&later);

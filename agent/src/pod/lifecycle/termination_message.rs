@@ -16,7 +16,7 @@ const LOG_BYTES_MAX: usize = 2_048;
 /// The bytes that are read from the end of the log. That is more than those lines need with their timestamps.
 const LOG_READ_BYTES: u64 = 64 << 10;
 
-/// Reads the termination message, if the container wrote one. The contents are treated as plain text. A long message loses its
+/// Reads the termination message, if the container wrote one. Its white space is preserved. A long message loses its
 /// beginning (Kubernetes, pkg/kubelet/kuberuntime, getTerminationMessage).
 pub(crate) fn read_message(path: &Path) -> io::Result<Option<String>> {
     match read_suffix(path, MESSAGE_BYTES_MAX) {
@@ -68,7 +68,7 @@ fn read_suffix(path: &Path, bytes_max: u64) -> io::Result<(u64, Vec<u8>)> {
 }
 
 fn non_empty_text(bytes: &[u8]) -> Option<String> {
-    let text = String::from_utf8_lossy(bytes).trim_end().to_owned();
+    let text = String::from_utf8_lossy(bytes).into_owned();
     (!text.is_empty()).then_some(text)
 }
 
@@ -88,6 +88,16 @@ mod tests {
     }
 
     #[test]
+    fn message_keeps_its_white_space() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert_eq!(read_message(file.path()).unwrap(), None);
+        for message in [" done \n", "\n"] {
+            std::fs::write(&file, message).unwrap();
+            assert_eq!(read_message(file.path()).unwrap().unwrap(), message);
+        }
+    }
+
+    #[test]
     fn long_message_keeps_its_last_bytes() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "x".repeat(5_000) + "cause").unwrap();
@@ -101,7 +111,7 @@ mod tests {
     fn log_tail_includes_both_streams() {
         let log =
             line("stdout", "F", "going on") + &line("stderr", "P", "no ") + &line("stderr", "F", "disk");
-        assert_eq!(tail_of(&log).unwrap(), "going on\nno disk");
+        assert_eq!(tail_of(&log).unwrap(), "going on\nno disk\n");
         assert_eq!(tail_of(""), None);
         assert_eq!(read_log_tail(Path::new("/nowhere/0.log")).unwrap(), None);
     }
@@ -114,10 +124,6 @@ mod tests {
         let short = tail_of(&short).unwrap();
         assert_eq!((short.lines().count(), short.lines().next()), (80, Some("20")));
         let long: String = (0..2_000).map(|_| line("stdout", "F", &"x".repeat(99))).collect();
-        assert_eq!(
-            tail_of(&long).unwrap().len(),
-            LOG_BYTES_MAX - 1,
-            "without its last newline"
-        );
+        assert_eq!(tail_of(&long).unwrap().len(), LOG_BYTES_MAX);
     }
 }
