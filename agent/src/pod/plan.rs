@@ -167,8 +167,10 @@ impl Container {
         }
     }
 
-    fn is_running(&self) -> bool {
-        matches!(self.state, State::Running { .. })
+    /// Whether earlier sidecars must keep running. They do not wait for a debug container, whose shell usually ignores SIGTERM
+    /// (Kubernetes, pkg/kubelet/kuberuntime, newTerminationOrdering).
+    fn needs_sidecars(&self) -> bool {
+        self.role != Role::Ephemeral && matches!(self.state, State::Running { .. })
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn plan_containers(
                     replaced: pod.is_none(),
                     is_needed: pod.is_some()
                         && container.role == Role::Sidecar
-                        && later.iter().any(Container::is_running),
+                        && later.iter().any(Container::needs_sidecars),
                 };
                 let next = match grace {
                     Some(grace) => run.plan_termination(stop, grace, now, wait),
@@ -89,7 +89,9 @@ pub(super) fn plan_sidecar_restart(
         let State::Finished { ok: false, retry_at } = container.state else {
             continue;
         };
-        let is_needed = observed.containers[index + 1..].iter().any(Container::is_running);
+        let is_needed = observed.containers[index + 1..]
+            .iter()
+            .any(Container::needs_sidecars);
         if container.role != Role::Sidecar || !container.has_started || !is_needed {
             continue;
         }

@@ -217,3 +217,33 @@ fn sidecar_restarts_during_termination_while_it_is_needed() {
     observed.containers[1].state = State::Ended;
     assert!(!starts(observed, 1_100), "no container needs it");
 }
+
+#[test]
+fn sidecar_does_not_wait_for_a_debug_container() {
+    let mut observed = with_sidecars(1);
+    run_until_idle(&RUN, &mut observed, 0);
+    let debugger = Container {
+        role: Role::Ephemeral,
+        state: State::Running { stop: None },
+        ..observed.containers[1]
+    };
+    observed.containers.push(debugger);
+    observed.containers[1].state = State::Finished {
+        ok: true,
+        retry_at: None,
+    };
+    let stop = Some(StopRequest {
+        since: 0,
+        grace: 9_000,
+    });
+    let step = Step::Stop {
+        container: 0,
+        grace: 9_000,
+        replaced: false,
+        signal: Signal::AtOnce,
+    };
+    assert_eq!(
+        plan(&DesiredState { stop, ..RUN }, &observed, 0),
+        NextAction::Do(step)
+    );
+}
