@@ -144,6 +144,10 @@ impl LogWriter {
                 }
             };
             pending.extend_from_slice(piece);
+            // A terminal writes CR LF, which containerd logs as a plain line end (internal/cri/io/logger.go, readLine).
+            if whole && pending.ends_with(b"\r") {
+                pending.pop();
+            }
             if whole || pending.len() == LINE_BYTES_MAX {
                 self.rotate_if_full(&mut batch, pending.len(), now);
                 batch.push_line(output, whole, &pending, self.clock.stamp(now));

@@ -265,3 +265,16 @@ fn full_disk_drops_lines_and_logs_the_count() {
     assert!(text.ends_with(&format!("{} stdout F d\n", stamp(3))), "{text}");
     assert_eq!(text.lines().count(), 2);
 }
+
+#[test]
+fn carriage_return_is_dropped_only_before_a_newline() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut log = writer(directory.path(), 1 << 20, 2);
+    log.write(Output::Stdout, b"one\r\n1%\r2%\r", now());
+    log.write(Output::Stdout, b"\n", now());
+    let text = fs::read_to_string(directory.path().join("0.log")).unwrap();
+    assert_eq!(
+        text,
+        format!("{} stdout F one\n{} stdout F 1%\r2%\n", stamp(0), stamp(1))
+    );
+}
