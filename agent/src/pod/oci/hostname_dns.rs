@@ -116,7 +116,8 @@ pub(crate) fn domain(facts: Option<&ClusterSettings>) -> String {
         .unwrap_or_else(|| DOMAIN.to_owned())
 }
 
-/// Builds /etc/hosts. `of_node` is the node's file, for hostNetwork pods.
+/// Builds /etc/hosts. `of_node` is the node's file, for hostNetwork pods. The comments in the file are the kubelet's
+/// (pkg/kubelet/kubelet_pods.go, ensureHostsFile).
 pub(crate) fn build_hosts(
     spec: &PodSpec,
     name: &PodHostname,
@@ -131,10 +132,13 @@ pub(crate) fn build_hosts(
         });
     let mut text = match own {
         Some(own) => default_hosts(&own),
-        None => of_node.unwrap_or_else(|| default_hosts("")),
+        None => match of_node {
+            Some(hosts) => format!("# Kubernetes-managed hosts file (host network).\n{hosts}"),
+            None => default_hosts(""),
+        },
     };
-    if !spec.host_aliases.is_empty() && !text.ends_with('\n') {
-        text.push('\n');
+    if !spec.host_aliases.is_empty() {
+        text.push_str("\n# Entries added by HostAliases.\n");
     }
     for alias in &spec.host_aliases {
         // Writing to a String cannot fail.
@@ -357,6 +361,10 @@ mod tests {
         };
         let name = PodHostname::new(&pod("web", spec.clone()), "cluster.local", || "node".to_owned());
         let text = build_hosts(&spec, &name, None, Some("127.0.0.1 localhost".to_owned()));
-        assert_eq!(text, "127.0.0.1 localhost\n192.0.2.1\ta\tb.example\n::1\tc\n");
+        assert_eq!(
+            text,
+            "# Kubernetes-managed hosts file (host network).\n127.0.0.1 localhost\n\
+             # Entries added by HostAliases.\n192.0.2.1\ta\tb.example\n::1\tc\n"
+        );
     }
 }
