@@ -17,7 +17,7 @@ use tonic::Status;
 use self::files::LogReader;
 use super::exec::container_not_found;
 use super::{CallAbort, ToClient};
-use crate::pod::PodHandle;
+use crate::pod::{ContainerHandle, PodHandle};
 use crate::util::cri_log::{LineFilter, Position};
 
 /// A frame is sent once it has this many bytes.
@@ -47,15 +47,11 @@ pub(super) async fn send(
     let cursor = parse_cursor(request, uid)?;
     let run = match &cursor {
         Some(cursor) => cursor.run,
-        None if request.previous => {
-            let none = || Status::not_found(format!("container {} has no previous run", container.name));
-            container.previous.ok_or_else(none)?
-        }
-        None => {
-            let none =
-                || Status::failed_precondition(format!("container {} has not started yet", container.name));
-            container.run.ok_or_else(none)?
-        }
+        None => select_run(
+            &container,
+            waiting_reason(pod, &container.name).as_deref(),
+            request,
+        )?,
     };
     let since = parse_since(request)?;
     let path = container.log(run);
@@ -115,6 +111,46 @@ pub(super) async fn send(
             }
         }
     }
+}
+
+/// Returns the reason in a container's status, if its state is `waiting`.
+fn waiting_reason(pod: &PodHandle, name: &str) -> Option<String> {
+    let receiver = pod.report();
+    let report = receiver.borrow();
+    let status = report.status.as_ref()?;
+    let container = status
+        .container_statuses
+        .iter()
+        .chain(&status.init_container_statuses)
+        .chain(&status.ephemeral_container_statuses)
+        .find(|container| container.name == name)?;
+    Some(container.state.as_ref()?.waiting.as_ref()?.reason.clone())
+}
+
+/// Selects the run as the kubelet does (pkg/kubelet/kubelet_pods.go, validateContainerLogStatus). `previous` means the run in
+/// `lastState`, which is the newest run while the container waits for its restart.
+fn select_run(
+    container: &ContainerHandle,
+    waiting_reason: Option<&str>,
+    request: &LogsRequest,
+) -> Result<u32, Status> {
+    let name = &container.name;
+    if request.previous {
+        let awaits_restart = waiting_reason.is_some() && !container.running;
+        let run = if awaits_restart {
+            container.run
+        } else {
+            container.previous
+        };
+        return run.ok_or_else(|| Status::not_found(format!("container {name} has no previous run")));
+    }
+    container.run.ok_or_else(|| {
+        // The message includes the kubelet's phrase, for clients that match it in order to retry.
+        let reason = waiting_reason.unwrap_or("ContainerCreating");
+        Status::failed_precondition(format!(
+            "container {name} has not started yet; it is waiting to start: {reason}"
+        ))
+    })
 }
 
 /// Returns the position at which the client resumes, if the request has one.
@@ -257,5 +293,41 @@ impl DirectoryWatcher {
                 Err(error) => return Err(error),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn previous_selects_the_run_in_last_state() {
+        let select = |run: Option<u32>, running: bool, waiting_reason: Option<&str>, previous: bool| {
+            let container = ContainerHandle {
+                name: "main".to_owned(),
+                monitor_dir: "/monitor".into(),
+                id: None,
+                run,
+                running,
+                previous: run.and_then(|run| run.checked_sub(1)),
+                log_dir: "/logs".into(),
+                stdin_once: false,
+            };
+            let request = LogsRequest {
+                previous,
+                ..LogsRequest::default()
+            };
+            select_run(&container, waiting_reason, &request).map_err(|status| status.message().to_owned())
+        };
+        assert_eq!(select(Some(0), false, Some("CrashLoopBackOff"), true), Ok(0));
+        assert_eq!(select(Some(3), false, Some("CrashLoopBackOff"), true), Ok(3));
+        assert_eq!(select(Some(3), true, Some("ContainerCreating"), true), Ok(2));
+        assert_eq!(select(Some(3), true, None, true), Ok(2));
+        assert_eq!(select(Some(3), false, None, true), Ok(2));
+        let refused = select(None, false, Some("PodInitializing"), false).unwrap_err();
+        assert!(
+            refused.ends_with("is waiting to start: PodInitializing"),
+            "{refused}"
+        );
     }
 }

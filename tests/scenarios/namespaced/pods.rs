@@ -328,6 +328,30 @@ fn active_deadline_and_termination_message_fallback_apply() {
 }
 
 #[test]
+fn previous_log_is_served_while_the_first_restart_is_pending() {
+    if !can_run(
+        "previous_log_is_served_while_the_first_restart_is_pending",
+        &["ip", "nft"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let manifest = pod(
+        "stuck",
+        "echo first; sleep 3600",
+        "Always",
+        "      imagePullPolicy: Never\n",
+    );
+    cluster.apply(&manifest);
+    cluster.wait_ready("stuck");
+    // The new image does not exist, so the container keeps waiting after its first run.
+    cluster.apply(&manifest.replace("hello:1", "absent:1"));
+    tests::wait_until("the log of the first run", || {
+        cluster.ctl(&["logs", "stuck", "--previous"]).stdout == "first\n"
+    });
+}
+
+#[test]
 fn an_empty_dir_above_its_limit_evicts_its_pod() {
     if !can_run("an_empty_dir_above_its_limit_evicts_its_pod", &["ip", "nft"]) {
         return;
