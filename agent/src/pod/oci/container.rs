@@ -172,15 +172,7 @@ impl RunBuilder<'_> {
         let settled = sub_paths::expand_sub_paths(self.container, &sources)?;
         let (volume_mounts, held) = volumes.mounts(&settled)?;
 
-        let directory = self.paths.run(&id);
-        // Remove the remains of a failed attempt, because overlayfs needs both directories empty.
-        files::remove_tree(&directory)?;
-        let (upper, work) = (directory.join("upper"), directory.join("work"));
-        files::create_dir(&directory, 0o711)?;
-        files::create_dir(&upper, 0o755)?;
-        files::create_dir(&work, 0o700)?;
-        own.set_label(&upper)?;
-        own.set_label(&work)?;
+        let (upper, work) = create_overlay_dirs(&self.paths.run(&id), &own)?;
         let message = self.paths.termination(&id);
         files::create_message_file(&message, &own, ids.uid, ids.gid)?;
         let logs = log_dir(self.settings, self.pod, self.uid, &self.container.name);
@@ -211,10 +203,7 @@ impl RunBuilder<'_> {
             mounts,
         )));
         config.set_annotations(Some(self.annotations(&config, &volumes, reporting)));
-        let lifecycle = self.container.lifecycle.as_ref();
-        let own = lifecycle.map(|lifecycle| lifecycle.stop_signal.as_str());
-        let own = own.filter(|signal| !signal.is_empty());
-        let stop_signal = stop_signal(own.or(self.image.config.stop_signal.as_deref()));
+        let stop_signal = self.stop_signal();
         let spec = ContainerSpec {
             id: id.clone(),
             config,
@@ -239,6 +228,14 @@ impl RunBuilder<'_> {
             skipped_env_keys: environment.skipped,
             omitted_services: links.omitted,
         })
+    }
+
+    /// The container's stop signal, or else the image's.
+    fn stop_signal(&self) -> i32 {
+        let lifecycle = self.container.lifecycle.as_ref();
+        let own = lifecycle.map(|lifecycle| lifecycle.stop_signal.as_str());
+        let own = own.filter(|signal| !signal.is_empty());
+        stop_signal(own.or(self.image.config.stop_signal.as_deref()))
     }
 
     /// The annotations that pass settings to the runtime for which OCI has no field.
@@ -400,6 +397,19 @@ pub(crate) fn without_args_and_env(spec: &ContainerSpec) -> ContainerSpec {
         process.set_args(None).set_env(None);
     }
     spec
+}
+
+/// Creates the upper and work directories of a run's overlay.
+fn create_overlay_dirs(directory: &Path, owner: &Owner) -> Result<(PathBuf, PathBuf), BuildError> {
+    // Remove the remains of a failed attempt, because overlayfs needs both directories empty.
+    files::remove_tree(directory)?;
+    let (upper, work) = (directory.join("upper"), directory.join("work"));
+    files::create_dir(directory, 0o711)?;
+    files::create_dir(&upper, 0o755)?;
+    files::create_dir(&work, 0o700)?;
+    owner.set_label(&upper)?;
+    owner.set_label(&work)?;
+    Ok((upper, work))
 }
 
 /// Sets the SELinux labels, if any, in the OCI configuration.
