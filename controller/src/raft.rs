@@ -32,4 +32,4 @@ pub use timer::{ELECTION_MS, heartbeat_ms};
 pub use types::{Member, MemberId};
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

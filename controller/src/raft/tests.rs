@@ -1,5 +1,6 @@
 //! Tests of `raft`.
 
+pub(crate) mod clock;
 pub(crate) mod cluster;
 mod encryption;
 mod openraft_suite;

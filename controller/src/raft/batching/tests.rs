@@ -20,9 +20,10 @@ fn is_refused(reply: &CommandReply) -> bool {
 }
 
 /// Each token is created twice with different request ids: one command is applied and the other is rejected.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn concurrent_commands_share_entries_and_get_own_replies() {
-    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
+    let mut cluster = Cluster::ignoring_stalls(10_000);
+    let nodes = cluster.start_three().await;
     for (round, node) in nodes.iter().enumerate() {
         let before = node.node.progress().last_log_index;
         let commands = (0..COMMANDS).map(|number| {
@@ -56,7 +57,8 @@ async fn concurrent_commands_share_entries_and_get_own_replies() {
 
 #[tokio::test]
 async fn leader_decision_commits_only_in_its_term() {
-    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
+    let mut cluster = Cluster::ignoring_stalls(10_000);
+    let nodes = cluster.start_three().await;
     let first = &nodes[0].node;
     let term = first.led_term();
     assert_applied(
@@ -81,7 +83,8 @@ async fn leader_decision_commits_only_in_its_term() {
 /// The commands exceed one entry. The runtime has one thread, so all are queued before the first batch starts.
 #[tokio::test]
 async fn large_commands_among_small_ones_all_arrive() {
-    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
+    let mut cluster = Cluster::ignoring_stalls(10_000);
+    let nodes = cluster.start_three().await;
     // Create the namespace that all later commands put.
     assert_applied(
         nodes[0]
@@ -107,7 +110,8 @@ async fn large_commands_among_small_ones_all_arrive() {
 #[tokio::test]
 async fn entry_published_in_parts_replies_to_each_command() {
     const STEPS: [usize; 6] = [1, 600, 600, 1_100, 1, 600];
-    let (_cluster, nodes) = Cluster::with_three_voters(10_000).await;
+    let mut cluster = Cluster::ignoring_stalls(10_000);
+    let nodes = cluster.start_three().await;
     assert_applied(
         nodes[0]
             .node

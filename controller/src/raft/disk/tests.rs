@@ -3,7 +3,7 @@
 use openraft::async_runtime::watch::WatchReceiver;
 use testkit::{TIMEOUT, eventually, eventually_true};
 
-use crate::raft::log::{LogError, WriteMode};
+use crate::raft::log::LogError;
 use crate::raft::tests::cluster::{
     Cluster, assert_applied, config_map_command, contains_write, open_dirs, token_command, wait_until_applied,
 };
@@ -11,9 +11,9 @@ use crate::raft::*;
 use crate::store::sim::{Fault, SimDir};
 use crate::store::{Dir, File};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_damaged_log_keeps_the_member_from_starting() {
-    let mut cluster = Cluster::new(1000);
+    let mut cluster = Cluster::ignoring_stalls(1000);
     let first = cluster.start(1).await;
     first.node.initialize(cluster.member(1)).await.unwrap();
     for i in 0..10 {
@@ -36,12 +36,11 @@ async fn a_damaged_log_keeps_the_member_from_starting() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn full_disk_stops_raft_and_restart_keeps_acknowledged_writes() {
-    let cluster = Cluster::new(1000);
+    let cluster = Cluster::ignoring_stalls(1000);
     let config = || NodeConfig {
         segment_bytes: 7 << 20,
-        write_by: WriteMode::Caller,
         ..cluster.config(1)
     };
     let client = || rpc::tls::client_config(cluster.ca.certificate(), None).unwrap();
@@ -75,13 +74,10 @@ async fn full_disk_stops_raft_and_restart_keeps_acknowledged_writes() {
     node.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn snapshot_is_deferred_while_disk_is_full() {
-    let cluster = Cluster::new(20);
-    let config = NodeConfig {
-        write_by: WriteMode::Caller,
-        ..cluster.config(1)
-    };
+    let cluster = Cluster::ignoring_stalls(20);
+    let config = cluster.config(1);
     let client = rpc::tls::client_config(cluster.ca.certificate(), None).unwrap();
     let (log, snapshots) = (SimDir::new(Fault::None, 1), SimDir::new(Fault::None, 2));
     let node = Node::start(config, log, snapshots.clone(), client).await.unwrap();
@@ -108,12 +104,11 @@ async fn snapshot_is_deferred_while_disk_is_full() {
     node.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn few_large_entries_do_not_fill_the_disk_for_ever() {
-    let cluster = Cluster::new(1000); // the entry count never triggers a snapshot
+    let cluster = Cluster::ignoring_stalls(1000); // the entry count never triggers a snapshot
     let config = NodeConfig {
         segment_bytes: 7 << 20,
-        write_by: WriteMode::Caller,
         ..cluster.config(1)
     };
     let client = rpc::tls::client_config(cluster.ca.certificate(), None).unwrap();
@@ -137,10 +132,10 @@ async fn few_large_entries_do_not_fill_the_disk_for_ever() {
     node.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn leader_rejects_writes_while_quorum_disks_are_nearly_full() {
     const DISK_BYTES: usize = 64 << 20;
-    let mut cluster = Cluster::new(1000);
+    let mut cluster = Cluster::ignoring_stalls(1000);
     let first = cluster.start(1).await;
     first.node.initialize(cluster.member(1)).await.unwrap();
     let disk = SimDir::new(Fault::Capacity(DISK_BYTES as u64), 1);
@@ -180,9 +175,9 @@ async fn leader_rejects_writes_while_quorum_disks_are_nearly_full() {
     first.kill().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn corrupt_snapshot_is_rebuilt_for_a_new_member() {
-    let mut cluster = Cluster::new(20);
+    let mut cluster = Cluster::ignoring_stalls(20);
     let (log, snapshots) = (SimDir::new(Fault::None, 1), SimDir::new(Fault::None, 2));
     let first = cluster.start_on(1, log, snapshots.clone()).await.unwrap();
     first.node.initialize(cluster.member(1)).await.unwrap();

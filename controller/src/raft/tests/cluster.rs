@@ -17,6 +17,8 @@ use tokio::task::JoinHandle;
 use tonic::service::Routes;
 
 use crate::raft::forward::COMMAND_BYTES_MAX;
+use crate::raft::log::WriteMode;
+use crate::raft::tests::clock;
 use crate::raft::*;
 use crate::security::ca::{Authority, Subject};
 use crate::security::member_certificate::{ClientAuth, ReloadableCertificate};
@@ -41,6 +43,7 @@ pub(crate) struct Cluster {
     pub(crate) tmp: tempfile::TempDir,
     addresses: Vec<(MemberId, String)>,
     snapshot_entries: u64,
+    write_by: WriteMode,
     /// Members that simulate an older schema level.
     pub(crate) levels: BTreeMap<MemberId, u32>,
 }
@@ -75,7 +78,17 @@ impl Cluster {
             tmp: tempfile::tempdir().unwrap(),
             addresses: Vec::new(),
             snapshot_entries,
+            write_by: WriteMode::Thread,
             levels: BTreeMap::new(),
+        }
+    }
+
+    /// As [`Self::new`], but a slow CPU or disk expires no lease or deadline. The runtime must have one thread.
+    pub(crate) fn ignoring_stalls(snapshot_entries: u64) -> Self {
+        clock::ignore_stalls();
+        Self {
+            write_by: WriteMode::Caller,
+            ..Self::new(snapshot_entries)
         }
     }
 
@@ -84,6 +97,7 @@ impl Cluster {
             snapshot_entries: self.snapshot_entries,
             keep_entries: self.snapshot_entries / 2,
             segment_bytes: 8 << 20,
+            write_by: self.write_by,
             // Many tests need the first member to stay the leader, so the lease is twice the default and outlasts the stalls of a busy
             // machine. Two elections still fit in `LEADER_TIMEOUT`.
             heartbeat: Duration::from_millis(250),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tonic::{Code, Streaming};
 
 use crate::node_calls::Call;
-use crate::session::tests::cluster::{Agent, Controller, cluster, find_pod, frame, pod};
+use crate::session::tests::cluster::{Agent, Controller, cluster_ignoring_stalls, find_pod, frame, pod};
 
 fn logs() -> open::Call {
     open::Call::Logs(LogsRequest::default())
@@ -47,9 +47,9 @@ async fn open_call(
     (call.unwrap(), up, down)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn calls_reach_a_node_through_any_controller() {
-    let (ca, controllers) = cluster(2).await;
+    let (ca, controllers) = cluster_ignoring_stalls(2).await;
     let (mut agent, _, _) = Agent::connect(&ca, &controllers[1], "n1").await;
     // Heartbeats that arrive at a follower are renewed at the leader.
     let heartbeat = Heartbeat {
@@ -135,9 +135,9 @@ async fn calls_reach_a_node_through_any_controller() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn node_cannot_accept_another_nodes_call() {
-    let (ca, controllers) = cluster(1).await;
+    let (ca, controllers) = cluster_ignoring_stalls(1).await;
     let controller = &controllers[0];
     let (mut agent, _, _) = Agent::connect(&ca, controller, "n1").await;
     let (thief, _, _) = Agent::connect(&ca, controller, "n2").await;
@@ -155,9 +155,9 @@ async fn node_cannot_accept_another_nodes_call() {
     assert_eq!(answer.frame, Some(chunk("mine")));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn relayed_call_is_authorized_again() {
-    let (ca, controllers) = cluster(2).await;
+    let (ca, controllers) = cluster_ignoring_stalls(2).await;
     let (agent, ..) = Agent::connect(&ca, &controllers[1], "n1").await;
     let passing = &controllers[0];
     passing.put(pod("web")).await;

@@ -28,6 +28,8 @@ use tonic::transport::{Channel, Server};
 use tonic::{Status, Streaming};
 
 use crate::audit::Audit;
+use crate::raft::log::WriteMode;
+use crate::raft::tests::clock::ignore_stalls;
 use crate::raft::{Member, MemberId, Node, NodeConfig};
 use crate::run::Components;
 use crate::security::authorities::Authorities;
@@ -52,7 +54,7 @@ pub(crate) struct Controller {
 }
 
 impl Controller {
-    pub(crate) async fn start(ca: &Arc<Authority>, id: MemberId) -> Self {
+    pub(crate) async fn start(ca: &Arc<Authority>, id: MemberId, write_by: WriteMode) -> Self {
         let tmp = tempfile::tempdir().unwrap();
         let issued = ca
             .issue(&Subject::Member { id, hosts: vec![] }, unix_now())
@@ -61,6 +63,7 @@ impl Controller {
         let open = |name: &str| Disk::from(OsDir::open(&tmp.path().join(name)).unwrap());
         let config = NodeConfig {
             segment_bytes: 8 << 20,
+            write_by,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
             ..NodeConfig::new(id, Keys::new(tmp.path(), vec![seal::Key::generate()]))
@@ -233,8 +236,18 @@ pub(crate) fn find_pod(state: &state::State, name: &str) -> Option<Pod> {
 
 /// Starts a cluster with this many voters, and the nodes n1 and n2.
 pub(crate) async fn cluster(members: MemberId) -> (Arc<Authority>, Vec<Controller>) {
+    start_cluster(members, WriteMode::Thread).await
+}
+
+/// As [`cluster`], but a slow CPU or disk expires no lease or deadline. The runtime must have one thread.
+pub(crate) async fn cluster_ignoring_stalls(members: MemberId) -> (Arc<Authority>, Vec<Controller>) {
+    ignore_stalls();
+    start_cluster(members, WriteMode::Caller).await
+}
+
+async fn start_cluster(members: MemberId, write_by: WriteMode) -> (Arc<Authority>, Vec<Controller>) {
     let ca = Arc::new(Authority::generate("test", unix_now()).unwrap());
-    let first = Controller::start(&ca, 1).await;
+    let first = Controller::start(&ca, 1, write_by).await;
     first.node.initialize(first.member()).await.unwrap();
     first
         .write(Body::Settings(ClusterSettings {
@@ -251,7 +264,7 @@ pub(crate) async fn cluster(members: MemberId) -> (Arc<Authority>, Vec<Controlle
     }
     let mut controllers = vec![first];
     for id in 2..=members {
-        let next = Controller::start(&ca, id).await;
+        let next = Controller::start(&ca, id, write_by).await;
         controllers[0].node.add_learner(id, next.member()).await.unwrap();
         controllers[0].node.promote(id).await.unwrap();
         next.wait_until("the new member catches up", |state| state.settings().map(|_| ()))

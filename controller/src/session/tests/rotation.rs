@@ -19,6 +19,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::cluster::{Agent, Controller, cluster, key, pod};
+use crate::raft::log::WriteMode;
 use crate::security::ca::{Authority, Subject};
 use crate::security::unix_now;
 
@@ -240,7 +241,7 @@ async fn member_joining_during_rotation_fetches_the_new_key() {
     let mut root = new.client(&controllers[0]);
 
     // This member starts with only the old CA.
-    let late = Controller::start(&ca, 2).await;
+    let late = Controller::start(&ca, 2, WriteMode::Thread).await;
     controllers[0].node.add_learner(2, late.member()).await.unwrap();
     let holds = |state: &state::State| {
         let rotation = state.ca_rotation()?;
