@@ -6,8 +6,8 @@ use std::fs::File;
 use std::process::{Command, Output};
 
 use nix::sched::CloneFlags;
-use tests::leaks::HostResources;
-use tests::{can_run, machine};
+use tests::leaks::{ClusterRegistration, HostResources};
+use tests::{Cluster, can_run, machine};
 
 /// The default cluster name of `ctl dev`.
 const NAME: &str = "dev";
@@ -56,6 +56,7 @@ fn quickstart_is_repeatable_and_dev_down_leaks_nothing() {
         );
         return;
     }
+    let _registration = ClusterRegistration::create(NAME);
     let mut runs = vec![run_quickstart(home.path()), run_quickstart(home.path())];
     let interrupted = simulate_interrupted_start();
     runs.push(run_quickstart(home.path()));
@@ -88,4 +89,31 @@ fn quickstart_is_repeatable_and_dev_down_leaks_nothing() {
     assert!(down.status.success(), "{down:?}");
     let leaked: Vec<&String> = after.0.difference(&before.0).collect();
     assert!(leaked.is_empty(), "left behind: {leaked:#?}");
+}
+
+#[test]
+fn terminated_test_run_removes_its_clusters() {
+    if !can_run(
+        "terminated_test_run_removes_its_clusters",
+        &["ip", "nft", "unshare"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up_with(1, 1, &[]);
+    // This run has its own registrations, so that the clusters of concurrent tests stay.
+    let script = r#"set -eu; logs=$1; source tests/lanes/processes; track_clusters; ln -s "$2" "$logs/clusters/$3"
+        trap 'exit 130' TERM; trap clean_up EXIT; kill $$"#;
+    let run = Command::new("bash")
+        .args(["-c", script, "run"])
+        .arg(cluster.directory())
+        .arg(machine::binaries())
+        .arg(&cluster.name)
+        .current_dir(machine::root())
+        .output()
+        .expect("bash");
+    assert_eq!(run.status.code(), Some(130), "{run:?}");
+    let mut left = cluster.host_resources().0;
+    // These disappear with the test's network namespace.
+    left.retain(|line| !line.starts_with("interface") && !line.starts_with("nftables"));
+    assert!(left.is_empty(), "{left:#?}\n{run:?}");
 }

@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use self::shared::Tenant;
-use crate::leaks::{self, HostResources};
+use crate::leaks::{self, ClusterRegistration, HostResources};
 use crate::{kernel, machine, patient_seconds, wait_for};
 
 /// The number of lines of each log that are printed after a failure.
@@ -67,6 +67,7 @@ pub struct Cluster {
     initial_resources: HostResources,
     /// Set if this value is a handle of the shared cluster.
     tenant: Option<Tenant>,
+    _registration: Option<ClusterRegistration>,
 }
 
 impl Cluster {
@@ -96,6 +97,7 @@ impl Cluster {
         assert!(status.success(), "loopback: {status}");
         let cluster = Self {
             initial_resources: HostResources::scan(&name),
+            _registration: ClusterRegistration::create(&name),
             name,
             controllers,
             nodes,

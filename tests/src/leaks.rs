@@ -1,10 +1,10 @@
 //! Finds the resources of a cluster on this machine by its name. None may remain after `ctl dev down`.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::kernel;
+use crate::{kernel, machine};
 
 /// One line for each resource, so that a difference is readable.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +60,27 @@ impl HostResources {
             }
         }
         Self(found)
+    }
+}
+
+/// Registers a cluster with `tests/run` until it is dropped. A signal terminates a test without running destructors, and `tests/run` then
+/// removes the clusters that are still registered.
+pub struct ClusterRegistration(PathBuf);
+
+impl ClusterRegistration {
+    /// Call this before the cluster starts. Returns `None` outside `tests/run`.
+    pub fn create(name: &str) -> Option<Self> {
+        let link = PathBuf::from(std::env::var_os("BULKHEAD_TEST_CLUSTERS")?).join(name);
+        std::os::unix::fs::symlink(machine::binaries(), &link).expect("a new link in BULKHEAD_TEST_CLUSTERS");
+        Some(Self(link))
+    }
+}
+
+impl Drop for ClusterRegistration {
+    fn drop(&mut self) {
+        if let Err(error) = std::fs::remove_file(&self.0) {
+            eprintln!("{}: {error}", self.0.display());
+        }
     }
 }
 

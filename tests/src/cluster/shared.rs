@@ -48,6 +48,7 @@ impl Cluster {
             original_netns,
             initial_resources: owner.initial_resources.clone(),
             tenant: Some(Tenant { namespace, shared }),
+            _registration: None,
         };
         for object in ["serviceaccount/default", "configmap/kube-root-ca.crt"] {
             wait_until(object, || !cluster.get(object).is_null());
