@@ -103,6 +103,7 @@ pub(super) struct ContainerRuntimeState {
 #[derive(Debug)]
 pub(super) struct Probes {
     pub(super) results: watch::Receiver<ProbeResults>,
+    pub(super) stopping: tokio_util::sync::CancellationToken,
     pub(super) _task: Option<AbortOnDropHandle<()>>,
 }
 

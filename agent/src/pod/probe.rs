@@ -11,6 +11,7 @@ use std::time::Duration;
 use proto::v1::{Container, Pod, Probe};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use attempt::ProbeOutcome;
 pub(super) use attempt::{Target, call_http_hook, run_command};
@@ -100,6 +101,8 @@ pub(super) struct Prober {
     pub(super) container: Container,
     pub(super) target: Target,
     pub(super) results: watch::Sender<ProbeResults>,
+    /// Cancelled when the run's termination begins. Only the readiness probe continues (the kubelet's StopLivenessAndStartup).
+    pub(super) stopping: CancellationToken,
     pub(super) counts: ProbeCounts,
     pub(super) pause: Arc<super::pause::PauseState>,
     pub(super) wake: Arc<Notify>,
@@ -113,18 +116,19 @@ impl Prober {
         if let Some(probe) = &self.container.startup_probe
             && !self.results.borrow().started
         {
-            self.run_probe("Startup", probe, began, |results, success| {
+            let probing = self.run_probe("Startup", probe, began, |results, success| {
                 results.started = success;
                 results.ready = success && self.container.readiness_probe.is_none();
-            })
-            .await;
+            });
+            self.stopping.run_until_cancelled(probing).await;
             if !self.results.borrow().started {
-                return; // the probe failed, so the container will be stopped
+                return; // the probe failed or was cancelled, so the container will be stopped
             }
         }
         let liveness = async {
             if let Some(probe) = &self.container.liveness_probe {
-                self.run_probe("Liveness", probe, began, |_, _| {}).await;
+                let probing = self.run_probe("Liveness", probe, began, |_, _| {});
+                self.stopping.run_until_cancelled(probing).await;
             }
         };
         let readiness = async {

@@ -352,6 +352,25 @@ fn previous_log_is_served_while_the_first_restart_is_pending() {
 }
 
 #[test]
+fn terminating_container_gets_no_liveness_probes() {
+    if !can_run("terminating_container_gets_no_liveness_probes", &["ip", "nft"]) {
+        return;
+    }
+    let cluster = Cluster::shared();
+    let script = "trap ': >/dev/shm/log; sleep 3; cat /dev/shm/log; echo drained; exit' TERM; echo up; sleep 3600 & wait";
+    let more = "      imagePullPolicy: Never\n      livenessProbe: \
+                {periodSeconds: 1, timeoutSeconds: 60, exec: {command: [sh, -c, 'echo probe >>/dev/shm/log']}}\n";
+    let manifest =
+        pod("slow", script, "Always", more).replace("GracePeriodSeconds: 1", "GracePeriodSeconds: 60");
+    cluster.apply(&manifest);
+    cluster.wait_for_output(&["logs", "slow"], &["up"]);
+    cluster.apply(&manifest.replace("hello:1", "absent:1"));
+    let log = cluster.wait_for_output(&["logs", "slow"], &["drained"]).stdout;
+    // One probe may have been in progress.
+    assert!(log.matches("probe").count() <= 1, "{log}");
+}
+
+#[test]
 fn an_empty_dir_above_its_limit_evicts_its_pod() {
     if !can_run("an_empty_dir_above_its_limit_evicts_its_pod", &["ip", "nft"]) {
         return;

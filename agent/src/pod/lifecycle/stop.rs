@@ -70,6 +70,9 @@ impl Actor {
             _ => format!("Stopping container {name}"),
         };
         self.record_event("Normal", "Killing", why);
+        if let Some(probes) = self.live.get(&name).and_then(|live| live.probes.as_ref()) {
+            probes.stopping.cancel();
+        }
         if grace_ms > 0 && signal == Signal::AtOnce {
             self.send_stop_signal(&name, &run).await?;
         }

@@ -226,6 +226,7 @@ impl Actor {
     ) {
         let results = probe::initial_results(container, before);
         let (sender, receiver) = tokio::sync::watch::channel(results);
+        let stopping = tokio_util::sync::CancellationToken::new();
         let task = match (&self.pod, probe::has_probes(container)) {
             (Some(pod), true) => {
                 let age = crate::pod::actor::now()
@@ -242,6 +243,7 @@ impl Actor {
                         run: run.to_owned(),
                     },
                     results: sender,
+                    stopping: stopping.clone(),
                     counts: self.view.probe_counts.clone(),
                     pause: Arc::clone(&self.view.pause),
                     wake: Arc::clone(&self.view.wake),
@@ -256,6 +258,7 @@ impl Actor {
         let live = self.live.entry(container.name.clone()).or_default();
         live.probes = Some(Probes {
             results: receiver,
+            stopping,
             _task: task,
         });
     }
