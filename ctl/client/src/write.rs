@@ -21,7 +21,7 @@ pub type ModeAndVerb<'a> = (ApplyMode, &'a str);
 /// Converts manifests to request items in the default (merge) mode.
 pub fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
     let item = |manifest: &Manifest| ApplyItem {
-        object: Some(without_ownership(manifest.object.clone())),
+        object: Some(without_computed_fields(manifest.object.clone())),
         empty: manifest.empty.clone(),
         ..ApplyItem::default()
     };
@@ -39,7 +39,7 @@ pub async fn apply_objects(
     let items = objects
         .into_iter()
         .map(|object| ApplyItem {
-            object: Some(without_ownership(object)),
+            object: Some(without_computed_fields(object)),
             mode: mode.as_str().to_owned(),
             ..ApplyItem::default()
         })
@@ -105,8 +105,12 @@ pub fn new_request_id() -> Result<String, Status> {
     Ok(hex::encode(bytes))
 }
 
-/// Removes the `managedFields` of an exported object. The controller computes them, and older controllers reject the field.
-fn without_ownership(mut object: Object) -> Object {
+/// Removes `managedFields` and a Namespace's default finalizer from an exported object. The controller computes both, and older
+/// controllers reject them.
+fn without_computed_fields(mut object: Object) -> Object {
     object::meta_mut(&mut object).managed_fields.clear();
+    if let Some(proto::v1::object::Object::Namespace(namespace)) = &mut object.object {
+        model::kinds::namespace::normalize_finalizers(namespace);
+    }
     object
 }
