@@ -1,11 +1,13 @@
 //! Backups, restores and moves keep working while controllers and agents have different versions.
 
-use state::schema_level::VOLUME_OPERATIONS;
+use state::schema_level::{VOLUME_LINEAGE, VOLUME_OPERATIONS};
+use tests::cluster::string_at;
 use tests::{Cluster, machine, wait_for};
 
 use super::interface::migrations::{exec, wait_for_newest_level};
 use super::{Ctl, MINUTE, agent_level, released_binaries};
 
+const RESTORE: &[&str] = &["volume", "restore", "data-db-0", "--overwrite"];
 const DATABASE: &str = "\
 apiVersion: apps/v1
 kind: StatefulSet
@@ -56,21 +58,35 @@ fn volumes_are_backed_up_moved_and_restored_across_versions() {
         &location,
         "--password-file=password",
     ]);
-    assert_restores_after_move(new, "first", "node-1");
+    back_up_and_move(new, "first", "node-1");
+    assert_restores(new, &[], "first");
 
     cluster.upgrade("controller-1", &current);
     wait_for_newest_level(&cluster);
-    assert_restores_after_move(old, "second", "node-2");
-    assert_restores_after_move(old, "third", "node-1");
+    back_up_and_move(old, "second", "node-2");
+    assert_restores(old, &[], "second");
+    let snapshot = back_up_and_move(old, "third", "node-1");
+    // An agent without lineages could select the snapshot of a recreated claim.
+    if agent_level(&cluster, "node-1") < u64::from(VOLUME_LINEAGE) {
+        let refused = old.run(RESTORE);
+        assert!(refused.stderr.contains("pass --snapshot"), "{refused:?}");
+    }
+    assert_restores(old, &["--snapshot", &snapshot], "third");
 }
 
-/// Backs the volume up, moves it to the node with the other version, and restores the default snapshot there.
-fn assert_restores_after_move(ctl: Ctl, word: &str, node: &str) {
+/// Backs a word up, overwrites it and moves the volume. Returns the snapshot's ID.
+fn back_up_and_move(ctl: Ctl, word: &str, node: &str) -> String {
     exec(ctl, "db", &format!("echo {word} > /data/word"));
-    ctl.ok(&["volume", "backup", "data-db-0"]);
+    let printed = ctl.ok(&["volume", "backup", "data-db-0"]);
+    let backup = ctl.json(&["get", printed.split([':', ' ']).next().expect("a name")]);
     exec(ctl, "db", "echo changed > /data/word");
     ctl.ok(&["volume", "move", "data-db-0", "--to", node]);
     assert_eq!(exec(ctl, "db", "cat /data/word"), "changed\n");
-    ctl.ok(&["volume", "restore", "data-db-0", "--overwrite"]);
+    string_at(&backup, "/status/snapshot")
+}
+
+#[track_caller]
+fn assert_restores(ctl: Ctl, flags: &[&str], word: &str) {
+    ctl.ok(&[RESTORE, flags].concat());
     assert_eq!(exec(ctl, "db", "cat /data/word").trim(), word);
 }

@@ -16,8 +16,9 @@ use state::{State, identity};
 const ESTABLISHED_MS: i64 = 30 * 24 * 60 * 60 * 1000;
 /// The most lineages that a volume records as ancestors. The snapshots of earlier ones do not expire.
 const ANCESTORS_MAX: usize = 16;
-/// The start of the tag with a snapshot's lineage. An agent below schema level 21 lists it as an ordinary tag.
-const LINEAGE_TAG: &str = "lineage=";
+/// The prefixes of tags with a snapshot's origin. An agent below schema level 21 lists them as ordinary tags, but only the first three
+/// in alphabetical order.
+const ORIGIN_TAGS: [&str; 2] = ["cluster-uid=", "lineage="];
 
 /// Returns the origin of a volume's snapshots, without a requester.
 pub(super) fn volume_origin(volume: &PersistentVolume) -> SnapshotOrigin {
@@ -45,7 +46,7 @@ pub(super) fn default_snapshot(snapshots: &[ResticSnapshot]) -> Result<Option<&R
     if snapshots
         .iter()
         .flat_map(|it| &it.tags)
-        .any(|tag| tag.starts_with(LINEAGE_TAG))
+        .any(|tag| ORIGIN_TAGS.iter().any(|prefix| tag.starts_with(prefix)))
     {
         return Err("the node's agent cannot distinguish the volumes of the snapshots: upgrade it, or pass --snapshot".to_owned());
     }
@@ -176,6 +177,17 @@ mod tests {
                     }),
             );
         default_snapshot(&snapshots).map(|chosen| chosen.unwrap().id.clone())
+    }
+
+    #[test]
+    fn truncated_origin_from_an_older_agent_gives_no_default() {
+        let snapshot = ResticSnapshot {
+            tags: ["cluster", "cluster-uid=a", "empty-start=1"]
+                .map(str::to_owned)
+                .into(),
+            ..ResticSnapshot::default()
+        };
+        assert!(default_snapshot(&[snapshot]).unwrap_err().contains("--snapshot"));
     }
 
     #[test]
