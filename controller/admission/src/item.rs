@@ -102,6 +102,8 @@ impl AdmittedItem {
 pub(super) struct Admission<'a> {
     pub(super) state: &'a State,
     request_id: &'a str,
+    /// The number of items in the request.
+    item_count: usize,
     /// The field manager.
     manager: &'a str,
     /// Set for an undo, which restores complete earlier revisions: the last-applied configurations of that time.
@@ -133,6 +135,7 @@ impl<'a> Admission<'a> {
         Self {
             state,
             request_id: request.id,
+            item_count: request.items.len(),
             manager: request.manager,
             undo: request.undo,
             now: Timestamp::default(),
@@ -431,7 +434,8 @@ impl<'a> Admission<'a> {
         if matches!(
             mode,
             ApplyMode::Replace | ApplyMode::Patch | ApplyMode::Debug | ApplyMode::Resize
-        ) {
+        ) && !self.may_discard_update(object)
+        {
             let message = format!("{subject} does not exist, so it can't be replaced");
             self.refuse(item, "", Reason::NotFound, message);
         }

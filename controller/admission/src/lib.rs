@@ -225,7 +225,7 @@ fn check_schema_level(state: &State, one: &AdmittedItem) -> Option<Refusal> {
 
 /// Only the dry run can detect that a write changes nothing. The policy rules also need it to compare a namespace before and after the write.
 fn needs_dry_run(one: &AdmittedItem) -> bool {
-    !one.is_certain_change() || object::kind(&one.object) == Kind::Namespace
+    !one.is_certain_change() || matches!(object::kind(&one.object), Kind::Namespace | Kind::Endpoints)
 }
 
 /// Admits the only item of a request without the dry run, which would double the cost of admission. The state machine checks the item when
@@ -258,11 +258,12 @@ impl Decision {
     /// Records the result of an item. Returns whether the dry run wrote its object.
     fn record_outcome(&mut self, one: &AdmittedItem, dry_run: &DryRunResult) -> bool {
         let key = object::key(&one.object);
-        let is_written = one.live.is_none() || dry_run.changed.contains(&object_id(&key));
-        let after = dry_run.state.get(&key);
+        let is_written = !dry_run.state.generates_endpoints(&one.object)
+            && (one.live.is_none() || dry_run.changed.contains(&object_id(&key)));
+        let after = results::read_back(&dry_run.state, &key);
         let outcome = match (&one.live, &after) {
+            _ if !is_written => "unchanged",
             (None, _) => "created",
-            (Some(_), _) if !is_written => "unchanged",
             (Some(live), Some(after)) if !one.is_status && has_same_effect(after, live) => {
                 self.findings.ownership_only.push(one.item);
                 "unchanged"

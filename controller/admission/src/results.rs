@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use model::{Kind, default, name, object};
-use proto::state::v1::Applied;
+use proto::state::v1::{Applied, Key};
 use proto::v1::Object;
 use rpc::v1::{ApplyItem, ApplyResult};
 use sha2::{Digest, Sha256};
 use state::State;
+use state::node_view::slices::SliceGenerator;
 
 /// Returns the uid of the object that this item of this request creates.
 pub fn derive_uid(request: &str, item: usize) -> String {
@@ -60,9 +61,10 @@ pub fn results_from_reply(
     let result = |(given, found): (&ApplyItem, Option<(usize, &str)>)| {
         let (object, outcome) = match (found, given.object.as_ref().and_then(object_id)) {
             (Some((index, outcome)), _) => (written[index].take(), outcome),
-            (None, Some((kind, namespace, name))) => {
-                (state.get(&object::make_key(kind, namespace, name)), "unchanged")
-            }
+            (None, Some((kind, namespace, name))) => (
+                read_back(state, &object::make_key(kind, namespace, name)),
+                "unchanged",
+            ),
             (None, None) => (None, ""),
         };
         let outcome = outcome.to_owned();
@@ -76,6 +78,18 @@ pub fn results_from_reply(
         })
     });
     items.iter().zip(found).map(result).chain(pruned).collect()
+}
+
+/// Returns the stored object, or the generated Endpoints that have replaced written ones.
+pub(crate) fn read_back(state: &State, key: &Key) -> Option<Object> {
+    match key.kind == Kind::Endpoints.as_str() {
+        true => SliceGenerator {
+            state,
+            controllers: &[],
+        }
+        .get(Kind::Endpoints, key),
+        false => state.get(key),
+    }
 }
 
 /// Returns the kind, the defaulted namespace and the name of an object.

@@ -10,6 +10,9 @@ use super::{Admission, PreparedItem};
 use crate::refusal::{Reason, invalid};
 use crate::results::derive_uid;
 
+/// The prefixes of the annotations that kubectl and Kubernetes' endpoints controller write for their own bookkeeping.
+const DISPENSABLE_ANNOTATIONS: [&str; 2] = ["kubectl.kubernetes.io/", "endpoints.kubernetes.io/"];
+
 impl PreparedItem {
     /// Whether the request updates a namespace and omits `spec.finalizers`. Kubernetes records that as their removal, and restores them
     /// only afterwards (pkg/registry/core/namespace, `PrepareForUpdate`).
@@ -60,6 +63,22 @@ impl Admission<'_> {
             format!("{} {problem}", object::display(object)),
         );
         true
+    }
+
+    /// Whether an update of generated Endpoints may succeed without an effect. Kubernetes reverts their addresses and labels, but keeps
+    /// their annotations. Programs such as Patroni store a lock there, so the write of an annotation must not appear to succeed.
+    pub(super) fn may_discard_update(&self, object: &Object) -> bool {
+        let meta = object::meta(object);
+        let is_dispensable = |key: &String| {
+            DISPENSABLE_ANNOTATIONS
+                .iter()
+                .any(|prefix| key.starts_with(prefix))
+        };
+        // Another item could remove the Service's selector, and the update would then create the object.
+        self.item_count == 1
+            && self.state.generates_endpoints(object)
+            && meta.finalizers.is_empty()
+            && meta.annotations.keys().all(is_dispensable)
     }
 
     /// Names a new LimitRange without a name after its uid (pkg/registry/core/limitrange, `PrepareForCreate`).

@@ -324,11 +324,11 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn endpoints_for_selector_services_or_cluster_ips_are_rejected() {
+    async fn endpoints_are_discarded_for_selector_services_and_rejected_for_cluster_ips() {
         let one = TestMember::at_newest_level().await;
         one.apply(service("web", "{app: web}"), "r1").await.unwrap();
-        let refused = one.apply(endpoints("web"), "r2").await.unwrap_err();
-        assert!(refused.message().contains("selects pods"), "{refused}");
+        let response = format!("{:?}", one.apply(endpoints("web"), "r2").await.unwrap());
+        assert!(response.contains("selects pods"), "{response}");
         let circle = one.apply(slice("10.96.0.20"), "r3").await.unwrap_err();
         assert!(circle.message().contains("10.96.0.20"), "{circle}");
     }

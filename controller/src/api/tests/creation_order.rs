@@ -74,3 +74,26 @@ async fn ipv6_slice_is_stored_and_not_routed() {
     create(&api, SERVICES, service(Value::Null), 201).await;
     assert!(!routes_to_written_addresses(&one));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn endpoints_after_their_service_are_accepted_unless_a_lock_would_be_lost() {
+    let one = TestMember::new().await;
+    let api = endpoint_with_roles(&one).await;
+    create(&api, SERVICES, service(json!({ "app": "web" })), 201).await;
+    let written = json!({
+        "apiVersion": "v1", "kind": "Endpoints", "metadata": { "name": "web" },
+        "subsets": [{ "addresses": [{ "ip": "192.0.2.9" }], "ports": [{ "port": 80 }] }],
+    });
+    let path = format!("{ENDPOINTS}/web");
+    for (method, query) in [("PATCH", "?fieldManager=test"), ("PATCH", ""), ("PUT", "")] {
+        let (code, shown) = send_as_admin(&api, method, &format!("{path}{query}"), written.clone()).await;
+        assert_eq!(
+            (code, &shown["subsets"]),
+            (200, &Value::Null),
+            "{method}{query}: {shown}"
+        );
+        assert!(!routes_to_written_addresses(&one));
+    }
+    let lock = json!({ "metadata": { "annotations": { "leader": "db-0" } } });
+    assert_eq!(send_as_admin(&api, "PATCH", &path, lock).await.0, 404);
+}

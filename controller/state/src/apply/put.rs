@@ -33,6 +33,9 @@ impl ApplyContext {
         let Some(key) = ObjectKey::from_object(object) else {
             return reject(RejectionReason::Invalid, "the object is empty");
         };
+        if self.state.generates_endpoints(object) {
+            return Ok(());
+        }
         self.write_and_reset_namespace_history(&key, object)?;
         self.add_to_reply(&key);
         Ok(())

@@ -14,6 +14,14 @@ pub(super) fn warnings(state: &State, applied: &Object) -> impl Iterator<Item = 
     pending_warning(applied)
         .into_iter()
         .chain(missing_owners(state, applied))
+        .chain(discarded_endpoints(state, applied))
+}
+
+fn discarded_endpoints(state: &State, applied: &Object) -> Option<FieldWarning> {
+    state.generates_endpoints(applied).then(|| {
+        let message = "this object is not stored, because the Service of this name selects pods: remove its selector, or write an EndpointSlice";
+        ("subsets".to_owned(), message.to_owned())
+    })
 }
 
 fn pending_warning(applied: &Object) -> Option<FieldWarning> {

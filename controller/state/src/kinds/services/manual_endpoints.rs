@@ -123,6 +123,14 @@ impl State {
             .then(|| ObjectKey::new(Kind::Endpoints, written.namespace(), written.name()))
     }
 
+    /// Whether a write of this object has no effect, because the Endpoints of its name are generated from a Service's selector.
+    pub fn generates_endpoints(&self, written: &Object) -> bool {
+        object::try_kind(written) == Some(Kind::Endpoints)
+            && service_of(written)
+                .and_then(|service| self.superseded_endpoints(&service))
+                .is_some_and(|key| !self.records.contains_key(&key))
+    }
+
     /// Returns the label because of which a Service ignores an EndpointSlice.
     pub(crate) fn excluding_label(&self, slice: &Object) -> Option<&'static str> {
         let meta = object::meta(slice);
@@ -201,7 +209,9 @@ impl State {
         match &object.object {
             Some(Any::Endpoints(endpoints)) => {
                 let key = service_of(object)?;
-                if service(&key).is_some_and(has_selector) {
+                if self.selects_pods(&key)
+                    || (self.level() < ANY_CREATION_ORDER && service(&key).is_some_and(has_selector))
+                {
                     return Some(format!(
                         "{key} selects pods, and its Endpoints follow from them: remove its selector, or write an EndpointSlice with the \
                          label {SERVICE_NAME_LABEL}"
