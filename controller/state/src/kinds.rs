@@ -14,6 +14,7 @@ pub mod job;
 pub mod namespace_content;
 pub mod namespaces;
 pub mod nodes;
+mod owners;
 pub(crate) mod pod_cidr;
 pub mod pod_ordinal;
 pub mod services;

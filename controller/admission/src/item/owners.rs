@@ -29,7 +29,10 @@ impl Admission<'_> {
         }
         let namespace = object::meta(object).namespace.clone();
         for (index, owner) in given.iter().enumerate() {
-            if may_be_missing && !self.state.has_uid(&owner.uid) && self.stores_kind(owner) {
+            if may_be_missing
+                && !self.state.has_uid(&owner.uid)
+                && (self.stores_kind(owner) || self.state.is_owner_kind_unknown(owner))
+            {
                 continue;
             }
             if let Some(message) = self.owner_error(owner, &namespace) {
@@ -39,7 +42,7 @@ impl Admission<'_> {
         }
     }
 
-    /// Kubernetes keeps an object whose owner it cannot look up. Here the garbage collector would delete it, so such an owner is rejected.
+    /// A generated object has no stored uid, so the garbage collector would delete its dependents. Such an owner is rejected.
     fn stores_kind(&self, owner: &OwnerReference) -> bool {
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         let is_stored =

@@ -19,6 +19,7 @@
 //! | a ResourceQuota or its usage | the namespace's workloads that a quota blocks |
 //! | a LimitRange, or a namespace's labels | the namespace's workloads |
 //! | the default Pod Security level, or an admission webhook or policy | all workloads |
+//! | a CRD | also the dependents of missing owners, whose kind may be known now |
 //! | a ClusterRole | all ClusterRoles, because some aggregate others |
 //! | a node is added, deleted, lost or back, or its labels or taints change | all DaemonSets |
 //! | a lease begins or expires | the node; all lost nodes if the verdict on mass node loss changes |
@@ -163,6 +164,10 @@ impl Triggers {
             due.extend(state.owned(uid).map(|(key, _)| key.clone()));
         }
         if !state.missing_owners().is_empty() {
+            if due.iter().any(|key| key.kind == Kind::CustomResourceDefinition) {
+                let dependents = state.missing_owners().iter().flat_map(|uid| state.owned(uid));
+                due.extend(dependents.map(|(key, _)| key.clone()));
+            }
             let owners = self
                 .grown_classes
                 .iter()

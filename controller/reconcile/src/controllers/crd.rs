@@ -13,7 +13,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         return result;
     };
     if state.custom_resources_of(key.name()).next().is_none() {
-        if record.finalizers().is_empty() {
+        if record.finalizers().is_empty() && !state.has_uncollected_dependents(key.name()) {
             let remove = Remove {
                 key: Some(key.to_proto()),
                 uid: record.uid().to_owned(),

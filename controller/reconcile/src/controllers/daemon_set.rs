@@ -57,7 +57,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         return result;
     };
     let owner = controller_ref(record.owners());
-    let abandoned = owner.is_some_and(|owner| !view.state.has_uid(owner.uid.as_str()));
+    let abandoned = owner.is_some_and(|owner| view.state.is_owner_deleted(owner));
     if record.is_terminating() || abandoned || view.is_namespace_terminating(key.namespace()) {
         return result;
     }

@@ -34,7 +34,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
 
 /// Deletes an object whose owners are all deleted. One existing owner keeps it.
 fn collect_if_orphaned(result: &mut ReconcileResult, state: &State, key: &ObjectKey, record: &Record) {
-    let lives = |owner: &OwnerReference| state.has_uid(owner.uid.as_str());
+    let lives = |owner: &OwnerReference| !state.is_owner_deleted(owner);
     let living = record.owners().iter().filter(|owner| lives(owner)).count();
     if living == record.owners().len() {
         return;
@@ -102,12 +102,15 @@ fn is_immortal_namespace(state: &State, key: &ObjectKey) -> bool {
     key.kind == Kind::Namespace && namespaces::is_immortal(state.level(), key.name())
 }
 
-/// Whether an object has an owner that exists and is not being deleted.
+/// Whether an object has an owner that may exist and is not being deleted.
 fn has_live_owner(state: &State, record: &Record) -> bool {
     record.owners().iter().any(|owner| {
         let key = state.object_key_by_uid(owner.uid.as_str());
-        let owner = key.and_then(|key| state.records().get(key));
-        owner.is_some_and(|owner| !owner.is_terminating())
+        let stored = key.and_then(|key| state.records().get(key));
+        stored.map_or_else(
+            || state.is_owner_kind_unknown(owner),
+            |stored| !stored.is_terminating(),
+        )
     })
 }
 

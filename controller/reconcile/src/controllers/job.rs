@@ -37,7 +37,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     };
     let Some(job) = record.job() else { return result };
     let owner = controller_ref(record.owners());
-    let is_abandoned = owner.is_some_and(|owner| !view.state.has_uid(owner.uid.as_str()));
+    let is_abandoned = owner.is_some_and(|owner| view.state.is_owner_deleted(owner));
     if record.is_terminating() || is_abandoned || view.is_namespace_terminating(key.namespace()) {
         return result;
     }

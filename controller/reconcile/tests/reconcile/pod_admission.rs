@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use model::Kind;
 use model::object::{self, from};
-use proto::state::v1::Command;
+use proto::state::v1::operation::Operation as Op;
+use proto::state::v1::{Command, DeleteOp};
 use proto::v1::{Object, PodTemplateSpec};
 use reconcile::{
     ObjectAdmissionOutcome, ObjectAdmissionRequest, PodAdmissionOutcome, PodAdmissionRequest, Reconciler,
@@ -320,4 +321,37 @@ fn mutation_that_undoes_a_scaling_is_retried_with_backoff() {
     }
     assert!((2..=12).contains(&attempts), "{attempts}");
     assert_eq!(leader.state.count(Kind::Pod), 2);
+}
+
+#[test]
+fn dependent_of_an_unknown_kind_runs_until_its_crd_is_installed() {
+    let crd = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: widgets.example.com, uid: crd}, \
+        spec: {group: example.com, scope: Namespaced, names: {plural: widgets, kind: Widget}, \
+        versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]}}";
+    let job = "{apiVersion: batch/v1, kind: Job, metadata: {name: j, uid: j, \
+        ownerReferences: [{apiVersion: example.com/v1, kind: Widget, name: a, uid: absent, controller: true}]}, \
+        spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: i}]}}}}";
+    let removal = Op::Delete(DeleteOp {
+        key: Some(object::make_key(
+            Kind::CustomResourceDefinition,
+            "",
+            "widgets.example.com",
+        )),
+        ..DeleteOp::default()
+    });
+    // A CRD that is deleted before the garbage collector has run leaves no dependent behind either.
+    for (removal, crds) in [(None, 1), (Some(removal), 0)] {
+        let mut leader = Leader::new(testkit_state::parse_all(job).remove(0));
+        leader.settle();
+        assert_eq!(leader.state.count(Kind::Pod), 1);
+        let mut operations = vec![put(testkit_state::parse_all(crd).remove(0))];
+        operations.extend(removal);
+        leader.apply(&transaction(leader.now, operations));
+        leader.settle();
+        leader.settle();
+        assert_eq!(
+            [Kind::Job, Kind::CustomResourceDefinition].map(|kind| leader.state.count(kind)),
+            [0, crds]
+        );
+    }
 }

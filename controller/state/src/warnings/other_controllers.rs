@@ -87,7 +87,10 @@ fn missing_owners(state: &State, applied: &Object) -> Option<FieldWarning> {
     let owners = &object::meta(applied).owner_references;
     let is_orphaned = !owners.is_empty() && owners.iter().all(|owner| !state.has_uid(&owner.uid));
     is_orphaned.then(|| {
-        let message = "no owner with these uids exists, so the garbage collector deletes this object";
+        let message = match owners.iter().all(|owner| state.is_owner_deleted(owner)) {
+true => "no owner with these uids exists, so the garbage collector deletes this object",
+false => "no CRD defines the kind of an owner: if one is installed, the garbage collector deletes this object",
+};
         ("metadata.ownerReferences".to_owned(), message.to_owned())
     })
 }

@@ -171,8 +171,10 @@ fn object_with_a_missing_owner_is_collected(_: &Cluster, api: &KubeClient) {
         "{created}"
     );
     api.wait_deleted(&format!("{CORE}/configmaps/orphan"));
-    // Kubernetes would keep this object, because it cannot look up the owner.
-    create("example.com/v1", "Unknown").fails(422, "ownerReferences");
+    let kept = create("example.com/v1", "Unknown");
+    kept.ok();
+    assert!(kept.warnings().concat().contains("no CRD"), "{kept}");
+    api.delete(&format!("{CORE}/configmaps/orphan")).ok();
 }
 
 fn deleted_slice_is_recreated(_: &Cluster, api: &KubeClient) {
