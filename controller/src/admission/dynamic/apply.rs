@@ -286,7 +286,7 @@ fn describe(state: &State, mut one: PreparedItem, is_scale: bool) -> Option<Subj
         _ => WrittenPart::Content,
     };
     if let (Some(Any::Pod(pod)), None) = (&mut one.object.object, live) {
-        state.prepare_new_pod(&request.namespace, pod.spec.get_or_insert_default());
+        state.prepare_new_pod(&request.namespace, pod);
     }
     request.object = object_type.requested_json(&one.object, live, part);
     request.old_object = live.map(|live| object_type.to_json(live)).unwrap_or_default();

@@ -33,16 +33,13 @@ impl State {
             })
     }
 
-    /// Applies the namespace's LimitRange defaults to a new pod. The error lists every violated bound.
-    pub(crate) fn apply_limit_ranges(
+    /// Fills in the missing requests and limits of a new pod. Returns whether the namespace has a default for huge pages.
+    pub(super) fn apply_limit_range_defaults(
         &self,
         namespace: &str,
         meta: &mut ObjectMeta,
         spec: &mut PodSpec,
-    ) -> Result<(), String> {
-        if self.indices.quotas.limit_ranges.is_empty() {
-            return Ok(());
-        }
+    ) -> bool {
         let (mut given, mut gives_pages) = (Vec::new(), false);
         for (_, item) in self
             .limit_ranges(namespace)
@@ -61,6 +58,20 @@ impl State {
             let text = format!("LimitRanger plugin set: {}", given.join("; "));
             meta.annotations.insert(ANNOTATION.to_owned(), text);
         }
+        gives_pages
+    }
+
+    /// Applies the namespace's LimitRange defaults to a new pod. The error lists every violated bound.
+    pub(crate) fn apply_limit_ranges(
+        &self,
+        namespace: &str,
+        meta: &mut ObjectMeta,
+        spec: &mut PodSpec,
+    ) -> Result<(), String> {
+        if self.indices.quotas.limit_ranges.is_empty() {
+            return Ok(());
+        }
+        let gives_pages = self.apply_limit_range_defaults(namespace, meta, spec);
         let mut errors = Vec::new();
         for container in spec.init_containers.iter().chain(&spec.containers) {
             errors.extend(request_above_limit(container));

@@ -8,7 +8,7 @@ use model::admission::review::Phase;
 use model::admission::webhook::Webhook;
 use model::admission::{Attributes, Operation};
 use model::{Kind, object};
-use proto::v1::{MutatingWebhookConfiguration, Object, PodSpec, ValidatingWebhookConfiguration, volume};
+use proto::v1::{MutatingWebhookConfiguration, Object, Pod, PodSpec, ValidatingWebhookConfiguration, volume};
 
 use crate::store::State;
 
@@ -94,7 +94,9 @@ impl State {
     }
 
     /// Applies the built-in mutations that Kubernetes runs before the webhooks of a new pod. Creating the pod applies them again.
-    pub fn prepare_new_pod(&self, namespace: &str, spec: &mut PodSpec) {
+    pub fn prepare_new_pod(&self, namespace: &str, pod: &mut Pod) {
+        let spec = pod.spec.get_or_insert_default();
+        self.apply_limit_range_defaults(namespace, pod.metadata.get_or_insert_default(), spec);
         self.add_token_volume(namespace, spec);
         // A webhook may still correct the RuntimeClass. If none does, the creation reports the error.
         self.apply_runtime_class(spec).unwrap_or_default();

@@ -10,6 +10,7 @@ pub(super) const CHECKS: &[Check] = &[
     ("set-claims", claims_of_a_stateful_set_are_reviewed),
     ("replica-sets", replica_sets_of_a_deployment_are_reviewed),
     ("ephemeral", claims_of_ephemeral_volumes_are_reviewed),
+    ("limit-range", mutating_webhook_sees_limit_range_defaults),
 ];
 
 fn claim(size: &str) -> Value {
@@ -143,4 +144,30 @@ fn replica_sets_of_a_deployment_are_reviewed(setup: &Setup) {
         "1"
     );
     assert_eq!(set["spec"]["replicas"], 1);
+}
+
+fn mutating_webhook_sees_limit_range_defaults(setup: &Setup) {
+    let server =
+        WebhookServer::on_loopback(
+            |call| match call.request()["object"]["spec"]["containers"][0]["resources"]["limits"]["memory"]
+                .as_str()
+            {
+                Some(limit) => call.patch(&add("/metadata/labels/limit", json!(limit))),
+                None => call.allow(),
+            },
+        );
+    setup.install(
+        MUTATING,
+        &[setup.webhook("limit", server.url_config("/"), &["pods"], json!({}))],
+    );
+    let limits = json!([{ "type": "Container", "default": { "memory": "64Mi" } }]);
+    let range = json!({ "metadata": { "name": "memory" }, "spec": { "limits": limits } });
+    let api = &setup.api;
+    api.post(&setup.core("limitranges"), &range).ok();
+    api.post(&setup.core("pods"), &pod("bare")).ok();
+    api.post(&setup.apps("replicasets"), &workload("web", Some(1)))
+        .ok();
+    api.wait_until(&setup.core("pods?labelSelector=limit=64Mi"), |it| {
+        it["items"][1].is_object()
+    });
 }

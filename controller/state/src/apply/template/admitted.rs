@@ -72,7 +72,7 @@ impl State {
         let template = Arc::new(Template::new(shared_template(meta, spec)));
         let mut pod = assemble(&owner, new, template, None);
         pod.status = None;
-        self.prepare_new_pod(owner.namespace(), pod.spec.get_or_insert_default());
+        self.prepare_new_pod(owner.namespace(), &mut pod);
         let meta = pod.metadata.get_or_insert_default();
         meta.uid.clear();
         meta.generation = 0;
