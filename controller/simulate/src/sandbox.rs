@@ -186,6 +186,7 @@ impl<'a> Sandbox<'a> {
                 admitted: request.objects.clone(),
                 request,
                 denial: None,
+                warnings: Vec::new(),
             };
             self.reconciler.record_object_admission(outcome, self.now);
         }

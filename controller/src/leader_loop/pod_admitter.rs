@@ -104,10 +104,13 @@ impl Task {
 
     /// Stops at the first denial, so a denied template costs one review per attempt.
     async fn run_for_objects(self, request: ObjectAdmissionRequest) -> Outcome {
-        let (mut admitted, mut denial) = (Vec::new(), None);
+        let (mut admitted, mut denial, mut warnings) = (Vec::new(), None, Vec::new());
         for object in &request.objects {
             match self.admit_object(request.owner.kind, object).await {
-                Ok(object) => admitted.push(object),
+                Ok((object, warning)) => {
+                    admitted.push(object);
+                    warnings.extend(warning);
+                }
                 Err(message) => {
                     denial = Some(message);
                     break;
@@ -118,10 +121,11 @@ impl Task {
             request,
             admitted,
             denial,
+            warnings,
         }))
     }
 
-    async fn admit_object(&self, owner: Kind, object: &Object) -> Result<Object, String> {
+    async fn admit_object(&self, owner: Kind, object: &Object) -> Result<(Object, Option<String>), String> {
         let _permits = self.permits.acquire().await?;
         let state = self.node.local_state();
         let admitted = Box::pin(self.dispatcher.admit_workload_object(&state, owner, object)).await;

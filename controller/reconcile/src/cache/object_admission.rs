@@ -11,6 +11,7 @@ use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Object, StatefulSet};
 use state::State;
+use state::event::EventSubject;
 use state::key::ObjectKey;
 use state::kinds::pod_ordinal;
 
@@ -47,6 +48,8 @@ pub struct ObjectAdmissionOutcome {
     pub admitted: Vec<Object>,
     /// The reason of that denial.
     pub denial: Option<String>,
+    /// One message for each object with a discarded mutation.
+    pub warnings: Vec<String>,
 }
 
 /// The workloads whose objects need admission.
@@ -251,6 +254,17 @@ impl Reconciler {
             if let Some(key) = ObjectKey::from_object(&submitted) {
                 workload.reviews.insert(key, Review { submitted, admitted });
             }
+        }
+        let subject = EventSubject {
+            key: &request.owner,
+            uid: &request.owner_uid,
+            version: "",
+            now,
+        };
+        for message in outcome.warnings {
+            self.pod_admission
+                .events
+                .push(subject.warning("MutationDiscarded", message).into());
         }
         if let Some(denial) = outcome.denial {
             let event = workload.attempts.fail(&request.owner, denial, now);

@@ -92,6 +92,7 @@ impl Leader {
                 request,
                 admitted,
                 denial,
+                warnings: Vec::new(),
             },
             self.now,
         );
@@ -316,6 +317,7 @@ fn mutation_that_undoes_a_scaling_is_retried_with_backoff() {
             request,
             admitted,
             denial: None,
+            warnings: Vec::new(),
         };
         leader.reconciler.record_object_admission(outcome, leader.now);
     }

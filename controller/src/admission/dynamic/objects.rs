@@ -16,13 +16,14 @@ use super::{Dispatcher, blocking, invalid_mutation};
 const REVISION_ANNOTATIONS: [&str; 2] = ["deployment.kubernetes.io/", "bulkhead.io/"];
 
 impl Dispatcher {
-    /// Admits an object that a workload of the kind `owner` writes. Returns it with its mutations.
+    /// Admits an object that a workload of the kind `owner` writes. Returns it with its mutations, and a warning if some
+    /// were discarded.
     pub(crate) async fn admit_workload_object(
         &self,
         state: &State,
         owner: Kind,
         planned: &Object,
-    ) -> Result<Object, Denial> {
+    ) -> Result<(Object, Option<String>), Denial> {
         let call = ControllerCall::new(Some(owner));
         let (kind, live) = (object::kind(planned), state.get(&object::key(planned)));
         let to_json = move |object: &Object| ObjectType::BuiltIn(kind).to_json(object);
@@ -38,10 +39,22 @@ impl Dispatcher {
         (request.object, request.old_object) =
             blocking(move || (to_json(&new), old.as_ref().map(to_json).unwrap_or_default())).await?;
         let object_type = ObjectType::BuiltIn(kind);
+        let revision = |json: &Value| {
+            (kind == Kind::ReplicaSet)
+                .then(|| ["template", "selector"].map(|field| json["spec"][field].clone()))
+        };
+        let planned_revision = revision(&request.object);
         let is_mutated = self
             .mutate(scope, &mut request, Some((&object_type, WrittenPart::Content)))
             .await?;
 
+        let warning = (revision(&request.object) != planned_revision).then(|| {
+            format!(
+                "An admission webhook or policy changed the template or selector of replica set {}. The change was discarded: \
+                 mutate the Deployment or its pods instead",
+                request.name
+            )
+        });
         let (mutated, level) = (request.object.take(), state.level());
         let admitted = blocking(move || {
             let mut admitted = match is_mutated {
@@ -54,7 +67,7 @@ impl Dispatcher {
         let (json, admitted) = admitted.await?.map_err(|cause| invalid_mutation(&cause))?;
         request.object = json;
         self.validate(scope, &request).await?;
-        Ok(admitted)
+        Ok((admitted, warning))
     }
 }
 

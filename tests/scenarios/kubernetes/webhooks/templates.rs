@@ -134,6 +134,9 @@ fn replica_sets_of_a_deployment_are_reviewed(setup: &Setup) {
         .cluster
         .wait_for_output(&["-n", setup.namespace, "why", "deployment/web"], &["too large"]);
 
+    api.wait_until(&setup.core("events"), |it| {
+        it.to_string().contains("MutationDiscarded")
+    });
     let sets = api.get(&setup.apps("replicasets")).ok();
     let [set] = sets["items"].as_array().expect("a list").as_slice() else {
         panic!("the mutation of the template created another revision: {sets}");
