@@ -210,6 +210,8 @@ impl LeaderLoop {
         let (requests, failures) = loop_state.tracker.reconciler.take_admission_work();
         let objects = loop_state.tracker.reconciler.take_object_admission_requests();
         loop_state.admitter.start(requests, objects);
+        let deletions = loop_state.tracker.reconciler.take_deletion_requests();
+        loop_state.admitter.start_deletions(deletions);
         if !failures.is_empty() {
             self.events.record(failures);
         }

@@ -16,6 +16,7 @@
 pub(crate) mod admission_attempts;
 pub(crate) mod affinity_index;
 mod batch;
+pub(crate) mod deletion_admission;
 mod finished_pods;
 pub(crate) mod object_admission;
 pub(crate) mod pod_admission;
@@ -41,6 +42,7 @@ use state::kinds::gateways::GatewayCache;
 use state::record::Record;
 
 use self::batch::{BatchBuilder, Origin};
+use self::deletion_admission::DeletionAdmission;
 use self::finished_pods::FinishedPods;
 use self::object_admission::ObjectAdmission;
 use self::pod_admission::PodAdmission;
@@ -98,6 +100,7 @@ pub struct Reconciler {
     quota_blocked: BTreeSet<ObjectKey>,
     pod_admission: PodAdmission,
     object_admission: ObjectAdmission,
+    deletion_admission: DeletionAdmission,
     gateways: GatewayCache,
     replacement: ReplacementMode,
     triggers: Triggers,
@@ -263,7 +266,8 @@ impl Reconciler {
                     postponed.insert(key);
                     continue;
                 }
-                let result: ReconcileResult = (one.reconcile)(&view, key);
+                let mut result: ReconcileResult = (one.reconcile)(&view, key);
+                self.deletion_admission.hold_back(state, key, &mut result, now);
                 again.extend(result.requeue_at.map(|time| (key, time)));
                 unsettled.extend(result.requeue_at_revision.map(|revision| (revision, key.clone())));
                 short.extend(result.is_quota_blocked.then(|| key.clone()));
@@ -384,6 +388,7 @@ impl Reconciler {
         }
         self.rejected.forget_succeeded();
         self.unscheduled.forget_succeeded();
+        self.deletion_admission.sweep(now);
         self.now = now;
         self.last_written
             .retain(|_, written_at| *written_at > now.saturating_sub(DEBOUNCE_MS));

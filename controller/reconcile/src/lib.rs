@@ -12,6 +12,7 @@ mod controllers;
 pub mod rollout;
 pub mod scheduler;
 
+pub use cache::deletion_admission::{Deleter, DeletionRequest};
 pub use cache::object_admission::{ObjectAdmissionOutcome, ObjectAdmissionRequest};
 pub use cache::pod_admission::{PodAdmissionOutcome, PodAdmissionRequest};
 pub use cache::{Batch, NodeLiveness, Reconciler, TERMINATED_POD_GC_THRESHOLD};

@@ -190,6 +190,10 @@ impl<'a> Sandbox<'a> {
             };
             self.reconciler.record_object_admission(outcome, self.now);
         }
+        for request in self.reconciler.take_deletion_requests() {
+            self.journal.skipped_pod_admission = true;
+            self.reconciler.record_deletion_review(request, Ok(()), self.now);
+        }
         if batches.is_empty() && self.reconciler.next_due().is_some_and(|due| due <= self.now) {
             self.now += 1; // the leader's pause after an iteration without steps
         }

@@ -1,12 +1,16 @@
 //! Sends the pods and other objects of workloads to admission webhooks and policies in background tasks, so that the leader's loop never
 //! waits for one.
 
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use model::Kind;
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{Object, PodTemplateSpec};
 use reconcile::{
-    ObjectAdmissionOutcome, ObjectAdmissionRequest, PodAdmissionOutcome, PodAdmissionRequest, Reconciler,
+    DeletionRequest, ObjectAdmissionOutcome, ObjectAdmissionRequest, PodAdmissionOutcome,
+    PodAdmissionRequest, Reconciler,
 };
 use tokio::task::{JoinError, JoinSet};
 
@@ -20,18 +24,24 @@ pub(super) struct PodAdmitter {
     dispatcher: Dispatcher,
     tasks: JoinSet<Outcome>,
     limits: ReviewLimits,
+    /// Deletions have their own limits, so that their reviews never delay the replacement of a pod.
+    deletion_limits: ReviewLimits,
 }
 
 /// A finished request.
 pub(super) enum Outcome {
     Pods(Box<PodAdmissionOutcome>),
     Objects(Box<ObjectAdmissionOutcome>),
+    Deletion(Box<DeletionRequest>, Result<(), String>),
 }
 
 impl Outcome {
     pub(super) fn record(self, reconciler: &mut Reconciler) {
         match self {
             Self::Pods(outcome) => reconciler.record_admission(*outcome, clock::now_ms()),
+            Self::Deletion(request, outcome) => {
+                reconciler.record_deletion_review(*request, outcome, clock::now_ms())
+            }
             Self::Objects(outcome) => reconciler.record_object_admission(*outcome, clock::now_ms()),
         }
     }
@@ -44,6 +54,7 @@ impl PodAdmitter {
             dispatcher,
             tasks: JoinSet::new(),
             limits: ReviewLimits::default(),
+            deletion_limits: ReviewLimits::default(),
         }
     }
 
@@ -60,6 +71,19 @@ impl PodAdmitter {
         for request in objects {
             let task = self.new_task(request.owner.namespace());
             self.tasks.spawn(task.run_for_objects(request));
+        }
+    }
+
+    /// Starts one task for each deletion.
+    pub(super) fn start_deletions(&mut self, requests: Vec<DeletionRequest>) {
+        self.deletion_limits.forget_idle_namespaces();
+        for request in requests {
+            let task = Task {
+                node: self.node.clone(),
+                dispatcher: self.dispatcher.clone(),
+                permits: self.deletion_limits.for_namespace(request.target.namespace()),
+            };
+            self.tasks.spawn(task.run_for_deletion(Box::new(request)));
         }
     }
 
@@ -123,6 +147,27 @@ impl Task {
             denial,
             warnings,
         }))
+    }
+
+    async fn run_for_deletion(self, request: Box<DeletionRequest>) -> Outcome {
+        let outcome = AssertUnwindSafe(self.admit_deletion(&request))
+            .catch_unwind()
+            .await;
+        Outcome::Deletion(
+            request,
+            outcome.unwrap_or_else(|_| Err("the review panicked; see the controller's log".to_owned())),
+        )
+    }
+
+    async fn admit_deletion(&self, request: &DeletionRequest) -> Result<(), String> {
+        let _permits = self.permits.acquire().await?;
+        // Boxed, so that a deletion that waits for its permits takes little memory.
+        let admitted = Box::pin(
+            self.dispatcher
+                .admit_controller_deletion(self.node.local_state(), request),
+        )
+        .await;
+        admitted.map_err(|denial| denial.message)
     }
 
     async fn admit_object(&self, owner: Kind, object: &Object) -> Result<(Object, Option<String>), String> {

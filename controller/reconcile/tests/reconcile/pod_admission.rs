@@ -30,10 +30,16 @@ impl Leader {
     }
 
     fn with_webhook_for(resource: &str, workload: Object) -> Self {
+        Self::with_rule("CREATE, UPDATE", resource, workload)
+    }
+
+    fn with_rule(operations: &str, resource: &str, workload: Object) -> Self {
         let text = "{apiVersion: admissionregistration.k8s.io/v1, kind: MutatingWebhookConfiguration, metadata: {name: w, uid: w}, \
             webhooks: [{name: w.example.com, clientConfig: {url: 'https://w.invalid'}, sideEffects: None, admissionReviewVersions: [v1], \
-            objectSelector: {matchLabels: {app: web}}, rules: [{operations: [CREATE, UPDATE], apiGroups: ['*'], apiVersions: [v1], resources: [NAME]}]}]}";
-        let webhook = testkit_state::parse_all(&text.replace("NAME", resource)).remove(0);
+            objectSelector: {matchLabels: {app: web}}, rules: [{operations: [OPERATIONS], apiGroups: ['*'], apiVersions: [v1], resources: [NAME]}]}]}";
+        let webhook =
+            testkit_state::parse_all(&text.replace("NAME", resource).replace("OPERATIONS", operations))
+                .remove(0);
         let mut state = cluster();
         raise_level(&mut state, SCHEMA_LEVEL);
         run(&mut state, 1, vec![put(webhook), put(workload)]);
@@ -356,4 +362,47 @@ fn dependent_of_an_unknown_kind_runs_until_its_crd_is_installed() {
             [0, crds]
         );
     }
+}
+
+#[test]
+fn denied_deletion_backs_off_and_blocks_no_other_deletion() {
+    let mut leader = Leader::with_rule("DELETE", "pods", from(deployment("web", 3, "web:1")));
+    leader.settle();
+    leader.scale_web(0);
+    leader.settle();
+    assert_eq!(leader.state.count(Kind::Pod), 3);
+    let protected = leader
+        .state
+        .entries(Kind::Pod, None, None)
+        .next()
+        .unwrap()
+        .0
+        .clone();
+    let (end, mut reviews) = (leader.now + 60_000, 0);
+    while leader.now < end {
+        for request in leader.reconciler.take_deletion_requests() {
+            reviews += 1;
+            let outcome = if request.target == protected {
+                Err("no".to_owned())
+            } else {
+                Ok(())
+            };
+            leader
+                .reconciler
+                .record_deletion_review(request, outcome, leader.now);
+        }
+        leader.settle();
+    }
+    assert!((7..=11).contains(&reviews), "{reviews}");
+    assert_eq!(leader.state.count(Kind::Pod), 1);
+}
+
+#[test]
+fn unselected_pods_are_deleted_at_once() {
+    let mut leader = Leader::with_rule("DELETE", "pods", from(deployment("other", 3, "web:1")));
+    leader.settle();
+    leader.apply(&transaction(leader.now, vec![delete("Deployment", "other")]));
+    leader.settle();
+    assert!(leader.reconciler.take_deletion_requests().is_empty());
+    assert_eq!(leader.state.count(Kind::Pod), 0);
 }

@@ -5,12 +5,14 @@ use std::sync::{Arc, Weak};
 
 use model::Kind;
 use model::admission::Attributes;
+use model::admission::review::Denial;
+use reconcile::{Deleter, DeletionRequest};
 use state::State;
 use state::rbac::{self, RbacUser};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::dispatcher::Scope;
-use super::{Notes, Origin};
+use super::{Dispatcher, Notes, Origin};
 
 /// The namespace of the service accounts of Kubernetes' controllers.
 const CONTROLLERS_NAMESPACE: &str = "kube-system";
@@ -86,10 +88,44 @@ impl ControllerCall {
     }
 }
 
+impl Dispatcher {
+    /// Runs both phases for a deletion that a reconciler has planned.
+    pub(crate) async fn admit_controller_deletion(
+        &self,
+        state: State,
+        request: &DeletionRequest,
+    ) -> Result<(), Denial> {
+        let Some(live) = state.get(&request.target.to_proto()) else {
+            return Ok(());
+        };
+        let user = match request.deleter {
+            Deleter::Controller(kind) => controller_user(Some(kind)),
+            Deleter::GarbageCollector => account_user("generic-garbage-collector"),
+            Deleter::PodGarbageCollector => account_user("pod-garbage-collector"),
+            Deleter::JobTtl => account_user("ttl-after-finished-controller"),
+        };
+        let notes = Notes::default();
+        let origin = Origin {
+            user: &user,
+            notes: &notes,
+            dry_run: false,
+        };
+        let scope = Scope {
+            state: &state,
+            notes: &notes,
+            item: 0,
+        };
+        self.review_deletion(scope, origin, &live, &request.operation)
+            .await?;
+        Ok(())
+    }
+}
+
 /// Returns the user as which Kubernetes writes the objects of this kind of owner. Policies exempt these users by name.
 pub(super) fn controller_user(owner: Option<Kind>) -> RbacUser {
     let account = match owner {
         Some(Kind::Pod) => "ephemeral-volume-controller",
+        Some(Kind::Namespace) => "namespace-controller",
         Some(Kind::Deployment) => "deployment-controller",
         Some(Kind::HorizontalPodAutoscaler) => "horizontal-pod-autoscaler",
         Some(Kind::CronJob) => "cronjob-controller",
@@ -99,6 +135,10 @@ pub(super) fn controller_user(owner: Option<Kind>) -> RbacUser {
         Some(Kind::ReplicationController) => "replication-controller",
         _ => "replicaset-controller",
     };
+    account_user(account)
+}
+
+fn account_user(account: &str) -> RbacUser {
     let groups = rbac::account_groups(CONTROLLERS_NAMESPACE);
     RbacUser::authenticated(rbac::account_user(CONTROLLERS_NAMESPACE, account), &groups)
 }

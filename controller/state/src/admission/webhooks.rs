@@ -8,8 +8,12 @@ use model::admission::review::Phase;
 use model::admission::webhook::Webhook;
 use model::admission::{Attributes, Operation};
 use model::{Kind, object};
-use proto::v1::{MutatingWebhookConfiguration, Object, Pod, PodSpec, ValidatingWebhookConfiguration, volume};
+use proto::v1::{
+    MutatingWebhookConfiguration, Object, ObjectMeta, Pod, PodSpec, ValidatingWebhookConfiguration, volume,
+};
 
+use crate::key::ObjectKey;
+use crate::record::Record;
 use crate::store::State;
 
 /// A webhook and the name of its configuration.
@@ -71,6 +75,27 @@ impl State {
         !request.is_exempt()
             && (self.candidate_webhooks(request).next().is_some()
                 || self.admission_policies().may_match(request))
+    }
+
+    /// Whether a webhook or policy may apply to the deletion of a stored object.
+    pub fn may_review_deletion(&self, key: &ObjectKey, record: &Record) -> bool {
+        match record {
+            Record::Whole(whole) => ObjectType::find(whole, self.definitions()).is_some_and(|found| {
+                self.may_review(&found.attributes(Operation::Delete, object::meta(whole)))
+            }),
+            Record::Pod(pod) => {
+                let meta = ObjectMeta {
+                    name: key.name().to_owned(),
+                    namespace: key.namespace().to_owned(),
+                    ..ObjectMeta::default()
+                };
+                let request = ObjectType::BuiltIn(Kind::Pod).attributes(Operation::Delete, &meta);
+                let is_selected = self
+                    .candidate_webhooks(&request)
+                    .any(|webhook| matches_labels(webhook.object_selector, &pod.labels(key)));
+                is_selected || self.admission_policies().may_match(&request)
+            }
+        }
     }
 
     /// Whether a webhook or policy may apply to the claims of a new pod's ephemeral volumes.

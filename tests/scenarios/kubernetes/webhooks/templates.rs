@@ -11,6 +11,7 @@ pub(super) const CHECKS: &[Check] = &[
     ("replica-sets", replica_sets_of_a_deployment_are_reviewed),
     ("ephemeral", claims_of_ephemeral_volumes_are_reviewed),
     ("limit-range", mutating_webhook_sees_limit_range_defaults),
+    ("deletions", deletions_of_controllers_are_reviewed),
 ];
 
 fn claim(size: &str) -> Value {
@@ -173,4 +174,37 @@ fn mutating_webhook_sees_limit_range_defaults(setup: &Setup) {
     api.wait_until(&setup.core("pods?labelSelector=limit=64Mi"), |it| {
         it["items"][1].is_object()
     });
+}
+
+fn deletions_of_controllers_are_reviewed(setup: &Setup) {
+    let server = WebhookServer::on_loopback(|call| {
+        let user = call.request()["userInfo"]["username"].to_string();
+        match call.request()["operation"] == "DELETE" && !user.contains("namespace-controller") {
+            true => call.deny(&format!("protected from {user}")),
+            false => call.allow(),
+        }
+    });
+    setup.install(
+        VALIDATING,
+        &[setup.webhook("protect", server.url_config("/"), &["pods"], json!({}))],
+    );
+    let (api, web) = (&setup.api, setup.apps("replicasets/web"));
+    let assert_protected_from = |account: &str| {
+        let user = format!("kube-system:{account}");
+        api.wait_until(&setup.core("events"), |it| it.to_string().contains(&user));
+        let pods = api.get(&setup.core("pods")).ok();
+        let meta = &pods["items"][0]["metadata"];
+        assert!(meta.is_object() && meta["deletionTimestamp"].is_null(), "{pods}");
+    };
+    api.post(&setup.apps("replicasets"), &workload("web", Some(1)))
+        .ok();
+    api.wait_until(&web, |it| it["status"]["readyReplicas"] == 1);
+    api.patch(&web, PatchType::Merge, &json!({ "spec": { "replicas": 0 } }))
+        .ok();
+    assert_protected_from("replicaset-controller");
+    api.delete(&web).ok();
+    assert_protected_from("generic-garbage-collector");
+    let namespace = format!("/api/v1/namespaces/{}", setup.namespace);
+    api.delete(&namespace).ok();
+    api.wait_deleted(&namespace);
 }
