@@ -64,7 +64,7 @@ impl ApplyContext {
                 self.delete_pod(&key, pod, delete.grace_period_seconds);
             }
             (_, Kind::Namespace) => return self.delete_namespace(&key, &record, delete.grace_period_seconds),
-            (_, Kind::CustomResourceDefinition) if self.has_custom_resources(&key) => {
+            (_, Kind::CustomResourceDefinition) if self.is_crd_in_use(&key) => {
                 self.mark_terminating(&key, &record, record.finalizers().to_vec());
             }
             (_, Kind::Node | Kind::CustomResourceDefinition) => self.erase_or_mark(&key, &record, false),
@@ -231,7 +231,7 @@ impl ApplyContext {
                 return reject(RejectionReason::Conflict, format!("{key} is not empty"));
             }
         }
-        if key.kind == Kind::CustomResourceDefinition && self.has_custom_resources(key) {
+        if key.kind == Kind::CustomResourceDefinition && self.is_crd_in_use(key) {
             return reject(RejectionReason::Conflict, format!("{key} still has objects"));
         }
         if let Record::Pod(pod) = &record
@@ -284,7 +284,7 @@ impl ApplyContext {
             Record::Pod(pod) => pod.can_remove_at_once(pod.grace_seconds.unwrap_or(GRACE_SECONDS)),
             Record::Whole(_) => match key.kind {
                 Kind::Namespace => !self.is_namespace_in_use(key.name()),
-                Kind::CustomResourceDefinition => !self.has_custom_resources(key),
+                Kind::CustomResourceDefinition => !self.is_crd_in_use(key),
                 Kind::PersistentVolumeClaim | Kind::PersistentVolume => false, // a reconciler removes these
                 _ => true,
             },
@@ -294,9 +294,10 @@ impl ApplyContext {
         }
     }
 
-    /// Whether a CustomResourceDefinition has custom resources.
-    fn has_custom_resources(&self, definition: &ObjectKey) -> bool {
+    /// Whether a CustomResourceDefinition has custom resources, or dependents of deleted ones.
+    fn is_crd_in_use(&self, definition: &ObjectKey) -> bool {
         self.state.custom_resources_of(definition.name()).next().is_some()
+            || self.state.has_uncollected_dependents(definition.name())
     }
 
     /// Whether objects or `spec.finalizers` keep a namespace. The field exists from level 16, so older entries replay as before.
