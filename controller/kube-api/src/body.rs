@@ -6,6 +6,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use http_body_util::BodyExt;
 use model::encoding::json_size::{JsonSize, NODES_MAX};
+use model::encoding::yaml_copies;
 use model::patch;
 use rpc::load::{self, COST_PER_REQUEST_BYTE, LIGHT_BYTES_MAX, USER_BYTES_MAX};
 use serde_json::Value;
@@ -24,6 +25,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const COST_OF_NODE: usize = 400;
 /// Memory for each byte of YAML or protobuf, whose values cannot be counted before parsing.
 const COST_OF_UNSCANNED_BYTE: usize = 48;
+/// The values that the anchors, aliases and merge keys of a small YAML body may copy. They fit into the largest reservation.
+const YAML_COPIES_MAX: usize = 40_000;
+const _: () = assert!(YAML_COPIES_MAX * COST_OF_NODE <= USER_BYTES_MAX);
+/// A large body, such as a CRD whose versions share a schema, may copy as many values as JSON of its size can contain.
+const YAML_BYTES_PER_COPY: usize = 2;
 /// The minimum reservation of an expensive patch. The size of the patched object is not known yet, and a request reserves only once.
 const PATCH_BYTES_MIN: usize = USER_BYTES_MAX / 2;
 
@@ -186,9 +192,8 @@ async fn parse(body: BufferedBody, format: Format, least: usize) -> Result<Value
             check_size(size)?;
             size.nodes * COST_OF_NODE + size.path_bytes
         }
-        // A YAML alias can repeat any amount of text, so reserve the maximum.
-        Format::Yaml if bytes.contains(&b'&') && bytes.contains(&b'*') => USER_BYTES_MAX,
-        Format::Yaml | Format::Protobuf => bytes.len() * COST_OF_UNSCANNED_BYTE,
+        Format::Yaml => bytes.len() * COST_OF_UNSCANNED_BYTE + yaml_copy_cost(&bytes),
+        Format::Protobuf => bytes.len() * COST_OF_UNSCANNED_BYTE,
     };
     match copies + values {
         // The parsed body takes about a quarter of this while the request waits for a quorum.
@@ -209,6 +214,18 @@ async fn parse(body: BufferedBody, format: Format, least: usize) -> Result<Value
     Ok(value)
 }
 
+/// Returns the memory for the anchors, aliases and merge keys of a body.
+fn yaml_copy_cost(bytes: &[u8]) -> usize {
+    match std::str::from_utf8(bytes) {
+        // Counting takes time and memory too, so a larger body gets the maximum first.
+        Ok(text) if text.len() * COST_OF_UNSCANNED_BYTE <= LIGHT_BYTES_MAX => {
+            yaml_copies::count(text, YAML_COPIES_MAX).map_or(USER_BYTES_MAX, |copies| copies * COST_OF_NODE)
+        }
+        Ok(text) if yaml_copies::may_copy(text) => USER_BYTES_MAX,
+        _ => 0,
+    }
+}
+
 fn check_size(size: JsonSize) -> Result<(), Failure> {
     size.check()
         .map_err(|cause| failure::too_large(format!("the body {cause}")))
@@ -222,11 +239,18 @@ fn parse_json(bytes: &[u8]) -> Result<Value, Failure> {
 pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Value, Failure> {
     let text = std::str::from_utf8(bytes)
         .map_err(|cause| failure::bad_request(format!("the body is not valid UTF-8: {cause}")))?;
+    let limit = (text.len() / YAML_BYTES_PER_COPY).clamp(YAML_COPIES_MAX, NODES_MAX);
+    if yaml_copies::count(text, limit).is_none() {
+        return Err(failure::bad_request(format!(
+            "the body is not valid YAML: its anchors, aliases and merge keys copy more than the budget of {limit} values; expand them, or send JSON"
+        )));
+    }
     // Both limits count the expansion of aliases too.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! {
             max_nodes: NODES_MAX,
             max_total_scalar_bytes: BYTES_MAX,
+            enforce_alias_anchor_ratio: false,
         },
     };
     let value = serde_saphyr::from_str_with_options(text, options);
@@ -240,6 +264,33 @@ pub(crate) fn parse_yaml(bytes: &[u8]) -> Result<Value, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_yaml_body_cannot_copy_more_than_its_reservation() {
+        let large = format!("{{a: [{}]}}", "0,".repeat(4000));
+        let nest = |open: &str, close: &str| format!("{}{large}{}", open.repeat(20), close.repeat(20));
+        for text in [
+            nest("{<<: ", "}"),
+            nest("{!!merge '<<': ", "}"),
+            nest("&a [", "]"),
+            nest("&a [", ""),
+            format!("a: &a {}\nb: {{<<: *a}}", nest("[", "]")),
+            format!("a: &a {large}\nb: {{<<: [{}]}}", "*a,".repeat(50)),
+        ] {
+            let status = parse_yaml(text.as_bytes()).unwrap_err().status().to_string();
+            assert!(status.contains("copy more than"), "{}: {status}", &text[..30]);
+        }
+        assert!(yaml_copy_cost(format!("<<: {large}").as_bytes()) > 4000 * COST_OF_NODE);
+    }
+
+    #[test]
+    fn hundreds_of_items_can_merge_their_defaults() {
+        let defaults = "defaults: &d {for: 5m, labels: {team: shop, severity: page}}";
+        let text = format!("{defaults}\nrules:\n{}", "- {<<: *d, for: 1m}\n".repeat(500));
+        let parsed = parse_yaml(text.as_bytes()).unwrap();
+        assert_eq!(parsed["rules"][499]["for"], "1m");
+        assert_eq!(parsed["rules"][499]["labels"]["team"], "shop");
+    }
 
     #[test]
     fn yaml_aliases_cannot_expand_beyond_the_body_limit() {

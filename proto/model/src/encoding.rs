@@ -7,3 +7,4 @@ pub mod oneof;
 pub mod precheck;
 pub mod unknown_fields;
 pub(crate) mod wire;
+pub mod yaml_copies;
