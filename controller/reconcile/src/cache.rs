@@ -267,7 +267,11 @@ impl Reconciler {
                     continue;
                 }
                 let mut result: ReconcileResult = (one.reconcile)(&view, key);
+                let had_steps = !result.steps.is_empty();
                 self.deletion_admission.hold_back(state, key, &mut result, now);
+                if had_steps && result.steps.is_empty() && self.deletion_admission.has_denial(key) {
+                    controllers::add_idle_steps(&view, key, &mut result);
+                }
                 again.extend(result.requeue_at.map(|time| (key, time)));
                 unsettled.extend(result.requeue_at_revision.map(|revision| (revision, key.clone())));
                 short.extend(result.is_quota_blocked.then(|| key.clone()));

@@ -176,6 +176,16 @@ pub(crate) fn is_watched(kind: Kind) -> bool {
     CONTROLLERS.iter().any(|one| one.kinds.contains(&kind))
 }
 
+/// Adds the steps that wait until a workload's controller is idle. A denied deletion must not hold up the rotation of a Secret.
+pub(crate) fn add_idle_steps(view: &ReconcileContext, key: &ObjectKey, result: &mut ReconcileResult) {
+    if matches!(key.kind, Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet) {
+        let idle = config_rollout::reconcile_before(|_, _| ReconcileResult::default(), view, key);
+        result.requeue(idle.requeue_at);
+        result.steps.extend(idle.steps);
+        result.changed.extend(idle.changed);
+    }
+}
+
 /// The input of a reconciler.
 pub(crate) struct ReconcileContext<'a> {
     pub(crate) state: &'a State,

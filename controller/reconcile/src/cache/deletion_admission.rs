@@ -113,6 +113,16 @@ impl DeletionAdmission {
         result.requeue_at = held.into_values().chain(result.requeue_at).min();
     }
 
+    /// Whether the latest review of a deletion that `source` planned was a denial.
+    pub(super) fn has_denial(&self, source: &ObjectKey) -> bool {
+        let first = (source.clone(), ObjectKey::new(Kind::Namespace, "", ""));
+        let mut own = self
+            .reviews
+            .range(first..)
+            .take_while(|((other, _), _)| other == source);
+        own.any(|(_, review)| matches!(review.progress, Progress::Denied { .. }))
+    }
+
     /// Forgets the outcomes of deletions that are applied or no longer planned.
     pub(super) fn sweep(&mut self, now: i64) {
         if !is_within(self.swept_at, RECHECK_MS, now) {

@@ -406,3 +406,17 @@ fn unselected_pods_are_deleted_at_once() {
     assert!(leader.reconciler.take_deletion_requests().is_empty());
     assert_eq!(leader.state.count(Kind::Pod), 0);
 }
+
+#[test]
+fn unresponsive_webhook_for_deletions_does_not_stop_a_failover() {
+    let leader = Leader::with_rule("DELETE", "pods", from(deployment("web", 6, "web:1")));
+    let mut cluster = crate::simulation::Cluster::from_state(leader.state, &["n1", "n2", "n3"]);
+    cluster.converge(|_| {});
+    assert!(cluster.pods_per_node().contains_key("n1"));
+    cluster.stop_heartbeats("n1");
+    let start = cluster.now;
+    while cluster.active_and_ready().1 < 6 || cluster.pods_per_node().contains_key("n1") {
+        cluster.step();
+        assert!(cluster.now <= start + 10_000, "{:?}", cluster.pods_per_node());
+    }
+}
