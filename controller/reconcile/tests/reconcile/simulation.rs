@@ -137,6 +137,14 @@ impl Cluster {
         self.state.revision() != before
     }
 
+    /// Denies the deletions that wait for a review.
+    pub(crate) fn deny_deletions(&mut self) {
+        for request in self.reconciler.take_deletion_requests() {
+            self.reconciler
+                .record_deletion_review(request, Err("no".to_owned()), self.now);
+        }
+    }
+
     /// Lets every agent with heartbeats report its pods.
     pub(crate) fn run_agents(&mut self) {
         let names: Vec<String> = self

@@ -201,3 +201,23 @@ fn late_retry_tests_a_rejected_rotation_again() {
         );
     }
 }
+
+#[test]
+fn rotation_reaches_pods_whose_deletion_is_denied() {
+    let webhook = "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: w, uid: w}, \
+        webhooks: [{name: w.example.com, clientConfig: {url: 'https://w.invalid'}, sideEffects: None, admissionReviewVersions: [v1], \
+        rules: [{operations: [DELETE], apiGroups: ['*'], apiVersions: [v1], resources: [pods]}]}]}";
+    let mut fixture = Fixture::with_spec("StatefulSet", "");
+    let pods = fixture.pod_uids();
+    fixture.change(vec![
+        put(testkit_state::parse_all(webhook).remove(0)),
+        put(secret("new")),
+    ]);
+    for _ in 0..60 {
+        fixture.cluster.now += 1_000;
+        fixture.cluster.deny_deletions();
+        fixture.cluster.step();
+    }
+    fixture.assert_later(&["web:1 new"]);
+    assert_eq!(fixture.pod_uids(), pods);
+}
