@@ -97,9 +97,7 @@ fn verify_stream<R: Read>(mut reader: Reader<R>) -> Result<VerifiedBackup, Check
         start: reader.start().clone(),
         key: reader.key(),
         bytes: reader.offset(),
-        volumes: state
-            .as_ref()
-            .map(|state| RecordedVolumes::from_state(state, reader.start().schema_level)),
+        volumes: state.as_ref().map(RecordedVolumes::from_state),
     })
 }
 

@@ -14,7 +14,6 @@ use proto::v1::{
 };
 use state::State;
 use state::record::{Record, controller_ref, millis};
-use state::schema_level::VOLUME_LINEAGE;
 
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
@@ -92,8 +91,8 @@ impl<'a> LastSnapshots<'a> {
 }
 
 impl RecordedVolumes {
-    /// Finds the snapshot of each claim that has data. `level` is from the backup's header, because its records have a lower one.
-    pub(crate) fn from_state(state: &State, level: u32) -> Self {
+    /// Finds the snapshot of each claim that has data.
+    pub(crate) fn from_state(state: &State) -> Self {
         let mut last = LastSnapshots::default();
         for kind in [Kind::VolumeBackup, Kind::VolumeRestore] {
             for (key, record) in state.entries(kind, None, None) {
@@ -133,9 +132,6 @@ impl RecordedVolumes {
                 ..VolumeRestoreSpec::default()
             };
             volumes.restores.push((key.namespace().to_owned(), spec));
-        }
-        if level < VOLUME_LINEAGE {
-            volumes.unrecorded.clear(); // the cluster may not know optional restores
         }
         volumes
     }
@@ -181,7 +177,6 @@ impl RecordedVolumes {
                 .insert(OPTIONAL_RESTORE_ANNOTATION.to_owned(), "true".to_owned());
             restore
         });
-        // These come first, because only their VolumeRestore holds the pods of an unbound claim.
         optional.chain(operations).collect()
     }
 }
@@ -234,6 +229,13 @@ pub(crate) async fn backups(
         }
     }
     Ok(backups)
+}
+
+/// Whether a VolumeRestore succeeds without a snapshot.
+pub(crate) fn is_optional(restore: &Object) -> bool {
+    object::meta(restore)
+        .annotations
+        .contains_key(OPTIONAL_RESTORE_ANNOTATION)
 }
 
 fn has_local_data(volume: &PersistentVolume) -> bool {

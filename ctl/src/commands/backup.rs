@@ -8,6 +8,7 @@ use backup::format::{Chunk, Writer};
 use backup::key::GeneratedKey;
 use model::Kind;
 use model::kinds::volume_operations::RestoreMode;
+use proto::v1::Object;
 use rpc::v1::backup_part::Part;
 use rpc::v1::{BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse};
 use seal::Key;
@@ -230,7 +231,7 @@ async fn receive<W: Write>(
                 writer.chunk(records).map_err(CtlError::io(failed()))?;
                 report(bytes);
             }
-            Some(Part::End(BackupEnd { parts })) if parts == count => {
+            Some(Part::End(BackupEnd { parts, .. })) if parts == count => {
                 return Ok((writer.finish().map_err(CtlError::io(failed()))?, bytes));
             }
             _ => {
@@ -338,10 +339,13 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
         .volumes
         .map(|choice| Ok::<_, CtlError>((recorded_volumes(&checked)?, choice)));
     let (volumes, start) = (volumes.transpose()?, &checked.start);
+    let mut operations = volumes.map_or_else(Vec::new, |(volumes, choice)| {
+        volumes.operations(RestoreMode::IfEmpty, choice)
+    });
     let (parts, stream) = mpsc::channel(PARTS_MAX);
     let stream = ReceiverStream::new(stream);
     let response = cluster.call_once(stream, async |mut api, stream| api.restore(stream).await);
-    let (sent, response) = tokio::join!(send_backup(file.path(), &key, parts), response);
+    let (sent, response) = tokio::join!(send_backup(file.path(), &key, &operations, parts), response);
     sent?;
     let restored: RestoreResponse = response.map_err(|status| restore_error(cluster, status))?;
     out.line(format_args!(
@@ -364,8 +368,13 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
             "warning: the backup records no snapshot of the claim {claim}, so its data is not restored{exception}"
         ));
     }
-    let operations = volumes.operations(RestoreMode::IfEmpty, choice);
-    let restored = follow::submit(cluster, operations, &args.wait, out).await;
+    let restored = if restored.volume_restores.is_empty() {
+        // A cluster below schema level 21 has created none, and does not support optional restores.
+        operations.retain(|restore| !volumes::is_optional(restore));
+        follow::submit(cluster, operations, &args.wait, out).await
+    } else {
+        follow::report(cluster, &restored.volume_restores, &args.wait, out).await
+    };
     restored.inspect_err(|_| out.note("The cluster's objects are restored. `ctl get volumerestores -A` shows the volumes, and `ctl volume restore PVC` repeats one."))
 }
 
@@ -383,7 +392,12 @@ fn restore_error(cluster: &Cluster, status: Status) -> CtlError {
 }
 
 /// Streams the backup. Returns `Ok` if the cluster stops reading, because the call's status then has the cause.
-async fn send_backup(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) -> Result<(), CtlError> {
+async fn send_backup(
+    path: &Path,
+    key: &Key,
+    restores: &[Object],
+    parts: mpsc::Sender<BackupPart>,
+) -> Result<(), CtlError> {
     let mut reader = check::open(path, Some(key))?;
     let start: BackupStart = reader.start().clone();
     let send_part = async |part| parts.send(BackupPart { part: Some(part) }).await.is_ok();
@@ -394,7 +408,10 @@ async fn send_backup(path: &Path, key: &Key, parts: mpsc::Sender<BackupPart>) ->
     loop {
         let part = match reader.next_chunk() {
             Ok(Some(Chunk::Records(records))) => Part::Records(records),
-            Ok(None) => Part::End(BackupEnd { parts: count }),
+            Ok(None) => Part::End(BackupEnd {
+                parts: count,
+                volume_restores: restores.to_vec(),
+            }),
             Ok(Some(Chunk::Sealed)) => return Err(CtlError::rejected("the backup could not be decrypted")),
             Err(cause) => return Err(check::error_with_path(path, &cause.into())),
         };

@@ -366,3 +366,62 @@ fn backup_and_restore_survive_a_killed_agent_and_leader() {
     assert_eq!(listed.lines().count(), 1 + rounds.unwrap_or(1), "{listed}");
     wait_for_one_volume(&cluster);
 }
+
+#[test]
+fn unbound_claims_wait_for_their_optional_restores() {
+    if !can_run("unbound_claims_wait_for_their_optional_restores", &["ip", "nft"]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let location = directory.path().display().to_string();
+    let (file, key) = (format!("{location}/cluster.backup"), format!("{location}/key"));
+    let old = Cluster::up(1, 1);
+    old.write_file("password", "right");
+    old.ctl_ok(&[
+        "volume",
+        "repository",
+        "local",
+        &location,
+        "--password-file",
+        "password",
+    ]);
+    // No node has the label yet, so the backup has pending pods and unbound claims.
+    for manifest in [STATEFUL_SET, COPY, READER] {
+        old.apply(
+            &manifest
+                .replace("terminationGracePeriodSeconds: 0", "nodeSelector: {disk: fast}")
+                .replace(
+                    "[sleep, '3600']",
+                    "[sh, -c, 'trap exit TERM; echo started >> /data/starts; sleep 3600 & wait']",
+                ),
+        );
+    }
+    wait_for("the pod db-0", TIMEOUT, || {
+        (old.ctl(&["get", "pod/db-0"]).code == 0).then_some(())
+    });
+    old.ctl_ok(&["cluster", "backup", &file, "--new-key-file", &key]);
+    let label = [
+        "patch",
+        "node/node-1",
+        "-p",
+        r#"{"metadata": {"labels": {"disk": "fast"}}}"#,
+    ];
+    old.ctl_ok(&label);
+    in_volume(&old, "db-0", "echo saved > small");
+    old.ctl_ok(&["volume", "backup", "data-db-0"]);
+    drop(old);
+
+    let new = Cluster::up(1, 1);
+    new.ctl_ok(&label);
+    let printed = new.ctl_ok(&[
+        "cluster",
+        "restore",
+        &file,
+        "--key-file",
+        &key,
+        "--volumes=latest",
+    ]);
+    assert!(printed.contains("pvc/copy has no snapshot"), "{printed}");
+    assert_eq!(in_volume(&new, "db-0", "cat small"), "saved\n");
+    in_volume(&new, "reader", "test ! -e small");
+}

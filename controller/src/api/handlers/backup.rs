@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use model::{Kind, object};
 use proto::state::v1::Restore;
 use proto::state::v1::command::Kind as Body;
+use proto::v1::Object;
 use rpc::v1::backup_part::Part;
 use rpc::v1::{BackupEnd, BackupPart, BackupStart, RestoreResponse};
-use state::State;
+use state::schema_level::VOLUME_LINEAGE;
+use state::{State, identity};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -100,7 +103,8 @@ impl Service {
             revision = start.revision,
             "starting a restore"
         );
-        if let Err(status) = self.restore_parts(&id, &start, &mut input, by).await {
+        let restored = self.restore_parts(&id, &start, &mut input, by).await;
+        if restored.is_err() {
             let abandon = Restore {
                 id: id.clone(),
                 abandon: true,
@@ -110,25 +114,26 @@ impl Service {
             if let Err(cause) = self.propose_part(abandon, by).await {
                 tracing::warn!(target: LOG_TARGET, id, %cause, "cannot discard the staged parts of a failed restore");
             }
-            return Err(status);
         }
+        let volume_restores = restored?;
         let state = self.state().await?;
         let (counts, state) = blocking(move || (backup_records::count(&state), state)).await?;
         tracing::info!(target: LOG_TARGET, id, revision = state.revision(), "the cluster was restored");
         Ok(RestoreResponse {
             revision: state.revision(),
             counts,
+            volume_restores,
         })
     }
 
-    /// Proposes the parts in order. The last part replaces the state.
+    /// Proposes the parts in order. The last part replaces the state. Returns the VolumeRestores that it has created.
     async fn restore_parts(
         &self,
         id: &str,
         start: &BackupStart,
         input: &mut Streaming<BackupPart>,
         by: &Author,
-    ) -> Result<(), Status> {
+    ) -> Result<Vec<Object>, Status> {
         let mut part = 0;
         loop {
             let restore = |records, last| Restore {
@@ -136,7 +141,7 @@ impl Service {
                 part,
                 records,
                 last,
-                abandon: false,
+                ..Restore::default()
             };
             match receive_part(input).await? {
                 Some(Part::Records(mut records)) => {
@@ -145,10 +150,15 @@ impl Service {
                     }
                     self.propose_part(restore(records, false), by).await?;
                 }
-                Some(Part::End(BackupEnd { parts })) if parts == part => {
-                    return self.propose_part(restore(Vec::new(), true), by).await;
+                Some(Part::End(end)) if end.parts == part => {
+                    let mut last = restore(Vec::new(), true);
+                    if self.state().await?.level() >= VOLUME_LINEAGE {
+                        last.volume_restores = prepare_volume_restores(id, end.volume_restores)?;
+                    }
+                    let created = last.volume_restores.clone();
+                    return self.propose_part(last, by).await.map(|()| created);
                 }
-                Some(Part::End(BackupEnd { parts })) => {
+                Some(Part::End(BackupEnd { parts, .. })) => {
                     let message = format!("received {part} parts of the backup, expected {parts}");
                     return Err(Status::invalid_argument(message));
                 }
@@ -201,6 +211,26 @@ impl Service {
     }
 }
 
+/// Names and validates new VolumeRestores. Like the restored objects, they pass no webhook, because its pods cannot run yet.
+fn prepare_volume_restores(id: &str, mut restores: Vec<Object>) -> Result<Vec<Object>, Status> {
+    for (index, restore) in restores.iter_mut().enumerate() {
+        if object::try_kind(restore) != Some(Kind::VolumeRestore) {
+            return Err(Status::invalid_argument(format!(
+                "volumeRestores[{index}] is not a VolumeRestore"
+            )));
+        }
+        let meta = object::meta_mut(restore);
+        (meta.name, meta.uid) = identity::name_and_uid(&meta.generate_name, &[id, &index.to_string()]);
+        object::set_type_meta(restore);
+        model::default::apply_defaults(restore);
+        if let Some(error) = model::validate::object(restore).first() {
+            let message = format!("volumeRestores[{index}].{}: {}", error.path, error.message);
+            return Err(Status::invalid_argument(message));
+        }
+    }
+    Ok(restores)
+}
+
 /// Returns the next message, or `None` at the end of the stream. Fails if the client stalls.
 async fn receive_part(input: &mut Streaming<BackupPart>) -> Result<Option<Part>, Status> {
     let message = tokio::time::timeout(STALL_TIMEOUT, input.message()).await;
@@ -244,7 +274,11 @@ async fn stream_backup(
         });
         let (rest, chunk) = encoding.await?;
         let Some(chunk) = chunk else {
-            return send_part(Part::End(BackupEnd { parts: count })).await;
+            return send_part(Part::End(BackupEnd {
+                parts: count,
+                ..BackupEnd::default()
+            }))
+            .await;
         };
         send_part(Part::Records(chunk)).await?;
         chunks = rest;

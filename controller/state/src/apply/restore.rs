@@ -23,8 +23,9 @@ use imbl::Vector;
 use proto::Timestamp;
 use proto::state::v1::{Restore, StoredRestore};
 use proto::v1::object::Object as Any;
-use proto::v1::{AddressAssignment, Condition, Node, NodeStatus, Service};
+use proto::v1::{AddressAssignment, Condition, Node, NodeStatus, Object, Service};
 
+use super::check::check_object;
 use super::node::well_known_labels;
 use super::put::initial_status;
 use super::{ApplyContext, Rejection, RejectionReason, reject};
@@ -220,7 +221,7 @@ impl ApplyContext {
             return Ok(());
         }
         match State::decode(&stage.parts) {
-            Ok(backup) => self.replace_with_backup(backup),
+            Ok(backup) => self.replace_with_backup(backup, &restore.volume_restores),
             Err(cause) => reject(
                 RejectionReason::Invalid,
                 format!("the backup is incomplete or corrupt: {cause}"),
@@ -228,7 +229,7 @@ impl ApplyContext {
         }
     }
 
-    fn replace_with_backup(&mut self, backup: State) -> Result<(), Rejection> {
+    fn replace_with_backup(&mut self, backup: State, restores: &[Object]) -> Result<(), Rejection> {
         if backup.settings.is_none() {
             return reject(RejectionReason::Invalid, "the backup has no cluster settings");
         }
@@ -248,7 +249,7 @@ impl ApplyContext {
             return reject(RejectionReason::Invalid, "the backup's revision is out of range");
         };
         let new = std::mem::replace(&mut self.state, backup);
-        let restored = self.adapt_backup(&new, revision);
+        let restored = self.adapt_backup(&new, revision, restores);
         match restored {
             Ok(()) => self.replaced = true,
             Err(_) => self.state = new,
@@ -257,7 +258,7 @@ impl ApplyContext {
     }
 
     /// Adapts the backup's state to the new cluster.
-    fn adapt_backup(&mut self, new: &State, revision: u64) -> Result<(), Rejection> {
+    fn adapt_backup(&mut self, new: &State, revision: u64, restores: &[Object]) -> Result<(), Rejection> {
         if self.state.level() < LAST_APPLIED_IN_HISTORY && new.level() >= LAST_APPLIED_IN_HISTORY {
             self.state.forget_former_namespaces();
         }
@@ -275,6 +276,9 @@ impl ApplyContext {
         self.state.forget_staged_volumes();
         self.state.fail_unfinished_volume_operations();
         self.restore_nodes(new)?;
+        restores
+            .iter()
+            .try_for_each(|restore| self.add_volume_restore(restore))?;
         // The bytes come from a client and may be inconsistent.
         match invariant::check(&self.state) {
             Ok(()) => Ok(()),
@@ -283,6 +287,34 @@ impl ApplyContext {
                 format!("the backup is inconsistent: {violation}"),
             ),
         }
+    }
+
+    /// Stores a new VolumeRestore. It holds the pods of its claim, so the scheduler must never see the restored pods without it.
+    fn add_volume_restore(&mut self, restore: &Object) -> Result<(), Rejection> {
+        let key = ObjectKey::from_object(restore).filter(|key| key.kind == Kind::VolumeRestore);
+        let Some(key) = key else {
+            return reject(
+                RejectionReason::Invalid,
+                "a restore can create only VolumeRestores",
+            );
+        };
+        check_object(&key, restore)?;
+        if self.state.records.contains_key(&key) {
+            return reject(
+                RejectionReason::Conflict,
+                format!("the backup already has {key}: try again"),
+            );
+        }
+        let mut restore = restore.clone();
+        object::set_type_meta(&mut restore);
+        object::init_status(&mut restore);
+        self.state.revision += 1;
+        let meta = object::meta_mut(&mut restore);
+        meta.generation = super::generation::initial(key.kind, self.state.level());
+        meta.creation_timestamp = Some(self.time);
+        meta.resource_version = self.state.revision.to_string();
+        self.state.insert(key, Record::Whole(Arc::new(restore)));
+        Ok(())
     }
 
     /// Migrates roles and EndpointSlices as an upgrade from the backup's schema level would.
@@ -416,7 +448,7 @@ impl ApplyContext {
     fn set_node(&mut self, key: ObjectKey, mut node: Node) {
         self.state.revision += 1;
         node.metadata.get_or_insert_default().resource_version = self.state.revision.to_string();
-        let object = proto::v1::Object {
+        let object = Object {
             object: Some(Any::Node(Box::new(node))),
         };
         self.state.insert(key, Record::Whole(Arc::new(object)));

@@ -103,8 +103,16 @@ async fn is_unnecessary(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         .iter()
         .all(|it| millis(it.time.as_ref()) < created_ms)
     {
-        return Ok(true);
+        return match listed.unreadable_snapshots {
+            0 => Ok(true),
+            _ => Err(Failure::Permanent(format!(
+                "pvc/{} may have a snapshot, but {}",
+                spec.claim_name, listed.summary
+            ))),
+        };
     }
+    // A running restore holds the pods of a provisioned volume only through this flag.
+    empty_volumes::record(operation, &spec.claim_name).await?;
     // The start time keeps a waiting restore from repeating the listing.
     operation.start_on(&worker.node).await.map(|_| false)
 }

@@ -42,14 +42,24 @@ pub(crate) async fn submit(
     out: &mut Output,
 ) -> Result<(), CtlError> {
     let created = create(cluster, operations).await?;
-    for operation in &created {
+    report(cluster, &created, args, out).await
+}
+
+/// Prints the names of new operations of one kind, and follows them.
+pub(crate) async fn report(
+    cluster: &Cluster,
+    created: &[Object],
+    args: &WaitArgs,
+    out: &mut Output,
+) -> Result<(), CtlError> {
+    for operation in created {
         let line = format!("{} created", display(operation, &cluster.namespace));
         match args.wait {
             true => out.note(line),
             false => out.line(line)?,
         }
     }
-    until_finished(cluster, &created, args, out).await
+    until_finished(cluster, created, args, out).await
 }
 
 /// Waits until all these operations of one kind have finished, and prints each result. Fails if one of them has failed.

@@ -188,3 +188,33 @@ async fn snapshot_from_the_future_is_not_the_default() {
     let status = restore(&cluster, "claimName: db, mode: Overwrite").await;
     assert!(status.message.contains("in the future"), "{status:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn restored_state_holds_an_unbound_claim_from_its_first_revision() {
+    use proto::state::v1::command::Kind as Body;
+    use proto::state::v1::{RaiseLevel, Restore};
+
+    let cluster = with_repository("");
+    cluster.create_claim("new");
+    let backup = cluster.state().for_backup();
+    cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: new");
+    let mut restored = state::State::new();
+    for body in [
+        Body::Settings(backup.settings().unwrap().clone()),
+        Body::RaiseLevel(RaiseLevel {
+            level: backup.level(),
+        }),
+        Body::Restore(Restore {
+            id: "id".to_owned(),
+            records: backup.encode().flatten().collect(),
+            last: true,
+            volume_restores: vec![cluster.get(Kind::VolumeRestore, "r")],
+            ..Restore::default()
+        }),
+    ] {
+        let outcome = restored.apply(&testkit_state::command(cluster.now_ms(), body));
+        assert!(outcome.is_applied(), "{:?}", outcome.reply);
+    }
+    let reason = restored.hold_reason(restored.claim("default", "new").unwrap());
+    assert!(reason.unwrap().contains("volumerestore/r has not restored"));
+}

@@ -172,7 +172,10 @@ async fn failed_restore_leaves_no_data_and_can_be_retried() {
     };
     let count = parts.len();
     let end = |parts| BackupPart {
-        part: Some(Part::End(BackupEnd { parts })),
+        part: Some(Part::End(BackupEnd {
+            parts,
+            ..BackupEnd::default()
+        })),
     };
     let newer = BackupPart {
         part: Some(Part::Start(BackupStart {
