@@ -12,10 +12,11 @@ use std::time::Duration;
 use agent_backup::protocol::{Event, Reply, Start};
 use agent_transfer::tree::Reader;
 use proto::v1::BoundVolume;
+use rpc::backup_limits::{JobLimit, server};
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::{BackupJob, BackupJobProgress, BackupJobResult, CreateSnapshot, RestoreSnapshot, StagedVolume};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -28,9 +29,9 @@ use crate::pod_manager::PodManager;
 use crate::volumes::{Resume, Staging, VolumeError, spawn_job};
 
 /// Concurrent jobs that read or write data, each with about 100 MiB of memory. Further jobs wait.
-static DATA_JOBS: Semaphore = Semaphore::const_new(3);
+static DATA_JOBS: JobLimit = JobLimit::idle();
 /// Concurrent listings. They are short, and a user waits for them.
-static LISTINGS: Semaphore = Semaphore::const_new(2);
+static LISTINGS: JobLimit = JobLimit::idle();
 /// The time beyond the freeze limit after which the agent cancels a worker that has not thawed its pods.
 const THAW_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -68,7 +69,8 @@ impl JobRunner<'_> {
         } else {
             &DATA_JOBS
         };
-        let permit = self.cancellation.run_until_cancelled(permits.acquire()).await;
+        let acquiring = permits.acquire(self.job.repository.as_ref().map_or("", server));
+        let permit = self.cancellation.run_until_cancelled(acquiring).await;
         let _permit = permit.ok_or_else(cancelled)?;
         self.progress
             .send_modify(|progress| "Opening".clone_into(&mut progress.step));

@@ -26,6 +26,7 @@ use tokio::time::sleep;
 
 use self::plan::{Memory, Next, Pass, Transition};
 use crate::operation::{Failure, Operation};
+use crate::slots::Peer;
 use crate::store;
 
 /// The pause after a failed copy or proposal. It adds to the downtime, and an agent restarts within about this time.
@@ -48,7 +49,7 @@ pub(crate) async fn run(operation: &Operation) -> Result<String, Failure> {
         let outcome = match next {
             Next::Finish(result) => return result,
             Next::AcquireSlot(node) => {
-                _slot = Some(operation.start_on(&node).await?);
+                _slot = Some(operation.start_on(&node, Peer::Node).await?);
                 memory.has_slot = true;
                 Ok(())
             }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::cluster::Cluster;
-use crate::slots::{Slot, Slots};
+use crate::slots::{Peer, Slot, Slots};
 use crate::store;
 
 /// The shortest time between two writes of an operation's progress.
@@ -102,14 +102,14 @@ impl Operation {
     }
 
     /// Waits until `node` has capacity for another operation, and sets the phase to Running. The slot is occupied until it is dropped.
-    pub(crate) async fn start_on(&self, node: &str) -> Result<Slot, Failure> {
-        let slot = match self.slots.try_acquire(node) {
+    pub(crate) async fn start_on(&self, node: &str, peer: Peer<'_>) -> Result<Slot, Failure> {
+        let slot = match self.slots.try_acquire(node, peer) {
             Some(slot) => slot,
             None => {
                 let message =
                     format!("waiting for other volume operations, on node {node} or in the cluster");
                 self.update(|status| status.message = message).await?;
-                self.slots.acquire(node).await?
+                self.slots.acquire(node, peer).await?
             }
         };
         let now = timestamp(self.cluster.now_ms());

@@ -1,21 +1,34 @@
 //! Limits the number of operations that transfer data at the same time. Waiting operations get their slots in the order of arrival.
+//!
+//! A storage server can hang. Its operations therefore never get all slots of a node or of the cluster, and moves have separate slots.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 
+use rpc::backup_limits::{JOBS_MAX, KeyedSemaphore, PER_SERVER_MAX};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::operation::Failure;
 
-/// The most operations on one node. More would only compete for its disk and take memory from its pods.
-const PER_NODE_MAX: usize = 2;
-/// The most operations in the cluster. It bounds the load on an S3 server, and the rate of progress writes.
-const TOTAL_MAX: usize = 32;
+/// The most moves in the cluster, and the most operations with one server. It bounds the load on that server.
+const PER_PEER_MAX: usize = 32;
+/// The most operations with all servers. It bounds the rate of progress writes.
+const TOTAL_MAX: usize = 48;
+
+/// The other end of an operation's transfer.
+#[derive(Clone, Copy)]
+pub(crate) enum Peer<'a> {
+    /// The target of a move.
+    Node,
+    /// The server of a repository.
+    Server(&'a str),
+}
 
 /// The slots of all nodes.
 pub(crate) struct Slots {
+    by_node_and_peer: KeyedSemaphore,
+    by_peer: KeyedSemaphore,
+    by_node: KeyedSemaphore,
     total: Arc<Semaphore>,
-    nodes: Mutex<BTreeMap<String, Weak<Semaphore>>>,
     /// Held from the choice of a node for a restore until that choice is stored, so that the claims of one pod get the same node.
     pub(crate) placement: tokio::sync::Mutex<()>,
 }
@@ -23,56 +36,84 @@ pub(crate) struct Slots {
 /// An occupied slot.
 #[must_use = "dropping the slot frees it"]
 pub(crate) struct Slot {
-    _permits: [OwnedSemaphorePermit; 2],
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl Slots {
     pub(crate) fn new() -> Self {
         Self {
+            by_node_and_peer: KeyedSemaphore::new(PER_SERVER_MAX),
+            by_peer: KeyedSemaphore::new(PER_PEER_MAX),
+            by_node: KeyedSemaphore::new(JOBS_MAX),
             total: Arc::new(Semaphore::new(TOTAL_MAX)),
-            nodes: Mutex::default(),
             placement: tokio::sync::Mutex::default(),
         }
     }
 
-    pub(crate) fn try_acquire(&self, node: &str) -> Option<Slot> {
-        let on_node = self.for_node(node).try_acquire_owned().ok()?;
-        let _permits = [on_node, self.total.clone().try_acquire_owned().ok()?];
-        Some(Slot { _permits })
+    pub(crate) fn try_acquire(&self, node: &str, peer: Peer<'_>) -> Option<Slot> {
+        let permits = self
+            .limits(node, peer)
+            .into_iter()
+            .map(|limit| limit.try_acquire_owned().ok());
+        Some(Slot {
+            _permits: permits.collect::<Option<_>>()?,
+        })
     }
 
-    /// Takes the node's slot first, so that the queue of one node does not occupy the slots of the cluster.
-    pub(crate) async fn acquire(&self, node: &str) -> Result<Slot, Failure> {
-        let closed = |cause: tokio::sync::AcquireError| Failure::Transient(cause.to_string());
-        let on_node = self.for_node(node).acquire_owned().await.map_err(closed)?;
-        let _permits = [on_node, self.total.clone().acquire_owned().await.map_err(closed)?];
-        Ok(Slot { _permits })
-    }
-
-    fn for_node(&self, node: &str) -> Arc<Semaphore> {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(used) = nodes.get(node).and_then(Weak::upgrade) {
-            return used;
+    pub(crate) async fn acquire(&self, node: &str, peer: Peer<'_>) -> Result<Slot, Failure> {
+        let mut permits = Vec::new();
+        for limit in self.limits(node, peer) {
+            let permit = limit.acquire_owned().await;
+            permits.push(permit.map_err(|cause| Failure::Transient(cause.to_string()))?);
         }
-        nodes.retain(|_, semaphore| semaphore.strong_count() > 0);
-        let new = Arc::new(Semaphore::new(PER_NODE_MAX));
-        nodes.insert(node.to_owned(), Arc::downgrade(&new));
-        new
+        Ok(Slot { _permits: permits })
+    }
+
+    /// The narrowest limit comes first, so that the queue of one node or server does not occupy the shared slots.
+    fn limits(&self, node: &str, peer: Peer<'_>) -> Vec<Arc<Semaphore>> {
+        match peer {
+            Peer::Node => vec![self.by_node_and_peer.get(node), self.by_peer.get("")],
+            Peer::Server(server) => vec![
+                self.by_node_and_peer.get(&format!("{node} {server}")),
+                self.by_peer.get(server),
+                self.by_node.get(node),
+                self.total.clone(),
+            ],
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+    use rpc::backup_limits::JobLimit;
+
     use super::*;
 
     #[test]
-    fn slots_are_limited_per_node_and_in_total() {
+    fn one_server_cannot_occupy_a_node_or_the_cluster() {
         let slots = Slots::new();
-        let mut taken = Vec::from_iter(std::iter::from_fn(|| slots.try_acquire("busy")));
-        assert_eq!(taken.len(), PER_NODE_MAX);
-        taken.extend((0..TOTAL_MAX).filter_map(|node| slots.try_acquire(&node.to_string())));
+        let (hanging, healthy) = (Peer::Server("hanging"), Peer::Server("healthy"));
+        let mut taken = Vec::from_iter(std::iter::from_fn(|| slots.try_acquire("busy", hanging)));
+        assert_eq!(taken.len(), PER_SERVER_MAX);
+        taken.extend((0..TOTAL_MAX).filter_map(|node| slots.try_acquire(&node.to_string(), hanging)));
+        assert_eq!(taken.len(), PER_PEER_MAX);
+        let mut queued = Box::pin(slots.acquire("busy", hanging));
+        assert!(queued.as_mut().now_or_never().is_none());
+
+        taken.push(slots.try_acquire("busy", healthy).unwrap());
+        assert!(slots.try_acquire("busy", healthy).is_none());
+        taken.extend((0..TOTAL_MAX).filter_map(|node| slots.try_acquire(&node.to_string(), healthy)));
         assert_eq!(taken.len(), TOTAL_MAX);
+        assert!(slots.try_acquire("busy", Peer::Node).is_some());
         drop(taken.swap_remove(0));
-        assert!(slots.try_acquire("busy").is_some());
+        assert!(queued.now_or_never().is_some());
+    }
+
+    #[test]
+    fn one_server_cannot_occupy_all_jobs_of_a_process() {
+        let limit = JobLimit::idle();
+        let started = ["a", "a", "a", "b", "c"].map(|server| limit.acquire(server).now_or_never());
+        assert_eq!(started.map(|job| job.is_some()), [true, true, false, true, false]);
     }
 }

@@ -2,6 +2,7 @@
 //! provides TLS channels and the text format of join tokens.
 
 pub mod apply_mode;
+pub mod backup_limits;
 mod codec;
 pub mod external_name;
 pub mod key_pair;

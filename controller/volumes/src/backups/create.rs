@@ -32,7 +32,7 @@ struct Plan {
 pub(crate) async fn back_up(operation: &Operation, spec: &VolumeBackupSpec) -> Result<String, Failure> {
     let plan_now = || plan(&operation.cluster.state(), operation, spec);
     let queued = plan_now()?;
-    let _slot = operation.start_on(&queued.worker.node).await?;
+    let _slot = queued.worker.start(operation).await?;
     let plan = plan_now()?;
     let is_first = operation.status()?.snapshot.is_empty() && create_snapshot(operation, spec, &plan).await?;
     let status = operation.status()?;

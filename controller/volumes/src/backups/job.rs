@@ -13,6 +13,7 @@ use tonic::{Code, Status};
 use crate::cluster::Cluster;
 use crate::operation::{Failure, Operation};
 use crate::queue;
+use crate::slots::{Peer, Slot};
 
 /// The time for which a backup waits for a locked repository: twice the lifetime of the lock of a dead restic process.
 const LOCK_WAIT_MS: i64 = 60 * 60 * 1000;
@@ -26,6 +27,15 @@ pub(super) struct Worker {
 }
 
 impl Worker {
+    pub(super) fn server(&self) -> &str {
+        rpc::backup_limits::server(&self.repository)
+    }
+
+    /// Waits for a slot, and sets the phase of `operation` to Running.
+    pub(super) async fn start(&self, operation: &Operation) -> Result<Slot, Failure> {
+        operation.start_on(&self.node, Peer::Server(self.server())).await
+    }
+
     /// Runs a job, and writes its progress to the status of `operation`.
     pub(super) async fn run(
         &self,

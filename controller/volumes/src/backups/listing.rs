@@ -1,11 +1,11 @@
 //! Lists the snapshots of a BackupRepository. It reads only the repository, so it also works in a new cluster.
 
 use model::name::{validate_dns1123_label, validate_dns1123_subdomain};
+use rpc::backup_limits::JobLimit;
 use rpc::v1::backup_job::Action;
 use rpc::v1::{ListSnapshotsRequest, ListSnapshotsResponse, ListedSnapshot, ResticSnapshot, SnapshotListing};
 use state::State;
 use state::record::millis;
-use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::job::Worker;
@@ -14,19 +14,18 @@ use super::repository::Repository;
 use super::tenants::FormerNamespace;
 use crate::cluster::Cluster;
 
-/// The most listings that one controller runs at once. Each derives a key with scrypt for every claim, and any viewer can request one.
-const LISTINGS_MAX: usize = 2;
+/// The concurrent listings of one controller. Each derives a key with scrypt for every claim, and any viewer can request one.
+static LISTINGS: JobLimit = JobLimit::idle();
 
 /// Lists snapshots through a node. The caller must have authorized the request.
 pub async fn list_snapshots(
     cluster: &dyn Cluster,
     request: &ListSnapshotsRequest,
 ) -> Result<ListSnapshotsResponse, Status> {
-    static LISTINGS: Semaphore = Semaphore::const_new(LISTINGS_MAX);
     let (path, depth) = listed_path(request).map_err(Status::invalid_argument)?;
     let worker = find_worker(&cluster.state(), request, path).map_err(Status::failed_precondition)?;
     let former = FormerNamespace::find(&cluster.state(), &request.namespace, &request.repository);
-    let permit = LISTINGS.acquire().await;
+    let permit = LISTINGS.acquire(worker.server()).await;
     let _permit = permit.map_err(|cause| Status::internal(cause.to_string()))?;
     let listed = worker
         .call(cluster, Action::List(SnapshotListing { depth }), None)

@@ -27,6 +27,8 @@ pub(super) struct Repository<'a> {
 /// The location and the credentials of a restic repository, before a node is chosen to receive them.
 pub(super) struct Access {
     repository: ResticRepository,
+    /// The BackupRepository.
+    pub(super) owner: ObjectKey,
     pub(super) excluded_nodes: Vec<String>,
 }
 
@@ -154,6 +156,7 @@ impl<'a> Repository<'a> {
         }
         Ok(Access {
             repository: access,
+            owner: self.key.clone(),
             excluded_nodes: self.spec.excluded_nodes.clone(),
         })
     }

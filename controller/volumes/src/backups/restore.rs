@@ -21,6 +21,7 @@ use super::repository::{Access, Repository};
 use super::tenants::FormerNamespace;
 use crate::operation::{Failure, Operation};
 use crate::queue;
+use crate::slots::Slot;
 use crate::store::transaction;
 
 /// The time after which a restore reports that pods are still terminating.
@@ -114,7 +115,7 @@ async fn is_unnecessary(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     // A running restore holds the pods of a provisioned volume only through this flag.
     empty_volumes::record(operation, &spec.claim_name).await?;
     // The start time keeps a waiting restore from repeating the listing.
-    operation.start_on(&worker.node).await.map(|_| false)
+    worker.start(operation).await.map(|_| false)
 }
 
 async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<String, Failure> {
@@ -130,13 +131,10 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
         node => placement::check_node(&operation.cluster.state(), node).map(|()| node.to_owned()),
     };
     let node = node.map_err(Failure::Wait)?;
-    let _slot = operation.start_on(&node).await?;
+    let (worker, _slot) = start_worker(operation, spec, access, node).await?;
     let mut query = SnapshotQuery {
         id: spec.snapshot.clone(),
     };
-    let worker = access
-        .grant(&operation.cluster.state(), node)
-        .map_err(Failure::Permanent)?;
     let mut warning = String::new();
     if let Some(former) = former {
         let mut listed = list_readable(operation, spec, &worker, &former).await?;
@@ -170,10 +168,7 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     let (access, former) = source(&operation.cluster.state(), namespace, spec)?;
     let (replacement, node) = stage(operation, spec).await?;
     placement::check_node(&operation.cluster.state(), &node).map_err(Failure::Wait)?;
-    let _slot = operation.start_on(&node).await?;
-    let worker = access
-        .grant(&operation.cluster.state(), node)
-        .map_err(Failure::Permanent)?;
+    let (worker, _slot) = start_worker(operation, spec, access, node).await?;
     let listed = match former {
         Some(former) => list_readable(operation, spec, &worker, &former).await?,
         None => list_source(operation, spec, &worker).await?,
@@ -227,6 +222,31 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         }
     }
     Ok(report)
+}
+
+/// Waits for a slot. The access is then granted again, because the BackupRepository may have excluded the node meanwhile.
+async fn start_worker(
+    operation: &Operation,
+    spec: &VolumeRestoreSpec,
+    access: Access,
+    node: String,
+) -> Result<(Worker, Slot), Failure> {
+    let owner = access.owner.clone();
+    let queued = access
+        .grant(&operation.cluster.state(), node)
+        .map_err(Failure::Permanent)?;
+    let slot = queued.start(operation).await?;
+    let state = operation.cluster.state();
+    let (current, _) = source(&state, operation.key.namespace(), spec)?;
+    if current.owner != owner {
+        return Err(Failure::Wait(
+            "the name refers to another BackupRepository now".to_owned(),
+        ));
+    }
+    Ok((
+        current.grant(&state, queued.node).map_err(Failure::Permanent)?,
+        slot,
+    ))
 }
 
 fn source(
