@@ -61,7 +61,7 @@ fn listed_path(request: &ListSnapshotsRequest) -> Result<(String, u32), String> 
 fn find_worker(state: &State, request: &ListSnapshotsRequest, path: String) -> Result<Worker, String> {
     let repository = Repository::resolve(state, &request.namespace, &request.repository)?;
     let access = repository.access(state, path)?;
-    let node = placement::reader(state, &request.namespace, &request.claim, &access.excluded_nodes)?;
+    let node = placement::reader(state, &request.namespace, &request.claim, &access)?;
     access.grant(state, node)
 }
 

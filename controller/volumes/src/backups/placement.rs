@@ -13,6 +13,7 @@ use state::kinds::storage::{capacity_bytes, claim_names};
 use state::record::PodRecord;
 use state::schema_level::{VOLUME_LINEAGE, VOLUME_OPERATIONS, agent_level};
 
+use super::repository::Access;
 use crate::operation::Failure;
 
 /// A volume on a node's disk.
@@ -102,19 +103,20 @@ pub(super) fn supports_lineages(state: &State, name: &str) -> bool {
         .is_some_and(|node| agent_level(node) >= VOLUME_LINEAGE)
 }
 
-/// Selects the node for a job that only reads a repository. The claim's own node is preferred, because a directory may exist only there.
-pub(super) fn reader(
-    state: &State,
-    namespace: &str,
-    claim: &str,
-    excluded: &[String],
-) -> Result<String, String> {
+/// Selects the node for a job that only reads a repository. Any viewer can request a listing, so a node that has already received the
+/// credentials is preferred. For a directory the claim's own node comes first, because the directory may exist only there.
+pub(super) fn reader(state: &State, namespace: &str, claim: &str, access: &Access) -> Result<String, String> {
     let home = state
         .claim(namespace, claim)
         .and_then(|it| node_name(state.bound_volume(it)?));
-    let mut candidates = home.into_iter().chain(node_names(state));
-    let found =
-        candidates.find(|node| check_node(state, node).is_ok() && !excluded.iter().any(|it| it == node));
+    let holders = access.earlier_recipients(state);
+    let preferred = home.filter(|node| access.is_directory() || holders.contains(node));
+    let mut candidates = preferred
+        .into_iter()
+        .chain(holders)
+        .chain(home)
+        .chain(node_names(state));
+    let found = candidates.find(|node| check_node(state, node).is_ok() && !access.excludes(node));
     let none = || "no node is ready to read the repository: join or upgrade one".to_owned();
     found.map(str::to_owned).ok_or_else(none)
 }
@@ -125,6 +127,7 @@ pub(super) fn new_home(
     state: &State,
     namespace: &str,
     claim: &PersistentVolumeClaim,
+    access: &Access,
 ) -> Result<String, String> {
     let name = claim.metadata.as_ref().map_or("", |meta| &meta.name);
     let pods = pods_with_claim(state, namespace, name);
@@ -148,6 +151,7 @@ pub(super) fn new_home(
         let spec = state.node(node).and_then(|node| node.spec.as_ref());
         check_node(state, node).is_ok()
             && !spec.is_some_and(|spec| spec.unschedulable)
+            && !access.excludes(node)
             && !rejected.contains_key(*node)
             && allowed.as_ref().is_none_or(|nodes| nodes.contains(*node))
     });

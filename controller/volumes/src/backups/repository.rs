@@ -1,18 +1,20 @@
 //! Resolves the name of a BackupRepository, and builds its location and credentials for a node. Pure.
 
-use model::Kind;
+use std::collections::BTreeSet;
+
 use model::kinds::volume_operations::{
     ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE,
     uses_keys, validate_authentication,
 };
+use model::{Kind, object};
 use proto::v1::backup_repository_spec::Location;
-use proto::v1::{BackupRepository, BackupRepositorySpec, Secret};
+use proto::v1::{BackupRepository, BackupRepositorySpec, Secret, VolumeBackup};
 use rpc::v1::{ResticBucket, ResticRepository};
 use state::State;
 use state::key::ObjectKey;
 
 use super::job::Worker;
-use crate::store;
+use crate::{queue, store};
 
 /// The optional entry of the Secret for temporary credentials.
 const SESSION_TOKEN_ENTRY: &str = "AWS_SESSION_TOKEN";
@@ -29,10 +31,29 @@ pub(super) struct Access {
     repository: ResticRepository,
     /// The BackupRepository.
     pub(super) owner: ObjectKey,
-    pub(super) excluded_nodes: Vec<String>,
+    excluded_nodes: Vec<String>,
 }
 
 impl Access {
+    pub(super) fn excludes(&self, node: &str) -> bool {
+        self.excluded_nodes.iter().any(|excluded| excluded == node)
+    }
+
+    pub(super) fn is_directory(&self) -> bool {
+        self.repository.s3.is_none()
+    }
+
+    /// Returns the nodes that have written the snapshots of the stored VolumeBackups to this BackupRepository.
+    pub(super) fn earlier_recipients<'a>(&self, state: &'a State) -> BTreeSet<&'a str> {
+        let nodes = queue::operations(state).filter_map(|(key, stored)| {
+            let backup = object::of::<VolumeBackup>(stored)?;
+            let (spec, status) = (backup.spec.as_ref()?, backup.status.as_ref()?);
+            let used = Repository::resolve(state, key.namespace(), &spec.repository).ok()?;
+            (*used.key == self.owner && !status.snapshot.is_empty()).then_some(status.node.as_str())
+        });
+        nodes.collect()
+    }
+
     /// Returns the worker for the jobs on a node, or the reason why that node must not receive them.
     pub(super) fn grant(self, state: &State, node: String) -> Result<Worker, String> {
         let repository = self.repository;

@@ -93,7 +93,7 @@ async fn is_unnecessary(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
             .and_then(|meta| meta.creation_timestamp.as_ref()),
     );
     let (access, _) = source(&state, namespace, spec)?;
-    let node = placement::reader(&state, namespace, &spec.claim_name, &access.excluded_nodes);
+    let node = placement::reader(&state, namespace, &spec.claim_name, &access);
     let worker = node
         .and_then(|node| access.grant(&state, node))
         .map_err(Failure::Wait)?;
@@ -122,12 +122,7 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
     let namespace = operation.key.namespace();
     let (access, former) = source(&operation.cluster.state(), namespace, spec)?;
     let node = match spec.node_name.as_str() {
-        "" => placement::reader(
-            &operation.cluster.state(),
-            namespace,
-            source_claim(spec),
-            &access.excluded_nodes,
-        ),
+        "" => placement::reader(&operation.cluster.state(), namespace, source_claim(spec), &access),
         node => placement::check_node(&operation.cluster.state(), node).map(|()| node.to_owned()),
     };
     let node = node.map_err(Failure::Wait)?;
@@ -337,7 +332,10 @@ fn target_node(
                 spec.claim_name
             )));
         }
-        (None, "") => placement::new_home(state, namespace, claim).map_err(Failure::Wait)?,
+        (None, "") => {
+            let (access, _) = source(state, namespace, spec)?;
+            placement::new_home(state, namespace, claim, &access).map_err(Failure::Wait)?
+        }
         (None, requested) if state.node(requested).is_some() => requested.to_owned(),
         (None, requested) => {
             let message = format!("node {requested} does not exist; `ctl get nodes` lists the nodes");

@@ -350,3 +350,25 @@ async fn backup_names_its_earlier_directories_and_warns_about_missing_snapshots(
         cluster.snapshots.lock().unwrap().clear();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn reading_sends_the_credentials_to_no_further_node() {
+    let cluster = with_repository("");
+    cluster.join("a-first");
+    cluster.lead();
+    back_up(&cluster).await;
+    assert_eq!(
+        restore(&cluster, "claimName: deleted, mode: Verify").await.node,
+        "n1"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_is_not_placed_on_an_excluded_node() {
+    let cluster = with_repository("excludedNodes: [empty]");
+    cluster.join("empty");
+    cluster.create_claim("new");
+    cluster.lead();
+    let status = restore(&cluster, "claimName: new").await;
+    assert_eq!((status.phase.as_str(), status.node.as_str()), ("Succeeded", "n1"));
+}
