@@ -136,12 +136,12 @@ fn cluster_gauges(sources: &Sources, state: &State) -> Vec<GaugeSample> {
         ),
         (
             "backup_repositories_failing",
-            "BackupRepositories with a failed or overdue scheduled backup",
+            "BackupRepositories with a failed or overdue scheduled backup, or with damaged data",
             number(volume_operations::failing_repositories(state) as u64),
         ),
         (
             "backup_claims_unverified",
-            "Scheduled claims whose newest snapshot is not verified",
+            "Claims with damaged backups, and scheduled claims whose newest snapshot is not verified",
             volume_operations::unverified_claims(state),
         ),
         (

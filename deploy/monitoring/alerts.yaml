@@ -94,7 +94,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "BackupRepositories with a failed or overdue backup: {{ $value }}."
+          summary: "BackupRepositories with a failed, overdue or damaged backup: {{ $value }}."
           description: Run `ctl get backuprepositories -A -o wide`.
       - alert: BulkheadVolumeBackupUnverified
         expr: max(bulkhead_backup_claims_unverified and bulkhead_raft_leads == 1) > 0

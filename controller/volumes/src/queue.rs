@@ -71,9 +71,13 @@ pub(crate) fn expired(state: &State, now_ms: i64) -> Vec<&Object> {
     for ((_, namespace, claim, _), mut group) in groups {
         group.sort_by_key(|stored| Reverse(finished_ms(stored)));
         let success = group.iter().position(|stored| phase(stored) == Phase::Succeeded);
+        // The status of the BackupRepository reports damage for as long as this operation exists.
+        let damage = group
+            .iter()
+            .position(|stored| volume_operations::status(stored).is_some_and(|status| status.damage_found));
         let is_orphaned = state.claim(namespace, claim).is_none();
         let old = group.into_iter().enumerate().filter(|(index, stored)| {
-            (*index >= FINISHED_MAX && Some(*index) != success)
+            (*index >= FINISHED_MAX && ![success, damage].contains(&Some(*index)))
                 || (is_orphaned && now_ms - finished_ms(stored) > ORPHANED_MS)
         });
         expired.extend(old.map(|(_, stored)| stored));

@@ -223,6 +223,7 @@ fn directory_backups_expire_and_a_bad_repository_changes_no_volume() {
     set_secret(&cluster, secret, "RESTIC_PASSWORD", "right");
     damage_largest_pack(&directory.path().join("default/data-db-0/data"));
     assert_fails(&cluster, "volume verify data-db-0", "damaged");
+    cluster.wait_for_output(&["get", "backuprepositories", "-o", "wide"], &["True", "damaged"]);
     assert_fails(&cluster, "volume restore data-db-0 --overwrite", "damaged");
     assert_eq!(in_volume(&cluster, "db-0", DIGEST), digest);
     wait_for_one_volume(&cluster);

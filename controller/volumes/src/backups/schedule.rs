@@ -49,7 +49,7 @@ struct ScheduledClaim<'a> {
     backups: &'a [&'a Object],
 }
 
-/// Returns the number of BackupRepositories with a failed or overdue scheduled backup.
+/// Returns the number of BackupRepositories with a failed or overdue scheduled backup, or with damaged data.
 pub fn failing_repositories(state: &State) -> usize {
     let stored = state.entries(Kind::BackupRepository, None, None);
     let statuses = stored.filter_map(|(_, record)| record.typed::<BackupRepository>()?.status.as_ref());

@@ -372,3 +372,28 @@ async fn restore_is_not_placed_on_an_excluded_node() {
     let status = restore(&cluster, "claimName: new").await;
     assert_eq!((status.phase.as_str(), status.node.as_str()), ("Succeeded", "n1"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn damage_is_reported_without_a_schedule_until_the_next_backup() {
+    let cluster = with_repository("");
+    cluster.lead();
+    let metrics = || {
+        (
+            crate::failing_repositories(&cluster.state()),
+            crate::unverified_claims(&cluster.state()),
+        )
+    };
+    for (mode, failure, expected) in [
+        ("Verify", Status::not_found("no snapshot"), (0, 0)),
+        ("Verify", Status::data_loss("damaged"), (1, 1)),
+        ("Overwrite", Status::data_loss("damaged"), (1, 1)),
+    ] {
+        *cluster.failure.lock().unwrap() = Some(failure);
+        restore(&cluster, &format!("claimName: db, mode: {mode}")).await;
+        *cluster.failure.lock().unwrap() = None;
+        restore(&cluster, "claimName: db, mode: Verify, snapshot: abababab").await;
+        assert_eq!(metrics(), expected, "{mode}");
+        back_up(&cluster).await;
+        assert_eq!(metrics(), (0, 0));
+    }
+}

@@ -1,10 +1,10 @@
 //! Summarizes the verifications of snapshots, for the status of each BackupRepository and for metrics. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::kinds::volume_operations::{self, Phase, RestoreMode, source_claim};
 use model::{Kind, object};
-use proto::v1::{BackupRepository, BackupRepositoryStatus, VolumeBackup, VolumeRestore};
+use proto::v1::{BackupRepository, BackupRepositoryStatus, Object, VolumeBackup, VolumeRestore};
 use state::State;
 use state::key::ObjectKey;
 use state::record::{millis, timestamp};
@@ -12,7 +12,7 @@ use state::record::{millis, timestamp};
 use super::repository::Repository;
 use crate::queue;
 
-/// Returns the number of scheduled claims whose newest snapshot is not verified.
+/// Returns the number of claims that have damaged backups, or a schedule and an unverified newest snapshot.
 pub fn unverified_claims(state: &State) -> i64 {
     statuses(state)
         .map(|status| i64::from(status.unverified_claims))
@@ -32,12 +32,16 @@ pub(super) struct Verifications<'a> {
     last_ms: BTreeMap<&'a ObjectKey, i64>,
     /// By repository, namespace and claim: the time of the last operation on the newest snapshot, and whether it verified the snapshot.
     newest: BTreeMap<(&'a ObjectKey, &'a str, &'a str), (i64, bool)>,
+    /// The last operation that has failed on damaged data, by the same key.
+    damaged: BTreeMap<(&'a ObjectKey, &'a str, &'a str), &'a Object>,
 }
 
 impl<'a> Verifications<'a> {
     pub(super) fn collect(state: &'a State) -> Self {
         let mut all = Self::default();
-        for (key, stored) in queue::operations(state) {
+        let mut operations = Vec::from_iter(queue::operations(state));
+        operations.sort_by_key(|(_, stored)| queue::finished_ms(stored));
+        for (key, stored) in operations {
             let Some(status) =
                 volume_operations::status(stored).filter(|_| queue::phase(stored).is_finished())
             else {
@@ -54,18 +58,27 @@ impl<'a> Verifications<'a> {
                 (_, Some(spec)) if RestoreMode::from_spec(spec) == RestoreMode::Verify => {
                     (&spec.repository, source_claim(spec), spec.snapshot.is_empty())
                 }
+                (_, Some(spec)) if status.damage_found => (&spec.repository, source_claim(spec), false),
                 _ => continue,
             };
             let Ok(repository) = Repository::resolve(state, key.namespace(), repository) else {
                 continue;
             };
+            let series = (repository.key, key.namespace(), claim);
+            if queue::phase(stored) == Phase::Failed {
+                if status.damage_found {
+                    all.damaged.insert(series, stored);
+                }
+            } else if all.damaged.get(&series).is_some_and(|failed| {
+                backup.is_some() || requested_snapshot(failed) == requested_snapshot(stored)
+            }) {
+                // The first backup after a failed read checks all of its data, and repairs the repository.
+                all.damaged.remove(&series);
+            }
             let last = all.last_ms.entry(repository.key).or_default();
             *last = millis(status.verification_time.as_ref()).max(*last);
             if concerns_newest {
-                let newest = all
-                    .newest
-                    .entry((repository.key, key.namespace(), claim))
-                    .or_default();
+                let newest = all.newest.entry(series).or_default();
                 *newest = (queue::finished_ms(stored), status.verification_time.is_some()).max(*newest);
             }
         }
@@ -83,12 +96,30 @@ impl<'a> Verifications<'a> {
         if last_ms > millis(status.last_verification_time.as_ref()) {
             status.last_verification_time = Some(timestamp(last_ms));
         }
-        let results = claims
+        let scheduled = claims
             .iter()
-            .filter_map(|&claim| self.newest.get(&(repository, claim.namespace(), claim.name())));
-        let unverified = results.filter(|(_, is_verified)| !is_verified).count();
-        status.unverified_claims = i32::try_from(unverified).unwrap_or(i32::MAX);
+            .map(|&claim| (repository, claim.namespace(), claim.name()));
+        let mut unverified = BTreeSet::from_iter(
+            scheduled.filter(|series| matches!(self.newest.get(series), Some((_, false)))),
+        );
+        for (&series, &failed) in self.damaged.iter().filter(|(series, _)| series.0 == repository) {
+            unverified.insert(series);
+            if status.failure.is_empty() {
+                let (_, namespace, claim) = series;
+                let (kind, name) = (object::kind(failed).singular(), &object::meta(failed).name);
+                let cause = volume_operations::status(failed).map_or("", |status| &status.message);
+                status.failure =
+                    format!("pvc/{claim} in namespace {namespace}: {kind}/{name} failed: {cause}");
+            }
+        }
+        status.unverified_claims = i32::try_from(unverified.len()).unwrap_or(i32::MAX);
     }
+}
+
+/// Returns `spec.snapshot` of a restore. Empty: the newest snapshot.
+fn requested_snapshot(operation: &Object) -> &str {
+    let spec = object::of::<VolumeRestore>(operation).and_then(|restore| restore.spec.as_ref());
+    spec.map_or("", |spec| &spec.snapshot)
 }
 
 fn statuses(state: &State) -> impl Iterator<Item = &BackupRepositoryStatus> {
