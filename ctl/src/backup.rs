@@ -1,6 +1,7 @@
 //! Backups as `ctl` reads them. The crate `backup` has the file format.
 
 pub(crate) mod check;
+pub(crate) mod credentials;
 pub(crate) mod s3;
 pub(crate) mod volumes;
 

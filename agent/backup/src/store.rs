@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rpc::v1::{ResticBucket, ResticRepository};
-use s3_client::{Authentication, BucketLookup, Client, Config, Listing, ProxySettings};
+use s3_client::{Authentication, BucketLookup, Client, Config, Listing, ProxySettings, Role};
 
 use self::directory::Directory;
 use crate::error::Error;
@@ -185,6 +185,14 @@ fn connect(bucket: &ResticBucket) -> Result<Client, s3_client::Error> {
                 session_token: &bucket.session_token,
             },
         },
+        role: bucket.assume_role.as_ref().map(|role| Role {
+            arn: &role.arn,
+            session_name: &role.session_name,
+            external_id: &role.external_id,
+            policy: &role.policy,
+            region: &role.region,
+            endpoint: &role.sts_endpoint,
+        }),
         lookup: match bucket.bucket_lookup.as_str() {
             "DNS" => BucketLookup::Dns,
             "Path" => BucketLookup::Path,

@@ -5,9 +5,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use backup::atomic_file::AtomicFile;
-use model::kinds::volume_operations::{ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, SECRET_KEY_ENTRY};
-use s3_client::{Authentication, BucketLookup, Client, Config, ProxySettings};
+use model::kinds::volume_operations::CLIENT_CERTIFICATE_ENTRY;
+use s3_client::{Authentication, BucketLookup, Client, Config, ProxySettings, Role};
 
+use super::credentials::{AccessKey, role_from_environment};
 use crate::error::CtlError;
 
 /// The prefix of an S3 location, as in restic.
@@ -33,7 +34,7 @@ pub(crate) enum LocalCopy<'a> {
 }
 
 impl S3Object {
-    /// Returns `None` if `file` is a local path. The credentials come from the environment variables of the AWS CLI.
+    /// Returns `None` if `file` is a local path. The credentials come from the environment, as in restic.
     pub(crate) fn parse(file: &Path) -> Result<Option<Self>, CtlError> {
         let Some(url) = file.to_str().and_then(|text| text.strip_prefix(SCHEME)) else {
             return Ok(None);
@@ -46,16 +47,25 @@ impl S3Object {
             let message = format!("{SCHEME}{url} is not an S3 object; expected s3:https://HOST/BUCKET/KEY");
             return Err(CtlError::Usage(message));
         };
+        let (keys, role) = (AccessKey::from_environment()?, role_from_environment());
         let client = Client::new(&Config {
             url: bucket,
             region: &std::env::var("AWS_DEFAULT_REGION").unwrap_or_default(),
             ca_bundle: &read_optional_file("AWS_CA_BUNDLE")?,
             client_certificate: &read_optional_file(CLIENT_CERTIFICATE_ENTRY)?,
             authentication: Authentication::Keys {
-                id: &required_variable(ACCESS_KEY_ENTRY)?,
-                secret: &required_variable(SECRET_KEY_ENTRY)?,
-                session_token: &std::env::var(SESSION_TOKEN).unwrap_or_default(),
+                id: &keys.id,
+                secret: &keys.secret,
+                session_token: &keys.session_token,
             },
+            role: role.as_ref().map(|role| Role {
+                arn: &role.arn,
+                session_name: &role.session_name,
+                external_id: &role.external_id,
+                policy: &role.policy,
+                region: &role.region,
+                endpoint: &role.sts_endpoint,
+            }),
             lookup: match std::env::var("AWS_S3_ADDRESSING_STYLE").as_deref() {
                 Ok("virtual") => BucketLookup::Dns,
                 Ok("path") => BucketLookup::Path,
@@ -130,12 +140,6 @@ pub(crate) fn parse_location(location: &str) -> Option<String> {
             format!("https://{}", literal.replace('?', "%3F").replace('#', "%23"))
         }
     })
-}
-
-/// Returns an environment variable with a credential.
-pub(crate) fn required_variable(name: &str) -> Result<String, CtlError> {
-    let value = std::env::var(name).ok().filter(|value| !value.is_empty());
-    value.ok_or_else(|| CtlError::Usage(format!("an S3 location needs the environment variable {name}")))
 }
 
 /// Returns the content of the file that an environment variable names, or nothing if the variable is unset.

@@ -31,6 +31,14 @@ pub enum Error {
         /// The failure.
         cause: String,
     },
+    /// The Security Token Service has not returned the keys of a role.
+    #[error(
+        "cannot assume the role: {cause}; check its ARN, its trust policy, the external ID and the STS endpoint"
+    )]
+    AssumeRole {
+        /// The failure.
+        cause: String,
+    },
     /// Every attempt timed out, lost its connection or received a server error.
     #[error(
         "no usable response from {url}: {cause}; check that the server runs and is reachable, then try again"
@@ -76,12 +84,11 @@ impl Error {
     pub(crate) fn from_response(url: &str, status: u16, body: &[u8]) -> Self {
         let (url, code) = (url.to_owned(), parse_code(body).unwrap_or_default());
         match (status, code.as_str()) {
-            (408 | 429 | 500 | 502..=504, _) | (_, "RequestTimeout" | "BadDigest" | "IncompleteBody") => {
-                Self::Unavailable {
-                    url,
-                    cause: format!("status {status} {code}"),
-                }
-            }
+            (408 | 429 | 500 | 502..=504, _)
+            | (_, "RequestTimeout" | "BadDigest" | "IncompleteBody" | "Throttling") => Self::Unavailable {
+                url,
+                cause: format!("status {status} {code}"),
+            },
             _ => Self::Refused { url, status, code },
         }
     }

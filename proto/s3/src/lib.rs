@@ -9,6 +9,7 @@
 mod credentials;
 mod error;
 mod location;
+mod role;
 mod routes;
 mod tls;
 
@@ -29,6 +30,8 @@ use credentials::CredentialSource;
 pub use error::Error;
 pub use location::BucketLookup;
 use location::{parse_url, relocate};
+pub use role::Role;
+use role::RoleSession;
 pub use routes::ProxySettings;
 use routes::Routes;
 
@@ -59,6 +62,8 @@ pub struct Config<'a> {
     pub client_certificate: &'a [u8],
     /// The source of credentials.
     pub authentication: Authentication<'a>,
+    /// A role to assume with those credentials.
+    pub role: Option<Role<'a>>,
     /// The place of the bucket's name in requests.
     pub lookup: BucketLookup,
     /// The proxy for HTTPS.
@@ -84,6 +89,7 @@ pub struct Client {
     located: OnceLock<Bucket>,
     lookup: BucketLookup,
     credentials: CredentialSource,
+    role: Option<RoleSession>,
     routes: Routes,
     /// The time limit for connecting, and for each read and write.
     stall_timeout: Duration,
@@ -108,6 +114,10 @@ impl Client {
             bucket,
             lookup: config.lookup,
             credentials: CredentialSource::new(config.authentication),
+            role: config
+                .role
+                .map(|role| RoleSession::new(role, config))
+                .transpose()?,
             routes,
             stall_timeout: Duration::from_secs(30),
             first_retry_delay: Duration::from_millis(500),
@@ -275,7 +285,10 @@ impl Client {
     }
 
     fn send_once(&self, request: Signer<'_>, body: Option<&[u8]>, bytes_max: u64) -> Result<Vec<u8>, Error> {
-        let keys = self.credentials.get(Instant::now())?;
+        let keys = match &self.role {
+            Some(role) => Some(role.keys(&self.credentials, Instant::now())?),
+            None => self.credentials.get(Instant::now())?,
+        };
         let request = request(keys.as_ref()).body(()).map_err(|_| Error::Url {
             url: self.url.clone(),
         })?;

@@ -64,6 +64,7 @@ impl Access {
         }
         let has_new_settings = repository.s3.as_ref().is_some_and(|bucket| {
             bucket.access_key_id.is_empty()
+                || bucket.assume_role.is_some()
                 || bucket.bucket_lookup == "DNS"
                 || !bucket.client_certificate.is_empty()
         });
@@ -163,6 +164,7 @@ impl<'a> Repository<'a> {
                     access_key_id: key(ACCESS_KEY_ENTRY)?,
                     secret_access_key: key(SECRET_KEY_ENTRY)?,
                     session_token: key(SESSION_TOKEN_ENTRY).unwrap_or_default(),
+                    assume_role: bucket.assume_role.clone(),
                     bucket_lookup: bucket.bucket_lookup.clone(),
                     authentication: bucket.authentication.clone(),
                     client_certificate: secret

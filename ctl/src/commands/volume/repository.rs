@@ -12,7 +12,8 @@ use proto::v1::{
     BackupBucket, BackupRepository, BackupRepositorySpec, BackupRetention, Object, ObjectMeta, Secret,
 };
 
-use crate::backup::s3::{SESSION_TOKEN, parse_location, required_variable};
+use crate::backup::credentials::{AccessKey, role_from_environment};
+use crate::backup::s3::{SESSION_TOKEN, parse_location};
 use crate::cluster::Cluster;
 use crate::create_options::CreateOptions;
 use crate::error::CtlError;
@@ -89,12 +90,10 @@ impl RepositoryArgs {
             data.insert(CLIENT_CERTIFICATE_ENTRY.to_owned(), read(path)?);
         }
         if matches!(&location, Location::S3(bucket) if uses_keys(bucket)) {
-            for entry in [ACCESS_KEY_ENTRY, SECRET_KEY_ENTRY] {
-                data.insert(entry.to_owned(), required_variable(entry)?.into_bytes());
-            }
-            let token = std::env::var(SESSION_TOKEN)
-                .ok()
-                .filter(|token| !token.is_empty());
+            let key = AccessKey::from_environment()?;
+            data.insert(ACCESS_KEY_ENTRY.to_owned(), key.id.into_bytes());
+            data.insert(SECRET_KEY_ENTRY.to_owned(), key.secret.into_bytes());
+            let token = Some(key.session_token).filter(|token| !token.is_empty());
             data.extend(token.map(|token| (SESSION_TOKEN.to_owned(), token.into_bytes())));
         }
         let secret_name = format!("backup-{}", self.name);
@@ -133,6 +132,7 @@ impl RepositoryArgs {
                     .map(read)
                     .transpose()?
                     .unwrap_or_default(),
+                assume_role: role_from_environment(),
                 bucket_lookup: self.bucket_lookup.clone().unwrap_or_default(),
                 authentication: self.authentication.clone().unwrap_or_default(),
             })),

@@ -153,3 +153,36 @@ fn server_is_reached_directly_if_it_is_excepted_or_the_proxy_fails() {
         assert_eq!(requests.try_iter().count(), attempts);
     }
 }
+
+#[test]
+fn keys_of_an_assumed_role_sign_requests_until_their_renewal() {
+    let keys = "<AccessKeyId>assumed</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>";
+    let (sts, sts_requests) = serve(vec![
+        failure(400, "Throttling"),
+        response(200, keys),
+        failure(403, "AccessDenied"),
+    ]);
+    let (mut client, requests) = serve(vec![response(204, ""); 2]);
+    let role = Role {
+        arn: "arn:aws:iam::1:role/backup",
+        endpoint: &sts.url,
+        ..Role::default()
+    };
+    client.role = Some(RoleSession::new(role, &Config::default()).unwrap());
+    for _ in 0..2 {
+        client.delete("key").unwrap();
+        assert!(requests.recv().unwrap().contains("Credential=assumed"));
+    }
+    assert!(sts_requests.recv().unwrap().contains("Credential=id/"));
+    let later = Instant::now() + Duration::from_secs(1800);
+    let error = client
+        .role
+        .unwrap()
+        .keys(&client.credentials, later)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("403 AccessDenied") && !error.contains("private"),
+        "{error}"
+    );
+}

@@ -193,6 +193,28 @@ fn validate_bucket(bucket: &BackupBucket, errors: &mut Errors) {
             crate::name::validate_label_value(&bucket.region),
         );
     }
+    if let Some(role) = &bucket.assume_role {
+        if bucket.authentication == "Anonymous" {
+            errors.add(
+                "spec.s3.assumeRole",
+                "needs the authentication Keys or InstanceRole",
+            );
+        }
+        if !role.region.is_empty() {
+            errors.check(
+                "spec.s3.assumeRole.region",
+                crate::name::validate_label_value(&role.region),
+            );
+        }
+        let endpoint = &role.sts_endpoint;
+        let is_url = matches!(endpoint.split_once("://"), Some(("http" | "https", rest)) if !rest.is_empty() && !rest.contains(['@', '?', '#', ' ']));
+        if !endpoint.is_empty() && !is_url {
+            errors.add(
+                "spec.s3.assumeRole.stsEndpoint",
+                "must be a URL such as https://sts.example.com",
+            );
+        }
+    }
     let bundle = String::from_utf8_lossy(&bucket.ca_bundle);
     let has_only_certificates =
         bundle.contains("-----BEGIN CERTIFICATE-----") && !bundle.contains("PRIVATE KEY");
