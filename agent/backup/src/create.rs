@@ -69,6 +69,8 @@ struct Backup<'a> {
     /// The structure of the last pass.
     structure: Option<Structure>,
     bytes_added: u64,
+    /// The time spent on checks of the stored data.
+    verifying: Duration,
 }
 
 /// The description of a finished backup.
@@ -105,12 +107,15 @@ pub(crate) fn create(
     let previous = existing
         .into_iter()
         .rfind(|snapshot| snapshot.hostname == HOSTNAME && snapshot.time <= now);
+    let started = Instant::now();
+    let last = select_parent(repository, previous.as_ref())?;
     let mut backup = Backup {
         repository,
         volume,
-        last: select_parent(repository, previous.as_ref())?,
+        last,
         structure: None,
         bytes_added: 0,
+        verifying: started.elapsed(),
     };
     let (outcome, consistency) = match request.freeze {
         true => (backup.run_frozen()?, "Frozen"),
@@ -126,6 +131,7 @@ pub(crate) fn create(
     let (snapshot, verification) = backup.publish(outcome.time, previous.as_ref(), tags)?;
     Ok(BackupJobResult {
         verification: Some(verification),
+        verification_milliseconds: u64::try_from(backup.verifying.as_millis()).unwrap_or(u64::MAX),
         is_first_snapshot,
         frozen_milliseconds: u64::try_from(outcome.frozen.as_millis()).unwrap_or(u64::MAX),
         ..snapshots::result(repository, &snapshot, outcome.summary)
@@ -238,23 +244,28 @@ impl Backup<'_> {
             .as_ref()
             .map_or(0, |summary| summary.data_added_packed);
         drop(indexed);
+        let started = Instant::now();
         // The next pass relies on the blobs of this one.
         self.structure = Some(Structure::complete(self.repository, &snapshot)?);
+        self.verifying += started.elapsed();
         self.last = Some(snapshot);
         Ok(())
     }
 
     fn publish(
-        self,
+        &mut self,
         time: Zoned,
         previous: Option<&SnapshotFile>,
         tags: Vec<String>,
     ) -> Result<(SnapshotFile, SnapshotVerification), Error> {
         let (last, structure) = self
             .last
-            .zip(self.structure)
+            .take()
+            .zip(self.structure.take())
             .ok_or_else(|| Error::invalid("no pass has run"))?;
+        let started = Instant::now();
         let (verification, description) = structure.read_share(self.repository, previous)?;
+        self.verifying += started.elapsed();
         let mut snapshot = SnapshotFile {
             time,
             parent: previous.map(|previous| previous.id),

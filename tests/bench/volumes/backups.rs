@@ -4,6 +4,9 @@
 //! backup, the creation of the repository; `restic init` is not counted. Half of the data is in 64 KiB files and half in four large files.
 //! Half of each file is random, and half is text. Before an incremental backup, 1 % of the small files and one page in each large file
 //! change.
+//!
+//! `restic backup` reads nothing back, so the budget applies to the time without Bulkhead's verification. Separate rows show that
+//! verification, the total, and `ctl volume verify` beside `restic check --read-data`.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -48,8 +51,13 @@ struct Bench {
     location: PathBuf,
 }
 
-/// The seconds and the peak memory in MiB of one backup.
-type Sample = (f64, u64);
+/// The measurements of one command.
+struct Sample {
+    seconds: f64,
+    /// The part of `seconds` in which a backup verified its snapshot.
+    verification_seconds: f64,
+    peak_mib: u64,
+}
 
 /// Prints the rows for backups. Returns whether they meet the budgets.
 pub(crate) fn run() -> bool {
@@ -59,42 +67,59 @@ pub(crate) fn run() -> bool {
     let small = bench.back_up(0);
     bench.fill(DATA_MIB);
     let (mut first, mut incremental) = (Vec::new(), Vec::new());
+    let mut verified = Vec::new();
     for round in 0..ROUNDS {
         bench.reset_repositories();
         first.push(bench.back_up(round));
+        verified.push(bench.verify());
         bench.change(round);
         incremental.push(bench.back_up(round));
     }
     let is_fast = print_times("first backup", &first) & print_times("incremental backup", &incremental);
-    let peak = |program: usize| first.iter().map(|pair| pair[program].1).max().expect("a round");
+    print_ratio("full verification", &verified, |own| own.seconds);
+    let peak = |program: usize| {
+        first
+            .iter()
+            .map(|pair| pair[program].peak_mib)
+            .max()
+            .expect("a round")
+    };
     println!(
         "backup, peak memory  {} MiB at {} MiB of data, {} MiB at {DATA_MIB} (restic: {} and {})",
-        small[0].1,
+        small[0].peak_mib,
         DATA_MIB / 10,
         peak(0),
-        small[1].1,
+        small[1].peak_mib,
         peak(1)
     );
-    is_fast && peak(0) as f64 <= small[0].1 as f64 * MEMORY_GROWTH_MAX
+    is_fast && peak(0) as f64 <= small[0].peak_mib as f64 * MEMORY_GROWTH_MAX
 }
 
-/// Returns whether the median ratio meets the budget.
+/// Returns whether the median ratio without the verification meets the budget.
 fn print_times(name: &str, rounds: &[[Sample; 2]]) -> bool {
-    let sorted = |value: fn(&[Sample; 2]) -> f64| {
-        let mut values = Vec::from_iter(rounds.iter().map(value));
-        values.sort_by(f64::total_cmp);
-        values
-    };
-    let ratios = sorted(|[own, restic]| own.0 / restic.0);
+    let ratio = print_ratio(name, rounds, |own| own.seconds - own.verification_seconds);
+    let [least, median, most] = spread(rounds.iter().map(|[own, _]| own.verification_seconds));
     println!(
-        "{name:<20} {:.2} s, restic {:.2} s, ratio {:.2} ({:.2} to {:.2}; budget {BUDGET})",
-        sorted(|pair| pair[0].0)[ROUNDS / 2],
-        sorted(|pair| pair[1].0)[ROUNDS / 2],
-        ratios[ROUNDS / 2],
-        ratios[0],
-        ratios[ROUNDS - 1]
+        "  verification       {median:.2} s ({least:.2} to {most:.2}), outside the budget of ratio {BUDGET}"
     );
-    ratios[ROUNDS / 2] <= BUDGET
+    print_ratio("  with verification", rounds, |own| own.seconds);
+    ratio <= BUDGET
+}
+
+/// Returns the median ratio.
+fn print_ratio(name: &str, rounds: &[[Sample; 2]], seconds: fn(&Sample) -> f64) -> f64 {
+    let [least, median, most] = spread(rounds.iter().map(|[own, restic]| seconds(own) / restic.seconds));
+    let [_, own, _] = spread(rounds.iter().map(|[own, _]| seconds(own)));
+    let [_, restic, _] = spread(rounds.iter().map(|[_, restic]| restic.seconds));
+    println!("{name:<20} {own:.2} s, restic {restic:.2} s, ratio {median:.2} ({least:.2} to {most:.2})");
+    median
+}
+
+/// Returns the minimum, the median and the maximum of the rounds.
+fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    [values[0], values[ROUNDS / 2], values[ROUNDS - 1]]
 }
 
 impl Bench {
@@ -108,15 +133,6 @@ impl Bench {
         let location = cluster.directory().join("location");
         fs::create_dir(&location).expect("a directory");
         cluster.write_file("password", "password");
-        let directory = location.display().to_string();
-        cluster.ctl_ok(&[
-            "volume",
-            "repository",
-            "local",
-            &directory,
-            "--password-file",
-            "password",
-        ]);
         Self {
             cluster,
             volume,
@@ -160,6 +176,35 @@ impl Bench {
         fs::remove_dir_all(&self.location).expect("the repositories");
         fs::create_dir(&self.location).expect("a directory");
         succeed(self.restic().arg("init"));
+        // A BackupRepository refuses a location that has lost its backups.
+        if self.cluster.ctl(&["get", "backuprepository/local"]).code == 0 {
+            self.cluster
+                .ctl_ok(&["delete", "backuprepository/local", "secret/backup-local"]);
+        }
+        let directory = self.location.display().to_string();
+        self.cluster.ctl_ok(&[
+            "volume",
+            "repository",
+            "local",
+            &directory,
+            "--password-file",
+            "password",
+        ]);
+    }
+
+    /// Reads all data of the only snapshot back, with Bulkhead and with restic.
+    fn verify(&self) -> [Sample; 2] {
+        let mut restic = self.restic();
+        restic.args(["check", "--read-data"]);
+        [self.cluster.command(&["volume", "verify", "data"]), restic].map(|mut command| {
+            let started = Instant::now();
+            succeed(&mut command);
+            Sample {
+                seconds: started.elapsed().as_secs_f64(),
+                verification_seconds: 0.0,
+                peak_mib: 0,
+            }
+        })
     }
 
     fn restic(&self) -> Command {
@@ -173,9 +218,16 @@ impl Bench {
     /// Returns the samples of Bulkhead and of restic. Their order alternates between rounds.
     fn back_up(&self, round: usize) -> [Sample; 2] {
         let agent = self.cluster.process("node-1").pid;
-        let own = || measure(&mut self.cluster.command(&["volume", "backup", "data"]), agent);
+        let own = || {
+            let (mut sample, printed) =
+                measure(&mut self.cluster.command(&["volume", "backup", "data"]), agent);
+            let backup = self.cluster.get(printed.split(':').next().expect("a name"));
+            let milliseconds = backup["status"]["verificationMilliseconds"].as_f64();
+            sample.verification_seconds = milliseconds.expect("the time of the verification") / 1000.0;
+            sample
+        };
         let this = i32::try_from(std::process::id()).expect("a pid");
-        let restic = || measure(self.restic().arg("backup").arg(&self.volume), this);
+        let restic = || measure(self.restic().arg("backup").arg(&self.volume), this).0;
         if round.is_multiple_of(2) {
             return [own(), restic()];
         }
@@ -184,13 +236,13 @@ impl Bench {
     }
 }
 
-/// Runs a command, and watches the child of `parent` that has the argument `backup`.
-fn measure(command: &mut Command, parent: i32) -> Sample {
+/// Runs a command, and watches the child of `parent` that has the argument `backup`. Also returns the output.
+fn measure(command: &mut Command, parent: i32) -> (Sample, String) {
     thread::scope(|scope| {
         let timed = scope.spawn(|| {
             let started = Instant::now();
-            succeed(command);
-            started.elapsed().as_secs_f64()
+            let printed = succeed(command);
+            (started.elapsed().as_secs_f64(), printed)
         });
         let is_backup = |pid: &i32| {
             kernel::command_line(*pid).iter().any(|word| word == "backup")
@@ -209,13 +261,22 @@ fn measure(command: &mut Command, parent: i32) -> Sample {
             peak = peak.max(kib.unwrap_or_default() >> 10);
             thread::sleep(POLL_INTERVAL);
         }
-        (timed.join().expect("the backup"), peak)
+        let (seconds, printed) = timed.join().expect("the backup");
+        (
+            Sample {
+                seconds,
+                verification_seconds: 0.0,
+                peak_mib: peak,
+            },
+            printed,
+        )
     })
 }
 
-fn succeed(command: &mut Command) {
+fn succeed(command: &mut Command) -> String {
     let output = run_command(command);
     assert_eq!(output.code, 0, "{command:?}: {output:?}");
+    output.stdout
 }
 
 /// Returns data of which the first half is random, and the second half is text that compresses to about a third.

@@ -129,6 +129,7 @@ fn s3_backups_are_incremental_and_restore_with_ctl_and_restic() {
     let second = status_of(&cluster, &documented("ctl volume backup"));
     let added = [&first, &second].map(|status| status["bytesAdded"].as_i64().expect("a size"));
     assert!(added[0] > 4_000_000 && added[1] < 100_000, "{added:?}");
+    assert!(first["verificationMilliseconds"].is_number(), "{first}");
     assert_eq!(second["consistency"], "Frozen");
     let listed = documented("ctl volume list");
     let ids = [&first, &second].map(|status| string_at(status, "/snapshot"));

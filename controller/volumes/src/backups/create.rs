@@ -175,6 +175,7 @@ async fn create_snapshot(
         if operation.cluster.state().level() >= VOLUME_LINEAGE {
             status.location_id.clone_from(&plan.location.id);
             status.repository_id = result.repository_id;
+            status.verification_milliseconds = saturate(result.verification_milliseconds);
             status.directory_id = result.directory_id;
         }
     };
