@@ -58,8 +58,16 @@ impl QuotaSupport {
         if let Err(error) = subvolume::enable_quotas_if_dedicated(directory) {
             tracing::warn!(%error, "failed to enable btrfs quotas on the volumes' disk");
         }
-        *lock_ignoring_poison(&self.0) = None;
-        self.enforces_limits(directory)
+        // The first probe has logged the cause of the failure, so only a change is logged.
+        let mut known = lock_ignoring_poison(&self.0);
+        let probed = probe_enforcement(directory)
+            .inspect_err(|error| tracing::debug!(%error, "the disk still has no quotas"));
+        let is_enforced = probed.unwrap_or(false);
+        if is_enforced && let Some((_, cached)) = known.as_mut() {
+            tracing::info!(directory = %directory.display(), "the kernel enforces volume sizes on this disk");
+            *cached = true;
+        }
+        is_enforced
     }
 
     /// Whether the kernel enforces limits in a directory. Each disk is probed once.
