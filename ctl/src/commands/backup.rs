@@ -10,8 +10,11 @@ use model::Kind;
 use model::kinds::volume_operations::RestoreMode;
 use proto::v1::Object;
 use rpc::v1::backup_part::Part;
-use rpc::v1::{BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse};
+use rpc::v1::{
+    BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse, VersionRequest,
+};
 use seal::Key;
+use state::schema_level::VOLUME_LINEAGE;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -342,10 +345,14 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     let mut operations = volumes.map_or_else(Vec::new, |(volumes, choice)| {
         volumes.operations(RestoreMode::IfEmpty, choice)
     });
+    let included = match !operations.is_empty() && accepts_volume_restores(cluster).await? {
+        true => operations.as_slice(),
+        false => &[],
+    };
     let (parts, stream) = mpsc::channel(PARTS_MAX);
     let stream = ReceiverStream::new(stream);
     let response = cluster.call_once(stream, async |mut api, stream| api.restore(stream).await);
-    let (sent, response) = tokio::join!(send_backup(file.path(), &key, &operations, parts), response);
+    let (sent, response) = tokio::join!(send_backup(file.path(), &key, included, parts), response);
     sent?;
     let restored: RestoreResponse = response.map_err(|status| restore_error(cluster, status))?;
     out.line(format_args!(
@@ -376,6 +383,19 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
         follow::report(cluster, &restored.volume_restores, &args.wait, out).await
     };
     restored.inspect_err(|_| out.note("The cluster's objects are restored. `ctl get volumerestores -A` shows the volumes, and `ctl volume restore PVC` repeats one."))
+}
+
+/// An older controller rejects `BackupEnd.volumeRestores` as an unknown field.
+async fn accepts_volume_restores(cluster: &Cluster) -> Result<bool, CtlError> {
+    let version = cluster
+        .call(VersionRequest {}, async |mut api, request| {
+            api.version(request).await
+        })
+        .await;
+    Ok(version
+        .map_err(|status| cluster.convert_status(status))?
+        .schema_level
+        >= VOLUME_LINEAGE)
 }
 
 fn restore_error(cluster: &Cluster, status: Status) -> CtlError {
