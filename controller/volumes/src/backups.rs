@@ -2,6 +2,7 @@
 
 mod create;
 mod empty_volumes;
+mod hooks;
 mod job;
 mod lineage;
 mod listing;
@@ -17,6 +18,7 @@ mod verification;
 
 pub(crate) use create::back_up;
 pub(crate) use empty_volumes::release_filled_volumes;
+pub use hooks::hook_denial;
 pub use listing::list_snapshots;
 pub(crate) use restore::restore;
 pub use schedule::failing_repositories;

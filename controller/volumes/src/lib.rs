@@ -26,7 +26,9 @@ mod size_limit;
 mod slots;
 mod store;
 
-pub use backups::{failing_repositories, list_snapshots, oldest_verification_seconds, unverified_claims};
+pub use backups::{
+    failing_repositories, hook_denial, list_snapshots, oldest_verification_seconds, unverified_claims,
+};
 pub use cluster::{Cluster, NodeCall};
 pub use driver::{Changes, run};
 pub use import::{Import, ImportHost};

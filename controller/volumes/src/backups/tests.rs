@@ -397,3 +397,36 @@ async fn damage_is_reported_without_a_schedule_until_the_next_backup() {
         assert_eq!(metrics(), (0, 0));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_new_command_in_an_existing_pod_needs_the_exec_permission() {
+    let pod = |name: &str, annotations: &str| {
+        let annotations = annotations.replace('@', "bulkhead.io/backup-");
+        format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}, annotations: {{{annotations}}}}}, spec: {{containers: [{{name: c, image: i}}]}}}}"
+        )
+    };
+    let cluster = TestCluster::new();
+    cluster.create(&pod("db", "@pre-hook: sync"));
+    cluster.create("
+{apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: exec}, rules: [{apiGroups: [''], resources: [pods/exec], verbs: [create]}]}
+---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: exec}, roleRef: {kind: Role, name: exec},
+ subjects: [{kind: User, name: editor}]}
+");
+    for (name, annotations, needs_exec) in [
+        ("db", "@pre-hook: id", true),
+        ("db", "@pre-hook: sync, @post-hook: id", true),
+        ("db", "@pre-hook: sync, @hook-container: c", true),
+        ("db", "@pre-hook: sync, @freeze-limit: 5s", false),
+        ("db", "", false),
+        ("new", "@pre-hook: id", false),
+    ] {
+        let new = testkit_state::parse_all(&pod(name, annotations)).remove(0);
+        let denied = ["annotator", "editor"].map(|user| {
+            let who = state::rbac::RbacUser::authenticated(user, &[]);
+            crate::hook_denial(&cluster.state(), &who, &new).is_some()
+        });
+        assert_eq!(denied, [needs_exec, false], "{name} {annotations}");
+    }
+}

@@ -62,6 +62,14 @@ pub fn is_used_by(object: &Object) -> bool {
     meta.is_some_and(|meta| ANNOTATIONS.iter().any(|key| meta.annotations.contains_key(*key)))
 }
 
+/// Whether a change of a pod's annotations makes backups run a new command, or run a command in another container.
+pub fn changes_commands(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> bool {
+    let is_changed = |key: &str| old.get(key) != new.get(key);
+    [PRE_HOOK, POST_HOOK]
+        .into_iter()
+        .any(|hook| new.contains_key(hook) && (is_changed(hook) || is_changed(CONTAINER)))
+}
+
 /// Validates the value of one annotation.
 pub(crate) fn validate(key: &str, value: &str) -> Result<(), String> {
     let parsed = Hooks::parse(&[(key.to_owned(), value.to_owned())].into());
