@@ -548,7 +548,7 @@ fn slice_with_an_excluding_label_is_ignored_unless_it_predates_that_rule() {
     for (label, field, expected) in [
         (headless, "clusterIP: 10.96.0.77", &["192.0.2.1"][..]),
         (headless, "clusterIP: None", &["192.0.2.1", "192.0.2.2"]),
-        (managed, "selector: {app: db}", &["192.0.2.1"]),
+        (managed, "clusterIP: None, selector: {app: db}", &["192.0.2.1"]),
         (managed, "clusterIP: 10.96.0.77", &["192.0.2.1", "192.0.2.2"]),
     ] {
         let mut state = cluster();
