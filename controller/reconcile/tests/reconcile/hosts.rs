@@ -188,7 +188,7 @@ fn hostless_ingress_keeps_its_paths_and_excludes_confined_namespaces() {
     for path in [
         "/shop",
         "/SHOP/login",
-        "//shop/login",
+        "//shop/(.*)",
         "/%73hop/login",
         "/.*/login",
         "/x|/shop/login",
@@ -490,6 +490,15 @@ fn namespaces_that_shared_a_host_before_the_upgrade_can_recreate_their_rules() {
         assert!(!cluster.admits(&more));
         assert_eq!(invariant::check(&cluster.0), Ok(()));
     }
+}
+
+#[test]
+fn older_ingress_of_a_guest_does_not_replace_the_path_of_the_owner() {
+    let mut cluster = Cluster::new(HOST_OWNERS);
+    cluster.put(ingress("b", "web", "y.test"));
+    cluster.put(annotated(ingress("a", "web", "x.test"), SHARE_HOSTS, "b"));
+    assert!(!cluster.admits(&ingress("b", "web", "x.test")));
+    assert!(cluster.admits(&ingress_with_path("b", "web", "x.test", "/b")));
 }
 
 /// A namespace, a pattern, and whether that is a wildcard for any number of labels.

@@ -176,7 +176,7 @@ impl State {
 }
 
 /// Returns the host and the text of each path, and whether the path is exact.
-fn matched_paths(ingress: &Ingress) -> impl Iterator<Item = (&str, &str, bool)> {
+pub(super) fn matched_paths(ingress: &Ingress) -> impl Iterator<Item = (&str, &str, bool)> {
     ingress.spec.iter().flat_map(|spec| &spec.rules).flat_map(|rule| {
         rule.http
             .iter()

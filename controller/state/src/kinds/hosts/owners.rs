@@ -13,7 +13,7 @@ use model::kinds::ingress::SHARE_HOSTS;
 use model::pod_security::Level;
 use model::validate::{Cause, FieldError};
 use model::{Kind, crd, object};
-use proto::v1::Object;
+use proto::v1::{Ingress, Object};
 
 use super::claims::HostClaims;
 use super::paths::PathScope;
@@ -22,7 +22,8 @@ use super::routes::named_gateways;
 use super::uses::{HostUse, Source, host_uses, is_shared_with, named_hosts};
 use crate::key::ObjectKey;
 use crate::kinds::gateways::whole;
-use crate::record::Record;
+use crate::kinds::ingress::matched_paths;
+use crate::record::{Record, millis};
 use crate::schema_level::HOST_OWNERS;
 use crate::store::State;
 
@@ -95,7 +96,10 @@ impl<'a> HostOwners<'a> {
                     .chunk_by(|one, other| one.name.namespace == other.name.namespace)
                     .find_map(|parents| self.object_blocking_route(&key, parents, host, may_consent)),
             };
-            Some(describe_conflict(source, key.namespace(), host, &owner?))
+            match owner {
+                Some(owner) => Some(describe_conflict(source, key.namespace(), host, &owner)),
+                None => self.overridden_path(old?, new, host, may_consent),
+            }
         })
     }
 
@@ -367,6 +371,40 @@ impl<'a> HostOwners<'a> {
             && claims
                 .inherited_by(owner.namespace())
                 .any(|it| it == host || it.reaches(host) || host.reaches(it))
+    }
+
+    /// Nodes give a path to the oldest Ingress that has it. A guest must not use an old Ingress to replace the rule of another namespace.
+    fn overridden_path(
+        &self,
+        old: &Object,
+        new: &Object,
+        host: &Pattern,
+        may_consent: &dyn Fn(&ObjectKey) -> bool,
+    ) -> Option<FieldError> {
+        let (claims, guest) = (self.claims(), object::meta(new).namespace.as_str());
+        if !claims.is_foreign(host, guest) {
+            return None;
+        }
+        let created = |it: &Object| millis(object::meta(it).creation_timestamp.as_ref());
+        let (name, before) = (
+            host.to_string(),
+            BTreeSet::from_iter(matched_paths(object::of::<Ingress>(old)?)),
+        );
+        let added = BTreeSet::from_iter(
+            matched_paths(object::of::<Ingress>(new)?).filter(|it| it.0 == name && !before.contains(it)),
+        );
+        claims.in_order(host).find_map(|(_, key)| {
+            let other = self.state.records.get(key).and_then(whole)?;
+            let (_, path, _) = matched_paths(object::of::<Ingress>(other)?).find(|it| added.contains(it))?;
+            (key.namespace() != guest && created(other) >= created(old) && !may_consent(key)).then(|| {
+                let message = format!(
+                    "{name}/{} is served by namespace {}; use another path",
+                    path.trim_start_matches('/'),
+                    key.namespace()
+                );
+                FieldError::with_cause(Cause::Forbidden, "spec.rules", message)
+            })
+        })
     }
 
     fn claims(&self) -> &HostClaims {
