@@ -13,7 +13,7 @@ use model::{Kind, object};
 use proto::state::v1::Transaction;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::object::Object as Any;
-use proto::v1::{Object, PodSpec, Service};
+use proto::v1::{EndpointSlice, Endpoints, Object, PodSpec, Service};
 use rpc::v1::ApplyItem;
 use state::key::ObjectKey;
 use state::kinds::gateways::Id;
@@ -54,10 +54,7 @@ pub(crate) fn check(
         let error = match &new.object {
             Some(Any::Service(service)) if !is_confined => {
                 check_external_ips(old.and_then(object::of), service, |text| {
-                    state
-                        .settings()
-                        .zip(text.parse().ok())
-                        .is_some_and(|(settings, address)| is_cluster_address(settings, address))
+                    has_other_owner(state, service, namespace, text)
                 })
             }
             Some(Any::Service(service)) => check_external_ips(old.and_then(object::of), service, |_| true)
@@ -146,6 +143,33 @@ fn check_hosts(
     hosts
         .conflict_unless(old, new, &may_consent)
         .or_else(|| state.gateway_listener_conflict(old, new, &may_consent))
+}
+
+/// Whether an address belongs to the cluster, to a pool of other namespaces, or to a manually managed endpoint of another namespace.
+fn has_other_owner(state: &State, service: &Service, namespace: &str, text: &str) -> bool {
+    let is_internal = state
+        .settings()
+        .zip(text.parse().ok())
+        .is_some_and(|(settings, address)| is_cluster_address(settings, address));
+    let foreign = |kind| {
+        state
+            .entries(kind, None, None)
+            .filter(move |(key, _)| key.namespace() != namespace)
+    };
+    let slices = foreign(Kind::EndpointSlice).filter_map(|(_, record)| record.typed::<EndpointSlice>());
+    let endpoints = foreign(Kind::Endpoints).filter_map(|(_, record)| record.typed::<Endpoints>());
+    is_internal
+        || text
+            .parse()
+            .is_ok_and(|address| state.is_reserved_address(address, service))
+        || slices
+            .flat_map(|it| &it.endpoints)
+            .flat_map(|it| &it.addresses)
+            .any(|it| it == text)
+        || endpoints
+            .flat_map(|it| &it.subsets)
+            .flat_map(|it| it.addresses.iter().chain(&it.not_ready_addresses))
+            .any(|it| it.ip == text)
 }
 
 /// Like Kubernetes' DenyServiceExternalIPs: addresses that an administrator assigned may stay.

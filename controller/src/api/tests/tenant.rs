@@ -323,7 +323,13 @@ async fn editor_of_a_default_namespace_takes_no_host_or_address_of_another() {
         .await
         .unwrap();
     assert_refused(&one, "ann", &own("/login"), refusal).await;
-    for address in ["10.96.0.77", "10.244.1.2"] {
+    for owner in [
+        "{apiVersion: networking.bulkhead.io/v1, kind: AddressPool, metadata: {name: lan}, spec: {addresses: [192.0.2.7], namespaces: [other]}}",
+        "{apiVersion: v1, kind: Endpoints, metadata: {name: e, namespace: other}, subsets: [{addresses: [{ip: 192.0.2.8}], ports: [{port: 80}]}]}",
+    ] {
+        apply(&one, ADMIN, owner).await.unwrap();
+    }
+    for address in ["10.96.0.77", "10.244.1.2", "192.0.2.7", "192.0.2.8"] {
         let taking = service(&format!("externalIPs: [{address}], ports: [{{port: 80}}]"));
         assert_refused(&one, "ann", &taking, "only an administrator may add").await;
     }

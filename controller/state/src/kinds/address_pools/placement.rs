@@ -188,6 +188,12 @@ impl State {
         is_open(pool) || is_selected() == Some(true)
     }
 
+    /// Whether an address is in a pool that excludes the namespace of a Service.
+    pub fn is_reserved_address(&self, address: Ipv4Addr, service: &Service) -> bool {
+        self.address_pools()
+            .any(|(_, pool)| contains(pool, address) && !self.pool_allows(pool, service))
+    }
+
     /// Finds a free address for a request, and returns it with the name of its pool.
     pub(crate) fn find_address(
         &self,
