@@ -29,7 +29,9 @@ use state::schema_level::MANAGED_ROLLOUTS;
 pub use error_rate::{Verdict, describe_traffic, judge_canary};
 pub use pods::revision_pods;
 pub(crate) use pods::{describes_pull_failure, is_unschedulable, is_waiting_to_start};
-pub(crate) use templates::{differ_only_in_versions, find_template, revision_template};
+pub(crate) use templates::{
+    differ_only_in_versions, find_template, is_same_release, manifest_template, revision_template,
+};
 pub(crate) use transition::advance;
 
 /// The default progress deadline, as in Kubernetes.

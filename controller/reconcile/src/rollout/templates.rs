@@ -8,6 +8,9 @@ use state::State;
 use state::key::ObjectKey;
 use state::record::Record;
 
+/// The template annotation that `rollout restart` sets.
+const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+
 /// Returns the template of a ReplicaSet or ControllerRevision.
 pub(crate) fn revision_template(record: &Record) -> Option<PodTemplateSpec> {
     match record.replica_set() {
@@ -38,4 +41,20 @@ pub(crate) fn find_template(state: &State, workload: &ObjectKey, revision: &str)
 pub(crate) fn differ_only_in_versions(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     let [one, other] = [one, other].map(|it| config_rollout::with_versions(it, &Versions::new()));
     templates_equal(&one, &other)
+}
+
+/// Like [`differ_only_in_versions`], but also ignores a restart, which commonly follows the rotation of a Secret.
+pub(crate) fn is_same_release(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
+    templates_equal(&manifest_template(one), &manifest_template(other))
+}
+
+/// Returns the part of a template that a manifest determines.
+pub(crate) fn manifest_template(template: &PodTemplateSpec) -> PodTemplateSpec {
+    let mut template = config_rollout::with_versions(template, &Versions::new());
+    template
+        .metadata
+        .get_or_insert_default()
+        .annotations
+        .remove(RESTARTED_AT);
+    template
 }

@@ -23,7 +23,7 @@ use super::ConfigSync;
 use super::copies::superseded_by;
 use crate::controllers::{ReconcileResult, expect_version};
 use crate::rollout::{
-    describes_pull_failure, differ_only_in_versions, is_unschedulable, is_waiting_to_start, revision_pods,
+    describes_pull_failure, is_same_release, is_unschedulable, is_waiting_to_start, revision_pods,
 };
 
 /// A rollout has stopped if no pod has terminated or become available for this long.
@@ -317,5 +317,5 @@ fn differ_only_in_secrets(one: &PodTemplateSpec, other: &PodTemplateSpec) -> boo
             .into_iter()
             .filter(|(source, _)| source.kind == Kind::ConfigMap)
     };
-    config_maps(one).eq(config_maps(other)) && differ_only_in_versions(one, other)
+    config_maps(one).eq(config_maps(other)) && is_same_release(one, other)
 }

@@ -11,7 +11,7 @@ use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::ConfigSync;
 use crate::controllers::ReconcileResult;
-use crate::rollout::{differ_only_in_versions, find_template};
+use crate::rollout::{find_template, is_same_release};
 
 impl ConfigSync<'_> {
     /// Adds the Secrets of the revisions that a rollback may restore, as far as [`SOURCES_MAX`] allows. A failed template may lack them.
@@ -92,7 +92,7 @@ impl ConfigSync<'_> {
         let entries = || new.into_iter().flat_map(|it| &it.sources);
         let last = find_template(self.view.state, self.key, &managed.revision);
         let is_rotation = new.is_some_and(|it| self.changes_only_secrets(it))
-            && last.is_some_and(|last| differ_only_in_versions(&last, self.workload.template));
+            && last.is_some_and(|last| is_same_release(&last, self.workload.template));
         let unpinned = entries().filter(|it| is_secret(it) && it.current_version == it.latest_version);
         let rotated = unpinned.filter(|it| {
             (is_rotation && self.has_changed(it)) || managed.rotated_versions.contains(&it.latest_version)
@@ -124,7 +124,7 @@ impl ConfigSync<'_> {
             && !self
                 .revisions
                 .values()
-                .any(|it| differ_only_in_versions(it, self.workload.template))
+                .any(|it| is_same_release(it, self.workload.template))
     }
 
     fn changes_only_secrets(&self, new: &ConfigRolloutStatus) -> bool {

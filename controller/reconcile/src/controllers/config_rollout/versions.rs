@@ -16,9 +16,7 @@ use proto::v1::{ConfigRolloutStatus, ConfigSourceStatus, PodTemplateSpec};
 use state::event::PendingEvent;
 
 use super::ConfigSync;
-
-/// The template annotation that `rollout restart` sets.
-const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
+use crate::rollout::manifest_template;
 
 /// The versions for new pods, with the status and the events that describe them.
 #[derive(Default)]
@@ -121,11 +119,5 @@ fn requested_versions(sync: &ConfigSync) -> Versions {
 
 /// Hashes the part of a template that a manifest determines.
 fn written_hash(template: &PodTemplateSpec) -> String {
-    let mut template = config_rollout::with_versions(template, &Versions::new());
-    template
-        .metadata
-        .get_or_insert_default()
-        .annotations
-        .remove(RESTARTED_AT);
-    template_hash::compute(&template)
+    template_hash::compute(&manifest_template(template))
 }

@@ -13,7 +13,7 @@ use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::{Rollout, WATCH_MS};
 use crate::rollout::pods::{self, revision_pods};
-use crate::rollout::{differ_only_in_versions, find_template};
+use crate::rollout::{differ_only_in_versions, find_template, is_same_release};
 
 impl Rollout<'_> {
     pub(super) fn rotate_secrets(&mut self) {
@@ -27,10 +27,11 @@ impl Rollout<'_> {
         }
     }
 
-    /// Whether the template differs from the stable one only by rotated Secrets.
+    /// Whether the template differs from the stable one only by rotated Secrets, and possibly a restart.
     pub(super) fn is_rotation(&self) -> bool {
-        self.rotated_stable_template()
-            .is_some_and(|it| is_same(&it, self.seen.template))
+        self.rotated_stable_template().is_some_and(|it| {
+            versions(&it) == versions(self.seen.template) && is_same_release(&it, self.seen.template)
+        })
     }
 
     /// Keeps a failed template rejected if only Secrets have changed that cannot have caused the failure: the stable pods run with their
@@ -68,6 +69,9 @@ impl Rollout<'_> {
 
     fn start_rotation(&mut self) {
         // A template that only rotates Secrets has its own rollout.
+        if self.phase() == Phase::Canary && self.is_rotation() {
+            return;
+        }
         let Some(template) = self
             .rotated_stable_template()
             .filter(|it| !is_same(it, self.seen.template))

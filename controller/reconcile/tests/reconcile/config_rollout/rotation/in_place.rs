@@ -221,3 +221,30 @@ fn rotation_reaches_pods_whose_deletion_is_denied() {
     fixture.assert_later(&["web:1 new"]);
     assert_eq!(fixture.pod_uids(), pods);
 }
+
+#[test]
+fn restart_does_not_turn_a_rotation_into_a_release() {
+    let canary = || Fixture::with_password("Deployment", (CANARY, "1"));
+    let mut releasing = canary();
+    releasing.change(vec![put(managed("Deployment", "web:2", (CANARY, "1")))]);
+    for (mut fixture, password, wanted) in [
+        (canary(), "new", &["web:1 new"][..]),
+        (releasing, "new", &["web:1 new", "web:2 new"]),
+        (Fixture::with_spec("DaemonSet", ON_DELETE), "new", &["web:1 new"]),
+        (
+            Fixture::with_spec("Deployment", ""),
+            BAD,
+            &["web:1 bad", "web:1 old"],
+        ),
+    ] {
+        let mut template = Workload::from_object(&fixture.workload())
+            .unwrap()
+            .template
+            .clone();
+        let annotations = &mut template.metadata.get_or_insert_default().annotations;
+        annotations.insert("kubectl.kubernetes.io/restartedAt".to_owned(), "now".to_owned());
+        fixture.cluster.put(secret(password));
+        fixture.set_template(template);
+        fixture.assert_later(wanted);
+    }
+}
