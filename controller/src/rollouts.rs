@@ -4,6 +4,7 @@
 
 pub(crate) mod log_cipher;
 mod logs;
+mod ports;
 mod traffic;
 
 use std::collections::BTreeSet;

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future, stream};
 use proto::Timestamp;
 use proto::v1::{CanaryTraffic, RolloutStatus};
 use reconcile::rollout::{Verdict, judge_canary, revision_pods};
@@ -67,7 +67,12 @@ impl EvidenceCollector {
             let stores_stalls = state.level() >= ROLLOUTS_IN_STATUS;
             drop(state); // a slow node must not keep an old state in memory
             let interval = INTERVAL_PER_NODE * u32::try_from(nodes.len()).unwrap_or(u32::MAX);
-            let (sums, coverage) = self.sum_traffic(nodes, &canaries).await;
+            let (mut sums, coverage) = self.sum_traffic(nodes, &canaries).await;
+            let mut tests = Vec::new();
+            for (canary, sum) in canaries.iter().zip(&mut sums) {
+                tests.push(self.count_closed_port(&canary.key, sum));
+            }
+            future::join_all(tests).await;
             let is_write_due = next_write <= Instant::now();
             for (canary, mut traffic) in canaries.iter().zip(sums) {
                 if !stores_stalls {
@@ -86,6 +91,14 @@ impl EvidenceCollector {
                 next_write = Instant::now() + WRITE_INTERVAL;
             }
             sleep(interval.max(INTERVAL_MIN)).await;
+        }
+    }
+
+    /// Counts a closed port of a canary without requests as one failed request.
+    async fn count_closed_port(&self, key: &ObjectKey, traffic: &mut CanaryTraffic) {
+        if traffic.canary_requests == 0 && timeout(NODE_TIMEOUT, self.has_closed_port(key)).await == Ok(true)
+        {
+            (traffic.canary_requests, traffic.canary_errors) = (1, 1);
         }
     }
 
@@ -175,6 +188,12 @@ impl Canary {
         let Some(canary) = canary else { return false };
         let stored = canary.traffic.replace(traffic).unwrap_or_default();
         match (judge_canary(&stored), judge_canary(&traffic)) {
+            // No node counts the failure of a port test, so successful requests replace it.
+            (Verdict::Suspect, Verdict::Acceptable)
+                if stored.canary_requests == 1 && traffic.canary_requests > 1 =>
+            {
+                true
+            }
             // Fewer errors mean that a node's counts are missing, which must not clear a canary.
             (
                 Verdict::Suspect | Verdict::Worse,

@@ -51,6 +51,7 @@ fn bad_revisions_are_rolled_back_while_clients_are_served() {
         scope.spawn(|| bad_image_misses_its_deadline(&App::new(&cluster, "web")));
         scope.spawn(|| bad_config_map_crash_loops(&App::new(&cluster, "configured")));
         scope.spawn(|| canary_with_errors_is_aborted(&App::new(&cluster, "shop")));
+        scope.spawn(|| closed_port_is_found_despite_session_affinity(&App::new(&cluster, "sticky")));
     });
 }
 
@@ -187,6 +188,41 @@ fn canary_with_errors_is_aborted(app: &App) {
     );
 }
 
+fn closed_port_is_found_despite_session_affinity(app: &App) {
+    let good = example("canaries")
+        .replace("shop", app.name)
+        .replace("replicas: 3", "replicas: 1")
+        .replace("readinessProbe:", "#");
+    let route = ROUTE
+        .replace(
+            "\nmetadata: {name: APP",
+            "\nmetadata: {annotations: {nginx.ingress.kubernetes.io/affinity: cookie}, name: APP",
+        )
+        .replace("APP", app.name);
+    assert_output(&app.apply(&format!("{good}{route}"), &["--wait"]), 0, &[]);
+    let response = wait_for("the first response", TIMEOUT, || app.request("").ok());
+    let line = response
+        .lines()
+        .find(|it| it.to_ascii_lowercase().starts_with("set-cookie:"));
+    let cookie = line.and_then(|it| it.split([':', ';']).nth(1)).expect("a cookie");
+    let wait_for_count = |field: &str| {
+        wait_for(field, TIMEOUT, || {
+            app.request(&format!("Cookie:{cookie}\r\n"))
+                .expect("a response of the stable pod");
+            let workload: serde_json::Value =
+                serde_json::from_str(&app.ctl(&["get", "-o", "json"]).stdout).expect("JSON");
+            workload["status"]["rollout"]["canary"]["traffic"][field]
+                .as_i64()
+                .filter(|count| *count > 0)
+        })
+    };
+    let bad = good.replace("\"8080\"", "\"8081\"");
+    app.apply(&bad, &[]);
+    wait_for_count("stableRequests");
+    app.apply(&bad.replace("10m", "1s"), &[]);
+    assert_eq!(wait_for_count("canaryErrors"), 1);
+}
+
 /// Returns the first manifest of a page of the manual.
 fn example(page: &str) -> String {
     let path = tests::machine::root().join(format!("docs/workloads/{page}.md"));
@@ -245,14 +281,14 @@ impl<'a> App<'a> {
         ready.map(|pod| string_at(pod, "/metadata/name")).collect()
     }
 
-    /// Returns the response unless its status is 200.
-    fn request(&self) -> Result<(), String> {
+    /// Sends a request with additional header lines. A response is an error unless its status is 200.
+    fn request(&self, headers: &str) -> Result<String, String> {
         let exchange = || {
             let mut stream = TcpStream::connect(INGRESS)?;
             stream.set_read_timeout(Some(patient(TIMEOUT)))?;
             write!(
                 stream,
-                "GET / HTTP/1.0\r\nHost: {}.example.com\r\n\r\n",
+                "GET / HTTP/1.0\r\nHost: {}.example.com\r\n{headers}\r\n",
                 self.name
             )?;
             let mut response = String::new();
@@ -260,7 +296,7 @@ impl<'a> App<'a> {
         };
         let response = exchange().map_err(|error| error.to_string())?;
         match response.split(' ').nth(1) {
-            Some("200") => Ok(()),
+            Some("200") => Ok(response),
             _ => Err(response),
         }
     }
@@ -269,13 +305,13 @@ impl<'a> App<'a> {
     fn failed_responses(&self, good: &str, changes: impl FnOnce()) -> Vec<String> {
         let deployed = self.apply(&format!("{good}{}", ROUTE.replace("APP", self.name)), &["--wait"]);
         assert_output(&deployed, 0, &[]);
-        wait_for("the first response", TIMEOUT, || self.request().ok());
+        wait_for("the first response", TIMEOUT, || self.request("").ok());
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let client = scope.spawn(|| {
                 let mut failures = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
-                    failures.extend(self.request().err());
+                    failures.extend(self.request("").err());
                     std::thread::sleep(REQUEST_PAUSE);
                 }
                 failures
