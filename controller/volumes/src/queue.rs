@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::kinds::volume_operations::{self, KINDS, Phase, source_claim};
+use model::kinds::volume_operations::{self, KINDS, Phase, RestoreMode, source_claim};
 use model::object;
 use proto::v1::{Object, VolumeBackup, VolumeRestore};
 use state::State;
@@ -63,7 +63,10 @@ pub(crate) fn expired(state: &State, now_ms: i64) -> Vec<&Object> {
             let claim = volume_operations::claim_name(stored).unwrap_or_default();
             let backup = object::of::<VolumeBackup>(stored).and_then(|backup| backup.spec.as_ref());
             let series = backup.map(|spec| (&spec.repository, &spec.tag));
-            let group = groups.entry((key.kind, key.namespace(), claim, series));
+            // A failed restore holds the pods of its claim, so verifications must not displace it.
+            let restore = object::of::<VolumeRestore>(stored).and_then(|restore| restore.spec.as_ref());
+            let verifies = restore.is_some_and(|spec| RestoreMode::from_spec(spec) == RestoreMode::Verify);
+            let group = groups.entry((key.kind, key.namespace(), claim, (series, verifies)));
             group.or_default().push(stored);
         }
     }

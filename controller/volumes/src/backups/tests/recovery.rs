@@ -218,3 +218,21 @@ async fn restored_state_holds_an_unbound_claim_from_its_first_revision() {
     let reason = restored.hold_reason(restored.claim("default", "new").unwrap());
     assert!(reason.unwrap().contains("volumerestore/r has not restored"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn verifications_do_not_expire_the_failed_restore_that_holds_pods() {
+    let cluster = with_repository("");
+    cluster.create_claim("new");
+    cluster.lead();
+    *cluster.failure.lock().unwrap() = Some(Status::not_found("no snapshot"));
+    for (number, mode) in ["IfEmpty"].into_iter().chain(["Verify"; 4]).enumerate() {
+        let metadata = format!("name: new-{number}, generateName: new-");
+        cluster.create_own(
+            Kind::VolumeRestore,
+            &metadata,
+            &format!("claimName: new, mode: {mode}"),
+        );
+        sleep(MINUTE).await;
+    }
+    assert!(obstacle(&cluster, "new").contains("volumerestore/new-0 has failed"));
+}
