@@ -126,6 +126,17 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
         )));
     }
     let source = KeySource::from_args(&args, out)?;
+    if args.volumes {
+        // The volumes' retention expires snapshots that older files record, so an unwritable path must fail first.
+        let file = remote
+            .as_ref()
+            .map_or_else(|| args.file.clone(), S3Object::local_path);
+        for path in std::iter::once(&file).chain(&args.new_key_file) {
+            AtomicFile::create(path)
+                .map(drop)
+                .map_err(CtlError::io(format!("failed to write {}", path.display())))?;
+        }
+    }
     // One failed volume must not leave the cluster without a backup of its state.
     let volumes = match args.volumes {
         true => back_up_volumes(&args, cluster, out).await,

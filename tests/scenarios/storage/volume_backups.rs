@@ -427,3 +427,29 @@ fn unbound_claims_wait_for_their_optional_restores() {
     assert_eq!(in_volume(&new, "db-0", "cat small"), "saved\n");
     in_volume(&new, "reader", "test ! -e small");
 }
+
+#[test]
+fn mistakes_and_damage_do_not_discard_newer_data() {
+    if !can_run("mistakes_and_damage_do_not_discard_newer_data", &["ip", "nft"]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let cluster = Cluster::up(1, 1);
+    let succeed = |line: &str| cluster.ctl_ok(&Vec::from_iter(line.split(' ')));
+    cluster.apply(STATEFUL_SET);
+    in_volume(&cluster, "db-0", "echo one > small");
+    cluster.write_file("password", "right");
+    let location = directory.path().display();
+    succeed(&format!(
+        "volume repository local {location} --password-file password --keep-last 1"
+    ));
+    succeed("cluster backup good --new-key-file key --volumes");
+    assert_fails(
+        &cluster,
+        "cluster backup missing/bad --key-file key --volumes",
+        "failed to write",
+    );
+    // A run whose file is lost after the backup of its volumes.
+    succeed("volume backup data-db-0 --tag cluster");
+    succeed("cluster verify good --key-file key --volumes");
+}

@@ -1,6 +1,6 @@
 //! Executes a VolumeBackup: writes the snapshot, verifies it if requested, and applies the retention.
 
-use model::kinds::volume_operations::{LIVE, short_id};
+use model::kinds::volume_operations::{CLUSTER_TAG, LIVE, short_id};
 use proto::v1::{BackupRetention, BoundVolume, LineageSpan, VolumeBackupSpec, VolumeOperationStatus};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotOrigin, SnapshotQuery};
@@ -208,10 +208,12 @@ fn forget_action(
     origin: &SnapshotOrigin,
     ancestors: &[LineageSpan],
 ) -> Action {
+    // The file of a cluster backup is written after the retention. If that fails, the previous file needs its snapshot.
+    let kept_min = if tag == CLUSTER_TAG { 2 } else { 0 };
     Action::Forget(ForgetSnapshots {
         tag: tag.to_owned(),
         origin: Some(origin.clone()),
-        keep_last: retention.keep_last.unsigned_abs(),
+        keep_last: retention.keep_last.unsigned_abs().max(kept_min),
         keep_hourly: retention.keep_hourly.unsigned_abs(),
         keep_daily: retention.keep_daily.unsigned_abs(),
         keep_weekly: retention.keep_weekly.unsigned_abs(),

@@ -143,7 +143,11 @@ impl<'a> Tracker<'a> {
         };
         let name = display(changed, self.namespace);
         // A message can quote file names from the volume.
-        let line = format!("{name}: {}", sanitize_cell(&status.message));
+        let mut line = format!("{name}: {}", sanitize_cell(&status.message));
+        let namespace = object::meta(changed).namespace.as_str();
+        if namespace != self.namespace {
+            line = model::suggestion::in_namespace(&line, namespace);
+        }
         match Phase::from_status(Some(status)) {
             Phase::Succeeded => out.line(line)?,
             Phase::Failed => self.failures.push(line),
