@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent_backup::protocol::{Event, Reply, Start};
-use agent_transfer::tree::Reader;
+use agent_transfer::tree::{Kind, Reader};
 use proto::v1::BoundVolume;
 use rpc::backup_limits::{JobLimit, server};
 use rpc::v1::backup_job::Action;
@@ -210,20 +210,20 @@ impl JobRunner<'_> {
     }
 }
 
-/// Fails if a volume has any file. A volume that does not exist has none.
+/// Fails if a volume has any file. A volume that does not exist has none. Directories do not count, because `subPath` creates them.
 fn require_empty(node: &NodeContext, volume: &BoundVolume) -> Result<(), Status> {
     let reader = match node.volumes.open_for_reading(&node.ledger, volume) {
         Err(VolumeError::Missing { .. }) => return Ok(()),
         reader => reader?,
     };
-    // The first entry is the root.
-    let entry = Reader::new(reader.root()).and_then(|entries| entries.take(2).collect::<Result<Vec<_>, _>>());
-    match entry
-        .map_err(|error| Status::internal(runtime::monitor::error_chain(&error)))?
-        .len()
-    {
-        0 | 1 => Ok(()),
-        _ => Err(Status::already_exists(
+    let file = Reader::new(reader.root()).and_then(|mut entries| {
+        entries
+            .find(|entry| !matches!(entry, Ok(entry) if entry.kind == Kind::Directory))
+            .transpose()
+    });
+    match file.map_err(|error| Status::internal(runtime::monitor::error_chain(&error)))? {
+        None => Ok(()),
+        Some(_) => Err(Status::already_exists(
             "the volume has data; restore into a new claim, or pass --overwrite to replace the data",
         )),
     }

@@ -452,4 +452,8 @@ fn mistakes_and_damage_do_not_discard_newer_data() {
     // A run whose file is lost after the backup of its volumes.
     succeed("volume backup data-db-0 --tag cluster");
     succeed("cluster verify good --key-file key --volumes");
+
+    in_volume(&cluster, "db-0", "rm small; mkdir -p sub/path");
+    succeed("volume restore data-db-0");
+    assert_eq!(in_volume(&cluster, "db-0", "cat small"), "one\n");
 }

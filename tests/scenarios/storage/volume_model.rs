@@ -180,7 +180,10 @@ impl Model {
             "restore data"
         };
         let status = self.run_restore(command, source, crash);
-        if overwrite || self.oracle.volume.listing.is_empty() {
+        let has_files = [" regular ", " symbolic link ", " fifo "]
+            .into_iter()
+            .any(|kind| self.oracle.volume.listing.contains(kind));
+        if overwrite || !has_files {
             // A node that stays down beyond its lease loses its pod, whose successor may start before the restore completes.
             let replaced = crash.map(|_| self.oracle.volume.listing.clone());
             self.check_restored(&status, replaced);
