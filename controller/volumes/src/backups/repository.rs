@@ -8,10 +8,11 @@ use model::kinds::volume_operations::{
 };
 use model::{Kind, object};
 use proto::v1::backup_repository_spec::Location;
-use proto::v1::{BackupRepository, BackupRepositorySpec, Secret, VolumeBackup};
+use proto::v1::{BackupRepository, BackupRepositorySpec, Object, Secret, VolumeBackup};
 use rpc::v1::{ResticBucket, ResticRepository};
 use state::State;
 use state::key::ObjectKey;
+use state::record::millis;
 
 use super::job::Worker;
 use crate::{queue, store};
@@ -45,10 +46,10 @@ impl Access {
 
     /// Returns the nodes that have written the snapshots of the stored VolumeBackups to this BackupRepository.
     pub(super) fn earlier_recipients<'a>(&self, state: &'a State) -> BTreeSet<&'a str> {
-        let nodes = queue::operations(state).filter_map(|(key, stored)| {
+        let nodes = queue::operations(state).filter_map(|(_, stored)| {
             let backup = object::of::<VolumeBackup>(stored)?;
             let (spec, status) = (backup.spec.as_ref()?, backup.status.as_ref()?);
-            let used = Repository::resolve(state, key.namespace(), &spec.repository).ok()?;
+            let used = Repository::used_by(state, stored, &spec.repository)?;
             (*used.key == self.owner && !status.snapshot.is_empty()).then_some(status.node.as_str())
         });
         nodes.collect()
@@ -113,6 +114,18 @@ impl<'a> Repository<'a> {
         Err(format!(
             "there is no BackupRepository{named} in namespace {places}: an administrator creates one with `ctl volume repository`"
         ))
+    }
+
+    /// Returns the repository that a finished operation has used. A newer one may have taken over its name.
+    pub(super) fn used_by(state: &'a State, operation: &'a Object, name: &str) -> Option<Self> {
+        let homes = [object::meta(operation).namespace.as_str(), SHARED_NAMESPACE];
+        homes
+            .into_iter()
+            .filter_map(|home| Self::resolve(state, home, name).ok())
+            .find(|found| {
+                let created = state.records().get(found.key).and_then(|record| record.created());
+                millis(created.as_ref()) <= queue::finished_ms(operation)
+            })
     }
 
     /// Returns the location and credentials for a path below the repository. The path is the only separation between namespaces, so it

@@ -430,3 +430,19 @@ async fn only_a_new_command_in_an_existing_pod_needs_the_exec_permission() {
         assert_eq!(denied, [needs_exec, false], "{name} {annotations}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_repository_inherits_no_verification() {
+    let cluster = with_repository("");
+    cluster.lead();
+    back_up(&cluster).await;
+    cluster.create_own(
+        Kind::BackupRepository,
+        "name: own",
+        "directory: /own, secretName: key",
+    );
+    sleep(MINUTE).await;
+    let stored = cluster.get(Kind::BackupRepository, "own");
+    let own = object::of::<proto::v1::BackupRepository>(&stored).unwrap();
+    assert_eq!(own.status.as_ref().unwrap().last_verification_time, None);
+}

@@ -61,7 +61,7 @@ impl<'a> Verifications<'a> {
                 (_, Some(spec)) if status.damage_found => (&spec.repository, source_claim(spec), false),
                 _ => continue,
             };
-            let Ok(repository) = Repository::resolve(state, key.namespace(), repository) else {
+            let Some(repository) = Repository::used_by(state, stored, repository) else {
                 continue;
             };
             let series = (repository.key, key.namespace(), claim);
