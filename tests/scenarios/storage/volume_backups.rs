@@ -456,4 +456,15 @@ fn mistakes_and_damage_do_not_discard_newer_data() {
     in_volume(&cluster, "db-0", "rm small; mkdir -p sub/path");
     succeed("volume restore data-db-0");
     assert_eq!(in_volume(&cluster, "db-0", "cat small"), "one\n");
+
+    let newest = string_at(
+        &status_of(&cluster, &succeed("volume backup data-db-0")),
+        "/snapshot",
+    );
+    fs::write(format!("{location}/default/data-db-0/snapshots/{newest}"), "junk").expect("the snapshot");
+    assert_fails(
+        &cluster,
+        "volume restore data-db-0 --overwrite",
+        "pass --snapshot",
+    );
 }

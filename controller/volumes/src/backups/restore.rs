@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use model::kinds::volume_operations::{OPTIONAL_RESTORE_ANNOTATION, RestoreMode, short_id, source_claim};
-use model::object;
-use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeRestoreSpec};
+use model::{Kind, object};
+use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeBackup, VolumeRestoreSpec};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{BackupJobResult, RestoreSnapshot, SnapshotListing, SnapshotQuery};
 use state::kinds::storage::reattach::NewerData;
@@ -398,6 +398,7 @@ async fn pin_snapshot(
     if let Some(id) = known.into_iter().find(|id| !id.is_empty()) {
         return Ok(id);
     }
+    check_last_backup_is_readable(operation, spec, listed)?;
     let Some(chosen) = default_snapshot(&listed.snapshots).map_err(Failure::Permanent)? else {
         return Err(Failure::Permanent(format!(
             "the repository has no snapshot of pvc/{}; `ctl volume list` shows its snapshots",
@@ -415,6 +416,32 @@ async fn pin_snapshot(
         .update(|status| status.snapshot.clone_from(&chosen.id))
         .await?;
     Ok(chosen.id.clone())
+}
+
+/// Fails if a damaged snapshot file may be that of the claim's last backup. The default would then be older data.
+fn check_last_backup_is_readable(
+    operation: &Operation,
+    spec: &VolumeRestoreSpec,
+    listed: &BackupJobResult,
+) -> Result<(), Failure> {
+    if listed.unreadable_snapshots == 0 {
+        return Ok(());
+    }
+    let state = operation.cluster.state();
+    let stored = state.entries(Kind::VolumeBackup, Some(operation.key.namespace()), None);
+    let written = stored.filter_map(|(_, record)| {
+        let backup = record.typed::<VolumeBackup>()?;
+        let (claim, status) = (&backup.spec.as_ref()?.claim_name, backup.status.as_ref()?);
+        (claim == source_claim(spec) && !status.snapshot.is_empty()).then_some(status)
+    });
+    let last = written.max_by_key(|status| millis(status.start_time.as_ref()));
+    match last.filter(|last| listed.snapshots.iter().all(|it| it.id != last.snapshot)) {
+        None => Ok(()),
+        Some(last) => Err(Failure::Permanent(format!(
+            "snapshot {} of the last backup is unreadable or missing, so nothing was restored: pass --snapshot for an older one",
+            short_id(&last.snapshot)
+        ))),
+    }
 }
 
 fn fill_action(
