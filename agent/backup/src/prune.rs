@@ -45,14 +45,27 @@ fn delete_unused(repository: &Repository, compaction: Compaction) -> Result<Opti
     if let Some(warning) = snapshots.warning {
         return Ok(Some(format!("no data was deleted, because {warning}")));
     }
-    let (mut index, mut usage) = (Index::load(repository)?, Usage::default());
-    for snapshot in &snapshots.intact {
-        if damage_as_none(usage.add(repository, &index, snapshot))?.is_none() {
-            let id = snapshot.id;
-            return Ok(Some(format!(
-                "no data was deleted, because snapshot {id} is damaged: let it expire, or run `restic forget {id}`"
-            )));
+    let mut index = Index::load(repository)?;
+    let find_usage = |index: &Index| {
+        let mut usage = Usage::default();
+        for snapshot in &snapshots.intact {
+            if damage_as_none(usage.add(repository, index, snapshot))?.is_none() {
+                return Ok((usage, Some(snapshot.id)));
+            }
         }
+        Ok::<_, Error>((usage, None))
+    };
+    let (mut usage, mut damaged) = find_usage(&index)?;
+    if damaged.is_some() {
+        // An index file may have been lost. `Index::replace` lists its packs again.
+        index.insert_unlisted_packs(repository)?;
+        (usage, damaged) = find_usage(&index)?;
+    }
+    if let Some(id) = damaged {
+        let path = &repository.backend.store.path;
+        return Ok(Some(format!(
+            "no data was deleted, because snapshot {id} is damaged: let it expire, or run `restic -r LOCATION/{path} forget {id}`"
+        )));
     }
     let mut is_damaged = usage.store_missing_types(repository, &mut index)? > 0;
     let stored = repository.list_packs()?;

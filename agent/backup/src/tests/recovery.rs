@@ -334,3 +334,13 @@ fn backup_whose_lock_was_removed_saves_no_snapshot() {
     );
     assert!(fixture.files("snapshots").is_empty());
 }
+
+#[test]
+fn retention_rebuilds_a_deleted_index() {
+    let fixture = back_up_files(1);
+    for file in fixture.files("index") {
+        fs::remove_file(file).unwrap();
+    }
+    assert_eq!(fixture.run(keep_last()).unwrap().summary, "");
+    fixture.run(verify_newest()).unwrap();
+}
