@@ -114,6 +114,14 @@ pub(crate) async fn undo(args: UndoArgs, cluster: &Cluster, out: &mut Output) ->
         ));
     };
     let shown = format!("{}/{}", kind.singular(), model::object::meta(&object).name);
+    if kind == model::Kind::PersistentVolumeClaim && response.outcome == "created" {
+        let meta = model::object::meta(&object);
+        let claim = model::suggestion::target(&meta.name, &meta.namespace);
+        out.note(format_args!(
+            "warning: an undo does not restore the claim's data, so its pods may start with an empty volume. \
+             Run `ctl volume restore {claim}` for a backup; `ctl get pv` shows a retained volume as Released"
+        ));
+    }
     let suffix = if dry_run { " (server dry run)" } else { "" };
     let of = match response.revision {
         0 => String::new(),

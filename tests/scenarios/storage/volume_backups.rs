@@ -467,4 +467,15 @@ fn mistakes_and_damage_do_not_discard_newer_data() {
         "volume restore data-db-0 --overwrite",
         "pass --snapshot",
     );
+
+    cluster.apply(COPY);
+    succeed("delete pvc/copy");
+    wait_for("the claim to be deleted", TIMEOUT, || {
+        (cluster.ctl(&["get", "pvc/copy"]).code != 0).then_some(())
+    });
+    let undone = cluster.ctl(&["undo", "pvc/copy"]);
+    assert!(
+        undone.stderr.contains("does not restore the claim's data"),
+        "{undone:?}"
+    );
 }
