@@ -2,10 +2,11 @@
 
 use model::object;
 use model::read::Manifest;
+use proto::Message;
 use proto::state::v1::Key;
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
-use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse};
+use rpc::v1::{ApplyItem, ApplyRequest, ApplyResponse, Refusals};
 use tonic::{Code, Status};
 
 use crate::cluster::Cluster;
@@ -14,6 +15,9 @@ use crate::key::display_key;
 
 /// Attempts of one update. Status updates cause conflicts too, several times during a rollout.
 pub const ATTEMPTS_MAX: u32 = 16;
+
+/// The refusal of a controller up to schema level 15 for an unknown path in `ApplyItem.empty`.
+const UNKNOWN_EMPTY_FIELD: &str = "is mentioned as empty, but is set or no field";
 
 /// An apply mode, and the verb that the history records.
 pub type ModeAndVerb<'a> = (ApplyMode, &'a str);
@@ -26,6 +30,24 @@ pub fn to_apply_items(manifests: &[Manifest]) -> Vec<ApplyItem> {
         ..ApplyItem::default()
     };
     manifests.iter().map(item).collect()
+}
+
+/// Sends a request whose items come from [`to_apply_items`].
+///
+/// An explicit default such as `schedulerName: default-scheduler` is listed as empty. An older controller refuses that if it does not
+/// know the field. It has no value to clear either, so the request is repeated without the field.
+pub async fn apply_manifests(cluster: &Cluster, mut request: ApplyRequest) -> Result<ApplyResponse, Status> {
+    loop {
+        let response = cluster
+            .call(request.clone(), async |mut api, request| api.apply(request).await)
+            .await;
+        if !response
+            .as_ref()
+            .is_err_and(|status| remove_unknown_empty_fields(&mut request, status))
+        {
+            return response;
+        }
+    }
 }
 
 /// Writes objects that have no manifest in one `Apply` call.
@@ -103,6 +125,21 @@ pub fn new_request_id() -> Result<String, Status> {
     getrandom::fill(&mut bytes)
         .map_err(|error| Status::internal(format!("failed to generate a request id: {error}")))?;
     Ok(hex::encode(bytes))
+}
+
+/// Returns whether the request has become smaller.
+fn remove_unknown_empty_fields(request: &mut ApplyRequest, status: &Status) -> bool {
+    let mut is_smaller = false;
+    for refusal in Refusals::decode(status.details()).unwrap_or_default().refusals {
+        if refusal.message == UNKNOWN_EMPTY_FIELD
+            && let Some(item) = request.items.get_mut(refusal.item as usize)
+            && let Some(index) = item.empty.iter().position(|path| *path == refusal.path)
+        {
+            item.empty.remove(index);
+            is_smaller = true;
+        }
+    }
+    is_smaller
 }
 
 /// Removes `managedFields` and a Namespace's default finalizer from an exported object. The controller computes both, and older

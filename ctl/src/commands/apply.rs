@@ -94,8 +94,7 @@ pub(crate) async fn run(
         prune,
         ..ApplyRequest::default()
     };
-    let response = cluster
-        .call(request, async |mut api, request| api.apply(request).await)
+    let response = client::write::apply_manifests(cluster, request)
         .await
         .map_err(|status| error_with_positions(cluster, &manifests, status))?;
     print_warnings(&manifests, &response, out);

@@ -80,8 +80,7 @@ async fn compare(
         prune,
         ..ApplyRequest::default()
     };
-    let response = cluster
-        .call(request, async |mut api, request| api.apply(request).await)
+    let response = client::write::apply_manifests(cluster, request)
         .await
         .map_err(|status| apply::error_with_positions(cluster, &manifests, status))?;
     apply::print_warnings(&manifests, &response, out);

@@ -137,9 +137,7 @@ async fn apply_documents(
         request_id: write::new_request_id()?,
         ..ApplyRequest::default()
     };
-    let response = cluster
-        .call(request, async |mut api, request| api.apply(request).await)
-        .await;
+    let response = write::apply_manifests(cluster, request).await;
     let response = response.map_err(|status| locate_refusals(&manifests, status))?;
     Ok((manifests, response))
 }
