@@ -60,6 +60,10 @@ fn delete_unused(repository: &Repository, compaction: Compaction) -> Result<Opti
         // An index file may have been lost. `Index::replace` lists its packs again.
         index.insert_unlisted_packs(repository)?;
         (usage, damaged) = find_usage(&index)?;
+        if damaged.is_none() {
+            // A repair may have unlisted one of those packs because of damage.
+            verify::record_damage(repository);
+        }
     }
     if let Some(id) = damaged {
         let path = &repository.backend.store.path;

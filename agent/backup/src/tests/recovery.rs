@@ -35,7 +35,7 @@ fn flip_bit(path: &Path) {
     fs::write(path, content).unwrap();
 }
 
-/// Removes one blob from the index.
+/// Removes one blob from the index and the packs.
 fn lose_blob(fixture: &Fixture, key: BlobKey) {
     let repository = fixture.open();
     let (index, mut writer) = (Index::load(&repository).unwrap(), PackWriter::new(&repository));
@@ -50,6 +50,10 @@ fn lose_blob(fixture: &Fixture, key: BlobKey) {
             &writer.finish().unwrap(),
             Compaction::Off,
         )
+        .unwrap();
+    repository
+        .backend
+        .remove_file(rustic_core::FileType::Pack, &pack.id)
         .unwrap();
 }
 
