@@ -30,7 +30,7 @@ const ADMISSION: &[Kind] = &[
 const REFERENCED: [Kind; 2] = [Kind::IngressClass, Kind::Namespace];
 
 /// The schema level that introduces each change, the kinds that it affects, and its check.
-const CHECKS: [(u32, &[Kind], Check); 7] = [
+const CHECKS: [(u32, &[Kind], Check); 9] = [
     (17, ROLES, check_secret_access),
     (21, &[Kind::Ingress], ingresses::check_support),
     (21, &[Kind::Ingress], ingresses::check_redirects),
@@ -38,6 +38,8 @@ const CHECKS: [(u32, &[Kind], Check); 7] = [
     (21, &[Kind::BackupRepository], check_repository),
     (21, ADMISSION, check_admission_rules),
     (21, WORKLOADS, check_config_versions),
+    (21, WORKLOADS, check_sub_paths),
+    (21, &[Kind::CronJob, Kind::Job, Kind::Pod], check_sub_paths),
 ];
 
 /// A change in the meaning of a stored object.
@@ -116,7 +118,7 @@ pub fn find_changes(level: u32, objects: &[Object]) -> Vec<Change> {
             Change::new(
                 stored,
                 format!(
-                    "its rules will stay, but new ones will need consent: {}",
+                    "it will keep using a host without the owner's consent; delete it if that is unintended: {}",
                     error.message
                 ),
             )
@@ -226,9 +228,11 @@ fn check_admission_rules(configuration: &Object, _: &[Object]) -> Vec<String> {
         has(&rule["operations"], "UPDATE")
             && items(&rule["resources"]).filter_map(Value::as_str).any(is_scale)
     });
+    let reviews_deletions = rules.iter().any(|rule| has(&rule["operations"], "DELETE"));
     matched
         .map(|(.., subject)| *subject)
         .chain(reviews_scaling.then_some("the changes of autoscalers"))
+        .chain(reviews_deletions.then_some("the deletions by the cluster's controllers"))
         .map(|subject| format!("will also review {subject}; check that it allows them"))
         .collect()
 }
@@ -238,4 +242,29 @@ fn check_config_versions(workload: &Object, _: &[Object]) -> Vec<String> {
     Vec::from_iter(annotations.get(VERSIONS_ANNOTATION).map(|_| {
         format!("its template will lose the annotation {VERSIONS_ANNOTATION}, without a rollout; read status.config instead")
     }))
+}
+
+/// Finds only variables with a literal value, because the node resolves the others.
+fn check_sub_paths(workload: &Object, _: &[Object]) -> Vec<String> {
+    let json = write::json(workload);
+    let specs = [
+        "/spec",
+        "/spec/template/spec",
+        "/spec/jobTemplate/spec/template/spec",
+    ];
+    let specs = specs.into_iter().filter_map(|path| json.pointer(path));
+    let mut changes = Vec::new();
+    for container in specs.flat_map(|spec| items(&spec["initContainers"]).chain(items(&spec["containers"]))) {
+        let empty = items(&container["env"])
+            .filter(|it| it["valueFrom"].is_null() && it["value"].as_str().is_none_or(str::is_empty));
+        for name in empty.filter_map(|variable| variable["name"].as_str()) {
+            let reference = format!("$({name})");
+            let mut paths =
+                items(&container["volumeMounts"]).filter_map(|mount| mount["subPathExpr"].as_str());
+            if paths.any(|path| path.contains(&reference)) {
+                changes.push(format!("a container will not start again, because {reference} is empty; remove it from subPathExpr"));
+            }
+        }
+    }
+    changes
 }
