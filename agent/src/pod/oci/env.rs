@@ -43,7 +43,7 @@ pub(crate) enum EnvError {
         "the variables or arguments expand to more than {EXPANDED_BYTES_MAX} bytes, which Linux cannot pass to a program"
     )]
     TooLarge,
-    #[error("subPathExpr `{expression}` names a variable that the container does not have, or that is empty")]
+    #[error("subPathExpr `{expression}` names a variable that the container does not have")]
     NoVariable { expression: String },
     #[error("subPathExpr `{expression}` expands to `{path}`, which points out of the volume")]
     Outside { expression: String, path: String },

@@ -26,10 +26,9 @@ pub(crate) fn expand_sub_paths<'a>(
         }
         let is_known = Cell::new(true);
         let path = env::expand(&expression, &mut budget, |name| {
-            // An empty value would mount the parent directory, with the data of other pods (Kubernetes, pkg/kubelet/container,
-            // ExpandContainerVolumeMounts).
+            // The kubelet also refuses an empty value (pkg/kubelet/container, ExpandContainerVolumeMounts). Stored workloads may have
+            // their data at the resulting path, so it is accepted here.
             let value = own.get(name).or_else(|| sources.service_variable(name));
-            let value = value.filter(|value| !value.is_empty());
             is_known.set(is_known.get() && value.is_some());
             value
         })?;
@@ -90,11 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn empty_or_missing_variable_is_refused() {
-        for expression in ["$(EMPTY)", "logs/$(EMPTY)", "$(EMPTY)$(POD)", "a/$(NONE)"] {
-            let refused = expand_one(expression).unwrap_err();
-            assert!(refused.contains(expression), "{refused}");
-        }
+    fn variable_may_be_empty_but_not_missing() {
+        assert_eq!(expand_one("$(EMPTY)").unwrap(), "", "the whole volume");
+        let refused = expand_one("a/$(NONE)").unwrap_err();
+        assert!(refused.contains("a/$(NONE)"), "{refused}");
     }
 
     #[test]
@@ -102,7 +100,7 @@ mod tests {
         assert_eq!(expand_one("logs/$(POD)/a").unwrap(), "logs/web-1/a");
         assert_eq!(expand_one("$(DB_SERVICE_PORT)").unwrap(), "5432");
         assert_eq!(expand_one("$$(POD)").unwrap(), "$(POD)");
-        for expression in ["$(UP)", "a/$(UP)", "$(ROOT)etc"] {
+        for expression in ["$(UP)", "a/$(UP)", "$(ROOT)etc", "$(EMPTY)/etc"] {
             let refused = expand_one(expression).unwrap_err();
             assert!(refused.contains("out of the volume"), "{refused}");
         }
