@@ -3,6 +3,7 @@
 //! Pod Security confines pods. These rules close the other ways to affect other namespaces: `externalIPs` intercept traffic for any
 //! address (CVE-2020-8554), a `system-` priority class preempts any pod, and an Ingress rule can take paths of any host.
 //! The hosts and addresses that have an owner in the cluster are always protected. The other rules need the level `baseline` or `restricted`.
+//! The check for backup hooks also runs here, because every write passes through [`check`].
 
 use std::cell::LazyCell;
 
@@ -41,6 +42,10 @@ pub(crate) fn check(
     let hosts = HostOwners::new(state);
     let mut refusals = Vec::new();
     for new in written_objects(transaction) {
+        if let Some(message) = volume_operations::hook_denial(state, who, new) {
+            let item = item_index(new, items, request);
+            refusals.push(refusal(item, "metadata.annotations", Reason::Forbidden, message));
+        }
         let namespace = &object::meta(new).namespace;
         let level = state.pod_security(namespace).enforce.level;
         let is_confined = level != Level::Privileged;

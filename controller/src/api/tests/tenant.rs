@@ -334,3 +334,21 @@ async fn editor_of_a_default_namespace_takes_no_host_or_address_of_another() {
         assert_refused(&one, "ann", &taking, "only an administrator may add").await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn adding_a_backup_hook_to_a_pod_needs_the_exec_permission() {
+    let (one, _) = member_with_namespaces("").await;
+    let role = "
+{apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: pods, namespace: shop}, rules: [{apiGroups: [''], resources: [pods], verbs: ['*']}]}
+---
+{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: pods, namespace: shop}, roleRef: {kind: Role, name: pods},
+ subjects: [{kind: User, name: annotator}]}";
+    apply(&one, ADMIN, role).await.unwrap();
+    apply(&one, "annotator", &pod("i", "")).await.unwrap();
+    let hooked = pod("i", "").replace(
+        "name: p,",
+        "name: p, annotations: {bulkhead.io/backup-pre-hook: id},",
+    );
+    assert_refused(&one, "annotator", &hooked, "a backup hook runs a command").await;
+    apply(&one, TENANT, &hooked).await.unwrap();
+}
