@@ -12,6 +12,7 @@ mod manifest_status;
 mod owners;
 mod ownership;
 mod pod_subresource;
+mod repeated_restore;
 mod resize;
 mod server_set_fields;
 mod service_addresses;
@@ -224,6 +225,9 @@ impl<'a> Admission<'a> {
             self.state.get(&key)
         };
         self.check_empty_fields(item, given, &object);
+        if live.is_none() && !is_status(mode) {
+            self.check_repeated_restore(item, &object);
+        }
         Some(PreparedItem {
             item,
             mode,

@@ -60,7 +60,14 @@ pub(crate) async fn create(
     if target.kind.namespaced() && target.namespace.is_empty() {
         return Err(failure::method_not_allowed(&Method::POST)); // the path for all namespaces is read-only
     }
-    let (object, warnings) = parse_body(call, target, body, ApplyMode::Create)?;
+    // Parsing drops the status, but admission recognizes an exported restore by its phase.
+    let phase = body["status"]["phase"].as_str().map(str::to_owned);
+    let (mut object, warnings) = parse_body(call, target, body, ApplyMode::Create)?;
+    if let (Some(proto::v1::object::Object::VolumeRestore(restore)), Some(phase)) =
+        (&mut object.object, phase)
+    {
+        restore.status.get_or_insert_default().phase = phase;
+    }
     let name = &object::meta(&object).name;
     // Without either name, the gRPC API cannot know the object's CRD.
     if target.crd.is_some() && name.is_empty() && object::meta(&object).generate_name.is_empty() {

@@ -7,6 +7,7 @@ mod operator_writes;
 mod pod_security;
 mod ratcheting;
 mod rbac;
+mod repeated_restore;
 mod rest;
 mod rest_clients;
 mod rest_writes;
