@@ -30,7 +30,7 @@ const ADMISSION: &[Kind] = &[
 const REFERENCED: [Kind; 2] = [Kind::IngressClass, Kind::Namespace];
 
 /// The schema level that introduces each change, the kinds that it affects, and its check.
-const CHECKS: [(u32, &[Kind], Check); 9] = [
+const CHECKS: [(u32, &[Kind], Check); 7] = [
     (17, ROLES, check_secret_access),
     (21, &[Kind::Ingress], ingresses::check_support),
     (21, &[Kind::Ingress], ingresses::check_redirects),
@@ -38,8 +38,6 @@ const CHECKS: [(u32, &[Kind], Check); 9] = [
     (21, &[Kind::BackupRepository], check_repository),
     (21, ADMISSION, check_admission_rules),
     (21, WORKLOADS, check_config_versions),
-    (21, WORKLOADS, check_sub_paths),
-    (21, &[Kind::CronJob, Kind::Job, Kind::Pod], check_sub_paths),
 ];
 
 /// A change in the meaning of a stored object.
@@ -242,29 +240,4 @@ fn check_config_versions(workload: &Object, _: &[Object]) -> Vec<String> {
     Vec::from_iter(annotations.get(VERSIONS_ANNOTATION).map(|_| {
         format!("its template will lose the annotation {VERSIONS_ANNOTATION}, without a rollout; read status.config instead")
     }))
-}
-
-/// Finds only variables with a literal value, because the node resolves the others.
-fn check_sub_paths(workload: &Object, _: &[Object]) -> Vec<String> {
-    let json = write::json(workload);
-    let specs = [
-        "/spec",
-        "/spec/template/spec",
-        "/spec/jobTemplate/spec/template/spec",
-    ];
-    let specs = specs.into_iter().filter_map(|path| json.pointer(path));
-    let mut changes = Vec::new();
-    for container in specs.flat_map(|spec| items(&spec["initContainers"]).chain(items(&spec["containers"]))) {
-        let empty = items(&container["env"])
-            .filter(|it| it["valueFrom"].is_null() && it["value"].as_str().is_none_or(str::is_empty));
-        for name in empty.filter_map(|variable| variable["name"].as_str()) {
-            let reference = format!("$({name})");
-            let mut paths =
-                items(&container["volumeMounts"]).filter_map(|mount| mount["subPathExpr"].as_str());
-            if paths.any(|path| path.contains(&reference)) {
-                changes.push(format!("a container will not start again, because {reference} is empty; remove it from subPathExpr"));
-            }
-        }
-    }
-    changes
 }

@@ -117,15 +117,3 @@ fn ingress_is_reported_if_another_namespace_owns_its_host_and_does_not_share_it(
         ["ingress/stranger"]
     );
 }
-
-#[test]
-fn pod_is_reported_only_if_its_sub_path_has_an_empty_variable() {
-    let pods = ["empty", "filled"].map(|name| {
-        format!(
-            "apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{volumes: [{{name: a, emptyDir: {{}}}}], \
-             containers: [{{name: a, image: a, env: [{{name: empty}}, {{name: filled, value: a}}], \
-             volumeMounts: [{{name: a, mountPath: /a, subPathExpr: 'a$({name})'}}]}}]}}"
-        )
-    });
-    assert_eq!(changed(20, &pods), ["pod/empty"]);
-}
