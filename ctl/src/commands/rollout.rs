@@ -112,6 +112,8 @@ pub(crate) async fn run(args: RolloutArgs, cluster: &Cluster, out: &mut Output) 
                 key: Some(key.clone()),
                 revision: to_revision,
             };
+            // A rollback needs no permission to read the workload.
+            let before = cluster.get(key.clone()).await.ok();
             let workload = cluster
                 .call_once(request, async |mut api, request| api.rollback(request).await)
                 .await
@@ -120,7 +122,8 @@ pub(crate) async fn run(args: RolloutArgs, cluster: &Cluster, out: &mut Output) 
             if let Some(note) = notes::describe_held_pods(&workload) {
                 out.note(note);
             }
-            out.line(format_args!("{} rolled back", target::display_key(&key)))
+            let outcome = notes::describe_undo(before.as_ref(), &workload, to_revision);
+            out.line(format_args!("{} {outcome}", target::display_key(&key)))
         }
         RolloutCommand::Promote { target } => control(&target, Action::Promote, cluster, out).await,
         RolloutCommand::Abort { target } => control(&target, Action::Abort, cluster, out).await,

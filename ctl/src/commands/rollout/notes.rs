@@ -36,3 +36,41 @@ pub(super) fn describe_new_rollout(workload: &Object) -> Option<String> {
     };
     describe_held_pods(workload).or_else(|| has_canary.then(canary))
 }
+
+/// Returns the outcome of `ctl rollout undo`. A restored template increases the workload's generation.
+pub(super) fn describe_undo(before: Option<&Object>, after: &Object, revision: u32) -> String {
+    if before.is_none_or(|it| object::meta(it).generation != object::meta(after).generation) {
+        return "rolled back".to_owned();
+    }
+    let target = match revision {
+        0 => "the previous revision".to_owned(),
+        number => format!("revision {number}"),
+    };
+    format!("skipped rollback (current template already matches {target})")
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::{Deployment, ObjectMeta};
+
+    use super::*;
+
+    #[test]
+    fn undo_without_a_change_is_reported_as_skipped() {
+        let [old, new] = [1, 2].map(|generation| {
+            object::from(Deployment {
+                metadata: Some(ObjectMeta {
+                    generation,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            })
+        });
+        assert_eq!(
+            describe_undo(Some(&old), &old, 3),
+            "skipped rollback (current template already matches revision 3)"
+        );
+        assert_eq!(describe_undo(Some(&old), &new, 3), "rolled back");
+        assert_eq!(describe_undo(None, &new, 3), "rolled back");
+    }
+}
