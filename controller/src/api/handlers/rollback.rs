@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use model::annotations::rollout::CANARY;
 use model::config_rollout::{Workload, replica_set_template, versions};
 use model::pod_spec::template_hash;
 use model::rollout::{self, Phase};
@@ -109,12 +110,15 @@ fn select_revision<'a>(
                     .find(|(_, (name, _))| *name == it.stable_revision)
             });
             stable
-                .or_else(|| earlier.find(|(_, (name, _))| !is_rejected(name)))
+                .or_else(|| {
+                    earlier.find(|(_, (name, _))| !is_rejected(name) && !needs_canary(workload, name))
+                })
                 .ok_or_else(|| {
-                    reject(
-                        Reason::NotFound,
-                        format!("{subject} has no revision before the current one"),
-                    )
+                    let problem = match revisions.len() {
+                        0 | 1 => "has no revision before the current one",
+                        _ => "has no earlier stable revision: select a revision with --to-revision",
+                    };
+                    reject(Reason::NotFound, format!("{subject} {problem}"))
                 })?
         }
         wanted => revisions.get_key_value(&u64::from(wanted)).ok_or_else(|| {
@@ -137,6 +141,15 @@ fn select_revision<'a>(
         return Err(reject(Reason::Invalid, message));
     }
     Ok(wanted)
+}
+
+/// Whether a workload with canaries has no record that this revision was stable, for example because a newer template replaced its canary.
+fn needs_canary(workload: &Object, revision: &str) -> bool {
+    // The list is empty below schema level 21, and until a revision is stable.
+    let trusted = rollout::status(workload).map_or(&[][..], |status| &status.trusted_revisions);
+    object::meta(workload).annotations.contains_key(CANARY)
+        && !trusted.is_empty()
+        && !trusted.iter().any(|it| it == revision)
 }
 
 /// Writes a template into a workload, with the field ownership that it had.
@@ -277,6 +290,31 @@ mod tests {
                 .code(),
             Code::NotFound
         );
+    }
+
+    #[test]
+    fn plain_undo_skips_a_canary_that_was_never_promoted() {
+        let revisions: BTreeMap<u64, Revision> = (1..=3_u64)
+            .map(|number| (number, (format!("web-{number}"), PodTemplateSpec::default())))
+            .collect();
+        let select = |trusted: &[&str], revision: u32| {
+            let mut web = object::into::<Deployment>(deployment("a:3")).unwrap();
+            let status = web.status.get_or_insert_default().rollout.get_or_insert_default();
+            status.phase = "Complete".to_owned();
+            status.trusted_revisions = trusted.iter().map(|it| (*it).to_owned()).collect();
+            let mut web = object::from(web);
+            object::meta_mut(&mut web)
+                .annotations
+                .insert(CANARY.to_owned(), "1".to_owned());
+            select_revision(&web, &revisions, revision)
+                .ok()
+                .map(|(number, _)| *number)
+        };
+        assert_eq!(select(&["web-1", "web-3"], 0), Some(1));
+        assert_eq!(select(&["web-1", "web-2"], 0), Some(2));
+        assert_eq!(select(&["web-3"], 0), None);
+        assert_eq!(select(&["web-3"], 2), Some(2));
+        assert_eq!(select(&[], 0), Some(2));
     }
 
     #[test]
