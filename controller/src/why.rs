@@ -6,6 +6,7 @@ mod autoscaler;
 mod certificate;
 mod config_rollout;
 mod cron_job;
+mod deletion;
 mod disruption_budget;
 mod gateway;
 mod ingress;
@@ -161,6 +162,7 @@ impl Diagnoser<'_> {
         };
         causes.extend(config_rollout::causes(object));
         rollout::explain(object, &mut causes, self.now_ms);
+        causes.extend(self.denied_deletions(object));
         causes.extend(self.blocked_by_finalizers(object));
         causes.extend(self.terminating_namespace(object));
         causes

@@ -17,6 +17,7 @@ use testkit_state::{TestState, node_report};
 use super::*;
 use crate::clock::timestamp;
 
+mod deletions;
 mod workloads;
 
 const NOW_MS: i64 = 1_700_000_000_000;

@@ -228,10 +228,9 @@ pub(super) fn waiting_for_dependents(subject: &str, object: &Object, diagnoser: 
     if !kept.is_empty() && kept.iter().all(|finalizer| finalizer != FOREGROUND) {
         return Vec::new(); // background deletion: the dependents are deleted after the owner
     }
-    let left = diagnoser.state.owned_by(&meta.uid).count();
-    let message = format!(
-        "deletion was requested {} ago; it waits for {left} objects that it owns",
-        diagnoser.ago(Some(asked))
-    );
+    let mut message = format!("deletion was requested {} ago", diagnoser.ago(Some(asked)));
+    if let Some(dependents) = diagnoser.describe_dependents(object) {
+        message.push_str(&format!("; it waits for {dependents}"));
+    }
     vec![cause(Severity::Waiting, subject, "Terminating", message)]
 }
