@@ -195,8 +195,8 @@ impl Backup<'_> {
             self.run_pass(capture.items()?)?;
         }
         let summary = format!(
-            "the snapshot has the files of one instant, as after a power failure; changed files captured: {} by comparison, {} by reflink, {} by copy",
-            capture.files_compared, capture.files_cloned, capture.files_copied
+            "the snapshot has the files of one instant, as after a power failure; changed files captured: {} by reflink, {} by copy, {} by comparison",
+            capture.files_cloned, capture.files_copied, capture.files_compared
         );
         Ok(Outcome {
             time,

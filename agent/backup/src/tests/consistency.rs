@@ -59,7 +59,7 @@ fn back_up_changing_volume(fixture: &Fixture) -> String {
 #[test]
 fn frozen_snapshot_has_the_files_of_the_freeze() {
     let summary = back_up_changing_volume(&Fixture::new());
-    assert!(summary.ends_with("0 by reflink, 4 by copy"), "{summary}");
+    assert!(summary.contains("captured: 0 by reflink, 4 by copy"), "{summary}");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn changed_files_are_captured_by_reflink_on_xfs() {
     fixture.volume = disk.join("volume");
     fs::create_dir(&fixture.volume).unwrap();
     let summary = back_up_changing_volume(&fixture);
-    assert!(summary.ends_with("4 by reflink, 0 by copy"), "{summary}");
+    assert!(summary.contains("captured: 4 by reflink, 0 by copy"), "{summary}");
 }
 
 #[test]
@@ -183,6 +183,6 @@ fn busy_large_file_is_restored_as_it_was_during_the_freeze() {
         assert_eq!(describe(&fixture.restore()), at_freeze.take());
         result
             .summary
-            .ends_with("1 by comparison, 0 by reflink, 1 by copy")
+            .ends_with("captured: 0 by reflink, 1 by copy, 1 by comparison")
     });
 }
