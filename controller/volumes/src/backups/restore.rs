@@ -142,6 +142,11 @@ async fn verify(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<Strin
         }
     }
     let (snapshot, result) = worker.run_for_snapshot(operation, Action::Verify(query)).await?;
+    // The node skips damaged snapshot files, so it may have verified an older snapshot.
+    if spec.snapshot.is_empty() && last_backup_snapshot(operation, spec).is_some_and(|id| id != snapshot.id) {
+        let listed = worker.run(operation, LIST).await?;
+        check_last_backup_is_readable(operation, spec, &listed)?;
+    }
     let summary = format!(
         "snapshot {} is intact; {}{warning}",
         short_id(&snapshot.id),
@@ -418,6 +423,19 @@ async fn pin_snapshot(
     Ok(chosen.id.clone())
 }
 
+/// Returns the snapshot of the source claim's last VolumeBackup.
+fn last_backup_snapshot(operation: &Operation, spec: &VolumeRestoreSpec) -> Option<String> {
+    let state = operation.cluster.state();
+    let stored = state.entries(Kind::VolumeBackup, Some(operation.key.namespace()), None);
+    let written = stored.filter_map(|(_, record)| {
+        let backup = record.typed::<VolumeBackup>()?;
+        let (claim, status) = (&backup.spec.as_ref()?.claim_name, backup.status.as_ref()?);
+        (claim == source_claim(spec) && !status.snapshot.is_empty()).then_some(status)
+    });
+    let last = written.max_by_key(|status| millis(status.start_time.as_ref()));
+    last.map(|status| status.snapshot.clone())
+}
+
 /// Fails if a damaged snapshot file may be that of the claim's last backup. The default would then be older data.
 fn check_last_backup_is_readable(
     operation: &Operation,
@@ -427,19 +445,16 @@ fn check_last_backup_is_readable(
     if listed.unreadable_snapshots == 0 {
         return Ok(());
     }
-    let state = operation.cluster.state();
-    let stored = state.entries(Kind::VolumeBackup, Some(operation.key.namespace()), None);
-    let written = stored.filter_map(|(_, record)| {
-        let backup = record.typed::<VolumeBackup>()?;
-        let (claim, status) = (&backup.spec.as_ref()?.claim_name, backup.status.as_ref()?);
-        (claim == source_claim(spec) && !status.snapshot.is_empty()).then_some(status)
-    });
-    let last = written.max_by_key(|status| millis(status.start_time.as_ref()));
-    match last.filter(|last| listed.snapshots.iter().all(|it| it.id != last.snapshot)) {
+    let consequence = match RestoreMode::from_spec(spec) == RestoreMode::Verify {
+        true => "a restore would fail",
+        false => "nothing was restored",
+    };
+    match last_backup_snapshot(operation, spec).filter(|id| listed.snapshots.iter().all(|it| it.id != *id)) {
         None => Ok(()),
-        Some(last) => Err(Failure::Permanent(format!(
-            "snapshot {} of the last backup is unreadable or missing, so nothing was restored: pass --snapshot for an older one",
-            short_id(&last.snapshot)
+        Some(id) => Err(Failure::Permanent(format!(
+            "snapshot {} of the last backup is unreadable or missing, so {consequence}: pass --snapshot for an older one; {}",
+            short_id(&id),
+            listed.summary
         ))),
     }
 }
