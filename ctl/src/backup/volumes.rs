@@ -37,6 +37,8 @@ pub(crate) struct RecordedVolumes {
     unrecorded: Vec<(String, String)>,
     /// The claims that have data on a node and no snapshot, as NAMESPACE/NAME.
     pub(crate) without_snapshot: Vec<String>,
+    /// The claims in terminating namespaces, as `pvc/NAME in NAMESPACE`.
+    pub(crate) skipped: Vec<String>,
 }
 
 /// The last snapshot that each claim was backed up to or restored from, by namespace and name.
@@ -103,6 +105,15 @@ impl RecordedVolumes {
         }
         let mut volumes = Self::default();
         for (key, record) in state.entries(Kind::PersistentVolumeClaim, None, None) {
+            let namespace = state
+                .namespace(key.namespace())
+                .and_then(|it| it.metadata.as_ref());
+            if namespace.is_some_and(|meta| meta.deletion_timestamp.is_some()) {
+                volumes
+                    .skipped
+                    .push(format!("pvc/{} in {}", key.name(), key.namespace()));
+                continue;
+            }
             let claim = record
                 .typed::<PersistentVolumeClaim>()
                 .filter(|claim| is_lasting(claim));
@@ -143,11 +154,6 @@ impl RecordedVolumes {
         if matches!(counts, [1, _] | [0, 1]) {
             self.unrecorded.push((namespace.to_owned(), claim.to_owned()));
         }
-    }
-
-    /// Returns the number of claims with a snapshot.
-    pub(crate) fn count(&self) -> usize {
-        self.restores.len()
     }
 
     /// Builds a VolumeRestore for each claim with a snapshot.
@@ -202,6 +208,8 @@ pub(crate) async fn backups(
         BTreeSet::from_iter(selected.map(|it| object::meta(it).name.as_str()))
     };
     let (local, foreign) = (names(has_local_data), names(|volume| !is_provisioned(volume)));
+    let mut terminating = list(Kind::Namespace).await?;
+    terminating.retain(|it| object::meta(it).deletion_timestamp.is_some());
     let mut backups = Vec::new();
     for listed in list(Kind::PersistentVolumeClaim).await? {
         let (claim, meta) = (
@@ -212,7 +220,12 @@ pub(crate) async fn backups(
             .filter(|claim| is_lasting(claim))
             .and_then(|claim| claim.spec.as_ref());
         let volume = spec.map_or("", |spec| &spec.volume_name);
-        if local.contains(volume) {
+        if terminating
+            .iter()
+            .any(|it| object::meta(it).name == meta.namespace)
+        {
+            note_skipped_claim(&format!("pvc/{} in {}", meta.name, meta.namespace), out);
+        } else if local.contains(volume) {
             let spec = VolumeBackupSpec {
                 claim_name: meta.name.clone(),
                 repository: repository.to_owned(),
@@ -229,6 +242,13 @@ pub(crate) async fn backups(
         }
     }
     Ok(backups)
+}
+
+/// Reports a claim in a terminating namespace.
+pub(crate) fn note_skipped_claim(claim: &str, out: &mut Output) {
+    out.note(format_args!(
+        "{claim} is skipped, because its namespace is being deleted"
+    ));
 }
 
 /// Whether a VolumeRestore succeeds without a snapshot.

@@ -165,7 +165,9 @@ pub(crate) async fn backup(args: BackupArgs, cluster: &Cluster, out: &mut Output
 
 async fn back_up_volumes(args: &BackupArgs, cluster: &Cluster, out: &mut Output) -> Result<(), CtlError> {
     let backups = volumes::backups(cluster, args.repository.as_deref().unwrap_or_default(), out).await?;
-    follow::submit(cluster, backups, &WaitArgs::default(), out).await
+    follow::submit_each(cluster, backups, &WaitArgs::default(), out)
+        .await
+        .map(drop)
 }
 
 /// Writes the replicated state to a temporary file, verifies that file, and then renames or uploads it.
@@ -294,12 +296,15 @@ pub(crate) async fn verify(
     }
     let volumes = recorded_volumes(&checked)?;
     let operations = volumes.operations(RestoreMode::Verify, SnapshotChoice::Recorded);
-    follow::submit(&open()?, operations, &WaitArgs::default(), out).await?;
+    for claim in &volumes.skipped {
+        volumes::note_skipped_claim(claim, out);
+    }
+    let verified = follow::submit_each(&open()?, operations, &WaitArgs::default(), out).await?;
     let missing = volumes.without_snapshot.iter();
     let missing =
         Vec::from_iter(missing.map(|claim| format!("the backup records no snapshot of the claim {claim}")));
     match missing.is_empty() {
-        true => out.line(format_args!("Snapshots that were read back: {}", volumes.count())),
+        true => out.line(format_args!("Snapshots that were read back: {verified}")),
         false => Err(CtlError::Rejected(missing)),
     }
 }
@@ -377,6 +382,9 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     let Some((volumes, choice)) = volumes else {
         return Ok(());
     };
+    for claim in &volumes.skipped {
+        volumes::note_skipped_claim(claim, out);
+    }
     let exception = match choice {
         SnapshotChoice::Recorded => "",
         SnapshotChoice::Latest => " unless a VolumeRestore below finds a later one",
@@ -389,7 +397,9 @@ pub(crate) async fn restore(args: RestoreArgs, cluster: &Cluster, out: &mut Outp
     let restored = if restored.volume_restores.is_empty() {
         // A cluster below schema level 21 has created none, and does not support optional restores.
         operations.retain(|restore| !volumes::is_optional(restore));
-        follow::submit(cluster, operations, &args.wait, out).await
+        follow::submit_each(cluster, operations, &args.wait, out)
+            .await
+            .map(drop)
     } else {
         follow::report(cluster, &restored.volume_restores, &args.wait, out).await
     };

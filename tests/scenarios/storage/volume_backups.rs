@@ -462,6 +462,8 @@ fn mistakes_and_damage_do_not_discard_newer_data() {
         "/snapshot",
     );
     fs::write(format!("{location}/default/data-db-0/snapshots/{newest}"), "junk").expect("the snapshot");
+    assert_fails(&cluster, "volume verify data-db-0", "a restore would fail");
+    succeed("cluster verify good --key-file key --volumes");
     assert_fails(
         &cluster,
         "volume restore data-db-0 --overwrite",
@@ -478,4 +480,60 @@ fn mistakes_and_damage_do_not_discard_newer_data() {
         undone.stderr.contains("does not restore the claim's data"),
         "{undone:?}"
     );
+}
+
+#[test]
+fn rejected_claim_does_not_block_the_other_volumes() {
+    const POLICY: &str = "
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: deny}
+spec:
+  matchConstraints:
+    resourceRules: [{apiGroups: ['*'], apiVersions: ['*'], operations: [CREATE], resources: [volumebackups, volumerestores]}]
+  validations: [{expression: \"object.spec.claimName != 'copy'\"}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: deny}
+spec: {policyName: deny, validationActions: [Deny]}
+";
+    if !can_run("rejected_claim_does_not_block_the_other_volumes", &["ip", "nft"]) {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("a directory");
+    let cluster = Cluster::up(1, 1);
+    let succeed = |line: &str| cluster.ctl_ok(&Vec::from_iter(line.split(' ')));
+    cluster.apply("{apiVersion: v1, kind: Namespace, metadata: {name: blocked}}");
+    for manifest in [COPY, READER] {
+        cluster.apply(&manifest.replace(
+            "metadata: {",
+            "metadata: {namespace: blocked, finalizers: [example.com/hold], ",
+        ));
+    }
+    start_with_data(&cluster);
+    cluster.wait_for_output(&["get", "pods", "-n", "blocked"], &["Running"]);
+    cluster.write_file("password", "right");
+    let location = directory.path().display();
+    succeed(&format!(
+        "volume repository local {location} --password-file password -n kube-system"
+    ));
+    succeed("cluster backup both --new-key-file key --volumes");
+    let check = |command: &str, code: i32, note: &str| {
+        let line = format!("cluster {command} --key-file key --volumes");
+        let output = cluster.ctl(&Vec::from_iter(line.split(' ')));
+        assert!(
+            output.code == code && output.stderr.contains(note) && output.stdout.contains("/data-db-0"),
+            "{line}: {output:?}"
+        );
+    };
+
+    cluster.apply(POLICY);
+    for command in ["backup denied", "verify both"] {
+        check(command, 1, "pvc/copy in blocked: ");
+    }
+    succeed("delete namespace/blocked --wait=false");
+    for command in ["backup terminating", "verify both", "verify terminating"] {
+        check(command, 0, "pvc/copy in blocked is skipped");
+    }
 }

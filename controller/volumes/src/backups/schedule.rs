@@ -156,6 +156,12 @@ fn scheduled_claims<'a>(
     let selected = claims.filter_map(|(claim_key, record)| {
         let claim = record.typed::<PersistentVolumeClaim>()?;
         let meta = claim.metadata.as_ref()?;
+        let namespace = state
+            .namespace(claim_key.namespace())
+            .and_then(|it| it.metadata.as_ref());
+        if namespace.is_some_and(|it| it.deletion_timestamp.is_some()) {
+            return None; // a terminating namespace accepts no VolumeBackup
+        }
         let is_ephemeral =
             controller_ref(&meta.owner_references).is_some_and(|it| it.kind == Kind::Pod.as_str());
         let has_data = matches!(local_volume(state, claim), Ok(Some(local)) if local.volume.made);

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use client::volume_operations::create;
 use model::kinds::volume_operations::{self, Phase};
-use model::object;
-use proto::v1::{Object, VolumeOperationStatus};
+use model::{Kind, object};
+use proto::v1::{Object, VolumeBackup, VolumeOperationStatus, VolumeRestore};
 use tokio::sync::Notify;
 
+use crate::backup::volumes::note_skipped_claim;
 use crate::cluster::{Cluster, Query};
 use crate::error::CtlError;
 use crate::output::{Output, sanitize_cell};
@@ -43,6 +44,44 @@ pub(crate) async fn submit(
 ) -> Result<(), CtlError> {
     let created = create(cluster, operations).await?;
     report(cluster, &created, args, out).await
+}
+
+/// Creates each backup or restore in its own transaction, so that a rejected one does not block the others, and follows them.
+/// Skips terminating namespaces. Returns the number of created operations.
+pub(crate) async fn submit_each(
+    cluster: &Cluster,
+    operations: Vec<Object>,
+    args: &WaitArgs,
+    out: &mut Output,
+) -> Result<usize, CtlError> {
+    let mut created: Vec<Object> = Vec::new();
+    let mut failures: Vec<String> = Vec::new();
+    for operation in operations {
+        let namespace = object::meta(&operation).namespace.clone();
+        let claim = format!("pvc/{} in {namespace}", claim_name(&operation));
+        match create(cluster, vec![operation]).await {
+            Ok(stored) => created.extend(stored),
+            Err(CtlError::Rejected(causes)) => {
+                if is_terminating(cluster, &namespace).await {
+                    note_skipped_claim(&claim, out);
+                } else {
+                    failures.push(format!("{claim}: {}", causes.join("; ")));
+                }
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    match report(cluster, &created, args, out).await {
+        Ok(()) if failures.is_empty() => Ok(created.len()),
+        Ok(()) => Err(CtlError::Rejected(failures)),
+        Err(CtlError::Rejected(failed)) => Err(CtlError::Rejected([failures, failed].concat())),
+        Err(error) => {
+            for failure in failures {
+                out.note(format_args!("error: {failure}"));
+            }
+            Err(error)
+        }
+    }
 }
 
 /// Prints the names of new operations of one kind, and follows them.
@@ -166,6 +205,24 @@ impl<'a> Tracker<'a> {
         self.meter.set(None);
         self.unfinished.remove(uid);
         Ok(())
+    }
+}
+
+/// A namespace that cannot be read counts as active, so that the caller reports its original error.
+async fn is_terminating(cluster: &Cluster, namespace: &str) -> bool {
+    let found = cluster
+        .find(object::make_key(Kind::Namespace, "", namespace))
+        .await;
+    matches!(found, Ok(Some(stored)) if object::meta(&stored).deletion_timestamp.is_some())
+}
+
+fn claim_name(operation: &Object) -> &str {
+    let backup = object::of::<VolumeBackup>(operation).and_then(|it| it.spec.as_ref());
+    let restore = object::of::<VolumeRestore>(operation).and_then(|it| it.spec.as_ref());
+    match (backup, restore) {
+        (Some(spec), _) => &spec.claim_name,
+        (_, Some(spec)) => &spec.claim_name,
+        (None, None) => "",
     }
 }
 
