@@ -178,7 +178,7 @@ spec:
               printf 'Content-Type: text/plain\r\n\r\n'
               # If two workers request the same vote at once, only one receives it.
               for file in /votes/*; do
-                mv "$file" "/tmp/$$" 2>/dev/null && exec cat "/tmp/$$"
+                mv "$file" /tmp/ 2>/dev/null && exec cat "/tmp/${file#/votes/}"
               done
               PAGE
               chmod +x /www/cgi-bin/*
