@@ -30,7 +30,7 @@
 - manual: IPv6 or dual-stack pods and Services
   cases:
   - {path: '^\.causes$', request: IPv6}
-- manual: Bulkhead rejects these fields with an error that names the field
+- manual: Bulkhead rejects an unsupported field with an error that names the field
   cases:
   - {path: '^\.code$', bulkhead: '^422 .*spec\.(managedBy|parameters|metrics\[0\]\.external): .*not supported'}
 - manual: So is an unknown field, even with `fieldValidation=Warn` or `Ignore`
