@@ -145,15 +145,17 @@ fn next_frame(input: &[u8]) -> NextFrame {
 /// Returns `None` unless a complete HEADERS frame has a path that needs escapes.
 fn rewrite(original: &[u8]) -> Option<NextFrame> {
     let has = |flag: u8| usize::from(original[4] & flag != 0);
-    let mut rest = original.get(FRAME_HEAD_BYTES + has(PADDED) + 5 * has(PRIORITY)..)?;
+    let padding_bytes = has(PADDED) * usize::from(*original.get(FRAME_HEAD_BYTES)?);
+    let (unpadded, padding) = original.split_at(original.len().checked_sub(padding_bytes)?);
+    let mut rest = unpadded.get(FRAME_HEAD_BYTES + has(PADDED) + 5 * has(PRIORITY)..)?;
     let is_indexed = skip_to_path(&mut rest)?;
-    let before = &original[..original.len() - rest.len()];
+    let before = &unpadded[..unpadded.len() - rest.len()];
     let path = match take_string(&mut rest)? {
         (true, code) if has_long_code(code) => escape(&decode_huffman(code)?)?,
         (true, _) => return None,
         (false, text) => escape(text)?,
     };
-    let mut frame = [before, &encode_length(path.len()), path.as_bytes(), rest].concat();
+    let mut frame = [before, &encode_length(path.len()), path.as_bytes(), rest, padding].concat();
     let payload = Some(frame.len() - FRAME_HEAD_BYTES).filter(|bytes| *bytes <= PAYLOAD_BYTES_MAX)?;
     frame[1..3].copy_from_slice(&u16::try_from(payload).ok()?.to_be_bytes());
     Some(NextFrame::Rewritten {
@@ -296,6 +298,18 @@ mod tests {
         }
         for path in [b"\x03/a\"", b"\x03/<\n", b"\x70/?\""] {
             assert_eq!(filter(&frames(path), 7), frames(path));
+        }
+    }
+
+    #[test]
+    fn path_that_extends_into_the_padding_is_unchanged() {
+        for padding_bytes in 1..=u8::MAX {
+            let padded = frame(
+                HEADERS,
+                PADDED,
+                &[&[padding_bytes], &b"\x82\x04\x03/?\""[..]].concat(),
+            );
+            assert_eq!(filter(&padded, 7), padded);
         }
     }
 
