@@ -60,14 +60,9 @@ pub(crate) async fn create(
     if target.kind.namespaced() && target.namespace.is_empty() {
         return Err(failure::method_not_allowed(&Method::POST)); // the path for all namespaces is read-only
     }
-    // Parsing drops the status, but admission recognizes an exported restore by its phase.
     let phase = body["status"]["phase"].as_str().map(str::to_owned);
     let (mut object, warnings) = parse_body(call, target, body, ApplyMode::Create)?;
-    if let (Some(proto::v1::object::Object::VolumeRestore(restore)), Some(phase)) =
-        (&mut object.object, phase)
-    {
-        restore.status.get_or_insert_default().phase = phase;
-    }
+    keep_restore_phase(&mut object, phase);
     let name = &object::meta(&object).name;
     // Without either name, the gRPC API cannot know the object's CRD.
     if target.crd.is_some() && name.is_empty() && object::meta(&object).generate_name.is_empty() {
@@ -265,6 +260,15 @@ fn parse_body(
         ..Warning::default()
     });
     Ok((manifest.object, warnings.collect()))
+}
+
+/// Parsing drops the status, but admission recognizes an exported VolumeRestore by its phase.
+fn keep_restore_phase(object: &mut Object, phase: Option<String>) {
+    if let (Some(proto::v1::object::Object::VolumeRestore(restore)), Some(phase)) =
+        (&mut object.object, phase)
+    {
+        restore.status.get_or_insert_default().phase = phase;
+    }
 }
 
 /// Removes and returns the status if the mode writes it.

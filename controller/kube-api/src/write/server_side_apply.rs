@@ -11,8 +11,8 @@ use serde_json::Value;
 use tonic::body::Body;
 
 use super::{
-    apply, apply_item, apply_options, history_verb, normalize_body, parse_body, parse_built_in,
-    parse_failure, take_status, write_response,
+    apply, apply_item, apply_options, history_verb, keep_restore_phase, normalize_body, parse_body,
+    parse_built_in, parse_failure, take_status, write_response,
 };
 use crate::context::RequestContext;
 use crate::failure::{self, Failure};
@@ -41,7 +41,9 @@ pub(super) async fn serve(
     } else {
         body.to_string()
     };
-    let (object, empty, warnings) = parse(call, target, body, mode)?;
+    let phase = body["status"]["phase"].as_str().map(str::to_owned);
+    let (mut object, empty, warnings) = parse(call, target, body, mode)?;
+    keep_restore_phase(&mut object, phase);
     let item_mode = match (mode, options.force) {
         (ApplyMode::Patch, true) => ApplyMode::Apply,
         (ApplyMode::Patch, false) => ApplyMode::ApplyWithoutForce,

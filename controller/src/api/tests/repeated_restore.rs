@@ -25,13 +25,28 @@ async fn exported_restore_does_not_overwrite_its_volume_again() {
         )
         .await
     };
+    let apply_on_server = async |body: &Value| {
+        let path = format!(
+            "{path}/{}?fieldManager=test",
+            body["metadata"]["name"].as_str().unwrap()
+        );
+        send_request(
+            &endpoint,
+            TestUser::ClusterAdmin.identity(),
+            "PATCH",
+            &path,
+            &body.to_string(),
+        )
+        .await
+    };
     let (mut finished, mut generated) = (restore("a", "Overwrite"), restore("data-x", "Overwrite"));
     finished["status"] = json!({"phase": "Succeeded"});
     generated["metadata"]["generateName"] = json!("data-");
     for export in [&finished, &generated] {
         assert_refused(&one, ADMIN, &export.to_string(), "export of an earlier restore").await;
-        let (code, answer) = create(export).await;
-        assert_eq!(code, 422, "{answer}");
+        for (code, answer) in [create(export).await, apply_on_server(export).await] {
+            assert_eq!(code, 422, "{answer}");
+        }
     }
 
     finished["spec"]["mode"] = json!("IfEmpty");
@@ -40,6 +55,14 @@ async fn exported_restore_does_not_overwrite_its_volume_again() {
         code == 201 && answer["status"]["phase"] != "Succeeded",
         "{answer}"
     );
+    for (name, expected) in [("a", 200), ("c", 201)] {
+        finished["metadata"]["name"] = json!(name);
+        let (code, answer) = apply_on_server(&finished).await;
+        assert!(
+            code == expected && answer["status"]["phase"] != "Succeeded",
+            "{answer}"
+        );
+    }
     apply(&one, ADMIN, &restore("b", "Overwrite").to_string())
         .await
         .unwrap();
