@@ -6,6 +6,7 @@
 //! The check for backup hooks also runs here, because every write passes through [`check`].
 
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 
 use model::kinds::service::INGRESS_CLASS;
 use model::pod_security::Level;
@@ -40,6 +41,7 @@ pub(crate) fn check(
     let is_administrator =
         LazyCell::new(|| who.is_admin() || rbac::authorize(state, who, &Access::everything()).is_some());
     let hosts = HostOwners::new(state);
+    let endpoints = LazyCell::new(|| stored_endpoints(state));
     let mut refusals = Vec::new();
     for new in written_objects(transaction) {
         if let Some(message) = volume_operations::hook_denial(state, who, new) {
@@ -59,7 +61,7 @@ pub(crate) fn check(
         let error = match &new.object {
             Some(Any::Service(service)) if !is_confined => {
                 check_external_ips(old.and_then(object::of), service, |text| {
-                    has_other_owner(state, service, namespace, text)
+                    has_other_owner(state, &endpoints, service, namespace, text)
                 })
             }
             Some(Any::Service(service)) => check_external_ips(old.and_then(object::of), service, |_| true)
@@ -151,30 +153,44 @@ fn check_hosts(
 }
 
 /// Whether an address belongs to the cluster, to a pool of other namespaces, or to a manually managed endpoint of another namespace.
-fn has_other_owner(state: &State, service: &Service, namespace: &str, text: &str) -> bool {
+fn has_other_owner<'a>(
+    state: &State,
+    endpoints: &BTreeSet<(&'a str, &'a str)>,
+    service: &Service,
+    namespace: &str,
+    text: &'a str,
+) -> bool {
     let is_internal = state
         .settings()
         .zip(text.parse().ok())
         .is_some_and(|(settings, address)| is_cluster_address(settings, address));
-    let foreign = |kind| {
-        state
-            .entries(kind, None, None)
-            .filter(move |(key, _)| key.namespace() != namespace)
-    };
-    let slices = foreign(Kind::EndpointSlice).filter_map(|(_, record)| record.typed::<EndpointSlice>());
-    let endpoints = foreign(Kind::Endpoints).filter_map(|(_, record)| record.typed::<Endpoints>());
+    let mut users = endpoints
+        .range((text, "")..)
+        .take_while(|(address, _)| *address == text);
     is_internal
         || text
             .parse()
             .is_ok_and(|address| state.is_reserved_address(address, service))
-        || slices
-            .flat_map(|it| &it.endpoints)
-            .flat_map(|it| &it.addresses)
-            .any(|it| it == text)
-        || endpoints
-            .flat_map(|it| &it.subsets)
-            .flat_map(|it| it.addresses.iter().chain(&it.not_ready_addresses))
-            .any(|it| it.ip == text)
+        || users.any(|(_, user)| *user != namespace)
+}
+
+/// Returns the address and namespace of each manually managed endpoint. A request collects them once, however many addresses it adds.
+fn stored_endpoints(state: &State) -> BTreeSet<(&str, &str)> {
+    let mut all = BTreeSet::new();
+    for (key, record) in state.entries(Kind::EndpointSlice, None, None) {
+        let endpoints = record
+            .typed::<EndpointSlice>()
+            .into_iter()
+            .flat_map(|it| &it.endpoints);
+        let addresses = endpoints.flat_map(|it| &it.addresses);
+        all.extend(addresses.map(|it| (it.as_str(), key.namespace())));
+    }
+    for (key, record) in state.entries(Kind::Endpoints, None, None) {
+        let subsets = record.typed::<Endpoints>().into_iter().flat_map(|it| &it.subsets);
+        let addresses = subsets.flat_map(|it| it.addresses.iter().chain(&it.not_ready_addresses));
+        all.extend(addresses.map(|it| (it.ip.as_str(), key.namespace())));
+    }
+    all
 }
 
 /// Like Kubernetes' DenyServiceExternalIPs: addresses that an administrator assigned may stay.
