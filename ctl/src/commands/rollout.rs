@@ -13,6 +13,7 @@ use proto::state::v1::Key;
 use proto::v1::object::Object as Any;
 use proto::v1::{DeploymentSpec, Object};
 use rpc::v1::RollbackRequest;
+use tonic::Code;
 
 use crate::cluster::Cluster;
 use crate::commands::apply;
@@ -112,8 +113,12 @@ pub(crate) async fn run(args: RolloutArgs, cluster: &Cluster, out: &mut Output) 
                 key: Some(key.clone()),
                 revision: to_revision,
             };
-            // A rollback needs no permission to read the workload.
-            let before = cluster.get(key.clone()).await.ok();
+            let before = match cluster.fetch(key.clone()).await {
+                Ok(workload) => Some(workload),
+                // A rollback needs no permission to read the workload, and reports a missing workload itself.
+                Err(status) if [Code::PermissionDenied, Code::NotFound].contains(&status.code()) => None,
+                Err(status) => return Err(cluster.convert_status(status)),
+            };
             let workload = cluster
                 .call_once(request, async |mut api, request| api.rollback(request).await)
                 .await
