@@ -6,7 +6,7 @@ use std::time::Duration;
 use client::volume_operations::create;
 use model::kinds::volume_operations::{self, Phase};
 use model::{Kind, object};
-use proto::v1::{Object, VolumeBackup, VolumeOperationStatus, VolumeRestore};
+use proto::v1::{Object, VolumeOperationStatus};
 use tokio::sync::Notify;
 
 use crate::backup::volumes::note_skipped_claim;
@@ -58,7 +58,8 @@ pub(crate) async fn submit_each(
     let mut failures: Vec<String> = Vec::new();
     for operation in operations {
         let namespace = object::meta(&operation).namespace.clone();
-        let claim = format!("pvc/{} in {namespace}", claim_name(&operation));
+        let name = volume_operations::claim_name(&operation).unwrap_or_default();
+        let claim = format!("pvc/{name} in {namespace}");
         match create(cluster, vec![operation]).await {
             Ok(stored) => created.extend(stored),
             Err(CtlError::Rejected(causes)) => {
@@ -214,16 +215,6 @@ async fn is_terminating(cluster: &Cluster, namespace: &str) -> bool {
         .find(object::make_key(Kind::Namespace, "", namespace))
         .await;
     matches!(found, Ok(Some(stored)) if object::meta(&stored).deletion_timestamp.is_some())
-}
-
-fn claim_name(operation: &Object) -> &str {
-    let backup = object::of::<VolumeBackup>(operation).and_then(|it| it.spec.as_ref());
-    let restore = object::of::<VolumeRestore>(operation).and_then(|it| it.spec.as_ref());
-    match (backup, restore) {
-        (Some(spec), _) => &spec.claim_name,
-        (_, Some(spec)) => &spec.claim_name,
-        (None, None) => "",
-    }
 }
 
 fn transfer_status(name: &str, status: &VolumeOperationStatus) -> Option<progress::Status> {
