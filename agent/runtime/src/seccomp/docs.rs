@@ -12,7 +12,7 @@ Every container runs with this profile unless its security context disables it w
 
 The profile is an allow-list. A denied system call returns EPERM. An unlisted system call, such as one from a newer kernel,
 returns ENOSYS. If a container has a capability that a row names, the filter allows that system call; the other
-[isolation layers](../security/container-isolation.md) still apply. The rules cover the x86-64, x86 and x32 ABIs.
+[isolation layers](../concepts/isolation.md) still apply. The rules cover the x86-64, x86 and x32 ABIs.
 
 This page is generated from `agent/runtime/src/seccomp/syscalls.rs`, and a test checks that it is current.
 
