@@ -10,8 +10,8 @@ use self::markdown::Page;
 use crate::finding::Finding;
 use crate::source::SourceFile;
 
-const MANUAL: &str = "docs/";
-const INDEX: &str = "docs/README.md";
+pub(crate) const MANUAL: &str = "docs/";
+pub(crate) const INDEX: &str = "docs/README.md";
 
 /// Everything that a link can point to.
 struct Targets<'a> {

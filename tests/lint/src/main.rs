@@ -1,19 +1,37 @@
-//! Checks the repository's prose, links and file layout.
+//! Checks the repository's prose, links and file layout, the size of the manual, and its page of limits.
 //!
 //! Run `cargo run -p lint` from the repository root. The program reads the files that Git tracks, prints one line per finding and
 //! exits with code 1 if there are any. Each check is a pure function from files to findings.
+//! With `BULKHEAD_UPDATE_DOCS=1`, the program first regenerates the page of limits.
 
 mod finding;
 mod layout;
+mod limits;
 mod links;
+mod manual_size;
 mod prose;
 mod source;
 
 use std::process::ExitCode;
 
+use anyhow::Context;
+
 fn main() -> anyhow::Result<ExitCode> {
+    // If the page cannot be generated, the check below reports the cause.
+    if std::env::var_os("BULKHEAD_UPDATE_DOCS").is_some_and(|value| value == "1")
+        && let Ok(page) = limits::generate(&source::read_tracked_files()?)
+    {
+        std::fs::write(limits::PAGE, page).with_context(|| format!("cannot write {}", limits::PAGE))?;
+    }
     let files = source::read_tracked_files()?;
-    let findings = [prose::check(&files), links::check(&files), layout::check(&files)].concat();
+    let findings = [
+        prose::check(&files),
+        links::check(&files),
+        layout::check(&files),
+        limits::check(&files),
+        manual_size::check(&files),
+    ]
+    .concat();
     for finding in &findings {
         println!("{finding}");
     }
