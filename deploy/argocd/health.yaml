@@ -1,4 +1,4 @@
-# Health checks that show rollbacks and pinned configuration in Argo CD. This file is a patch: see docs/workloads/gitops.md.
+# Health checks that show rollbacks and pinned configuration in Argo CD. This file is a patch: see docs/guides/rollouts.md#gitops.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -48,7 +48,7 @@ fn secret(password: &str) -> String {
 /// Returns the first manifest of the manual's page.
 fn example() -> String {
     let page =
-        std::fs::read_to_string(machine::root().join("docs/workloads/config-rollouts.md")).expect("the page");
+        std::fs::read_to_string(machine::root().join("docs/guides/config-rollouts.md")).expect("the page");
     let (_, rest) = page.split_once("```yaml\n").expect("a manifest");
     rest.split_once("```")
         .expect("the end of the manifest")

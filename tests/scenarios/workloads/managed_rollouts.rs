@@ -56,7 +56,7 @@ fn bad_revisions_are_rolled_back_while_clients_are_served() {
 }
 
 fn bad_image_misses_its_deadline(app: &App) {
-    let good = example("automatic-rollback");
+    let good = example("Automatic rollback");
     let bad = good.replace("hello:1", "127.0.0.1:1/absent:1");
     let failures = app.failed_responses(&good, || {
         app.apply(&bad, &[]);
@@ -92,7 +92,7 @@ fn bad_config_map_crash_loops(app: &App) {
     let settings = |port: &str| {
         format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: settings}}, data: {{PORT: '{port}'}}}}")
     };
-    let workload = example("automatic-rollback")
+    let workload = example("Automatic rollback")
         .replace("web", app.name)
         .replace(COMMAND, CONFIGURED_COMMAND)
         .replace(
@@ -143,7 +143,7 @@ fn log_needs_its_own_permission(app: &App, line: &str) {
 }
 
 fn canary_with_errors_is_aborted(app: &App) {
-    let good = example("canaries");
+    let good = example("Canaries");
     let failures = app.failed_responses(&good, || {
         let aborted = app.apply(&good.replace(COMMAND, FAILING_COMMAND), &["--wait"]);
         assert_output(&aborted, 1, &["revision 2 failed (ErrorRate)", "against 0 of"]);
@@ -189,7 +189,7 @@ fn canary_with_errors_is_aborted(app: &App) {
 }
 
 fn closed_port_is_found_despite_session_affinity(app: &App) {
-    let good = example("canaries")
+    let good = example("Canaries")
         .replace("shop", app.name)
         .replace("replicas: 3", "replicas: 1")
         .replace("readinessProbe:", "#");
@@ -223,11 +223,14 @@ fn closed_port_is_found_despite_session_affinity(app: &App) {
     assert_eq!(wait_for_count("canaryErrors"), 1);
 }
 
-/// Returns the first manifest of a page of the manual.
-fn example(page: &str) -> String {
-    let path = tests::machine::root().join(format!("docs/workloads/{page}.md"));
+/// Returns the first manifest below a heading of the guide to rollouts.
+fn example(heading: &str) -> String {
+    let path = tests::machine::root().join("docs/guides/rollouts.md");
     let text = std::fs::read_to_string(path).expect("the manual");
-    let block = text
+    let (_, section) = text
+        .split_once(&format!("\n## {heading}\n"))
+        .expect("the heading");
+    let block = section
         .split("```yaml\n")
         .nth(1)
         .and_then(|rest| rest.split("```").next());

@@ -13,7 +13,7 @@ use tests::{Access, Cluster, can_run, machine, wait_for};
 
 use self::oracle::{Case, Machines, Oracle};
 
-const MANUAL: &str = include_str!("../../../docs/operations/simulate.md");
+const MANUAL: &str = include_str!("../../../docs/guides/simulate.md");
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// A case mostly waits.
 const CONCURRENT_CLUSTERS: usize = 4;
