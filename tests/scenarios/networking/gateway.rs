@@ -16,7 +16,7 @@ const GROUP: &str = "gateway.networking.k8s.io";
 const PROGRAMS: [&str; 3] = ["ip", "nft", "curl"];
 /// If set, the path of the Gateway API's own CRDs, which replace the minimal ones.
 const CRDS_VARIABLE: &str = "BULKHEAD_GATEWAY_CRDS";
-const MANUAL: &str = include_str!("../../../docs/networking/gateway-api.md");
+const MANUAL: &str = include_str!("../../../docs/guides/gateway-api.md");
 
 /// The backend of the manual's example.
 const FRONT: &str = "

@@ -72,8 +72,8 @@ fn pool_addresses_are_reachable_and_survive_faults() {
         return;
     }
     let cluster = Cluster::up(3, 3);
-    let manual = std::fs::read_to_string(machine::root().join("docs/networking/load-balancers.md"))
-        .expect("the manual");
+    let manual =
+        std::fs::read_to_string(machine::root().join("docs/guides/load-balancers.md")).expect("the manual");
     for block in manual.split("```yaml\n").skip(1) {
         let manifest = block.split("```").next().expect("a manifest");
         cluster.apply(&manifest.replace("192.0.2.", "10.89.0."));

@@ -174,7 +174,7 @@ fn documented_policies_admit_the_ingress_controller_of_every_node() {
     cluster.wait_ready("web");
     let limit = Duration::from_secs(30);
     let (far_ingress, far_node_port, near_ingress) = ("10.89.0.11:80", "10.89.0.11:30080", "10.89.0.12:80");
-    let manual = std::fs::read_to_string(tests::machine::root().join("docs/networking/network-policy.md"))
+    let manual = std::fs::read_to_string(tests::machine::root().join("docs/concepts/networking.md"))
         .expect("the manual");
     let mut examples = manual
         .split("```yaml\n")

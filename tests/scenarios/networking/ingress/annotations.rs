@@ -170,7 +170,7 @@ fn check_unsafe_auth_urls(testbed: &Testbed) {
 }
 
 fn check_manual(testbed: &Testbed) {
-    let page = tests::machine::root().join("docs/networking/ingress-annotations.md");
+    let page = tests::machine::root().join("docs/guides/ingress.md");
     let page = std::fs::read_to_string(page).expect("the page");
     let (_, example) = page.split_once("```yaml\n").expect("an example");
     testbed

@@ -104,7 +104,7 @@ fn certificates_are_issued_and_renewed_despite_faults_of_the_ca_and_the_leader()
 
 /// Returns the first code block of the manual that has this language.
 fn manual_block(language: &str) -> String {
-    let manual = std::fs::read_to_string(machine::root().join("docs/networking/automatic-https.md"));
+    let manual = std::fs::read_to_string(machine::root().join("docs/guides/https.md"));
     let manual = manual.expect("the manual");
     let (_, rest) = manual
         .split_once(&format!("```{language}\n"))

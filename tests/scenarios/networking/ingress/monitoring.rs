@@ -16,6 +16,27 @@ const SECOND_NODE: &str = "10.89.0.12";
 /// The Host header for the Ingress `shop`. `HOST` itself matches only rules without a host.
 const SHOP: [&str; 2] = ["-H", "Host: shop.example.com"];
 
+/// The main Ingress of the manual's canary, and a rewrite with a general regular expression.
+const INGRESSES: &str = "
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: shop}
+spec:
+  tls: [{hosts: [shop.example.com], secretName: shop-tls}]
+  rules:
+    - host: shop.example.com
+      http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: front, port: {name: http}}}}]}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata:
+  name: versions
+  annotations: {nginx.ingress.kubernetes.io/rewrite-target: '/$2?version=$1'}
+spec:
+  rules:
+    - http: {paths: [{path: '/v([0-9]+)/(.*)', pathType: ImplementationSpecific, backend: {service: {name: front, port: {number: 80}}}}]}
+";
+
 /// A pod that serves only `/cart`, behind the Services of the manual.
 const BACKEND: &str = r#"
 apiVersion: v1
@@ -44,14 +65,14 @@ fn requests_are_counted_on_all_nodes_and_logged_on_demand() {
         return;
     }
     let cluster = Cluster::up(1, 2);
-    let page = manual("ingress");
+    let page = manual("guides/ingress");
     let examples = page
         .split("```yaml\n")
         .skip(1)
         .filter_map(|rest| rest.split("```").next());
     let examples = examples.filter(|example| example.contains("kind: Ingress\n"));
-    cluster.apply(&Vec::from_iter(examples.chain([BACKEND])).join("---\n"));
-    // The manual's Ingress has a `tls` section, and these requests use plain HTTP.
+    cluster.apply(&Vec::from_iter(examples.chain([INGRESSES, BACKEND])).join("---\n"));
+    // The Ingress `shop` has a `tls` section, and these requests use plain HTTP.
     let plain_http = "nginx.ingress.kubernetes.io/ssl-redirect=false";
     cluster.ctl_ok(&["annotate", "ingress/shop", plain_http]);
     for (node, path) in [(NODE, "/shop/cart"), (SECOND_NODE, "/V2/cart")] {
@@ -67,7 +88,7 @@ fn requests_are_counted_on_all_nodes_and_logged_on_demand() {
 }
 
 fn manual(page: &str) -> String {
-    let path = tests::machine::root().join(format!("docs/networking/{page}.md"));
+    let path = tests::machine::root().join(format!("docs/{page}.md"));
     std::fs::read_to_string(path).expect("the manual")
 }
 
@@ -124,8 +145,9 @@ fn metrics_add_up_all_nodes(cluster: &Cluster) {
 }
 
 fn access_log_has_the_requests_of_its_node(cluster: &Cluster) {
-    let page = manual("ingress-monitoring");
-    let command = page.lines().find_map(|line| line.strip_prefix("    ctl "));
+    let guide = manual("guides/ingress");
+    let mut commands = guide.lines().filter_map(|line| line.strip_prefix("ctl "));
+    let command = commands.find(|line| line.contains("access-log"));
     cluster.ctl_ok(&Vec::from_iter(command.expect("the manual's command").split(' ')));
     let agent = "a \"quoted\" \\ é";
     let line = wait_for("a line in the access log", MINUTE, || {
@@ -144,6 +166,7 @@ fn access_log_has_the_requests_of_its_node(cluster: &Cluster) {
         (&line["status"], &line["response_bytes"]),
         (&200.into(), &5.into())
     );
+    let page = manual("reference/ingress");
     let example = page
         .lines()
         .find(|line| line.starts_with('{'))
@@ -168,7 +191,7 @@ fn counters_survive_a_restart_of_the_proxy(cluster: &Cluster) {
         MINUTE,
         || Some(api.get("/api/v1/nodes/node-1/proxy/metrics").text()).filter(|text| text.contains(&wanted)),
     );
-    let page = manual("ingress-monitoring");
+    let page = manual("reference/ingress");
     for name in page
         .split('`')
         .filter(|word| word.starts_with("bulkhead_ingress_"))
