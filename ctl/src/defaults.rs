@@ -61,7 +61,7 @@ mod tests {
     /// One object of every kind.
     const EXAMPLES: &str = include_str!("../../tests/clients/kinds.yaml");
 
-    /// The path suffixes of the values that only `ctl` shows. docs/reference/defaults.md describes both lists.
+    /// The path suffixes of the values that only `ctl` shows. docs/reference/kubernetes-api-differences.md describes both lists.
     const ONLY_CTL: &[&str] = &[
         "/hostUsers",
         "/allowPrivilegeEscalation",

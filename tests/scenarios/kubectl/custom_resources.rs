@@ -109,7 +109,7 @@ fn kubectl_and_ctl_manage_custom_resources() {
     cluster.ctl_ok(&["delete", "widget/one"]);
 
     // The example in the manual applies twice, with both clients.
-    let page = include_str!("../../../docs/workloads/custom-resources.md");
+    let page = include_str!("../../../docs/guides/operators.md");
     let mut blocks = page
         .split("```yaml\n")
         .skip(1)

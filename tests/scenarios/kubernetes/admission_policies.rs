@@ -30,9 +30,12 @@ fn policies_validate_and_mutate_requests_and_the_pods_of_workloads() {
     }
     let cluster = Cluster::up(1, 1);
     let api = KubeClient::admin(&cluster);
-    let page = std::fs::read_to_string(machine::root().join("docs/security/admission-policies.md")).unwrap();
+    let page = std::fs::read_to_string(machine::root().join("docs/guides/operators.md")).unwrap();
     for block in page.split("\n```yaml\n").skip(1) {
-        cluster.apply(block.split_once("```").unwrap().0);
+        let manifest = block.split_once("```").unwrap().0;
+        if manifest.contains("AdmissionPolicy") {
+            cluster.apply(manifest);
+        }
     }
     a_denial_reaches_both_clients(&cluster, &api);
     pods_of_workloads_are_mutated(&api);

@@ -168,9 +168,12 @@ fn dead_webhook_can_be_deleted(setup: &Setup) {
 }
 
 fn example_of_the_manual_blocks_its_namespace(setup: &Setup) {
-    let page = tests::machine::root().join("docs/security/admission-webhooks.md");
+    let page = tests::machine::root().join("docs/guides/operators.md");
     let page = std::fs::read_to_string(page).expect("the page");
-    let manifest = page.split("```").nth(1).and_then(|it| it.strip_prefix("yaml"));
+    let manifest = page
+        .split("```")
+        .filter_map(|it| it.strip_prefix("yaml"))
+        .find(|it| it.contains("kind: ValidatingWebhookConfiguration"));
     setup.cluster.apply(manifest.expect("a manifest"));
     let (path, object) = (setup.core("configmaps"), config_map("a", json!({})));
     setup.api.post(&path, &object).fails(500, "check.example.com");

@@ -138,7 +138,7 @@ fn version_has_three_lines_and_invalid_usage_is_rejected() {
 #[test]
 fn tests_cited_in_oci_docs_exist() {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = fs::read_to_string(here.join("../../../docs/reference/oci-runtime.md")).unwrap();
+    let page = fs::read_to_string(here.join("../../../docs/internals/oci-requirements.md")).unwrap();
     let mut sources = String::new();
     let mut directories = vec![here.join("../src"), here.join("src"), here.join("tests")];
     while let Some(directory) = directories.pop() {
