@@ -1,7 +1,7 @@
 //! Scenarios of the pod network, Services, DNS, NetworkPolicies and Ingresses.
 
 pub(crate) mod gateway;
-mod ingress;
+pub(crate) mod ingress;
 mod load_balancers;
 mod network_policies;
 mod pod_connectivity;

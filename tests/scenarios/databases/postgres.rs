@@ -109,7 +109,8 @@ pub(crate) fn is_installed(test: &str) -> bool {
     find_installation().is_some() || machine::skip(test, "needs Debian's package postgresql")
 }
 
-fn programs() -> PathBuf {
+/// Returns the directory of PostgreSQL's programs.
+pub(crate) fn programs() -> PathBuf {
     find_installation().expect("PostgreSQL is installed")
 }
 
@@ -122,6 +123,11 @@ fn find_installation() -> Option<PathBuf> {
 
 /// Imports an image of this machine's PostgreSQL on every node.
 pub(crate) fn import_image(cluster: &Cluster) {
+    build_image(cluster).import(cluster, "postgres:1");
+}
+
+/// Creates a root file system with this machine's PostgreSQL.
+pub(crate) fn build_image(cluster: &Cluster) -> ImageRoot {
     let programs = programs();
     let image = ImageRoot::new(cluster, "postgres-image");
     let version = programs.parent().expect("a directory for each version");
@@ -151,7 +157,7 @@ pub(crate) fn import_image(cluster: &Cluster) {
         .open(users)
         .expect("the users");
     writeln!(users, "postgres:x:999:999::/tmp:/bin/sh").expect("the users");
-    image.import(cluster, "postgres:1");
+    image
 }
 
 /// Returns a psql command that prints only rows and exits at the first error.

@@ -1,7 +1,7 @@
 //! The built-in ingress controller, tested with clients outside the cluster.
 
 mod annotations;
-mod automatic_https;
+pub(crate) mod automatic_https;
 mod browser;
 mod certificates;
 mod external_name;

@@ -1,7 +1,16 @@
-//! Runs the commands of README.md and of the manual's introductory pages against a cluster.
+//! Runs the commands of README.md and of the manual's guides against a cluster.
 //!
 //! The `sh` blocks of a page form one script, so a block can use the variables of earlier blocks. Commands that cannot run here, such as
 //! builds and package installations, are in `console` blocks. `tests/vm/cluster/page` runs the high availability guide.
+
+mod access;
+mod api;
+mod images;
+mod networking;
+mod operations;
+mod production;
+mod storage;
+mod workloads;
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -87,12 +96,12 @@ fn readme_install_and_isolation_commands_succeed() {
     // The README's commands run in a clone.
     std::os::unix::fs::symlink(machine::root().join("deploy"), cluster.directory().join("deploy"))
         .expect("a symlink to deploy/");
-    run_page(&cluster, "docs/getting-started/requirements.md", &[]);
+    run_page(&cluster, "docs/getting-started/single-server.md", &[]);
     run_page(&cluster, "docs/getting-started/install.md", &[]);
     let output = run_page(&cluster, "README.md", &[]);
     assert!(output.contains("Hello from hello-"), "{output}");
     // This page examines a pod of the README's example.
-    let output = run_page(&cluster, "docs/security/container-isolation.md", &[]);
+    let output = run_page(&cluster, "docs/concepts/isolation.md", &[]);
     for expected in ["NoNewPrivs:\t1", "Seccomp:\t2", "pids.max:4096"] {
         assert!(output.contains(expected), "no `{expected}` in\n{output}");
     }
@@ -144,7 +153,12 @@ fn k3s_migration_guide_copies_a_volume_and_installs_a_chart() {
         ("NODE", "node-1"),
         ("K3S_KUBECONFIG", "k3s.kubeconfig"),
     ];
-    run_page(&cluster, "docs/getting-started/migrating-from-k3s.md", &variables);
+    let output = run_page(&cluster, "docs/getting-started/migrating.md", &variables);
+    // The last command checks the manifests that replace a Compose service.
+    assert!(
+        output.ends_with("2 accepted, 0 affected, 0 refused\n"),
+        "{output}"
+    );
 
     cluster.wait_ready("app");
     assert_eq!(

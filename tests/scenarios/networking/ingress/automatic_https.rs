@@ -1,6 +1,6 @@
 //! Automatic HTTPS with a real ACME server, which validates the challenges at the nodes.
 
-mod pebble;
+pub(crate) mod pebble;
 mod relay;
 
 use std::process::Command;

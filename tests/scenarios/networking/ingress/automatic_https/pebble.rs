@@ -13,7 +13,7 @@ use super::super::{MINUTE, NODE};
 const DNS: &str = "127.0.0.1:8053";
 const DNS_MANAGEMENT: &str = "127.0.0.1:8055";
 /// The external account that every Pebble requires.
-pub(super) const EXTERNAL_ACCOUNT: (&str, &str) = (
+pub(crate) const EXTERNAL_ACCOUNT: (&str, &str) = (
     "customer-1",
     "YSBNQUMga2V5IHRoYXQgb25seSB0aGlzIHRlc3QgdXNlcyBvbmNl",
 );
@@ -57,12 +57,12 @@ impl Drop for Server {
 }
 
 /// Resolves every name to the first node, unless [`Dns::add`] says otherwise.
-pub(super) struct Dns {
+pub(crate) struct Dns {
     _server: Server,
 }
 
 impl Dns {
-    pub(super) fn start(cluster: &Cluster) -> Self {
+    pub(crate) fn start(cluster: &Cluster) -> Self {
         let mut command = Command::new("pebble-challtestsrv");
         command.args(["-dns01", DNS, "-management", DNS_MANAGEMENT, "-defaultIPv4", NODE]);
         // The nodes answer the challenges, so all of this server's own responders are off.
@@ -71,23 +71,23 @@ impl Dns {
         Self { _server }
     }
 
-    pub(super) fn add(&self, host: &str, address: &str) {
+    pub(crate) fn add(&self, host: &str, address: &str) {
         let record = json!({ "host": format!("{host}."), "addresses": [address] }).to_string();
         fetch(&["--data", &record, &format!("http://{DNS_MANAGEMENT}/add-a")]);
     }
 }
 
 /// A CA that validates challenges at the nodes' ports 80 and 443.
-pub(super) struct Pebble {
+pub(crate) struct Pebble {
     server: Server,
     pub(super) port: u16,
     /// The file with the certificate of the ACME endpoint.
-    pub(super) bundle: String,
+    pub(crate) bundle: String,
 }
 
 impl Pebble {
     /// Listens on `port` and the next one, and issues certificates that are valid for `lifetime` seconds.
-    pub(super) fn start(cluster: &Cluster, port: u16, lifetime: u32) -> Self {
+    pub(crate) fn start(cluster: &Cluster, port: u16, lifetime: u32) -> Self {
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         let file = |end: &str, text: &str| cluster.write_file(&format!("pebble-{port}.{end}"), text);
         let bundle = file("crt", &own.cert.pem()).display().to_string();
@@ -117,7 +117,7 @@ impl Pebble {
     }
 
     /// Writes a certificate that Pebble has generated at its start, `roots` or `intermediates`, to a file.
-    pub(super) fn save(&self, cluster: &Cluster, kind: &str) -> PathBuf {
+    pub(crate) fn save(&self, cluster: &Cluster, kind: &str) -> PathBuf {
         let url = format!("https://127.0.0.1:{}/{kind}/0", self.port + 1);
         cluster.write_file(
             &format!("{kind}-{}.pem", self.port),
