@@ -1,5 +1,5 @@
 //! Restores a cluster and its PostgreSQL database from SeaweedFS after all machines were wiped, with the commands of
-//! docs/operations/backup-restore.md.
+//! docs/guides/disaster-recovery.md.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ use super::writer::wait_for_all_rows;
 use super::{TIMEOUT, pod_field};
 use crate::storage::volume_backups::{create_repository, run_documented};
 
-const PAGE: &str = include_str!("../../../docs/operations/backup-restore.md");
+const PAGE: &str = include_str!("../../../docs/guides/disaster-recovery.md");
 
 /// A pod with two claims. It appends a line to each at every start, so a start on an empty volume would leave only one line.
 const FILES: &str = "
@@ -70,6 +70,8 @@ fn cluster_and_postgres_are_restored_from_s3_after_all_machines_are_wiped() {
         old.ctl_ok(&["uncordon", cordoned]);
     }
     create_repository(&old);
+    // The first backup creates the key.
+    run_documented(&old, PAGE, "ctl cluster backup first.backup");
     wait_for_starts(&old, 1);
     let writer = postgres::start_writer();
     writer.wait_for_progress("before the backup");

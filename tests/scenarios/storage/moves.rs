@@ -8,7 +8,7 @@ use tests::cluster::string_at;
 use tests::{Cluster, can_run, machine, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const PAGE: &str = "docs/storage/moving-volumes.md";
+const PAGE: &str = "docs/guides/moving-volumes.md";
 
 /// The pod numbers its rows consecutively, writes each to a directory and to an image, and writes a last row after SIGTERM. It does not exit
 /// while the file `linger` exists.

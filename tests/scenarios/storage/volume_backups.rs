@@ -1,5 +1,5 @@
 //! Backs claims up to SeaweedFS and to a directory, and restores them with `ctl` and with restic. The commands are those of
-//! docs/storage/volume-backups.md.
+//! docs/guides/volume-backups.md.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use tests::cluster::{run, string_at};
 use tests::s3::{ACCESS_KEY_ID, BUCKET_URL, S3Server, SECRET_ACCESS_KEY};
 use tests::{Cluster, Output, can_run, machine, wait_for};
 
-const PAGE: &str = include_str!("../../../docs/storage/volume-backups.md");
+const PAGE: &str = include_str!("../../../docs/guides/volume-backups.md");
 const EXAMPLE_BUCKET: &str = "https://s3.example.com/backups";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -51,7 +51,8 @@ const DIGEST: &str =
 /// Runs a command line of a manual page in the cluster's directory, against the test's S3 server.
 #[track_caller]
 pub(crate) fn run_documented(cluster: &Cluster, page: &str, start: &str) -> Output {
-    let mut lines = page.lines().filter_map(|line| line.strip_prefix("    "));
+    let code_blocks = page.split("```").skip(1).step_by(2);
+    let mut lines = code_blocks.flat_map(str::lines);
     let line = lines.find(|line| line.starts_with(start));
     let line = line.unwrap_or_else(|| panic!("the page has no command `{start}`"));
     let path = format!(
@@ -166,10 +167,7 @@ fn s3_backups_are_incremental_and_restore_with_ctl_and_restic() {
     );
     assert_fails(&cluster, "volume backup data-db-0", "status 403");
     assert_fails(&cluster, "volume list -A", "status 403");
-    let manifest = PAGE
-        .split("```")
-        .nth(1)
-        .and_then(|block| block.strip_prefix("yaml"));
+    let manifest = PAGE.split("```").find_map(|block| block.strip_prefix("yaml"));
     let manifest = manifest.expect("a manifest").replace(EXAMPLE_BUCKET, BUCKET_URL);
     cluster.apply(&manifest);
     assert_fails(&cluster, "volume list", "--repository");

@@ -1,4 +1,4 @@
-//! Two of three controllers are lost: the commands of docs/operations/quorum-loss.md, and the return of the lost controllers.
+//! Two of three controllers are lost: the commands of docs/guides/disaster-recovery.md, and the return of the lost controllers.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
