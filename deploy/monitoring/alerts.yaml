@@ -1,4 +1,5 @@
-# Prometheus alert rules for one Bulkhead cluster. They do not depend on job names. docs/operations/alerts.md explains each alert.
+# Prometheus alert rules for one Bulkhead cluster. They do not depend on job names. docs/reference/metrics.md lists the alerts.
+# After changing a rule, run `promtool test rules alerts.test.yaml`.
 groups:
   - name: bulkhead-controllers
     rules:

@@ -1,6 +1,6 @@
 //! Finds the stored objects whose meaning changes when their cluster is upgraded to this version.
 //!
-//! Each check corresponds to a row in docs/operations/upgrade.md.
+//! Each check corresponds to an entry in CHANGELOG.md.
 
 mod ingresses;
 #[cfg(test)]

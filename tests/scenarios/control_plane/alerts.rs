@@ -52,7 +52,7 @@ fn every_alert_is_tested_and_documented_and_every_query_is_valid() {
     );
     for alert in alerts() {
         let name = alert["alert"].as_str().expect("a name");
-        for path in [tests, "docs/operations/alerts.md"] {
+        for path in [tests, "docs/reference/metrics.md"] {
             assert!(read(path).contains(name), "{path} lacks {name}");
         }
     }

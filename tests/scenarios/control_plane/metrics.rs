@@ -116,14 +116,14 @@ fn controller_and_agent_export_the_documented_metrics() {
     assert_eq!(agent["bulkhead_agent_session_connected"], 1.0);
     let page = std::fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../docs/operations/monitoring.md"
+        "/../docs/reference/metrics.md"
     ));
     let page = page.expect("the page");
     for process in ["controller-1", "node-1"] {
         let rows = help_rows(&cluster, process);
         assert!(
             page.contains(&rows),
-            "docs/operations/monitoring.md is to say of {process}:\n{rows}"
+            "docs/reference/metrics.md must have these rows for {process}:\n{rows}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! A real Prometheus in a pod discovers and scrapes the cluster with the configuration in docs/operations/monitoring.md. Its query results
+//! A real Prometheus in a pod discovers and scrapes the cluster with the configuration in docs/guides/monitoring.md. Its query results
 //! are compared with the kernel's files.
 
 use std::fs;
@@ -96,7 +96,7 @@ fn prometheus_reports_the_values_of_the_kernel() {
 
 /// Returns the YAML block of the manual that begins with `start`.
 fn from_manual(start: &str) -> Value {
-    let page = fs::read_to_string(machine::root().join("docs/operations/monitoring.md")).expect("the page");
+    let page = fs::read_to_string(machine::root().join("docs/guides/monitoring.md")).expect("the page");
     let mut blocks = page
         .split("```yaml\n")
         .filter_map(|block| block.split("```").next());

@@ -18,7 +18,7 @@ const ACCOUNTS: [(&str, &[&str]); 4] = [
 ];
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
-/// The changes that docs/operations/upgrade.md lists: the schema level of each, and a pattern for its keys in a recording.
+/// The changes that CHANGELOG.md lists: the schema level of each, and a pattern for its keys in a recording.
 const DOCUMENTED: &[(u32, &str)] = &[
     (17, "^cleaner GET .*/secrets$"),
     // Implied values.
