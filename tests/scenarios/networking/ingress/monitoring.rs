@@ -205,9 +205,11 @@ fn counters_survive_a_restart_of_the_proxy(cluster: &Cluster) {
 
 fn last_request_is_logged_when_the_proxy_stops(cluster: &Cluster) {
     assert!(request_shop(NODE, "/last", "never").ends_with(" 404"));
+    // The proxy stops only when no Ingress is left.
     cluster.ctl_ok(&[
         "delete",
         "ingress",
+        "admin",
         "shop",
         "shop-canary",
         "strip-prefix",
