@@ -38,7 +38,8 @@ pub(crate) fn generate(files: &[SourceFile]) -> Result<String, Vec<Finding>> {
     let mut page = format!(
         "# Limits\n\nThis page lists Bulkhead's limits on sizes, counts and times. It is generated from the constants in the source code;\n\
          to update it, run `{UPDATE_COMMAND}`.\n\n\
-         `ctl apply` rejects an object that exceeds a limit, and reports the field and the limit.\n"
+         `ctl apply` rejects an object that exceeds a limit, and reports the field and the limit.\n\
+         If an upgrade lowers a limit, objects that are already stored remain and can be updated.\n"
     );
     let mut findings = Vec::new();
     for template in files.iter().filter(|file| file.path.starts_with(TEMPLATES)) {
