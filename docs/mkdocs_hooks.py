@@ -2,8 +2,10 @@
 
 import posixpath
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
+from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -13,7 +15,7 @@ INDEX = "docs/README.md"
 RELATIVE_LINK = re.compile(r"\[([^\]]*)\]\(([^)#:\s]+)(?:#[^)]*)?\)")
 
 
-def on_config(config):
+def on_config(config: MkDocsConfig) -> MkDocsConfig:
     """Builds the navigation from the index: each heading is a section, and each link below it a page."""
     config["nav"] = [{"Overview": HOME}, {"Manual": INDEX}]
     for section in read(INDEX).split("\n## ")[1:]:
@@ -23,7 +25,7 @@ def on_config(config):
     return config
 
 
-def on_files(files, config):
+def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Publishes every file that links reach from the home page, under its path in the repository.
 
     MkDocs would publish only docs/, but the manual also links to examples and to top-level pages.
@@ -42,16 +44,16 @@ def on_files(files, config):
     return Files(theme + content)
 
 
-def on_page_content(html, **_):
+def on_page_content(html: str, **_: object) -> str:
     """Removes the backslash of an escaped bar from code in a table cell, as GitHub does."""
     return re.sub(r"<td>.*?</td>", lambda cell: cell[0].replace("\\|", "|"), html)
 
 
-def read(path):
+def read(path: str) -> str:
     return (ROOT / path).read_text(encoding="utf-8")
 
 
-def find_links(page, markdown):
+def find_links(page: str, markdown: str) -> Iterator[tuple[str, str]]:
     """Yields the text of each relative link, and its target as a path from the repository root."""
     for text, target in RELATIVE_LINK.findall(markdown):
         yield text, posixpath.normpath(posixpath.join(posixpath.dirname(page), target))
