@@ -47,10 +47,10 @@
 - manual: An RBAC rule for `create` or `patch` in either API group of Events applies to both groups
   cases:
   - {path: '^\.code$', bulkhead: '^201', kubernetes: '^403 .*cannot create resource "events"'}
-- manual: An apply without `apiVersion` and `kind`
+- manual: A server-side apply without `apiVersion` and `kind`
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^400 invalid object type'}
-- manual: In `v1beta1` of the mutating policies, an apply of an atomic struct that differs from another manager's value only in its defaults
+- manual: A server-side apply to a `v1beta1` MutatingAdmissionPolicy or its binding, if `matchConstraints` or `matchResources` differs from another field manager's value only in defaulted fields
   cases:
   - {path: '^\.code$', request: /v1beta1/, bulkhead: '^200', kubernetes: '^409 Apply failed with 1 conflict.*: \.spec\.match(Resources|Constraints)$'}
 - manual: A change of the spec of a PersistentVolumeClaim that is not bound yet
@@ -59,7 +59,7 @@
 - manual: A change of a StatefulSet to `OnDelete` that leaves the default `rollingUpdate` in place
   cases:
   - {path: '^\.code$', bulkhead: '^200', kubernetes: '^422 StatefulSet.*invalid: spec\.updateStrategy\.rollingUpdate: Invalid value: \{"Partition":0'}
-- manual: An apply that removes the last key of a map in a custom resource leaves the empty map
+- manual: A server-side apply that removes the last key of a map in a custom resource
   cases:
   - {path: '^\.code$', request: '"APPLY .*/widgets/', except: '":null', bulkhead: '^200', kubernetes: 'in body must be of type object: "null"'}
 - manual: A list with `resourceVersionMatch=Exact` and an earlier `resourceVersion`
@@ -77,21 +77,21 @@
   - {path: '^\.body\.message$', both: ' is forbidden: ', kubernetes: ' is forbidden: ([^Uu]|user not permitted to sign)', apart_from: ' is forbidden: .*'}
   - path: '^\.body\.message$'
     kubernetes: '(?i)^"(the (name|namespace) of the|the object provided|the body of|the server (rejected|does not allow)|only the following|invalid|unable to parse|strconv|error decoding|token is|\d+: )|cannot be handled as|field (label|selector)|precondition|failed to create typed patch'
-- manual: A cause can name another field than in Kubernetes, such as a missing `spec` in place of its required fields
+- manual: A cause can name a different field than in Kubernetes
   cases:
   - {path: '^\.causes\.inner$'}
   - {path: '^\.causes$', bulkhead: '^\[\{"reason":"FieldValueRequired","message":"Required value","field"'}
   - {path: '^\.causes\[spec\]\.reason$', bulkhead: '"message":"Required value"'}
   - {path: '^\.causes$', bulkhead: '"field":"[^"]*(containers\[0\]\.name|\.value|clusterIP|binaryData\[a\]|\.type)"'}
   - {path: '^\.causes$', kubernetes: 'spec\.persistentvolumesource'}
-- manual: one mistake can have more or fewer causes
+- manual: one mistake can produce more or fewer entries in `details.causes`
   cases:
   - {path: '^\.causes\.further$'}
   - {path: '^\.causes\[metadata\.name\]\.reason$', request: /widgets}
 - manual: For uncommon mistakes, such as the removal of an immutable field, the type of a cause can differ too
   cases:
   - {path: '^\.causes(\[.*\]\.reason)?$', request: 'fieldManager=(alpha|beta|gamma)', both: FieldValue}
-- manual: The `details` of a failed precondition, a denied creation or an invalid review name the requested object
+- manual: If a precondition fails, a creation is denied or a SubjectAccessReview is invalid, the error's `details` name the requested object
   cases:
   - {path: '^\.body\.(message|details\.kind)$', request: 'subjectaccessreviews"', apart_from: '^absent$|^"SubjectAccessReview"?|^"| is invalid: .*'}
   - {path: '^\.body\.details\.kind$', request: preconditions}
@@ -99,11 +99,11 @@
 - manual: Some errors omit an empty `details` object
   cases:
   - {path: '^\.body\.details$', bulkhead: '^absent$', kubernetes: '^\{\}$'}
-- manual: A request that is both invalid and forbidden can get the other of the two errors
+- manual: If a request is both invalid and forbidden, the two servers can report different errors
   cases:
   - {path: '^\.code$', request: '"PUT .*"invalid":"a b"', bulkhead: '^403 .*cannot create', kubernetes: '^422'}
   - {path: '^\.code$', request: 'GET /api/v1/namespaces/[^/]*/scale', bulkhead: '^404', kubernetes: '^403'}
-- manual: A binding without a `roleRef` gets 422 where Kubernetes returns 500
+- manual: An RBAC binding without a `roleRef` gets 422 where Kubernetes returns 500
   cases:
   - {path: '^\.code$', bulkhead: '^422 .*roleRef: Required', kubernetes: '^500 unsupported role reference'}
 - manual: An unknown API group returns a `Status` instead of plain text
@@ -130,7 +130,7 @@
 - manual: The items of a list have `kind` and `apiVersion`
   cases:
   - {path: '\.items\[[^\]]*\]\.(kind|apiVersion)$', kubernetes: '^absent$'}
-- manual: A status that the cluster has written has no entry in `managedFields`
+- manual: Status fields that Bulkhead itself writes have no entry in `managedFields`
   cases:
   - {path: '\.managedFields\.\(kube-apiserver,Update,status,', bulkhead: '^absent$'}
 - manual: PersistentVolumeClaims, PersistentVolumes and CRDs have no protection finalizer
@@ -159,7 +159,7 @@
 - manual: A PersistentVolume has no `lastPhaseTransitionTime`
   cases:
   - {path: '\.lastPhaseTransitionTime$', bulkhead: '^absent$'}
-- manual: A review has no `managedFields` and no `creationTimestamp`, and has Bulkhead's own `reason` or `error`
+- manual: The response to a TokenReview or an access review has no `managedFields` or `creationTimestamp`, and its `reason` or `error` is worded differently
   cases:
   - {path: '^\.body\.(metadata\.(managedFields|creationTimestamp)|status\.(reason|error))$', request: 'reviews"'}
 - manual: '`managedFields` entries use the stored version of a built-in kind'
@@ -170,23 +170,23 @@
 - manual: Errors about Events name the core group too
   cases:
   - {path: '^\.body\.(message|details\.group)$', request: /events\.k8s\.io/, apart_from: '^absent$|^"events\.k8s\.io"$|\.events\.k8s\.io'}
-- manual: The response to a write that removes the last finalizer has the `resourceVersion` of the deletion
+- manual: When removing the last finalizer deletes an object, the response has the new `resourceVersion` of that deletion
   cases:
   - {path: '^\.isRemovedWithNewVersion$', bulkhead: 'true'}
 - manual: A `generation` in a request is ignored
   cases:
   - {path: '\.metadata\.generation$', request: '"generation":7', bulkhead: '^absent$'}
-- manual: 'the creator of a pod does not own `serviceAccountName: default`, the conditions of a Job are owned one by one, and those of a CertificateSigningRequest have owners too'
+- manual: 'The creator of a pod does not own `serviceAccountName: default`. In Jobs and CertificateSigningRequests, the client that writes a status condition owns that condition'
   cases:
   - {path: '\.fieldsV1\.f:spec\.f:serviceAccount(Name)?$', request: '/pods.*"serviceAccount(Name)?":"default"', bulkhead: '^absent$'}
   - {path: '\.managedFields\.\(reporter,Update,status,(batch/v1\)\.fieldsV1\.f:status\.f:conditions\.k:|certificates)', kubernetes: '^absent$'}
 - manual: 'Adding an empty `matchLabels: {}` to a NetworkPolicy does not raise its `generation`'
   cases:
   - {path: '\.metadata\.generation$|^\.hasNewVersion$', request: '/networkpolicies/.*podSelector', diverges: true}
-- manual: A change of a Service to `ExternalName` leaves no owner of `internalTrafficPolicy`
+- manual: After a Service changes to `ExternalName`, no field manager owns `internalTrafficPolicy`
   cases:
   - {path: '\.f:internalTrafficPolicy$', request: ExternalName, bulkhead: '^absent$'}
-- manual: A write that removes the `limits` of a LimitRange does not become their owner
+- manual: If a client removes `spec.limits` from a LimitRange, its entry in `managedFields` does not list that field
   cases:
   - path: '\.managedFields\.\([^)]*,Update,[^)]*\)(\.fieldsV1\.f:spec(\.f:limits)?)?$'
     request: '/limitranges/.*("limits":null|"op":"remove")'
