@@ -16,10 +16,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use model::{Kind, object};
-use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
-use proto::state::v1::{Command, DeleteOp, Operation, Precondition, Put, Transaction, command};
+use proto::state::v1::{DeleteOp, Operation, Precondition, Put, Transaction};
 use proto::v1::Object;
 use state::key::ObjectKey;
 use state::kinds::api_access::is_api_service;
@@ -28,10 +27,10 @@ use state::{Change, Revocations, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
-use crate::raft::{Node, StateChange};
+use crate::raft::{Node, StateChange, Term};
 use crate::security::authorities::{self, Authorities};
 use crate::security::{new_uuid, unix_now};
-use crate::{clock, session};
+use crate::session;
 
 /// The interval for checking the timers and the inputs that change without a change of an object.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -80,32 +79,9 @@ struct Retry {
     at: u64,
 }
 
-/// Runs the loop in every term that this member leads, until Raft stops.
-pub(crate) async fn run(node: Node, authorities: Authorities) {
-    let mut leadership = node.leadership();
-    loop {
-        let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) else {
-            return;
-        };
-        let mut deposed = leadership.clone();
-        let has_stopped = tokio::select! {
-            biased;
-            ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
-            () = run_as_leader(&node, &authorities) => true,
-        };
-        if has_stopped {
-            return;
-        }
-    }
-}
-
-/// Returns when Raft stops.
-async fn run_as_leader(node: &Node, authorities: &Authorities) {
-    // A new leader must first apply all entries of earlier terms.
-    while let Err(cause) = node.read().await {
-        tracing::debug!(%cause, "waiting for a quorum");
-        tokio::time::sleep(INTERVAL).await;
-    }
+/// Runs the loop for one term.
+pub(crate) async fn run(term: Term, authorities: Authorities) {
+    let node = &term.node;
     let mut changes = node.changes();
     let mut tick = tokio::time::interval(INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -126,7 +102,7 @@ async fn run_as_leader(node: &Node, authorities: &Authorities) {
             }
             _ = tick.tick() => queue.expire_timers(unix_now()),
         }
-        queue.process(node, authorities).await;
+        queue.process(&term, &authorities).await;
     }
 }
 
@@ -187,7 +163,8 @@ impl WorkQueue {
     }
 
     /// Plans the due objects and proposes their writes.
-    async fn process(&mut self, node: &Node, authorities: &Authorities) {
+    async fn process(&mut self, term: &Term, authorities: &Authorities) {
+        let node = &term.node;
         let state = node.local_state();
         if state.level() < API_ACCESS_OBJECTS || state.settings().is_none() {
             *self = Self::default();
@@ -197,7 +174,7 @@ impl WorkQueue {
         drop(state);
         while !self.due.is_empty() {
             let writes = self.plan_batch(&node.local_state(), authorities);
-            let proposals = writes.into_iter().map(|(key, write)| propose(node, key, write));
+            let proposals = writes.into_iter().map(|(key, write)| propose(term, key, write));
             for (key, is_applied) in join_all(proposals).await {
                 self.record_outcome(key, is_applied);
             }
@@ -249,21 +226,11 @@ impl WorkQueue {
 }
 
 /// Returns the key, and whether the write is known to be applied.
-async fn propose(node: &Node, key: ObjectKey, write: Transaction) -> (ObjectKey, bool) {
-    let command = Command {
-        request_id: new_uuid(),
-        time: Some(clock::timestamp(clock::now_ms())),
-        level: API_ACCESS_OBJECTS,
-        kind: Some(command::Kind::Transaction(write)),
-        ..Command::default()
+async fn propose(term: &Term, key: ObjectKey, write: Transaction) -> (ObjectKey, bool) {
+    let Err(cause) = term.commit(write).await else {
+        return (key, true);
     };
-    let cause = match node.propose(command).await.map(|reply| reply.reply) {
-        Ok(Some(Reply::Applied(_))) => return (key, true),
-        Ok(Some(Reply::Refused(refused))) => refused.message,
-        Ok(None) => "the reply is empty".to_owned(),
-        Err(cause) => cause.to_string(),
-    };
-    tracing::info!(object = %key, cause, "a write was not applied; trying again later");
+    tracing::info!(object = %key, cause = cause.to_string(), "a write was not applied; trying again later");
     (key, false)
 }
 

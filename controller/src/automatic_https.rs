@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
+use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use proto::state::v1::Transaction;
 use state::State;
-use state::schema_level::AUTOMATIC_HTTPS;
 use tokio::sync::watch;
 
 use crate::clock;
-use crate::leader_task::{self, Term};
-use crate::raft::Node;
+use crate::raft::Term;
 
 /// This member in one term as the leader.
 struct Leader {
@@ -19,13 +17,10 @@ struct Leader {
     settled: watch::Receiver<u64>,
 }
 
-/// Runs the loop in every term that this member leads, until Raft stops. `settled` is the revision that all nodes have reached.
-pub(crate) async fn run(node: Node, settled: watch::Receiver<u64>) {
-    let lead = |term: Term| {
-        let (changes, settled) = (term.changes(), settled.clone());
-        acme::run(Arc::new(Leader { term, settled }), changes).boxed()
-    };
-    leader_task::run(&node, &lead).await;
+/// Runs the loop for one term. `settled` is the revision that all nodes have reached.
+pub(crate) async fn run(term: Term, settled: watch::Receiver<u64>) {
+    let changes = term.changes();
+    acme::run(Arc::new(Leader { term, settled }), changes).await;
 }
 
 impl acme::Cluster for Leader {
@@ -38,7 +33,7 @@ impl acme::Cluster for Leader {
     }
 
     fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
-        self.term.commit(AUTOMATIC_HTTPS, transaction)
+        Box::pin(self.term.commit(transaction).map_err(|cause| cause.to_string()))
     }
 
     fn settled(&self) -> watch::Receiver<u64> {

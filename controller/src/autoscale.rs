@@ -8,8 +8,6 @@ mod tests;
 
 use std::time::Duration;
 
-use proto::state::v1::command_reply::Reply;
-use proto::state::v1::{Command, CommandReply, command};
 use reconcile::autoscaler::{
     self, Autoscalers, ContainerUsage, Decision, Measurements, MetricsApi, PodUsages, ScaleReview,
 };
@@ -22,8 +20,7 @@ use crate::aggregator::Aggregator;
 use crate::clock;
 use crate::events::Events;
 use crate::node_calls::NodeCalls;
-use crate::raft::Node;
-use crate::security::new_uuid;
+use crate::raft::{CommitError, Term};
 
 /// Matches the interval at which nodes report usage.
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -32,31 +29,13 @@ const ATTEMPTS_MAX: u32 = 4;
 /// Backoff after the first rejected attempt; it doubles with each further one.
 const BACKOFF: Duration = Duration::from_millis(10);
 
-/// Runs the loop in every term that this member leads, until Raft stops.
-pub(crate) async fn run(node: Node, calls: NodeCalls, aggregator: Aggregator, events: Events) {
-    let mut leadership = node.leadership();
-    loop {
-        let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) else {
-            return;
-        };
-        let mut deposed = leadership.clone();
-        let ended = tokio::select! {
-            biased;
-            ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
-            () = run_as_leader(&node, &calls, &aggregator, &events) => false,
-        };
-        if ended {
-            return;
-        }
-    }
-}
-
-async fn run_as_leader(node: &Node, calls: &NodeCalls, aggregator: &Aggregator, events: &Events) {
-    let mut scaler = Scaler::new(node, events, Dispatcher::new(calls.tunnel()));
+/// Runs the loop for one term.
+pub(crate) async fn run(term: Term, calls: NodeCalls, aggregator: Aggregator, events: Events) {
+    let mut scaler = Scaler::new(&term, &events, Dispatcher::new(calls.tunnel()));
     let [mut custom, mut external] = [MetricsApi::Custom, MetricsApi::External].map(AdapterClient::new);
     loop {
         scaler.finish_reviews_for(INTERVAL).await;
-        let state = match node.read().await {
+        let state = match term.node.read().await {
             Ok(state) if has_autoscalers(&state) => state,
             Ok(_) => continue,
             Err(cause) => {
@@ -66,9 +45,9 @@ async fn run_as_leader(node: &Node, calls: &NodeCalls, aggregator: &Aggregator, 
         };
         let needed = autoscaler::needed_metrics(&state);
         let (usages, mut responses, mut more) = tokio::join!(
-            fetch_pod_usage(calls, needed.pods),
-            custom.fetch(aggregator, &state, &needed.queries),
-            external.fetch(aggregator, &state, &needed.queries),
+            fetch_pod_usage(&calls, needed.pods),
+            custom.fetch(&aggregator, &state, &needed.queries),
+            external.fetch(&aggregator, &state, &needed.queries),
         );
         responses.append(&mut more);
         scaler.reconcile(&Measurements { usages, responses }).await;
@@ -82,7 +61,7 @@ fn has_autoscalers(state: &State) -> bool {
 
 /// Proposes the decisions of one term. Their reviews run in the background, so that a slow webhook delays no other autoscaler.
 struct Scaler<'a> {
-    node: &'a Node,
+    term: &'a Term,
     events: &'a Events,
     dispatcher: Dispatcher,
     autoscalers: Autoscalers,
@@ -92,9 +71,9 @@ struct Scaler<'a> {
 }
 
 impl<'a> Scaler<'a> {
-    fn new(node: &'a Node, events: &'a Events, dispatcher: Dispatcher) -> Self {
+    fn new(term: &'a Term, events: &'a Events, dispatcher: Dispatcher) -> Self {
         Self {
-            node,
+            term,
             events,
             dispatcher,
             autoscalers: Autoscalers::default(),
@@ -111,7 +90,7 @@ impl<'a> Scaler<'a> {
             let permits = self
                 .limits
                 .for_namespace(&model::object::meta(&review.target).namespace);
-            let (node, dispatcher) = (self.node.clone(), self.dispatcher.clone());
+            let (node, dispatcher) = (self.term.node.clone(), self.dispatcher.clone());
             self.reviews.spawn(async move {
                 let verdict = async {
                     let _permits = permits.acquire().await?;
@@ -155,16 +134,16 @@ impl<'a> Scaler<'a> {
     ) {
         for attempt in 0..ATTEMPTS_MAX {
             let now = clock::now_ms();
-            let decisions = decide(&mut self.autoscalers, &self.node.local_state(), now);
+            let decisions = decide(&mut self.autoscalers, &self.term.node.local_state(), now);
             let mut is_done = true;
             for decision in decisions {
-                match propose(self.node, &decision).await {
-                    Some(true) => {
+                match self.term.commit(decision.transaction.clone()).await {
+                    Ok(()) => {
                         self.autoscalers.record_applied(&decision, now);
                         self.events.record(decision.events);
                     }
-                    Some(false) => is_done = false,
-                    None => return,
+                    Err(CommitError::Rejected(_)) => is_done = false,
+                    Err(cause) => return tracing::info!(%cause, "an autoscaler's step was not confirmed"),
                 }
             }
             if is_done {
@@ -186,25 +165,4 @@ async fn fetch_pod_usage(calls: &NodeCalls, uids: Vec<String>) -> PodUsages {
         (pod.uid, containers.collect())
     });
     pods.collect()
-}
-
-/// Returns whether the decision was applied or rejected as stale, or `None` if the outcome is unknown.
-async fn propose(node: &Node, decision: &Decision) -> Option<bool> {
-    let command = Command {
-        request_id: new_uuid(),
-        time: Some(clock::timestamp(clock::now_ms())),
-        level: state::schema_level::AUTOSCALERS,
-        kind: Some(command::Kind::Transaction(decision.transaction.clone())),
-        ..Command::default()
-    };
-    match node.propose(command).await {
-        Ok(CommandReply {
-            reply: Some(Reply::Applied(_)),
-        }) => Some(true),
-        Ok(_) => Some(false),
-        Err(cause) => {
-            tracing::info!(%cause, "an autoscaler's step was not confirmed");
-            None
-        }
-    }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, stream};
 use proto::state::v1::command_reply::Reply;
-use proto::state::v1::{Command, CommandReply, RaiseLevel, StatusBatch, command};
+use proto::state::v1::{CommandReply, RaiseLevel, StatusBatch, command};
 use reconcile::{Batch, Lease, NodeLiveness};
 use state::State;
 use tokio::sync::watch;
@@ -25,8 +25,7 @@ use crate::clock;
 use crate::events::Events;
 use crate::leases::Leases;
 use crate::process_metrics::ProcessMetrics;
-use crate::raft::{Node, ProposeError};
-use crate::security::new_uuid;
+use crate::raft::{CommitError, ProposeError, Term};
 use crate::session::node_key;
 
 /// Log filters depend on this name, so it does not follow the module path.
@@ -50,7 +49,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 5 } else { 
 
 /// The leader's loop and its dependencies.
 pub(crate) struct LeaderLoop {
-    pub(crate) node: Node,
+    pub(crate) term: Term,
     pub(crate) leases: Leases,
     /// The revision that all nodes have reached.
     pub(crate) settled: watch::Receiver<u64>,
@@ -64,7 +63,6 @@ pub(crate) struct LeaderLoop {
 
 /// The state that the loop keeps between iterations.
 struct LoopState {
-    term: u64,
     tracker: ChangeTracker,
     admitter: PodAdmitter,
     leases: Option<LeaseSnapshot>,
@@ -101,40 +99,24 @@ impl LeaseSnapshot {
     }
 }
 
+impl Drop for LeaderLoop {
+    fn drop(&mut self) {
+        self.leases.end_term();
+        self.metrics.reset_leader_gauges();
+    }
+}
+
 impl LeaderLoop {
-    /// Runs the loop in every term that this member leads, until Raft stops.
-    pub(crate) async fn run(self) {
-        let mut leadership = self.node.leadership();
-        loop {
-            let term = match leadership.wait_for(|now| now.is_me).await {
-                Ok(now) => now.term,
-                Err(_) => return,
-            };
-            let mut deposed = leadership.clone();
-            self.leases.start_term();
-            let ended = tokio::select! {
-                biased;
-                ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
-                () = self.run_term(term) => true,
-            };
-            self.leases.end_term();
-            self.metrics.reset_leader_gauges();
-            if ended {
-                return;
-            }
-        }
+    /// Starts the term's node leases at once, and returns the loop, which runs until Raft stops.
+    pub(crate) fn start(self) -> impl Future<Output = ()> {
+        self.leases.start_term();
+        self.run()
     }
 
-    async fn run_term(&self, term: u64) {
-        // A new leader must first apply all entries of earlier terms.
-        while let Err(cause) = self.node.read().await {
-            tracing::info!(target: LOG_TARGET, %cause, "the new leader waits for a quorum");
-            tokio::time::sleep(FAILED_PAUSE).await;
-        }
+    async fn run(self) {
         let mut loop_state = LoopState {
-            term,
-            tracker: ChangeTracker::new(&self.node, self.terminated_pod_gc_threshold),
-            admitter: PodAdmitter::new(self.node.clone(), self.dispatcher.clone()),
+            tracker: ChangeTracker::new(&self.term.node, self.terminated_pod_gc_threshold),
+            admitter: PodAdmitter::new(self.term.node.clone(), self.dispatcher.clone()),
             leases: None,
         };
         let (mut levels_asked, mut checked) = (None, Instant::now());
@@ -143,7 +125,7 @@ impl LeaderLoop {
             if levels_asked.is_none_or(|queried_at: Instant| queried_at.elapsed() >= LEVEL_INTERVAL) {
                 levels_asked = Some(Instant::now());
                 self.raise_level().await;
-                if loop_state.tracker.reconciler.level() != Some(self.node.local_state().level()) {
+                if loop_state.tracker.reconciler.level() != Some(self.term.node.local_state().level()) {
                     loop_state.tracker.invalidate(); // the steps depend on the schema level
                 }
             }
@@ -227,7 +209,7 @@ impl LeaderLoop {
             return IterationOutcome::NoChange;
         }
         // A deposed leader may already have its successor's entries, and must not act on its own stale leases.
-        if misses && !self.node.is_leader_in_term(loop_state.term).await {
+        if misses && !self.term.is_current().await {
             for batch in &batches {
                 loop_state
                     .tracker
@@ -236,9 +218,7 @@ impl LeaderLoop {
             }
             return IterationOutcome::NoChange;
         }
-        let is_known = self
-            .propose(loop_state.term, &mut loop_state.tracker, batches)
-            .await;
+        let is_known = self.propose(&mut loop_state.tracker, batches).await;
         match is_known || self.commit_barrier().await {
             true => IterationOutcome::Proposed,
             false => IterationOutcome::Stopped,
@@ -267,21 +247,16 @@ impl LeaderLoop {
 
     /// Raises the cluster's schema level once every member supports a higher one.
     async fn raise_level(&self) {
-        let used = self.node.local_state().level();
-        if used >= self.node.schema_level() {
+        let used = self.term.node.local_state().level();
+        if used >= self.term.node.schema_level() {
             return;
         }
-        let Some(level) = self.node.common_level().await.filter(|level| *level > used) else {
+        let Some(level) = self.term.node.common_level().await.filter(|level| *level > used) else {
             return;
         };
-        let raise = Command {
-            request_id: new_uuid(),
-            time: Some(clock::timestamp(clock::now_ms())),
-            kind: Some(command::Kind::RaiseLevel(RaiseLevel { level })),
-            ..Default::default()
-        };
-        match self.node.propose(raise).await {
-            Ok(_) => tracing::info!(target: LOG_TARGET,
+        let raise = command::Kind::RaiseLevel(RaiseLevel { level });
+        match self.term.execute(raise).await {
+            Ok(()) => tracing::info!(target: LOG_TARGET,
                 level,
                 "raised the schema level, which every controller now supports"
             ),
@@ -292,10 +267,10 @@ impl LeaderLoop {
     }
 
     /// Proposes the batches in order and waits until each is applied here. Returns false if an outcome is unknown.
-    async fn propose(&self, term: u64, tracker: &mut ChangeTracker, batches: Vec<Batch>) -> bool {
+    async fn propose(&self, tracker: &mut ChangeTracker, batches: Vec<Batch>) -> bool {
         let mut is_known = true;
         let proposals = batches.into_iter().map(|batch| async move {
-            let answer = self.node.propose_in_term(Some(term), batch.command.clone()).await;
+            let answer = self.term.propose(batch.command.clone()).await;
             (batch, answer)
         });
         let mut answers = stream::iter(proposals).buffered(PROPOSALS_MAX);
@@ -341,15 +316,10 @@ impl LeaderLoop {
     async fn commit_barrier(&self) -> bool {
         loop {
             tokio::time::sleep(FAILED_PAUSE).await;
-            let nothing = Command {
-                request_id: new_uuid(),
-                time: Some(clock::timestamp(clock::now_ms())),
-                kind: Some(command::Kind::Status(StatusBatch::default())),
-                ..Default::default()
-            };
-            match self.node.propose(nothing).await {
-                Ok(_) => return true,
-                Err(ProposeError::Stopped { cause }) => {
+            let nothing = command::Kind::Status(StatusBatch::default());
+            match self.term.execute(nothing).await {
+                Ok(()) | Err(CommitError::Rejected(_)) => return true,
+                Err(CommitError::Unconfirmed(ProposeError::Stopped { cause })) => {
                     tracing::info!(target: LOG_TARGET, cause, "the leader's loop ends");
                     return false;
                 }

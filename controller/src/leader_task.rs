@@ -1,80 +1,74 @@
-//! Runs a loop of another crate while this member is the leader, and restarts it in every term.
+//! The registry of the tasks that only the leader runs. The controller and the simulation both start them with [`spawn_all`].
+//!
+//! A task restarts in every term with no memory of the previous one, and is cancelled at any await point when its term is over. It writes
+//! only through its [`Term`]. It returns only when Raft has stopped, because its return terminates the process.
+//!
+//! To add a task, declare its module in `lib.rs`, add it to [`TASKS`], and give it work in the simulation.
 
-use std::sync::Arc;
-use std::time::Duration;
-
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, StreamExt};
-use proto::state::v1::command_reply::Reply;
-use proto::state::v1::{Command, Transaction, command};
-use state::Change;
-use tokio_stream::wrappers::BroadcastStream;
+use tokio::task::JoinSet;
 
-use crate::clock;
-use crate::raft::{Node, StateChange};
-use crate::security::new_uuid;
+use crate::admission::dynamic::Dispatcher;
+use crate::aggregator::Aggregator;
+use crate::leader_loop::LeaderLoop;
+use crate::raft::Term;
+use crate::rollouts::EvidenceCollector;
+use crate::run::Components;
+use crate::security::rotation;
+use crate::{api_access, automatic_https, autoscale, volume_operations};
 
-/// The pause before a new leader checks again for a quorum.
-const QUORUM_PAUSE: Duration = Duration::from_secs(1);
+/// Passes a task the components that it needs, and returns its work for one term.
+type Start = fn(Term, Components) -> BoxFuture<'static, ()>;
 
-/// The changes of the state, by transaction. `None` means that changes were missed.
-type Changes = Option<Arc<[Vec<Change>]>>;
-
-/// This member in one term as the leader.
-#[derive(Clone)]
-pub(crate) struct Term {
-    pub(crate) node: Node,
-    number: u64,
-}
-
-/// Runs `lead` in every term that this member leads, until Raft stops or `lead` returns.
-pub(crate) async fn run(node: &Node, lead: &(dyn Fn(Term) -> BoxFuture<'static, ()> + Sync)) {
-    let mut leadership = node.leadership();
-    while let Ok(number) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) {
-        let leading = async {
-            // A new leader must first apply all entries of earlier terms.
-            while let Err(cause) = node.read().await {
-                tracing::debug!(%cause, "a task of the leader waits for a quorum");
-                tokio::time::sleep(QUORUM_PAUSE).await;
-            }
-            let node = node.clone();
-            lead(Term { node, number }).await;
+const TASKS: &[(&str, Start)] = &[
+    ("reconcilers", |term, parts| {
+        let leader_loop = LeaderLoop {
+            term,
+            leases: parts.leases,
+            settled: parts.barrier.settled(),
+            dispatcher: Dispatcher::new(parts.calls.tunnel()),
+            events: parts.events,
+            metrics: parts.metrics,
+            terminated_pod_gc_threshold: parts.terminated_pod_gc_threshold,
         };
-        tokio::select! {
-            biased;
-            ended = leadership.wait_for(|now| !now.is_me || now.term != number) => if ended.is_err() { return },
-            () = leading => return,
-        }
-    }
-}
-
-impl Term {
-    /// Subscribes to the changes of the state.
-    pub(crate) fn changes(&self) -> BoxStream<'static, Changes> {
-        let changes = BroadcastStream::new(self.node.changes()).map(|received| match received {
-            Ok(StateChange::Transactions(changes)) => Some(changes),
-            Ok(StateChange::Replaced) | Err(_) => None,
-        });
-        changes.boxed()
-    }
-
-    /// Proposes a transaction that needs this schema level. It has no effect after the term.
-    pub(crate) fn commit(&self, level: u32, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
-        let command = Command {
-            request_id: new_uuid(),
-            time: Some(clock::timestamp(clock::now_ms())),
-            level,
-            kind: Some(command::Kind::Transaction(transaction)),
-            ..Command::default()
+        leader_loop.start().boxed()
+    }),
+    ("autoscaling", |term, parts| {
+        let aggregator = Aggregator::new(parts.node, parts.calls.tunnel(), parts.authorities);
+        autoscale::run(term, parts.calls, aggregator, parts.events).boxed()
+    }),
+    ("rollout evidence", |term, parts| {
+        let collector = EvidenceCollector {
+            term,
+            calls: parts.calls,
+            authorities: parts.authorities,
+            events: parts.events,
         };
-        let reply = self.node.propose_in_term(Some(self.number), command);
-        let outcome = reply.map(|reply| match reply.map(|reply| reply.reply) {
-            Ok(Some(Reply::Applied(_))) => Ok(()),
-            Ok(Some(Reply::Refused(refused))) => Err(refused.message),
-            Ok(None) => Err("the reply is empty".to_owned()),
-            Err(cause) => Err(cause.to_string()),
-        });
-        outcome.boxed()
+        collector.run().boxed()
+    }),
+    ("CA rotation", |term, parts| {
+        rotation::activate_new_cas(term, parts.authorities).boxed()
+    }),
+    ("API access", |term, parts| {
+        api_access::run(term, parts.authorities).boxed()
+    }),
+    ("ACME", |term, parts| {
+        automatic_https::run(term, parts.barrier.settled()).boxed()
+    }),
+    ("volume operations", |term, parts| {
+        volume_operations::run(term, parts.calls, parts.events).boxed()
+    }),
+    ("aggregation", |term, parts| {
+        let aggregator = Aggregator::new(parts.node, parts.calls.tunnel(), parts.authorities);
+        aggregator.run(term).boxed()
+    }),
+];
+
+/// Runs every task in every term that this member leads. Each has a tokio task of its own, so that none delays the reconcilers.
+pub(crate) fn spawn_all(components: &Components, loops: &mut JoinSet<()>) {
+    for &(name, start) in TASKS {
+        let (node, components) = (components.node.clone(), components.clone());
+        loops.spawn(node.lead(name, move |term| start(term, components.clone())));
     }
 }

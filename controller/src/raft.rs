@@ -17,6 +17,7 @@ mod serve;
 mod service;
 mod snapshot;
 mod state_machine;
+mod term;
 mod timer;
 pub mod types;
 
@@ -28,6 +29,7 @@ pub use offline::OfflineError;
 pub use peers::{Channel, Peers};
 pub use snapshot::SnapshotError;
 pub use state_machine::{AppliedState, StateChange};
+pub(crate) use term::{CommitError, Term};
 pub use timer::{ELECTION_MS, heartbeat_ms};
 pub use types::{Member, MemberId};
 

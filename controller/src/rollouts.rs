@@ -11,27 +11,23 @@ use std::collections::BTreeSet;
 
 use model::rollout::{self, Phase};
 use model::{Kind, object};
-use proto::state::v1::command_reply::Reply;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
-use proto::state::v1::{Command, Operation, Precondition, SetStatus, Transaction, command};
+use proto::state::v1::{Operation, Precondition, SetStatus, Transaction};
 use proto::v1::{Object, RolloutStatus};
 use rpc::v1::open;
 use state::key::ObjectKey;
 use state::rbac::{ADMINS, RbacUser};
 use state::record::Record;
-use state::schema_level::MANAGED_ROLLOUTS;
 use state::{BeforeAfter, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::clock;
 use crate::events::Events;
 use crate::node_calls::{Call, NodeCalls};
-use crate::raft::{Node, StateChange};
+use crate::raft::{CommitError, StateChange, Term};
 use crate::security::authorities::Authorities;
-use crate::security::new_uuid;
 
 /// The attempts to write evidence while the reconciler keeps changing the status.
 const ATTEMPTS_MAX: u32 = 4;
@@ -43,32 +39,28 @@ type Workloads = BTreeSet<ObjectKey>;
 
 /// The handles that the loop uses.
 pub(crate) struct EvidenceCollector {
-    pub(crate) node: Node,
+    pub(crate) term: Term,
     pub(crate) calls: NodeCalls,
     pub(crate) authorities: Authorities,
     pub(crate) events: Events,
 }
 
 impl EvidenceCollector {
-    /// Runs the loop in every term that this member leads, until Raft stops.
+    /// Runs the loop for one term.
     pub(crate) async fn run(self) {
-        let mut leadership = self.node.leadership();
-        while let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) {
-            let [canaries, failed] = std::array::from_fn(|_| watch::Sender::new(Workloads::new()));
-            tokio::select! {
-                biased;
-                ended = leadership.wait_for(|now| !now.is_me || now.term != term) => if ended.is_err() { return },
-                () = self.track([(Phase::Canary, &canaries), (Phase::Failed, &failed)]) => return,
-                () = self.count_canary_requests(canaries.subscribe()) => return,
-                () = self.collect_logs(failed.subscribe()) => return,
-            }
+        let [canaries, failed] = std::array::from_fn(|_| watch::Sender::new(Workloads::new()));
+        tokio::select! {
+            biased;
+            () = self.track([(Phase::Canary, &canaries), (Phase::Failed, &failed)]) => {}
+            () = self.count_canary_requests(canaries.subscribe()) => {}
+            () = self.collect_logs(failed.subscribe()) => {}
         }
     }
 
     /// Keeps each set equal to the workloads in its phase, until Raft stops.
     async fn track(&self, sets: [(Phase, &watch::Sender<Workloads>); 2]) {
         // Subscribe before reading the state, so that no change is missed.
-        let mut changes = self.node.changes();
+        let mut changes = self.term.node.changes();
         let mut received = Ok(StateChange::Replaced);
         loop {
             match received {
@@ -81,7 +73,7 @@ impl EvidenceCollector {
                     }
                 }
                 Ok(StateChange::Replaced) | Err(RecvError::Lagged(_)) => {
-                    let state = self.node.local_state();
+                    let state = self.term.node.local_state();
                     for (phase, set) in sets {
                         set.send_replace(workloads_in_phase(&state, phase));
                     }
@@ -100,21 +92,18 @@ impl EvidenceCollector {
     /// Changes `status.rollout` of a workload. `change` returns false if the evidence no longer applies.
     async fn update_status(&self, key: &ObjectKey, change: &(dyn Fn(&mut RolloutStatus) -> bool + Sync)) {
         for _ in 0..ATTEMPTS_MAX {
-            let Some(mut workload) = self.node.local_state().get(&key.to_proto()) else {
+            let Some(mut workload) = self.term.node.local_state().get(&key.to_proto()) else {
                 return;
             };
             let status = rollout::status_mut(&mut workload).and_then(|status| status.as_deref_mut());
             if !status.is_some_and(change) {
                 return;
             }
-            match self
-                .node
-                .propose(status_command(&workload))
-                .await
-                .map(|reply| reply.reply)
-            {
-                Ok(Some(Reply::Applied(_))) => return,
-                Ok(reply) => tracing::debug!(%key, ?reply, "the evidence for a rollout was rejected"),
+            match self.term.commit(status_write(&workload)).await {
+                Ok(()) => return,
+                Err(CommitError::Rejected(reply)) => {
+                    tracing::debug!(%key, ?reply, "the evidence for a rollout was rejected")
+                }
                 Err(cause) => {
                     return tracing::info!(%key, %cause, "the evidence for a rollout was not confirmed");
                 }
@@ -161,8 +150,8 @@ fn stored_status<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a RolloutSta
     }
 }
 
-/// Returns the command that stores a workload's status, unless the workload has changed since it was read.
-fn status_command(workload: &Object) -> Command {
+/// Returns the transaction that stores a workload's status, unless the workload has changed since it was read.
+fn status_write(workload: &Object) -> Transaction {
     let unchanged = Precondition {
         key: Some(object::key(workload)),
         expect: Some(Expect::ResourceVersion(
@@ -173,17 +162,11 @@ fn status_command(workload: &Object) -> Command {
         object: Some(rollout::status_update(workload)),
         remove_conditions: Vec::new(),
     }));
-    Command {
-        request_id: new_uuid(),
-        time: Some(clock::timestamp(clock::now_ms())),
-        level: MANAGED_ROLLOUTS,
-        kind: Some(command::Kind::Transaction(Transaction {
-            preconditions: vec![unchanged],
-            operations: vec![Operation {
-                operation: Some(write),
-            }],
-            ..Transaction::default()
-        })),
-        ..Command::default()
+    Transaction {
+        preconditions: vec![unchanged],
+        operations: vec![Operation {
+            operation: Some(write),
+        }],
+        ..Transaction::default()
     }
 }

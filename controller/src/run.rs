@@ -18,12 +18,9 @@ use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::admission::dynamic::Dispatcher;
-use crate::aggregator::Aggregator;
 use crate::audit::Audit;
 use crate::barrier::Barrier;
 use crate::events::Events;
-use crate::leader_loop::LeaderLoop;
 use crate::leases::{self, Leases, Renewals};
 use crate::metrics::Sources;
 use crate::node_calls::NodeCalls;
@@ -41,7 +38,7 @@ use crate::security::unix_now;
 use crate::session::{self, SessionContext, Sessions};
 use crate::setup::{MemberConfig, MemberIdentity, MemberPaths, SetupError, member_subject};
 use crate::status_queue::StatusQueue;
-use crate::{api, autoscale, relay, storage_keys};
+use crate::{api, leader_task, relay, storage_keys};
 
 /// The limit on API connections, enough for thousands of agents and some users.
 const API_CONNECTIONS_MAX: usize = 16_384;
@@ -175,14 +172,14 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
 
     let components = Components {
         terminated_pod_gc_threshold: options.terminated_pod_gc_threshold,
-        ..Components::new(&node)
+        ..Components::new(&node, &authorities)
     };
     let (stopping, stopped) = watch::channel(false);
     let (leaving, left) = watch::channel(false);
     let peer_tls = live.server_tls(trust, ClientAuth::Required)?;
     let peers = {
         let (node, left) = (node.clone(), wait_for_stop(left));
-        let more = components.relay_routes(&node, &authorities);
+        let more = components.relay_routes();
         consensus.spawn(async move { node.serve(peer_listener, peer_tls, more, left).await })
     };
     node.wait_for_recovery().await;
@@ -190,7 +187,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         tokio::spawn(record_log_started(node.clone(), paths.clone(), identity.clone()));
     }
     let subject = member_subject(&identity);
-    let follower = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject.clone());
+    let rotator = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject.clone());
     let named = subject.clone();
     let renewal = tokio::spawn({
         let authorities = authorities.clone();
@@ -201,14 +198,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let moving = tokio::spawn(advertise_address(node.clone(), identity.member()));
     let dropping = tokio::spawn(storage_keys::drop_unused(paths.clone(), keys));
     let mut loops = JoinSet::new();
-    loops.spawn(follower.run());
-    loops.spawn(crate::api_access::run(node.clone(), authorities.clone()));
-    let settled = components.barrier.settled();
-    loops.spawn(crate::automatic_https::run(node.clone(), settled));
-    let (calls, events) = (components.calls.clone(), components.events.clone());
-    loops.spawn(crate::volume_operations::Member::new(node.clone(), calls, events).run());
-    loops.spawn(Aggregator::new(node.clone(), components.calls.tunnel(), authorities.clone()).run());
-    let routes = components.start(&node, &authorities, audit.clone(), &mut loops, stopped.clone());
+    let routes = components.start(rotator, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {
         node: node.clone(),
         sessions: components.sessions.clone(),
@@ -297,20 +287,25 @@ where
 }
 
 /// The components that a member's listeners and loops share.
+#[derive(Clone)]
 pub(crate) struct Components {
-    terminated_pod_gc_threshold: usize,
-    leases: Leases,
-    barrier: Barrier,
-    events: Events,
+    pub(crate) node: Node,
+    pub(crate) authorities: Authorities,
+    pub(crate) terminated_pod_gc_threshold: usize,
+    pub(crate) leases: Leases,
+    pub(crate) barrier: Barrier,
+    pub(crate) events: Events,
     pub(crate) sessions: Sessions,
     pub(crate) calls: NodeCalls,
-    metrics: ProcessMetrics,
+    pub(crate) metrics: ProcessMetrics,
 }
 
 impl Components {
-    pub(crate) fn new(node: &Node) -> Self {
+    pub(crate) fn new(node: &Node, authorities: &Authorities) -> Self {
         let sessions = Sessions::new(StatusQueue::default());
         Self {
+            node: node.clone(),
+            authorities: authorities.clone(),
             terminated_pod_gc_threshold: reconcile::TERMINATED_POD_GC_THRESHOLD,
             leases: Leases::default(),
             barrier: Barrier::default(),
@@ -322,10 +317,10 @@ impl Components {
     }
 
     /// Returns the relay service for the peer port.
-    pub(crate) fn relay_routes(&self, node: &Node, authorities: &Authorities) -> Routes {
+    pub(crate) fn relay_routes(&self) -> Routes {
         relay::routes(
-            node.clone(),
-            authorities.clone(),
+            self.node.clone(),
+            self.authorities.clone(),
             self.leases.clone(),
             self.barrier.clone(),
             self.events.clone(),
@@ -336,12 +331,14 @@ impl Components {
     /// Spawns the background loops and returns the routes of the API port.
     pub(crate) fn start(
         &self,
-        node: &Node,
-        authorities: &Authorities,
+        rotator: CaRotator,
         audit: Audit,
         loops: &mut JoinSet<()>,
         stopped: watch::Receiver<bool>,
     ) -> Routes {
+        let Self {
+            node, authorities, ..
+        } = self;
         let (renewals, renewed) = Renewals::new();
         let (desk, dispatch) = SessionContext::new(
             node.clone(),
@@ -350,33 +347,12 @@ impl Components {
             self.events.clone(),
             self.barrier.settled(),
         );
-        let drive = LeaderLoop {
-            node: node.clone(),
-            leases: self.leases.clone(),
-            settled: self.barrier.settled(),
-            dispatcher: Dispatcher::new(self.calls.tunnel()),
-            events: self.events.clone(),
-            metrics: self.metrics.clone(),
-            terminated_pod_gc_threshold: self.terminated_pod_gc_threshold,
-        };
         loops.spawn(dispatch);
         let (barrier, leases) = (self.barrier.clone(), self.leases.clone());
         loops.spawn(barrier.run(node.clone(), leases, self.sessions.clone(), desk.items()));
-        loops.spawn(drive.run());
+        leader_task::spawn_all(self, loops);
+        loops.spawn(rotator.run());
         loops.spawn(crate::clock::guard(node.clone(), self.sessions.clone()));
-        loops.spawn(autoscale::run(
-            node.clone(),
-            self.calls.clone(),
-            Aggregator::new(node.clone(), self.calls.tunnel(), authorities.clone()),
-            self.events.clone(),
-        ));
-        let evidence = crate::rollouts::EvidenceCollector {
-            node: node.clone(),
-            calls: self.calls.clone(),
-            authorities: authorities.clone(),
-            events: self.events.clone(),
-        };
-        loops.spawn(evidence.run());
         loops.spawn(self.metrics.clone().observe_pod_starts(node.clone()));
         loops.spawn(leases::forward(renewed, node.clone(), self.leases.clone()));
         loops.spawn(self.sessions.reports().clone().propose(node.clone()));

@@ -113,10 +113,10 @@ fn run_seed(seed: u64) -> scenario::ScenarioReport {
     report
 }
 
-/// Returns the CA that all seeds share, because generating a CA uses real randomness.
+/// Returns the CA that all seeds share.
 fn authority() -> Arc<Authority> {
     static AUTHORITY: OnceLock<Arc<Authority>> = OnceLock::new();
-    let made = || Arc::new(Authority::generate("simulated", 0).expect("a CA"));
+    let made = || Arc::new(Authority::derive_from_name("bulkhead simulated", 0).expect("a CA"));
     AUTHORITY.get_or_init(made).clone()
 }
 

@@ -2,28 +2,25 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use proto::state::v1::Transaction;
 use proto::v1::Event;
 use rpc::v1::open;
 use state::State;
 use state::rbac::{ADMINS, RbacUser};
-use state::schema_level::VOLUME_OPERATIONS;
 use tonic::Status;
 use volume_operations::{Cluster, NodeCall};
 
 use crate::clock;
 use crate::events::Events;
-use crate::leader_task::{self, Term};
 use crate::node_calls::{Call, NodeCalls};
-use crate::raft::Node;
+use crate::raft::{Node, Term};
 
 /// The caller that other members see when they relay a call. The API has authorized the operation or the request behind it.
 const CALLER: &str = "system:volume-operations";
 
 /// This member's access to the cluster.
-#[derive(Clone)]
 pub(crate) struct Member {
     node: Node,
     calls: NodeCalls,
@@ -41,19 +38,13 @@ impl Member {
             term: None,
         }
     }
+}
 
-    /// Runs the loop in every term that this member leads, until Raft stops.
-    pub(crate) async fn run(self) {
-        let lead = |term: Term| {
-            let changes = term.changes();
-            let leader = Self {
-                term: Some(term),
-                ..self.clone()
-            };
-            volume_operations::run(Arc::new(leader), changes).boxed()
-        };
-        leader_task::run(&self.node, &lead).await;
-    }
+/// Runs the loop for one term.
+pub(crate) async fn run(term: Term, calls: NodeCalls, events: Events) {
+    let (mut leader, changes) = (Member::new(term.node.clone(), calls, events), term.changes());
+    leader.term = Some(term);
+    volume_operations::run(Arc::new(leader), changes).await;
 }
 
 impl Cluster for Member {
@@ -67,7 +58,10 @@ impl Cluster for Member {
 
     fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
         match &self.term {
-            Some(term) => term.commit(VOLUME_OPERATIONS, transaction),
+            Some(term) => term
+                .commit(transaction)
+                .map_err(|cause| cause.to_string())
+                .boxed(),
             None => std::future::ready(Err("only the leader changes volumes".to_owned())).boxed(),
         }
     }

@@ -1,10 +1,9 @@
 //! The leader's loop of the aggregation layer. It runs apart from the reconcilers, because it needs the CA's key and calls servers.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::state::v1::command_reply::Reply;
-use proto::state::v1::{Command, Transaction, command};
+use proto::state::v1::Transaction;
 use proto::v1::ApiServiceSpec;
 use state::State;
 use state::schema_level::AGGREGATED_APIS;
@@ -13,8 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::front_proxy::{self, FrontProxyError};
 use super::objects::{self, ClientAuthorities};
 use super::{Aggregator, name_of, remote_api_services};
-use crate::clock;
-use crate::security::new_uuid;
+use crate::raft::{CommitError, Term};
 
 /// The shortest time between two passes. A pass reads a few dozen objects, however many changes have happened.
 const PASS_INTERVAL: Duration = Duration::from_millis(200);
@@ -30,35 +28,20 @@ struct RunningMonitor {
 }
 
 impl Aggregator {
-    /// Runs the loop in every term that this member leads, until Raft stops.
-    pub(crate) async fn run(self) {
-        let mut leadership = self.node.leadership();
-        while let Ok(term) = leadership.wait_for(|now| now.is_me).await.map(|now| now.term) {
-            let mut deposed = leadership.clone();
-            let has_stopped = tokio::select! {
-                biased;
-                ended = deposed.wait_for(|now| !now.is_me || now.term != term) => ended.is_err(),
-                () = self.run_as_leader() => true,
-            };
-            if has_stopped {
-                return;
-            }
-        }
-    }
-
-    async fn run_as_leader(&self) {
+    /// Runs the loop for one term.
+    pub(crate) async fn run(self, term: Term) {
         let mut applied = self.node.applied();
-        let mut monitors = HashMap::new();
+        let mut monitors = BTreeMap::new();
         let mut authorities = None;
         loop {
             applied.mark_unchanged();
             let state = self.node.local_state();
             if state.level() >= AGGREGATED_APIS && state.settings().is_some() {
-                self.update_monitors(&state, &mut monitors);
+                self.update_monitors(&term, &state, &mut monitors);
                 match self.client_authorities(&mut authorities) {
                     Ok(authorities) => {
                         for transaction in objects::plan(&state, authorities) {
-                            self.propose(transaction).await;
+                            propose(&term, transaction).await;
                         }
                     }
                     Err(cause) => tracing::error!(%cause, "cannot derive the front-proxy CA"),
@@ -91,7 +74,7 @@ impl Aggregator {
     }
 
     /// Starts a monitor for each new or changed server, and stops those of the others.
-    fn update_monitors(&self, state: &State, monitors: &mut HashMap<String, RunningMonitor>) {
+    fn update_monitors(&self, term: &Term, state: &State, monitors: &mut BTreeMap<String, RunningMonitor>) {
         let mut previous = std::mem::take(monitors);
         for api in remote_api_services(state) {
             let uid = api.metadata.as_ref().map(|meta| meta.uid.clone());
@@ -101,31 +84,23 @@ impl Aggregator {
                 .filter(|running| running.target == target);
             let running = running.unwrap_or_else(|| RunningMonitor {
                 target,
-                _task: AbortOnDropHandle::new(tokio::spawn(self.clone().monitor_server(api.clone()))),
+                _task: AbortOnDropHandle::new(tokio::spawn(
+                    self.clone().monitor_server(term.clone(), api.clone()),
+                )),
             });
             monitors.insert(name_of(api).to_owned(), running);
         }
     }
+}
 
-    /// A failed transaction is planned again in the next pass, from the newer state.
-    pub(super) async fn propose(&self, transaction: Transaction) {
-        let command = Command {
-            request_id: new_uuid(),
-            time: Some(clock::timestamp(clock::now_ms())),
-            level: AGGREGATED_APIS,
-            kind: Some(command::Kind::Transaction(transaction)),
-            ..Command::default()
-        };
-        match self.node.propose(command).await.map(|reply| reply.reply) {
-            Ok(Some(Reply::Refused(refused))) => {
-                tracing::info!(
-                    cause = refused.message,
-                    "a write of the aggregation layer was rejected"
-                );
-                tokio::time::sleep(REJECTION_PAUSE).await;
-            }
-            Ok(_) => {}
-            Err(cause) => tracing::info!(%cause, "a write of the aggregation layer was not confirmed"),
+/// A failed transaction is planned again in the next pass, from the newer state.
+pub(super) async fn propose(term: &Term, transaction: Transaction) {
+    match term.commit(transaction).await {
+        Ok(()) => {}
+        Err(CommitError::Rejected(cause)) => {
+            tracing::info!(cause, "a write of the aggregation layer was rejected");
+            tokio::time::sleep(REJECTION_PAUSE).await;
         }
+        Err(cause) => tracing::info!(%cause, "a write of the aggregation layer was not confirmed"),
     }
 }

@@ -16,8 +16,8 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
-use super::{Aggregator, find_remote, name_of, objects, root_path};
-use crate::raft::StateChange;
+use super::{Aggregator, find_remote, leader, name_of, objects, root_path};
+use crate::raft::{StateChange, Term};
 use crate::tunnel::TunnelError;
 
 /// The time between checks of an available server. Kubernetes checks every 30 seconds.
@@ -44,15 +44,20 @@ struct Resource {
 
 impl Aggregator {
     /// Runs until it is aborted, which happens when the APIService's spec changes.
-    pub(super) async fn monitor_server(self, api: ApiService) {
+    pub(super) async fn monitor_server(self, term: Term, api: ApiService) {
         let pending = watch::Sender::new(BTreeSet::new());
         tokio::join!(
             collect_deleted_namespaces(self.node.changes(), &pending),
-            self.check_repeatedly(&api, &pending),
+            self.check_repeatedly(&term, &api, &pending),
         );
     }
 
-    async fn check_repeatedly(&self, api: &ApiService, pending: &watch::Sender<BTreeSet<String>>) {
+    async fn check_repeatedly(
+        &self,
+        term: &Term,
+        api: &ApiService,
+        pending: &watch::Sender<BTreeSet<String>>,
+    ) {
         let mut deletions = pending.subscribe();
         loop {
             deletions.mark_unchanged();
@@ -63,7 +68,7 @@ impl Aggregator {
                 current_version(&state, api).and_then(|current| objects::set_availability(current, condition))
             };
             if let Some(update) = update {
-                self.propose(update).await;
+                leader::propose(term, update).await;
             }
             let Ok(document) = checked else {
                 tokio::time::sleep(UNAVAILABLE_INTERVAL).await;

@@ -4,6 +4,8 @@ use model::{Kind, object};
 
 use super::*;
 use crate::api::tests::service::TestMember;
+use crate::raft::tests::term::wait_for_term;
+use crate::security::new_uuid;
 
 const OBJECTS: &str = r#"
 {apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {selector: {matchLabels: {app: web}},
@@ -34,7 +36,8 @@ async fn policy_on_the_scale_subresource_limits_an_autoscaler() {
             .get(&object::make_key(kind, "default", "web"))
             .unwrap()
     };
-    let mut scaler = Scaler::new(node, &events, one.service.dispatcher());
+    let term = wait_for_term(node).await;
+    let mut scaler = Scaler::new(&term, &events, one.service.dispatcher());
     for (count, replicas, message) in [
         (
             "5",

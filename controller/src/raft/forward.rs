@@ -182,7 +182,7 @@ impl<D: Dir> Node<D> {
 
     /// As [`Node::propose`]. With a `term`, the command is a decision of that term's leader and is never forwarded to another leader. The
     /// next leader decides without knowing it, and the state machine checks capacity but not scheduling constraints.
-    pub(crate) fn propose_in_term(
+    pub(super) fn propose_in_term(
         &self,
         term: Option<u64>,
         command: Command,

@@ -147,8 +147,8 @@ pub enum StartError {
 pub struct Leadership {
     /// `None` while no leader is known.
     pub leader: Option<MemberId>,
-    /// The term.
-    pub term: u64,
+    /// Private, so that `Node::lead` stays the only loop over terms.
+    pub(super) term: u64,
     /// Whether this member is the leader. A new leader first calls [`Node::read`], which applies all entries of earlier terms.
     pub is_me: bool,
 }
@@ -525,7 +525,7 @@ impl<D: Dir> Node<D> {
     }
 
     /// Confirms with a quorum that this member leads in `term`, so that none of its committed entries is from a later term.
-    pub(crate) async fn is_leader_in_term(&self, term: u64) -> bool {
+    pub(super) async fn is_leader_in_term(&self, term: u64) -> bool {
         // The read log id is always from the leader's own term, at least its initial blank entry.
         matches!(self.read_log_id_as_leader().await, Ok(LeaderResult::Leader(id)) if id.leader_id.term == term)
     }

@@ -6,3 +6,4 @@ mod encryption;
 mod openraft_suite;
 mod schema_level;
 mod stress;
+pub(crate) mod term;

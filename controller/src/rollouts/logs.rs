@@ -78,7 +78,7 @@ impl EvidenceCollector {
 
     /// Returns a workload's last failure if it still needs a log, with the node and the uid of its pod.
     fn find_failed_pod(&self, key: &ObjectKey) -> Option<(RolloutFailure, String, String)> {
-        let state = self.node.local_state();
+        let state = self.term.node.local_state();
         let failure = stored_status(&state, key)?.failures.last()?;
         let pod_key = ObjectKey::new(Kind::Pod, key.namespace(), &failure.pod);
         let pod = state.records().get(&pod_key)?.pod()?;

@@ -29,7 +29,7 @@ struct PodPort {
 impl EvidenceCollector {
     /// Whether a canary that is due for promotion without any request refuses connections on a Service port that a stable pod serves.
     pub(super) async fn has_closed_port(&self, key: &ObjectKey) -> bool {
-        let pairs = ports_to_test(&self.node.local_state(), key, clock::now_ms());
+        let pairs = ports_to_test(&self.term.node.local_state(), key, clock::now_ms());
         for [canary, stable] in pairs.unwrap_or_default() {
             let is_refused = self
                 .dial(&canary)

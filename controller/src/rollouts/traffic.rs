@@ -56,7 +56,7 @@ impl EvidenceCollector {
             .await
             .map(|keys| keys.clone())
         {
-            let state = self.node.local_state();
+            let state = self.term.node.local_state();
             let canaries = keys.into_iter().filter_map(|key| Canary::find(&state, key));
             let canaries: Vec<Canary> = canaries.take(CANARIES_MAX).collect();
             let nodes = if canaries.is_empty() {

@@ -1,5 +1,8 @@
 //! The cluster's own certificate authority.
 
+#[cfg(test)]
+mod simulated;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -164,6 +167,10 @@ impl Authority {
     }
 
     fn generate_named(name: &str, now: u64) -> Result<Self, CaError> {
+        #[cfg(test)]
+        if crate::simulated_host::is_active() {
+            return Self::derive_from_name(name, now);
+        }
         let key = KeyPair::generate().map_err(CaError::Sign)?; // ECDSA P-256
         // A path length of 1 lets it cross-sign the next CA.
         let certificate = ca_params(name, 1, now).self_signed(&key);

@@ -21,7 +21,7 @@ use super::ca::{Authority, CaError, Subject};
 use super::member_certificate::ReloadableCertificate;
 use super::{new_uuid, unix_now};
 use crate::clock;
-use crate::raft::{MemberId, Node, ProposeError, ReadError};
+use crate::raft::{MemberId, Node, ProposeError, ReadError, Term};
 use crate::setup::SetupError;
 
 /// The retry interval after a failure and while members fetch the key. Membership changes do not change the state, so they must be polled.
@@ -65,6 +65,29 @@ pub(crate) async fn propose(node: &Node, step: Step) -> Result<Result<(), String
         Some(Reply::Refused(refused)) => Err(refused.message),
         Some(Reply::Applied(_)) | None => Ok(()),
     })
+}
+
+/// The leader's task: it lets a new CA sign once every member has its key.
+pub(crate) async fn activate_new_cas(term: Term, authorities: Authorities) {
+    let mut rotations = term.node.ca_rotation();
+    loop {
+        let rotation = rotations.borrow_and_update().clone();
+        let spreading = rotation.filter(|rotation| rotation.phase == SPREADING);
+        if let Some(rotation) = &spreading
+            && authorities.get(&rotation.ca).is_some()
+            && members_without_key(&term.node, rotation).is_empty()
+        {
+            let step = Some(Step::Issue(rotation.ca.clone()));
+            match term.execute(Body::CaStep(CaStep { step })).await {
+                Ok(()) => tracing::info!(ca = rotation.ca, "the new CA signs from now on"),
+                Err(cause) => tracing::warn!(%cause, "the CA rotation failed on this controller; retrying"),
+            }
+        }
+        tokio::select! {
+            changed = rotations.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep(RETRY_INTERVAL), if spreading.is_some() => {}
+        }
+    }
 }
 
 /// Follows the rotation on one member.
@@ -153,22 +176,10 @@ impl CaRotator {
         let me = self.node.id();
         if !rotation.members.contains(&me) {
             let ca = rotation.ca.clone();
-            self.propose(Step::Hold(CaHolder { ca, member: me })).await?;
+            let recorded = propose(&self.node, Step::Hold(CaHolder { ca, member: me })).await?;
+            recorded.map_err(RotationError::Refused)?;
         }
-        if rotation.phase != SPREADING {
-            return Ok(false);
-        }
-        let missing = members_without_key(&self.node, rotation);
-        if self.node.leadership().borrow().is_me && missing.is_empty() {
-            self.propose(Step::Issue(rotation.ca.clone())).await?;
-            tracing::info!(ca = rotation.ca, "the new CA signs from now on");
-        }
-        Ok(true)
-    }
-
-    async fn propose(&self, step: Step) -> Result<(), RotationError> {
-        let noted = propose(&self.node, step).await?;
-        noted.map_err(RotationError::Refused)
+        Ok(rotation.phase == SPREADING)
     }
 
     /// Switches this member's certificate to the newest CA.

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use model::kinds::api_service::AUTHENTICATION_CONFIG_MAP;
 use model::object;
+use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use proto::v1::object::Object as Any;
 use proto::v1::{ConfigMap, Node as NodeObject, Object};
 use tokio::sync::broadcast::error::RecvError;
@@ -240,7 +242,7 @@ impl History {
         let (history, mut leadership) = (self.clone(), node.leadership());
         drop(network.spawn(0, async move {
             while let Ok(now) = leadership.wait_for(|now| now.is_me).await.map(|now| *now) {
-                history.record_leader(id, now.term);
+                history.record_leader(id, now.term());
                 if leadership.changed().await.is_err() {
                     return;
                 }
@@ -311,10 +313,12 @@ pub(super) fn value(map: &ConfigMap) -> String {
 /// The data key of that value.
 pub(super) const VALUE: &str = "value";
 
-/// Name and value of a ConfigMap.
+/// Name and value of a ConfigMap, unless a leader task writes it.
 pub(super) fn named_value(of: &Object) -> Option<(String, String)> {
+    let name = &object::meta(of).name;
     match &of.object {
-        Some(Any::ConfigMap(map)) => Some((object::meta(of).name.clone(), value(map))),
+        _ if [ROOT_CA_CONFIG_MAP, AUTHENTICATION_CONFIG_MAP].contains(&name.as_str()) => None,
+        Some(Any::ConfigMap(map)) => Some((name.clone(), value(map))),
         _ => None,
     }
 }

@@ -16,9 +16,12 @@ use crate::raft::peers::{Channel, Lane, Peers, Transport};
 use crate::raft::{Member, MemberId, Node, NodeConfig};
 use crate::run::{Components, request_promotion};
 use crate::security::authorities::Authorities;
-use crate::security::ca::Authority;
+use crate::security::ca::{Authority, Subject};
 use crate::security::identity::{Authenticated, Identity};
 use crate::security::listen::Caller;
+use crate::security::member_certificate::ReloadableCertificate;
+use crate::security::rotation::CaRotator;
+use crate::security::unix_now;
 use crate::simulated_host::Random;
 use crate::store::Disk;
 use crate::store::sim::{Fault, SimDir};
@@ -96,6 +99,8 @@ impl Transport for SimulatedTransport {
 pub(super) struct Machine {
     pub(super) id: MemberId,
     keys: Keys,
+    /// Stands for the CA files, which a member writes before it changes its CAs in memory.
+    pub(super) authorities: Authorities,
     log: SimDir,
     snapshots: SimDir,
     process: Option<Process>,
@@ -112,10 +117,11 @@ struct Process {
 }
 
 impl Machine {
-    pub(super) fn new(id: MemberId, level: u32, random: &mut Random) -> Self {
+    pub(super) fn new(id: MemberId, level: u32, authority: &Authority, random: &mut Random) -> Self {
         Self {
             id,
             level,
+            authorities: Authorities::single(authority),
             keys: Keys::new(Path::new("storage.keys"), vec![Key::generate()]),
             log: SimDir::new(Fault::None, random.next()),
             snapshots: SimDir::new(Fault::None, random.next()),
@@ -168,7 +174,15 @@ impl Machine {
             ..NodeConfig::new(self.id, self.keys.clone())
         };
         let disks = (Disk::from(self.log.clone()), Disk::from(self.snapshots.clone()));
-        let work = run(world.clone(), life, config, disks, node.clone(), stopped);
+        let work = run(
+            world.clone(),
+            life,
+            config,
+            disks,
+            self.authorities.clone(),
+            node.clone(),
+            stopped,
+        );
         self.process = Some(Process {
             life,
             node,
@@ -198,12 +212,13 @@ impl Machine {
     }
 }
 
-/// The equivalent of `run::run`, without listeners, certificates and systemd.
+/// The equivalent of `run::run`, without listeners, certificate renewal and systemd.
 async fn run(
     world: World,
     life: u64,
     config: NodeConfig,
     (log, snapshots): (Disk, Disk),
+    authorities: Authorities,
     there: Arc<Mutex<Option<Node>>>,
     stopped: watch::Receiver<bool>,
 ) {
@@ -217,15 +232,24 @@ async fn run(
         Ok(node) => {
             *there.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
             world.history.observe_member(&world.network, id, life, &node);
-            let parts = Components::new(&node);
-            let authorities = Authorities::single(&world.authority);
-            let members = node.routes(parts.relay_routes(&node, &authorities));
+            let parts = Components::new(&node, &authorities);
+            let members = node.routes(parts.relay_routes());
             world.network.serve(id, Port::Members, members);
             node.wait_for_recovery().await;
             let mut asks = JoinSet::new(); // ends with this process
             asks.spawn(request_promotion(node.clone()));
             let mut loops = JoinSet::new();
-            let api = parts.start(&node, &authorities, Audit::discarding(), &mut loops, stopped);
+            let subject = Subject::Member {
+                id,
+                hosts: Vec::new(),
+            };
+            let issued = authorities
+                .newest()
+                .issue(&subject, unix_now())
+                .expect("a certificate");
+            let certificate = ReloadableCertificate::new(&issued).expect("a valid certificate");
+            let rotator = CaRotator::new(node.clone(), authorities, certificate, subject);
+            let api = parts.start(rotator, Audit::discarding(), &mut loops, stopped);
             world.network.serve(id, Port::Api, api);
             tokio::select! {
                 biased;

@@ -266,7 +266,7 @@ impl Scenario {
     fn execute(&mut self, order: MachineCommand) {
         match order {
             MachineCommand::Start { id } => {
-                let mut machine = Machine::new(id, self.level, &mut self.random);
+                let mut machine = Machine::new(id, self.level, &self.world.authority, &mut self.random);
                 machine.set_latency(Duration::from_millis(2));
                 simulated_host::set_blocking_delay(id, self.world.busy);
                 machine.start(&self.world);

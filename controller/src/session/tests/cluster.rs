@@ -73,7 +73,7 @@ impl Controller {
         let node = Node::start(config, open("log"), open("snapshots"), client)
             .await
             .unwrap();
-        let parts = Components::new(&node);
+        let parts = Components::new(&node, &authorities);
         let mut loops = JoinSet::new();
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -81,7 +81,7 @@ impl Controller {
         let tls = live
             .server_tls(authorities.trust(), ClientAuth::Required)
             .unwrap();
-        let (serving, more) = (node.clone(), parts.relay_routes(&node, &authorities));
+        let (serving, more) = (node.clone(), parts.relay_routes());
         loops.spawn(async move {
             serving
                 .serve(listener, tls, more, std::future::pending())
@@ -98,9 +98,8 @@ impl Controller {
         let (running, stopped) = watch::channel(false);
         let audit = Audit::open(&tmp.path().join("audit"), &format!("c{id}")).unwrap();
         let subject = Subject::Member { id, hosts: vec![] };
-        let follower = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject);
-        loops.spawn(follower.run());
-        let routes = parts.start(&node, &authorities, audit, &mut loops, stopped);
+        let rotator = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject);
+        let routes = parts.start(rotator, audit, &mut loops, stopped);
         loops.spawn(async move {
             Server::builder()
                 .add_routes(routes)
