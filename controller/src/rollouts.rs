@@ -9,11 +9,9 @@ mod traffic;
 
 use std::collections::BTreeSet;
 
+use acme::task::Write;
+use model::Kind;
 use model::rollout::{self, Phase};
-use model::{Kind, object};
-use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::precondition::Expect;
-use proto::state::v1::{Operation, Precondition, SetStatus, Transaction};
 use proto::v1::{Object, RolloutStatus};
 use rpc::v1::open;
 use state::key::ObjectKey;
@@ -99,7 +97,7 @@ impl EvidenceCollector {
             if !status.is_some_and(change) {
                 return;
             }
-            match self.term.commit(status_write(&workload)).await {
+            match self.term.commit(Write::status(workload).into()).await {
                 Ok(()) => return,
                 Err(CommitError::Rejected(reply)) => {
                     tracing::debug!(%key, ?reply, "the evidence for a rollout was rejected")
@@ -147,26 +145,5 @@ fn stored_status<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a RolloutSta
     match state.records().get(key)? {
         Record::Whole(object) => rollout::status(object),
         Record::Pod(_) => None,
-    }
-}
-
-/// Returns the transaction that stores a workload's status, unless the workload has changed since it was read.
-fn status_write(workload: &Object) -> Transaction {
-    let unchanged = Precondition {
-        key: Some(object::key(workload)),
-        expect: Some(Expect::ResourceVersion(
-            object::meta(workload).resource_version.clone(),
-        )),
-    };
-    let write = Op::SetStatus(Box::new(SetStatus {
-        object: Some(rollout::status_update(workload)),
-        remove_conditions: Vec::new(),
-    }));
-    Transaction {
-        preconditions: vec![unchanged],
-        operations: vec![Operation {
-            operation: Some(write),
-        }],
-        ..Transaction::default()
     }
 }

@@ -14,7 +14,8 @@ use crate::client::{Client, Error, Transport};
 use crate::plan::issuer::Credentials;
 use crate::plan::{self, schedule, timestamp};
 use crate::secret::Issued;
-use crate::store::{self, Cluster, Write};
+use crate::store::{self, Cluster};
+use crate::task::Write;
 
 /// The most attempts at a write that conflicts with other writes. The result of an exchange is too expensive to lose at the first one.
 const WRITE_ATTEMPTS_MAX: usize = 3;
@@ -52,7 +53,7 @@ pub(crate) fn create_account_key(state: &State, issuer: &str) -> Result<Write, S
         data: [(SECRET_ENTRY.to_owned(), key.serialize_pem().into_bytes())].into(),
         ..Secret::default()
     };
-    Ok(Write::put(state, object::from(secret)))
+    Ok(store::put(state, object::from(secret)))
 }
 
 /// Registers an issuer's account and records the outcome.
@@ -99,7 +100,7 @@ async fn commit_with_retries(
     let mut attempts = 1;
     loop {
         let writes = writes(&cluster.state())?;
-        match store::commit(cluster, writes).await {
+        match cluster.commit(writes.into_iter().collect()).await {
             Err(_) if attempts < WRITE_ATTEMPTS_MAX => attempts += 1,
             result => return result,
         }

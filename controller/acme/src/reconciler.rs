@@ -2,7 +2,7 @@
 
 mod slots;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ use crate::plan::certificate::{AccountFacts, Facts, Step};
 use crate::plan::{self, issuer};
 use crate::requests::{self, Request};
 use crate::secret;
-use crate::store::{self, Cluster, Write};
+use crate::store::{self, Cluster};
+use crate::task::{WorkQueue, Write};
 #[cfg(test)]
 pub(crate) use slots::{JOBS_MAX, JOBS_PER_NAMESPACE_MAX};
 pub(crate) use slots::{Purpose, Slots};
@@ -32,8 +33,6 @@ pub(crate) use slots::{Purpose, Slots};
 const TICK: Duration = Duration::from_secs(1);
 /// The shortest time between two scans of all Ingresses and Gateways.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// The most objects that are planned, and the most writes that are in flight, at once.
-const BATCH_MAX: usize = 32;
 /// The wait after a write that was not applied. If another write caused that, its change triggers the next plan earlier.
 const WRITE_RETRY_SECONDS: i64 = 5;
 
@@ -73,11 +72,7 @@ struct Reconciler {
     accounts: BTreeMap<String, Result<Arc<Account>, String>>,
     slots: Slots,
     /// Issuers and certificates to plan. The order of kinds puts issuers first.
-    due: BTreeSet<ObjectKey>,
-    /// Objects by the time of their next plan, in seconds since 1970.
-    timers: BTreeSet<(i64, ObjectKey)>,
-    /// The entry of each object in `timers`.
-    timer_times: BTreeMap<ObjectKey, i64>,
+    queue: WorkQueue,
     /// All objects must be planned.
     has_missed_changes: bool,
     are_requests_outdated: bool,
@@ -93,9 +88,7 @@ impl Reconciler {
             requests: BTreeMap::new(),
             accounts: BTreeMap::new(),
             slots: Slots::default(),
-            due: BTreeSet::new(),
-            timers: BTreeSet::new(),
-            timer_times: BTreeMap::new(),
+            queue: WorkQueue::default(),
             has_missed_changes: true,
             are_requests_outdated: false,
             next_scan: Instant::now(),
@@ -104,7 +97,7 @@ impl Reconciler {
     }
 
     fn has_work(&self) -> bool {
-        !self.due.is_empty() || (self.needs_scan() && Instant::now() >= self.next_scan)
+        self.queue.has_due() || (self.needs_scan() && Instant::now() >= self.next_scan)
     }
 
     fn needs_scan(&self) -> bool {
@@ -112,7 +105,7 @@ impl Reconciler {
     }
 
     fn needs_tick(&self) -> bool {
-        self.needs_scan() || !self.timers.is_empty()
+        self.needs_scan() || self.queue.has_timers()
     }
 
     /// Queues the objects that a change affects. Without issuers and requests, a change costs only a comparison.
@@ -121,14 +114,14 @@ impl Reconciler {
         let meta = || object::meta(change.object());
         match kind {
             Kind::AcmeIssuer | Kind::AcmeCertificate => {
-                self.due.extend(ObjectKey::from_object(change.object()))
+                self.queue.extend(ObjectKey::from_object(change.object()))
             }
             Kind::Secret => {
                 let key = ObjectKey::new(Kind::AcmeCertificate, &meta().namespace, &meta().name);
-                self.due.extend(self.requests.contains_key(&key).then_some(key));
+                self.queue.extend(self.requests.contains_key(&key).then_some(key));
                 if meta().namespace == SECRET_NAMESPACE {
                     let issuers = self.accounts.keys();
-                    self.due
+                    self.queue
                         .extend(issuers.map(|name| ObjectKey::new(Kind::AcmeIssuer, "", name)));
                 }
             }
@@ -148,7 +141,7 @@ impl Reconciler {
     /// Plans an object again after its write or its job.
     fn record_outcome(&mut self, key: ObjectKey, outcome: Result<(), String>) {
         match outcome {
-            Ok(()) => self.due.extend([key]),
+            Ok(()) => self.queue.extend([key]),
             Err(cause) => self.retry_later(&key, &cause),
         }
     }
@@ -160,17 +153,12 @@ impl Reconciler {
             self.next_scan = Instant::now() + SCAN_INTERVAL;
             self.scan(&state);
         }
-        while let Some((_, key)) = self.timers.first().filter(|(time, _)| *time <= now).cloned() {
-            self.set_timer(&key, None);
-            self.due.insert(key);
-        }
-        let batch = Vec::from_iter(std::iter::from_fn(|| self.due.pop_first()).take(BATCH_MAX));
+        let batch = self.queue.take_batch(now);
         if !batch.is_empty() {
             self.outdated_node = outdated_node(&state).map(str::to_owned);
         }
         let mut writes = Vec::new();
         for key in batch {
-            self.set_timer(&key, None);
             let write = match key.kind {
                 Kind::AcmeIssuer => self.reconcile_issuer(&state, &key, now),
                 _ => self.reconcile_certificate(&state, &key, now),
@@ -181,12 +169,12 @@ impl Reconciler {
         let cluster = self.cluster.clone();
         let commits = writes
             .into_iter()
-            .map(|(key, write)| store::commit(&*cluster, vec![write]).map(|it| (key, it)));
+            .map(|(key, write)| cluster.commit(write.into()).map(|it| (key, it)));
         for (key, outcome) in join_all(commits).await {
             self.record_outcome(key, outcome);
         }
-        if self.due.is_empty() {
-            self.due.extend(self.slots.take_waiting());
+        if !self.queue.has_due() {
+            self.queue.extend(self.slots.take_waiting());
         }
         // A batch without writes has no other await point.
         tokio::task::yield_now().await;
@@ -202,15 +190,15 @@ impl Reconciler {
         let keys = old.keys().chain(self.requests.keys());
         let is_all = std::mem::take(&mut self.has_missed_changes);
         let changed = keys.filter(|key| is_all || old.get(*key) != self.requests.get(*key));
-        self.due.extend(changed.cloned());
+        self.queue.extend(changed.cloned());
         self.are_requests_outdated = false;
         if is_all {
             let stored =
                 [Kind::AcmeIssuer, Kind::AcmeCertificate].map(|kind| state.entries(kind, None, None));
-            self.due
+            self.queue
                 .extend(stored.into_iter().flatten().map(|(key, _)| key.clone()));
             let known = self.accounts.keys();
-            self.due
+            self.queue
                 .extend(known.map(|name| ObjectKey::new(Kind::AcmeIssuer, "", name)));
         }
     }
@@ -247,7 +235,7 @@ impl Reconciler {
                 let url = status.account_url;
                 account = Ok(Arc::new(Account { credentials, url, id }));
             }
-            issuer::Step::Wait(time) => self.set_timer(key, time),
+            issuer::Step::Wait(time) => self.queue.set_timer(key, time),
         }
         self.set_account(key.name(), Some(account));
         write
@@ -268,7 +256,7 @@ impl Reconciler {
             .requests
             .iter()
             .filter(|(_, request)| request.spec.issuer == issuer);
-        self.due.extend(affected.map(|(key, _)| key.clone()));
+        self.queue.extend(affected.map(|(key, _)| key.clone()));
     }
 
     fn reconcile_certificate(&mut self, state: &State, key: &ObjectKey, now: i64) -> Option<Write> {
@@ -287,14 +275,14 @@ impl Reconciler {
                     ..ObjectMeta::default()
                 });
                 certificate.spec = Some(request.spec);
-                Some(Write::put(state, object::from(certificate)))
+                Some(store::put(state, object::from(certificate)))
             }
             // The Secret stays, so that a recreated Ingress needs no new certificate.
             (stored, None) => {
                 self.slots.cancel_unless(key, None);
                 let stored =
                     stored.filter(|_| !state.terminating_keys().contains(key) && !self.has_missed_changes);
-                stored.map(|stored| Write::delete(&object::from(stored.clone())))
+                stored.map(|stored| Write::delete(object::from(stored.clone())))
             }
         }
     }
@@ -333,7 +321,7 @@ impl Reconciler {
             })));
         }
         if let Step::Wait(time) = step {
-            self.set_timer(key, time);
+            self.queue.set_timer(key, time);
             return None;
         }
         let hosts = &request.spec.dns_names;
@@ -356,17 +344,8 @@ impl Reconciler {
 
     fn retry_later(&mut self, key: &ObjectKey, cause: &str) {
         tracing::info!(object = %key, cause, "a write was not applied; trying again later");
-        self.set_timer(key, Some(self.cluster.now() + WRITE_RETRY_SECONDS));
-    }
-
-    fn set_timer(&mut self, key: &ObjectKey, time: Option<i64>) {
-        if let Some(old) = self.timer_times.remove(key) {
-            self.timers.remove(&(old, key.clone()));
-        }
-        if let Some(time) = time {
-            self.timer_times.insert(key.clone(), time);
-            self.timers.insert((time, key.clone()));
-        }
+        self.queue
+            .set_timer(key, Some(self.cluster.now() + WRITE_RETRY_SECONDS));
     }
 }
 

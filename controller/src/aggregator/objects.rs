@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use acme::task::Write;
 use model::kinds::api_service::{self, AUTHENTICATION_CONFIG_MAP, AVAILABLE, SYSTEM_NAMESPACE};
 use model::{Kind, object};
-use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::precondition::Expect;
-use proto::state::v1::{Operation, Precondition, Put, SetStatus, Transaction};
+use proto::state::v1::Transaction;
 use proto::v1::{ApiService, ApiServiceSpec, Condition, ConfigMap, Object, ObjectMeta};
 use state::key::ObjectKey;
 use state::{State, identity};
@@ -33,12 +32,11 @@ pub(super) fn plan(state: &State, authorities: &ClientAuthorities) -> Vec<Transa
     let wanted = api_service::built_in_versions()
         .into_iter()
         .map(local_api_service);
-    let mut missing = Transaction::default();
-    for api in wanted.filter(|api| !state.contains(&object::key(api))) {
+    let missing = wanted.filter(|api| !state.contains(&object::key(api)));
+    let missing = Transaction::from_iter(missing.flat_map(|api| {
         let api = with_new_uid(state, api);
-        append(&mut missing, put(api.clone(), Expect::Absent(true)));
-        missing.operations.push(status_operation(api, local_condition()));
-    }
+        [Write::put(api.clone()), status_write(api, local_condition())]
+    }));
     transactions.extend((!missing.operations.is_empty()).then_some(missing));
     let local = all_api_services(state).filter(|api| api_service::service(api).is_none());
     transactions.extend(local.filter_map(|api| set_availability(api, local_condition())));
@@ -67,15 +65,7 @@ pub(super) fn set_availability(api: &ApiService, wanted: Condition) -> Option<Tr
     if api_service::availability(api).is_some_and(is_same) {
         return None;
     }
-    let api = object::from(api.clone());
-    Some(Transaction {
-        preconditions: vec![Precondition {
-            key: Some(object::key(&api)),
-            expect: Some(unchanged(&api)),
-        }],
-        operations: vec![status_operation(api, wanted)],
-        ..Transaction::default()
-    })
+    Some(status_write(object::from(api.clone()), wanted).into())
 }
 
 fn local_condition() -> Condition {
@@ -131,7 +121,7 @@ fn plan_config_map(state: &State, authorities: &ClientAuthorities) -> Option<Tra
             data: wanted,
             ..ConfigMap::default()
         });
-        return Some(put(with_new_uid(state, new), Expect::Absent(true)));
+        return Some(Write::put(with_new_uid(state, new)).into());
     };
     if wanted
         .iter()
@@ -141,9 +131,7 @@ fn plan_config_map(state: &State, authorities: &ClientAuthorities) -> Option<Tra
     }
     let mut repaired = stored.clone();
     repaired.data.extend(wanted);
-    let repaired = object::from(repaired);
-    let expect = unchanged(&repaired);
-    Some(put(repaired, expect))
+    Some(Write::put(object::from(repaired)).into())
 }
 
 /// The UID derives from the revision, so a recreated object gets a new one.
@@ -153,30 +141,8 @@ fn with_new_uid(state: &State, mut new: Object) -> Object {
     new
 }
 
-fn unchanged(object: &Object) -> Expect {
-    Expect::ResourceVersion(object::meta(object).resource_version.clone())
-}
-
-fn put(object: Object, expect: Expect) -> Transaction {
-    Transaction {
-        preconditions: vec![Precondition {
-            key: Some(object::key(&object)),
-            expect: Some(expect),
-        }],
-        operations: vec![Operation {
-            operation: Some(Op::Put(Box::new(Put { object: Some(object) }))),
-        }],
-        ..Transaction::default()
-    }
-}
-
-fn append(all: &mut Transaction, more: Transaction) {
-    all.preconditions.extend(more.preconditions);
-    all.operations.extend(more.operations);
-}
-
 /// Available is the first condition, where Kubernetes' conformance test expects it.
-fn status_operation(mut api: Object, available: Condition) -> Operation {
+fn status_write(mut api: Object, available: Condition) -> Write {
     if object::conditions(&api).is_empty() {
         object::init_status(&mut api);
     }
@@ -184,11 +150,5 @@ fn status_operation(mut api: Object, available: Condition) -> Operation {
         conditions.retain(|condition| condition.r#type != AVAILABLE);
         conditions.insert(0, available);
     }
-    let set = SetStatus {
-        object: Some(api),
-        ..SetStatus::default()
-    };
-    Operation {
-        operation: Some(Op::SetStatus(Box::new(set))),
-    }
+    Write::status(api)
 }

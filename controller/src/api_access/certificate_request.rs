@@ -36,7 +36,7 @@ pub(super) fn plan(state: &State, key: &ObjectKey, authorities: &Authorities, no
     };
     let expires = expiry(request);
     if now >= expires {
-        return Plan::delete(&object::from(request.clone()));
+        return Plan::delete(object::from(request.clone()));
     }
     let is_due = condition(request, APPROVED).is_some() && completion(request).is_none();
     let spec = request.spec.as_ref();

@@ -39,7 +39,7 @@ pub(super) fn plan(state: &State, key: &ObjectKey, authorities: &Authorities, no
     let claims = SecretClaims::new(state, key.namespace(), account, key.name(), now);
     let Some(claims) = claims.filter(|claims| recorded_uid.is_none_or(|uid| uid == claims.account_uid()))
     else {
-        return Plan::delete(&object::from(stored.clone()));
+        return Plan::delete(object::from(stored.clone()));
     };
     let issuing = authorities.issuing(state.ca_rotation());
     let is_current = |token: &Vec<u8>| {

@@ -17,7 +17,8 @@ use crate::client::messages::{Authorization, Challenge, Order, Status, quote};
 use crate::client::{Client, Error, encode};
 use crate::plan::certificate::{clear_attempts, record_failure};
 use crate::secret::{self, Content};
-use crate::store::{self, Write};
+use crate::store;
+use crate::task::Write;
 
 /// The time limit of one attempt. The next attempt continues the order, and other orders get the slot meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -81,7 +82,7 @@ impl CertificateJob {
             // The next plan must schedule a new renewal even if the CA has returned the previous chain.
             status.chain_digest.clear();
         })?;
-        Ok(vec![Write::put(state, secret), status])
+        Ok(vec![store::put(state, secret), status])
     }
 
     fn secret(&self, stored: Option<&Secret>, chain: &[u8], private_key: &str) -> Secret {

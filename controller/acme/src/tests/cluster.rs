@@ -12,7 +12,8 @@ use state::State;
 use testkit::TIMEOUT;
 use tokio::sync::{broadcast, watch};
 
-use crate::store::{self, Write};
+use crate::store;
+use crate::task::Write;
 use crate::{Changes, Cluster};
 
 /// The start of the clock, and of 2030.
@@ -78,11 +79,11 @@ impl TestCluster {
             let (meta, stored) = (object::meta_mut(&mut object), object::meta(&stored).clone());
             (meta.uid, meta.resource_version) = (stored.uid, stored.resource_version);
         }
-        self.write(Write::put(&state, object));
+        self.write(store::put(&state, object));
     }
 
     pub(super) fn write(&self, write: Write) {
-        store::commit(self, vec![write]).now_or_never().unwrap().unwrap();
+        self.commit(write.into()).now_or_never().unwrap().unwrap();
     }
 
     /// Applies an Ingress that requests the Secret `name` for `hosts` from the issuer `ca`.

@@ -13,7 +13,8 @@ use super::cluster::{START, TestCluster};
 use crate::Cluster;
 use crate::plan::seconds;
 use crate::reconciler::{JOBS_MAX, JOBS_PER_NAMESPACE_MAX, Purpose, Slots};
-use crate::store::{self, Write};
+use crate::store;
+use crate::task::Write;
 
 /// Returns a cluster in which `default/web` requests a certificate from a CA.
 async fn start() -> (Arc<TestCluster>, Arc<Ca>) {
@@ -340,7 +341,7 @@ async fn recreated_ingress_reuses_its_secret() {
     let ingress = cluster
         .state()
         .get(&object::make_key(Kind::Ingress, "default", "web"));
-    cluster.write(Write::delete(&ingress.unwrap()));
+    cluster.write(Write::delete(ingress.unwrap()));
     cluster.lead_until(|now| now.phase.is_empty()).await;
     assert_eq!(cluster.state().count(Kind::AcmeCertificate), 0);
     cluster.request("default", "web", "a.test");

@@ -8,7 +8,7 @@ use state::key::ObjectKey;
 use super::cluster::{TestCluster, ingress};
 use crate::Cluster;
 use crate::requests::{Request, collect};
-use crate::store::Write;
+use crate::task::Write;
 
 const ISSUER: &str = "acme.bulkhead.io/issuer: ca";
 
