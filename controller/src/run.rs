@@ -31,7 +31,7 @@ use crate::runtime_thread::RuntimeThread;
 use crate::security::authorities::Authorities;
 use crate::security::join::{self, JoinService};
 use crate::security::listen::{self, CONNECTION_AGE_MAX};
-use crate::security::member_certificate::ClientAuth;
+use crate::security::member_certificate::{ClientAuth, ServerTls};
 use crate::security::revocations::RevocationList;
 use crate::security::rotation::CaRotator;
 use crate::security::unix_now;
@@ -137,13 +137,9 @@ fn run_boxed(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>
 }
 
 async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError> {
-    let paths = options.paths.clone();
-    let MemberConfig {
-        identity,
-        authorities,
-        live,
-        keys,
-    } = paths.load()?;
+    let paths = &options.paths;
+    let config = paths.load()?;
+    let (identity, authorities, live) = (&config.identity, &config.authorities, &config.live);
     identity.standing.check(&identity.name)?;
     authorities.set_renewal_window(options.renewal_window);
     let trust = authorities.trust();
@@ -151,28 +147,11 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let peer_listener = bind(options.peers).await?;
     let metrics_listener = bind(options.metrics).await?;
     let audit = paths.open_audit(&identity.name)?;
-    let (log, snapshots) = paths.open_store()?;
-    // Check before Raft starts, because Raft would treat a leftover snapshot as the complete state.
-    let segments = log::segments(&log).map_err(StartError::from)?;
-    if identity.began && segments.is_empty() {
-        return Err(RunError::LogLost { name: identity.name });
-    }
-    let config = NodeConfig {
-        heartbeat: options.heartbeat,
-        election: options.election,
-        ..NodeConfig::new(identity.id, keys.clone())
-    };
-    let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
-    let consensus = RuntimeThread::start("consensus").map_err(|cause| failed(&cause))?;
-    let starting = consensus.spawn(Node::start(config, log, snapshots, live.client_config(trust)));
-    let node = starting.await.map_err(|cause| failed(&cause))??;
-    if identity.began && node.is_new().await? {
-        return Err(RunError::LogLost { name: identity.name });
-    }
+    let (consensus, node) = start_consensus(&options, &config).await?;
 
     let components = Components {
         terminated_pod_gc_threshold: options.terminated_pod_gc_threshold,
-        ..Components::new(&node, &authorities)
+        ..Components::new(&node, authorities)
     };
     let (stopping, stopped) = watch::channel(false);
     let (leaving, left) = watch::channel(false);
@@ -186,17 +165,9 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     if !identity.began {
         tokio::spawn(record_log_started(node.clone(), paths.clone(), identity.clone()));
     }
-    let subject = member_subject(&identity);
+    let subject = member_subject(identity);
     let rotator = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject.clone());
-    let named = subject.clone();
-    let renewal = tokio::spawn({
-        let authorities = authorities.clone();
-        live.clone()
-            .keep_renewed(move |now| authorities.newest().issue(&subject, now), unix_now)
-    });
-    let promotion = tokio::spawn(request_promotion(node.clone()));
-    let moving = tokio::spawn(advertise_address(node.clone(), identity.member()));
-    let dropping = tokio::spawn(storage_keys::drop_unused(paths.clone(), keys));
+    let maintenance = spawn_maintenance(&node, paths, &config);
     let mut loops = JoinSet::new();
     let routes = components.start(rotator, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {
@@ -210,7 +181,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         metrics: sources,
         node: node.clone(),
         authorities: authorities.clone(),
-        subject: named,
+        subject,
         api: kube_api::Channel::new(routes.clone()),
     };
     let rest_port = rest::port(options.api.port()).filter(|_| options.serve_kube_api);
@@ -222,37 +193,13 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     });
     let rest = rest.transpose()?;
     let api_tls = live.server_tls(trust, ClientAuth::Optional)?;
-    let revoked = RevocationList::new(node.revocations());
-    let incoming = listen::accept(api_listener, api_tls, API_CONNECTIONS_MAX, revoked);
-    let api = tokio::spawn(
-        Server::builder()
-            .max_connection_age(CONNECTION_AGE_MAX)
-            .max_concurrent_streams(API_STREAMS_MAX)
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming.map_ok(Corked::new), wait_for_stop(stopped)),
-    );
+    let api = serve_api(&node, api_listener, api_tls, routes, stopped);
 
     notify("READY=1");
     tracing::info!(name = identity.name, id = identity.id, api = %options.api, peers = %options.peers, "ready");
-    let ended = tokio::select! {
-        biased;
-        () = stop => None,
-        never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_memory_release_error) => match never {},
-        never = daemon::systemd::watchdog(log_notify_error) => match never {},
-        cause = node.wait_until_stopped() => Some(RunError::Ended(cause)),
-        () = node.superseded() => Some(paths.record_superseded().into()),
-        part = loops.join_next() => Some(RunError::TaskFailed(match part {
-            Some(Err(cause)) => cause.to_string(),
-            Some(Ok(())) | None => "it returned unexpectedly".to_owned(),
-        })),
-    };
+    let ended = wait_for_exit(&node, paths, &mut loops, stop).await;
     notify("STOPPING=1");
-    renewal.abort();
-    promotion.abort();
-    moving.abort();
-    dropping.abort();
+    drop(maintenance);
     if ended.is_none() {
         hand_over_leadership(&node).await;
     }
@@ -271,6 +218,87 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     drain("members' port", peers, PEER_DRAIN_TIMEOUT).await?;
     node.shutdown().await;
     ended.map_or(Ok(()), Err)
+}
+
+/// Opens the log and starts Raft on its own thread. Fails if the log was lost.
+async fn start_consensus(
+    options: &RunOptions,
+    member: &MemberConfig,
+) -> Result<(RuntimeThread, Node), RunError> {
+    let (identity, name) = (&member.identity, member.identity.name.clone());
+    let (log, snapshots) = options.paths.open_store()?;
+    // Check before Raft starts, because Raft would treat a leftover snapshot as the complete state.
+    let segments = log::segments(&log).map_err(StartError::from)?;
+    if identity.began && segments.is_empty() {
+        return Err(RunError::LogLost { name });
+    }
+    let config = NodeConfig {
+        heartbeat: options.heartbeat,
+        election: options.election,
+        ..NodeConfig::new(identity.id, member.keys.clone())
+    };
+    let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
+    let consensus = RuntimeThread::start("consensus").map_err(|cause| failed(&cause))?;
+    let tls = member.live.client_config(member.authorities.trust());
+    let starting = consensus.spawn(Node::start(config, log, snapshots, tls));
+    let node = starting.await.map_err(|cause| failed(&cause))??;
+    if identity.began && node.is_new().await? {
+        return Err(RunError::LogLost { name });
+    }
+    Ok((consensus, node))
+}
+
+/// Spawns the tasks that maintain this member's certificate, vote, address and keys. Unlike the loops, they may finish.
+fn spawn_maintenance(node: &Node, paths: &MemberPaths, config: &MemberConfig) -> JoinSet<()> {
+    let (authorities, subject) = (config.authorities.clone(), member_subject(&config.identity));
+    let issue = move |now| authorities.newest().issue(&subject, now);
+    let mut tasks = JoinSet::new();
+    tasks.spawn(config.live.clone().keep_renewed(issue, unix_now));
+    tasks.spawn(request_promotion(node.clone()));
+    tasks.spawn(advertise_address(node.clone(), config.identity.member()));
+    tasks.spawn(storage_keys::drop_unused(paths.clone(), config.keys.clone()));
+    tasks
+}
+
+fn serve_api(
+    node: &Node,
+    listener: TcpListener,
+    tls: ServerTls,
+    routes: Routes,
+    stopped: watch::Receiver<bool>,
+) -> JoinHandle<Result<(), tonic::transport::Error>> {
+    let revoked = RevocationList::new(node.revocations());
+    let incoming = listen::accept(listener, tls, API_CONNECTIONS_MAX, revoked);
+    tokio::spawn(
+        Server::builder()
+            .max_connection_age(CONNECTION_AGE_MAX)
+            .max_concurrent_streams(API_STREAMS_MAX)
+            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .add_routes(routes)
+            .serve_with_incoming_shutdown(incoming.map_ok(Corked::new), wait_for_stop(stopped)),
+    )
+}
+
+/// Waits for the stop request, or returns the failure that terminates the process.
+async fn wait_for_exit(
+    node: &Node,
+    paths: &MemberPaths,
+    loops: &mut JoinSet<()>,
+    stop: Boxed<()>,
+) -> Option<RunError> {
+    tokio::select! {
+        biased;
+        () = stop => None,
+        never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_memory_release_error) => match never {},
+        never = daemon::systemd::watchdog(log_notify_error) => match never {},
+        cause = node.wait_until_stopped() => Some(RunError::Ended(cause)),
+        () = node.superseded() => Some(paths.record_superseded().into()),
+        part = loops.join_next() => Some(RunError::TaskFailed(match part {
+            Some(Err(cause)) => cause.to_string(),
+            Some(Ok(())) | None => "it returned unexpectedly".to_owned(),
+        })),
+    }
 }
 
 /// Waits for a server's open calls after it was signalled to stop.
