@@ -274,6 +274,9 @@ async fn report(sessions: &Sessions, items: &watch::Receiver<Items>, sender: mps
 
 #[cfg(test)]
 mod tests {
+    use proto::state::v1::command::Kind as Body;
+    use state::State;
+    use testkit_state::{command, join, node, settings};
     use tokio::time::Instant;
 
     use super::*;
@@ -318,6 +321,7 @@ mod tests {
     async fn revision_settles_once_all_leased_nodes_applied_it() {
         let (barrier, leases) = (Barrier::default(), Leases::default());
         leases.start_term();
+        leases.snapshot(&State::new(), 0);
         leases.renew(["n1", "n2", "n3"].map(str::to_owned).into());
         let settled = barrier.settled();
         let first = Member::new(&barrier, &leases);
@@ -343,6 +347,7 @@ mod tests {
     async fn node_blocks_barrier_until_its_lease_expires() {
         let (barrier, leases) = (Barrier::default(), Leases::default());
         leases.start_term();
+        leases.snapshot(&State::new(), 0);
         leases.renew(["n1", "n2"].map(str::to_owned).into());
         let mut settled = barrier.settled();
         let (first, second) = (Member::new(&barrier, &leases), Member::new(&barrier, &leases));
@@ -357,6 +362,28 @@ mod tests {
         let lease = Duration::from_millis(state::LEASE_MS.into());
         assert!(began.elapsed() + Duration::from_millis(10) >= lease);
         assert!(began.elapsed() <= lease + RETRY_INTERVAL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_leader_waits_for_nodes_with_a_lease_from_its_predecessor() {
+        let mut state = State::new();
+        for body in [
+            Body::Settings(settings()),
+            join(node("n1", "u1")),
+            join(node("n2", "u2")),
+        ] {
+            assert!(state.apply(&command(0, body)).is_applied());
+        }
+        let (barrier, leases) = (Barrier::default(), Leases::default());
+        leases.start_term();
+        let (mut settled, began) = (barrier.settled(), Instant::now());
+        let member = Member::new(&barrier, &leases);
+        member.send_report(report(3, &["n1"])).await;
+        assert_eq!(*settled.borrow(), 0, "the leader does not know its nodes yet");
+        leases.snapshot(&state, 0);
+        settled.changed().await.unwrap();
+        let lease = Duration::from_millis(state::LEASE_MS.into());
+        assert!((lease..=lease + RETRY_INTERVAL).contains(&began.elapsed()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 //! An agent's heartbeat arrives at the member that holds its session. [`Renewals`] batches that member's heartbeats into one call to the
 //! leader, which records them in [`Leases`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -59,6 +59,8 @@ struct LeaseTable {
     /// The lease duration of the last snapshot, which decides when nodes are lost. The default before the first snapshot.
     lease_duration: Duration,
     nodes: BTreeMap<String, LastHeartbeat>,
+    /// The nodes that were not lost at the first snapshot. They may still hold a lease from the previous leader.
+    inherited: BTreeSet<String>,
 }
 
 impl LeaseTable {
@@ -68,6 +70,7 @@ impl LeaseTable {
             was_queried: false,
             lease_duration: Duration::from_millis(LEASE_MS.into()),
             nodes: BTreeMap::new(),
+            inherited: BTreeSet::new(),
         }
     }
 
@@ -168,27 +171,29 @@ impl Leases {
 
     /// Returns the leases of the nodes in `state`, for the reconciler. Empty on a follower.
     pub(crate) fn snapshot(&self, state: &State, now_ms: i64) -> NodeLiveness {
-        match self.leading().as_mut() {
-            Some(table) => table.snapshot(
-                lease_duration(state),
-                NodeLiveness::tracked_nodes(state),
-                Instant::now(),
-                now_ms,
-            ),
-            None => NodeLiveness::default(),
+        let mut leading = self.leading();
+        let Some(table) = leading.as_mut() else {
+            return NodeLiveness::default();
+        };
+        let nodes = || NodeLiveness::tracked_nodes(state);
+        if !table.was_queried {
+            let alive = nodes().filter(|name| state.is_node_alive(name));
+            table.inherited = alive.map(str::to_owned).collect();
         }
+        table.snapshot(lease_duration(state), nodes(), Instant::now(), now_ms)
     }
 
-    /// Whether the predicate is true for every node with a live lease. False on a follower.
+    /// Whether the predicate is true for every node that may hold a lease from this leader or the previous one. False on a follower, and
+    /// before the term's first snapshot, when those nodes are unknown.
     pub(crate) fn all_live_nodes(&self, mut holds: impl FnMut(&str) -> bool) -> bool {
         let now = Instant::now();
         let leading = self.leading();
         leading.as_ref().is_some_and(|table| {
-            let mut live = table
-                .nodes
-                .iter()
-                .filter(|(_, last_heartbeat)| matches!(last_heartbeat, LastHeartbeat::At(at) if now < *at + table.lease_duration));
-            live.all(|(node, _)| holds(node))
+            let mut live = table.nodes.iter().filter(|(node, last)| {
+                let had_lease = matches!(last, LastHeartbeat::At(_)) || table.inherited.contains(*node);
+                had_lease && now < last.expiry(table.lease_duration)
+            });
+            table.was_queried && live.all(|(node, _)| holds(node))
         })
     }
 
