@@ -129,6 +129,12 @@ impl Aggregator {
         let request = request.map_err(|cause| TunnelError::Invalid(cause.to_string()))?;
         let sending = async {
             let _permit = self.tunnel.admit(Purpose::Aggregator, &route.to_string()).await?;
+            #[cfg(all(test, tokio_unstable))]
+            if let Some(response) =
+                crate::simulation::leader_tasks::aggregated_api::respond(&tls, &request).await
+            {
+                return response;
+            }
             self.tunnel
                 .fetch(replica.unwrap_or(&route), &tls, request, RESPONSE_BYTES_MAX)
                 .await

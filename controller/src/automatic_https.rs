@@ -39,4 +39,9 @@ impl acme::Cluster for Leader {
     fn settled(&self) -> watch::Receiver<u64> {
         self.settled.clone()
     }
+
+    #[cfg(all(test, tokio_unstable))]
+    fn simulated_ca(&self) -> Option<acme::SimulatedCa> {
+        crate::simulated_host::is_active().then_some(crate::simulation::leader_tasks::acme_server::respond)
+    }
 }

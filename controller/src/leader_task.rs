@@ -3,7 +3,7 @@
 //! A task restarts in every term with no memory of the previous one, and is cancelled at any await point when its term is over. It writes
 //! only through its [`Term`]. It returns only when Raft has stopped, because its return terminates the process.
 //!
-//! To add a task, declare its module in `lib.rs`, add it to [`TASKS`], and give it work in the simulation.
+//! To add a task, declare its module in `lib.rs`, add it to [`TASKS`], and give it work in `simulation/leader_tasks.rs`.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! A deterministic simulation of the control plane. Complete members (API, sessions, the leader's loop, log and state), agents and clients
+//! A deterministic simulation of the control plane. Complete members (API, sessions, all leader tasks, log and state), agents and clients
 //! run in one thread, on a simulated network, disks and clock. The clock advances only when all tasks are idle. A seed determines
 //! everything, so every run can be reproduced.
 //!
@@ -8,6 +8,7 @@
 //! - `client`, `deployments`, `workloads`, `constraints`, `webhooks` and `membership` generate load.
 //! - `history` records the run, and `check` and `workload_checks` verify it.
 //! - `rollouts` is a scenario of its own for rollbacks and canaries.
+//! - `leader_tasks` is another, for CA rotation, API access objects, ACME, volume operations and aggregation.
 //!
 //! `leader_loop/retry_check.rs` checks in every scenario that rejected steps back off and do not delay other objects.
 //!
@@ -24,6 +25,7 @@ mod deployments;
 mod faults;
 mod fence;
 mod history;
+pub(crate) mod leader_tasks;
 mod long_faults;
 mod member;
 mod membership;
@@ -45,6 +47,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::task::Id;
 
+use self::scenario::ScenarioReport;
 use crate::raft::types::Runtime;
 use crate::security::ca::Authority;
 use crate::simulated_host;
@@ -65,6 +68,7 @@ thread_local! {
 fn run_in_simulation<T>(seed: u64, work: impl Future<Output = T>) -> T {
     TASKS.take();
     webhooks::reset();
+    leader_tasks::reset();
     simulated_host::set_host(0);
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -88,8 +92,12 @@ fn run_in_simulation<T>(seed: u64, work: impl Future<Output = T>) -> T {
     })
 }
 
-/// Runs the scenario of one seed. A panic in any task is a violation.
-fn run_seed(seed: u64) -> scenario::ScenarioReport {
+fn run_seed(seed: u64) -> ScenarioReport {
+    run_and_catch_panics(seed, scenario::run_scenario(seed, authority()))
+}
+
+/// Runs a scenario. A panic in any task is a violation.
+fn run_and_catch_panics(seed: u64, work: impl Future<Output = ScenarioReport>) -> ScenarioReport {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
@@ -107,7 +115,7 @@ fn run_seed(seed: u64) -> scenario::ScenarioReport {
         }));
     });
     PANICS.set(Some(Vec::new()));
-    let world = AssertUnwindSafe(|| run_in_simulation(seed, scenario::run_scenario(seed, authority())));
+    let world = AssertUnwindSafe(|| run_in_simulation(seed, work));
     let mut report = std::panic::catch_unwind(world).unwrap_or_default(); // the panic is recorded as a violation below
     report.violations.extend(PANICS.take().unwrap_or_default());
     report
@@ -216,16 +224,20 @@ fn leader_that_cannot_receive_is_replaced() {
 #[test]
 fn same_seed_produces_the_same_trace() {
     for seed in [3, 8, 1_000_003] {
-        let (first, second) = (run_seed(seed).trace, run_seed(seed).trace);
-        let differs = first
-            .lines()
-            .zip(second.lines())
-            .position(|(one, other)| one != other);
-        if let Some(line) = differs {
-            let at = |trace: &str| trace.lines().nth(line).unwrap_or_default().to_owned();
-            panic!("seed {seed}: line {line} is {}, then {}", at(&first), at(&second));
-        }
-        assert!(first == second, "seed {seed}: one run is longer than the other");
-        assert!(first.lines().count() > 1000, "seed {seed} ran");
+        assert_reproducible(seed, run_seed);
     }
+}
+
+fn assert_reproducible(seed: u64, run_seed: fn(u64) -> ScenarioReport) {
+    let (first, second) = (run_seed(seed).trace, run_seed(seed).trace);
+    let differs = first
+        .lines()
+        .zip(second.lines())
+        .position(|(one, other)| one != other);
+    if let Some(line) = differs {
+        let at = |trace: &str| trace.lines().nth(line).unwrap_or_default().to_owned();
+        panic!("seed {seed}: line {line} is {}, then {}", at(&first), at(&second));
+    }
+    assert!(first == second, "seed {seed}: one run is longer than the other");
+    assert!(first.lines().count() > 1000, "seed {seed} ran");
 }

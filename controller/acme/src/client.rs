@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 pub(crate) use error::Error;
 pub(crate) use key::{AccountKey, ExternalAccount, encode};
 use messages::{AccountState, Directory, RenewalInfo};
+pub use transport::SimulatedCa;
 pub(crate) use transport::{Response, Transport};
 
 /// The most attempts at one request whose nonce the CA rejects. A CA may reject any nonce (RFC 8555, section 6.5).

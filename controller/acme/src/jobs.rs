@@ -60,7 +60,7 @@ pub(crate) fn create_account_key(state: &State, issuer: &str) -> Result<Write, S
 pub(crate) async fn register(cluster: Arc<dyn Cluster>, credentials: Credentials) -> Result<(), String> {
     let Credentials { issuer, spec, .. } = &credentials;
     let outcome = async {
-        let transport = Transport::new(&spec.ca_bundle).map_err(Error::Rejected)?;
+        let transport = open_transport(&*cluster, &spec.ca_bundle).map_err(Error::Rejected)?;
         let mut client = Client::open(&transport, &credentials.key, &spec.directory, None).await?;
         client.register(&spec.email, credentials.external.as_ref()).await
     };
@@ -70,6 +70,11 @@ pub(crate) async fn register(cluster: Arc<dyn Cluster>, credentials: Credentials
         Err(cause) => tracing::warn!(issuer, %cause, "cannot register an ACME account"),
     }
     record_registration(&*cluster, &credentials, outcome.as_deref()).await
+}
+
+fn open_transport(cluster: &dyn Cluster, bundle: &[u8]) -> Result<Transport, String> {
+    let simulated = cluster.simulated_ca().map(Transport::Simulated);
+    simulated.map_or_else(|| Transport::new(bundle), Ok)
 }
 
 async fn record_registration(
@@ -141,7 +146,7 @@ impl CertificateJob {
     }
 
     fn transport(&self) -> Result<Transport, Error> {
-        Transport::new(&self.account.credentials.spec.ca_bundle).map_err(Error::Interrupted)
+        open_transport(&*self.cluster, &self.account.credentials.spec.ca_bundle).map_err(Error::Interrupted)
     }
 
     async fn client<'a>(&'a self, transport: &'a Transport) -> Result<Client<'a>, Error> {

@@ -28,6 +28,7 @@ pub mod task;
 #[cfg(test)]
 mod tests;
 
+pub use client::SimulatedCa;
 pub use reconciler::{Changes, run};
 pub use store::Cluster;
 

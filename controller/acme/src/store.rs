@@ -8,6 +8,7 @@ use state::State;
 use state::key::ObjectKey;
 use tokio::sync::watch;
 
+use crate::SimulatedCa;
 use crate::task::Write;
 
 /// The cluster, as its leader sees it in one term.
@@ -20,6 +21,10 @@ pub trait Cluster: Send + Sync {
     fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>>;
     /// Subscribes to the revision that all nodes have applied.
     fn settled(&self) -> watch::Receiver<u64>;
+    /// Returns the CA that replaces all real ones in a simulation.
+    fn simulated_ca(&self) -> Option<SimulatedCa> {
+        None
+    }
 }
 
 /// Like [`Write::put`], and assigns the uid of a new object.

@@ -12,11 +12,12 @@ use rpc::v1::node_client::NodeClient;
 use rpc::v1::{AgentMessage, Desired, Heartbeat, HeldPod, Hello, PodReport, PodReports, Reached};
 use state::SCHEMA_LEVEL;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::fence::{Clock, deployment_of};
+use super::leader_tasks::{acme_server, backups};
 use super::member::{World, caller};
 use super::network::{AGENTS, Host, Port};
 use super::volumes::{self, Volumes};
@@ -198,6 +199,7 @@ impl Agent {
         let mut sent = BTreeMap::new(); // heartbeats without an answer
         let mut all = true;
         let mut reached = None;
+        let mut calls = JoinSet::new();
         let mut reported_volumes = None;
         loop {
             if let Err(why) = send(&up, Up::Pods(self.report(all))) {
@@ -232,7 +234,8 @@ impl Agent {
                             }
                         }
                         Some(Down::Welcome(_)) => last_reply = Instant::now(),
-                        Some(Down::Settled(_) | Down::Open(_)) | None => {}
+                        Some(Down::Open(open)) => drop(calls.spawn(backups::serve_call(client.clone(), open))),
+                        Some(Down::Settled(_)) | None => {}
                     },
                     Ok(None) => return "it ended".to_owned(),
                     Err(status) => return status.to_string(),
@@ -295,6 +298,7 @@ impl Agent {
         ledger.revision = ledger.revision.max(desired.revision);
         ledger.items = ledger.items.max(desired.items_revision);
         ledger.volumes.record_removals(&self.name, &desired);
+        acme_server::record_challenges(&self.name, &desired);
         if desired.complete {
             ledger.pods.retain(|uid, _| desired.uids.contains(uid));
         }

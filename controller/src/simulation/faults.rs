@@ -301,7 +301,7 @@ impl Scenario {
         self.transfer_leadership_to(to);
     }
 
-    fn transfer_leadership_to(&self, to: MemberId) {
+    pub(super) fn transfer_leadership_to(&self, to: MemberId) {
         let Some(leader) = self.leader() else { return };
         let Some(node) = self.node(leader) else { return };
         self.log(format_args!("{leader} hands over to {to}"));

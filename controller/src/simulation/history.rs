@@ -199,6 +199,16 @@ impl History {
             .push((sent, told));
     }
 
+    /// Returns the nodes that hold a lease now.
+    pub(super) fn nodes_with_lease(&self) -> Vec<String> {
+        let (inner, now) = (self.lock(), Instant::now());
+        let live = inner
+            .granted
+            .iter()
+            .filter(|(_, grants)| grants.iter().any(|(sent, _)| *sent + LEASE > now));
+        live.map(|(node, _)| node.clone()).collect()
+    }
+
     /// Records a leader, and checks that its term has no other.
     fn record_leader(&self, id: MemberId, term: u64) {
         let mut inner = self.lock();

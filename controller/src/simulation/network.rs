@@ -80,6 +80,7 @@ struct Shared {
     cut: BTreeSet<(Host, Host)>,
     began: Instant,
     trace: String,
+    traces_checksums: bool,
 }
 
 /// One run of a host, from its start to its crash.
@@ -108,6 +109,7 @@ impl Network {
             cut: BTreeSet::new(),
             began: Instant::now(),
             trace: String::new(),
+            traces_checksums: true,
         };
         Self {
             shared: Arc::new(Mutex::new(shared)),
@@ -186,6 +188,11 @@ impl Network {
     /// Returns the trace of the whole run.
     pub(super) fn trace(&self) -> String {
         self.lock().trace.clone()
+    }
+
+    /// Traces only the sizes of frames, for a scenario whose messages contain random keys.
+    pub(super) fn omit_checksums(&self) {
+        self.lock().traces_checksums = false;
     }
 
     /// Returns a channel from one incarnation of a host to another host.
@@ -498,6 +505,11 @@ impl Call {
     fn trace(&self, from: HostIncarnation, to: HostIncarnation, frame: &Result<Frame<Bytes>, Status>) {
         let data = frame.as_ref().ok().and_then(Frame::data_ref);
         let (len, crc) = data.map_or((0, 0), |data| (data.len(), crc32c::crc32c(data)));
+        let crc = if self.network.lock().traces_checksums {
+            crc
+        } else {
+            0
+        };
         self.network.log(format_args!(
             "{} to {} {} {len} {crc:08x}",
             from.0, to.0, self.path

@@ -460,7 +460,7 @@ impl Scenario {
         }
     }
 
-    fn into_report(self) -> ScenarioReport {
+    pub(super) fn into_report(self) -> ScenarioReport {
         let whole = self.world.history.snapshot();
         let mut violations = self.world.history.violations();
         violations.extend(check::violations(&whole, self.checks_capacity));

@@ -4,6 +4,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::header::{CONTENT_TYPE, HOST, LOCATION, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
@@ -38,8 +39,14 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
     Arc::new(roots)
 });
 
+/// Maps the path and the body of a request to its response, without a connection.
+pub type SimulatedCa = fn(&str, &[u8]) -> BoxFuture<'static, http::Response<Bytes>>;
+
 /// Sends requests to servers that one set of root certificates verifies.
-pub(crate) struct Transport(TlsConnector);
+pub(crate) enum Transport {
+    Tls(TlsConnector),
+    Simulated(SimulatedCa),
+}
 
 /// A complete response.
 #[derive(Debug)]
@@ -77,7 +84,7 @@ impl Transport {
         let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = config.map_err(|error| error.to_string())?;
         let config = config.with_root_certificates(roots).with_no_client_auth();
-        Ok(Self(Arc::new(config).into()))
+        Ok(Self::Tls(Arc::new(config).into()))
     }
 
     /// Sends an unsigned request, and fails unless it succeeds.
@@ -120,21 +127,24 @@ impl Transport {
         uri: &Uri,
         request: Request<Full<Bytes>>,
     ) -> Result<Response, Box<dyn std::error::Error + Send + Sync>> {
+        let connector = match self {
+            Self::Tls(connector) => connector,
+            Self::Simulated(respond) => {
+                let body = request.into_body().collect().await?.to_bytes();
+                let (head, body) = respond(uri.path(), &body).await.into_parts();
+                return Ok(Response::new(head, body));
+            }
+        };
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned())?;
         let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
         stream.set_nodelay(true)?;
-        let stream = self.0.connect(name, stream).await?;
+        let stream = connector.connect(name, stream).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let response = async move {
             let (head, body) = sender.send_request(request).await?.into_parts();
             let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await?.to_bytes();
-            let (status, headers) = (head.status, head.headers);
-            Ok(Response {
-                status,
-                headers,
-                body,
-            })
+            Ok(Response::new(head, body))
         };
         // The connection closes when `sender` is dropped. A failure that affects the response is reported through the response.
         let (response, closed) = tokio::join!(response, connection);
@@ -146,6 +156,14 @@ impl Transport {
 }
 
 impl Response {
+    fn new(head: http::response::Parts, body: Bytes) -> Self {
+        Self {
+            status: head.status,
+            headers: head.headers,
+            body,
+        }
+    }
+
     /// Converts a status other than 2xx into an error.
     pub(super) fn into_success(self) -> Result<Self, Error> {
         match self.status.is_success() {
