@@ -13,9 +13,9 @@ mod token_secret;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use acme::task::{WorkQueue, Write};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use leader::{WorkQueue, Write};
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use model::{Kind, object};
 use proto::state::v1::Put;

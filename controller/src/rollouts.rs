@@ -9,7 +9,7 @@ mod traffic;
 
 use std::collections::BTreeSet;
 
-use acme::task::Write;
+use leader::Write;
 use model::Kind;
 use model::rollout::{self, Phase};
 use proto::v1::{Object, RolloutStatus};

@@ -25,7 +25,8 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("seal", &[]),
     ("backup", &["proto", "rpc", "seal"]),
     ("base2histogram", &[]),
-    ("acme", &["gateway", "model", "proto", "rpc", "state"]),
+    ("leader", &["model", "proto", "state"]),
+    ("acme", &["gateway", "leader", "model", "proto", "rpc", "state"]),
     (
         "simulate",
         &["admission", "model", "proto", "reconcile", "rpc", "state"],
@@ -42,6 +43,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "backup",
             "daemon",
             "kube-api",
+            "leader",
             "model",
             "proto",
             "reconcile",

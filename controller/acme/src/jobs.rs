@@ -4,6 +4,7 @@ mod order;
 
 use std::sync::Arc;
 
+use leader::Write;
 use model::kinds::acme::{SECRET_ENTRY, SECRET_NAMESPACE, account_secret_name};
 use model::object;
 use proto::v1::{AcmeCertificate, AcmeCertificateStatus, AcmeIssuer, ObjectMeta, Secret};
@@ -15,7 +16,6 @@ use crate::plan::issuer::Credentials;
 use crate::plan::{self, schedule, timestamp};
 use crate::secret::Issued;
 use crate::store::{self, Cluster};
-use crate::task::Write;
 
 /// The most attempts at a write that conflicts with other writes. The result of an exchange is too expensive to lose at the first one.
 const WRITE_ATTEMPTS_MAX: usize = 3;

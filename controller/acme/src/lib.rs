@@ -11,7 +11,6 @@
 //! | `client` | the protocol |
 //! | `jobs` | the exchanges with a CA, and the writes of their results |
 //! | `reconciler` | the loop that executes the plans |
-//! | `task` | the work queue and the transaction builder. Pure |
 //!
 //! The client is not `instant-acme`, because its version 0.8.5 lacks two things. It cannot register an existing key with an external
 //! account binding, so a leader that fails before it has stored the generated key loses a binding that can be used only once. And its
@@ -24,7 +23,6 @@ mod reconciler;
 mod requests;
 mod secret;
 mod store;
-pub mod task;
 #[cfg(test)]
 mod tests;
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use futures_util::stream::{BoxStream, StreamExt};
+use leader::{WorkQueue, Write};
 use model::kinds::acme::{SECRET_NAMESPACE, requested_issuer};
 use model::kinds::ingress::NODE_LABEL;
 use model::{Kind, object};
@@ -24,7 +25,6 @@ use crate::plan::{self, issuer};
 use crate::requests::{self, Request};
 use crate::secret;
 use crate::store::{self, Cluster};
-use crate::task::{WorkQueue, Write};
 #[cfg(test)]
 pub(crate) use slots::{JOBS_MAX, JOBS_PER_NAMESPACE_MAX};
 pub(crate) use slots::{Purpose, Slots};

@@ -1,6 +1,7 @@
 //! Reads and writes the replicated state.
 
 use futures_util::future::BoxFuture;
+use leader::Write;
 use model::object::{self, Typed};
 use proto::state::v1::Transaction;
 use proto::v1::Object;
@@ -9,7 +10,6 @@ use state::key::ObjectKey;
 use tokio::sync::watch;
 
 use crate::SimulatedCa;
-use crate::task::Write;
 
 /// The cluster, as its leader sees it in one term.
 pub trait Cluster: Send + Sync {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use acme::task::Write;
+use leader::Write;
 use model::kinds::api_service::{self, AUTHENTICATION_CONFIG_MAP, AVAILABLE, SYSTEM_NAMESPACE};
 use model::{Kind, object};
 use proto::state::v1::Transaction;

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use leader::Write;
 use model::kinds::acme::DNS_NAMES_MAX;
 use model::object;
 use proto::v1::{AcmeChallenge, AcmeOrder, Secret};
@@ -18,7 +19,6 @@ use crate::client::{Client, Error, encode};
 use crate::plan::certificate::{clear_attempts, record_failure};
 use crate::secret::{self, Content};
 use crate::store;
-use crate::task::Write;
 
 /// The time limit of one attempt. The next attempt continues the order, and other orders get the slot meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
+use leader::Write;
 use model::object;
 use proto::state::v1::{RaiseLevel, Transaction, command};
 use proto::v1::{AcmeCertificate, AcmeCertificateStatus, Object, Secret};
@@ -13,7 +14,6 @@ use testkit::TIMEOUT;
 use tokio::sync::{broadcast, watch};
 
 use crate::store;
-use crate::task::Write;
 use crate::{Changes, Cluster};
 
 /// The start of the clock, and of 2030.

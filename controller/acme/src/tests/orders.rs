@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
+use leader::Write;
 use model::{Kind, object};
 use proto::v1::{AcmeCertificateStatus, AcmeIssuer, Secret};
 use serde_json::json;
@@ -14,7 +15,6 @@ use crate::Cluster;
 use crate::plan::seconds;
 use crate::reconciler::{JOBS_MAX, JOBS_PER_NAMESPACE_MAX, Purpose, Slots};
 use crate::store;
-use crate::task::Write;
 
 /// Returns a cluster in which `default/web` requests a certificate from a CA.
 async fn start() -> (Arc<TestCluster>, Arc<Ca>) {

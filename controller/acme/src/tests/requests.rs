@@ -1,5 +1,6 @@
 //! Which requests reach a CA.
 
+use leader::Write;
 use model::kinds::acme::{DNS_NAMES_MAX, ISSUER_ANNOTATION};
 use model::{Kind, crd, object};
 use serde_json::{Value, json};
@@ -8,7 +9,6 @@ use state::key::ObjectKey;
 use super::cluster::{TestCluster, ingress};
 use crate::Cluster;
 use crate::requests::{Request, collect};
-use crate::task::Write;
 
 const ISSUER: &str = "acme.bulkhead.io/issuer: ca";
 

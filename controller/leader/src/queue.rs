@@ -27,7 +27,8 @@ impl WorkQueue {
         !self.due.is_empty()
     }
 
-    pub(crate) fn has_timers(&self) -> bool {
+    /// Whether any object has a timer.
+    pub fn has_timers(&self) -> bool {
         !self.timers.is_empty()
     }
 
