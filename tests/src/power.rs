@@ -45,6 +45,11 @@ pub fn move_to_loop_disks(cluster: &Cluster, names: &[&str]) {
     for name in names {
         cluster.stop(name);
         let machine = Machine { cluster, name };
+        // A spare that is still starting outlives its agent, and writes the seccomp cache in the data directory.
+        wait_for("the agent's spares to exit", TIMEOUT, || {
+            let mut arguments = machine.processes().into_iter().flat_map(kernel::command_line);
+            arguments.all(|argument| argument != "spare").then_some(())
+        });
         let made = File::create(machine.disk_file()).and_then(|file| file.set_len(DISK_BYTES));
         made.expect("the file of a disk");
         // A new file reads as zeros, so mkfs need not initialize it.
