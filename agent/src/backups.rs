@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use agent_backup::protocol::{Event, Reply, Start};
 use agent_transfer::tree::{Kind, Reader};
+use base::error_chain;
 use proto::v1::BoundVolume;
 use rpc::backup_limits::{JobLimit, server};
 use rpc::v1::backup_job::Action;
@@ -221,7 +222,7 @@ fn require_empty(node: &NodeContext, volume: &BoundVolume) -> Result<(), Status>
             .find(|entry| !matches!(entry, Ok(entry) if entry.kind == Kind::Directory))
             .transpose()
     });
-    match file.map_err(|error| Status::internal(runtime::monitor::error_chain(&error)))? {
+    match file.map_err(|error| Status::internal(error_chain(&error)))? {
         None => Ok(()),
         Some(_) => Err(Status::already_exists(
             "the volume has data; restore into a new claim, or pass --overwrite to replace the data",

@@ -15,6 +15,7 @@ mod transfer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use rpc::v1::node_client::NodeClient;
 use rpc::v1::{
     CallError, CarryDown, CarryUp, DescribeResponse, InspectResponse, Open, carry_down, carry_up, open,
@@ -169,7 +170,7 @@ impl CallHandler {
             let channel = address.ok_or_else(|| Status::unavailable("the session has no connection"));
             let channel = channel.and_then(|address| {
                 let made = link.channel_to(address);
-                made.map_err(|error| Status::internal(runtime::monitor::error_chain(&error)))
+                made.map_err(|error| Status::internal(error_chain(&error)))
             });
             let carried = match channel {
                 Ok(channel) => calls.serve_stream(channel, open).await,
@@ -262,8 +263,7 @@ impl CallHandler {
                 let pod = self.pod(uid)?;
                 let reading = async {
                     let read = pod.inspect().await;
-                    let read =
-                        read.map_err(|error| Status::unavailable(runtime::monitor::error_chain(&error)))?;
+                    let read = read.map_err(|error| Status::unavailable(error_chain(&error)))?;
                     let answer = InspectResponse {
                         containers: filter_by_container(read.containers, &target.container, |one| {
                             &one.container

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use base::error_chain;
 use proto::v1::PodStatus;
 
 use crate::pod_manager::PodManager;
@@ -37,7 +38,7 @@ pub(crate) async fn run(store: Arc<agent_image::Store>, logs_dir: PathBuf, pods:
         let (store, logs_dir, pods) = (store.clone(), logs_dir.clone(), pods.clone());
         let work = tokio::task::spawn_blocking(move || {
             if let Err(error) = collect_images(&store, &pods) {
-                let cause = runtime::monitor::error_chain(&error);
+                let cause = error_chain(&error);
                 tracing::warn!(target: LOG_TARGET, cause, "failed to remove unused images");
             }
             let known = pods.uids().into_iter().collect();

@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use base::error_chain;
 use nix::mount::{MsFlags, mount};
 use proto::v1::Pod;
-use runtime::monitor::error_chain;
 use sha2::{Digest, Sha256};
 
 use crate::pod::NodeContext;

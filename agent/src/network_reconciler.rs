@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use rpc::v1::Peer as PeerMessage;
 use tokio::sync::watch;
 
@@ -66,7 +67,7 @@ impl NetworkReconciler {
                 }
                 Some(facts) => self.open(facts, &now).await,
             };
-            let cause = done.err().map(|error| runtime::monitor::error_chain(&error));
+            let cause = done.err().map(|error| error_chain(&error));
             failures = match &cause {
                 None => 0,
                 Some(_) => failures + 1,
@@ -127,7 +128,7 @@ impl NetworkReconciler {
                 .record_warning(uid, "NetworkRestored", message.to_owned());
         }
         for (uid, error) in &repairs.disconnected_pods {
-            let cause = runtime::monitor::error_chain(error);
+            let cause = error_chain(error);
             let message = format!("The pod's interface is missing and could not be recreated yet: {cause}");
             self.pods.record_warning(uid, "NetworkLost", message);
         }

@@ -285,6 +285,8 @@ fn advice(error: Errno) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use base::error_chain;
+
     use super::*;
 
     fn split_options(text: &str) -> Vec<String> {
@@ -332,7 +334,7 @@ mod tests {
             mount_in_process(temp.path(), "127.0.0.1", "/files", &[]).unwrap_err()
         };
         let refused = std::thread::spawn(mount).join().unwrap();
-        let text = runtime::monitor::error_chain(&refused);
+        let text = error_chain(&refused);
         // The advice also covers a kernel without NFS.
         let helps = ["modprobe nfs", "the server refuses connections"]
             .iter()

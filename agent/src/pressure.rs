@@ -14,9 +14,9 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use proto::v1::Pod;
 use runtime::cgroup::Cgroup;
-use runtime::monitor::error_chain;
 use tokio::sync::{Notify, watch};
 
 use crate::host::disk_usage;

@@ -12,6 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use daemon::runtime_thread::RuntimeThread;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -354,7 +355,7 @@ async fn open_initial_network(
     match tokio::time::timeout(NETWORK_TIMEOUT, opening).await {
         Ok(Ok(network)) => return Some(Arc::new(network)),
         Ok(Err(error)) => {
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             tracing::warn!(cause, "the node's network is not up yet");
         }
         Err(_) => tracing::warn!("the node's network is not up yet: its setup timed out"),

@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::Backoff;
+use base::error_chain;
 use proto::v1::NodeStatus;
 use rpc::tls::ConnectedAddress;
 use rpc::v1::node_client::NodeClient;
@@ -39,9 +41,8 @@ use crate::pod_manager::PodManager;
 
 /// Time limit for a controller's response to a Hello, including the search for a controller that accepts the connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(15);
-/// The first and the longest backoff after a session failed or closed.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// The backoff after a session failed or closed.
+const BACKOFF: Backoff = Backoff::from_millis(100, 5_000);
 /// Length of the send queue. Reports are merged while it is full, so a longer queue would only hold older data.
 const OUTGOING_MAX: usize = 4;
 /// Most events per message.
@@ -180,7 +181,7 @@ impl Session {
             match ended {
                 Ok(CloseReason::Renewed) => continue,
                 Err(error) => {
-                    let cause = runtime::monitor::error_chain(&error);
+                    let cause = error_chain(&error);
                     // Each cause is logged once, not at every attempt.
                     if last_cause != cause {
                         tracing::warn!(cause, "no session with a controller; trying again");
@@ -196,7 +197,7 @@ impl Session {
                 }
             }
             first = first.wrapping_add(1);
-            tokio::time::sleep(backoff(failures, random())).await;
+            tokio::time::sleep(BACKOFF.jittered_delay(failures, random())).await;
             failures = failures.saturating_add(1);
         }
     }
@@ -501,28 +502,11 @@ fn parse_cluster_settings(welcome: &Welcome) -> Result<ClusterSettings, String> 
     })
 }
 
-/// Returns the backoff after consecutive failures: exponential, with jitter between half and all of the value.
-fn backoff(failures: u32, random: u32) -> Duration {
-    let whole = PAUSE_FIRST.saturating_mul(1 << failures.min(16)).min(PAUSE_MAX);
-    whole / 2 + (whole / 2).mul_f64(f64::from(random) / f64::from(u32::MAX))
-}
-
 #[cfg(test)]
 mod tests {
     mod heartbeat;
 
     use super::*;
-
-    #[test]
-    fn backoff_doubles_up_to_a_limit_with_jitter() {
-        assert_eq!(backoff(0, 0), PAUSE_FIRST / 2);
-        assert_eq!(backoff(0, u32::MAX), PAUSE_FIRST);
-        assert_eq!(backoff(1, u32::MAX), PAUSE_FIRST * 2);
-        for failures in [10, 100, u32::MAX] {
-            assert_eq!(backoff(failures, u32::MAX), PAUSE_MAX);
-            assert!(backoff(failures, 7) >= PAUSE_MAX / 2);
-        }
-    }
 
     #[test]
     fn lease_counts_from_the_send_time_of_its_heartbeat() {

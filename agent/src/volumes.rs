@@ -32,6 +32,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use agent_transfer::tree::is_out_of_space;
+use base::error_chain;
 use proto::Message;
 use proto::v1::volume::Source;
 use proto::v1::{BoundVolume, NodeVolume, Pod, PodSpec};
@@ -116,7 +117,7 @@ impl From<VolumeError> for Status {
             VolumeError::InUse { .. } | VolumeError::Busy => Code::Aborted,
             VolumeError::Uid { .. } => Code::InvalidArgument,
         };
-        Status::new(code, runtime::monitor::error_chain(&error))
+        Status::new(code, error_chain(&error))
     }
 }
 
@@ -160,7 +161,7 @@ impl VolumeStore {
         if directory.exists()
             && let Err(error) = sync(&directory)
         {
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             tracing::warn!(cause, "failed to sync the volumes' directory");
         }
         Self {

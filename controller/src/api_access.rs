@@ -13,6 +13,7 @@ mod token_secret;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base::Backoff;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use leader::{WorkQueue, Write};
@@ -35,8 +36,8 @@ use crate::session;
 
 /// The interval for checking the timers and the inputs that change without a change of an object.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The longest wait before a rejected write is repeated, for example while a quota is exhausted. The wait doubles from one second.
-const RETRY_SECONDS_MAX: i64 = 60;
+/// The backoff before a rejected write is repeated, for example while a quota is exhausted.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
 /// The next step for one object.
 enum Plan {
@@ -203,7 +204,7 @@ impl Reconciler {
         let last = self.retry_seconds.remove(&key);
         if let Err(cause) = outcome {
             tracing::info!(object = %key, cause = cause.to_string(), "a write was not applied; trying again later");
-            let wait = last.map_or(1, |last| (last * 2).min(RETRY_SECONDS_MAX));
+            let wait = BACKOFF.delay_after_ms(last.unwrap_or(0) * 1000) / 1000;
             self.queue.set_timer(&key, Some(unix_now().cast_signed() + wait));
             self.retry_seconds.insert(key, wait);
         }

@@ -8,6 +8,7 @@ mod tests;
 
 use std::time::Duration;
 
+use base::Backoff;
 use reconcile::autoscaler::{
     self, Autoscalers, ContainerUsage, Decision, Measurements, MetricsApi, PodUsages, ScaleReview,
 };
@@ -26,8 +27,8 @@ use crate::raft::{CommitError, Term};
 const INTERVAL: Duration = Duration::from_secs(15);
 /// The most consecutive attempts when a target changes concurrently with its scaling.
 const ATTEMPTS_MAX: u32 = 4;
-/// Backoff after the first rejected attempt; it doubles with each further one.
-const BACKOFF: Duration = Duration::from_millis(10);
+/// The backoff after a rejected attempt.
+const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 
 /// Runs the loop for one term.
 pub(crate) async fn run(term: Term, calls: NodeCalls, aggregator: Aggregator, events: Events) {
@@ -149,7 +150,7 @@ impl<'a> Scaler<'a> {
             if is_done {
                 return;
             }
-            tokio::time::sleep(BACKOFF * (1 << attempt)).await;
+            tokio::time::sleep(BACKOFF.delay(attempt)).await;
         }
     }
 }

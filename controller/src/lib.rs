@@ -50,17 +50,5 @@ fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> tok
 #[cfg(test)]
 use simulated_host::blocking;
 
-/// Formats an error with its chain of causes.
-fn error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
-}
-
 #[cfg(all(test, tokio_unstable))] // .cargo/config.toml sets it, unless RUSTFLAGS say otherwise
 mod simulation;

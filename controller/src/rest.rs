@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use futures_util::StreamExt;
 use http::Request;
 use http::header::CONTENT_TYPE;
@@ -175,7 +176,7 @@ impl RestServer {
                 // A failure to bind is not fatal, because the cluster works without this port.
                 Err(cause) if !is_logged => {
                     is_logged = true;
-                    let cause = crate::error_chain(&cause);
+                    let cause = error_chain(&cause);
                     tracing::error!(
                         cause,
                         "cannot bind the Kubernetes API port, so kubectl cannot use this controller; retrying"

@@ -13,6 +13,7 @@ mod tls;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -179,7 +180,7 @@ impl Tunnel {
         match Limited::new(body, bytes_max).collect().await {
             Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
             Err(cause) if cause.is::<LengthLimitError>() => Err(TunnelError::ResponseTooLarge { bytes_max }),
-            Err(cause) => Err(TunnelError::Request(crate::error_chain(&*cause))),
+            Err(cause) => Err(TunnelError::Request(error_chain(&*cause))),
         }
     }
 
@@ -236,7 +237,7 @@ impl Tunnel {
         request: Request<Body>,
     ) -> Result<Response<Incoming>, TunnelError> {
         let response = connection.sender.send_request(request).await;
-        let response = response.map_err(|cause| TunnelError::Request(crate::error_chain(&cause)))?;
+        let response = response.map_err(|cause| TunnelError::Request(error_chain(&cause)))?;
         // A pooled connection would keep all further requests on a failing replica.
         if !(response.status().is_server_error() && matches!(key.route, Route::Service { .. })) {
             self.shared.pool.keep_when_ready(key.clone(), connection);

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use agent_transfer::tree::{self, TreeError};
-use runtime::monitor::error_chain;
+use base::error_chain;
 use rustic_core::RusticError;
 use tonic::Code;
 

@@ -8,10 +8,10 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::{BackupJobOutput, BackupJobResult, CallError};
 use runtime::cgroup::{Cgroup, CgroupError, Layout};
-use runtime::monitor::error_chain;
 
 use crate::create::{Pause, Pods};
 use crate::error::Error;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
+use base::error_chain;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use http::{HeaderMap, Method, Request, Response};
@@ -247,7 +248,7 @@ impl TestNode {
     }
 
     pub(super) async fn pull_error(&self, server: &Server) -> String {
-        runtime::monitor::error_chain(&self.pull(server).await.unwrap_err())
+        error_chain(&self.pull(server).await.unwrap_err())
     }
 }
 

@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use http::StatusCode;
-use runtime::monitor::error_chain;
 use tokio::sync::OwnedMutexGuard;
 
 use super::import::no_matching_platform;

@@ -20,6 +20,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use base::error_chain;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
@@ -95,7 +96,7 @@ impl Store {
         let thread = std::thread::Builder::new().name("image-sync".to_owned());
         let started = thread.spawn(move || {
             if let Err(error) = store.sync_layers() {
-                let error = runtime::monitor::error_chain(&error);
+                let error = error_chain(&error);
                 tracing::warn!(target: LOG_TARGET,
                     error,
                     "image layers are not durable and will be pulled again after a restart"

@@ -217,19 +217,3 @@ pub(crate) fn short_path(directory: &Path) -> io::Result<ShortPath> {
 fn raw_fd(fd: BorrowedFd<'_>) -> i32 {
     fd.as_raw_fd()
 }
-
-/// Formats an error and its causes on one line.
-pub fn error_chain<E: std::error::Error + ?Sized>(error: &E) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let message = error.to_string();
-        // Some libraries already append the cause to their message.
-        if !text.ends_with(&message) {
-            text.push_str(": ");
-            text.push_str(&message);
-        }
-        cause = error.source();
-    }
-    text
-}

@@ -202,13 +202,7 @@ fn classify_failure(server: &str, status: &Status) -> FailureAction {
 
 /// The causes of an error, the nearest first.
 pub(crate) fn causes(error: &dyn std::error::Error) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        found.push(cause.to_string());
-        next = cause.source();
-    }
-    found
+    base::causes(error).map(ToString::to_string).collect()
 }
 
 fn create_directory(path: &Path, mode: u32) -> Result<(), JoinError> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use rpc::v1::RenewRequest;
 use rpc::v1::node_client::NodeClient;
 use tonic::Code;
@@ -91,7 +92,7 @@ async fn try_renew(link: &ControllerLink, expired: bool, logged: &mut String) ->
         logged.clear();
         return RENEWED_PAUSE;
     };
-    let cause = runtime::monitor::error_chain(&error);
+    let cause = error_chain(&error);
     let retry = if !expired {
         tracing::warn!(target: LOG_TARGET, cause, "failed to renew the node's certificate; trying again");
         RETRY

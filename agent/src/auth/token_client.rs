@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use rpc::v1::node_client::NodeClient;
 use rpc::v1::{AudienceToken, PodTokenRequest, PodTokenResponse};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -138,7 +139,7 @@ pub(crate) async fn forward_requests(link: Arc<ControllerLink>, mut request: mps
                         channel = Some(open.clone());
                         in_flight.spawn(send_request(open, ca, next));
                     }
-                    Err(error) => send_reply(next.reply, Err(runtime::monitor::error_chain(&error).into())),
+                    Err(error) => send_reply(next.reply, Err(error_chain(&error).into())),
                 }
             }
             else => return,

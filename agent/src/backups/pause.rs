@@ -8,9 +8,9 @@ use std::io;
 use std::path::PathBuf;
 
 use agent_backup::protocol::Reply;
+use base::error_chain;
 use model::annotations::backup::{FREEZE_LIMIT_MAX, Hooks};
 use runtime::cgroup::{Cgroup, Layout};
-use runtime::monitor::error_chain;
 use tonic::Status;
 
 use crate::pod::{NodeContext, PauseTurn, PodHandle};

@@ -1,5 +1,6 @@
 //! The `Diagnose` call.
 
+use base::error_chain;
 use rpc::v1::{DiagnoseRequest, Diagnosis, carry_up};
 use tonic::Status;
 
@@ -26,5 +27,5 @@ pub(super) async fn send(pod: PodHandle, request: DiagnoseRequest, up: &ToClient
 
 async fn diagnose(pod: &PodHandle, with_output: bool) -> Result<Diagnosis, Status> {
     let diagnosis = pod.diagnose(with_output).await;
-    diagnosis.map_err(|error| Status::unavailable(runtime::monitor::error_chain(&error)))
+    diagnosis.map_err(|error| Status::unavailable(error_chain(&error)))
 }

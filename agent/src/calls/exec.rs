@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use base::error_chain;
 use rpc::v1::exec_input::Input;
 use rpc::v1::exec_output::Output;
 use rpc::v1::{ExecEnd, ExecOutput, ExecStart, carry_down, carry_up};
@@ -224,5 +225,5 @@ pub(super) fn container_not_found(name: &str) -> Status {
 }
 
 fn unavailable(error: &MonitorError) -> Status {
-    Status::unavailable(runtime::monitor::error_chain(error))
+    Status::unavailable(error_chain(error))
 }

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
+use base::error_chain;
 use proto::Timestamp;
 use rpc::v1::import_input::Input;
 use rpc::v1::{ImageInfo, ImportProgress, ImportStart, NodeImages, carry_down, carry_up};
@@ -57,7 +58,7 @@ pub(super) async fn import(
 }
 
 fn import_failed(error: &ImportError) -> String {
-    runtime::monitor::error_chain(error)
+    error_chain(error)
 }
 
 async fn receive_archive(
@@ -70,10 +71,7 @@ async fn receive_archive(
             "failed to store the archive: {error}"
         )))
     };
-    let mut spool = node
-        .images
-        .spool()
-        .map_err(|error| failed(runtime::monitor::error_chain(&error)))?;
+    let mut spool = node.images.spool().map_err(|error| failed(error_chain(&error)))?;
     send_progress(node, up, "receiving", String::new(), Vec::new()).await?;
     let mut bytes: u64 = 0;
     let mut gathered = Vec::new();
@@ -144,7 +142,7 @@ pub(super) async fn list(node: &Arc<NodeContext>, up: &ToClient) -> Result<(), C
         },
         Err(error) => NodeImages {
             node: node.name.clone(),
-            error: runtime::monitor::error_chain(&error),
+            error: error_chain(&error),
             images: Vec::new(),
         },
     };

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::error_chain;
 use proto::v1::Pod;
 use rpc::v1::port_forward_input::Input;
 use rpc::v1::port_forward_output::Output;
@@ -77,7 +78,7 @@ async fn forward(mut stream: TcpStream, up: &ToClient, down: &mut FromClient) ->
 }
 
 async fn connect(node: &NodeContext, pod: &Pod, port: u16) -> Result<TcpStream, Status> {
-    let refused = |error: NetworkError| Status::unavailable(runtime::monitor::error_chain(&error));
+    let refused = |error: NetworkError| Status::unavailable(error_chain(&error));
     if pod.spec.as_ref().is_some_and(|spec| spec.host_network) {
         return connect_on_host(node.address(), port).await.map_err(refused);
     }

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use agent_transfer::archive::{self, ArchiveError};
 use agent_transfer::copy::{self, CopyError, Pass, Target};
+use base::error_chain;
 use rpc::v1::{ReceiveVolume, SendVolume, StagedVolume};
-use runtime::monitor::error_chain;
 use tonic::Status;
 
 use self::link::{FRAME_BYTES_MAX, FrameReader, Link, run};

@@ -5,10 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use agent_metrics::protocol::{Credentials, Request, Response};
+use base::error_chain;
 use http::StatusCode;
 use rpc::v1::node_client::NodeClient;
 use rpc::v1::{ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest};
-use runtime::monitor::error_chain;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout};
 use tonic::Status;

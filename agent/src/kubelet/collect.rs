@@ -9,11 +9,11 @@ use agent_metrics::interfaces::Interface;
 use agent_metrics::protocol::Response;
 use agent_metrics::render::Endpoint;
 use agent_metrics::stats::{self, ContainerStats, Machine, NodeStats, PodStats, VolumeKind, VolumeStats};
+use base::error_chain;
 use daemon::metrics::Source;
 use http::StatusCode;
 use proto::v1::{Pod, PodStatus};
 use rpc::v1::{ContainerUsage, Usage, UsageHistoryResponse, VolumeUsage};
-use runtime::monitor::error_chain;
 use tokio::sync::Mutex;
 
 use super::disks::{self, DiskUsageCache};

@@ -12,6 +12,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::Ipv4Net;
@@ -359,7 +360,7 @@ pub(crate) async fn run(
                 }
                 None
             }
-            Err(error) => Some(runtime::monitor::error_chain(&error)),
+            Err(error) => Some(error_chain(&error)),
         };
         if let Some(cause) = failed
             .as_ref()

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::error_chain;
 use rtnetlink::Handle;
 
 use super::encryption::EncryptionMode;
@@ -200,7 +201,7 @@ impl Network {
     /// Makes the host's firewall accept pod traffic. A failure is only logged, because the network may work regardless.
     async fn open_host_firewall(&self) {
         if let Err(error) = iptables::insert_rules(&self.config.bridge).await {
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             self.warned.call_once(|| {
                 tracing::warn!(target: LOG_TARGET,
                     cause,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use proto::v1::{Container, Pod};
 use rpc::v1::PodReport;
 use runtime::monitor::CONTAINERS_MAX;
@@ -389,7 +390,7 @@ impl Actor {
 
     fn on_sandbox_failure(&mut self, error: &MonitorError) {
         self.monitor = Monitor::Dead;
-        let message = runtime::monitor::error_chain(error);
+        let message = error_chain(error);
         self.on_step_failure(
             None,
             StepError {
@@ -509,10 +510,7 @@ impl Actor {
     pub(super) async fn save_record(&mut self) -> Result<(), StepError> {
         let ledger = |error: &dyn std::error::Error| StepError {
             reason: "FailedLedger",
-            message: format!(
-                "failed to save the pod's record: {}",
-                runtime::monitor::error_chain(error)
-            ),
+            message: format!("failed to save the pod's record: {}", error_chain(error)),
         };
         let bytes = serde_json::to_vec(&self.record).map_err(|error| ledger(&error))?;
         if bytes == self.saved {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
+use base::error_chain;
 use proto::v1::Pod;
 use rpc::v1::ImagePull;
-use runtime::monitor::error_chain;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::context::NodeContext;

@@ -8,6 +8,7 @@ mod url;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::Backoff;
 use proto::v1::{Container, Pod, Probe};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -22,7 +23,7 @@ use crate::events::Events;
 /// The first retry delay of a probe that fails right after the start, because a program opens its port a few milliseconds late. The
 /// delay doubles up to the probe's period. These failures are not counted (Kubernetes, "Configure Liveness, Readiness and Startup
 /// Probes": a readiness probe may run outside its period to make a pod ready faster).
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(10);
+const EARLY_BACKOFF: Backoff = Backoff::from_millis(10, i64::MAX);
 
 /// The results of a run's probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -167,19 +168,20 @@ impl Prober {
         tokio::time::sleep_until(began + seconds(probe.initial_delay_seconds)).await;
         let mut tally = ResultCounter::default();
         let retries_early = kind != "Liveness" && self.age < period;
-        let mut retry_delay = if retries_early { FIRST_RETRY_DELAY } else { period };
+        let mut early_retries = retries_early.then_some(0);
         let first = Instant::now();
         loop {
             let attempt_start = Instant::now();
             let attempt = || attempt::probe_once(probe, &self.container, &self.target, timeout);
             let answer = self.pause.outside_freeze(attempt).await;
             let success = matches!(answer, ProbeOutcome::Success | ProbeOutcome::Warning(_));
+            let retry_delay = early_retries.map_or(period, |retries| EARLY_BACKOFF.delay(retries));
             if !success && is_early_failure(retry_delay, first.elapsed(), period) {
                 tokio::time::sleep_until(attempt_start + retry_delay).await;
-                retry_delay = retry_delay.saturating_mul(2);
+                early_retries = early_retries.map(|retries| retries + 1);
                 continue;
             }
-            retry_delay = period;
+            early_retries = None;
             self.record_event(kind, &answer);
             let result = match answer {
                 ProbeOutcome::Success | ProbeOutcome::Warning(_) => "successful",
@@ -243,8 +245,12 @@ mod tests {
     #[test]
     fn failures_count_after_the_first_period_however_long_each_attempt_took() {
         let seconds = Duration::from_secs;
-        assert!(is_early_failure(FIRST_RETRY_DELAY, seconds(1), seconds(10)));
-        assert!(!is_early_failure(FIRST_RETRY_DELAY, seconds(10), seconds(10)));
+        assert!(is_early_failure(EARLY_BACKOFF.delay(0), seconds(1), seconds(10)));
+        assert!(!is_early_failure(
+            EARLY_BACKOFF.delay(0),
+            seconds(10),
+            seconds(10)
+        ));
         assert!(!is_early_failure(seconds(10), seconds(1), seconds(10)));
     }
 

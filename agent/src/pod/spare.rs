@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use base::error_chain;
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::monitor::spare::{NAME_BYTES_MAX, SUBCOMMAND};
 use runtime::spec::{IdRange, SandboxSpec, WarmSpec};
@@ -125,10 +126,7 @@ pub(crate) async fn maintain(spares: &SpareSlot, ledger: &Ledger, settings: &Set
             .is_ok()
         {}
         if let Err(error) = ensure_spare(spares, ledger, settings, layout) {
-            tracing::warn!(
-                cause = runtime::monitor::error_chain(&*error),
-                "failed to start a spare monitor"
-            );
+            tracing::warn!(cause = error_chain(&*error), "failed to start a spare monitor");
         }
         spares.sandbox_started.notified().await;
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::Backoff;
 use model::pod_spec::references;
 use proto::v1::volume::Source;
 use proto::v1::{Pod, SecretVolumeSource, Volume, VolumeMount};
@@ -27,9 +28,8 @@ pub(super) const VOLUME: &str = "serviceaccount.token";
 const PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The interval for reading the boot-time clock. A sleep alone would miss the time that the machine was suspended.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The first and the longest pause between rejected requests.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The backoff between rejected requests.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 30_000);
 /// A starting pod waits this long for its first token before it reports the wait.
 const FIRST_WAIT: Duration = Duration::from_secs(2);
 
@@ -182,7 +182,7 @@ async fn run_renewal(
     content: watch::Sender<Option<TokenResult>>,
     wake: Arc<Notify>,
 ) {
-    let mut pause = PAUSE_FIRST;
+    let mut retries = 0;
     let mut last_reason = String::new();
     loop {
         let asked_ms = boottime_ms();
@@ -192,7 +192,7 @@ async fn run_renewal(
                 let ca = given.ca.clone();
                 content.send_replace(Some(Ok(Arc::new(build_tokens(given, &namespace)))));
                 wake.notify_one();
-                pause = PAUSE_FIRST;
+                retries = 0;
                 last_reason.clear();
                 let ageing = async {
                     while !is_due(asked_ms, boottime_ms(), due) {
@@ -223,8 +223,8 @@ async fn run_renewal(
                 if for_good {
                     return;
                 }
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                tokio::time::sleep(BACKOFF.delay(retries)).await;
+                retries += 1;
             }
         }
     }

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use base::error_chain;
 use proto::Message;
 use rpc::v1::{Desired, Welcome};
 use tokio::sync::watch;
@@ -174,7 +175,7 @@ impl UpdateTargets {
             });
             if let Err(error) = noted.await? {
                 tracing::warn!(target: LOG_TARGET,
-                    cause = runtime::monitor::error_chain(&error),
+                    cause = error_chain(&error),
                     "failed to save the controllers' addresses"
                 );
             }

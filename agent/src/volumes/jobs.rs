@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use base::error_chain;
 use proto::v1::BoundVolume;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -167,7 +168,7 @@ impl Drop for Job {
         if self.scratch_path().exists()
             && let Err(error) = remove_volume_dir(&self.scratch_path())
         {
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             tracing::warn!(
                 cause,
                 "failed to delete a scratch directory; the next cleanup retries"

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use base::error_chain;
 use tokio::sync::watch;
 
 use super::{
@@ -71,7 +72,7 @@ pub(super) fn execute_removals(
             kept.remove(uid);
             continue;
         };
-        let cause = runtime::monitor::error_chain(&error);
+        let cause = error_chain(&error);
         if kept.get(uid) != Some(&cause) {
             tracing::info!(target: LOG_TARGET, uid, cause, "a volume is not removed yet");
             kept.insert(uid.clone(), cause);
@@ -82,7 +83,7 @@ pub(super) fn execute_removals(
     match volumes.clean_up(ledger) {
         Ok(waits) => again.or(waits.then_some(DISK_CHECK_INTERVAL)),
         Err(error) => {
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             tracing::warn!(target: LOG_TARGET, cause, "failed to delete the files of removed volumes");
             Some(RETRY_DELAY)
         }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use proto::v1::BoundVolume;
 
 use super::metadata::VolumeMetadata;
@@ -58,7 +59,7 @@ impl VolumeStore {
         let sizes = there.into_iter().filter(|name| is_uid(name)).filter_map(|uid| {
             let size = self.measure_volume(&uid);
             if let Err(error) = self.unmount_if_unused(&uid) {
-                let cause = runtime::monitor::error_chain(&error);
+                let cause = error_chain(&error);
                 tracing::warn!(uid, cause, "failed to unmount an unused volume image");
             }
             match size {

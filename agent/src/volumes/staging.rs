@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use proto::v1::BoundVolume;
 use rpc::v1::StagedVolume;
 
@@ -226,7 +227,7 @@ impl Drop for Staging {
             && self.directory.exists()
             && let Err(error) = self.job.store.delete(&self.directory)
         {
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             tracing::warn!(
                 uid = self.uid,
                 cause,

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use admission::signing_request::SigningRequest;
+use base::error_chain;
 use model::kinds::certificate_signing_request::{
     APPROVED, CLIENT_SIGNER, DENIED, FAILED, certificate, condition,
 };
@@ -14,11 +15,11 @@ use state::State;
 use state::key::ObjectKey;
 
 use super::Plan;
+use crate::clock;
 use crate::security::authorities::Authorities;
 use crate::security::ca::{ADMIN_CERT_LIFETIME, GROUPS_MAX, Subject};
 use crate::security::identity::ADMINS;
 use crate::security::revocations;
-use crate::{clock, error_chain};
 
 /// How long an issued, denied or failed request is kept, as in Kubernetes.
 const COMPLETED_SECONDS: u64 = 60 * 60;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use base::error_chain;
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
@@ -65,7 +66,7 @@ async fn compact_log<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<L
     let segments = match log::segments(&inner.directory) {
         Ok(segments) => segments,
         Err(cause) => {
-            tracing::warn!(error = %crate::error_chain(&cause), "failed to list the log's segments");
+            tracing::warn!(error = %error_chain(&cause), "failed to list the log's segments");
             return false;
         }
     };

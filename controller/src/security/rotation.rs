@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use proto::state::v1::ca_step::Step;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
@@ -131,7 +132,7 @@ impl CaRotator {
             let again = match again {
                 Ok(again) => again,
                 Err(error) => {
-                    let cause = crate::error_chain(&error);
+                    let cause = error_chain(&error);
                     if last_error != cause {
                         tracing::warn!(cause, "the CA rotation failed on this controller; retrying");
                         last_error = cause;

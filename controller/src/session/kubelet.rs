@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use base::error_chain;
 use rpc::v1::{ReviewScrapeRequest, ReviewScrapeResponse};
 use state::State;
 use state::rbac::{self, Access, RbacUser};
@@ -29,7 +30,7 @@ pub(super) fn sign_serving_certificate(
     let address = address.filter(|address| *address == source.to_canonical());
     // During a rotation the newest CA is cross-signed, so clients that trust either CA accept the certificate.
     let signed = authorities.newest().sign_kubelet(csr, name, address, unix_now());
-    signed.map_err(|cause| Status::invalid_argument(crate::error_chain(&cause)))
+    signed.map_err(|cause| Status::invalid_argument(error_chain(&cause)))
 }
 
 /// Decides whether a client may get a subresource of the calling node, as the kubelet's webhook authorizer does (Kubernetes,

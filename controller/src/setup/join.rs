@@ -82,11 +82,6 @@ async fn join_cluster(
 
 /// Returns the message of a failed call, or its root cause if there was no response.
 fn status_text(status: &tonic::Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut source = std::error::Error::source(status);
-    while let Some(cause) = source {
-        text = cause.to_string();
-        source = cause.source();
-    }
-    text
+    let root = base::causes(status).last();
+    root.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }

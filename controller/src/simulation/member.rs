@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use base::error_chain;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -228,7 +229,7 @@ async fn run(
         from: (id, life),
     };
     let why = match Node::start(config, log, snapshots, Peers::new(links)).await {
-        Err(cause) => format!("it can't start: {}", crate::error_chain(&cause)),
+        Err(cause) => format!("it can't start: {}", error_chain(&cause)),
         Ok(node) => {
             *there.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
             world.history.observe_member(&world.network, id, life, &node);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::Backoff;
 use futures_util::future::join_all;
 use futures_util::stream::{BoxStream, StreamExt};
 use model::kinds::volume_operations::{KINDS, Phase};
@@ -32,10 +33,8 @@ const TICK: Duration = Duration::from_secs(1);
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The most repeated attempts of an operation. Their pauses add up to about four minutes, which covers the reboot of a node.
 const RETRIES_MAX: i32 = 10;
-/// The pause after the first failed attempt. It doubles after each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(500);
-/// The longest pause after a failed attempt.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The backoff after a failed attempt.
+const BACKOFF: Backoff = Backoff::from_millis(500, 60_000);
 /// The most writes of the periodic work that are in flight at once.
 const BATCH_MAX: usize = 32;
 
@@ -149,8 +148,7 @@ async fn attempt(operation: &Operation) -> Result<String, Failure> {
 }
 
 fn backoff(retries: i32) -> Duration {
-    let factor = 1_u32 << retries.clamp(0, RETRIES_MAX);
-    (FIRST_PAUSE * factor).min(PAUSE_MAX)
+    BACKOFF.delay(retries.clamp(0, RETRIES_MAX).unsigned_abs())
 }
 
 /// Writes the final phase, and records an event such as `VolumeBackupFailed`.

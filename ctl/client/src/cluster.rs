@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
+use base::error_chain;
 use model::object;
 use proto::Timestamp;
 use proto::state::v1::Key;
@@ -92,11 +93,7 @@ impl Cluster {
         };
         let shows = if token.is_some() { "token" } else { "certificate" };
         let controllers = Controllers::new(&context.endpoints, &context.ca, identity).map_err(|error| {
-            CtlError::rejected(format!(
-                "context {}: {}",
-                context.name,
-                format_error_chain(&error)
-            ))
+            CtlError::rejected(format!("context {}: {}", context.name, error_chain(&error)))
         })?;
         let bearer = BearerInterceptor(token);
         Ok(Self {
@@ -323,22 +320,7 @@ fn uid_and_version(object: &Object) -> (String, (i64, i32)) {
 
 /// Formats the status of a failed connection. Its `Display` would include the debug output of its source.
 pub fn format_connection_error(status: &Status) -> String {
-    std::error::Error::source(status).map_or_else(|| status.message().to_owned(), format_error_chain)
-}
-
-/// Formats an error and all its causes as one line.
-pub fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        let more = cause.to_string();
-        if !text.contains(&more) {
-            text.push_str(": ");
-            text.push_str(&more);
-        }
-        next = cause.source();
-    }
-    text
+    std::error::Error::source(status).map_or_else(|| status.message().to_owned(), error_chain)
 }
 
 /// Returns whether either side rejected the other's certificate because of an unknown CA. Some connections that fail for this
@@ -357,7 +339,7 @@ fn is_tls_rejection(status: &Status) -> bool {
 
 /// Returns whether a status or its causes contain one of the strings. tonic preserves only the chain of errors.
 fn error_contains(status: &Status, needles: &[&str]) -> bool {
-    let cause = format_error_chain(status);
+    let cause = error_chain(status);
     needles.iter().any(|word| cause.contains(word))
 }
 

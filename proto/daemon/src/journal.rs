@@ -102,12 +102,7 @@ impl Visit for Entry {
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn Error + 'static)) {
-        let mut text = value.to_string();
-        let mut source = value.source();
-        while let Some(cause) = source {
-            write!(text, ": {cause}").expect("writing to a String cannot fail");
-            source = cause.source();
-        }
+        let text = base::error_chain(value);
         self.record_field(field, &text, &text);
     }
 }

@@ -107,14 +107,7 @@ pub fn is_token_unused(status: &Status) -> bool {
             | Code::InvalidArgument
             | Code::OutOfRange
     );
-    let mut cause = std::error::Error::source(status);
-    while let Some(one) = cause {
-        if one.is::<ConnectError>() {
-            return true;
-        }
-        cause = one.source();
-    }
-    refused
+    refused || base::find_cause::<ConnectError>(status).is_some()
 }
 
 #[cfg(test)]

@@ -19,8 +19,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use base::error_chain;
 use nix::libc;
-use runtime::monitor::error_chain;
 use tar::{Archive, Builder, EntryType, Header, HeaderMode};
 
 /// The I/O buffer size, which equals the capacity of a pipe.

@@ -15,6 +15,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use base::error_chain;
 use nix::sys::signal::Signal;
 use oci_spec::runtime::{Hook, Process, Spec};
 use sys::process::{self, CStrings, CloneArgs};
@@ -136,7 +137,7 @@ pub(super) fn run(record: &ContainerRecord, point: HookPoint, status: Status) ->
 pub(super) fn run_logging_failures(record: &ContainerRecord, point: HookPoint, status: Status, log: &Log) {
     for (index, hook) in point.hooks(&record.config).iter().enumerate() {
         if let Err(error) = run_hook(record, point, index, hook, status) {
-            log.warn(&runtime::monitor::error_chain(&error));
+            log.warn(&error_chain(&error));
         }
     }
 }

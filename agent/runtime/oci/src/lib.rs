@@ -21,6 +21,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use arguments::Arguments;
+use base::error_chain;
 
 pub use config::{CONFIG_BYTES_MAX, read_config, requests_user_namespace};
 pub use runtime::spec::SPEC_VERSION;
@@ -175,7 +176,7 @@ pub fn main(arguments: Vec<OsString>) -> i32 {
     match result {
         Ok(code) => code,
         Err(error) => {
-            log.error(&runtime::monitor::error_chain(&error));
+            log.error(&error_chain(&error));
             error.exit_code()
         }
     }

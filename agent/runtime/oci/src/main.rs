@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+use base::error_chain;
 use runtime::binary;
 use runtime::monitor::{self, MonitorError, spare};
 
@@ -31,7 +32,7 @@ fn monitor_exit_code(monitor: Result<(), MonitorError>) -> ExitCode {
     match monitor {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("bulkhead-runtime monitor: {}", monitor::error_chain(&error));
+            eprintln!("bulkhead-runtime monitor: {}", error_chain(&error));
             ExitCode::FAILURE
         }
     }

@@ -44,6 +44,7 @@ pub fn validate_config(config: &Spec) -> Result<(), StartError> {
 
 #[cfg(test)]
 mod tests {
+    use base::error_chain;
     use serde_json::{Value, json};
 
     use super::*;
@@ -54,7 +55,7 @@ mod tests {
         change(&mut config);
         match validate_config(&serde_json::from_value(config).unwrap()) {
             Ok(()) => String::new(),
-            Err(error) => crate::monitor::error_chain(&error),
+            Err(error) => error_chain(&error),
         }
     }
 

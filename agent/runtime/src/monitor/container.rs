@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use jiff::Timestamp;
 use nix::libc;
 use oci_spec::runtime::{LinuxSeccomp, Process};
@@ -238,7 +239,7 @@ impl ManagedContainer {
         };
         let looked = together
             .poll(&self.cgroup, now)
-            .map_err(|error| super::error_chain(&error));
+            .map_err(|error| error_chain(&error));
         if ok_or_log("kill a container after an OOM kill", looked) != Some(false)
             && let Some(together) = self.oom_group.take()
         {
@@ -353,7 +354,7 @@ impl ManagedContainer {
     pub(super) fn fence(&mut self, kill: bool) {
         self.fenced = true;
         let ended = match kill {
-            true => self.cgroup.kill().map_err(|error| super::error_chain(&error)),
+            true => self.cgroup.kill().map_err(|error| error_chain(&error)),
             false => self.signal(self.stop_signal).map_err(|error| error.to_string()),
         };
         ok_or_log("terminate a fenced container", ended);

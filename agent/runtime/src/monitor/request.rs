@@ -3,6 +3,8 @@
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use base::error_chain;
+
 use super::connection::Mode;
 use super::container::{self, ManagedContainer};
 use super::exec::Exec;
@@ -194,7 +196,7 @@ impl Server {
                 Ok(container) if container.exit().is_some() => Reply::Done,
                 Ok(container) => match container.cgroup.kill() {
                     Ok(()) => Reply::Done,
-                    Err(error) => failure_reply("KillError", super::error_chain(&error)),
+                    Err(error) => failure_reply("KillError", error_chain(&error)),
                 },
             }),
             Request::Remove { id } => Some(self.remove(&id)),
@@ -296,7 +298,7 @@ impl Server {
                 self.bump_revision();
                 Reply::State(self.state())
             }
-            Err(error) => failure_reply(error.reason(), super::error_chain(&error)),
+            Err(error) => failure_reply(error.reason(), error_chain(&error)),
         }
     }
 
@@ -308,7 +310,7 @@ impl Server {
             return failure_reply("ContainerRunning", format!("container {id} is still running"));
         }
         if let Err(error) = self.containers[index].remove() {
-            return failure_reply("RemoveError", super::error_chain(&error));
+            return failure_reply("RemoveError", error_chain(&error));
         }
         self.containers.remove(index);
         self.bump_revision();
@@ -344,7 +346,7 @@ impl Server {
                 format!("the pod has reached the limit of {most} exec processes"),
             ));
         }
-        let refuse = |error: &dyn std::error::Error| failure_reply("ExecError", super::error_chain(error));
+        let refuse = |error: &dyn std::error::Error| failure_reply("ExecError", error_chain(error));
         let io = |error: std::io::Error| refuse(&error);
         let (running, input, stdout, stderr) = if tty {
             let (ours, theirs) = sys::socket::seqpacket_pair().map_err(io)?;
@@ -413,10 +415,7 @@ impl Server {
         if let Err(error) = connected {
             container::kill_and_reap(&exec.running);
             exec.close(&mut self.poller);
-            return Err(failure_reply(
-                "ExecError",
-                super::error_chain::<std::io::Error>(&error),
-            ));
+            return Err(failure_reply("ExecError", error_chain::<std::io::Error>(&error)));
         }
         self.execs.push(exec);
         Ok(key)

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use nix::libc;
 use nix::sys::stat::{Mode as FileMode, umask};
 use sys::fd::{Event, SignalFd};
@@ -435,11 +436,11 @@ impl Server {
         let mut failed = Vec::new();
         for container in self.containers.iter().rev() {
             if let Err(error) = container.remove() {
-                failed.push(super::error_chain(&error));
+                failed.push(error_chain(&error));
             }
         }
         if let Err(error) = self.sandbox.destroy() {
-            failed.push(super::error_chain(&error));
+            failed.push(error_chain(&error));
         }
         let socket = self.directory.join(SOCKET);
         if let Err(error) = fs::remove_file(&socket)

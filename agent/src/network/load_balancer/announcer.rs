@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base::error_chain;
 use model::kinds::address_pool::NO_INTERFACE;
 use proto::v1::{AddressAssignment, AnnouncementReport};
 use rpc::v1::ServiceView;
@@ -365,7 +366,7 @@ impl Announcer {
     }
 
     fn log_failure(&mut self, error: &NetworkError) {
-        let cause = runtime::monitor::error_chain(error);
+        let cause = error_chain(error);
         if self.last_error.as_ref() != Some(&cause) {
             tracing::warn!(cause, "failed to announce the pool addresses; retrying");
             self.last_error = Some(cause);

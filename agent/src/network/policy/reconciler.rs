@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
@@ -167,7 +168,7 @@ impl PolicyEnforcer {
     ) {
         let mut last_error = None;
         while let Err(error) = self.reconcile_loop(config, services, applied).await {
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             if last_error.as_ref() != Some(&cause) {
                 tracing::warn!(target: LOG_TARGET, cause, "failed to enforce NetworkPolicies; retrying");
                 last_error = Some(cause);

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::error_chain;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -68,7 +69,7 @@ pub async fn reconcile_services(
 ) {
     let mut last_error = None;
     while let Err(error) = reconcile_loop(config, node, &mut services, applied).await {
-        let cause = runtime::monitor::error_chain(&error);
+        let cause = error_chain(&error);
         if last_error.as_ref() != Some(&cause) {
             tracing::warn!(target: LOG_TARGET, cause, "failed to write the Service rules; retrying");
             last_error = Some(cause);
@@ -210,7 +211,7 @@ impl<'a> ServiceReconciler<'a> {
         let differing: Vec<Chain> = differing.cloned().collect();
         if let Err(error) = self.install(&differing).await {
             // The update fails if, for example, an existing set has the same name but another type.
-            let cause = runtime::monitor::error_chain(&error);
+            let cause = error_chain(&error);
             tracing::info!(target: LOG_TARGET, cause, "cannot update the table of Services; recreating it");
             self.installed = InstalledChains::default();
             let text = delete_table_script(SERVICES_TABLE) + &self.installed.replace(SETS, &chains);

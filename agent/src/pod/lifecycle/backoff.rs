@@ -22,10 +22,7 @@ pub(crate) struct Backoff {
 impl Backoff {
     /// Records a failure.
     pub(crate) fn record_failure(&mut self, now_ms: i64) {
-        self.delay_ms = match self.delay_ms {
-            0 => FIRST_MS,
-            delay => delay.saturating_mul(2).min(DELAY_MS_MAX),
-        };
+        self.delay_ms = base::Backoff::from_millis(FIRST_MS, DELAY_MS_MAX).delay_after_ms(self.delay_ms);
         self.retry_at_ms = now_ms.saturating_add(self.delay_ms);
     }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use base::error_chain;
 use futures_util::future::join;
 use proto::v1::Pod;
 use proto::v1::volume::Source;
@@ -45,7 +46,7 @@ pub(crate) fn step_error<E: std::error::Error + ?Sized>(
 ) -> impl FnOnce(&E) -> StepError {
     move |error| StepError {
         reason,
-        message: format!("{what}: {}", runtime::monitor::error_chain(error)),
+        message: format!("{what}: {}", error_chain(error)),
     }
 }
 
@@ -307,7 +308,7 @@ impl Actor {
             let volumes = PodVolumes::new(&pod, pod_spec, &configs, &paths, &owner, &slot);
             let outdated = volumes.prepare(&account, fresh).map_err(|error| StepError {
                 reason: FAILED_MOUNT,
-                message: runtime::monitor::error_chain(&error),
+                message: error_chain(&error),
             })?;
             if fresh {
                 ephemeral_storage::set_volume_quotas(&node.quota_support, pod_spec, &paths)

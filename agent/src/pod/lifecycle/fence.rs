@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use base::error_chain;
 use proto::v1::Pod;
 use sys::time::boottime_ms;
 use tokio::sync::{Notify, watch};
@@ -91,7 +92,7 @@ async fn forward_leases(
                 }
                 Err(error) => {
                     client = None;
-                    let cause = runtime::monitor::error_chain(&error);
+                    let cause = error_chain(&error);
                     tracing::warn!(target: LOG_TARGET,
                         cause,
                         "failed to renew the lease of a monitor: {}",

@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use base::error_chain;
 use proto::v1::{Container, Pod};
 use runtime::spec::ContainerSpec;
 
@@ -97,7 +98,7 @@ impl Actor {
         }
         match self.build(container, image, lowers, number).await? {
             Ok(made) => Ok(Ok(made)),
-            Err(error) => unmade(error.reason(), runtime::monitor::error_chain(&error)),
+            Err(error) => unmade(error.reason(), error_chain(&error)),
         }
     }
 
@@ -131,7 +132,7 @@ impl Actor {
         blocking(move || {
             let shift = |layer: &PathBuf| node.images.shifted_copy(layer, ids.start, ids.count);
             let copies: Result<Vec<PathBuf>, _> = layers.iter().map(shift).collect();
-            copies.map_err(|error| runtime::monitor::error_chain(&error))
+            copies.map_err(|error| error_chain(&error))
         })
         .await
     }

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use base::error_chain;
 use proto::v1::{BoundVolume, Pod};
-use runtime::monitor::error_chain;
 
 use super::backoff::Backoff;
 use super::execute::{FAILED_MOUNT, blocking, step_error};

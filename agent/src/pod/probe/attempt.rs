@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use base::error_chain;
 use proto::v1::int_or_string::Value;
 use proto::v1::probe::Handler;
 use proto::v1::{Container, HttpGetAction, IntOrString, Probe};
-use runtime::monitor::error_chain;
 use runtime::monitor::frame::StreamFrame;
 use runtime::monitor::protocol::Request;
 use runtime::transient;

@@ -6,9 +6,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use base::error_chain;
 use http::uri::PathAndQuery;
 use proto::v1::GrpcAction;
-use runtime::monitor::error_chain;
 use tonic::client::Grpc;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Status};
@@ -54,7 +54,7 @@ async fn call_health_check(server: SocketAddr, service: &str) -> ProbeOutcome {
     let mut client = match endpoint.connect().await {
         Ok(channel) => Grpc::new(channel),
         Err(error) => {
-            return match find_io_error(&error) {
+            return match base::find_cause::<io::Error>(&error) {
                 Some(cause) => classify_connect_error(cause),
                 None => ProbeOutcome::Failed(error_chain(&error)),
             };
@@ -94,18 +94,6 @@ fn error_message(status: &Status) -> String {
         }
         code => format!("{code:?}: {}", status.message()),
     }
-}
-
-/// Returns the I/O error in the chain of causes, if there is one.
-fn find_io_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a io::Error> {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref() {
-            return Some(error);
-        }
-        cause = error.source();
-    }
-    None
 }
 
 #[cfg(test)]

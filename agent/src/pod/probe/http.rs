@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use base::error_chain;
 use bytes::Bytes;
 use http::header::{
     ACCEPT, CONNECTION, CONTENT_LENGTH, HOST, LOCATION, REFERER, TRAILER, TRANSFER_ENCODING, USER_AGENT,
@@ -159,14 +160,7 @@ async fn read_body(body: &mut Incoming, open_ended: bool) -> Result<Vec<u8>, hyp
 }
 
 fn is_unexpected_eof(error: &hyper::Error) -> bool {
-    let mut cause = std::error::Error::source(error);
-    while let Some(error) = cause {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return error.kind() == io::ErrorKind::UnexpectedEof;
-        }
-        cause = error.source();
-    }
-    false
+    base::find_cause::<io::Error>(error).is_some_and(|error| error.kind() == io::ErrorKind::UnexpectedEof)
 }
 
 /// Returns the headers for all requests, and the probe's own Host header if it has one.
@@ -273,7 +267,7 @@ where
 }
 
 fn describe_hyper_error(error: &hyper::Error) -> String {
-    runtime::monitor::error_chain(error)
+    error_chain(error)
 }
 
 /// A TLS configuration that accepts any certificate. Like Kubernetes' probes (`InsecureSkipVerify`), a probe checks that a container

@@ -6,11 +6,11 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use base::error_chain;
 use model::quantity::Amount;
 use oci_spec::runtime::LinuxResources;
 use proto::v1::{Container, Pod, ResourceRequirements};
 use runtime::cgroup::{Cgroup, Layout};
-use runtime::monitor::error_chain;
 use runtime::spec::ContainerSpec;
 
 use super::resources;

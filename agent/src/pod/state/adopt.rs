@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use base::error_chain;
 use model::pod_spec::sidecar;
 use proto::Message;
 use proto::v1::{Container, Pod};
@@ -42,10 +43,7 @@ impl Actor {
     pub(crate) async fn adopt(&mut self) -> Result<(), StepError> {
         let trouble = |error: &dyn std::error::Error| StepError {
             reason: "FailedAdopt",
-            message: format!(
-                "failed to adopt the pod: {}",
-                runtime::monitor::error_chain(error)
-            ),
+            message: format!("failed to adopt the pod: {}", error_chain(error)),
         };
         self.load_history().map_err(|error| trouble(&error))?;
         self.has_files = self.paths.exist();

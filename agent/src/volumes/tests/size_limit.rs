@@ -7,6 +7,7 @@ use crate::pod::NodeContext;
 use crate::tests::stub_node::StubNode;
 use crate::volumes::removal::execute_removals;
 use crate::volumes::*;
+use base::error_chain;
 use testkit::skip;
 
 const UID: &str = "6d2e1f60-0000-4000-8000-000000000002";
@@ -65,10 +66,7 @@ fn image_enforces_its_size_and_is_never_attached_twice() {
     let stub = StubNode::new();
     let node = &stub.node;
     let refused = publish(node, i64::MAX >> 8, true).unwrap_err();
-    assert!(
-        runtime::monitor::error_chain(&refused).contains("its disk has"),
-        "{refused:?}"
-    );
+    assert!(error_chain(&refused).contains("its disk has"), "{refused:?}");
     assert_eq!(
         list_directory(&node.settings.volumes_dir()).unwrap(),
         [DISK_MARKER]

@@ -3,6 +3,8 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
+use base::Backoff;
+
 use crate::client::Error;
 use crate::secret::Issued;
 
@@ -11,17 +13,9 @@ const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 
 /// After an outage of the CA or the cluster.
-const TRANSIENT: Backoff = Backoff {
-    first: 2,
-    factor: 2,
-    longest: 15 * MINUTE,
-};
+const TRANSIENT: Backoff = Backoff::from_millis(2_000, 15 * MINUTE * 1000);
 /// After a rejection, which usually needs a change of DNS or of a firewall. CAs limit failed validations to a few per hour.
-const REJECTED: Backoff = Backoff {
-    first: 10,
-    factor: 4,
-    longest: 6 * HOUR,
-};
+const REJECTED: Backoff = Backoff::from_millis(10_000, 6 * HOUR * 1000).with_factor(4);
 /// The wait after a rate limit without `Retry-After`.
 const RATE_LIMIT_WAIT: i64 = HOUR;
 /// The longest `Retry-After` that is honoured. The longest window of Let's Encrypt's limits is a week.
@@ -31,13 +25,6 @@ const RETRY_AFTER_MAX: i64 = 8 * DAY;
 const RENEWAL_GAP: i64 = 10 * MINUTE;
 /// The interval of queries for renewal information if the CA names none, and after an error (RFC 9773, section 4.3.3).
 const RENEWAL_INFO_INTERVAL: i64 = 6 * HOUR;
-
-/// An exponential backoff.
-struct Backoff {
-    first: i64,
-    factor: i64,
-    longest: i64,
-}
 
 /// The next attempt after a failure.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,13 +39,11 @@ pub(crate) struct Retry {
 pub(crate) fn retry(error: &Error, failures: i32, expiry: Option<i64>, seed: &str, now: i64) -> Retry {
     let backoff = if error.is_transient() { TRANSIENT } else { REJECTED };
     let exponent = u32::try_from(failures.saturating_sub(1)).unwrap_or(0);
-    let wait = backoff
-        .first
-        .saturating_mul(backoff.factor.saturating_pow(exponent));
+    let wait = backoff.delay_ms(exponent) / 1000;
     let left = expiry
         .filter(|expiry| *expiry > now)
         .map_or(i64::MAX, |expiry| (expiry - now) / 4);
-    let wait = wait.min(backoff.longest).min(left.max(backoff.first));
+    let wait = wait.min(left.max(backoff.delay_ms(0) / 1000));
     let dictated = error
         .retry_after(now)
         .or(error.is_rate_limit().then_some(RATE_LIMIT_WAIT));

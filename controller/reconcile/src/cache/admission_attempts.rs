@@ -1,11 +1,12 @@
 //! The running request and the backoff of a workload whose writes wait for admission webhooks and policies.
 
+use base::Backoff;
 use proto::v1::Event;
 use state::event::EventSubject;
 use state::key::ObjectKey;
 
-/// The backoff after a first failure. It doubles with each further one.
-const BACKOFF_MS: i64 = 250;
+/// The backoff after a failure.
+const BACKOFF: Backoff = Backoff::from_millis(250, BACKOFF_MS_MAX);
 /// Longest backoff. No event announces that a webhook has recovered, so this is also the longest delay after a fix.
 pub(super) const BACKOFF_MS_MAX: i64 = 10_000;
 /// A request without an outcome is repeated after this time.
@@ -48,8 +49,7 @@ impl Attempts {
     }
 
     pub(super) fn back_off(&mut self, now: i64) {
-        let pause = BACKOFF_MS.saturating_mul(1 << self.failures.min(16));
-        self.not_before = now.saturating_add(pause.min(BACKOFF_MS_MAX));
+        self.not_before = now.saturating_add(BACKOFF.delay_ms(self.failures));
         self.failures = self.failures.saturating_add(1);
         self.successes = 0;
     }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 
+use base::Backoff;
 use model::{Kind, object};
 use proto::state::v1::DeleteOp;
 use proto::state::v1::operation::Operation as Op;
@@ -22,8 +23,8 @@ use crate::controllers::{ReconcileResult, Step};
 
 /// An admission is valid for this time. A held deletion is also planned again at this interval, because its webhook may be deleted.
 const RECHECK_MS: i64 = 10_000;
-/// The backoff after a first denial. It doubles with each further one.
-const BACKOFF_MS: i64 = 500;
+/// The backoff after a denial.
+const BACKOFF: Backoff = Backoff::from_millis(500, BACKOFF_MS_MAX);
 /// Longest backoff. It is longer than that of a creation, because a policy may protect many objects permanently.
 const BACKOFF_MS_MAX: i64 = 60_000;
 
@@ -141,7 +142,7 @@ impl DeletionAdmission {
         let mut denials = 0;
         if let Some(review) = self.reviews.get(&id) {
             let is_current = review.fingerprint == fingerprint;
-            let backoff = (BACKOFF_MS << review.denials.saturating_sub(1).min(16)).min(BACKOFF_MS_MAX);
+            let backoff = BACKOFF.delay_ms(review.denials.saturating_sub(1));
             match review.progress {
                 Progress::Running => return Some(RECHECK_MS),
                 Progress::Admitted { at } if is_current && is_within(at, RECHECK_MS, now) => return None,

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use base::Backoff;
 use state::key::ObjectKey;
 
-/// Backoff after the first rejection; it doubles with each further one. Most rejections are conflicts that the next attempt resolves.
-const BACKOFF_MS: i64 = 10;
-/// Longest backoff. No event announces that the cause of a rejection has disappeared, so this is also the longest delay after a fix.
-const BACKOFF_MS_MAX: i64 = 1_000;
+/// The backoff after a rejection. Most rejections are conflicts that the next attempt resolves. No event announces that the cause of a
+/// rejection has disappeared, so the maximum is also the longest delay after a fix.
+const BACKOFF: Backoff = Backoff::from_millis(10, 1_000);
 
 /// The objects whose last steps were rejected.
 #[derive(Clone, Debug, Default)]
@@ -35,8 +35,7 @@ impl Retries {
         let retry = self.entry(key, now);
         // Several rejected commands of one attempt count once.
         if retry.not_before <= now {
-            let pause = BACKOFF_MS.saturating_mul(1 << retry.failures.min(16));
-            retry.not_before = now.saturating_add(pause.min(BACKOFF_MS_MAX));
+            retry.not_before = now.saturating_add(BACKOFF.delay_ms(retry.failures));
             retry.failures = retry.failures.saturating_add(1);
         }
         retry.not_before

@@ -16,6 +16,7 @@ mod managed;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use base::Backoff;
 use model::kinds::daemon_set::{add_default_tolerations, revision_hash};
 use model::kinds::stateful_set::REVISION;
 use model::{Kind, object};
@@ -43,10 +44,8 @@ use crate::rollout::{self, Decision, Target};
 
 /// Finished pods kept per node until a pod is available there. The time between them determines the next backoff.
 const FINISHED_KEPT: usize = 2;
-/// Shortest backoff after a finished pod.
-const BACKOFF_MS: i64 = 1_000;
-/// Longest backoff.
-const BACKOFF_MS_MAX: i64 = 900_000;
+/// The backoff after a finished pod.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 900_000);
 
 pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
     let mut result = ReconcileResult::default();
@@ -469,7 +468,7 @@ impl<'a> DaemonSetSync<'a> {
             0 => 0,
             before => self.created_at(last).saturating_sub(before),
         };
-        let pause = between.saturating_mul(2).clamp(BACKOFF_MS, BACKOFF_MS_MAX);
+        let pause = BACKOFF.delay_after_ms(between);
         Some(self.created_at(last).saturating_add(pause))
     }
 
@@ -477,7 +476,7 @@ impl<'a> DaemonSetSync<'a> {
     /// backoff.
     fn created_at(&self, pod: &PodRecord) -> i64 {
         let created = millis(pod.created.as_ref());
-        if created > self.view.now.saturating_add(BACKOFF_MS_MAX) {
+        if created > self.view.now.saturating_add(BACKOFF.max_ms()) {
             return 0;
         }
         created

@@ -5,6 +5,7 @@ use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use base::Backoff;
 use model::kinds::replication_controller::as_replica_set;
 use model::selector::Labels;
 use model::{Kind, object};
@@ -32,10 +33,8 @@ use super::{
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
 /// Finished pods that a ReplicaSet keeps for diagnosis.
 const FINISHED_KEPT: usize = 5;
-/// The backoff after a pod has finished, for example because its node rejected it. It doubles with each further one.
-const BACKOFF_MS: i64 = 1000;
-/// Longest backoff.
-const BACKOFF_MS_MAX: i64 = 60_000;
+/// The backoff after a pod has finished, for example because its node rejected it.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
 /// The pod counts of a ReplicaSet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -302,8 +301,7 @@ impl ReplicaSetSync<'_> {
     /// Returns the end of the backoff after finished pods.
     fn backoff_until(&self, finished: &[(&ObjectKey, &PodRecord)]) -> Option<i64> {
         let (_, last) = finished.first()?;
-        let doubled = finished.len().saturating_sub(1).min(16);
-        let wait = BACKOFF_MS.saturating_mul(1 << doubled).min(BACKOFF_MS_MAX);
+        let wait = BACKOFF.delay_ms(u32::try_from(finished.len() - 1).unwrap_or(u32::MAX));
         Some(self.created_at(last).saturating_add(wait))
     }
 
@@ -311,7 +309,7 @@ impl ReplicaSetSync<'_> {
     /// backoff.
     fn created_at(&self, pod: &PodRecord) -> i64 {
         let created = millis(pod.created.as_ref());
-        if created > self.view.now.saturating_add(BACKOFF_MS_MAX) {
+        if created > self.view.now.saturating_add(BACKOFF.max_ms()) {
             return 0;
         }
         created

@@ -1,6 +1,7 @@
 //! The `RotateCa` call: begins a CA rotation, reports its progress, and finishes it. The members execute the rotation themselves
 //! (`security/rotation.rs`).
 
+use base::error_chain;
 use proto::state::v1::CaBegin;
 use proto::state::v1::ca_step::Step;
 use rpc::v1::{RotateCaRequest, RotateCaResponse};
@@ -83,7 +84,7 @@ impl Service {
         let settings = state.settings();
         let settings = settings.ok_or_else(|| Status::unavailable("the cluster is still being set up"))?;
         let failed = |cause: &dyn std::error::Error| {
-            let cause = crate::error_chain(cause);
+            let cause = error_chain(cause);
             tracing::error!(target: LOG_TARGET, cause, "cannot create a new CA");
             Status::internal(format!("this controller cannot create a new CA: {cause}"))
         };

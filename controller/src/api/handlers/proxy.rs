@@ -7,6 +7,7 @@ mod target;
 
 use std::time::Duration;
 
+use base::error_chain;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
@@ -305,10 +306,7 @@ fn end_at_stop(chunks: Chunks, stopped: tokio::sync::watch::Receiver<bool>, perm
 }
 
 fn broken(cause: &dyn std::error::Error) -> Status {
-    Status::unavailable(format!(
-        "the server's response broke off: {}",
-        crate::error_chain(cause)
-    ))
+    Status::unavailable(format!("the server's response broke off: {}", error_chain(cause)))
 }
 
 fn to_status(error: TunnelError) -> Status {

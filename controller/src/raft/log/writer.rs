@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
+use base::error_chain;
 use openraft::storage::IOFlushed;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::{mpsc, oneshot};
@@ -207,10 +208,9 @@ impl<D: Dir> BatchExecutor<D> {
             Ok(()) => done.into_iter().for_each(|done| done.complete(Ok(()))),
             Err(cause) => {
                 let kind = io::Error::from(cause);
-                tracing::error!(error = %crate::error_chain(&kind), "the log can't be written");
-                done.into_iter().for_each(|done| {
-                    done.complete(Err(io::Error::new(kind.kind(), crate::error_chain(&kind))))
-                });
+                tracing::error!(error = %error_chain(&kind), "the log can't be written");
+                done.into_iter()
+                    .for_each(|done| done.complete(Err(io::Error::new(kind.kind(), error_chain(&kind)))));
             }
         }
     }
@@ -246,7 +246,7 @@ impl<D: Dir> BatchExecutor<D> {
             && !self.core.failed
             && let Err(cause) = self.commit(Vec::new())
         {
-            tracing::warn!(error = %crate::error_chain(&cause), "failed to save the commit index; the next start gets it from the leader");
+            tracing::warn!(error = %error_chain(&cause), "failed to save the commit index; the next start gets it from the leader");
         }
     }
 }

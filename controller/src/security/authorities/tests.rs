@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base::error_chain;
 use proto::state::v1::CaRotation;
 use rpc::tls::client_config;
 use rustls::pki_types::ServerName;
@@ -161,10 +162,7 @@ async fn crash_between_ca_file_writes_leaves_a_usable_ca() {
     let Err(refused) = Authorities::open(directory.path()) else {
         panic!("a certificate without its key is taken");
     };
-    assert!(
-        crate::error_chain(&refused).contains("does not belong"),
-        "{refused:?}"
-    );
+    assert!(error_chain(&refused).contains("does not belong"), "{refused:?}");
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ pub use index::{is_indexed, next_indexes, succeeded_by_policy, trim_indexes};
 
 use std::collections::BTreeMap;
 
+use base::Backoff;
 use model::kinds::job::indexes::Indexes;
 use model::kinds::job::{BACKOFF_LIMIT, CONTROLLER_UID, replaces_only_terminated_pods};
 use proto::v1::{Job, JobSpec, JobStatus, PodTemplateSpec};
@@ -18,10 +19,8 @@ use proto::v1::{Job, JobSpec, JobStatus, PodTemplateSpec};
 use crate::fields::conditions;
 use crate::record::{PodRecord, millis};
 
-/// Backoff after a failed pod; it doubles with each further one (Kubernetes, pkg/controller/job, DefaultJobPodFailureBackOff).
-const BACKOFF_MS: i64 = 10_000;
-/// Longest backoff.
-const BACKOFF_MS_MAX: i64 = 600_000;
+/// The backoff after a failed pod (Kubernetes, pkg/controller/job, DefaultJobPodFailureBackOff).
+const BACKOFF: Backoff = Backoff::from_millis(10_000, 600_000);
 
 /// One of these conditions is True once a Job's outcome is decided.
 pub(crate) const TERMINAL_CONDITIONS: [&str; 4] =
@@ -70,10 +69,7 @@ pub fn backoff_until(status: &JobStatus, now: i64) -> Option<i64> {
 
 /// Returns the end of the backoff after `failures` failures, the last one at `last`.
 fn backoff_after(failures: i32, last: i64, now: i64) -> Option<i64> {
-    let doubled = failures.checked_sub(1).filter(|more| *more >= 0)?;
-    let wait = BACKOFF_MS
-        .saturating_mul(1 << doubled.min(16))
-        .min(BACKOFF_MS_MAX);
+    let wait = BACKOFF.delay_ms(u32::try_from(failures).ok()?.checked_sub(1)?);
     // A failure in the future means that the clock was set back, and causes no backoff.
     (last <= now && now < last.saturating_add(wait)).then(|| last.saturating_add(wait))
 }

@@ -195,6 +195,5 @@ fn unreachable(cause: impl ToString) -> RequestError {
 
 /// Reports the innermost cause, because hyper's own messages omit it.
 fn unreachable_because(error: &(dyn std::error::Error + 'static)) -> RequestError {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    unreachable(causes.last().unwrap_or(error))
+    unreachable(base::root_cause(error))
 }

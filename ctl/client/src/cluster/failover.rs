@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use base::Backoff;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use model::{Kind, default, object};
@@ -20,6 +21,9 @@ use crate::error;
 /// How long a call is retried after its response was lost. This is longer than the time for which a terminating member drains calls (5 s).
 /// It is shorter than the time for which a member waits for a leader (10 s), so a "no leader" error is not retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+/// The backoff before a call is repeated.
+const BACKOFF: Backoff =
+    Backoff::from_millis(RETRY_DELAY.as_millis() as i64, RETRY_TIMEOUT.as_millis() as i64);
 /// The delay before a call is also sent to another controller. It is many times the duration of a read in a busy cluster.
 const HEDGE_DELAY: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 2_000 });
 /// Concurrent attempts of one call. Of five controllers, two may be partitioned or three may be slow.
@@ -84,7 +88,7 @@ impl Cluster {
         call: impl AsyncFn(Api, M) -> Result<Response<T>, Status>,
     ) -> Result<T, Status> {
         let began = Instant::now();
-        let mut pause = RETRY_DELAY;
+        let mut retries = 0;
         let ask = async |member: Connection, after: Duration| {
             // Skip the timer if there is no delay, because even a zero timer waits until the next whole millisecond.
             if !after.is_zero() {
@@ -98,37 +102,38 @@ impl Cluster {
         let mut failed = None;
         loop {
             tokio::select! {
-                biased;
-                Some((member, response)) = attempts.next() => {
-                    let status = match response {
-                        Err(status) if error::is_connection_lost(&status) => status,
-                        response => {
-                            *self.member.borrow_mut() = member;
-                            return response.map(Response::into_inner);
+                            biased;
+                            Some((member, response)) = attempts.next() => {
+                                let status = match response {
+                                    Err(status) if error::is_connection_lost(&status) => status,
+                                    response => {
+                                        *self.member.borrow_mut() = member;
+                                        return response.map(Response::into_inner);
+                                    }
+                                };
+                                // An unreachable error means that every controller has been tried already.
+                                let again = !error::is_unreachable(&status) && !is_tls_rejection(&status);
+                                let pause = BACKOFF.delay(retries);
+            if again && began.elapsed() + pause < RETRY_TIMEOUT {
+                                    let member = if self.has_multiple_endpoints { self.next_connection() } else { member };
+                                    attempts.push(ask(member, pause));
+                                    retries += 1;
+                                } else if attempts.is_empty() {
+                                    return Err(status);
+                                } else {
+                                    failed = Some(status);
+                                }
+                            }
+                            () = tokio::time::sleep(HEDGE_DELAY) => match failed.take() {
+                                Some(status) if began.elapsed() >= RETRY_TIMEOUT => return Err(status),
+                                other => {
+                                    failed = other;
+                                    if self.has_multiple_endpoints && attempts.len() < CONCURRENT_ATTEMPTS_MAX {
+                                        attempts.push(ask(self.next_connection(), Duration::ZERO));
+                                    }
+                                }
+                            }
                         }
-                    };
-                    // An unreachable error means that every controller has been tried already.
-                    let again = !error::is_unreachable(&status) && !is_tls_rejection(&status);
-                    if again && began.elapsed() + pause < RETRY_TIMEOUT {
-                        let member = if self.has_multiple_endpoints { self.next_connection() } else { member };
-                        attempts.push(ask(member, pause));
-                        pause *= 2;
-                    } else if attempts.is_empty() {
-                        return Err(status);
-                    } else {
-                        failed = Some(status);
-                    }
-                }
-                () = tokio::time::sleep(HEDGE_DELAY) => match failed.take() {
-                    Some(status) if began.elapsed() >= RETRY_TIMEOUT => return Err(status),
-                    other => {
-                        failed = other;
-                        if self.has_multiple_endpoints && attempts.len() < CONCURRENT_ATTEMPTS_MAX {
-                            attempts.push(ask(self.next_connection(), Duration::ZERO));
-                        }
-                    }
-                }
-            }
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use base::error_chain;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
@@ -10,7 +11,6 @@ use model::object;
 use proto::v1::{ConfigMap, Object, Secret};
 
 use super::metadata_with_name;
-use crate::cluster::format_error_chain;
 use crate::create_options::CreateOptions;
 use crate::error::CtlError;
 use crate::manifest_files;
@@ -180,8 +180,8 @@ impl TlsSecretArgs {
 fn validate_key_pair(cert: &[u8], key: &[u8]) -> Result<(), String> {
     let text = |bytes| std::str::from_utf8(bytes).map_err(|_| "not PEM".to_owned());
     let certificates =
-        rpc::tls::certificates(text(cert)?, "certificate").map_err(|error| format_error_chain(&error))?;
-    let key = rpc::tls::private_key(text(key)?).map_err(|error| format_error_chain(&error))?;
+        rpc::tls::certificates(text(cert)?, "certificate").map_err(|error| error_chain(&error))?;
+    let key = rpc::tls::private_key(text(key)?).map_err(|error| error_chain(&error))?;
     let provider = rpc::tls::crypto_provider();
     match rustls::sign::CertifiedKey::from_der(certificates, key, &provider) {
         Err(rustls::Error::InconsistentKeys(_)) => {

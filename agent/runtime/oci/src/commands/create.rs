@@ -3,6 +3,7 @@
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use base::error_chain;
 use oci_spec::runtime::{
     Capabilities, LinuxIntelRdt, LinuxNamespace, LinuxNamespaceType, LinuxResources, Spec,
 };
@@ -254,7 +255,7 @@ fn create_container(
             if let Err(also) = kill_and_delete::destroy(globals, directory, record) {
                 globals.log.warn(&format!(
                     "failed to clean up after the failed creation: {}",
-                    runtime::monitor::error_chain(&also)
+                    error_chain(&also)
                 ));
             }
             Err(error)
@@ -344,7 +345,7 @@ fn build(
                 if rootless::needs_cgroup(&group.resources) {
                     return Err(invalid(format!(
                         "linux.resources: a rootless container needs a writable, delegated cgroup to set limits ({})",
-                        runtime::monitor::error_chain(&error)
+                        error_chain(&error)
                     )));
                 }
                 record.no_cgroup = true;
@@ -408,7 +409,7 @@ fn build(
         // A hook may query the state.
         directory
             .write(&record.to_minimal())
-            .map_err(|error| runtime::monitor::error_chain(&error))?;
+            .map_err(|error| error_chain(&error))?;
         for (point, status) in [
             // `created` matches crun and the runtime-tools validation. runc reports `creating` here, but no caller requires
             // that.
@@ -416,7 +417,7 @@ fn build(
             (HookPoint::CreateRuntime, Status::Creating),
             (HookPoint::CreateContainer, Status::Creating),
         ] {
-            hooks::run(&record, point, status).map_err(|error| runtime::monitor::error_chain(&error))?;
+            hooks::run(&record, point, status).map_err(|error| error_chain(&error))?;
         }
         Ok(())
     };

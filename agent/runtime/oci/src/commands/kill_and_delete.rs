@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
+use base::error_chain;
 use oci_spec::runtime::LinuxNamespaceType;
 
 use super::super::arguments::Arguments;
@@ -96,10 +97,9 @@ pub(super) fn delete(globals: &GlobalOptions, arguments: &Arguments) -> Result<i
     {
         if let Err(error) = delete_one(globals, id, force) {
             // One failure does not stop the other deletions.
-            globals.log.warn(&format!(
-                "container {id}: {}",
-                runtime::monitor::error_chain(&error)
-            ));
+            globals
+                .log
+                .warn(&format!("container {id}: {}", error_chain(&error)));
             failed.get_or_insert(error);
         }
     }

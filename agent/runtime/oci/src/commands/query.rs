@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::process::Command;
 
+use base::error_chain;
 use serde_json::Value;
 
 use super::super::arguments::Arguments;
@@ -93,9 +94,7 @@ pub(super) fn list(globals: &GlobalOptions, arguments: &Arguments) -> Result<i32
             Ok(one) => found.push(one),
             Err(OciError::NoContainer { .. }) => {} // already deleted, or not a container directory
             // A corrupt record must not hide the other containers.
-            Err(error) => globals
-                .log
-                .warn(&format!("{id}: {}", runtime::monitor::error_chain(&error))),
+            Err(error) => globals.log.warn(&format!("{id}: {}", error_chain(&error))),
         }
     }
     match parse_format(arguments)? {

@@ -1,0 +1,1 @@
+//! Starts, supervises and confines the agent's helper processes.

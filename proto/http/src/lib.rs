@@ -1,0 +1,1 @@
+//! The configuration of outbound HTTP: proxies, trusted roots, timeouts and retries.
