@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::error_chain;
+use proto::Feature;
 use rpc::v1::node_client::NodeClient;
 use rpc::v1::{
     CallError, CarryDown, CarryUp, DescribeResponse, InspectResponse, Open, carry_down, carry_up, open,
@@ -45,9 +46,6 @@ const FRAMES_MAX: usize = 8;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a finished call waits for the controller to close it. That happens once the client has read the last frame.
 const END_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Lowest schema level of controllers that accept `DescribeResponse.pulls`.
-const PULLS_SCHEMA_LEVEL: u32 = 18;
 
 /// Executes calls. Clones share the limits.
 #[derive(Clone)]
@@ -283,7 +281,7 @@ impl CallHandler {
                         &end.container
                     }),
                     pulls: match self.pods.pod(uid) {
-                        Some(pod) if self.member_level >= PULLS_SCHEMA_LEVEL => {
+                        Some(pod) if Feature::PullProgress.is_in(self.member_level) => {
                             crate::pod::running_pulls(&self.node.images, &pod)
                         }
                         _ => Vec::new(),

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use base::Backoff;
 use base::error_chain;
+use proto::Feature;
 use proto::v1::NodeStatus;
 use rpc::tls::ConnectedAddress;
 use rpc::v1::node_client::NodeClient;
@@ -61,10 +62,6 @@ const REFUSED_RETRY_DIVISOR: u64 = 4;
 const REPLY_TIMEOUT_QUARTERS: u64 = 5;
 /// Most unanswered heartbeats whose send time is recorded. A session without responses closes long before that.
 const SENT_MAX: usize = 256;
-/// Lowest schema level of controllers that accept `Reached` messages. Older controllers close the session on receiving one.
-const REACHED_SCHEMA_LEVEL: u32 = 8;
-/// Lowest schema level of controllers that accept `Usage` messages.
-const USAGE_SCHEMA_LEVEL: u32 = 10;
 /// The heartbeat intervals that a controller may request.
 const HEARTBEAT_MS: std::ops::RangeInclusive<u64> = 50..=60_000;
 
@@ -248,8 +245,8 @@ impl Session {
         let mut sent = PendingHeartbeats::new(welcome.lease_ms);
         let lease = Duration::from_millis(u64::from(welcome.lease_ms).max(2 * beat));
         let member_level = welcome.schema_level;
-        let accepts_reached = welcome.schema_level >= REACHED_SCHEMA_LEVEL;
-        let accepts_usage = welcome.schema_level >= USAGE_SCHEMA_LEVEL;
+        let accepts_reached = Feature::NodeItems.is_in(welcome.schema_level);
+        let accepts_usage = Feature::UsageReports.is_in(welcome.schema_level);
         self.updates.push(Update::Welcome(welcome));
         self.health.record_connect();
         tracing::info!("in session with a controller");

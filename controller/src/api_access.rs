@@ -19,12 +19,12 @@ use futures_util::future::join_all;
 use leader::{WorkQueue, Write};
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::Object;
 use state::key::ObjectKey;
 use state::kinds::api_access::is_api_service;
-use state::schema_level::API_ACCESS_OBJECTS;
 use state::{Change, Revocations, State};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
@@ -152,7 +152,7 @@ impl Reconciler {
     async fn process(&mut self, term: &Term, authorities: &Authorities) {
         let node = &term.node;
         let state = node.local_state();
-        if state.level() < API_ACCESS_OBJECTS || state.settings().is_none() {
+        if !state.supports(Feature::ApiAccessObjects) || state.settings().is_none() {
             *self = Self::default();
             return;
         }

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
+use proto::Feature;
 use rpc::v1::relay_client::RelayClient;
 use rpc::v1::{NodesReached, Settled};
 use state::node_view::Items;
@@ -22,8 +23,6 @@ use crate::leases::Leases;
 use crate::raft::{MemberId, Node};
 use crate::session::Sessions;
 
-/// The first schema level whose members implement the barrier RPC.
-const LEVEL: u32 = 8;
 /// Node reports within this interval are sent to the leader in one batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before reconnecting to the leader, and between checks for expired leases of blocking nodes.
@@ -183,7 +182,7 @@ impl Barrier {
         loop {
             let leader = leadership.borrow_and_update().leader;
             let speaking = async {
-                if let Some(leader) = leader.filter(|_| node.local_state().level() >= LEVEL) {
+                if let Some(leader) = leader.filter(|_| node.local_state().supports(Feature::Barrier)) {
                     self.report_to_leader(&node, leader, &leases, &sessions, &items)
                         .await;
                 }

@@ -19,6 +19,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use kube_api::{ByteCharge, Channel, KubeEndpoint};
 use model::crd::Definitions;
+use proto::Feature;
 use rpc::tls::Corked;
 use state::kinds::services;
 use state::rbac::{self, Access, RbacUser};
@@ -44,8 +45,6 @@ use crate::security::unix_now;
 
 /// The offset below the API port: 7443 gives Kubernetes' usual 6443. Members derive each other's ports from it.
 const PORT_OFFSET: u16 = 1000;
-/// From this schema level on every member has the port.
-const PORT_SCHEMA_LEVEL: u32 = 10;
 /// The only group of a client without credentials.
 const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The connection limit. It is separate from the API port's limit, so dashboards cannot lock agents out.
@@ -71,7 +70,7 @@ pub(crate) fn port(api: u16) -> Option<u16> {
 /// Returns the address that pods use for the member whose API is at `address`.
 pub(crate) fn address_for_pods(address: SocketAddr, level: u32) -> SocketAddr {
     match port(address.port()) {
-        Some(port) if level >= PORT_SCHEMA_LEVEL => SocketAddr::new(address.ip(), port),
+        Some(port) if Feature::KubernetesPort.is_in(level) => SocketAddr::new(address.ip(), port),
         _ => address,
     }
 }
@@ -363,8 +362,17 @@ mod tests {
     #[test]
     fn pods_use_the_kubernetes_port_from_its_schema_level() {
         let at = |port: u16| SocketAddr::from(([192, 0, 2, 1], port));
-        assert_eq!(address_for_pods(at(7443), PORT_SCHEMA_LEVEL), at(6443));
-        assert_eq!(address_for_pods(at(7443), PORT_SCHEMA_LEVEL - 1), at(7443));
-        assert_eq!(address_for_pods(at(443), PORT_SCHEMA_LEVEL), at(443));
+        assert_eq!(
+            address_for_pods(at(7443), Feature::KubernetesPort.level()),
+            at(6443)
+        );
+        assert_eq!(
+            address_for_pods(at(7443), Feature::KubernetesPort.level() - 1),
+            at(7443)
+        );
+        assert_eq!(
+            address_for_pods(at(443), Feature::KubernetesPort.level()),
+            at(443)
+        );
     }
 }

@@ -56,8 +56,6 @@ pub(crate) use renew::CERTIFICATE_EXPIRED;
 
 /// Largest message of an agent: a batch of reports, a chunk of output.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// The lowest schema level of agents that receive items and report their progress.
-const ITEMS_LEVEL: u32 = 8;
 /// Sessions that open concurrently; further sessions wait. Each queries the leader and collects the node's whole desired state.
 const CONCURRENT_OPENS_MAX: usize = 64;
 /// If the leader does not respond in this time, the agent tries another member.

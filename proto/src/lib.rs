@@ -4,19 +4,21 @@
 //! generated for them. Field names are those of Kubernetes (camelCase in the schema). Defaulting and validation are in `model`, and the
 //! gRPC services are in `rpc`.
 
+mod feature;
 mod managed_fields;
 mod secret;
 mod shared;
 mod template;
 mod wire;
 
+pub use feature::Feature;
 pub use shared::Shared;
 pub use wire::{DecodeError, Message};
 
 /// The newest schema level that this version can apply and read. Commands, snapshots, members and agents each declare theirs.
 ///
 /// The level rises with every change that an older version would not understand. A field's level is its `since` option
-/// (`schema/options.proto`); `state::schema_level` names the levels at which the behaviour of a command changes.
+/// (`schema/options.proto`); [`Feature`] names the levels at which the behaviour of a command changes.
 pub const SCHEMA_LEVEL: u32 = 21;
 /// The level of members and agents that declare none, and of a cluster before its members agree on a higher one. Versions below this level
 /// are incompatible with this version.

@@ -13,9 +13,10 @@ use leader::{WorkQueue, Write};
 use model::kinds::acme::{SECRET_NAMESPACE, requested_issuer};
 use model::kinds::ingress::NODE_LABEL;
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{AcmeCertificate, AcmeIssuer, ObjectMeta, Secret};
 use state::key::ObjectKey;
-use state::schema_level::{AUTOMATIC_HTTPS, agent_level};
+use state::schema_level::agent_supports;
 use state::{Change, State};
 use tokio::time::{Instant, sleep};
 
@@ -182,7 +183,7 @@ impl Reconciler {
 
     /// Collects the requests, and queues those that have changed.
     fn scan(&mut self, state: &State) {
-        if state.level() < AUTOMATIC_HTTPS {
+        if !state.supports(Feature::AutomaticHttps) {
             self.has_missed_changes = true; // raising the level is not a change
             return;
         }
@@ -367,7 +368,9 @@ fn changes_settings(change: &Change) -> bool {
 
 /// Returns a ready node that serves Ingresses with an agent that does not answer challenges.
 fn outdated_node(state: &State) -> Option<&str> {
-    let old = state.nodes().filter(|node| agent_level(node) < AUTOMATIC_HTTPS);
+    let old = state
+        .nodes()
+        .filter(|node| !agent_supports(node, Feature::AutomaticHttps));
     let serving = old.filter(|node| {
         node.status
             .as_ref()

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use model::crd::{self, Definition, Version};
 use model::object;
 use model::validate::FieldError;
+use proto::Feature;
 use proto::v1::{Object, OwnerReference};
 use rpc::v1::{ApplyItem, Refusal};
-use state::schema_level;
 
 use super::item::{Admission, AdmittedItem};
 use super::refusal::{Reason, invalid};
@@ -32,7 +32,7 @@ fn recorded_version<'a>(definition: &'a Definition, version: &Version<'a>, level
         .is_none_or(|first| first == storage);
     match definition.conversion_webhook() {
         Some(_) => version.name(),
-        None if is_implied || level < schema_level::CONVERSION_WEBHOOKS => "",
+        None if is_implied || !Feature::ConversionWebhooks.is_in(level) => "",
         None => storage,
     }
 }

@@ -6,11 +6,12 @@ use model::annotations::encryption;
 use model::kinds::service::{LOAD_BALANCER, uses_built_in_balancer};
 use model::pod_security::{ENFORCE, Level, Policy, SETTINGS_NAMESPACE, Standard};
 use model::{Kind, config_rollout, object};
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, Namespace, Object, ObjectMeta, PodSpec, PodTemplateSpec, Service};
 use rpc::v1::{Refusal, Warning};
+use state::State;
 use state::admission::pod_security::EXISTING_PODS_MAX;
-use state::{State, schema_level};
 
 use super::item::AdmittedItem;
 use super::refusal::{Reason, invalid, refusal};
@@ -160,10 +161,10 @@ impl PolicyCheck<'_> {
             && self.after.default_pod_security() > self.before.default_pod_security();
         let is_tightened = is_new_default || self.tightened_standard(name).is_some();
         // A stricter level is rejected until all controllers enforce Pod Security, because an older controller would admit any pod.
-        if is_tightened && self.before.level() < schema_level::POD_SECURITY {
+        if is_tightened && !self.before.supports(Feature::PodSecurity) {
             let message = format!(
                 "{ENFORCE} needs schema level {}: upgrade all controllers first; `ctl cluster members` shows their levels",
-                schema_level::POD_SECURITY
+                Feature::PodSecurity.level()
             );
             self.refusals
                 .push(refusal(one.item, "", Reason::Invalid, message));
@@ -201,7 +202,7 @@ impl PolicyCheck<'_> {
         let mut errors = self.after.unsupported_features(&one.object);
         // Below this schema level, the features are checked for every class. If the class later became a built-in one, an older controller
         // would serve the Ingress despite unsupported annotations.
-        if self.before.level() < schema_level::INGRESS_FEATURES_BY_CLASS
+        if !self.before.supports(Feature::IngressFeaturesByClass)
             && let Some(ingress) = object::of::<Ingress>(&one.object)
         {
             errors = model::kinds::ingress::support::unsupported_features(ingress);
@@ -221,7 +222,7 @@ impl PolicyCheck<'_> {
         let live = one.live.as_ref().and_then(object::of::<Service>);
         if let Some(index) = kubelet_port_index(service)
             && live.and_then(kubelet_port_index).is_none()
-            && self.after.level() >= schema_level::KUBELET_METRICS
+            && self.after.supports(Feature::KubeletMetrics)
         {
             let message = format!(
                 "port {KUBELET_PORT}/TCP serves the metrics of the nodes: choose another port, or use type: NodePort"

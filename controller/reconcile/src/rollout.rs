@@ -19,12 +19,12 @@ mod transition;
 use model::annotations::rollout::RolloutPolicy;
 use model::rollout::{Phase, STALLED};
 use model::status::conditions::is_built_in;
+use proto::Feature;
 use proto::v1::{Condition, ObjectMeta, PodTemplateSpec, RolloutStatus};
 use state::State;
 use state::event::{EventSubject, PendingEvent};
 use state::fields::conditions;
 use state::record::timestamp;
-use state::schema_level::MANAGED_ROLLOUTS;
 
 pub use error_rate::{Verdict, describe_traffic, judge_canary};
 pub use pods::revision_pods;
@@ -95,7 +95,7 @@ pub(crate) enum Target {
 
 /// Returns the workload's policy, or `None` if its rollouts are not managed.
 pub(crate) fn policy(state: &State, meta: &ObjectMeta) -> Option<RolloutPolicy> {
-    RolloutPolicy::from_annotations(&meta.annotations).filter(|_| state.level() >= MANAGED_ROLLOUTS)
+    RolloutPolicy::from_annotations(&meta.annotations).filter(|_| state.supports(Feature::ManagedRollouts))
 }
 
 /// Returns the progress deadline of a StatefulSet or DaemonSet, in seconds.

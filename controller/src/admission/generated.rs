@@ -2,12 +2,12 @@
 //! deletion is counted in the status of its Service, and the count changes the uid of the generated object.
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{Key, Operation, Precondition, Put};
 use state::State;
 use state::node_view::slices::{SliceGenerator, is_generated_kind};
-use state::schema_level::WRITABLE_STATUS;
 
 /// Returns the precondition and the operation that delete a generated object. `None` if there is no such object with this uid; an empty
 /// uid matches any object.
@@ -17,7 +17,7 @@ pub(super) fn delete_generated(
     key: &Key,
     uid: &str,
 ) -> Option<(Precondition, Operation)> {
-    if !is_generated_kind(kind) || state.level() < WRITABLE_STATUS || state.contains(key) {
+    if !is_generated_kind(kind) || !state.supports(Feature::WritableStatus) || state.contains(key) {
         return None;
     }
     let generator = SliceGenerator {

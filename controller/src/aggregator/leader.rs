@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use proto::Feature;
 use proto::state::v1::Transaction;
 use proto::v1::ApiServiceSpec;
 use state::State;
-use state::schema_level::AGGREGATED_APIS;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::front_proxy::{self, FrontProxyError};
@@ -36,7 +36,7 @@ impl Aggregator {
         loop {
             applied.mark_unchanged();
             let state = self.node.local_state();
-            if state.level() >= AGGREGATED_APIS && state.settings().is_some() {
+            if state.supports(Feature::AggregatedApis) && state.settings().is_some() {
                 self.update_monitors(&term, &state, &mut monitors);
                 match self.client_authorities(&mut authorities) {
                     Ok(authorities) => {

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, future, stream};
+use proto::Feature;
 use proto::Timestamp;
 use proto::v1::{CanaryTraffic, RolloutStatus};
 use reconcile::rollout::{Verdict, judge_canary, revision_pods};
@@ -13,7 +14,7 @@ use rpc::v1::{CanaryEndpoints, CanaryTrafficRequest, open};
 use state::State;
 use state::key::ObjectKey;
 use state::record::millis;
-use state::schema_level::{MANAGED_ROLLOUTS, ROLLOUTS_IN_STATUS, agent_level};
+use state::schema_level::agent_supports;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
@@ -64,7 +65,7 @@ impl EvidenceCollector {
             } else {
                 counting_nodes(&state)
             };
-            let stores_stalls = state.level() >= ROLLOUTS_IN_STATUS;
+            let stores_stalls = state.supports(Feature::RolloutsInStatus);
             drop(state); // a slow node must not keep an old state in memory
             let interval = INTERVAL_PER_NODE * u32::try_from(nodes.len()).unwrap_or(u32::MAX);
             let (mut sums, coverage) = self.sum_traffic(nodes, &canaries).await;
@@ -210,7 +211,9 @@ impl Canary {
 
 /// Returns the nodes whose agents can count requests.
 fn counting_nodes(state: &State) -> Vec<String> {
-    let nodes = state.nodes().filter(|node| agent_level(node) >= MANAGED_ROLLOUTS);
+    let nodes = state
+        .nodes()
+        .filter(|node| agent_supports(node, Feature::ManagedRollouts));
     let names = nodes.filter_map(|node| Some(&node.metadata.as_ref()?.name));
     names.filter(|name| state.is_node_alive(name)).cloned().collect()
 }

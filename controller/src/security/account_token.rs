@@ -3,7 +3,7 @@
 //! A token is a JWT (RFC 7519) with Kubernetes' claims. Each call looks up the token's ServiceAccount, and its pod or Secret, so a token
 //! becomes invalid with them.
 //!
-//! From the schema level `SIGNED_TOKENS` on, tokens have a public-key signature (`signing`). Below it they have a MAC whose key is derived
+//! From the schema level `Feature::SignedTokens` on, tokens have a public-key signature (`signing`). Below it they have a MAC whose key is derived
 //! from the CA's key, because older members verify only that. Both forms are accepted at every level.
 
 mod encoding;
@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 
 use model::pod_spec::audience;
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{ObjectMeta, Pod};
-use state::schema_level::SIGNED_TOKENS;
 use state::{State, rbac};
 
 use self::encoding::{KubernetesClaims, NameAndUid};
@@ -86,7 +86,7 @@ pub(crate) fn issuer_host(state: &State) -> Option<String> {
 
 /// Returns the issuer of tokens with a public-key signature; `None` while the cluster issues none.
 pub(crate) fn issuer_url(state: &State) -> Option<String> {
-    let host = issuer_host(state).filter(|_| state.level() >= SIGNED_TOKENS)?;
+    let host = issuer_host(state).filter(|_| state.supports(Feature::SignedTokens))?;
     Some(format!("https://{host}"))
 }
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use model::object;
+use proto::Feature;
 use proto::state::v1::{
     Applied, Command, CommandReply, Key, NodeJoin, Revocation, TokenChange, TokenUser, UseToken, command,
     command_reply, token_change,
@@ -12,7 +13,6 @@ use rpc::token::JoinToken;
 use rpc::v1::join_server::Join;
 use rpc::v1::{JoinMemberRequest, JoinMemberResponse, JoinNodeRequest, JoinNodeResponse};
 use state::rbac::Access;
-use state::schema_level::{CA_ROTATION, RETRYABLE_JOINS};
 use state::{SCHEMA_LEVEL_MIN, State};
 use tonic::{Code, Request, Response, Status};
 
@@ -99,7 +99,7 @@ impl<D: Dir> JoinService<D> {
             .parse()
             .map_err(|cause| Status::unauthenticated(format!("{cause}")))?;
         let stored = state.token(&token.id);
-        let machine = match state.level() >= RETRYABLE_JOINS {
+        let machine = match state.supports(Feature::RetryableJoins) {
             true => token::hash_machine_secret(&token.id, machine),
             false => Vec::new(),
         };
@@ -345,7 +345,7 @@ impl<D: Dir> JoinService<D> {
             ..ObjectMeta::default()
         };
         // The issuer shows whether the node must join again after a CA rotation, even if its agent has not connected yet.
-        let info = (state.level() >= CA_ROTATION).then(|| NodeSystemInfo {
+        let info = (state.supports(Feature::CaRotation)).then(|| NodeSystemInfo {
             certificate_issuer: authority.name().to_owned(),
             ..NodeSystemInfo::default()
         });
@@ -357,7 +357,7 @@ impl<D: Dir> JoinService<D> {
             }),
             ..NodeObject::default()
         };
-        match state.level() >= RETRYABLE_JOINS {
+        match state.supports(Feature::RetryableJoins) {
             true => self.join_atomically(entry, node, revocation).await?,
             false => self.join_in_steps(entry, node, revocation).await?,
         }

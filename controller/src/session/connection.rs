@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::object;
+use proto::Feature;
 use proto::v1::{Node as NodeObject, NodeStatus};
 use rpc::v1::agent_message::Message as Up;
 use rpc::v1::controller_message::Message as Down;
@@ -17,7 +18,6 @@ use rpc::v1::{
 };
 use state::State;
 use state::node_view::{Items, is_selection_key_for_node};
-use state::schema_level::INGRESSES;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
@@ -25,7 +25,7 @@ use tonic::{Status, Streaming};
 use super::desired::{AgentView, Peers};
 use super::items::AgentItems;
 use super::registry::{ChangeCounters, Inbox};
-use super::{ITEMS_LEVEL, SessionContext, dispatch, endpoints, node_key, read_state, reports};
+use super::{SessionContext, dispatch, endpoints, node_key, read_state, reports};
 use crate::clock;
 use crate::leases;
 use crate::security::authorities::Authorities;
@@ -165,7 +165,7 @@ async fn open_session(
         ..
     } = hello;
     let now = Instant::now();
-    let knows_items = agent.schema_level >= ITEMS_LEVEL;
+    let knows_items = Feature::NodeItems.is_in(agent.schema_level);
     let welcome = welcome(&desk, &state, &object);
     let mut session = Session {
         // Other nodes do not wait for an agent that cannot report its progress.
@@ -372,7 +372,7 @@ impl Session {
 
     /// Updates the TLS Secrets that the agent needs, and returns whether they changed. Older agents serve no Ingress.
     fn update_certificates(&mut self) -> bool {
-        let serves = self.agent.schema_level >= INGRESSES;
+        let serves = Feature::Ingresses.is_in(self.agent.schema_level);
         serves
             && self
                 .view

@@ -5,13 +5,10 @@ use std::net::Ipv4Addr;
 
 use model::object;
 use model::pod_spec::image;
+use proto::Feature;
 use proto::Message;
 use proto::v1::{Event, EventSource, Node, NodeAddress, NodeStatus, ObjectReference, Pod};
 use rpc::v1::{Hello, PodReport, Usage};
-use state::schema_level::{
-    AGENT_LEVEL_IN_STATUS, CA_ROTATION, ENCRYPTION, EXPIRED_CERTIFICATES, NODE_IMAGES, VOLUME_SIZE_LIMITS,
-    VOLUMES,
-};
 use state::{SCHEMA_LEVEL_MIN, STATUS_BYTES_MAX, State};
 use tonic::Status;
 
@@ -64,36 +61,36 @@ pub(super) struct AgentInfo {
 /// Adds the session's details to a node status and clears the fields that the cluster's schema level cannot store.
 pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u32) -> NodeStatus {
     let info = status.node_info.get_or_insert_default();
-    info.schema_level = match cluster >= AGENT_LEVEL_IN_STATUS {
+    info.schema_level = match Feature::AgentLevelInStatus.is_in(cluster) {
         true => agent.schema_level,
         false => 0,
     };
-    info.certificate_issuer = match cluster >= CA_ROTATION {
+    info.certificate_issuer = match Feature::CaRotation.is_in(cluster) {
         true => agent.issuer.clone(),
         false => String::new(),
     };
     let expires = i64::try_from(agent.certificate_expires).ok();
     info.certificate_expires = expires
-        .filter(|_| cluster >= EXPIRED_CERTIFICATES)
+        .filter(|_| Feature::ExpiredCertificates.is_in(cluster))
         .map(|seconds| proto::Timestamp { seconds, nanos: 0 });
-    if cluster < ENCRYPTION {
+    if !Feature::Encryption.is_in(cluster) {
         info.wireguard = false;
         info.wireguard_keys.clear();
         info.pod_traffic.clear();
     }
-    if cluster < VOLUMES {
+    if !Feature::Volumes.is_in(cluster) {
         status.volumes.clear();
     }
-    if cluster < VOLUME_SIZE_LIMITS {
+    if !Feature::VolumeSizeLimits.is_in(cluster) {
         status.volumes.iter_mut().for_each(|volume| volume.held = false);
     }
-    if cluster < state::schema_level::VOLUME_REATTACHMENT {
+    if !Feature::VolumeReattachment.is_in(cluster) {
         status.volumes.iter_mut().for_each(|volume| volume.claim.clear());
     }
-    if cluster < state::schema_level::KUBELET_METRICS {
+    if !Feature::KubeletMetrics.is_in(cluster) {
         status.kubelet_port = 0;
     }
-    if cluster < state::schema_level::ADDRESS_POOLS {
+    if !Feature::AddressPools.is_in(cluster) {
         status.announcements.clear();
     }
     status.addresses.retain(|view| view.r#type != INTERNAL_IP);
@@ -102,7 +99,7 @@ pub(super) fn node_status(mut status: NodeStatus, agent: &AgentInfo, cluster: u3
         address: agent.address.to_string(),
     };
     status.addresses.insert(0, own);
-    status.images = match cluster >= NODE_IMAGES {
+    status.images = match Feature::NodeImages.is_in(cluster) {
         true => image::node_status_images(status.images),
         false => Vec::new(),
     };
@@ -308,11 +305,11 @@ mod tests {
             let status = node_status(claimed.clone(), &agent, cluster);
             assert!(model::encoding::level::required(&status, "bulkhead.v1.NodeStatus") <= cluster);
         }
-        let status = node_status(claimed.clone(), &agent, NODE_IMAGES);
+        let status = node_status(claimed.clone(), &agent, Feature::NodeImages.level());
         assert_eq!(status.images, [image("docker.io/library/web:latest")]);
         claimed.node_info.get_or_insert_default().os_image =
             "x".repeat(STATUS_BYTES_MAX - status.encoded_len());
-        let full = node_status(claimed, &agent, NODE_IMAGES);
+        let full = node_status(claimed, &agent, Feature::NodeImages.level());
         assert!(full.images.is_empty() && full.encoded_len() <= STATUS_BYTES_MAX);
     }
 

@@ -3,11 +3,11 @@
 use model::kinds::acme::requested_issuer;
 use model::kinds::ingress::SHARE_HOSTS;
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{IngressServiceBackend, Object, ServiceBackendPort};
 use state::HostOwners;
 use state::kinds::gateways::diagnosis::{self, RouteReferences};
 use state::kinds::gateways::{CONTROLLER_NAME, Id, Resource};
-use state::schema_level::GATEWAY_API;
 
 use super::{Cause, Diagnoser, Severity, cause};
 
@@ -26,8 +26,11 @@ impl Diagnoser<'_> {
                 self.diagnose_route(&id, object)?
             }
         };
-        if self.state.level() < GATEWAY_API {
-            let message = format!("the Gateway API needs schema level {GATEWAY_API}");
+        if !self.state.supports(Feature::GatewayApi) {
+            let message = format!(
+                "the Gateway API needs schema level {}",
+                Feature::GatewayApi.level()
+            );
             let hint = "upgrade all controllers; `ctl cluster members` shows their levels";
             causes.push(cause(Severity::Error, &subject, "NotServed", message).hint(hint));
         }

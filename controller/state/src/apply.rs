@@ -25,6 +25,7 @@ mod transaction;
 use std::sync::Arc;
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::Timestamp;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
@@ -40,7 +41,6 @@ use crate::kinds::namespaces;
 use crate::kinds::pod_cidr::NodeCidrs;
 use crate::rbac::legacy_verbs;
 use crate::record::{CompactStatus, PodRecord, Record};
-use crate::schema_level::LAST_APPLIED_IN_HISTORY;
 use crate::store::State;
 use crate::{ACTOR_BYTES_MAX, LEASE_RANGE_MS, SCHEMA_LEVEL, identity};
 
@@ -274,7 +274,9 @@ impl ApplyContext {
                 // Successive leaders may both propose this; the level never decreases.
                 let before = self.state.level();
                 self.state.level = self.state.level.max(raise.level.min(SCHEMA_LEVEL));
-                if before < LAST_APPLIED_IN_HISTORY && self.state.level() >= LAST_APPLIED_IN_HISTORY {
+                if !Feature::LastAppliedInHistory.is_in(before)
+                    && self.state.supports(Feature::LastAppliedInHistory)
+                {
                     self.state.forget_former_namespaces();
                 }
                 self.state.migrate_uid_index(before);

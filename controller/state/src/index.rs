@@ -13,6 +13,7 @@ use imbl::{OrdMap, OrdSet};
 use model::Kind;
 use model::admission_policy::Policies;
 use model::crd::Definitions;
+use proto::Feature;
 use proto::v1::OwnerReference;
 
 use self::finished::Phase;
@@ -28,8 +29,6 @@ use crate::kinds::disruption_budgets::Budgets;
 use crate::kinds::pod_cidr::first_address;
 use crate::kinds::services::ServiceIndex;
 use crate::record::{PodRecord, Record, Template, controller_ref};
-use crate::schema_level;
-use crate::schema_level::RENAMED_UIDS;
 use crate::select::RequestedNodes;
 use crate::store::State;
 
@@ -113,7 +112,7 @@ impl State {
         let last_applied = self.last_applied.forget(key);
         // The history does not record removals by the cluster itself. Attach the configurations anyway, because an undo can restore the
         // object.
-        if self.level() >= schema_level::LAST_APPLIED_IN_HISTORY {
+        if self.supports(Feature::LastAppliedInHistory) {
             self.history.attach_ownership(key, last_applied, &old);
         }
         Some(old)
@@ -215,7 +214,7 @@ impl State {
         self.by_uid.insert(uid, key.clone());
         // Only volumes are renamed, by a move, a restore or an import.
         if key.kind == Kind::PersistentVolume
-            && self.level() >= RENAMED_UIDS
+            && self.supports(Feature::RenamedUids)
             && new.is_some_and(|volume| !self.by_uid.contains_key(volume.uid()))
         {
             self.by_uid.rebuild(|_, _| true);
@@ -224,7 +223,7 @@ impl State {
 
     /// Recovers the uids of renamed volumes after the schema level has risen from `before`.
     pub(crate) fn migrate_uid_index(&mut self, before: u32) {
-        if before < RENAMED_UIDS && self.level() >= RENAMED_UIDS {
+        if !Feature::RenamedUids.is_in(before) && self.supports(Feature::RenamedUids) {
             self.by_uid.rebuild(|uid, key| {
                 key.kind != Kind::PersistentVolume || self.records.get(key).is_some_and(|it| it.uid() == uid)
             });

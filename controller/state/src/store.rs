@@ -281,7 +281,7 @@ impl State {
         self.history.at(revision)
     }
 
-    /// Drops the history of deleted namespaces whose names were reused. Versions below [`LAST_APPLIED_IN_HISTORY`](crate::schema_level::LAST_APPLIED_IN_HISTORY)
+    /// Drops the history of deleted namespaces whose names were reused. Versions below `Feature::LastAppliedInHistory`
     /// kept it.
     pub(crate) fn forget_former_namespaces(&mut self) {
         let namespaces = self.entries(Kind::Namespace, None, None);

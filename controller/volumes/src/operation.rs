@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use model::kinds::volume_operations::{self, Phase};
 use model::object;
+use proto::Feature;
 use proto::Timestamp;
 use proto::state::v1::Transaction;
 use proto::v1::{Object, VolumeOperationStatus};
 use state::State;
 use state::key::ObjectKey;
 use state::record::timestamp;
-use state::schema_level::VOLUME_LINEAGE;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -157,7 +157,7 @@ impl Operation {
 
     /// Returns the value of `status.verificationTime` for a verification that has just succeeded.
     pub(crate) fn verification_time(&self) -> Option<Timestamp> {
-        (self.cluster.state().level() >= VOLUME_LINEAGE).then(|| timestamp(self.cluster.now_ms()))
+        (self.cluster.state().supports(Feature::VolumeLineage)).then(|| timestamp(self.cluster.now_ms()))
     }
 
     /// Changes the status.

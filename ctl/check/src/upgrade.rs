@@ -8,6 +8,7 @@ mod tests;
 
 use model::config_rollout::VERSIONS_ANNOTATION;
 use model::{Kind, object, write};
+use proto::Feature;
 use proto::v1::{Object, PolicyRule};
 use serde_json::Value;
 use state::kinds::gateways::{Id, Resource};
@@ -77,7 +78,7 @@ pub fn required_custom_resources(level: u32) -> Vec<(Kind, String)> {
     ];
     let needed = all
         .into_iter()
-        .filter(|_| (schema_level::GATEWAY_API..schema_level::HOST_OWNERS).contains(&level));
+        .filter(|_| (Feature::GatewayApi.level()..Feature::HostOwners.level()).contains(&level));
     needed
         .map(|it| {
             (
@@ -110,7 +111,7 @@ pub fn find_changes(level: u32, objects: &[Object]) -> Vec<Change> {
             );
         }
     }
-    if level < schema_level::HOST_OWNERS {
+    if !Feature::HostOwners.is_in(level) {
         let unshared = HostOwners::unshared_hosts_before_upgrade(objects).into_iter();
         changes.extend(unshared.map(|(stored, error)| {
             Change::new(

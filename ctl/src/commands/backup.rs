@@ -8,13 +8,13 @@ use backup::format::{Chunk, Writer};
 use backup::key::GeneratedKey;
 use model::Kind;
 use model::kinds::volume_operations::RestoreMode;
+use proto::Feature;
 use proto::v1::Object;
 use rpc::v1::backup_part::Part;
 use rpc::v1::{
     BackupEnd, BackupPart, BackupRequest, BackupStart, KindCount, RestoreResponse, VersionRequest,
 };
 use seal::Key;
-use state::schema_level::VOLUME_LINEAGE;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -416,7 +416,7 @@ async fn accepts_volume_restores(cluster: &Cluster) -> Result<bool, CtlError> {
     Ok(version
         .map_err(|status| cluster.convert_status(status))?
         .schema_level
-        >= VOLUME_LINEAGE)
+        >= Feature::VolumeLineage.level())
 }
 
 fn restore_error(cluster: &Cluster, status: Status) -> CtlError {

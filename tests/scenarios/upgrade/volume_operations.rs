@@ -1,6 +1,6 @@
 //! Backups, restores and moves keep working while controllers and agents have different versions.
 
-use state::schema_level::{VOLUME_LINEAGE, VOLUME_OPERATIONS};
+use proto::Feature;
 use tests::cluster::string_at;
 use tests::{Cluster, machine, wait_for};
 
@@ -32,7 +32,7 @@ fn volumes_are_backed_up_moved_and_restored_across_versions() {
     };
     let repository = tempfile::tempdir().expect("a directory");
     let (current, cluster) = (machine::binaries(), Cluster::up_from(&released, 1, 2, &[]));
-    if agent_level(&cluster, "node-1") < u64::from(VOLUME_OPERATIONS) {
+    if agent_level(&cluster, "node-1") < u64::from(Feature::VolumeOperations.level()) {
         machine::skip(test, "this release has no volume operations");
         return;
     }
@@ -67,7 +67,7 @@ fn volumes_are_backed_up_moved_and_restored_across_versions() {
     assert_restores(old, &[], "second");
     let snapshot = back_up_and_move(old, "third", "node-1");
     // An agent without lineages could select the snapshot of a recreated claim.
-    if agent_level(&cluster, "node-1") < u64::from(VOLUME_LINEAGE) {
+    if agent_level(&cluster, "node-1") < u64::from(Feature::VolumeLineage.level()) {
         let refused = old.run(RESTORE);
         assert!(refused.stderr.contains("pass --snapshot"), "{refused:?}");
     }

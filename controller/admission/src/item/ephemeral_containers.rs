@@ -2,6 +2,7 @@
 
 use model::object;
 use model::validate::FieldError;
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Node, Object, Pod};
 use state::{State, schema_level};
@@ -47,7 +48,7 @@ pub(super) fn add_ephemeral_containers(
         .as_ref()
         .and_then(object::of::<Node>)
         .map_or(0, schema_level::agent_level);
-    if node_level < schema_level::EPHEMERAL_CONTAINERS {
+    if !Feature::EphemeralContainers.is_in(node_level) {
         let message = format!(
             "the agent of node {} is too old to start ephemeral containers: upgrade it first",
             before.node_name

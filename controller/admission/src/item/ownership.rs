@@ -7,19 +7,19 @@ use model::managed_fields::{
 };
 use model::validate::FieldError;
 use model::{client_view, object};
+use proto::Feature;
 use proto::v1::{ManagedFieldsEntry, Object};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::ApplyItem;
 use serde_json::Value;
 use state::MANAGER_BYTES_MAX;
-use state::schema_level::MANAGED_FIELDS;
 
 use super::{Admission, AdmittedItem, PreparedItem, is_apply, is_status};
 use crate::refusal::from_apply_error;
 
 impl Admission<'_> {
     pub(super) fn tracks_ownership(&self) -> bool {
-        self.state.level() >= MANAGED_FIELDS
+        self.state.supports(Feature::ManagedFields)
     }
 
     /// Sets the object's `managedFields`. For an apply, it first merges the manifest into the stored object. Returns none if it added

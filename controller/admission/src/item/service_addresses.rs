@@ -4,12 +4,12 @@
 
 use model::kinds::service::carry_over_allocations;
 use model::{default, name, object};
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, Service};
 use rpc::v1::ApplyItem;
 use state::State;
 use state::kinds::services::{ServiceConflict, ServiceIndex};
-use state::schema_level::ADDRESS_POOLS;
 
 /// Returns the existing allocations plus every value that this request specifies, so that none of them is allocated to another item.
 pub(super) fn reserved_addresses(state: &State, items: &[ApplyItem]) -> ServiceIndex {
@@ -42,7 +42,7 @@ pub(super) fn allocate(
         carry_over_allocations(service, before);
     }
     let seed = random.iter().fold(0, |seed, byte| seed << 8 | u64::from(*byte));
-    if state.level() >= ADDRESS_POOLS
+    if state.supports(Feature::AddressPools)
         && let Err(exhausted) = services.fill_health_check_port(service, seed)
     {
         return vec![exhausted];

@@ -1,11 +1,11 @@
 //! Admits a write to the `status` subresource. [`model::status`] has the rules for built-in kinds.
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Put, SetStatus};
 use proto::v1::Object;
 use rpc::v1::ApplyItem;
-use state::schema_level::WRITABLE_STATUS;
 
 use super::{Admission, AdmittedItem};
 use crate::refusal::{Reason, invalid};
@@ -18,7 +18,7 @@ impl Admission<'_> {
         live: Option<Object>,
     ) -> Option<AdmittedItem> {
         let kind = object::kind(&object);
-        let is_supported = self.state.level() >= WRITABLE_STATUS;
+        let is_supported = self.state.supports(Feature::WritableStatus);
         let Some(live) = live else {
             let message = format!("{} does not exist", object::display(&object));
             self.refuse(item, "", Reason::NotFound, message);
@@ -56,8 +56,9 @@ impl Admission<'_> {
         }
         if !is_supported {
             let message = format!(
-                "writing the status of a {kind} needs schema level {WRITABLE_STATUS}: upgrade all controllers; `ctl cluster members` \
-                 shows their levels"
+                "writing the status of a {kind} needs schema level {}: upgrade all controllers; `ctl cluster members` \
+                 shows their levels",
+                Feature::WritableStatus.level()
             );
             self.refuse(item, "status", Reason::Forbidden, message);
             return None;
@@ -82,7 +83,7 @@ impl Admission<'_> {
     }
 }
 
-/// Returns the operation for an admitted status. Below [`WRITABLE_STATUS`], admission returns only a key, a uid and a status. From that
+/// Returns the operation for an admitted status. Below `Feature::WritableStatus`, admission returns only a key, a uid and a status. From that
 /// level on it returns the whole stored object, which has a resourceVersion.
 pub(crate) fn status_operation(object: Object) -> Op {
     let is_whole = !object::meta(&object).resource_version.is_empty();

@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Preempt, Victim};
 use smol_str::SmolStr;
@@ -13,7 +14,6 @@ use state::event::{self, PendingEvent};
 use state::key::ObjectKey;
 use state::kinds::storage::ClaimPlacement;
 use state::record::PodRecord;
-use state::schema_level::PREEMPTION;
 
 use super::Reconciler;
 use super::pod_classes::ClassKey;
@@ -97,7 +97,7 @@ impl Reconciler {
         let (state, shape) = (cycle.state, &key.shape);
         let template = shape.template.as_ref();
         let is_hopeless = !may_preempt(template) || !self.classes.has_lower_priority(template.priority());
-        if state.level() < PREEMPTION || (is_hopeless && self.nominated.is_empty()) {
+        if !state.supports(Feature::Preemption) || (is_hopeless && self.nominated.is_empty()) {
             return;
         }
         let none = ClaimPlacement::default();
@@ -198,7 +198,7 @@ impl SchedulingCycle<'_> {
         let step = Step {
             operations: vec![Op::Preempt(Box::new(preempt))],
             events,
-            level: PREEMPTION,
+            level: Feature::Preemption.level(),
             ..Step::default()
         };
         self.add(first, step);

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::CreatePods;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::Object;
@@ -16,7 +17,6 @@ use state::event;
 use state::key::ObjectKey;
 use state::kinds::storage::{ClaimPlacement, has_claims};
 use state::record::Template;
-use state::schema_level::BIND_AT_CREATION;
 
 use super::Reconciler;
 use super::pod_classes::{ClassKey, PodOwner, PodShape, uses_built_in_scheduler};
@@ -116,7 +116,7 @@ impl Reconciler {
 /// Returns the pods that these steps create. `None` if the steps also change inputs of scheduling, or if a template is unknown.
 fn pod_creations<'a>(state: &State, steps: &'a mut [(&ObjectKey, Step)]) -> Option<Vec<PodCreation<'a>>> {
     let mut operations = steps.iter().flat_map(|(_, step)| &step.operations);
-    if state.level() < BIND_AT_CREATION || operations.any(affects_scheduling) {
+    if !state.supports(Feature::BindAtCreation) || operations.any(affects_scheduling) {
         return None;
     }
     let mut creations = Vec::new();

@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::config_rollout::{self, Need, Source, Versions, Workload};
 use model::{object, rollout};
+use proto::Feature;
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ConfigRolloutStatus, Object, PodTemplateSpec};
 use state::event::{EventSubject, PendingEvent};
 use state::key::ObjectKey;
 use state::record::{Record, millis};
-use state::schema_level::{CONFIG_ROLLOUTS, ROLLOUTS_IN_STATUS};
 
 use self::copies::Copies;
 use super::{ReconcileContext, ReconcileResult, expect_version, set_status};
@@ -91,7 +91,7 @@ impl<'a> ConfigSync<'a> {
             || workload.status.is_some()
             || !config_rollout::versions(workload.template).is_empty();
         if !is_involved
-            || view.state.level() < CONFIG_ROLLOUTS
+            || !view.state.supports(Feature::ConfigRollouts)
             || record.is_terminating()
             || view.is_namespace_terminating(key.namespace())
         {
@@ -240,7 +240,7 @@ impl<'a> ConfigSync<'a> {
         events: Vec<PendingEvent>,
     ) {
         let mut operations = Vec::new();
-        let template = match self.view.state.level() >= ROLLOUTS_IN_STATUS {
+        let template = match self.view.state.supports(Feature::RolloutsInStatus) {
             true => config_rollout::with_versions(self.workload.template, &Versions::new()),
             // An older leader reads the versions from the template.
             false => config_rollout::with_versions(self.workload.template, current),

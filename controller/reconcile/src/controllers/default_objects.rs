@@ -2,6 +2,7 @@
 
 use model::kinds::storage_class;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Put};
 use proto::v1::object::Object as Any;
@@ -14,7 +15,7 @@ use state::rbac::aggregate::{aggregated_rules, is_outdated};
 use state::rbac::defaults::{self, AUTOUPDATE};
 use state::rbac::rules;
 use state::record::Record;
-use state::schema_level::{self, AGGREGATED_ROLES, IMPLIED_STORAGE_CLASS};
+use state::schema_level;
 
 use super::{ReconcileContext, ReconcileResult, Step, expect_absent, expect_version};
 
@@ -30,7 +31,7 @@ pub(crate) fn keys(state: &State) -> impl Iterator<Item = ObjectKey> {
 
 /// Returns the default objects that the cluster's schema level supports.
 fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
-    let objects = match state.level() >= AGGREGATED_ROLES {
+    let objects = match state.supports(Feature::AggregatedRoles) {
         true => defaults::objects(),
         false => defaults::unaggregated_objects(),
     };
@@ -38,7 +39,7 @@ fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
     objects
         .iter()
         .filter(move |object| defaults::exists_at_level(&object::meta(object).name, level))
-        .filter(move |object| level < IMPLIED_STORAGE_CLASS || !is_implied_class(object))
+        .filter(move |object| !Feature::ImpliedStorageClass.is_in(level) || !is_implied_class(object))
         .filter(move |object| schema_level::for_object(object) <= level)
 }
 
@@ -83,7 +84,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     }
     if result.steps.is_empty()
         && let Some(Record::Whole(object)) = there
-        && state.level() >= AGGREGATED_ROLES
+        && state.supports(Feature::AggregatedRoles)
         && let Some(Any::ClusterRole(role)) = &object.object
         && is_outdated(state, role)
     {

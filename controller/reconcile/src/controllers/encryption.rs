@@ -14,6 +14,7 @@
 
 use model::annotations::encryption::{self, NAMESPACE, is_requested};
 use model::object;
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{Condition, Namespace, NamespaceStatus, Node, ObjectMeta};
 use state::fields::conditions;
@@ -22,7 +23,6 @@ use state::kinds::encryption::{
     ENCRYPTED, EncryptionStatus, KEYS, KEYS_PER_NODE, Phase, can_encrypt, key_reason, reported_info,
 };
 use state::record::{ROUTING_WAIT_MS_MAX, millis, timestamp};
-use state::schema_level::ENCRYPTION;
 
 use super::{ReconcileContext, ReconcileResult, set_status};
 
@@ -129,7 +129,7 @@ fn condition(phase: Phase, message: String, now: i64) -> Condition {
 
 pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
     let mut result = ReconcileResult::default();
-    if key.name() != NAMESPACE || view.state.level() < ENCRYPTION {
+    if key.name() != NAMESPACE || !view.state.supports(Feature::Encryption) {
         return result;
     }
     let Some(namespace) = view.state.namespace(NAMESPACE) else {

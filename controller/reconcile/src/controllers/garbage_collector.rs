@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use model::Kind;
 use model::object::{self, FOREGROUND};
+use proto::Feature;
 use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::OwnerReference;
@@ -12,7 +13,6 @@ use state::State;
 use state::key::ObjectKey;
 use state::kinds::namespaces;
 use state::record::Record;
-use state::schema_level::BLOCK_OWNER_DELETION;
 
 use super::{OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete};
 
@@ -79,7 +79,7 @@ fn delete_dependents_first(result: &mut ReconcileResult, state: &State, key: &Ob
     let above = LazyCell::new(|| transitive_owners(state, record));
     let blocks = |owned: &Record| {
         let mut references = owned.owners().iter().filter(|owner| owner.uid == record.uid());
-        let is_blocking = state.level() < BLOCK_OWNER_DELETION
+        let is_blocking = !state.supports(Feature::BlockOwnerDeletion)
             || references.any(|owner| owner.block_owner_deletion == Some(true));
         is_blocking && !above.contains(owned.uid())
     };

@@ -6,11 +6,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use gateway::{Graph, Id, Resource, ServicePlan, SharedAddresses};
 use model::kinds::service::INGRESS_CLASS;
 use model::{crd, object};
+use proto::Feature;
 use proto::v1::{Object, Service};
 use state::State;
 use state::key::ObjectKey;
 use state::record::timestamp;
-use state::schema_level::{GATEWAY_API, agent_level};
+use state::schema_level::agent_supports;
 
 use super::default_objects::create_object;
 use super::{ReconcileContext, ReconcileResult, delete, expect_version, ingress_address, set_status};
@@ -58,7 +59,9 @@ fn shared_addresses(state: &State) -> SharedAddresses {
         .map(ToString::to_string)
         .collect();
     if addresses.is_empty() {
-        let nodes = state.nodes().filter(|node| agent_level(node) >= GATEWAY_API);
+        let nodes = state
+            .nodes()
+            .filter(|node| agent_supports(node, Feature::GatewayApi));
         addresses.extend(nodes.filter_map(ingress_address).map(str::to_owned));
     }
     match addresses.is_empty() {

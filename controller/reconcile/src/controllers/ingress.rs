@@ -2,6 +2,7 @@
 
 use model::kinds::ingress::{NODE_LABEL, NODE_UNAVAILABLE_CONDITION, SERVED};
 use model::object;
+use proto::Feature;
 use proto::v1::{
     Condition, Ingress, IngressStatus, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta,
 };
@@ -9,7 +10,7 @@ use state::State;
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::kinds::nodes::load_balancer_address;
-use state::schema_level::{INGRESSES, agent_level};
+use state::schema_level::agent_supports;
 
 use super::service::ADDRESSES_MAX;
 use super::{ReconcileContext, ReconcileResult, expect_version, set_status};
@@ -99,7 +100,7 @@ pub(crate) fn ingress_address(node: &Node) -> Option<&str> {
     let labels = &node.metadata.as_ref()?.labels;
     let is_out = labels.get(NODE_LABEL).is_some_and(|value| value == "false");
     let has_trouble = conditions::is_true(&node.status.as_ref()?.conditions, NODE_UNAVAILABLE_CONDITION);
-    match is_out || has_trouble || agent_level(node) < INGRESSES {
+    match is_out || has_trouble || !agent_supports(node, Feature::Ingresses) {
         true => None,
         false => load_balancer_address(node),
     }

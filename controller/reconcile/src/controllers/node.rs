@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use model::pod_spec::taint::{self, NO_EXECUTE, TolerationPeriod, UNREACHABLE};
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Remove};
 use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
@@ -12,7 +13,6 @@ use state::fields::conditions;
 use state::key::ObjectKey;
 use state::kinds::nodes::{NODE_STATUS_UNKNOWN, is_lost};
 use state::record::{PodRecord, controller_ref, millis};
-use state::schema_level::DISRUPTION_BUDGETS;
 
 use super::{
     Lease, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, fencing, set_status,
@@ -180,7 +180,7 @@ fn evict_by_taints(result: &mut ReconcileResult, view: &ReconcileContext, name: 
         });
         result.changed.push(key.clone());
         let mut operations = Vec::new();
-        if view.state.level() >= DISRUPTION_BUDGETS {
+        if view.state.supports(Feature::DisruptionBudgets) {
             // Reason and message as in Kubernetes (pkg/controller/tainteviction).
             operations.push(set_pod_condition(
                 key,

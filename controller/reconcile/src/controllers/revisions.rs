@@ -6,6 +6,7 @@ use model::kinds::stateful_set::REVISION;
 use model::name::{SUBDOMAIN_MAX, validate_label_value};
 use model::pod_spec::template_hash;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::Put;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ControllerRevision, ControllerRevisionData, Object, ObjectMeta, PodTemplateSpec};
@@ -13,7 +14,6 @@ use state::event::{EventSubject, PendingEvent};
 use state::identity;
 use state::key::ObjectKey;
 use state::record::controller_ref;
-use state::schema_level::OTHER_CONTROLLERS;
 
 use super::replica_set::controller_reference;
 use super::{ReconcileContext, ReconcileResult, delete, expect_absent, expect_version, set_status};
@@ -208,7 +208,7 @@ fn hash_label<'a>(owner: &RevisionOwner, revision: &'a str) -> Option<(&'static 
         _ => "controller.kubernetes.io/hash",
     };
     let hash = revision_hash(revision);
-    (owner.view.state.level() >= OTHER_CONTROLLERS && validate_label_value(hash).is_ok())
+    (owner.view.state.supports(Feature::OtherControllers) && validate_label_value(hash).is_ok())
         .then_some((name, hash))
 }
 

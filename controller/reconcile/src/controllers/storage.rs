@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::kinds::persistent_volume::node_name;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{BindClaim, Remove};
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, StorageClass};
@@ -14,7 +15,6 @@ use state::fit::NodeInfo;
 use state::key::ObjectKey;
 use state::kinds::storage;
 use state::kinds::storage::external::Provisioning;
-use state::schema_level::OTHER_CONTROLLERS;
 
 use super::{ReconcileContext, ReconcileResult, expect_version, set_status};
 
@@ -100,7 +100,7 @@ fn release_if_abandoned(
     if status.phase != "Available"
         || !meta.annotations.contains_key(PROVISIONED_BY)
         || owner.is_none_or(|owner| state.has_uid(&owner.uid))
-        || state.level() < OTHER_CONTROLLERS
+        || !state.supports(Feature::OtherControllers)
     {
         return;
     }
@@ -131,7 +131,7 @@ fn bind(
     let allowed = offer.class.and_then(|class| view.state.allowed_nodes(class));
     let selected = view.state.selected_node(claim).filter(|node| {
         let is_allowed = allowed.as_ref().is_none_or(|allowed| allowed.contains(*node));
-        offer.class.is_some() && is_allowed && view.state.level() >= OTHER_CONTROLLERS
+        offer.class.is_some() && is_allowed && view.state.supports(Feature::OtherControllers)
     });
     if !offer.is_immediate && selected.is_none() {
         return;

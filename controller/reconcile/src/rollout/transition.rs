@@ -5,13 +5,13 @@ mod rotation;
 
 use model::display::age::format_duration;
 use model::rollout::{Action, Phase, trust_revision};
+use proto::Feature;
 use proto::Timestamp;
 use proto::v1::{PodTemplateSpec, RolloutFailure, RolloutStatus};
 use state::event::PendingEvent;
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::record::{PodRecord, millis, timestamp};
-use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::pods::{self, Finding, is_on_lost_node, revision_pods};
 use super::{Decision, Observation, RevisionCounts, Target, can_roll_back};
@@ -132,7 +132,7 @@ impl<'a> Rollout<'a> {
         let Some(stable) = self.find(&self.status.stable_revision) else {
             return;
         };
-        if self.seen.state.level() < ROLLOUTS_IN_STATUS {
+        if !self.seen.state.supports(Feature::RolloutsInStatus) {
             return;
         }
         if self.status.trusted_revisions.is_empty() {

@@ -4,13 +4,13 @@
 //! replaces it.
 
 use model::object;
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ObjectMeta, Pod, PodStatus};
 use state::State;
 use state::fit::FilterFailure;
 use state::key::ObjectKey;
 use state::record::PodRecord;
-use state::schema_level::WRITABLE_STATUS;
 
 use super::NodeIndex;
 use crate::cache::pod_classes::PodShape;
@@ -19,7 +19,7 @@ use crate::controllers::set_status;
 /// Returns the status message if pods of this shape must fail instead of waiting.
 pub(crate) fn host_port_rejection(state: &State, nodes: &NodeIndex, shape: &PodShape) -> Option<String> {
     let name = &shape.template.spec()?.node_name;
-    if name.is_empty() || shape.pinned.is_some() || state.level() < WRITABLE_STATUS {
+    if name.is_empty() || shape.pinned.is_some() || !state.supports(Feature::WritableStatus) {
         return None;
     }
     let node = nodes.get(name)?;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use model::kinds::service::{ANNOUNCED, format_external_ips};
 use model::{Kind, object};
 use proptest::prelude::*;
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{DeleteOp, NodeStatusUpdate, StatusBatch};
@@ -14,7 +15,6 @@ use proto::v1::{
 use state::fields::conditions;
 use state::key::ObjectKey;
 use state::kinds::address_pools::assignment;
-use state::schema_level::{ADDRESS_OUTAGES, ADDRESS_POOLS};
 
 use crate::incremental::Leader;
 use crate::restore::restored_into;
@@ -26,7 +26,7 @@ const NODES: [&str; 3] = ["n1", "n2", "n3"];
 fn leader() -> Leader {
     let mut leader = Leader::with_nodes(&NODES);
     for node in NODES {
-        send_status(&mut leader, node, ADDRESS_POOLS, Vec::new());
+        send_status(&mut leader, node, Feature::AddressPools.level(), Vec::new());
     }
     leader.converge();
     leader
@@ -125,7 +125,12 @@ fn report_probe(leader: &mut Leader, name: &str, reason: &str) {
         reason: reason.to_owned(),
         message: String::new(),
     };
-    send_status(leader, &announcer(leader, name), ADDRESS_POOLS, vec![report]);
+    send_status(
+        leader,
+        &announcer(leader, name),
+        Feature::AddressPools.level(),
+        vec![report],
+    );
     leader.converge();
 }
 
@@ -302,7 +307,7 @@ fn only_eligible_nodes_announce() {
     run_and_converge(&mut leader, vec![pool("lan", selector), local]);
     assert_eq!(announcer(&leader, "s1"), "n2");
     assert_eq!(summary(&leader, "s2"), "<pending> NoEligibleNode");
-    send_status(&mut leader, "n2", ADDRESS_POOLS - 1, Vec::new());
+    send_status(&mut leader, "n2", Feature::AddressPools.level() - 1, Vec::new());
     leader.converge();
     assert_eq!(summary(&leader, "s1"), "192.0.2.10 NoEligibleNode");
 }
@@ -392,13 +397,18 @@ fn address_leaves_nodes_without_a_link_and_rests_if_none_has_one() {
             reason: "NoInterface".to_owned(),
             message: String::new(),
         };
-        send_status(&mut leader, &node, ADDRESS_OUTAGES, vec![report]);
+        send_status(&mut leader, &node, Feature::AddressOutages.level(), vec![report]);
         leader.converge();
         tried.push(node);
     }
     assert_eq!(announcer(&leader, "s1"), tried[2]);
     assert_eq!(summary(&leader, "s1"), "192.0.2.10 NoInterface");
-    send_status(&mut leader, &tried[0], ADDRESS_OUTAGES, Vec::new());
+    send_status(
+        &mut leader,
+        &tried[0],
+        Feature::AddressOutages.level(),
+        Vec::new(),
+    );
     leader.converge();
     assert_eq!(announcer(&leader, "s1"), tried[0]);
 }

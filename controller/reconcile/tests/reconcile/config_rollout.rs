@@ -9,6 +9,7 @@ use model::config_rollout::{self, ANNOTATION, Versions, Workload};
 use model::rules::Progress;
 use model::{Kind, object};
 use proptest::prelude::*;
+use proto::Feature;
 use proto::state::v1::DeleteOp;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::{ConfigMap, Object, Pod, PodTemplateSpec, Secret, env_from_source};
@@ -333,7 +334,7 @@ fn recreated_workload_adopts_the_copies_of_its_revisions() {
 #[test]
 fn nothing_is_copied_below_the_schema_level() {
     let mut state = cluster();
-    raise_level(&mut state, state::schema_level::CONFIG_ROLLOUTS - 1);
+    raise_level(&mut state, Feature::ConfigRollouts.level() - 1);
     let cluster = Cluster::from_state(state, &["n1"]);
     let mut fixture = Fixture {
         cluster,

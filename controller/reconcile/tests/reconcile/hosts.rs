@@ -6,12 +6,12 @@ use model::kinds::ingress::SHARE_HOSTS;
 use model::{Kind, crd, object};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{DeleteOp, Restore, SetStatus};
 use proto::v1::Object;
 use serde_json::{Value, json};
-use state::schema_level::HOST_OWNERS;
 use state::{HostOwners, State, invariant};
 use testkit_state::{TestState, command, parse, transaction};
 
@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     fn restored(&self) -> Self {
-        let mut new = Self(TestState::at_level(0, HOST_OWNERS).into_state());
+        let mut new = Self(TestState::at_level(0, Feature::HostOwners.level()).into_state());
         assert!(new.execute(Body::Restore(Restore {
             id: "restore".to_owned(),
             records: self.0.for_backup().encode().flatten().collect(),
@@ -179,7 +179,7 @@ fn annotated(mut object: Object, key: &str, value: &str) -> Object {
 
 #[test]
 fn hostless_ingress_keeps_its_paths_and_excludes_confined_namespaces() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     let hostless = |namespace, path| ingress_with_path(namespace, "web", "", path);
     cluster.put(hostless("a", "/shop"));
     for path in ["/", "/shop2", "/blog(/|$)(.*)"] {
@@ -208,7 +208,7 @@ fn hostless_ingress_keeps_its_paths_and_excludes_confined_namespaces() {
 
 #[test]
 fn gateway_with_its_own_address_owns_only_the_hosts_that_it_names() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     let pooled = |host| annotated(gateway("a", host), "bulkhead.io/address-pool", "lan");
     cluster.put(gateway("a", ""));
     assert!(!cluster.admits(&ingress("b", "web", "")));
@@ -221,7 +221,7 @@ fn gateway_with_its_own_address_owns_only_the_hosts_that_it_names() {
 
 #[test]
 fn route_acquires_the_hosts_that_its_gateway_accepts_and_keeps_them() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     cluster.put(gateway("a", ""));
     for (accepted, certified) in [("False", "abc"), ("True", "ab"), ("False", "ab")] {
         cluster.put_route("b", &["x.test"], accepted);
@@ -236,7 +236,7 @@ fn route_acquires_the_hosts_that_its_gateway_accepts_and_keeps_them() {
 
 #[test]
 fn later_route_does_not_lock_the_owner_of_a_wildcard_out() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     cluster.put(gateway("a", ""));
     cluster.put(ingress("c", "all", "*.x.test"));
     cluster.put_route("b", &["w.x.test", "*.test"], "True");
@@ -248,7 +248,7 @@ fn later_route_does_not_lock_the_owner_of_a_wildcard_out() {
 
 #[test]
 fn guest_neither_shares_a_host_nor_inherits_it_when_the_owner_replaces_its_object() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     let shared = annotated(ingress("a", "web", "x.test"), SHARE_HOSTS, "b");
     cluster.put(shared.clone());
     cluster.put(annotated(ingress("b", "web", "x.test"), SHARE_HOSTS, "*"));
@@ -261,7 +261,7 @@ fn guest_neither_shares_a_host_nor_inherits_it_when_the_owner_replaces_its_objec
 
 #[test]
 fn upgrade_and_restore_keep_the_owners_of_the_previous_level() {
-    let mut old = Cluster::new(HOST_OWNERS - 1);
+    let mut old = Cluster::new(Feature::HostOwners.level() - 1);
     old.put(gateway("a", "*.test"));
     old.put(ingress("c", "older", "x.test"));
     old.put(ingress("b", "newer", "x.test"));
@@ -271,7 +271,7 @@ fn upgrade_and_restore_keep_the_owners_of_the_previous_level() {
     old.put(annotated(ingress("a", "owner", "shared.test"), SHARE_HOSTS, "b"));
     let mut upgraded = Cluster(old.0.clone());
     assert!(upgraded.execute(Body::RaiseLevel(proto::state::v1::RaiseLevel {
-        level: HOST_OWNERS
+        level: Feature::HostOwners.level()
     })));
     for cluster in [old.restored(), upgraded.restored(), upgraded, old] {
         let certified = ["x.test", "y.test", "z.test", "shared.test"].map(|host| cluster.certified(host));
@@ -283,7 +283,7 @@ fn upgrade_and_restore_keep_the_owners_of_the_previous_level() {
 
 #[test]
 fn wildcard_of_a_top_level_domain_does_not_lock_other_namespaces_out() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     cluster.put(gateway("a", ""));
     cluster.put_route("b", &["*.com", "*.test", "*.b.com"], "True");
     cluster.put(ingress("b", "all", "*.com"));
@@ -299,7 +299,7 @@ fn wildcard_of_a_top_level_domain_does_not_lock_other_namespaces_out() {
 #[test]
 fn routes_of_two_namespaces_share_only_the_hostname_of_their_listener() {
     for (listener, is_shared) in [("", false), ("*.x.test", false), ("w.x.test", true)] {
-        let mut cluster = Cluster::new(HOST_OWNERS);
+        let mut cluster = Cluster::new(Feature::HostOwners.level());
         cluster.put(gateway("a", listener));
         cluster.put(custom("httproutes", "c", json!({ "hostnames": ["w.x.test"] })));
         assert!(cluster.admits(&route("b", &["w.x.test"])));
@@ -322,7 +322,7 @@ fn routes_of_two_namespaces_share_only_the_hostname_of_their_listener() {
 
 #[test]
 fn restriction_is_reported_if_an_older_ingress_has_its_path() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     for (name, host, is_shadowed) in [
         ("old", "x.test", false),
         ("new", "x.test", true),
@@ -355,7 +355,7 @@ fn www_redirect_owns_its_host_unless_another_namespace_names_it() {
             "true",
         )
     };
-    let mut old = Cluster::new(HOST_OWNERS - 1);
+    let mut old = Cluster::new(Feature::HostOwners.level() - 1);
     old.run(["www.x.test", "www.y.test"].map(|host| put(redirecting(host))));
     old.put(ingress("b", "web", "y.test"));
     let mut cluster = old.restored();
@@ -369,7 +369,7 @@ fn www_redirect_owns_its_host_unless_another_namespace_names_it() {
 
 #[test]
 fn route_does_not_carry_the_host_of_one_parent_to_another() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     cluster.put(gateway("a", "x.test"));
     let parents = ["a", "b"].map(|namespace| json!({ "namespace": namespace, "name": "web" }));
     let both = custom(
@@ -393,7 +393,7 @@ fn only_the_first_of_two_simultaneous_routes_gets_a_new_host() {
         (Some(selector("Exists")), false),
         (Some(json!({ "from": "Same" })), false),
     ] {
-        let mut cluster = Cluster::new(HOST_OWNERS);
+        let mut cluster = Cluster::new(Feature::HostOwners.level());
         if let Some(allowed) = &allowed {
             let listener = json!({ "hostname": "*.x.test", "allowedRoutes": { "namespaces": allowed } });
             cluster.put(custom(
@@ -421,7 +421,7 @@ fn only_the_first_of_two_simultaneous_routes_gets_a_new_host() {
 
 #[test]
 fn route_with_a_later_claim_needs_consent_for_another_parent() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     cluster.put(ingress("c", "web", "x.test"));
     cluster.run(["a", "b"].map(|namespace| put(gateway(namespace, ""))));
     cluster.put_route("a", &["x.test"], "True");
@@ -436,7 +436,7 @@ fn operator_does_not_bring_a_foreign_host_into_a_namespace() {
             .conflict_unless(None, new, &|_| true)
             .is_none()
     };
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     cluster.put(gateway("a", ""));
     cluster.put(ingress("c", "web", "x.test"));
     let path = "/.well-known/acme-challenge/token";
@@ -468,7 +468,7 @@ fn namespaces_that_shared_a_host_before_the_upgrade_can_recreate_their_rules() {
             ingress("a", "web", first),
             ingress_with_path("b", "web", &host, "/b"),
         ];
-        let mut old = Cluster::new(HOST_OWNERS - 1);
+        let mut old = Cluster::new(Feature::HostOwners.level() - 1);
         shared.iter().for_each(|it| old.put(it.clone()));
         let mut cluster = old.restored();
         for object in shared.iter().rev().chain(&shared) {
@@ -494,7 +494,7 @@ fn namespaces_that_shared_a_host_before_the_upgrade_can_recreate_their_rules() {
 
 #[test]
 fn older_ingress_of_a_guest_does_not_replace_the_path_of_the_owner() {
-    let mut cluster = Cluster::new(HOST_OWNERS);
+    let mut cluster = Cluster::new(Feature::HostOwners.level());
     cluster.put(ingress("b", "web", "y.test"));
     cluster.put(annotated(ingress("a", "web", "x.test"), SHARE_HOSTS, "b"));
     assert!(!cluster.admits(&ingress("b", "web", "x.test")));
@@ -520,7 +520,7 @@ proptest! {
         are_tenants: bool,
         steps in prop::collection::vec((0..3_usize, 0..3_usize, 0..PATTERNS.len(), 0..4_usize, 0..8), 40),
     ) {
-        let mut cluster = Cluster::new(HOST_OWNERS);
+        let mut cluster = Cluster::new(Feature::HostOwners.level());
         let (mut objects, mut queue, mut past) = (BTreeMap::new(), Vec::<Claim>::new(), Vec::new());
         let overlap = |one: &Claim, other: &Claim| one.0 != other.0 && HOSTS.iter().any(|it| matches(one, it) && matches(other, it));
         for (namespace, slot, pattern, lag, action) in steps {

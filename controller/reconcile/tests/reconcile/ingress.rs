@@ -3,6 +3,7 @@
 use model::Kind;
 use model::kinds::ingress::{NODE_LABEL, NODE_UNAVAILABLE_CONDITION, format_addresses};
 use model::object::{self, from};
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Command, NodeStatusUpdate, SetStatus, StatusBatch};
@@ -14,7 +15,6 @@ use proto::v1::{
 };
 use state::node_view::NodeView;
 use state::rbac::{ADMINS, RbacUser};
-use state::schema_level::INGRESSES;
 use state::{SCHEMA_LEVEL, State, warnings};
 
 use crate::incremental::Leader;
@@ -99,7 +99,7 @@ fn four_node_cluster() -> State {
         ("n1", SCHEMA_LEVEL),
         ("n2", SCHEMA_LEVEL),
         ("n3", SCHEMA_LEVEL),
-        ("n4", INGRESSES - 1),
+        ("n4", Feature::Ingresses.level() - 1),
     ] {
         assert_applied(&state.apply(&join(0, name)));
         assert_applied(&state.apply(&node_report(name, level, false)));
@@ -195,7 +195,7 @@ fn status_of_another_ingress_controller_is_kept() {
 fn well_known_classes_are_served_until_they_are_defined() {
     let mut state = four_node_cluster();
     let mut older = cluster();
-    raise_level(&mut older, INGRESSES);
+    raise_level(&mut older, Feature::Ingresses.level());
     for (name, class) in [("shop", "nginx"), ("blog", "traefik")] {
         for state in [&mut state, &mut older] {
             run(state, 1, vec![put(ingress(name, class))]);

@@ -1,5 +1,6 @@
 //! Certificate revocations.
 
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, RaiseLevel, Revocation};
 use state::State;
@@ -67,7 +68,7 @@ fn revocations_are_bounded_and_part_of_a_snapshot() {
 fn a_nodes_revocation_is_kept_for_the_longest_renewal_window() {
     const YEAR_MS: i64 = 365 * 24 * 60 * 60 * 1000;
     let mut state = cluster();
-    let level = state::schema_level::EXPIRED_CERTIFICATES;
+    let level = Feature::ExpiredCertificates.level();
     assert_applied(&state.apply(&command(0, Body::RaiseLevel(RaiseLevel { level }))));
     assert_applied(&state.apply(&revoke(0, "system:node:n1", 5_000, 90_000)));
     for (now, is_kept) in [(YEAR_MS, true), (YEAR_MS + 5_000, false)] {

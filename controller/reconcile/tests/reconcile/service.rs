@@ -1,11 +1,11 @@
 //! The status of LoadBalancer Services, and conflicts over their ports.
 
 use model::object::{self, from};
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Command, NodeStatusUpdate, StatusBatch};
 use proto::v1::object::Object as Any;
 use proto::v1::{ContainerPort, NodeAddress, NodeStatus, Service, ServicePort, ServiceSpec};
-use state::schema_level::PENDING_LOAD_BALANCERS;
 use state::{SCHEMA_LEVEL, State};
 
 use crate::incremental::Leader;
@@ -114,7 +114,7 @@ fn host_port_and_service_port_conflict() {
         vec![with_port("near", "127.0.0.1"), with_port("a", "")],
     );
     let mut earlier = cluster();
-    raise_level(&mut earlier, PENDING_LOAD_BALANCERS - 1);
+    raise_level(&mut earlier, Feature::PendingLoadBalancers.level() - 1);
     run(&mut earlier, 1, vec![with_port("a", "")]);
     let (_, message) = expect_rejection(&earlier.apply(&transaction(1, vec![web()])));
     assert!(message.contains("taken by pod default/a"), "{message}");

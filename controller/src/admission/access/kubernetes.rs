@@ -1,9 +1,9 @@
 //! The permissions of the calls that serve a request to the Kubernetes API.
 
 use kube_api::RequestPermission;
+use proto::Feature;
 use state::State;
 use state::rbac::{self, Access, RbacUser, legacy_verbs};
-use state::schema_level::KUBERNETES_VERBS;
 
 use super::{Requirement, RequirementKind};
 
@@ -24,7 +24,8 @@ pub(crate) fn for_kubernetes_request(
             continue;
         };
         // Until every member serves the same permissions, a user keeps those that the previous version accepted.
-        let keeps = || state.level() < KUBERNETES_VERBS && rbac::authorize(state, who, access).is_some();
+        let keeps =
+            || !state.supports(Feature::KubernetesVerbs) && rbac::authorize(state, who, access).is_some();
         if is_about(request, access) && !keeps() && !is_granted_by_legacy_role(request, state, who, access) {
             replace(request, access);
             accept_either_events_group(state, who, access);
@@ -33,7 +34,7 @@ pub(crate) fn for_kubernetes_request(
     needs
 }
 
-/// Whether a role from before [`KUBERNETES_VERBS`] grants the call's own permission, and that permission sufficed for the request then.
+/// Whether a role from before `Feature::KubernetesVerbs` grants the call's own permission, and that permission sufficed for the request then.
 fn is_granted_by_legacy_role(
     request: &RequestPermission,
     state: &State,

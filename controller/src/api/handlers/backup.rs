@@ -6,12 +6,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::Restore;
 use proto::state::v1::command::Kind as Body;
 use proto::v1::Object;
 use rpc::v1::backup_part::Part;
 use rpc::v1::{BackupEnd, BackupPart, BackupStart, RestoreResponse};
-use state::schema_level::VOLUME_LINEAGE;
 use state::{State, identity};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
@@ -152,7 +152,7 @@ impl Service {
                 }
                 Some(Part::End(end)) if end.parts == part => {
                     let mut last = restore(Vec::new(), true);
-                    if self.state().await?.level() >= VOLUME_LINEAGE {
+                    if self.state().await?.level() >= Feature::VolumeLineage.level() {
                         last.volume_restores = prepare_volume_restores(id, end.volume_restores)?;
                     }
                     let created = last.volume_restores.clone();

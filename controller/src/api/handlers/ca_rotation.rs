@@ -2,12 +2,12 @@
 //! (`security/rotation.rs`).
 
 use base::error_chain;
+use proto::Feature;
 use proto::state::v1::CaBegin;
 use proto::state::v1::ca_step::Step;
 use rpc::v1::{RotateCaRequest, RotateCaResponse};
 use state::State;
 use state::rotation::{FINISHED, ISSUING, SPREADING};
-use state::schema_level::CA_ROTATION;
 use tonic::{Request, Status};
 
 use crate::admission::access;
@@ -75,9 +75,9 @@ impl Service {
             },
         };
         let current = current.ok_or_else(lagging_member_error)?;
-        if state.level() < CA_ROTATION {
+        if !state.supports(Feature::CaRotation) {
             return Err(from_propose_error(ProposeError::Level {
-                needed: CA_ROTATION,
+                needed: Feature::CaRotation.level(),
                 known: state.level(),
             }));
         }

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::Transaction;
 use proto::v1::{Node, Object};
 use rpc::v1::{ApplyResponse, ApplyResult, SetSchedulableRequest};
-use state::{State, schema_level};
+use state::State;
 use tonic::Status;
 
 use super::apply::DEFAULT_MANAGER;
@@ -85,7 +86,7 @@ fn plan_set_schedulable(state: &State, nodes: &[String], unschedulable: bool) ->
         }
         spec.unschedulable = unschedulable;
         let mut node = object::from(node);
-        if state.level() >= schema_level::MANAGED_FIELDS {
+        if state.supports(Feature::ManagedFields) {
             let last_applied = state.last_applied(&key);
             let recorded =
                 last_applied::built_in_write(DEFAULT_MANAGER, live, &last_applied).update(&mut node);

@@ -5,12 +5,13 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use model::Kind;
+use proto::Feature;
 use proto::v1::Pod;
 use rpc::v1::carry_up::Frame as Up;
 use rpc::v1::{CarryUp, DiagnoseRequest, Diagnosis, IsolationFinding, open};
 use state::State;
 use state::rbac::{self, Access, RbacUser};
-use state::schema_level::{self, ISOLATION_DIAGNOSIS};
+use state::schema_level;
 use tonic::Status;
 
 use super::pod_calls::{PodLocation, locate_pod, unexpected_frame};
@@ -33,7 +34,7 @@ impl FindingsQuery {
         let meta = pod.metadata.as_ref()?;
         let location = locate_pod(pod, "").ok()?;
         let level = schema_level::agent_level(state.node(&location.node)?).min(state.level());
-        if level < ISOLATION_DIAGNOSIS || !state.is_node_alive(&location.node) {
+        if !Feature::IsolationDiagnosis.is_in(level) || !state.is_node_alive(&location.node) {
             return None;
         }
         let read = Access::for_object("get", Kind::Pod, &meta.namespace, &meta.name);

@@ -3,13 +3,13 @@
 use model::admission::Operation;
 use model::patch::{self, PatchType};
 use model::{Kind, default, name, object, read, validate, write};
+use proto::Feature;
 use proto::Message;
 use proto::state::v1::DeleteOp;
 use proto::v1::{Event, Object, ObjectMeta};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{DeleteRequest, DeleteResponse, RecordEventRequest, Refusal};
 use state::rbac;
-use state::schema_level::EVENT_DELETION;
 use tonic::{Request, Status};
 
 use super::delete::not_found_status;
@@ -161,7 +161,7 @@ impl Service {
         };
         !request.targets.is_empty()
             && request.targets.iter().all(is_event)
-            && self.node.local_state().level() >= EVENT_DELETION
+            && self.node.local_state().supports(Feature::EventDeletion)
     }
 
     /// Deletes all targets or none. An Event has no dependents and no grace period, so those options have no effect.

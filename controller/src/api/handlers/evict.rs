@@ -1,11 +1,11 @@
 //! The `Evict` call: a deletion that PodDisruptionBudgets can reject. A drain retries it for each pod until it succeeds.
 
 use model::object;
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{DeleteOp, Evict, Operation, Transaction};
 use rpc::v1::{EvictRequest, EvictResponse};
-use state::schema_level;
 use tonic::{Request, Status};
 
 use super::delete::not_found_status;
@@ -92,7 +92,7 @@ impl Service {
 
 /// Below the schema level of PodDisruptionBudgets none can exist, so an eviction is a plain deletion.
 fn eviction_operation(state: &state::State, evict: &Evict) -> Op {
-    match state.level() >= schema_level::DISRUPTION_BUDGETS {
+    match state.supports(Feature::DisruptionBudgets) {
         true => Op::Evict(evict.clone()),
         false => Op::Delete(DeleteOp {
             key: evict.pod.clone(),

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use model::apply::diff;
 use model::{managed_fields, object};
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Key, LastApply, Past};
 use proto::v1::object::Object as Any;
 use proto::v1::{ManagedFieldsEntry, Object, ObjectMeta};
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::{ApplyItem, HistoryEntry, HistoryRequest, HistoryResponse, UndoRequest, UndoResponse};
-use state::{State, schema_level};
+use state::State;
 use tonic::{Code, Request, Status};
 
 use super::last_applied;
@@ -133,7 +134,7 @@ pub(crate) fn admit_undo(
         return Err(reject(Reason::Invalid, message.to_owned()));
     }
     let revision = wanted.revision;
-    let knows = state.level() >= schema_level::LAST_APPLIED_IN_HISTORY;
+    let knows = state.supports(Feature::LastAppliedInHistory);
     let applied = match knows {
         true => last_applied::last_applied_at(state, &key, &state.history(&key), &wanted),
         false => last_applied::current_last_applied(state, &key),

@@ -19,12 +19,12 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use kube_api::proxy::headers;
 use model::admission::Operation;
+use proto::Feature;
 use proto::state::v1::Key;
 use rpc::v1::proxy_input::Input;
 use rpc::v1::proxy_output::Output;
 use rpc::v1::{ListAggregatedApisResponse, ProxyHead, ProxyInput, ProxyOutput, ProxyStart};
 use state::rbac::RbacUser;
-use state::schema_level::AGGREGATED_APIS;
 use tokio::io::AsyncWriteExt;
 use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -157,7 +157,7 @@ impl Service {
         target: &ProxyTarget,
         mut request: Request<Body>,
     ) -> Result<(Response<Incoming>, Permit), Status> {
-        if self.node.local_state().level() < AGGREGATED_APIS {
+        if !self.node.local_state().supports(Feature::AggregatedApis) {
             return Err(Status::failed_precondition(
                 "proxying needs a newer version on every controller: finish the upgrade first",
             ));

@@ -7,12 +7,13 @@ use model::config_rollout::{Workload, replica_set_template, versions};
 use model::pod_spec::template_hash;
 use model::rollout::{self, Phase};
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Key, Operation, Put, SetStatus, Transaction, Undo};
 use proto::v1::object::Object as Any;
 use proto::v1::{Deployment, Object, PodTemplateSpec};
 use rpc::v1::RollbackRequest;
-use state::{REVISION_ANNOTATION, State, schema_level};
+use state::{REVISION_ANNOTATION, State};
 use tonic::Status;
 
 use super::change::{Change, version_precondition};
@@ -155,9 +156,8 @@ fn needs_canary(workload: &Object, revision: &str) -> bool {
 /// Writes a template into a workload, with the field ownership that it had.
 fn restore_template(state: &State, key: &Key, live: &Object, template: PodTemplateSpec) -> Change {
     let (meta, mut restored) = (object::meta(live), live.clone());
-    let last_applied = (state.level() >= schema_level::LAST_APPLIED_IN_HISTORY
-        && meta.managed_fields.is_empty())
-    .then(|| last_applied::last_applied_for_rollback(state, live, &template));
+    let last_applied = (state.supports(Feature::LastAppliedInHistory) && meta.managed_fields.is_empty())
+        .then(|| last_applied::last_applied_for_rollback(state, live, &template));
     if let Some(fields) = object::workload_mut(&mut restored) {
         *fields.template = Some(template);
     }
@@ -184,7 +184,7 @@ fn restore_template(state: &State, key: &Key, live: &Object, template: PodTempla
 
 /// Returns the operation that exempts the restored revision from a canary and from an earlier rejection.
 fn trust_operation(state: &State, mut workload: Object, revision: &str) -> Option<Operation> {
-    if state.level() < schema_level::ROLLOUTS_IN_STATUS {
+    if !state.supports(Feature::RolloutsInStatus) {
         return None;
     }
     rollout::trust_revision(rollout::status_mut(&mut workload)?.as_mut()?, revision);

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use proto::Feature;
 use rpc::traffic::{INTERVAL_SECONDS, SeriesSum};
 use rpc::v1::carry_up::Frame as Up;
 use rpc::v1::{RouteMetricsRequest, RouteMetricsResponse, open};
 use state::rbac::RbacUser;
-use state::schema_level::ROUTE_METRICS;
 use tokio::time::timeout;
 use tonic::{Request, Status};
 
@@ -40,7 +40,7 @@ impl Service {
         request: &RouteMetricsRequest,
     ) -> Result<RouteMetricsResponse, Status> {
         let state = self.state().await?;
-        if state.level() < ROUTE_METRICS {
+        if !state.supports(Feature::RouteMetrics) {
             return Err(Status::failed_precondition(
                 "request metrics need a newer version on every controller: finish the upgrade first",
             ));

@@ -2,13 +2,14 @@
 
 use model::managed_fields::{Manifest, OnConflict, Subresource, Write};
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Key, Operation, Scale, Transaction};
 use proto::v1::Object;
 use rpc::apply_mode::ApplyMode;
 use rpc::v1::ScaleRequest;
 use serde_json::json;
-use state::{MANAGER_BYTES_MAX, State, schema_level};
+use state::{MANAGER_BYTES_MAX, State};
 use tonic::Status;
 
 use super::apply::DEFAULT_MANAGER;
@@ -65,7 +66,7 @@ fn plan_scale(state: &State, kind: Kind, key: &Key, request: &ScaleRequest) -> R
         let message = format!("the field manager's name must have at most {MANAGER_BYTES_MAX} bytes");
         return Err(reject(Reason::Invalid, message));
     }
-    let has_owners = state.level() >= schema_level::MANAGED_FIELDS;
+    let has_owners = state.supports(Feature::ManagedFields);
     if has_owners && !request.mode.is_empty() {
         let applied = apply_replicas(state, &object, manager, request)?;
         if replicas != request.replicas

@@ -3,12 +3,12 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Bind, PodStatusUpdate, StatusBatch};
 use proto::v1::{Container, ObjectMeta, Pod, PodSpec, PodStatus, ServiceAccount};
 use serde_json::{Value, json};
-use state::schema_level::SIGNED_TOKENS;
 use testkit_state::{TestState, delete, join, node, put};
 
 use super::encoding::TOKEN_BYTES_MAX;
@@ -392,7 +392,7 @@ fn token_with_a_mac_stays_valid_after_the_cluster_signs_with_a_public_key() {
     let mut cluster = Cluster::new();
     let ca = Authority::generate("test", NOW).unwrap();
     let old = ca.sign_token(&cluster.claims(None));
-    cluster.state.raise_level(SIGNED_TOKENS);
+    cluster.state.raise_level(Feature::SignedTokens.level());
     let new = ca.sign_token(&cluster.claims(None));
     let other = Authority::generate("test", NOW).unwrap();
     for (token, algorithm) in [(old, "HS256"), (new, "ES256")] {

@@ -2,11 +2,11 @@
 
 use model::kinds::priority_class::NEVER;
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{Object, PodSpec, PriorityClass};
 
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::PREEMPTION;
 use crate::store::State;
 
 impl State {
@@ -76,7 +76,7 @@ impl State {
         if let Some(class) = self.resolve_priority_class(spec)? {
             spec.priority = class.value;
             // Older members do not know this field.
-            if class.preemption_policy == NEVER && self.level() >= PREEMPTION {
+            if class.preemption_policy == NEVER && self.supports(Feature::Preemption) {
                 NEVER.clone_into(&mut spec.preemption_policy);
             }
             if let Some(meta) = &class.metadata {

@@ -9,12 +9,12 @@ use model::Kind;
 use model::annotations::compatibility;
 use model::default::SERVICE_ACCOUNT;
 use model::pod_spec::token_volume;
+use proto::Feature;
 use proto::v1::{PodSpec, ServiceAccount, Subject};
 use smol_str::SmolStr;
 
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::{COMPATIBILITY_MODE, NAMED_ACCOUNT_TOKENS};
 use crate::store::State;
 use crate::{identity, rbac};
 
@@ -51,7 +51,7 @@ impl State {
     pub fn is_compatibility_mode(&self) -> bool {
         let namespace = self.namespace(compatibility::NAMESPACE);
         let meta = namespace.and_then(|namespace| namespace.metadata.as_ref());
-        self.level() >= COMPATIBILITY_MODE && meta.is_some_and(compatibility::is_enabled)
+        self.supports(Feature::CompatibilityMode) && meta.is_some_and(compatibility::is_enabled)
     }
 
     /// Whether the agent mounts a token in a pod. The pod's `automountServiceAccountToken` overrides its account's. If neither is set, a
@@ -60,7 +60,7 @@ impl State {
     pub fn mounts_token(&self, namespace: &str, spec: &PodSpec) -> bool {
         let is_named = account_name(spec) != SERVICE_ACCOUNT;
         let automount = self.automount(namespace, spec);
-        automount.unwrap_or(is_named && self.level() >= NAMED_ACCOUNT_TOKENS)
+        automount.unwrap_or(is_named && self.supports(Feature::NamedAccountTokens))
     }
 
     /// Adds the token's volume to a new pod, if the compatibility mode or a binding requires that. A second call only mounts the volume
@@ -74,7 +74,7 @@ impl State {
 
     /// Whether a new pod gets the token's volume.
     pub(crate) fn gets_token_volume(&self, namespace: &str, spec: &PodSpec) -> bool {
-        let is_bound_default = self.level() >= COMPATIBILITY_MODE
+        let is_bound_default = self.supports(Feature::CompatibilityMode)
             && account_name(spec) == SERVICE_ACCOUNT
             && self.indices.default_account_bindings.contains(namespace);
         (is_bound_default || self.is_compatibility_mode()) && self.automount(namespace, spec) != Some(false)

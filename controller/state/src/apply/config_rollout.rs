@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use model::config_rollout::{self, Workload};
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::Object;
 
 use super::ApplyContext;
@@ -14,13 +15,12 @@ use crate::change::{BeforeAfter, Change};
 use crate::fields::conditions;
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::{CONFIG_ROLLOUTS, ROLLOUTS_IN_STATUS};
 
 impl ApplyContext {
     /// Marks the users of the ConfigMaps and Secrets whose values this command has changed.
     pub(super) fn mark_config_users(&mut self) {
         let index = &self.state.indices.config_users;
-        if index.is_empty() || self.state.level() < CONFIG_ROLLOUTS {
+        if index.is_empty() || !self.state.supports(Feature::ConfigRollouts) {
             return;
         }
         let mut users: BTreeMap<ObjectKey, Vec<ObjectKey>> = BTreeMap::new();
@@ -41,7 +41,7 @@ impl ApplyContext {
         let (Some(after), Some(before)) = (Workload::from_object(new), Workload::from_object(old)) else {
             return;
         };
-        if self.state.level() < ROLLOUTS_IN_STATUS || after.status.or(before.status).is_none() {
+        if !self.state.supports(Feature::RolloutsInStatus) || after.status.or(before.status).is_none() {
             return;
         }
         let outdated = after.outdated_condition();
@@ -69,7 +69,7 @@ impl ApplyContext {
         }
         // A Secret without a copy cannot be compared with its earlier values.
         if let Some(status) = &mut status
-            && self.state.level() >= ROLLOUTS_IN_STATUS
+            && self.state.supports(Feature::RolloutsInStatus)
         {
             for entry in status
                 .sources

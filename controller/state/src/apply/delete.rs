@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use proto::Feature;
 use proto::state::v1::{DeleteOp, Remove};
 use proto::v1::object::Object as Any;
 
@@ -10,7 +11,6 @@ use crate::key::ObjectKey;
 use crate::kinds::job::DISCARDED;
 use crate::kinds::namespaces;
 use crate::record::{CompactStatus, PodRecord, Record};
-use crate::schema_level;
 use model::Kind;
 use model::object::{self, FOREGROUND};
 
@@ -95,7 +95,7 @@ impl ApplyContext {
     fn erase_or_mark(&mut self, key: &ObjectKey, record: &Record, foreground: bool) {
         let mut finalizers = record.finalizers().to_vec();
         finalizers.retain(|finalizer| finalizer != FOREGROUND);
-        if foreground && self.state.level() >= schema_level::FINALIZERS {
+        if foreground && self.state.supports(Feature::Finalizers) {
             finalizers.push(FOREGROUND.to_owned());
         }
         if finalizers.is_empty() && !foreground {
@@ -139,7 +139,7 @@ impl ApplyContext {
             return reject_protected_namespace(key);
         }
         if self.is_namespace_in_use(key.name()) {
-            let grace = grace.filter(|_| self.state.level() >= schema_level::NAMESPACE_GRACE_PERIOD);
+            let grace = grace.filter(|_| self.state.supports(Feature::NamespaceGracePeriod));
             let grace = grace.unwrap_or(0).min(NAMESPACE_GRACE_SECONDS_MAX);
             self.mark_terminating_with_grace(key, record, record.finalizers().to_vec(), grace);
         } else {
@@ -170,7 +170,7 @@ impl ApplyContext {
             // Kubernetes deletes CRDs with code of their own, which keeps the generation (apiextensions-apiserver,
             // pkg/registry/customresourcedefinition/etcd.go).
             if key.kind != Kind::CustomResourceDefinition
-                || self.state.level() < schema_level::GENERATION_AS_IN_KUBERNETES
+                || !self.state.supports(Feature::GenerationAsInKubernetes)
             {
                 meta.generation = self.generation_when_deleted(meta.generation);
             }
@@ -187,7 +187,7 @@ impl ApplyContext {
     /// notice the deletion (Kubernetes, apiserver/pkg/registry/generic/registry/store.go, `markAsDeleting`). Kinds without a generation
     /// keep 0.
     fn generation_when_deleted(&self, generation: i32) -> i32 {
-        let rises = generation > 0 && self.state.level() >= schema_level::GENERATION_ON_DELETION;
+        let rises = generation > 0 && self.state.supports(Feature::GenerationOnDeletion);
         generation.saturating_add(i32::from(rises))
     }
 

@@ -1,10 +1,10 @@
 //! The changes besides those of the stored spec that raise `metadata.generation`. Operators ignore an update unless the generation has changed.
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{Object, ObjectMeta};
 
 use crate::REVISION_ANNOTATION;
-use crate::schema_level::{GENERATION_AS_IN_KUBERNETES, GENERATION_WITHOUT_STATUS};
 
 /// The kinds without a status whose registry strategy in Kubernetes counts generations.
 const KINDS: [Kind; 10] = [
@@ -21,7 +21,7 @@ const KINDS: [Kind; 10] = [
 ];
 
 fn is_counted(kind: Kind, level: u32) -> bool {
-    level >= GENERATION_WITHOUT_STATUS && KINDS.contains(&kind)
+    Feature::GenerationWithoutStatus.is_in(level) && KINDS.contains(&kind)
 }
 
 /// Returns the generation of a new object.
@@ -36,7 +36,9 @@ pub(super) fn content_changed(new: &Object, old: &Object, level: u32) -> bool {
     if kind == Kind::PriorityClass {
         return false;
     }
-    if level >= GENERATION_AS_IN_KUBERNETES && metadata_counts(kind, object::meta(new), object::meta(old)) {
+    if Feature::GenerationAsInKubernetes.is_in(level)
+        && metadata_counts(kind, object::meta(new), object::meta(old))
+    {
         return true;
     }
     is_counted(kind, level) && differs_outside_metadata(kind, new, old)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use proto::Feature;
 use proto::state::v1::NodeJoin;
 use proto::v1::object::Object as Any;
 use proto::v1::{Node, NodeSpec, NodeSystemInfo, Object, ObjectMeta, Taint};
@@ -12,7 +13,6 @@ use crate::OBJECT_BYTES_MAX;
 use crate::key::ObjectKey;
 use crate::kinds::pod_cidr::NodeCidrs;
 use crate::record::Record;
-use crate::schema_level::BETA_NODE_LABELS;
 use model::pod_spec::taint::NO_EXECUTE;
 use model::{Kind, object};
 
@@ -25,7 +25,7 @@ const WELL_KNOWN_LABELS: [&str; 5] = [
     "beta.kubernetes.io/os",
     "beta.kubernetes.io/arch",
 ];
-/// How many of `WELL_KNOWN_LABELS` a node has below the schema level `BETA_NODE_LABELS`, which adds the deprecated names.
+/// How many of `WELL_KNOWN_LABELS` a node has below the schema level `Feature::BetaNodeLabels`, which adds the deprecated names.
 const STABLE_LABEL_COUNT: usize = 3;
 
 /// The operating system of a node that has not reported one.
@@ -147,7 +147,7 @@ impl ApplyContext {
     /// Adds the labels of a new schema level to existing nodes, whose agents may not report again for a while.
     pub(super) fn label_nodes(&mut self) {
         let level = self.state.level();
-        if level < BETA_NODE_LABELS {
+        if !Feature::BetaNodeLabels.is_in(level) {
             return;
         }
         let nodes = self.state.entries(Kind::Node, None, None);
@@ -170,7 +170,7 @@ impl ApplyContext {
 
 /// Returns the labels that every node has at this schema level.
 pub(super) fn well_known_labels(level: u32) -> &'static [&'static str] {
-    match level >= BETA_NODE_LABELS {
+    match Feature::BetaNodeLabels.is_in(level) {
         true => &WELL_KNOWN_LABELS,
         false => &WELL_KNOWN_LABELS[..STABLE_LABEL_COUNT],
     }

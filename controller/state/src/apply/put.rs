@@ -4,6 +4,7 @@ mod pod;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use proto::Feature;
 use proto::state::v1::{Apply, Undo};
 use proto::v1::object::Object as Any;
 use proto::v1::{NodeSpec, Object, ObjectMeta};
@@ -17,9 +18,7 @@ use crate::kinds::crds;
 use crate::last_applied;
 use crate::rbac::aggregate::with_aggregated_rules;
 use crate::record::Record;
-use crate::schema_level::{
-    INGRESS_PATH_PATTERNS, LAST_APPLIED_IN_HISTORY, OTHER_CONTROLLERS, required_agent_level,
-};
+use crate::schema_level::required_agent_level;
 use crate::{MANAGERS_MAX, REVISION_ANNOTATION};
 use model::{Kind, object};
 
@@ -107,7 +106,7 @@ impl ApplyContext {
     ) -> Result<(), Rejection> {
         let is_new_namespace = key.kind == Kind::Namespace && !self.state.records.contains_key(key);
         self.write(key, object)?;
-        if is_new_namespace && self.state.level() >= LAST_APPLIED_IN_HISTORY {
+        if is_new_namespace && self.state.supports(Feature::LastAppliedInHistory) {
             let now = self.state.revision;
             self.state.history.forget_namespace(key.name(), now);
         }
@@ -138,7 +137,7 @@ impl ApplyContext {
             Some(Record::Pod(pod)) => self.replace_pod(key, &pod, object)?,
             Some(Record::Whole(old)) => self.replace(key, &old, object)?,
         }
-        // Admission has converted the last applied configurations to these entries, which exist only from `MANAGED_FIELDS` on.
+        // Admission has converted the last applied configurations to these entries, which exist only from `Feature::ManagedFields` on.
         if !object::meta(object).managed_fields.is_empty() {
             self.state.last_applied.forget(key);
         }
@@ -173,8 +172,8 @@ impl ApplyContext {
     /// Rejects an object that older agents would not enforce: they would admit traffic that it denies, or misroute its path patterns.
     fn check_agent_levels(&self, key: &ObjectKey, object: &Object) -> Result<(), Rejection> {
         // Below this schema level, even the newest agent treats a pattern as a plain path.
-        let is_plain =
-            matches!(object.object, Some(Any::Ingress(_))) && self.state.level() < INGRESS_PATH_PATTERNS;
+        let is_plain = matches!(object.object, Some(Any::Ingress(_)))
+            && !self.state.supports(Feature::IngressPathPatterns);
         let Some(level) = required_agent_level(object).filter(|_| !is_plain) else {
             return Ok(());
         };
@@ -289,15 +288,13 @@ impl ApplyContext {
         meta.deletion_timestamp.clone_from(&before.deletion_timestamp);
         meta.deletion_grace_period_seconds = before.deletion_grace_period_seconds;
         keep_system_metadata(meta, before, key.kind, self.state.level());
-        if self.state.level() < crate::schema_level::CONVERSION_WEBHOOKS
-            || !model::crd::converts_status(&new, old)
-        {
+        if !self.state.supports(Feature::ConversionWebhooks) || !model::crd::converts_status(&new, old) {
             object::copy_status(&mut new, old);
         }
         // The data is immutable, but clients send a template back as raw JSON.
         if let (Some(Any::ControllerRevision(new)), Some(Any::ControllerRevision(old))) =
             (&mut new.object, &old.object)
-            && self.state.level() >= OTHER_CONTROLLERS
+            && self.state.supports(Feature::OtherControllers)
         {
             new.data.clone_from(&old.data);
         }
@@ -356,7 +353,7 @@ fn check_uid(key: &ObjectKey, there: &str, object: &Object) -> Result<(), Reject
 
 /// Normalizes the metadata of an object that is stored.
 fn normalize_metadata(meta: &mut ObjectMeta, key: &ObjectKey, level: u32) {
-    if level < crate::schema_level::STORED_GENERATE_NAME {
+    if !Feature::StoredGenerateName.is_in(level) {
         meta.generate_name.clear();
     }
     key.namespace().clone_into(&mut meta.namespace);

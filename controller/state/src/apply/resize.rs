@@ -2,6 +2,7 @@
 //! requests are kept in the template (`heldRequests`), so that pod records do not grow.
 
 use model::pod_spec::resize;
+use proto::Feature;
 use proto::v1::{ObjectMeta, PodSpec, PodStatus, Quantity};
 
 use super::{ApplyContext, Rejection, RejectionReason, reject};
@@ -15,14 +16,14 @@ use crate::store::State;
 impl State {
     /// Whether the cluster's schema level supports in-place resize.
     pub fn supports_resize(&self) -> bool {
-        self.level() >= schema_level::RESIZE
+        self.supports(Feature::Resize)
     }
 
     /// Returns why the pod's node can never grant these requests.
     fn infeasible_reason(&self, pod: &PodRecord, wanted: &Requests) -> Option<String> {
         let name = &pod.node;
         let node = self.node(name)?;
-        if schema_level::agent_level(node) < schema_level::RESIZE {
+        if !schema_level::agent_supports(node, Feature::Resize) {
             return Some(format!(
                 "the agent of node {name} is of an earlier version: upgrade it first"
             ));

@@ -20,6 +20,7 @@ use std::fmt;
 use std::sync::{Arc, LazyLock};
 
 use imbl::Vector;
+use proto::Feature;
 use proto::Timestamp;
 use proto::state::v1::{Restore, StoredRestore};
 use proto::v1::object::Object as Any;
@@ -35,7 +36,6 @@ use crate::kinds::nodes::NODE_STATUS_UNKNOWN;
 use crate::kinds::pod_cidr::{NodeCidrs, first_address};
 use crate::rbac::defaults;
 use crate::record::{PodRecord, Record, millis};
-use crate::schema_level::LAST_APPLIED_IN_HISTORY;
 use crate::snapshot::REVISION_MAX;
 use crate::store::State;
 use crate::{REQUEST_ID_BYTES_MAX, invariant};
@@ -150,7 +150,7 @@ fn exists_in_new_cluster(level: u32, key: &ObjectKey) -> bool {
     if crate::kinds::api_access::exists_in_new_cluster(level, key) {
         return true;
     }
-    if level >= crate::schema_level::AGGREGATED_APIS
+    if Feature::AggregatedApis.is_in(level)
         && model::kinds::api_service::is_built_in_object(key.kind, key.namespace(), key.name())
     {
         return true;
@@ -259,7 +259,8 @@ impl ApplyContext {
 
     /// Adapts the backup's state to the new cluster.
     fn adapt_backup(&mut self, new: &State, revision: u64, restores: &[Object]) -> Result<(), Rejection> {
-        if self.state.level() < LAST_APPLIED_IN_HISTORY && new.level() >= LAST_APPLIED_IN_HISTORY {
+        if !self.state.supports(Feature::LastAppliedInHistory) && new.supports(Feature::LastAppliedInHistory)
+        {
             self.state.forget_former_namespaces();
         }
         let backup_level = std::mem::replace(&mut self.state.level, new.level);

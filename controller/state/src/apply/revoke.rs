@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use proto::Feature;
 use proto::Message;
 use proto::state::v1::Revocation;
 
 use super::{ApplyContext, Rejection, RejectionReason, reject};
 use crate::NODE_REVOCATION_SECONDS;
 use crate::record::millis;
-use crate::schema_level::EXPIRED_CERTIFICATES;
 
 /// The most revocations that are stored. At the limit, revocations that are no longer needed are dropped.
 const REVOCATIONS_MAX: usize = 10_000;
@@ -61,7 +61,7 @@ impl ApplyContext {
 /// expire after a day, which is too early.
 fn needed_until(revocation: &Revocation, level: u32) -> i64 {
     let expires = millis(revocation.expires.as_ref());
-    if level < EXPIRED_CERTIFICATES || !revocation.identity.starts_with("system:node:") {
+    if !Feature::ExpiredCertificates.is_in(level) || !revocation.identity.starts_with("system:node:") {
         return expires;
     }
     let revoked = millis(revocation.issued_until.as_ref());

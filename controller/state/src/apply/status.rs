@@ -5,6 +5,7 @@ mod readiness_gates;
 
 use std::sync::Arc;
 
+use proto::Feature;
 use proto::state::v1::{NodeStatusUpdate, PodStatusUpdate, SetStatus, StatusBatch};
 use proto::v1::object::Object as Any;
 use proto::v1::{Condition, NodeStatus, Object, PodStatus};
@@ -16,7 +17,6 @@ use crate::fields::conditions::DISRUPTION_TARGET;
 use crate::key::ObjectKey;
 use crate::kinds::address_pools::keep_newer_assignment;
 use crate::record::{CompactStatus, PodRecord, Record, is_finished, millis};
-use crate::schema_level::WRITABLE_STATUS;
 use crate::store::State;
 use crate::{LEADER_NODE_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX};
 use model::kinds::job::GIVEN_UP;
@@ -89,7 +89,7 @@ impl State {
 
     /// Appends the stored conditions of other controllers that an agent's report lacks.
     fn keep_foreign_conditions(&self, kind: Kind, new: &mut Vec<Condition>, old: &[Condition]) {
-        if self.level() < WRITABLE_STATUS {
+        if !self.supports(Feature::WritableStatus) {
             return;
         }
         for condition in foreign(kind, old) {
@@ -102,7 +102,7 @@ impl State {
     /// Restores the parts of a status that a reconciler does not own. A client may have changed them after the reconciler read them.
     fn keep_client_writes(&self, new: &mut Object, old: &Object, time: &Timestamp) {
         let kind = object::kind(old);
-        // `status.rollout` exists only from `MANAGED_ROLLOUTS` on, so older commands apply as before.
+        // `status.rollout` exists only from `Feature::ManagedRollouts` on, so older commands apply as before.
         let has_rollout = model::rollout::status(new)
             .or(model::rollout::status(old))
             .is_some();
@@ -253,7 +253,8 @@ impl ApplyContext {
                     status.message = given.message;
                 }
                 // A pod without a node never ran, so it can fail without an agent's report.
-                if given.phase == "Failed" && !pod.is_bound() && self.state.level() >= WRITABLE_STATUS {
+                if given.phase == "Failed" && !pod.is_bound() && self.state.supports(Feature::WritableStatus)
+                {
                     status.phase = given.phase;
                 }
                 self.set_pod_status(key, &pod, &status);
@@ -278,7 +279,7 @@ impl ApplyContext {
                 false => conditions::replace_all(before, conditions, &time),
             };
         }
-        if !one_by_one && self.state.level() >= WRITABLE_STATUS {
+        if !one_by_one && self.state.supports(Feature::WritableStatus) {
             self.state.keep_client_writes(&mut new, &old, &time);
         }
         self.publish_config_status(&mut new, &old);

@@ -8,6 +8,7 @@ use model::kinds::persistent_volume::{HOSTNAME, is_provisioned, node_name, provi
 use model::kinds::persistent_volume_claim::{BOUND, SELECTED_NODE_ANNOTATION};
 use model::kinds::storage_class;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::BindClaim;
 use proto::v1::persistent_volume_spec::Source;
 use proto::v1::volume::Source as VolumeSource;
@@ -22,7 +23,6 @@ use crate::identity;
 use crate::key::ObjectKey;
 use crate::kinds::storage::{self, format_nodes};
 use crate::record::{Record, Template, controller_ref};
-use crate::schema_level::{LATE_RECLAIM, VOLUME_SIZE_LIMITS};
 
 /// The phase of an unbound volume.
 const AVAILABLE: &str = "Available";
@@ -243,7 +243,7 @@ impl ApplyContext {
             .is_some_and(|status| status.phase == RELEASED);
         let was_retained_by_policy = is_provisioned(before) && storage::is_retained(before);
         // A `claimRef` that names an existing claim reserves the data for that claim.
-        if self.state.level() >= LATE_RECLAIM
+        if self.state.supports(Feature::LateReclaim)
             && is_released
             && was_retained_by_policy
             && !storage::is_retained(volume)
@@ -289,7 +289,7 @@ impl ApplyContext {
             let key = ObjectKey::new(Kind::PersistentVolume, "", name);
             let (node, owner) = (node_name(&volume).map(str::to_owned), claim_ref_of(&volume));
             self.store(key, object::from(volume));
-            if self.state.level() >= VOLUME_SIZE_LIMITS
+            if self.state.supports(Feature::VolumeSizeLimits)
                 && let Some(node) = node
             {
                 self.resend_pods_with_claim(&node, &owner);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use model::Kind;
 use model::kinds::daemon_set;
 use model::kinds::stateful_set::{REVISION, mount_claims};
+use proto::Feature;
 use proto::state::v1::CreatePods;
 use proto::v1::{
     ControllerRevision, OwnerReference, PodTemplateSpec, ReplicationController, StatefulSet, TemplateContent,
@@ -17,7 +18,6 @@ use super::{Rejection, RejectionReason, reject};
 use crate::key::ObjectKey;
 use crate::kinds::job;
 use crate::record::{Record, Template, controller_ref};
-use crate::schema_level::{CONFIG_ROLLOUTS, JOB_INDEX_FAILURE_COUNT, ROLLOUTS_IN_STATUS};
 use crate::store::State;
 
 impl State {
@@ -57,7 +57,7 @@ impl State {
         let mut template = create.admitted.clone().unwrap_or(own);
         // The indexes of one operation have failed equally often.
         if let Some((owner, index)) = record.job().zip(create.pods.first().and_then(|pod| pod.index))
-            && self.level() >= JOB_INDEX_FAILURE_COUNT
+            && self.supports(Feature::JobIndexFailureCount)
         {
             job::add_failure_count(&mut template, owner, index);
         }
@@ -72,7 +72,7 @@ impl State {
         revision: &str,
     ) -> Result<PodTemplateSpec, Rejection> {
         let mut template = self.stored_owner_template(owner, record, revision)?;
-        if self.level() >= CONFIG_ROLLOUTS {
+        if self.supports(Feature::ConfigRollouts) {
             model::config_rollout::use_copies(&mut template);
         }
         Ok(template)
@@ -84,7 +84,7 @@ impl State {
         record: &Record,
         revision: &str,
     ) -> Result<PodTemplateSpec, Rejection> {
-        if self.level() >= ROLLOUTS_IN_STATUS
+        if self.supports(Feature::RolloutsInStatus)
             && let Some(content) = record
                 .replica_set()
                 .and_then(model::config_rollout::replica_set_template)

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{Bind, Command, Key, Precondition, Scale, Transaction};
@@ -16,7 +17,7 @@ use crate::key::ObjectKey;
 use crate::kinds::storage;
 use crate::record::{CompactStatus, PodRecord, Record};
 use crate::store::State;
-use crate::{OPERATIONS_MAX, fit, rbac, schema_level};
+use crate::{OPERATIONS_MAX, fit, rbac};
 use model::{Kind, managed_fields, object};
 
 impl ApplyContext {
@@ -73,7 +74,7 @@ impl ApplyContext {
             record.cloned()
         };
         let (revision, before) = (self.state.revision, record(&self.state));
-        let last_applied = (self.state.level() >= schema_level::LAST_APPLIED_IN_HISTORY)
+        let last_applied = (self.state.supports(Feature::LastAppliedInHistory))
             .then(|| self.state.last_applied.get_encoded(&key));
         self.apply_operation(operation, command)?;
         if self.state.revision == revision {
@@ -230,7 +231,7 @@ impl ApplyContext {
             );
         }
         // The scheduler may have seen an older state, without the pods that another leader bound.
-        if self.state.level() >= schema_level::FIT_CHECK_ON_BIND
+        if self.state.supports(Feature::FitCheckOnBind)
             && let Some(why) = fit::rejection_message(&node, pod)
         {
             return reject(
@@ -289,7 +290,7 @@ impl ApplyContext {
         if *replicas != Some(scale.replicas) {
             *replicas = Some(scale.replicas);
             let meta = object::meta_mut(&mut object);
-            if self.state.level() >= schema_level::MANAGED_FIELDS {
+            if self.state.supports(Feature::ManagedFields) {
                 managed_fields::record_scale(meta, key.kind, manager);
             }
             meta.generation = meta.generation.saturating_add(1);

@@ -5,7 +5,7 @@
 //!
 //! An insertion compares the uid and the key, and a lookup only the uid. The tree keeps removed entries as separators, so an object that
 //! returns under a lower key can enter a leaf that lookups do not visit. [`UidIndex::rebuild`] repairs that. The order itself must stay,
-//! because logs from below [`crate::schema_level::RENAMED_UIDS`] replay to the same revisions only if the same lookups fail.
+//! because logs from below `Feature::RenamedUids` replay to the same revisions only if the same lookups fail.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -58,12 +58,12 @@ impl UidIndex {
 #[cfg(test)]
 mod tests {
     use model::{Kind, object};
+    use proto::Feature;
     use proto::state::v1::command::Kind as Body;
     use proto::state::v1::{Command, RaiseLevel};
 
     use super::*;
     use crate::record::Record;
-    use crate::schema_level::RENAMED_UIDS;
     use crate::store::State;
 
     /// Enough for several leaves, so that some entries become separators.
@@ -99,18 +99,23 @@ mod tests {
 
     #[test]
     fn renamed_volume_is_found_by_its_uid() {
-        assert_eq!(lost_uids(&with_renamed_volumes(RENAMED_UIDS)), [""; 0]);
+        assert_eq!(
+            lost_uids(&with_renamed_volumes(Feature::RenamedUids.level())),
+            [""; 0]
+        );
     }
 
     #[test]
     fn upgrade_recovers_the_lost_uids_of_existing_volumes() {
-        let mut state = with_renamed_volumes(RENAMED_UIDS - 1);
+        let mut state = with_renamed_volumes(Feature::RenamedUids.level() - 1);
         let lost = lost_uids(&state);
         assert!(lost.len() > 1, "an older log must replay with its failed lookups");
         state.remove(&key("retired-", &lost[0]));
         let raise = Command {
             time: Some(proto::Timestamp::default()),
-            kind: Some(Body::RaiseLevel(RaiseLevel { level: RENAMED_UIDS })),
+            kind: Some(Body::RaiseLevel(RaiseLevel {
+                level: Feature::RenamedUids.level(),
+            })),
             ..Command::default()
         };
         assert!(state.apply(&raise).is_applied());

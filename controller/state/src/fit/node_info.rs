@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use model::pod_spec::taint::NO_EXECUTE;
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{ContainerImage, Node, Object, ObjectMeta, Quantity, Taint};
 
 use super::labels::PackedLabels;
@@ -84,10 +85,10 @@ impl NodeInfo {
     /// Returns the node with its current load; `None` if it does not exist.
     pub fn from_state(state: &State, name: &str) -> Option<NodeInfo> {
         let mut slot = NodeInfo::clone(state.indices.node_infos.0.get(name)?);
-        if state.level() < schema_level::PRESSURE {
+        if !state.supports(Feature::Pressure) {
             slot.pressure = Pressure::default();
         }
-        slot.ports_by_address = state.level() >= schema_level::PORTS_BY_ADDRESS;
+        slot.ports_by_address = state.supports(Feature::PortsByAddress);
         slot.set_load(state.load_of(name).clone());
         Some(slot)
     }
@@ -272,7 +273,7 @@ impl NodeInfo {
     /// Whether new volumes may be provisioned on the node: it is schedulable, and its agent supports volumes.
     #[inline]
     pub fn accepts_volumes(&self) -> bool {
-        self.ready && !self.cordoned && !self.network_unavailable && self.level >= schema_level::VOLUMES
+        self.ready && !self.cordoned && !self.network_unavailable && Feature::Volumes.is_in(self.level)
     }
 
     /// Whether the pod may run here and fits. `pinned`: the only node that it may use.

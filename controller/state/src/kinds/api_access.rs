@@ -5,13 +5,13 @@
 
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use model::{Kind, default};
+use proto::Feature;
 use proto::state::v1::ClusterSettings;
 use proto::v1::{ObjectMeta, ServiceSpec};
 
 use crate::key::ObjectKey;
 use crate::kinds::namespaces::system_namespaces;
 use crate::kinds::services::{KUBERNETES, kubernetes_address};
-use crate::schema_level::API_ACCESS_OBJECTS;
 
 /// Whether this is the key of the `kubernetes` Service.
 pub fn is_api_service(key: &ObjectKey) -> bool {
@@ -40,5 +40,5 @@ pub(crate) fn exists_in_new_cluster(level: u32, key: &ObjectKey) -> bool {
     let is_root_ca = key.kind == Kind::ConfigMap
         && key.name() == ROOT_CA_CONFIG_MAP
         && system_namespaces(level).contains(&key.namespace());
-    level >= API_ACCESS_OBJECTS && (is_root_ca || is_api_service(key))
+    Feature::ApiAccessObjects.is_in(level) && (is_root_ca || is_api_service(key))
 }

@@ -4,10 +4,11 @@
 //! controller advances one phase at a time, after all nodes have completed the previous one, so enabling or disabling it loses no packet.
 
 use model::annotations::encryption::NAMESPACE;
+use proto::Feature;
 use proto::v1::{Condition, Node, NodeSystemInfo};
 
 use crate::fields::conditions;
-use crate::schema_level::{ENCRYPTION, agent_level};
+use crate::schema_level::agent_supports;
 use crate::store::State;
 
 /// The condition whose reason is the current phase.
@@ -93,5 +94,5 @@ pub fn reported_info(node: &Node) -> Option<&NodeSystemInfo> {
 
 /// Whether a node is able to encrypt.
 pub fn can_encrypt(node: &Node) -> bool {
-    agent_level(node) >= ENCRYPTION && reported_info(node).is_some_and(|info| info.wireguard)
+    agent_supports(node, Feature::Encryption) && reported_info(node).is_some_and(|info| info.wireguard)
 }

@@ -6,11 +6,11 @@ use gateway::{Cluster, Graph};
 use model::kinds::ingress::SHARE_HOSTS;
 use model::validate::{Cause, FieldError};
 use model::{Kind, crd, object};
+use proto::Feature;
 use proto::v1::{Ingress, Object};
 
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::GATEWAY_API;
 use crate::store::State;
 
 pub use gateway::{CONTROLLER_NAME, GATEWAYS, Id, Resource, diagnosis};
@@ -54,7 +54,7 @@ impl GatewayCache {
     /// Returns the objects that the observed changes affect. `state` must contain exactly those changes.
     pub fn refresh(&mut self, state: &State) -> BTreeSet<Id> {
         self.is_build_due = false;
-        if self.graph.is_none() && self.is_wanted && state.level() >= GATEWAY_API {
+        if self.graph.is_none() && self.is_wanted && state.supports(Feature::GatewayApi) {
             let graph = self.graph.insert(Graph::default());
             let kinds = [Kind::Ingress, Kind::CustomResourceDefinition].into_iter();
             let records = kinds.flat_map(|kind| state.entries(kind, None, None));
@@ -118,7 +118,7 @@ impl State {
             );
             Some(crd::body(self.gateway_api_object(&class)?)?["spec"]["controllerName"] == CONTROLLER_NAME)
         };
-        self.level() >= GATEWAY_API && controller_matches() == Some(true)
+        self.supports(Feature::GatewayApi) && controller_matches() == Some(true)
     }
 
     /// Returns the Gateways of the built-in controller. Once their CRD exists, the cost is proportional to all custom resources.

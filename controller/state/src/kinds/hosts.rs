@@ -23,6 +23,7 @@ mod uses;
 use std::collections::BTreeSet;
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::Transaction;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::Object;
@@ -35,13 +36,14 @@ use super::gateways::whole;
 use crate::change::{Change, ChangeType};
 use crate::key::ObjectKey;
 use crate::record::millis;
-use crate::schema_level::HOST_OWNERS;
 use crate::store::State;
 
 impl State {
     /// Returns `Transaction.hostsRevision` for a write of these objects that is admitted against this state.
     pub fn hosts_revision<'a>(&self, mut objects: impl Iterator<Item = &'a Object>) -> u64 {
-        match self.level() >= HOST_OWNERS && objects.any(|object| Source::from_object(object).is_some()) {
+        match self.supports(Feature::HostOwners)
+            && objects.any(|object| Source::from_object(object).is_some())
+        {
             true => self.revision,
             false => 0,
         }
@@ -79,7 +81,7 @@ impl State {
     /// Updates the claims after the changes of one command. Claims are released last, so a namespace keeps a host that the command moves
     /// between two of its objects.
     pub(crate) fn update_host_claims(&mut self, changes: &[Change]) {
-        if self.level() < HOST_OWNERS {
+        if !self.supports(Feature::HostOwners) {
             return;
         }
         let mut released = Vec::new();
@@ -121,12 +123,12 @@ impl State {
 
     /// Creates the claims of a state or a backup whose level has been raised from `previous_level`.
     pub(crate) fn migrate_host_claims(&mut self, previous_level: u32) {
-        if previous_level < HOST_OWNERS && self.level() >= HOST_OWNERS {
+        if !Feature::HostOwners.is_in(previous_level) && self.supports(Feature::HostOwners) {
             self.hosts = self.host_claims_by_age();
         }
     }
 
-    /// Returns the claims that give each host the owner that it has below [`HOST_OWNERS`]: the namespace of its oldest Ingress, or else of
+    /// Returns the claims that give each host the owner that it has below `Feature::HostOwners`: the namespace of its oldest Ingress, or else of
     /// its oldest Gateway or route. Objects of equal age own a host together. Ranks stand in for revisions, and never exceed the current one.
     fn host_claims_by_age(&self) -> HostClaims {
         let kinds = [Kind::Ingress, Kind::CustomObject].into_iter();

@@ -8,6 +8,7 @@ use model::kinds::ingress_class::{CONTROLLER, EMULATED_CLASSES, is_default, is_s
 use model::kinds::service::uses_built_in_balancer;
 use model::validate::FieldError;
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, IngressClass, Object, Service};
 
@@ -16,7 +17,6 @@ use crate::key::ObjectKey;
 use crate::kinds::hosts::HostOwners;
 use crate::kinds::services::ServiceIndex;
 use crate::record::millis;
-use crate::schema_level::{INGRESS_FILTERS, THIRD_PARTY_INGRESS_CLASSES};
 use crate::store::State;
 
 impl State {
@@ -76,12 +76,16 @@ impl State {
 
     /// Names a controller or agent of an earlier version, because of which nodes would answer a filtered Ingress with 503.
     fn missing_upgrade_for_filters(&self) -> Option<FieldError> {
-        let outdated = match self.level() < INGRESS_FILTERS {
+        let outdated = match !self.supports(Feature::IngressFilters) {
             true => "the controllers".to_owned(),
-            false => format!("the agent of node {}", self.nodes_below(INGRESS_FILTERS).first()?),
+            false => format!(
+                "the agent of node {}",
+                self.nodes_below(Feature::IngressFilters.level()).first()?
+            ),
         };
         let message = format!(
-            "its ingress-nginx annotations or regular expression paths need schema level {INGRESS_FILTERS}: upgrade {outdated} first"
+            "its ingress-nginx annotations or regular expression paths need schema level {}: upgrade {outdated} first",
+            Feature::IngressFilters.level()
         );
         Some(FieldError::new("metadata.annotations", message))
     }
@@ -99,7 +103,9 @@ impl State {
             .get(&key)
             .and_then(|record| record.typed::<IngressClass>())
         {
-            None if EMULATED_CLASSES.contains(&name) && self.level() >= THIRD_PARTY_INGRESS_CLASSES => Ok(()),
+            None if EMULATED_CLASSES.contains(&name) && self.supports(Feature::ThirdPartyIngressClasses) => {
+                Ok(())
+            }
             None => Err(format!("there is no IngressClass {name}")),
             Some(class) if is_served(class) => Ok(()),
             Some(class) => {

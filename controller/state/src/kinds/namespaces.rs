@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use model::annotations::wellknown::NAMESPACE_NAME;
 use model::{default, object};
+use proto::Feature;
 use proto::v1::{Namespace, Object, ObjectMeta};
 
-use crate::schema_level::SYSTEM_NAMESPACES;
-
-/// The system namespaces. Below the schema level `SYSTEM_NAMESPACES`, only the first exists.
+/// The system namespaces. Below the schema level `Feature::SystemNamespaces`, only the first exists.
 const ALL: [&str; 4] = [
     default::NAMESPACE,
     "kube-system",
@@ -21,7 +20,7 @@ const IMMORTAL_COUNT: usize = 3;
 
 /// Returns the system namespaces of a cluster at this schema level.
 pub fn system_namespaces(level: u32) -> &'static [&'static str] {
-    match level >= SYSTEM_NAMESPACES {
+    match Feature::SystemNamespaces.is_in(level) {
         true => &ALL,
         false => &ALL[..1],
     }

@@ -2,10 +2,10 @@
 //! until it can look up the kind (pkg/controller/garbagecollector, `restMappingError`).
 
 use model::Kind;
+use proto::Feature;
 use proto::v1::OwnerReference;
 
 use super::namespaces::is_immortal;
-use crate::schema_level::ANY_CREATION_ORDER;
 use crate::store::State;
 
 impl State {
@@ -13,7 +13,7 @@ impl State {
     pub fn is_owner_kind_unknown(&self, owner: &OwnerReference) -> bool {
         let group = api_group(owner);
         // The group of a CRD always has a dot.
-        self.level() >= ANY_CREATION_ORDER
+        self.supports(Feature::AnyCreationOrder)
             && group.contains('.')
             && Kind::from_name(&owner.kind).is_none_or(|kind| kind.group() != group)
             && self.definitions().find_by_kind(group, &owner.kind).is_none()
@@ -30,7 +30,7 @@ impl State {
         let Some(definition) = self
             .definitions()
             .get(crd)
-            .filter(|_| self.level() >= ANY_CREATION_ORDER)
+            .filter(|_| self.supports(Feature::AnyCreationOrder))
         else {
             return false;
         };

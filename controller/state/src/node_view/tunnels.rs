@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 
 use model::annotations::encryption::{self, DEFAULT_PORTS, NAMESPACE};
 use model::{Kind, object};
+use proto::Feature;
 use proto::node::v1::{Encryption, Tunnel, item};
 use proto::v1::{Namespace, Node, Object};
 
 use crate::change::{Change, ChangeType};
 use crate::kinds::encryption::{EncryptionStatus, Phase, reported_info};
-use crate::schema_level::{ENCRYPTION_PORTS, agent_level};
+use crate::schema_level::agent_supports;
 use crate::store::State;
 
 /// The key of the item with the encryption phase.
@@ -106,7 +107,7 @@ fn port(state: &State) -> u32 {
 }
 
 fn ignores_port(node: &Node) -> bool {
-    reported_info(node).is_some() && agent_level(node) < ENCRYPTION_PORTS
+    reported_info(node).is_some() && !agent_supports(node, Feature::EncryptionPorts)
 }
 
 fn encryption_status(namespace: &Namespace) -> EncryptionStatus {

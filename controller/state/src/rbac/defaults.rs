@@ -10,6 +10,7 @@ use model::default::RBAC_GROUP;
 use model::kinds::{ingress_class, priority_class, storage_class};
 use model::rules::BuiltinRole;
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{
     AggregationRule, ClusterRole, ClusterRoleBinding, LabelSelector, Object, ObjectMeta, PolicyRule, RoleRef,
@@ -17,7 +18,6 @@ use proto::v1::{
 };
 
 use super::ADMINS;
-use crate::schema_level::KUBERNETES_VERBS;
 
 /// The label of built-in roles and bindings, as in Kubernetes.
 pub const LABEL: (&str, &str) = ("kubernetes.io/bootstrapping", "rbac-defaults");
@@ -51,7 +51,7 @@ pub fn objects() -> &'static [Object] {
 /// Whether a cluster at this schema level has the default object with this name. An older member would count a newer default object as
 /// a user's, and refuse to restore a backup.
 pub fn exists_at_level(name: &str, level: u32) -> bool {
-    level >= KUBERNETES_VERBS || !system_roles::contains(name)
+    Feature::KubernetesVerbs.is_in(level) || !system_roles::contains(name)
 }
 
 /// Returns the default objects for a schema level without aggregated roles.

@@ -4,12 +4,12 @@
 //! may have `list` from one role and `delete` from another.
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::Object;
 
 use super::{Access, RbacUser, binding_namespace, bindings_for, rule_matches};
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::{KUBERNETES_VERBS, LEGACY_VERBS};
 use crate::store::State;
 
 /// `true` on a marked role. Setting it is no escalation, because the role's users can already do the same through `ctl`.
@@ -32,7 +32,9 @@ pub fn allows(state: &State, who: &RbacUser, access: &Access) -> bool {
 
 /// Returns the marked roles that must be stored after the schema level has risen from `before`.
 pub(crate) fn migrated_roles(state: &State, before: u32) -> Vec<(ObjectKey, Object)> {
-    if !(FIRST_AFFECTED_LEVEL..KUBERNETES_VERBS).contains(&before) || state.level() < LEGACY_VERBS {
+    if !(FIRST_AFFECTED_LEVEL..Feature::KubernetesVerbs.level()).contains(&before)
+        || !state.supports(Feature::LegacyVerbs)
+    {
         return Vec::new();
     }
     let roles = [Kind::Role, Kind::ClusterRole].into_iter();

@@ -4,10 +4,10 @@ use model::Kind;
 use model::kinds::acme::{ISSUER_ANNOTATION, cert_manager_annotation, check_host, requested_issuer};
 use model::kinds::ingress::certificates;
 use model::text::excerpt;
+use proto::Feature;
 use proto::v1::{Ingress, ObjectMeta};
 
 use super::FieldWarning;
-use crate::schema_level::AUTOMATIC_HTTPS;
 use crate::store::State;
 
 pub(super) fn warnings(state: &State, meta: &ObjectMeta, ingress: &Ingress) -> Vec<FieldWarning> {
@@ -46,7 +46,7 @@ fn check_request(state: &State, meta: &ObjectMeta, ingress: &Ingress, issuer: &s
     // Without a cluster, the classes and the issuers are unknown.
     if state.settings().is_none() {
         Ok(())
-    } else if state.level() < AUTOMATIC_HTTPS {
+    } else if !state.supports(Feature::AutomaticHttps) {
         Err("not all controllers support automatic HTTPS yet; upgrade them".to_owned())
     } else if !state.has_built_in_class(ingress) {
         Err("the built-in ingress controller does not serve the Ingress".to_owned())

@@ -2,13 +2,13 @@
 
 use model::pod_spec::capabilities::limitation_in_user_namespace;
 use model::{default, object};
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Container, Object, PodSpec};
 
 use super::{FieldWarning, is_workload, template_spec};
 use crate::key::ObjectKey;
 use crate::record::controller_ref;
-use crate::schema_level::MANAGED_FIELDS;
 use crate::store::State;
 
 /// Returns the warnings for a pod or for the pod template of a workload.
@@ -54,7 +54,7 @@ fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpe
         Some(cause) => cause,
         // Releases before field ownership stored the implied value for good. It cannot be told from a value that an unrecorded client
         // wrote, and removing it would start a rollout.
-        None if state.level() >= MANAGED_FIELDS && object::kind(applied).rolls_out() => {
+        None if state.supports(Feature::ManagedFields) && object::kind(applied).rolls_out() => {
             "nothing requires that, and the value may be left from a revision that was privileged; remove the field unless you have set it"
         }
         None => return None,

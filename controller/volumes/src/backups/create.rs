@@ -1,11 +1,11 @@
 //! Executes a VolumeBackup: writes the snapshot, verifies it if requested, and applies the retention.
 
 use model::kinds::volume_operations::{CLUSTER_TAG, LIVE, short_id};
+use proto::Feature;
 use proto::v1::{BackupRetention, BoundVolume, LineageSpan, VolumeBackupSpec, VolumeOperationStatus};
 use rpc::v1::backup_job::Action;
 use rpc::v1::{CreateSnapshot, ForgetSnapshots, SnapshotOrigin, SnapshotQuery};
 use state::kinds::storage;
-use state::schema_level::VOLUME_LINEAGE;
 use state::{State, format_bytes};
 
 use super::job::Worker;
@@ -172,7 +172,7 @@ async fn create_snapshot(
         status.bytes_added = saturate(snapshot.bytes_added);
         status.paused_milliseconds = saturate(result.frozen_milliseconds);
         status.verification_time = result.verification.and(operation.verification_time());
-        if operation.cluster.state().level() >= VOLUME_LINEAGE {
+        if operation.cluster.state().supports(Feature::VolumeLineage) {
             status.location_id.clone_from(&plan.location.id);
             status.repository_id = result.repository_id;
             status.verification_milliseconds = saturate(result.verification_milliseconds);

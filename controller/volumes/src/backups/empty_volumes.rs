@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use model::kinds::volume_operations::{self, Phase};
+use proto::Feature;
 use proto::state::v1::Transaction;
 use proto::v1::Object;
 use rpc::v1::ResticRepository;
 use rpc::v1::backup_job::Action;
 use state::State;
-use state::schema_level::VOLUME_LINEAGE;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::Code;
@@ -100,5 +100,5 @@ fn checkable_volume(state: &State, namespace: &str, claim: &str) -> Option<Local
     let local = placement::local_volume(state, state.claim(namespace, claim)?).ok()??;
     let is_outdated =
         placement::has_joined(state, &local.node) && !placement::supports_lineages(state, &local.node);
-    (state.level() >= VOLUME_LINEAGE && !is_outdated).then_some(local)
+    (state.supports(Feature::VolumeLineage) && !is_outdated).then_some(local)
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use model::Kind;
+use proto::Feature;
 use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::carry_up::Frame;
 use rpc::v1::{BackupJob, BackupJobOutput, BackupJobResult, ResticRepository, ResticSnapshot, open};
 use state::record::millis;
-use state::schema_level::VOLUME_LINEAGE;
 use tonic::{Code, Status};
 
 use crate::cluster::Cluster;
@@ -45,7 +45,7 @@ impl Worker {
     ) -> Result<BackupJobResult, Failure> {
         let result = self.call(&*operation.cluster, action, Some(operation)).await;
         let is_damaged = matches!(&result, Err(status) if status.code() == Code::DataLoss);
-        if is_damaged && operation.cluster.state().level() >= VOLUME_LINEAGE {
+        if is_damaged && operation.cluster.state().supports(Feature::VolumeLineage) {
             operation.update(|status| status.damage_found = true).await?;
         }
         if let Err(locked) = &result

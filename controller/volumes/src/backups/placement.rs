@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use model::Kind;
 use model::kinds::persistent_volume::node_name;
+use proto::Feature;
 use proto::v1::{BoundVolume, PersistentVolume, PersistentVolumeClaim};
 use reconcile::scheduler::relocation::rejected_nodes;
 use state::State;
@@ -11,7 +12,7 @@ use state::key::ObjectKey;
 use state::kinds::storage::replacement::foreign_volume_reason;
 use state::kinds::storage::{capacity_bytes, claim_names};
 use state::record::PodRecord;
-use state::schema_level::{VOLUME_LINEAGE, VOLUME_OPERATIONS, agent_level};
+use state::schema_level::agent_supports;
 
 use super::repository::Access;
 use crate::operation::Failure;
@@ -83,7 +84,7 @@ pub(super) fn check_node(state: &State, name: &str) -> Result<(), String> {
         Some(_) if !state.is_node_alive(name) || !has_joined(state, name) => Err(format!(
             "node {name} is not ready: start or join it, or run `ctl delete node/{name}` if it is lost"
         )),
-        Some(node) if agent_level(node) < VOLUME_OPERATIONS => Err(format!(
+        Some(node) if !agent_supports(node, Feature::VolumeOperations) => Err(format!(
             "the agent of node {name} does not support volume backups: upgrade it"
         )),
         Some(_) => Ok(()),
@@ -96,11 +97,11 @@ pub(super) fn has_joined(state: &State, name: &str) -> bool {
     status.is_some_and(|status| status.node_info.is_some())
 }
 
-/// Whether a node's agent knows the fields of a job that [`VOLUME_LINEAGE`] adds.
+/// Whether a node's agent knows the fields of a job that `Feature::VolumeLineage` adds.
 pub(super) fn supports_lineages(state: &State, name: &str) -> bool {
     state
         .node(name)
-        .is_some_and(|node| agent_level(node) >= VOLUME_LINEAGE)
+        .is_some_and(|node| agent_supports(node, Feature::VolumeLineage))
 }
 
 /// Selects the node for a job that only reads a repository. Any viewer can request a listing, so a node that has already received the

@@ -9,6 +9,7 @@ use model::cron::{Schedule, time_zone};
 use model::kinds::volume_operations::{self, Phase, SCHEDULED_TAG, SHARED_NAMESPACE, name_prefix};
 use model::selector::Labels;
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::Transaction;
 use proto::v1::{
     BackupRepository, BackupRepositoryStatus, Object, ObjectMeta, PersistentVolumeClaim, VolumeBackup,
@@ -16,7 +17,6 @@ use proto::v1::{
 };
 use state::key::ObjectKey;
 use state::record::{controller_ref, millis, timestamp};
-use state::schema_level::VOLUME_LINEAGE;
 use state::{State, identity};
 
 use super::location;
@@ -84,7 +84,7 @@ pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
             }
             plan.next_ms = plan.next_ms.into_iter().chain(next_ms).min();
         }
-        if state.level() >= VOLUME_LINEAGE {
+        if state.supports(Feature::VolumeLineage) {
             status.namespace_ui_ds.clone_from(&old.namespace_ui_ds);
             record_namespaces(state, key, &mut status.namespace_ui_ds);
             verifications.report(key, &selected, &mut status);
@@ -233,7 +233,7 @@ fn describe_failures(claims: &[ScheduledClaim<'_>], scheduled_ms: i64) -> String
 
 /// Marks the backup in its status, which users cannot write.
 fn create_scheduled(state: &State, mut backup: Object) -> Transaction {
-    if state.level() < VOLUME_LINEAGE {
+    if !state.supports(Feature::VolumeLineage) {
         return store::create(&backup);
     }
     object::init_status(&mut backup);

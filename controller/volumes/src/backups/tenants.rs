@@ -5,11 +5,11 @@ use std::ops::Range;
 
 use model::kinds::volume_operations::{Phase, SHARED_NAMESPACE};
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{BackupRepository, VolumeBackup, VolumeRestore};
 use rpc::v1::{ResticSnapshot, SnapshotOrigin};
 use state::key::ObjectKey;
 use state::record::millis;
-use state::schema_level::VOLUME_LINEAGE;
 use state::{State, identity};
 
 use super::repository::Repository;
@@ -28,7 +28,7 @@ pub(super) fn requester(state: &State, key: &ObjectKey, uid: &str) -> String {
         .and_then(|it| it.status.as_ref())
         .is_some_and(|status| status.scheduled);
     let history = state.history(&key.to_proto());
-    if is_scheduled || (state.level() < VOLUME_LINEAGE && history.is_empty()) {
+    if is_scheduled || (!state.supports(Feature::VolumeLineage) && history.is_empty()) {
         return SCHEDULE.to_owned();
     }
     match history.iter().rfind(|change| change.created) {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
 use model::kinds::persistent_volume::{is_provisioned, node_name};
+use proto::Feature;
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, StatefulSet, VolumeMoveSpec};
 use reconcile::scheduler::relocation;
 use state::State;
@@ -14,7 +15,7 @@ use state::key::ObjectKey;
 use state::kinds::pod_ordinal;
 use state::kinds::storage::{self, format_nodes, replacement};
 use state::record::{PodRecord, controller_ref};
-use state::schema_level::{VOLUME_OPERATIONS, agent_level};
+use state::schema_level::agent_supports;
 
 use crate::store;
 
@@ -81,7 +82,7 @@ pub(super) fn unavailable_reason(state: &State, name: &str) -> Option<&'static s
     {
         return Some("it is not ready");
     }
-    (agent_level(node) < VOLUME_OPERATIONS)
+    (!agent_supports(node, Feature::VolumeOperations))
         .then_some("its agent is too old to move volumes, so upgrade it first")
 }
 

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use proto::Feature;
 use rpc::v1::MembersRequest;
 use rpc::v1::api_client::ApiClient;
-use state::schema_level::{CONFIG_ROLLOUTS, GATEWAY_API, VOLUME_OPERATIONS};
 use tests::cluster::string_at;
 use tests::rest::KubeClient;
 use tests::{Access, Cluster, wait_for};
@@ -34,15 +34,15 @@ spec: {parentRefs: [{name: public}], rules: [{backendRefs: [{name: web, port: 80
 /// Creates a shared host, a Gateway, a second version of the configuration and a snapshot, as far as the release has them.
 pub(super) fn prepare(old: Ctl, level: u32, repository: &Path) {
     exec(old, "web", "echo stored > /data/index.html");
-    if level >= GATEWAY_API {
+    if Feature::GatewayApi.is_in(level) {
         install_crds(old.cluster);
         old.apply(GATEWAY);
         old.apply(&ingress("idle", "shared", "/guest", ""));
     }
-    if level >= CONFIG_ROLLOUTS {
+    if Feature::ConfigRollouts.is_in(level) {
         set_word(old, "second");
     }
-    if level >= VOLUME_OPERATIONS {
+    if Feature::VolumeOperations.is_in(level) {
         old.cluster.write_file("password", "secret");
         let location = repository.display().to_string();
         old.ok(&[
@@ -101,17 +101,17 @@ pub(super) fn verify(new: Ctl, level: u32) {
         );
     };
     assert_owned("plain");
-    if level >= GATEWAY_API {
+    if Feature::GatewayApi.is_in(level) {
         assert_owned("gateway");
         add_path("shared").ok();
     }
-    if level >= CONFIG_ROLLOUTS {
+    if Feature::ConfigRollouts.is_in(level) {
         assert_eq!(new.cluster.list("replicasets", "app=configured").len(), 2);
         new.ok(&["rollout", "undo", CONFIGURED]);
         wait_for_word(new, CONFIGURED, "first");
         set_word(new, "third");
     }
-    if level >= VOLUME_OPERATIONS {
+    if Feature::VolumeOperations.is_in(level) {
         exec(new, "web", "echo changed > /data/index.html");
         new.ok(&["volume", "restore", "data", "--repository=local", "--overwrite"]);
         assert_eq!(exec(new, "web", "cat /data/index.html"), "stored\n");

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
+use proto::Feature;
 use serde_json::{Map, Value, json};
-use state::schema_level::GATEWAY_API;
 use tests::cluster::run;
 use tests::wait_for;
 
@@ -149,7 +149,7 @@ fn sites(level: u32) -> impl Iterator<Item = (&'static str, u16, &'static str)> 
 }
 
 fn hosts(level: u32) -> impl Iterator<Item = (&'static str, u16)> {
-    let gateway = (level >= GATEWAY_API).then_some(("gateway", 200));
+    let gateway = (Feature::GatewayApi.is_in(level)).then_some(("gateway", 200));
     sites(level).map(|(name, code, _)| (name, code)).chain(gateway)
 }
 

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use model::config_rollout::{self, Need, SHARED_PREFIX, SOURCES_MAX, Source, Versions};
 use model::{Kind, object, rollout};
+use proto::Feature;
 use proto::v1::{ConfigRolloutStatus, ConfigSourceStatus, Deployment, Object, RolloutStatus};
 use state::event::PendingEvent;
 use state::record::timestamp;
-use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::ConfigSync;
 use crate::controllers::ReconcileResult;
@@ -67,7 +67,7 @@ impl ConfigSync<'_> {
     /// Whether a source gets a new version regardless of quotas. The pods of an unchanged Secret without any version have its values.
     pub(super) fn must_advance(&self, source: &Source) -> bool {
         source.kind == Kind::Secret
-            && self.view.state.level() >= ROLLOUTS_IN_STATUS
+            && self.view.state.supports(Feature::RolloutsInStatus)
             && self
                 .entry(source)
                 .is_none_or(|it| it.changed || !it.latest_version.is_empty())
@@ -86,7 +86,7 @@ impl ConfigSync<'_> {
         managed: &RolloutStatus,
         new: Option<&ConfigRolloutStatus>,
     ) -> Vec<String> {
-        if self.view.state.level() < ROLLOUTS_IN_STATUS {
+        if !self.view.state.supports(Feature::RolloutsInStatus) {
             return Vec::new();
         }
         let entries = || new.into_iter().flat_map(|it| &it.sources);
@@ -105,7 +105,8 @@ impl ConfigSync<'_> {
 
     /// Sets `rotationTime` for the Secrets whose latest version is not part of a release.
     pub(super) fn mark_rotations(&self, new: &mut ConfigRolloutStatus) {
-        let may_rotate = self.view.state.level() >= ROLLOUTS_IN_STATUS && self.changes_only_secrets(new);
+        let may_rotate =
+            self.view.state.supports(Feature::RolloutsInStatus) && self.changes_only_secrets(new);
         for entry in new.sources.iter_mut().filter(|it| is_secret(it)) {
             entry.rotation_time = match self.has_changed(entry) {
                 true => (may_rotate && !self.has_new_template()).then(|| timestamp(self.view.now)),

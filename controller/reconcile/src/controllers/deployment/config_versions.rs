@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use model::config_rollout::{CURRENT_VERSIONS_ANNOTATION, VERSIONS_ANNOTATION, replica_set_template};
+use proto::Feature;
 use proto::v1::{PodTemplateSpec, ReplicaSet};
-use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::DeploymentSync;
 
@@ -20,7 +20,7 @@ impl DeploymentSync<'_> {
         is_current: bool,
         annotations: &mut BTreeMap<String, String>,
     ) -> Option<PodTemplateSpec> {
-        if self.view.state.level() < ROLLOUTS_IN_STATUS {
+        if !self.view.state.supports(Feature::RolloutsInStatus) {
             return None;
         }
         let mut template = replica_set_template(set)?;

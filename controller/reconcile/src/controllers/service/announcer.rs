@@ -9,6 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use model::kinds::address_pool::NO_INTERFACE;
 use model::kinds::service::{ANNOUNCED, INGRESS_CLASS};
 use model::selector::Labels;
+use proto::Feature;
 use proto::v1::{AddressAssignment, AnnouncementReport, Announcer, Condition, Node, Service};
 use state::State;
 use state::fields::conditions;
@@ -16,7 +17,7 @@ use state::key::ObjectKey;
 use state::kinds::nodes::load_balancer_address;
 use state::kinds::services::is_local_balancer;
 use state::node_view::endpoints::serving_nodes;
-use state::schema_level::{ADDRESS_OUTAGES, ADDRESS_POOLS, agent_level};
+use state::schema_level::agent_supports;
 
 use crate::controllers::ingress_address;
 
@@ -92,7 +93,7 @@ impl Requirements {
             true => ingress_address(node),
             false => load_balancer_address(node),
         }?;
-        let is_eligible = agent_level(node) >= ADDRESS_POOLS
+        let is_eligible = agent_supports(node, Feature::AddressPools)
             && self
                 .selector
                 .as_ref()
@@ -155,7 +156,7 @@ fn choose(state: &State, requirements: &Requirements, stored: &AddressAssignment
 /// acting on it would move the address back and forth.
 fn has_link(node: &Node, address: &str) -> bool {
     let mut reports = node.status.iter().flat_map(|status| &status.announcements);
-    agent_level(node) < ADDRESS_OUTAGES
+    !agent_supports(node, Feature::AddressOutages)
         || !reports.any(|report| report.address == address && report.reason == NO_INTERFACE)
 }
 

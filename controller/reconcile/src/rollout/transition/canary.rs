@@ -4,10 +4,10 @@ use model::Kind;
 use model::display::age::format_duration;
 use model::kinds::service::pod_port;
 use model::rollout::Phase;
+use proto::Feature;
 use proto::v1::{CanaryStatus, CanaryTraffic, PodTemplateSpec, Service, ServicePort, ServiceSpec};
 use state::fields::conditions;
 use state::record::{millis, timestamp};
-use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::{Rollout, start_timer};
 use crate::rollout::error_rate::{Verdict, describe_traffic, judge_canary};
@@ -140,7 +140,7 @@ impl Rollout<'_> {
         let seen = self.seen;
         let failure = conditions::get(seen.conditions, "ReplicaFailure");
         seen.subject.key.kind == Kind::Deployment
-            && seen.state.level() >= ROLLOUTS_IN_STATUS
+            && seen.state.supports(Feature::RolloutsInStatus)
             && (failure.is_some_and(|it| it.message.contains("exceeded quota"))
                 || self
                     .unready_pods(seen.revision)

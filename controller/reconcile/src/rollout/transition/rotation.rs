@@ -6,10 +6,10 @@
 use model::Kind;
 use model::config_rollout::{Source, Workload, versions, with_versions};
 use model::rollout::Phase;
+use proto::Feature;
 use proto::v1::{PodTemplateSpec, RolloutFailure, Secret};
 use state::key::ObjectKey;
 use state::record::{Record, is_recently_ready, millis};
-use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::{Rollout, WATCH_MS};
 use crate::rollout::pods::{self, revision_pods};
@@ -53,7 +53,7 @@ impl Rollout<'_> {
                         && self.secret_keys(source, old) == self.secret_keys(source, version))
             })
         };
-        if self.seen.state.level() >= ROLLOUTS_IN_STATUS
+        if self.seen.state.supports(Feature::RolloutsInStatus)
             && before.len() == now.len()
             && now.iter().all(is_unrelated)
             && differ_only_in_versions(&failed, self.seen.template)

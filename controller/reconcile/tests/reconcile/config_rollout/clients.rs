@@ -2,8 +2,8 @@
 
 use model::apply::equality::templates_equal;
 use model::config_rollout::OUTDATED;
+use proto::Feature;
 use proto::v1::ReplicaSet;
-use state::schema_level::ROLLOUTS_IN_STATUS;
 
 use super::*;
 
@@ -70,7 +70,11 @@ fn template_stays_as_written_and_a_condition_reports_outdated_values() {
 #[test]
 fn upgrade_cleans_the_template_and_keeps_pods_and_pins() {
     for kind in KINDS {
-        let mut fixture = Fixture::at_level(kind, ROLLOUTS_IN_STATUS - 1, workload(kind, "web:1"));
+        let mut fixture = Fixture::at_level(
+            kind,
+            Feature::RolloutsInStatus.level() - 1,
+            workload(kind, "web:1"),
+        );
         fixture.pin();
         assert_eq!(
             *Workload::from_object(&fixture.workload()).unwrap().template,

@@ -3,11 +3,11 @@
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use model::Kind;
+use proto::Feature;
 use rpc::v1::carry_up::Frame;
 use rpc::v1::proxy_output::Output;
 use rpc::v1::{CarryUp, ProxyHead, ProxyOutput, ProxyStart, Scrape, open};
 use state::rbac::RbacUser;
-use state::schema_level::KUBELET_METRICS;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -26,7 +26,7 @@ impl Service {
         start: &ProxyStart,
     ) -> Result<BoxStream<'static, Result<ProxyOutput, Status>>, Status> {
         let state = self.state().await?;
-        if state.level() < KUBELET_METRICS {
+        if !state.supports(Feature::KubeletMetrics) {
             return Err(Status::failed_precondition(
                 "the metrics of nodes need a newer version on every controller: finish the upgrade first",
             ));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use model::annotations::at_most_once;
 use model::{Kind, default};
+use proto::Feature;
 use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::object::Object as Any;
 use proto::v1::{Condition, Object, ObjectMeta, Pod, PodSpec, PodStatus, PodTemplateSpec, TemplateContent};
@@ -254,7 +255,7 @@ pub(in crate::apply) fn written_template(
 ) -> PodTemplateSpec {
     let prefix = std::mem::take(&mut meta.generate_name);
     let mut template = shared_template(meta, spec);
-    if level >= crate::schema_level::STORED_GENERATE_NAME {
+    if Feature::StoredGenerateName.is_in(level) {
         template.metadata.get_or_insert_default().generate_name = prefix;
     }
     template

@@ -14,11 +14,11 @@ use model::kinds::address_pool::{assigns_automatically, contains, ranges};
 use model::kinds::service::{has_system_class, may_use_pool};
 use model::selector::Labels;
 use model::text::excerpt;
+use proto::Feature;
 use proto::v1::{AddressAssignment, AddressPool, Service};
 
 use super::{assignment, pool_address};
 use crate::kinds::services::holds_balancer_ports;
-use crate::schema_level::ADDRESS_POOLS;
 use crate::store::State;
 
 /// The address at which the built-in load balancer serves a Service.
@@ -113,7 +113,8 @@ impl State {
     /// Returns the placement that a write of this Service would record.
     pub fn place_service(&self, service: &Service) -> Placement {
         let spec = service.spec.as_ref();
-        let Some(spec) = spec.filter(|spec| may_use_pool(spec) && self.level() >= ADDRESS_POOLS) else {
+        let Some(spec) = spec.filter(|spec| may_use_pool(spec) && self.supports(Feature::AddressPools))
+        else {
             return Placement::Unpooled;
         };
         let (request, stored) = (

@@ -3,12 +3,12 @@
 
 use model::kinds::address_pool::{AddressRange, contains, ranges};
 use model::kinds::service::{CONTROL_PLANE_CLASS, has_system_class};
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{AddressPool, Object, Service};
 
 use super::{Placement, SYSTEM_NAMESPACE, verified_address};
 use crate::key::ObjectKey;
-use crate::schema_level::ADDRESS_POOLS;
 use crate::store::State;
 
 impl State {
@@ -16,7 +16,7 @@ impl State {
     pub(crate) fn address_pool_error(&self, object: &Object) -> Option<String> {
         match object.object.as_ref()? {
             Any::AddressPool(pool) => self.pool_error(pool),
-            Any::Service(service) if self.level() >= ADDRESS_POOLS => {
+            Any::Service(service) if self.supports(Feature::AddressPools) => {
                 system_class_error(service).or_else(|| self.lost_address_error(service))
             }
             _ => None,

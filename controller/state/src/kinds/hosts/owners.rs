@@ -13,6 +13,7 @@ use model::kinds::ingress::SHARE_HOSTS;
 use model::pod_security::Level;
 use model::validate::{Cause, FieldError};
 use model::{Kind, crd, object};
+use proto::Feature;
 use proto::v1::{Ingress, Object};
 
 use super::claims::HostClaims;
@@ -24,7 +25,6 @@ use crate::key::ObjectKey;
 use crate::kinds::gateways::whole;
 use crate::kinds::ingress::matched_paths;
 use crate::record::{Record, millis};
-use crate::schema_level::HOST_OWNERS;
 use crate::store::State;
 
 /// No organization owns these top-level domains, nor those of two letters. Any other can be the domain of a private network.
@@ -143,7 +143,7 @@ impl<'a> HostOwners<'a> {
     /// Returns [`Self::unshared_host`] for the objects of a cluster that does not store the owners of hosts yet.
     pub fn unshared_hosts_before_upgrade(objects: &[Object]) -> Vec<(&Object, FieldError)> {
         let mut state = State::new();
-        state.level = HOST_OWNERS - 1;
+        state.level = Feature::HostOwners.level() - 1;
         let is_read =
             |key: &ObjectKey| key.kind.is_custom() || [Kind::Ingress, Kind::Namespace].contains(&key.kind);
         for object in objects {
@@ -361,7 +361,7 @@ impl<'a> HostOwners<'a> {
             .cloned()
     }
 
-    /// Whether the namespaces of two objects shared a host below [`HOST_OWNERS`], where routes and unconfined namespaces needed no consent.
+    /// Whether the namespaces of two objects shared a host below `Feature::HostOwners`, where routes and unconfined namespaces needed no consent.
     /// Each of them can still change and recreate its rules.
     fn is_inherited(&self, guest: &ObjectKey, host: &Pattern, owner: &ObjectKey) -> bool {
         let claims = self.claims();
@@ -408,7 +408,7 @@ impl<'a> HostOwners<'a> {
     }
 
     fn claims(&self) -> &HostClaims {
-        match self.state.level() >= HOST_OWNERS {
+        match self.state.supports(Feature::HostOwners) {
             true => &self.state.hosts,
             false => self.derived.get_or_init(|| self.state.host_claims_by_age()),
         }

@@ -9,13 +9,13 @@ use model::kinds::endpoint_slice::{
 };
 use model::kinds::service::{EXTERNAL_NAME, has_cluster_ip};
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Endpoint, EndpointAddress, EndpointConditions, EndpointPort, Endpoints, Object, Service};
 
 use super::service_address_range;
 use crate::key::ObjectKey;
 use crate::record::Record;
-use crate::schema_level::{ANY_CREATION_ORDER, IGNORED_SLICES};
 use crate::store::State;
 
 /// Endpoints with the same ports.
@@ -119,8 +119,10 @@ impl State {
     /// Returns the key of the Endpoints that a written object replaces with generated ones. In Kubernetes, the endpoints controller
     /// overwrites the object of the Service's name.
     pub(crate) fn superseded_endpoints(&self, written: &ObjectKey) -> Option<ObjectKey> {
-        (written.kind == Kind::Service && self.level() >= ANY_CREATION_ORDER && self.selects_pods(written))
-            .then(|| ObjectKey::new(Kind::Endpoints, written.namespace(), written.name()))
+        (written.kind == Kind::Service
+            && self.supports(Feature::AnyCreationOrder)
+            && self.selects_pods(written))
+        .then(|| ObjectKey::new(Kind::Endpoints, written.namespace(), written.name()))
     }
 
     /// Whether a write of this object has no effect, because the Endpoints of its name are generated from a Service's selector.
@@ -134,7 +136,7 @@ impl State {
     /// Returns the label because of which a Service ignores an EndpointSlice.
     pub(crate) fn excluding_label(&self, slice: &Object) -> Option<&'static str> {
         let meta = object::meta(slice);
-        if self.level() < IGNORED_SLICES
+        if !self.supports(Feature::IgnoredSlices)
             || meta
                 .annotations
                 .get(ALWAYS_ROUTE)
@@ -157,7 +159,7 @@ impl State {
         let slices = self.entries(Kind::EndpointSlice, None, None);
         let migrated = slices.filter_map(|(key, record)| {
             let Record::Whole(slice) = record else { return None };
-            let mut slice = (before < IGNORED_SLICES && self.excluding_label(slice).is_some())
+            let mut slice = (!Feature::IgnoredSlices.is_in(before) && self.excluding_label(slice).is_some())
                 .then(|| Object::clone(slice))?;
             object::meta_mut(&mut slice)
                 .annotations
@@ -203,14 +205,14 @@ impl State {
             .any(|group| !group.endpoints.is_empty() && serves(group))
     }
 
-    /// Validates manual endpoints. Below [`ANY_CREATION_ORDER`], it also rejects a selector on a Service that has an Endpoints object.
+    /// Validates manual endpoints. Below `Feature::AnyCreationOrder`, it also rejects a selector on a Service that has an Endpoints object.
     pub(crate) fn manual_endpoints_error(&self, object: &Object) -> Option<String> {
         let service = |key: &ObjectKey| self.records.get(key).and_then(super::as_service);
         match &object.object {
             Some(Any::Endpoints(endpoints)) => {
                 let key = service_of(object)?;
                 if self.selects_pods(&key)
-                    || (self.level() < ANY_CREATION_ORDER && service(&key).is_some_and(has_selector))
+                    || (!self.supports(Feature::AnyCreationOrder) && service(&key).is_some_and(has_selector))
                 {
                     return Some(format!(
                         "{key} selects pods, and its Endpoints follow from them: remove its selector, or write an EndpointSlice with the \
@@ -224,7 +226,9 @@ impl State {
                 let addresses = slice.endpoints.iter().flat_map(|one| &one.addresses);
                 self.service_address_error(addresses.map(String::as_str))
             }
-            Some(Any::Service(written)) if has_selector(written) && self.level() < ANY_CREATION_ORDER => {
+            Some(Any::Service(written))
+                if has_selector(written) && !self.supports(Feature::AnyCreationOrder) =>
+            {
                 let key = super::service_key(written)?;
                 let endpoints = ObjectKey::new(Kind::Endpoints, key.namespace(), key.name());
                 self.records.contains_key(&endpoints).then(|| {

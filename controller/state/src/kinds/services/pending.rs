@@ -9,13 +9,13 @@
 
 use model::kinds::ingress::PORTS as INGRESS_PORTS;
 use model::kinds::service::uses_built_in_balancer;
+use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, Service, ServicePort};
 
 use super::{Allocation, reserved_purpose, service_key};
 use crate::key::ObjectKey;
 use crate::kinds::address_pools::{Placement, assignment};
-use crate::schema_level::PENDING_LOAD_BALANCERS;
 use crate::store::State;
 
 /// A port of a LoadBalancer Service that is in use on the nodes.
@@ -69,7 +69,7 @@ impl State {
     pub fn may_wait_for_ports(&self, service: &Service) -> bool {
         let keeps_ports = self.stored_service(service).is_some_and(holds_balancer_ports)
             && self.place_service(service) == Placement::Unpooled;
-        self.level() >= PENDING_LOAD_BALANCERS && !keeps_ports
+        self.supports(Feature::PendingLoadBalancers) && !keeps_ports
     }
 
     /// Returns the first port that keeps the built-in load balancer from serving a Service.

@@ -8,6 +8,7 @@ use model::kinds::storage_class::{
 };
 use model::selector::Labels;
 use model::{Kind, quantity};
+use proto::Feature;
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
 
 use super::external::{self, Provisioning};
@@ -15,7 +16,6 @@ use super::is_bound;
 use super::reattach::OrphanedVolume;
 use crate::key::ObjectKey;
 use crate::record::millis;
-use crate::schema_level::IMPLIED_STORAGE_CLASS;
 use crate::store::State;
 
 /// Most StorageClasses that a message lists.
@@ -156,7 +156,7 @@ impl State {
     fn storage_class(&self, name: &str) -> Option<&StorageClass> {
         match self.records.get(&ObjectKey::new(Kind::StorageClass, "", name)) {
             Some(record) => record.typed(),
-            None => (name == IMPLIED_NAME && self.level() >= IMPLIED_STORAGE_CLASS).then(implied_class),
+            None => (name == IMPLIED_NAME && self.supports(Feature::ImpliedStorageClass)).then(implied_class),
         }
     }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use model::kinds::persistent_volume::is_provisioned;
 use model::kinds::volume_operations::{self, KINDS, Phase, RestoreMode};
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{PersistentVolumeClaim, VolumeRestore};
 
 use crate::record::{Record, millis};
-use crate::schema_level::VOLUME_LINEAGE;
 use crate::store::State;
 
 impl State {
@@ -16,7 +16,7 @@ impl State {
     /// an empty volume. The wait lasts until a later restore succeeds, the node finds files in the volume, or the VolumeRestore is deleted.
     pub(super) fn awaited_restore(&self, claim: &PersistentVolumeClaim) -> Option<String> {
         let meta = claim.metadata.as_ref()?;
-        if self.level() < VOLUME_LINEAGE {
+        if !self.supports(Feature::VolumeLineage) {
             return None;
         }
         let stored = self.entries(Kind::VolumeRestore, Some(&meta.namespace), None);

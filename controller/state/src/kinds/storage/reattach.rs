@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 
 use model::kinds::persistent_volume::{node_name, provisioned_path};
 use model::{Kind, object};
+use proto::Feature;
 use proto::v1::{Node, NodeVolume, Object, ObjectMeta, PersistentVolumeClaim};
 
 use super::format_nodes;
 use crate::record::controller_ref;
-use crate::schema_level::{VOLUME_LINEAGE, VOLUME_REATTACHMENT};
 use crate::store::State;
 
 /// The message of the Ready condition that a restore gives to the nodes of the backup.
@@ -59,7 +59,7 @@ impl State {
         let Some(meta) = claim
             .metadata
             .as_ref()
-            .filter(|_| self.level() >= VOLUME_REATTACHMENT)
+            .filter(|_| self.supports(Feature::VolumeReattachment))
         else {
             return Ok(None);
         };
@@ -111,7 +111,7 @@ impl State {
     /// Returns why no pod, move or backup may be the first in this cluster to use a claim's volume: a node has, or may have,
     /// another volume of the claim.
     pub fn rival_volume(&self, claim: &PersistentVolumeClaim) -> Option<String> {
-        if self.level() < VOLUME_LINEAGE || self.volume_report(claim)?.claim.is_empty() {
+        if !self.supports(Feature::VolumeLineage) || self.volume_report(claim)?.claim.is_empty() {
             return None;
         }
         self.newer_data(claim)

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use model::Kind;
 use model::kinds::persistent_volume::{is_provisioned, node_name};
+use proto::Feature;
 use proto::Timestamp;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::replace_volume::Step;
@@ -26,7 +27,6 @@ use proto::v1::{LineageSpan, PersistentVolume, PersistentVolumeClaim, StorageCla
 use super::capacity_bytes;
 use crate::key::ObjectKey;
 use crate::record::millis;
-use crate::schema_level::VOLUME_LINEAGE;
 use crate::store::State;
 
 /// The name prefix of a volume that an operation is filling.
@@ -117,7 +117,7 @@ impl Replacement {
 
     /// Like [`Replacement::switch`], for data that does not come from the previous volume. `level` is the cluster's schema level.
     pub fn switch_to_new_lineage(&self, ancestors: Vec<LineageSpan>, level: u32) -> Op {
-        if level < VOLUME_LINEAGE {
+        if !Feature::VolumeLineage.is_in(level) {
             return self.switch();
         }
         self.operation(Step::Switch(SwitchVolume {

@@ -5,6 +5,7 @@ mod incremental;
 use std::collections::BTreeMap;
 
 use model::{Kind, object};
+use proto::Feature;
 use proto::node::v1::{ServiceView, item};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
@@ -531,7 +532,7 @@ fn first_service_address_routes_to_the_members() {
 
 #[test]
 fn slice_with_an_excluding_label_is_ignored_unless_it_predates_that_rule() {
-    let level = crate::schema_level::IGNORED_SLICES;
+    let level = Feature::IgnoredSlices.level();
     let slice = |name: &str, address: &str, label: (&'static str, &'static str)| {
         let mut slice = parse(&format!(
             "{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, endpoints: [{{addresses: [{address}]}}], \

@@ -1,7 +1,7 @@
 //! Snapshots record their origin, which limits retention and restores.
 
+use proto::Feature;
 use rpc::v1::ListSnapshotsRequest;
-use state::schema_level::VOLUME_OPERATIONS;
 
 use super::*;
 
@@ -75,7 +75,7 @@ async fn lineage_survives_a_move_and_forks_at_the_restore_of_an_older_snapshot()
 #[tokio::test(start_paused = true)]
 async fn agent_without_lineages_expires_nothing() {
     let cluster = with_repository("retention: {keepLast: 1}");
-    cluster.report("n1", VOLUME_OPERATIONS, &[]);
+    cluster.report("n1", Feature::VolumeOperations.level(), &[]);
     cluster.lead();
     back_up(&cluster).await;
     assert_eq!(
