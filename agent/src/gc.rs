@@ -13,9 +13,6 @@ use proto::v1::PodStatus;
 use crate::pod_manager::PodManager;
 use agent_image::ImageError;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::garbage";
-
 /// Time between two collections, as in the kubelet.
 const INTERVAL: Duration = Duration::from_secs(300);
 /// Image removal starts at the first disk usage and stops at the second, in percent (the kubelet's
@@ -39,15 +36,15 @@ pub(crate) async fn run(store: Arc<agent_image::Store>, logs_dir: PathBuf, pods:
         let work = tokio::task::spawn_blocking(move || {
             if let Err(error) = collect_images(&store, &pods) {
                 let cause = error_chain(&error);
-                tracing::warn!(target: LOG_TARGET, cause, "failed to remove unused images");
+                tracing::warn!(cause, "failed to remove unused images");
             }
             let known = pods.uids().into_iter().collect();
             if let Err(error) = collect_logs(&logs_dir, &known, SystemTime::now()) {
-                tracing::warn!(target: LOG_TARGET, %error, "failed to remove the logs of deleted pods");
+                tracing::warn!(%error, "failed to remove the logs of deleted pods");
             }
         });
         if let Err(error) = work.await {
-            tracing::error!(target: LOG_TARGET, %error, "garbage collection failed");
+            tracing::error!(%error, "garbage collection failed");
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -60,7 +57,7 @@ fn collect_images(store: &agent_image::Store, pods: &PodManager) -> Result<(), I
     }
     remove_images(store, pods, || Ok(store.disk_used_percent()? <= DISK_LOW))?;
     if store.disk_used_percent()? >= DISK_HIGH {
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             "disk usage is still above {DISK_HIGH} percent: all remaining images are in use or new"
         );
     }
@@ -99,7 +96,7 @@ pub(crate) fn remove_images(
         if image.is_some_and(|image| is_too_new_to_remove(image.created_ms, now)) {
             continue;
         }
-        tracing::info!(target: LOG_TARGET, reference, "the disk is filling up: removing an unused image");
+        tracing::info!(reference, "the disk is filling up: removing an unused image");
         store.remove(&reference)?;
     }
     Ok(())
@@ -135,7 +132,7 @@ struct PodLogs {
 
 fn collect_logs(directory: &Path, known: &BTreeSet<String>, now: SystemTime) -> io::Result<()> {
     for path in select_expired_logs(list_unneeded_logs(directory, |uid| known.contains(uid))?, now) {
-        tracing::debug!(target: LOG_TARGET, path = %path.display(), "removing the logs of a deleted pod");
+        tracing::debug!(path = %path.display(), "removing the logs of a deleted pod");
         fs::remove_dir_all(&path)?;
     }
     Ok(())
@@ -150,7 +147,7 @@ pub(crate) fn remove_logs(
     let mut logs = list_unneeded_logs(directory, is_needed)?;
     logs.sort_by_key(|log| log.changed);
     for log in logs.iter().take_while(|_| !is_enough()) {
-        tracing::info!(target: LOG_TARGET, path = %log.path.display(), "the disk is filling up: removing the logs of a terminated pod");
+        tracing::info!(path = %log.path.display(), "the disk is filling up: removing the logs of a terminated pod");
         fs::remove_dir_all(&log.path)?;
     }
     Ok(())

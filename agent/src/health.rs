@@ -113,7 +113,7 @@ pub(crate) fn notify(state: &str) {
 /// Logs a failure to notify the service manager.
 pub(crate) fn log_notify_failure(cause: io::Error) {
     // Log filters depend on the target, so it does not follow the module path.
-    tracing::warn!(target: "agent::run", error = %cause, "failed to notify the service manager");
+    tracing::warn!(error = %cause, "failed to notify the service manager");
 }
 
 #[cfg(test)]

@@ -22,9 +22,6 @@ use tokio::sync::watch;
 
 use crate::ledger::{ItemChanges, Ledger, LedgerError, StoredItems, key_of};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::objects";
-
 /// A snapshot of the cluster-wide items: Services, policies, Ingresses, tunnels and volume removals.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterItems {
@@ -298,13 +295,13 @@ fn insert_item(services: &mut ClusterItems, item: Item) {
         Some(item::Item::Ending(pod)) => match pod.address.parse() {
             Ok(address) => drop(services.terminating_pods.insert(item.key, address)),
             Err(error) => {
-                tracing::warn!(target: LOG_TARGET, %error, pod.address, "a terminating pod has an invalid address")
+                tracing::warn!(%error, pod.address, "a terminating pod has an invalid address")
             }
         },
         Some(item::Item::Gone(pod)) => match pod.address.parse() {
             Ok(address) => drop(services.deleted_pods.insert(item.key, (address, item.uid))),
             Err(error) => {
-                tracing::warn!(target: LOG_TARGET, %error, pod.address, "a deleted pod has an invalid address")
+                tracing::warn!(%error, pod.address, "a deleted pod has an invalid address")
             }
         },
         Some(content @ (item::Item::Gateway(_) | item::Item::Route(_) | item::Item::Challenges(_))) => {

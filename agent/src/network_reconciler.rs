@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use base::error_chain;
+use base::{Backoff, error_chain};
 use rpc::v1::Peer as PeerMessage;
 use tokio::sync::watch;
 
@@ -16,13 +16,10 @@ use crate::network::{Network, NetworkConfig, NetworkError, Peer};
 use crate::pod_manager::PodManager;
 use crate::settings::Settings;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::wiring";
-
 /// Pause between two checks of the kernel. Foreign changes must be repaired within ten seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause after a first failure; later ones last up to `CHECK_INTERVAL`.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
+/// The backoff after a failure.
+const BACKOFF: Backoff = Backoff::from_millis(1_000, CHECK_INTERVAL.as_millis() as i64);
 /// After this time all pods that an earlier agent has left were attached again, or never will be.
 const REATTACH_PERIOD: Duration = Duration::from_secs(30);
 
@@ -73,7 +70,7 @@ impl NetworkReconciler {
                 Some(_) => failures + 1,
             };
             if let Some(cause) = cause.as_ref().filter(|_| configured_mode != cause) {
-                tracing::warn!(target: LOG_TARGET, cause, "failed to reconcile the node's network; trying again");
+                tracing::warn!(cause, "failed to reconcile the node's network; trying again");
             }
             if cause.is_none() {
                 (open, received) = (facts, Some(now));
@@ -82,7 +79,7 @@ impl NetworkReconciler {
             let pause = if failures == 0 {
                 CHECK_INTERVAL
             } else {
-                CHECK_INTERVAL.min(PAUSE_FIRST * failures)
+                BACKOFF.delay(failures - 1)
             };
             tokio::select! {
                 changed = self.cluster_settings.changed() => if changed.is_err() { return },
@@ -119,7 +116,7 @@ impl NetworkReconciler {
         }
         let repairs = network.repair().await;
         if repairs.steps > 0 {
-            tracing::info!(target: LOG_TARGET, changes = repairs.steps, "repaired the node's network");
+            tracing::info!(changes = repairs.steps, "repaired the node's network");
         }
         for uid in &repairs.restored_pods {
             let message =
@@ -162,7 +159,7 @@ pub(crate) async fn open(
         .await?;
     network.retain(&uids).await?;
     network.set_peers(peers).await?;
-    tracing::info!(target: LOG_TARGET, range = %facts.pod_range, "the node's network is up");
+    tracing::info!(range = %facts.pod_range, "the node's network is up");
     Ok(network)
 }
 
@@ -174,7 +171,7 @@ pub(crate) fn routable_peers(peers: &[PeerMessage]) -> Vec<Peer> {
         if let (Ok(address), Ok(range)) = (address, range) {
             return Some(Peer { address, range });
         }
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             peer = peer.name,
             address = peer.address,
             range = peer.pod_cidr,

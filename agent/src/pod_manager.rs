@@ -21,9 +21,6 @@ use crate::ledger::{Change, Ledger, LedgerError};
 use crate::network::policy::{Identity, LocalPod};
 use crate::pod::{self, DesiredPod, EndpointRemoval, FinishedPod, NodeContext, PodHandle};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pods";
-
 /// The pause before an actor that crashed is replaced.
 const RESPAWN_PAUSE: Duration = Duration::from_secs(5);
 /// The longest delay of a new pod's first report. Most pods run by then, and each intermediate report would cost a log entry and a
@@ -107,7 +104,7 @@ impl PodManager {
             pods.resume(&mut inner, uid, Arc::new(pod));
         }
         for uid in left {
-            tracing::info!(target: LOG_TARGET, uid, "cleaning up after a pod that is no longer desired");
+            tracing::info!(uid, "cleaning up after a pod that is no longer desired");
             pods.start(&mut inner, uid, None);
         }
         drop(inner);
@@ -300,7 +297,7 @@ impl PodManager {
         let pods = self.desired();
         let tenants = addressed_pods_for_policies(&self.node.ledger, pods.iter().map(AsRef::as_ref));
         tenants.unwrap_or_else(|error| {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to read the addresses of pods");
+            tracing::warn!(%error, "failed to read the addresses of pods");
             Vec::new()
         })
     }
@@ -476,7 +473,7 @@ impl PodManager {
         };
         let pod = entry.pod.clone();
         if !gone {
-            tracing::error!(target: LOG_TARGET, uid, "a pod's actor exited unexpectedly; restarting it");
+            tracing::error!(uid, "a pod's actor exited unexpectedly; restarting it");
             self.start(&mut inner, uid.to_owned(), pod);
         } else if pod.is_none() {
             inner.entries.remove(uid);

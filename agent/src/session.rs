@@ -13,8 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::Backoff;
-use base::error_chain;
+use base::{Backoff, error_chain};
 use proto::Feature;
 use proto::v1::NodeStatus;
 use rpc::tls::ConnectedAddress;

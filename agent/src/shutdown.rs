@@ -11,9 +11,6 @@ use tokio::process::Command;
 use crate::health::notify;
 use crate::pod_manager::PodManager;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::halt";
-
 /// Seconds that a shutdown may take beyond the longest grace period, for killed containers and their monitors to exit.
 const EXTRA_TIMEOUT_SECONDS: u64 = 30;
 
@@ -21,13 +18,13 @@ const EXTRA_TIMEOUT_SECONDS: u64 = 30;
 pub(crate) async fn wait_for_stop(asked: impl Future<Output = ()>, pods: Arc<PodManager>) {
     asked.await;
     if !is_machine_shutting_down().await {
-        tracing::info!(target: LOG_TARGET, "pods keep running");
+        tracing::info!("pods keep running");
         return;
     }
     // Grace periods count from here, on the monotonic clock, because the wall clock may change during a shutdown.
     let since = Instant::now();
     let waits = |grace: u64| {
-        tracing::info!(target: LOG_TARGET,
+        tracing::info!(
             longest_grace_seconds = grace,
             "the machine is shutting down: terminating its pods"
         );
@@ -36,7 +33,7 @@ pub(crate) async fn wait_for_stop(asked: impl Future<Output = ()>, pods: Arc<Pod
         notify(&format!("EXTEND_TIMEOUT_USEC={microseconds}"));
     };
     pods.stop_for_shutdown(since, waits).await;
-    tracing::info!(target: LOG_TARGET, "all pods have terminated");
+    tracing::info!("all pods have terminated");
 }
 
 /// Whether systemd is present and is shutting down (systemctl(1), is-system-running).
@@ -45,7 +42,7 @@ async fn is_machine_shutting_down() -> bool {
     match asked {
         Ok(answer) => answer.stdout.trim_ascii() == b"stopping",
         Err(cause) => {
-            tracing::debug!(target: LOG_TARGET, %cause, "failed to run systemctl; assuming that the machine is not shutting down");
+            tracing::debug!(%cause, "failed to run systemctl; assuming that the machine is not shutting down");
             false
         }
     }

@@ -22,9 +22,6 @@ use crate::pod::state::record::parse_run_id;
 use crate::settings::Settings;
 use crate::util::fs_util::list_subdirectories;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::session::usage";
-
 /// The second sample is taken sooner, so that a new agent can report early.
 const FIRST_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -57,7 +54,7 @@ impl UsageRecorder {
                     previous = Some(sample);
                 }
                 Err(error) => {
-                    tracing::error!(target: LOG_TARGET, %error, "failed to measure the resource usage of pods");
+                    tracing::error!(%error, "failed to measure the resource usage of pods");
                 }
             }
             tokio::time::sleep_until(began + interval).await;
@@ -86,7 +83,7 @@ pub(crate) fn read_interfaces() -> BTreeMap<String, Interface> {
 pub(crate) fn read_kernel_file(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound && error.raw_os_error() != Some(libc::ENODEV) {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to read {}", path.display());
+            tracing::warn!(%error, "failed to read {}", path.display());
         }
         String::new()
     })

@@ -28,9 +28,6 @@ use crate::process_metrics::ProcessMetrics;
 use crate::raft::{CommitError, ProposeError, Term};
 use crate::session::node_key;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::drive";
-
 /// Longest sleep while a step waits for a time, because the clock may be set meanwhile.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest pause after an iteration without steps.
@@ -256,12 +253,12 @@ impl LeaderLoop {
         };
         let raise = command::Kind::RaiseLevel(RaiseLevel { level });
         match self.term.execute(raise).await {
-            Ok(()) => tracing::info!(target: LOG_TARGET,
+            Ok(()) => tracing::info!(
                 level,
                 "raised the schema level, which every controller now supports"
             ),
             Err(cause) => {
-                tracing::warn!(target: LOG_TARGET, %cause, level, "failed to raise the schema level; retrying")
+                tracing::warn!(%cause, level, "failed to raise the schema level; retrying")
             }
         }
     }
@@ -283,7 +280,7 @@ impl LeaderLoop {
                     continue;
                 }
                 Ok(Some(Reply::Refused(refused))) => {
-                    tracing::debug!(target: LOG_TARGET,
+                    tracing::debug!(
                         reason = refused.reason,
                         message = refused.message,
                         "the state machine rejected a step"
@@ -297,10 +294,10 @@ impl LeaderLoop {
                 }
                 Ok(None) => {}
                 Err(cause @ ProposeError::TooLarge { .. }) => {
-                    tracing::error!(target: LOG_TARGET, %cause, "a step of the leader's loop can't be proposed");
+                    tracing::error!(%cause, "a step of the leader's loop can't be proposed");
                 }
                 Err(cause) => {
-                    tracing::info!(target: LOG_TARGET, %cause, "a step of the leader's loop was not confirmed");
+                    tracing::info!(%cause, "a step of the leader's loop was not confirmed");
                     is_known = false;
                 }
             }
@@ -320,10 +317,10 @@ impl LeaderLoop {
             match self.term.execute(nothing).await {
                 Ok(()) | Err(CommitError::Rejected(_)) => return true,
                 Err(CommitError::Unconfirmed(ProposeError::Stopped { cause })) => {
-                    tracing::info!(target: LOG_TARGET, cause, "the leader's loop ends");
+                    tracing::info!(cause, "the leader's loop ends");
                     return false;
                 }
-                Err(cause) => tracing::info!(target: LOG_TARGET, %cause, "the leader's loop waits"),
+                Err(cause) => tracing::info!(%cause, "the leader's loop waits"),
             }
         }
     }
@@ -343,7 +340,7 @@ async fn compute_batches(tracker: &mut ChangeTracker, state: State) -> Option<Ve
             Some(batches)
         }
         Err(cause) => {
-            tracing::error!(target: LOG_TARGET, error = %cause, "the leader's loop failed to decide");
+            tracing::error!(error = %cause, "the leader's loop failed to decide");
             tracker.invalidate();
             None
         }

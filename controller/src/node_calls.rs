@@ -21,9 +21,6 @@ use crate::security::new_uuid;
 use crate::session::Sessions;
 use crate::tunnel::{self, Tunnel};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::calls";
-
 /// How long an agent has to open a requested call.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Slightly longer than `OPEN_TIMEOUT`, so that the other member's timeout fires first.
@@ -114,7 +111,7 @@ impl NodeCalls {
                 // This member has no such session or is down. Another one may have it.
                 Err(status) if status.code() == Code::NotFound => {}
                 Err(status) => {
-                    tracing::debug!(target: LOG_TARGET, node, %status, "another controller failed to relay a call");
+                    tracing::debug!(node, %status, "another controller failed to relay a call");
                     // A status without a source error is the member's own response, as opposed to a transport failure.
                     if std::error::Error::source(&status).is_none() {
                         failed = status;

@@ -14,9 +14,6 @@ use tokio::sync::broadcast::error::RecvError;
 use crate::clock;
 use crate::raft::{Node, StateChange};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::figures";
-
 /// Histogram buckets from 0.1 ms to 6 s.
 pub(crate) const LATENCY_BUCKETS: [f64; 17] = [
     0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048, 0.4096,
@@ -140,7 +137,7 @@ impl ProcessMetrics {
                     let stage = PodStartLabels { until };
                     self.pod_starts.get_or_create(&stage).observe(ms as f64 / 1000.0);
                 }
-                tracing::info!(target: LOG_TARGET,
+                tracing::info!(
                     pod = format_args!("{}/{}", pod.namespace, pod.name),
                     uid = pod.uid,
                     node = pod.node,

@@ -11,9 +11,6 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::thread";
-
 /// Runs until it is dropped, which cancels its remaining tasks.
 pub(crate) struct RuntimeThread {
     runtime: Handle,
@@ -49,7 +46,7 @@ impl Drop for RuntimeThread {
     fn drop(&mut self) {
         drop(self.stop.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!(target: LOG_TARGET, "a runtime thread panicked");
+            tracing::error!("a runtime thread panicked");
         }
     }
 }

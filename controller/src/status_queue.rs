@@ -18,9 +18,6 @@ use tokio::sync::Notify;
 use crate::clock;
 use crate::raft::{Node, ProposeError};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::status";
-
 /// The maximum number of reports per entry, which keeps applying it fast.
 const BATCH_MAX: usize = 1000;
 /// The maximum size of a batch, excluding its last report. It is far below the entry size limit.
@@ -143,7 +140,7 @@ impl StatusQueue {
         reports.retain(|report| {
             let bytes = report.status.as_ref().map_or(0, Message::encoded_len);
             if bytes > STATUS_BYTES_MAX {
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     node,
                     uid = report.uid,
                     bytes,
@@ -162,7 +159,7 @@ impl StatusQueue {
     pub(crate) fn submit_node(&self, node: &str, status: NodeStatus) {
         let bytes = status.encoded_len();
         if bytes > STATUS_BYTES_MAX {
-            tracing::warn!(target: LOG_TARGET, node, bytes, "a node's status is too large; it is dropped");
+            tracing::warn!(node, bytes, "a node's status is too large; it is dropped");
             return;
         }
         self.pending().nodes.insert(node.to_owned(), status);
@@ -202,13 +199,13 @@ impl StatusQueue {
                     }
                 }
                 Err(ProposeError::TooLarge { bytes }) => {
-                    tracing::error!(target: LOG_TARGET,
+                    tracing::error!(
                         bytes,
                         "a batch of reports is too large for an entry; it is dropped"
                     );
                 }
                 Err(cause) => {
-                    tracing::info!(target: LOG_TARGET, %cause, "failed to propose status reports; retrying");
+                    tracing::info!(%cause, "failed to propose status reports; retrying");
                     applied_revision = u64::MAX; // the batch may still be applied at any time
                     self.pending().requeue(batch);
                     tokio::time::sleep(RETRY_PAUSE).await;

@@ -22,9 +22,6 @@ use super::{
 };
 use archive_index::{ArchiveFile, ArchiveIndex, blob_path, clone_and_rewind};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::image::import";
-
 /// An import failed. It leaves nothing behind.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
@@ -334,7 +331,7 @@ pub struct Spool {
 impl Drop for Spool {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(target: LOG_TARGET, path = %self.path.display(), %error, "failed to remove a spooled archive");
+            tracing::warn!(path = %self.path.display(), %error, "failed to remove a spooled archive");
         }
     }
 }

@@ -16,9 +16,6 @@ use super::lower_layers::{LowerLayers, is_opaque};
 use super::recovery::mark_unsynced;
 use super::{Digest, ImageError, ImageRecord, LAYERS_MAX, Store, now_ms, sync_directory};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::image::layers";
-
 /// An unpacked layer in the store.
 #[derive(Debug)]
 pub(super) struct StoredLayer {
@@ -118,7 +115,7 @@ impl Store {
         if result.is_err() {
             // Return the original error. The next `Store::open` removes any leftovers.
             if let Err(error) = fs::remove_dir_all(&temporary) {
-                tracing::warn!(target: LOG_TARGET, path = %temporary.display(), %error, "failed to remove a partial layer");
+                tracing::warn!(path = %temporary.display(), %error, "failed to remove a partial layer");
             }
         }
         result
@@ -154,7 +151,7 @@ impl Store {
         let name = verify_digests(&read, expected)?;
         let unpacked = read.unpacked;
         if unpacked.skipped_devices > 0 {
-            tracing::info!(target: LOG_TARGET, layer = %read.diff_id, devices = unpacked.skipped_devices, "skipped the device nodes of a layer");
+            tracing::info!(layer = %read.diff_id, devices = unpacked.skipped_devices, "skipped the device nodes of a layer");
         }
         if !is_marked {
             rustix::fs::syncfs(&root).map_err(|error| ImageError::io("sync", directory)(error.into()))?;

@@ -29,9 +29,6 @@ use super::{
     ConfigDocument, DOCUMENT_BYTES_MAX, Digest, Image, ImageError, Store, lock, now_ms, parse_document,
 };
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::image::pull";
-
 /// Timeout for a buffered response (manifest, token or error), and for the next part of a blob.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Upper limit on a registry's `Retry-After`. It equals the longest rate-limit window that a registry uses.
@@ -203,7 +200,7 @@ impl Store {
                 }
                 Err(error) => {
                     let error = error_chain(&error);
-                    tracing::warn!(target: LOG_TARGET,
+                    tracing::warn!(
                         image = name,
                         mirror = mirror.host,
                         error,

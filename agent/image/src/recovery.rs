@@ -26,9 +26,6 @@ use rustix::io::Errno;
 
 use super::{Digest, ImageError, ImageRecord, Store, lock};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::image::recovery";
-
 /// Marks a layer whose content may not be on disk yet.
 const UNSYNCED_XATTR: &str = "trusted.bulkhead.unsynced";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -97,14 +94,14 @@ impl Store {
         let started = thread.spawn(move || {
             if let Err(error) = store.sync_layers() {
                 let error = error_chain(&error);
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     error,
                     "image layers are not durable and will be pulled again after a restart"
                 );
             }
         });
         if let Err(error) = started {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot start the sync of image layers; the next pull retries it");
+            tracing::warn!(%error, "cannot start the sync of image layers; the next pull retries it");
         }
     }
 
@@ -124,7 +121,7 @@ impl Store {
         index.retain(|image, record| {
             let is_complete = record.layers.iter().all(|layer| self.layer_path(layer).is_dir());
             if !is_complete {
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     image,
                     "a layer of the image is missing or was never synced; it must be pulled again"
                 );
@@ -162,8 +159,7 @@ impl Store {
         match serde_json::from_slice(&bytes) {
             Ok(index) => Ok(Some(index)),
             Err(error) => {
-                tracing::error!(target: LOG_TARGET,
-                    path = %path.display(), %error, moved_to = %quarantine.display(),
+                tracing::error!(path = %path.display(), %error, moved_to = %quarantine.display(),
                     "the image index is damaged; all images must be pulled or imported again"
                 );
                 move_into(quarantine, &path).map(|()| None)

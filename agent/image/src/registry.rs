@@ -30,9 +30,6 @@ use auth::{Login, basic_header, bearer_header, challenges, parse_token, token_re
 use http_client::{HttpClient, HttpError, HttpRequest, HttpResponse, host, origin, same_origin};
 use mirrors::Endpoint;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::image::registry";
-
 /// The `Accept` header: the supported manifest and index media types.
 const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
@@ -246,7 +243,7 @@ impl RegistryClient {
                         let (host, blob) = (self.host(), blob.digest.to_string());
                         return Err(result.err().unwrap_or(RegistryError::SizeMismatch { host, blob }));
                     }
-                    tracing::debug!(target: LOG_TARGET, blob = %blob.digest, have, size, "resuming an interrupted download");
+                    tracing::debug!(blob = %blob.digest, have, size, "resuming an interrupted download");
                 }
             }
             // The first retry is immediate, because most failures affect only one connection.

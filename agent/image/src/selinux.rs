@@ -5,9 +5,6 @@ use std::path::Path;
 
 use super::ImageError;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::image::label";
-
 /// Containers may read and execute files with this label, but not modify them. Every MCS category pair can read level `s0`.
 const LABEL: &[u8] = b"system_u:object_r:container_ro_file_t:s0";
 /// The directories in which layers are created. New files inherit the directory's SELinux type.
@@ -24,7 +21,7 @@ pub(super) fn label_store(store: &Path) -> Result<(), ImageError> {
             // A file system without label support uses one label for all of its files.
             Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
             Err(rustix::io::Errno::INVAL) => {
-                tracing::warn!(target: LOG_TARGET, "the SELinux policy does not define container_ro_file_t; see deploy/selinux");
+                tracing::warn!("the SELinux policy does not define container_ro_file_t; see deploy/selinux");
             }
             Err(error) => return Err(ImageError::io("label", &path)(error.into())),
         }

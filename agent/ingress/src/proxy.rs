@@ -67,9 +67,6 @@ use routing::{Table, TableBuilder};
 use tls::Terminator;
 use worker::{Workers, spawn_worker};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::ingress::proxy";
-
 /// Threads that serve clients.
 const THREADS_MAX: usize = 8;
 /// How long connections may drain after a handover or after the last Ingress is deleted. Then their clients must reconnect.
@@ -156,11 +153,11 @@ pub async fn serve(directory: &Path) -> Result<(), ServeError> {
     listen(&agents, Backlog::MAXALLOWABLE)
         .map_err(|errno| failed("listen on the control socket")(errno.into()))?;
     if let Err(cause) = open_files::raise_open_files() {
-        tracing::warn!(target: LOG_TARGET, %cause, "failed to raise the limit of open files");
+        tracing::warn!(%cause, "failed to raise the limit of open files");
     }
     // The proxy must not inherit the agent's protection from the OOM killer. The agent restarts it.
     if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
-        tracing::warn!(target: LOG_TARGET, %cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
+        tracing::warn!(%cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
     }
     drop_privileges(spool_directory().as_deref().unwrap_or(directory)).map_err(failed("drop privileges"))?;
     let limits = Limits::new(getrlimit(Resource::Nofile).current);
@@ -178,7 +175,7 @@ fn spool_directory() -> Option<PathBuf> {
         .and_then(|()| chown(&directory, None, Some(USER)))
         .and_then(|()| std::fs::set_permissions(&directory, PermissionsExt::from_mode(0o730)));
     if let Err(cause) = prepared {
-        tracing::error!(target: LOG_TARGET, %cause, ?directory, "failed to create the directory for request bodies; large chunked uploads will fail");
+        tracing::error!(%cause, ?directory, "failed to create the directory for request bodies; large chunked uploads will fail");
         return None;
     }
     Some(directory)
@@ -216,12 +213,12 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener) -> io
                 };
                 let ended = timeout(DRAIN_TIMEOUT, drained).await;
                 if ended.is_err() {
-                    tracing::info!(target: LOG_TARGET, "the drain timeout expired; closing the remaining connections");
+                    tracing::info!("the drain timeout expired; closing the remaining connections");
                 }
                 return Ok(());
             }
             Err(error) => {
-                tracing::warn!(target: LOG_TARGET, %error, "cannot read the greeting of the agent");
+                tracing::warn!(%error, "cannot read the greeting of the agent");
                 if ports.is_none() {
                     return Ok(()); // otherwise the next agent would adopt a proxy without ports
                 }
@@ -241,7 +238,7 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener) -> io
                 }
             };
             if let Err(error) = responded {
-                tracing::warn!(target: LOG_TARGET, %error, "cannot respond to the agent");
+                tracing::warn!(%error, "cannot respond to the agent");
                 break;
             }
         }
@@ -254,7 +251,7 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener) -> io
 /// Returns the agent's next message, or `None` if the connection is closed or unusable.
 async fn receive(agent: &mut UnixStream) -> Option<Request> {
     protocol::receive_request(agent).await.unwrap_or_else(|error| {
-        tracing::warn!(target: LOG_TARGET, %error, "cannot read a message of the agent");
+        tracing::warn!(%error, "cannot read a message of the agent");
         None
     })
 }

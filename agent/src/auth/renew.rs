@@ -11,9 +11,6 @@ use tonic::Code;
 use crate::auth::controller_link::{ControllerLink, random};
 use crate::auth::identity::{IdentityError, SigningRequest};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::renew";
-
 /// How often the wall clock is checked. After a suspend or a clock step, the node has no session until the next check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a renewal. If the clocks differ by half a day, the new certificate is due for renewal too.
@@ -68,7 +65,7 @@ pub(crate) async fn run(link: Arc<ControllerLink>) {
                 }
             }
             Err(reason) => {
-                tracing::error!(target: LOG_TARGET, reason, "the node's certificate is not readable");
+                tracing::error!(reason, "the node's certificate is not readable");
                 RETRY
             }
         };
@@ -88,24 +85,24 @@ fn random_fraction_of(time: Duration) -> Duration {
 /// Tries one renewal and returns the pause before the next check. `logged` is the last cause that was logged.
 async fn try_renew(link: &ControllerLink, expired: bool, logged: &mut String) -> Duration {
     let Err(error) = renew(link).await else {
-        tracing::info!(target: LOG_TARGET, "the node's certificate is renewed");
+        tracing::info!("the node's certificate is renewed");
         logged.clear();
         return RENEWED_PAUSE;
     };
     let cause = error_chain(&error);
     let retry = if !expired {
-        tracing::warn!(target: LOG_TARGET, cause, "failed to renew the node's certificate; trying again");
+        tracing::warn!(cause, "failed to renew the node's certificate; trying again");
         RETRY
     } else if error.is_final() {
         let name = link.identity().name;
-        tracing::error!(target: LOG_TARGET,
+        tracing::error!(
             cause,
             "the node's certificate has expired; join again with a token from `ctl token create --name {name}`"
         );
         RETRY
     } else {
         if *logged != cause {
-            tracing::warn!(target: LOG_TARGET,
+            tracing::warn!(
                 cause,
                 "failed to renew the node's expired certificate; trying again"
             );

@@ -14,9 +14,6 @@ use tonic::transport::Channel;
 use crate::auth::controller_link::{ControllerLink, random};
 use crate::auth::identity::Identity;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::account";
-
 /// Length of the request queue. Further pods wait in their own tasks.
 const QUEUED_MAX: usize = 16;
 /// Concurrent requests. A starting node has many pods, and a controller serves many nodes.
@@ -126,7 +123,7 @@ pub(crate) async fn forward_requests(link: Arc<ControllerLink>, mut request: mps
                 Ok(true) => {}
                 // Switch to another controller, because this one may have no leader.
                 Ok(false) => channel = None,
-                Err(error) => tracing::error!(target: LOG_TARGET, %error, "a token request task failed"),
+                Err(error) => tracing::error!(%error, "a token request task failed"),
             },
             Some(next) = request.recv(), if in_flight.len() < CONCURRENT_MAX => {
                 let open = match channel.take() {
@@ -191,6 +188,6 @@ fn send_reply(
     tokens: Result<IssuedTokens, TokenError>,
 ) {
     if answer.send(tokens).is_err() {
-        tracing::debug!(target: LOG_TARGET, "the pod that requested a token no longer waits for it");
+        tracing::debug!("the pod that requested a token no longer waits for it");
     }
 }

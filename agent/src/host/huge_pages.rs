@@ -7,9 +7,6 @@ use model::pod_spec::huge_pages::{PageSize, SIZES};
 use oci_spec::runtime::LinuxHugepageLimit;
 use runtime::cgroup::Layout;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::huge_pages";
-
 /// Returns the preallocated bytes of each page size that has any. They are unavailable as ordinary memory.
 pub(crate) fn preallocated() -> Vec<(PageSize, u64)> {
     let all = SIZES.into_iter().filter_map(|size| {
@@ -22,7 +19,7 @@ pub(crate) fn preallocated() -> Vec<(PageSize, u64)> {
         let count: u64 = count.unwrap_or_else(|error| {
             // The file is missing if the kernel or the CPU does not support the size.
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(target: LOG_TARGET, %error, path, "failed to read the number of huge pages; none are offered");
+                tracing::warn!(%error, path, "failed to read the number of huge pages; none are offered");
             }
             0
         });

@@ -8,9 +8,6 @@ use std::process::{Child, Command, Stdio};
 
 use runtime::transient;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::idmap";
-
 /// First kernel whose overlayfs takes idmapped layers (Linux 5.19, "overlayfs: support idmapped layers").
 const OVERLAY_IDMAP_KERNEL: (u32, u32) = (5, 19);
 
@@ -24,11 +21,11 @@ pub(crate) fn probe(directory: &Path) -> bool {
     match try_idmapped_mount(directory) {
         Ok(()) => true,
         Err(error) if transient::is_transient(&error) => {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to probe for idmapped mounts in {}", directory.display());
+            tracing::warn!(%error, "failed to probe for idmapped mounts in {}", directory.display());
             true
         }
         Err(error) => {
-            tracing::info!(target: LOG_TARGET, %error, "no idmapped mounts in {}: copies with shifted owners are used", directory.display());
+            tracing::info!(%error, "no idmapped mounts in {}: copies with shifted owners are used", directory.display());
             false
         }
     }
@@ -59,7 +56,7 @@ impl Drop for NamespaceHolder {
     fn drop(&mut self) {
         drop(self.0.stdin.take()); // `read` returns, and the shell exits
         if let Err(error) = self.0.wait() {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to wait for unshare");
+            tracing::warn!(%error, "failed to wait for unshare");
         }
     }
 }

@@ -13,9 +13,6 @@ use tokio::sync::watch;
 use super::nft::Netfilter;
 use crate::items::ClusterItems;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::network::connections";
-
 /// Runs [`delete_stale_entries`] as a subsystem. It does not wait for the node's network, because conntrack entries exist without it.
 pub(crate) async fn run(services: watch::Receiver<Arc<ClusterItems>>, applied: watch::Sender<u64>) {
     delete_stale_entries(services, &applied).await;
@@ -43,7 +40,7 @@ pub async fn delete_stale_entries(
         {
             let deleted = Netfilter::open().and_then(|mut netfilter| netfilter.delete_flows_to(gone));
             if let Err(error) = deleted {
-                tracing::warn!(target: LOG_TARGET, %error, address = %gone, "failed to delete the conntrack entries of a deleted pod; its clients may stall for up to two minutes");
+                tracing::warn!(%error, address = %gone, "failed to delete the conntrack entries of a deleted pod; its clients may stall for up to two minutes");
             }
             tokio::task::yield_now().await;
         }

@@ -4,9 +4,6 @@
 use std::path::Path;
 use std::{fs, io};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::network::room";
-
 /// The same minimum as kube-proxy's `--conntrack-min`. Only existing entries use memory, about 300 bytes each.
 const CONNECTIONS_MIN: u64 = 131_072;
 /// Kernel settings (Documentation/networking/nf_conntrack-sysctl.rst) and their minimums. More buckets keep the hash chains short.
@@ -20,12 +17,12 @@ pub(super) fn raise_limits() {
     match raise_sysctls(Path::new("/proc/sys/net/netfilter")) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            tracing::info!(target: LOG_TARGET,
+            tracing::info!(
                 "leaving the conntrack limits unchanged: they can be set only in the host's network namespace"
             );
         }
         Err(error) => {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to raise nf_conntrack_max to {CONNECTIONS_MIN}")
+            tracing::warn!(%error, "failed to raise nf_conntrack_max to {CONNECTIONS_MIN}")
         }
     }
 }

@@ -9,9 +9,6 @@ use super::encryption::EncryptionMode;
 use super::plan::{DesiredNetwork, Step, plan_steps};
 use super::{Bandwidth, Network, NetworkError, State, bandwidth, iptables, kernel, link, node, pod};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::network::mend";
-
 /// The result of one repair pass.
 #[derive(Debug, Default)]
 pub struct RepairReport {
@@ -86,7 +83,7 @@ impl Network {
         report.restored_pods.sort();
         report.restored_pods.dedup();
         if report.steps > 0 {
-            tracing::debug!(target: LOG_TARGET, steps = report.steps, "changed the node's network");
+            tracing::debug!(steps = report.steps, "changed the node's network");
         }
         for done in [
             self.reconcile_wireguard(state, &mut report.steps),
@@ -203,7 +200,7 @@ impl Network {
         if let Err(error) = iptables::insert_rules(&self.config.bridge).await {
             let cause = error_chain(&error);
             self.warned.call_once(|| {
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     cause,
                     "failed to add iptables rules; the host's firewall may drop pod traffic"
                 );

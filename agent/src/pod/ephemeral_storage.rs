@@ -18,9 +18,6 @@ use super::oci::sandbox_spec;
 use crate::host::disk_usage::{self, LimitCheck};
 use crate::volumes::quota::{self, QuotaSupport};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::scratch";
-
 /// A quota is a tenth above its limit, so that a pod can exceed the limit and is evicted, as in Kubernetes. This is the minimum
 /// margin, because creating a container already takes a few blocks.
 const LEEWAY_BYTES_MIN: u64 = 256 << 10;
@@ -230,7 +227,7 @@ pub(super) fn release_quotas(paths: &Paths) {
     let directories = volumes.map(|volume| volume.path()).chain([paths.data.clone()]);
     for project in BTreeSet::from_iter(directories.filter_map(|directory| quota::project(&directory))) {
         if let Err(error) = quota::release_project(&paths.data, project) {
-            tracing::warn!(target: LOG_TARGET, project, %error, "failed to release the quota of a removed pod");
+            tracing::warn!(project, %error, "failed to release the quota of a removed pod");
         }
     }
 }

@@ -19,9 +19,6 @@ use super::actor::Actor;
 use crate::auth::controller_link::random;
 use crate::auth::token_client::{IssuedTokens, TokenClient, TokenError};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::account";
-
 /// The volume's name. It is not a DNS label, so it cannot collide with a volume of a manifest.
 pub(super) const VOLUME: &str = "serviceaccount.token";
 /// The mount path that programs expect (Kubernetes, "Accessing the Kubernetes API from a Pod").
@@ -209,7 +206,7 @@ async fn run_renewal(
                 is_permanent: for_good,
             }) => {
                 if last_reason != reason {
-                    tracing::warn!(target: LOG_TARGET, uid, reason, "failed to get a token for a pod; trying again");
+                    tracing::warn!(uid, reason, "failed to get a token for a pod; trying again");
                     last_reason.clone_from(&reason);
                 }
                 content.send_if_modified(|known| {

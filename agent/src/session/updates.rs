@@ -19,9 +19,6 @@ use crate::items::ItemTable;
 use crate::ledger::{Change, Ledger};
 use crate::pod_manager::PodManager;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::session::deeds";
-
 /// The maximum size of the queued messages; the session stops reading above it. It holds several messages of the largest size.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
 /// The minimum size at which a message is counted, so that the number of messages is bounded too.
@@ -174,7 +171,7 @@ impl UpdateTargets {
                 link.update(|identity| identity.endpoints = welcome.endpoints)
             });
             if let Err(error) = noted.await? {
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     cause = error_chain(&error),
                     "failed to save the controllers' addresses"
                 );
@@ -191,7 +188,7 @@ impl UpdateTargets {
             objects,
             ..self.pods.compute_change(desired, kept.unwrap_or_default())
         };
-        tracing::debug!(target: LOG_TARGET,
+        tracing::debug!(
             revision = change.revision,
             pods = change.pods.len(),
             removed = change.removed.len(),

@@ -13,9 +13,6 @@ use rustix::io::Errno;
 
 use agent_image::remove_entry;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pods::found";
-
 /// A failure to create or remove a pod's file.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {action} {}", .path.display())]
@@ -66,7 +63,7 @@ pub(crate) fn list_subdirectories(directory: &Path) -> BTreeSet<String> {
         Ok(entries) => entries,
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(target: LOG_TARGET, %error, "failed to list {}", directory.display());
+                tracing::warn!(%error, "failed to list {}", directory.display());
             }
             return BTreeSet::new();
         }

@@ -16,9 +16,6 @@ use super::{
 use crate::items::ClusterItems;
 use crate::ledger::{Ledger, VolumeState};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::volumes";
-
 /// The pause before a failed removal is retried.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval for checking whether a disk with pending removals is back.
@@ -45,7 +42,7 @@ pub(super) async fn watch_removals(
         let (volumes, ledger) = (volumes.clone(), ledger.clone());
         let done = tokio::task::spawn_blocking(move || execute_removals(&volumes, &ledger, &orders)).await;
         let again = done.unwrap_or_else(|error| {
-            tracing::error!(target: LOG_TARGET, %error, "removing volumes failed");
+            tracing::error!(%error, "removing volumes failed");
             Some(RETRY_DELAY)
         });
         tokio::select! {
@@ -74,7 +71,7 @@ pub(super) fn execute_removals(
         };
         let cause = error_chain(&error);
         if kept.get(uid) != Some(&cause) {
-            tracing::info!(target: LOG_TARGET, uid, cause, "a volume is not removed yet");
+            tracing::info!(uid, cause, "a volume is not removed yet");
             kept.insert(uid.clone(), cause);
         }
         again = Some(RETRY_DELAY);
@@ -84,7 +81,7 @@ pub(super) fn execute_removals(
         Ok(waits) => again.or(waits.then_some(DISK_CHECK_INTERVAL)),
         Err(error) => {
             let cause = error_chain(&error);
-            tracing::warn!(target: LOG_TARGET, cause, "failed to delete the files of removed volumes");
+            tracing::warn!(cause, "failed to delete the files of removed volumes");
             Some(RETRY_DELAY)
         }
     }
@@ -104,7 +101,7 @@ impl VolumeStore {
         if ledger.volume_state(uid)?.is_some() && !self.has_disk(ledger)? {
             // Store the order, because the controller withdraws it before the disk is back.
             ledger.set_volume_state(uid, VolumeState::PendingRemoval)?;
-            tracing::warn!(target: LOG_TARGET, uid, "deferring the removal of a volume until its disk is mounted");
+            tracing::warn!(uid, "deferring the removal of a volume until its disk is mounted");
         } else {
             self.rename_for_removal(uid)?;
             ledger.remove_volume_state(uid)?;
@@ -120,7 +117,10 @@ impl VolumeStore {
 
     fn rename_for_removal(&self, uid: &str) -> Result<(), VolumeError> {
         if self.retire(uid)? {
-            tracing::info!(target: LOG_TARGET, uid, "removed a volume, as its claim was deleted or has a new volume");
+            tracing::info!(
+                uid,
+                "removed a volume, as its claim was deleted or has a new volume"
+            );
         }
         self.retire(&staging::name(uid))?;
         self.remove_fence(uid)

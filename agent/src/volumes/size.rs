@@ -18,9 +18,6 @@ use super::{
 use crate::host::disk_usage::bytes_in;
 use crate::ledger::Ledger;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pressure::claims";
-
 /// The interval between two measurements.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause is at least this multiple of a measurement's duration, to leave the disk to the pods.
@@ -65,7 +62,7 @@ impl VolumeStore {
             match size {
                 Ok(size) => Some((uid, size?)),
                 Err(error) => {
-                    tracing::warn!(target: LOG_TARGET, uid, %error, "failed to measure a volume");
+                    tracing::warn!(uid, %error, "failed to measure a volume");
                     None
                 }
             }

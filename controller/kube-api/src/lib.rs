@@ -78,9 +78,6 @@ pub use admission_report::AdmissionReport;
 pub use crd::RequestedVersion;
 pub use response::to_autoscaling_v1;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "kube";
-
 /// The Kubernetes version that this API reports: the one whose manifests it supports. kubectl warns about a skew of more than one minor
 /// version. The product name follows a plus, because Helm treats a suffix after a minus as a pre-release.
 const VERSION: &str = model::client_view::KUBERNETES_VERSION;
@@ -176,7 +173,7 @@ impl KubeEndpoint {
         let response = match self.translate(request, &mut timer).await {
             Ok(response) => response,
             Err(failure) => {
-                tracing::debug!(target: LOG_TARGET, %method, path, code = failure.code().as_u16(), "refused");
+                tracing::debug!(%method, path, code = failure.code().as_u16(), "refused");
                 failure.into_response()
             }
         };

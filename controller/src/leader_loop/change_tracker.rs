@@ -8,9 +8,6 @@ use tokio::sync::{broadcast, watch};
 use crate::clock;
 use crate::raft::{AppliedState, Node, StateChange};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::drive::follower";
-
 /// The full reconcile runs only if nothing is due within this many milliseconds, so that it cannot mistake a timer for a missed change.
 const QUIET_MS: i64 = 15_000;
 
@@ -81,7 +78,7 @@ impl ChangeTracker {
                 match crate::blocking(move || new_reconciler(&whole, threshold)).await {
                     Ok(reconciler) => (self.reconciler, self.is_outdated) = (reconciler, false),
                     Err(cause) => {
-                        tracing::error!(target: LOG_TARGET, error = %cause, "the leader's loop failed to rebuild the reconciler");
+                        tracing::error!(error = %cause, "the leader's loop failed to rebuild the reconciler");
                         return None;
                     }
                 }
@@ -125,7 +122,7 @@ impl ChangeTracker {
         let found = match crate::blocking(full_reconcile).await {
             Ok(found) => found,
             Err(cause) => {
-                tracing::error!(target: LOG_TARGET, error = %cause, "the leader's loop failed to run the full reconcile");
+                tracing::error!(error = %cause, "the leader's loop failed to run the full reconcile");
                 return true;
             }
         };
@@ -134,7 +131,7 @@ impl ChangeTracker {
             if cfg!(test) {
                 panic!("the leader's loop missed a change: {step:?}");
             }
-            tracing::error!(target: LOG_TARGET, ?step, "the leader's loop missed a change: please report this");
+            tracing::error!(?step, "the leader's loop missed a change: please report this");
             self.is_outdated = true;
         }
         true

@@ -11,9 +11,6 @@ use rpc::v1::{UsageRequest, UsageResponse};
 use super::NodeCalls;
 use crate::raft::MemberId;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::calls::usage";
-
 /// The maximum number of pods per request between members, which keeps the response well below the message size limit.
 const PODS_MAX: usize = 4096;
 /// The maximum response size, enough for `PODS_MAX` pods with fifty containers each.
@@ -69,11 +66,11 @@ impl NodeCalls {
             Ok(Ok(answer)) => Some(answer.into_inner()),
             // An older member does not implement this RPC, and its agents do not measure usage either.
             Ok(Err(status)) => {
-                tracing::debug!(target: LOG_TARGET, id, %status, "failed to query resource usage from another controller");
+                tracing::debug!(id, %status, "failed to query resource usage from another controller");
                 None
             }
             Err(_) => {
-                tracing::debug!(target: LOG_TARGET, id, "the resource usage query to another controller timed out");
+                tracing::debug!(id, "the resource usage query to another controller timed out");
                 None
             }
         }

@@ -14,9 +14,6 @@ use super::node::{Inner, LEADER_TIMEOUT, Node};
 use super::types::MemberId;
 use crate::store::Dir;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::raft::gather";
-
 /// The capacity of each queue; further calls wait.
 const QUEUE_MAX: usize = 4096;
 /// The most commands in one entry.
@@ -275,7 +272,7 @@ async fn until_leader_changes<D: Dir, T>(
 
 fn send_reply<A>(answer: oneshot::Sender<Attempt<A>>, tried: Attempt<A>) {
     if answer.send(tried).is_err() {
-        tracing::debug!(target: LOG_TARGET, "the caller no longer waits for the reply");
+        tracing::debug!("the caller no longer waits for the reply");
     }
 }
 

@@ -20,9 +20,6 @@ use super::snapshot::{SnapshotFile, Snapshots};
 use super::types::{EntryReplies, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
 use crate::store::Dir;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::raft::machine";
-
 /// The most steps (single writes, see `estimate_cost`) that are applied before the state is published. It bounds how long a reply waits for
 /// later commands.
 const PUBLISH_STEPS_MAX: usize = 256;
@@ -146,7 +143,7 @@ impl<D: Dir> StateMachine<D> {
         self.publish_trust_changes();
         for changes in done.changes {
             if self.published.changes.send(changes).is_err() {
-                tracing::trace!(target: LOG_TARGET, "no subscriber for state changes");
+                tracing::trace!("no subscriber for state changes");
             }
         }
         pending.replies.extend(done.replies);
@@ -348,7 +345,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotWriter<D>> {
         // A failed snapshot would stop this member, also after each restart. Skipping it only keeps the log longer.
         if !force && !self.snapshots.has_space() {
-            tracing::warn!(target: LOG_TARGET, "not enough disk space for a snapshot: the log is not compacted");
+            tracing::warn!("not enough disk space for a snapshot: the log is not compacted");
             return None;
         }
         Some(self.builder())
@@ -396,7 +393,7 @@ impl<D: Dir> RaftStateMachine<Types> for StateMachine<D> {
         });
         self.publish_trust_changes();
         if self.published.changes.send(StateChange::Replaced).is_err() {
-            tracing::trace!(target: LOG_TARGET, "no subscriber for state changes");
+            tracing::trace!("no subscriber for state changes");
         }
         Ok(())
     }
@@ -427,7 +424,7 @@ impl<D: Dir> RaftSnapshotBuilder<Types> for SnapshotWriter<D> {
                 (Ok(file), _) => file,
                 // The disk filled up during the write. openraft treats the old snapshot as no progress.
                 (Err(cause), Some(old)) if cause.is_full() => {
-                    tracing::warn!(target: LOG_TARGET, error = %cause, "the disk has become full: keeping the previous snapshot");
+                    tracing::warn!(error = %cause, "the disk has become full: keeping the previous snapshot");
                     return Ok(old);
                 }
                 (Err(cause), _) => return Err(cause.into()),

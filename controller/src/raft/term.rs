@@ -18,9 +18,6 @@ use super::{Node, ProposeError, StateChange};
 use crate::clock;
 use crate::security::new_uuid;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::drive";
-
 /// The pause before a new leader checks again for a quorum.
 const QUORUM_PAUSE: Duration = Duration::from_millis(200);
 
@@ -54,7 +51,7 @@ impl Node {
             let work = start(Term { node, number });
             let leading = async {
                 while let Err(cause) = self.read().await {
-                    tracing::info!(target: LOG_TARGET, %cause, task, "the new leader waits for a quorum");
+                    tracing::info!(%cause, task, "the new leader waits for a quorum");
                     tokio::time::sleep(QUORUM_PAUSE).await;
                 }
                 work.await;

@@ -15,9 +15,6 @@ use rustls::{ClientConfig, ServerConfig, SignatureScheme, SupportedProtocolVersi
 use super::ca::{BACKDATE, CaError, IssuedCertificate, NODE_CERT_LIFETIME};
 use super::trust::{ClientVerifier, TrustStore};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::security::live";
-
 /// How often the wall clock is checked. After a suspend or a clock step, clients reject the certificate until the next check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -119,10 +116,10 @@ impl ReloadableCertificate {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             match keeper.renew_if_due(clock()) {
-                Ok(true) => tracing::info!(target: LOG_TARGET, "renewed this controller's certificate"),
+                Ok(true) => tracing::info!("renewed this controller's certificate"),
                 Ok(false) => {}
                 Err(cause) => {
-                    tracing::error!(target: LOG_TARGET, %cause, "failed to renew this controller's certificate; trying again")
+                    tracing::error!(%cause, "failed to renew this controller's certificate; trying again")
                 }
             }
         }

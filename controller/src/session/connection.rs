@@ -32,9 +32,6 @@ use crate::security::authorities::Authorities;
 use crate::security::identity::Authenticated;
 use crate::security::unix_now;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::session::talk";
-
 /// The time limit for the Hello, which the agent sends as it opens the session.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The session ends if the agent reads no message for this time. The agent then opens a new session.
@@ -66,18 +63,18 @@ pub(super) async fn serve(
 ) {
     let result = match open_session(context, name.clone(), authenticated, authorities, inbound).await {
         Ok(mut session) => {
-            tracing::info!(target: LOG_TARGET, node = name, address = %session.agent.address, "a session has begun");
+            tracing::info!(node = name, address = %session.agent.address, "a session has begun");
             session.run(&outbox).await
         }
         Err(status) => Err(status),
     };
     match result {
-        Ok(()) => tracing::info!(target: LOG_TARGET, node = name, "a session was ended by the agent"),
+        Ok(()) => tracing::info!(node = name, "a session was ended by the agent"),
         Err(status) => {
-            tracing::info!(target: LOG_TARGET, node = name, %status, "a session has ended");
+            tracing::info!(node = name, %status, "a session has ended");
             let sent = tokio::time::timeout(STALLED_MAX, outbox.send(Err(status))).await;
             if !matches!(sent, Ok(Ok(()))) {
-                tracing::debug!(target: LOG_TARGET, node = name, "failed to send the reason to the agent");
+                tracing::debug!(node = name, "failed to send the reason to the agent");
             }
         }
     }
@@ -464,7 +461,7 @@ impl Session {
         }
         *count = count.saturating_add(1);
         if *count > EVENT_BATCHES_MAX {
-            tracing::debug!(target: LOG_TARGET,
+            tracing::debug!(
                 node = self.name,
                 "an agent sends events too often; some are dropped"
             );

@@ -413,10 +413,8 @@ async fn accepts_volume_restores(cluster: &Cluster) -> Result<bool, CtlError> {
             api.version(request).await
         })
         .await;
-    Ok(version
-        .map_err(|status| cluster.convert_status(status))?
-        .schema_level
-        >= Feature::VolumeLineage.level())
+    let version = version.map_err(|status| cluster.convert_status(status))?;
+    Ok(Feature::VolumeLineage.is_in(version.schema_level))
 }
 
 fn restore_error(cluster: &Cluster, status: Status) -> CtlError {

@@ -11,9 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Notify;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "service::waiting";
-
 /// Connections that wait in the kernel to be accepted: the default of `net.core.somaxconn`, which also caps it.
 const BACKLOG: u32 = 4096;
 /// This many connections of a preferred source are not counted when the pool chooses a source for eviction. A member opens four.
@@ -27,7 +24,7 @@ pub fn raise_backlog(listener: &TcpListener) {
     let duplicate = listener.as_fd().try_clone_to_owned();
     let raised = duplicate.and_then(|socket| TcpSocket::from_std_stream(socket.into()).listen(BACKLOG));
     if let Err(cause) = raised {
-        tracing::warn!(target: LOG_TARGET, error = %cause, "failed to raise the backlog of a listener");
+        tracing::warn!(error = %cause, "failed to raise the backlog of a listener");
     }
 }
 

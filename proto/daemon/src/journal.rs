@@ -38,7 +38,7 @@ impl<S: Subscriber> Layer<S> for Journal {
         let mut entry = Entry::default();
         event.record(&mut entry);
         let text = format!("{}{}", entry.message, entry.values);
-        let about = event.metadata();
+        let about = crate::log::aliased::metadata(event.metadata());
         entry.add("MESSAGE", &text);
         entry.add("SYSLOG_IDENTIFIER", &self.program);
         entry.add("PRIORITY", priority(about.level()));

@@ -4,6 +4,9 @@
 //! `BULKHEAD_LOG` sets the filter, for example `info,agent=debug`. SIGHUP reloads it from the file named by `BULKHEAD_SETTINGS`, which is
 //! the unit's EnvironmentFile, so the log level can be changed without a restart.
 
+pub(crate) mod aliased;
+mod targets;
+
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -16,10 +19,8 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt, reload};
 
+use self::aliased::Aliased;
 use crate::journal::Journal;
-
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "service::log";
 
 /// The environment variable that holds the filter.
 pub(crate) const FILTER_VARIABLE: &str = "BULKHEAD_LOG";
@@ -28,7 +29,7 @@ pub(crate) const SETTINGS_FILE_VARIABLE: &str = "BULKHEAD_SETTINGS";
 
 /// A handle for reloading the log filter of a running process.
 pub struct LogReloader {
-    filter: reload::Handle<EnvFilter, Registry>,
+    filter: reload::Handle<Aliased<EnvFilter>, Registry>,
     /// The filter used when none is configured.
     default: &'static str,
 }
@@ -49,12 +50,12 @@ enum ReloadError {
 /// Initializes logging. `default` applies if `BULKHEAD_LOG` is unset or invalid.
 pub fn init(default: &'static str) -> LogReloader {
     let filter = EnvFilter::try_from_env(FILTER_VARIABLE).unwrap_or_else(|_| EnvFilter::new(default));
-    let (filter, handle) = reload::Layer::new(filter);
+    let (filter, handle) = reload::Layer::new(Aliased(filter));
     // If the journal's socket is unavailable, fall back to text, which systemd forwards to the journal.
     let journal = is_journal().then(Journal::open).and_then(Result::ok);
     let text = journal.is_none().then(|| {
         let text = fmt::layer().with_ansi(io::stderr().is_terminal());
-        text.with_writer(io::stderr)
+        text.map_event_format(Aliased).with_writer(io::stderr)
     });
     tracing_subscriber::registry()
         .with(filter)
@@ -89,10 +90,10 @@ impl LogReloader {
                 std::future::pending::<()>().await;
             }
             match self.reload_filter() {
-                Ok(filter) => tracing::info!(target: LOG_TARGET, filter, "log settings were read again"),
+                Ok(filter) => tracing::info!(filter, "log settings were read again"),
                 Err(cause) => {
                     let cause: &dyn std::error::Error = &cause;
-                    tracing::warn!(target: LOG_TARGET, cause, "log settings stay as they are");
+                    tracing::warn!(cause, "log settings stay as they are");
                 }
             }
         }
@@ -109,8 +110,8 @@ impl LogReloader {
         };
         let chosen = find_setting(&text, FILTER_VARIABLE).unwrap_or(self.default);
         let filter = EnvFilter::builder().parse(chosen);
-        self.filter
-            .reload(filter.map_err(|source| ReloadError::Filter { path, source })?)?;
+        let filter = filter.map_err(|source| ReloadError::Filter { path, source })?;
+        self.filter.reload(Aliased(filter))?;
         Ok(chosen.to_owned())
     }
 }

@@ -13,9 +13,6 @@ use tokio::net::TcpListener;
 
 use crate::connection_pool::{Limits, Pool, raise_backlog};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "service::metrics";
-
 /// Open connections. At a limit the oldest connection is closed, so idle connections cannot block a health check.
 const CONNECTIONS_MAX: Limits = Limits {
     total: 128,
@@ -46,7 +43,7 @@ pub async fn serve(listener: TcpListener, source: impl Source) {
         let (stream, slot) = match listener.accept().await {
             Ok((stream, address)) => (stream, connections.enter(address.ip())),
             Err(cause) => {
-                tracing::warn!(target: LOG_TARGET, error = %cause, "failed to accept a connection for metrics");
+                tracing::warn!(error = %cause, "failed to accept a connection for metrics");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -67,10 +64,10 @@ pub async fn serve(listener: TcpListener, source: impl Source) {
                 biased;
                 served = tokio::time::timeout(CONNECTION_TIMEOUT, connection) => match served {
                     Ok(Ok(())) => {}
-                    Ok(Err(cause)) => tracing::debug!(target: LOG_TARGET, error = %cause, "a connection for metrics ended"),
-                    Err(_) => tracing::debug!(target: LOG_TARGET, "a connection for metrics took too long"),
+                    Ok(Err(cause)) => tracing::debug!(error = %cause, "a connection for metrics ended"),
+                    Err(_) => tracing::debug!("a connection for metrics took too long"),
                 },
-                () = slot.evicted() => tracing::debug!(target: LOG_TARGET, "closed the oldest connection for metrics"),
+                () = slot.evicted() => tracing::debug!("closed the oldest connection for metrics"),
             }
         });
         // Lets the new task read its request before later connections can evict it.

@@ -16,9 +16,6 @@ use super::tls_verifier::RegistryVerifier;
 use crate::PullError;
 use crate::reference::Reference;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::image::registries";
-
 const SETTINGS: &str = "registries.yaml";
 const DOCKER_CONFIG: &str = "config.json";
 /// Size limit of each file; a bundle of all public CAs has about 220 KiB.
@@ -97,7 +94,7 @@ impl Registries {
             Ok(Login::Anonymous) => (stored, None),
             Ok(login) => (login, None),
             Err(reason) => {
-                tracing::warn!(target: LOG_TARGET, host, reason, "a credential helper failed; pulling without it");
+                tracing::warn!(host, reason, "a credential helper failed; pulling without it");
                 (stored, Some(invalid_settings(&path)(reason)))
             }
         };
@@ -117,7 +114,7 @@ impl Registries {
             .unwrap_or_default();
         let machine = rustls_native_certs::load_native_certs();
         for error in machine.errors {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to read a CA of this machine");
+            tracing::warn!(%error, "failed to read a CA of this machine");
         }
         let mut trusted = machine.certs;
         let own = self.dir.join(host).join("ca.crt");

@@ -26,9 +26,6 @@ use super::tls::{Hello, HelloReader};
 use super::worker::{Load, Worker};
 use super::{challenges, http2, pool, proxy_protocol};
 
-/// Log filters depend on this name, so it does not follow the module path.
-pub(crate) const LOG_TARGET: &str = "agent::ingress::proxy::visitor";
-
 /// How long a connection stays open without a complete request head. It exceeds the keep-alive time of browsers.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a closing connection without a request may stay open.
@@ -85,13 +82,13 @@ pub(crate) fn spawn(worker: Rc<Worker>, stream: TcpStream, accepted: Accepted) {
         let (session, socket, service) = match opening.await {
             Ok(opened) => opened,
             Err(error) => {
-                return tracing::debug!(target: LOG_TARGET, %address, %error, "closed a connection before its first request");
+                return tracing::debug!(%address, %error, "closed a connection before its first request");
             }
         };
         tokio::select! {
             biased;
             () = session.connection.evicted() => {
-                tracing::debug!(target: LOG_TARGET, %address, "evicted a connection at the limit");
+                tracing::debug!(%address, "evicted a connection at the limit");
             }
             () = serve(&session, socket, service) => {}
         }
@@ -102,7 +99,7 @@ async fn serve(session: &Session, socket: Socket, service: Service) {
     let address = &session.info.peer;
     if let Service::Passthrough(pods) = service {
         if let Err(error) = Box::pin(pass_through(session, socket, *pods)).await {
-            tracing::debug!(target: LOG_TARGET, %address, %error, "a TLS connection to a pod failed");
+            tracing::debug!(%address, %error, "a TLS connection to a pod failed");
         }
         return;
     }
@@ -110,7 +107,7 @@ async fn serve(session: &Session, socket: Socket, service: Service) {
     if client.serve().await == Ending::Http2
         && let Err(error) = Box::pin(http2::serve(session, client.wire())).await
     {
-        tracing::debug!(target: LOG_TARGET, %address, %error, "a client connection failed");
+        tracing::debug!(%address, %error, "a client connection failed");
     }
 }
 
@@ -275,7 +272,7 @@ async fn pass_through(session: &Session, client: Socket, pods: Pods) -> Result<(
                     .tunnel(&mut client, &mut backend, &mut timer, STREAM_IDLE_TIMEOUT)
                     .await;
             }
-            Err(error) => tracing::debug!(target: LOG_TARGET, %pod, %error, "cannot connect to a pod"),
+            Err(error) => tracing::debug!(%pod, %error, "cannot connect to a pod"),
         }
     }
     Ok(())

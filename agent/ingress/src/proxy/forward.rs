@@ -35,9 +35,6 @@ pub(crate) use spool::Spool;
 use spool::{SpoolFile, Uploader};
 pub(crate) use timeouts::STREAM_IDLE_TIMEOUT;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::ingress::proxy::exchange";
-
 /// The status that is reported if the client left before the response began. nginx introduced it.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
@@ -92,7 +89,7 @@ pub(crate) async fn handle(
         },
     };
     if let Err(error) = forwarder.respond(response).await {
-        tracing::debug!(target: LOG_TARGET, %error, "cannot send a response");
+        tracing::debug!(%error, "cannot send a response");
     }
     admitted
 }
@@ -101,7 +98,7 @@ pub(crate) async fn handle(
 pub(crate) fn reject(session: &Session, rejection: Rejection, client: &mut dyn Client) {
     let response = LocalResponse::text(rejection.status(), error_text(rejection.status()));
     if let Err(error) = queue_local(session, response, client) {
-        tracing::debug!(target: LOG_TARGET, %error, "cannot send a response");
+        tracing::debug!(%error, "cannot send a response");
     }
 }
 

@@ -20,9 +20,6 @@ use super::net::{Socket, Transport};
 use super::routing::HttpVersion;
 use super::{http1, http2};
 
-/// Log filters depend on this name, so it does not follow the module path.
-pub(crate) const LOG_TARGET: &str = "agent::ingress::proxy::pods";
-
 /// How long a pod may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an HTTP/1 connection may be idle to count as fresh. Servers close theirs after two seconds or more, and a request that is sent

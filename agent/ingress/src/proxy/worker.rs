@@ -22,7 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Server;
-use super::connection::{self, Accepted, LOG_TARGET};
+use super::connection::{self, Accepted};
 use super::pool::Pool;
 use super::reports::Recorder;
 use super::stamps::Stamps;
@@ -135,7 +135,7 @@ pub(crate) fn spawn_worker(server: &Arc<Server>, ports: &[OwnedFd; 2]) -> io::Re
         .name("visitors".to_owned())
         .spawn(move || {
             if let Err(error) = work() {
-                tracing::error!(target: LOG_TARGET, %error, "cannot accept connections on an ingress port");
+                tracing::error!(%error, "cannot accept connections on an ingress port");
             }
         })?;
     Ok(WorkerThread { _stop: stop })
@@ -193,7 +193,7 @@ impl Worker {
                     Command::ClosePools(pods) => self.pool.close(&pods),
                     Command::Serve(stream, accepted) => match TcpStream::from_std(stream) {
                         Ok(stream) => connection::spawn(self.clone(), stream, accepted),
-                        Err(error) => tracing::warn!(target: LOG_TARGET, %error, "cannot accept a connection"),
+                        Err(error) => tracing::warn!(%error, "cannot accept a connection"),
                     },
                 },
             }
@@ -206,7 +206,7 @@ impl Worker {
             for _ in 0..ACCEPT_BATCH {
                 let accepted = listener.accept().await;
                 if let Err(error) = accepted.and_then(|(stream, peer)| self.dispatch(stream, peer, port)) {
-                    tracing::warn!(target: LOG_TARGET, %error, "cannot accept a connection");
+                    tracing::warn!(%error, "cannot accept a connection");
                     sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
@@ -220,7 +220,7 @@ impl Worker {
     fn dispatch(self: &Rc<Self>, stream: TcpStream, peer: SocketAddr, port: u16) -> io::Result<()> {
         let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
         let Some(connection) = self.server.admit(peer.ip()) else {
-            tracing::debug!(target: LOG_TARGET, address = %peer, "closed a connection above the limits");
+            tracing::debug!(address = %peer, "closed a connection above the limits");
             return Ok(());
         };
         let accepted = |load| Accepted {

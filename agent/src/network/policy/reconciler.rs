@@ -24,9 +24,6 @@ use crate::network::nft::{
 use crate::network::pod::host_veth_name;
 use crate::network::{Network, NetworkConfig, NetworkError, Peer};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::network::policy::keeper";
-
 /// Pause between two attempts. It also limits repairs while another program keeps changing the tables.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Consecutive attempts that another program may disturb before the write fails.
@@ -170,7 +167,7 @@ impl PolicyEnforcer {
         while let Err(error) = self.reconcile_loop(config, services, applied).await {
             let cause = error_chain(&error);
             if last_error.as_ref() != Some(&cause) {
-                tracing::warn!(target: LOG_TARGET, cause, "failed to enforce NetworkPolicies; retrying");
+                tracing::warn!(cause, "failed to enforce NetworkPolicies; retrying");
                 last_error = Some(cause);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -201,7 +198,7 @@ impl PolicyEnforcer {
                 changed = services.changed() => if changed.is_err() { return Ok(()) },
                 disturbed = self.wait_for_foreign_change(&waiter) => {
                     disturbed.map_err(NetworkError::io(READ_NOTIFICATIONS))?;
-                    tracing::info!(target: LOG_TARGET, "another program changed the NetworkPolicy rules; restoring them");
+                    tracing::info!("another program changed the NetworkPolicy rules; restoring them");
                     tokio::time::sleep_until(begun + RETRY_DELAY).await;
                 }
             }

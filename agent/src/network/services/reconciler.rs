@@ -27,9 +27,6 @@ use crate::network::nft::{
 };
 use crate::network::{Network, NetworkConfig, NetworkError, Protocol};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::network::services::keeper";
-
 /// Pause between two attempts. It also limits repairs while another program keeps changing the table.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Elements per transaction, so that other tasks are not delayed for long. A frontend is never split.
@@ -71,7 +68,7 @@ pub async fn reconcile_services(
     while let Err(error) = reconcile_loop(config, node, &mut services, applied).await {
         let cause = error_chain(&error);
         if last_error.as_ref() != Some(&cause) {
-            tracing::warn!(target: LOG_TARGET, cause, "failed to write the Service rules; retrying");
+            tracing::warn!(cause, "failed to write the Service rules; retrying");
             last_error = Some(cause);
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -112,7 +109,7 @@ async fn reconcile_loop(
                 () = prober.changed() => {}
                 changed = reconciler.wait_for_foreign_change() => {
                     changed.map_err(NetworkError::io("read nftables notifications"))?;
-                    tracing::info!(target: LOG_TARGET, "another program changed the Service rules; restoring them");
+                    tracing::info!("another program changed the Service rules; restoring them");
                     tokio::time::sleep_until(begun + RETRY_DELAY).await;
                     break;
                 }
@@ -212,7 +209,7 @@ impl<'a> ServiceReconciler<'a> {
         if let Err(error) = self.install(&differing).await {
             // The update fails if, for example, an existing set has the same name but another type.
             let cause = error_chain(&error);
-            tracing::info!(target: LOG_TARGET, cause, "cannot update the table of Services; recreating it");
+            tracing::info!(cause, "cannot update the table of Services; recreating it");
             self.installed = InstalledChains::default();
             let text = delete_table_script(SERVICES_TABLE) + &self.installed.replace(SETS, &chains);
             self.execute(&text).await?;
@@ -234,7 +231,7 @@ impl<'a> ServiceReconciler<'a> {
         self.install_differing(fixed).await?;
         if let Err(error) = ignore_not_found(self.netfilter.remove_set(SERVICES_TABLE, LEGACY_FRONTENDS_MAP))
         {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to remove an unused map from the table of Services");
+            tracing::warn!(%error, "failed to remove an unused map from the table of Services");
         }
         let leftovers = self.installed.0.keys().filter(|name| !wanted.contains(*name));
         self.remove_chains(leftovers.cloned().collect());
@@ -267,7 +264,7 @@ impl<'a> ServiceReconciler<'a> {
         match self.netfilter.remove_chains(SERVICES_TABLE, &names) {
             Ok(()) => names.iter().for_each(|name| drop(self.installed.0.remove(name))),
             Err(error) => {
-                tracing::warn!(target: LOG_TARGET, %error, "failed to remove unused chains from the table of Services")
+                tracing::warn!(%error, "failed to remove unused chains from the table of Services")
             }
         }
     }

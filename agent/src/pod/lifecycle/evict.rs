@@ -19,9 +19,6 @@ use crate::pod::plan::{self, DesiredState, ObservedState, Sandbox};
 use crate::pod::state::record::{self, Eviction};
 use crate::pod::state::status::EVICTED;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::evict";
-
 /// The interval between two measurements of a pod's volumes. It equals the kubelet's.
 const MEASURE_EVERY_MS: i64 = 10_000;
 /// The maximum number of pods that are measured concurrently, so that many large volumes do not saturate the disk.
@@ -120,7 +117,7 @@ impl Actor {
                     return now_ms;
                 }
                 Err(message) => {
-                    tracing::warn!(target: LOG_TARGET, uid = self.uid, message, "failed to measure a pod's volumes");
+                    tracing::warn!(uid = self.uid, message, "failed to measure a pod's volumes");
                     self.record_event("Warning", "FailedMeasureVolume", message);
                 }
             }

@@ -29,9 +29,6 @@ use crate::pod::plan::Step;
 use crate::pod::volume::PodVolumes;
 use crate::{nfs, volumes};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::execute";
-
 /// Kubernetes' event reasons.
 pub(crate) const FAILED_SANDBOX: &str = "FailedCreatePodSandBox";
 pub(crate) const FAILED_MOUNT: &str = "FailedMount";
@@ -83,7 +80,7 @@ pub(crate) async fn set_memory_protection(node: Arc<NodeContext>, uid: String, p
         done.map_err(|error| step_error(FAILED_SANDBOX, what)(&error))
     });
     if let Err(trouble) = done.await.and_then(|done| done) {
-        tracing::warn!(target: LOG_TARGET, "{}", trouble.message);
+        tracing::warn!("{}", trouble.message);
     }
 }
 

@@ -16,9 +16,6 @@ use crate::pod::monitor::{Client, MonitorError};
 /// The reason of a container that the fence has stopped or is blocking.
 pub(crate) use runtime::monitor::FENCED;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::fence";
-
 /// The message of a blocked container.
 pub(crate) const WAITING_MESSAGE: &str =
     "the pod must not run twice: it starts once a controller has renewed this node's lease";
@@ -93,7 +90,7 @@ async fn forward_leases(
                 Err(error) => {
                     client = None;
                     let cause = error_chain(&error);
-                    tracing::warn!(target: LOG_TARGET,
+                    tracing::warn!(
                         cause,
                         "failed to renew the lease of a monitor: {}",
                         directory.display()

@@ -9,9 +9,6 @@ use super::prepare::PreparedRun;
 use crate::pod::actor::{Actor, Monitor, StepError};
 use crate::pod::monitor::{Client, MonitorError};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::hold";
-
 /// A container that the monitor has built but not started. The monitor discards it when this value is dropped or the agent dies.
 #[derive(Debug)]
 pub(crate) struct HeldContainer(Client);
@@ -68,7 +65,7 @@ impl Actor {
         match ask.await {
             Ok(hold) => made.hold = Some(hold),
             Err(error) => {
-                tracing::debug!(target: LOG_TARGET, uid = self.uid, %error, "failed to build a container in advance")
+                tracing::debug!(uid = self.uid, %error, "failed to build a container in advance")
             }
         }
         Ok(())
@@ -82,7 +79,7 @@ impl Actor {
         // The monitor responds after it has removed the container from the kernel.
         if let Err(error) = hold.0.close_and_read_reply().await {
             // Only log the error. The task that watches the monitor reports it if the monitor has died.
-            tracing::warn!(target: LOG_TARGET, uid = self.uid, %error, "a monitor did not confirm that it discarded a held container");
+            tracing::warn!(uid = self.uid, %error, "a monitor did not confirm that it discarded a held container");
         }
     }
 }

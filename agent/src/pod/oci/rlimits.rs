@@ -11,9 +11,6 @@ use oci_spec::runtime::{Capability, PosixRlimit, PosixRlimitBuilder, PosixRlimit
 use rpc::v1::IsolationRow;
 use rustix::process::{Resource, Rlimit, getrlimit};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::rlimits";
-
 /// RLIM_INFINITY.
 const UNLIMITED: u64 = u64::MAX;
 /// The RLIMIT_NICE that permits the nice value -20.
@@ -23,7 +20,7 @@ const NICE_MAX: u64 = 40;
 static MAY_RAISE: LazyLock<bool> = LazyLock::new(|| {
     let [status, uid_map] = ["/proc/self/status", "/proc/self/uid_map"].map(|path| {
         fs::read_to_string(path).unwrap_or_else(|error| {
-            tracing::warn!(target: LOG_TARGET, %error, "failed to read {path}");
+            tracing::warn!(%error, "failed to read {path}");
             String::new()
         })
     });

@@ -1,7 +1,6 @@
 //! The gRPC probe, as in Kubernetes (1.34, pkg/probe/grpc/grpc.go). It uses the gRPC health checking protocol (grpc/grpc,
 //! doc/health-checking.md) without TLS.
 
-use std::error::Error;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -29,9 +29,6 @@ use crate::pod::probe;
 use crate::pod::volume::PodVolumes;
 use crate::util::durable;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::adopt";
-
 /// Reads a JSON specification. Returns `None` if it is missing or invalid.
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let bytes = transient::read_if_available(path)?;
@@ -71,7 +68,7 @@ impl Actor {
         }
         if connected.is_ok() {
             if !self.is_sandbox_reserved() {
-                tracing::warn!(target: LOG_TARGET,
+                tracing::warn!(
                     uid = self.uid,
                     "restarting a pod whose ids or address are not in the ledger"
                 );
@@ -86,7 +83,7 @@ impl Actor {
                     .as_ref()
                     .is_some_and(|sandbox| sandbox.fence.is_none())
             {
-                tracing::info!(target: LOG_TARGET,
+                tracing::info!(
                     uid = self.uid,
                     "stopping a monitor that was started without the pod's fence"
                 );
@@ -111,7 +108,7 @@ impl Actor {
         // This reads /proc for every process, and one of those reads can block.
         let processes = blocking(move || monitor::find_processes(&directory)).await?;
         for pid in processes.map_err(|error| trouble(&error))? {
-            tracing::info!(target: LOG_TARGET, uid = self.uid, pid, "killing a monitor that does not respond");
+            tracing::info!(uid = self.uid, pid, "killing a monitor that does not respond");
             let pid = nix::unistd::Pid::from_raw(pid);
             match nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL) {
                 Ok(()) | Err(nix::errno::Errno::ESRCH) => {}

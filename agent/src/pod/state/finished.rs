@@ -19,9 +19,6 @@ use crate::pod::files::Paths;
 use crate::pod::plan::{self, DesiredState, ObservedState, Sandbox};
 use crate::pod::{DesiredPod, PodHandle, diagnosis};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::finished";
-
 /// A finished pod without an actor.
 #[derive(Debug)]
 pub(crate) struct FinishedPod {
@@ -111,7 +108,7 @@ impl FinishedPod {
     /// Builds a handle that serves the pod's logs and termination details.
     pub(crate) fn handle(&self, node: &Arc<NodeContext>, uid: &str) -> PodHandle {
         let record = node.ledger.record(uid).unwrap_or_else(|error| {
-            tracing::warn!(target: LOG_TARGET, uid, %error, "failed to read the record of a finished pod");
+            tracing::warn!(uid, %error, "failed to read the record of a finished pod");
             None
         });
         let record = record.and_then(|bytes| serde_json::from_slice::<PodRecord>(&bytes).ok());

@@ -12,15 +12,12 @@ use crate::pod::actor::{Actor, now};
 use crate::pod::lifecycle::hook::HookProgress;
 use crate::pod::oci::selinux;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::history";
-
 impl Actor {
     /// Loads the pod's slot and record.
     pub(crate) fn load_history(&mut self) -> Result<(), LedgerError> {
         self.slot = match self.node.ledger.slot(&self.uid) {
             Err(error @ LedgerError::Damaged { .. }) => {
-                tracing::error!(target: LOG_TARGET, uid = self.uid, %error, "a pod's ids and address are lost");
+                tracing::error!(uid = self.uid, %error, "a pod's ids and address are lost");
                 None
             }
             slot => slot?,
@@ -28,7 +25,7 @@ impl Actor {
         self.saved = self.node.ledger.record(&self.uid)?.unwrap_or_default();
         let stored = (!self.saved.is_empty()).then(|| serde_json::from_slice::<PodRecord>(&self.saved));
         if let Some(Err(error)) = &stored {
-            tracing::error!(target: LOG_TARGET, uid = self.uid, %error, "a pod's record is damaged");
+            tracing::error!(uid = self.uid, %error, "a pod's record is damaged");
         }
         let stored = stored.and_then(Result::ok);
         if let Some(record) = stored.or_else(|| from_status(self.pod.as_ref()?)) {

@@ -36,9 +36,6 @@ use crate::pod::files::Paths;
 use crate::settings::Settings;
 use crate::util::fs_util;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::pod::recover";
-
 /// The file in a monitor's directory that holds a [`Checkpoint`].
 const CHECKPOINT: &str = "checkpoint.json";
 /// The IPv4 neighbour table of the agent's network namespace (proc_pid_net(5)).
@@ -82,7 +79,7 @@ impl Actor {
             Ok(())
         };
         if let Err(error) = write() {
-            tracing::warn!(target: LOG_TARGET, uid = self.uid, %error, "failed to write the pod's checkpoint");
+            tracing::warn!(uid = self.uid, %error, "failed to write the pod's checkpoint");
         }
         self.checkpoint = Some((pod, checkpoint));
     }
@@ -124,7 +121,7 @@ pub(crate) fn report(ledger: &Ledger, events: &Events, recovered: usize) {
     };
     let message =
         format!("The agent's ledger {cause}. The agent rebuilt it and adopted {recovered} running pods.");
-    tracing::warn!(target: LOG_TARGET, "{message}");
+    tracing::warn!("{message}");
     events.record_node_warning("LedgerRebuilt", message);
 }
 
@@ -140,7 +137,7 @@ pub(crate) async fn wait_for_cluster_state(
     }
     let received = services.wait_for(|services| services.revision > 0);
     if tokio::time::timeout(CLUSTER_STATE_WAIT, received).await.is_err() {
-        tracing::warn!(target: LOG_TARGET,
+        tracing::warn!(
             "the controller has not sent Services and NetworkPolicies; setting up the network without them"
         );
     }
@@ -177,7 +174,7 @@ fn rebuild_pod(
         categories: copied.categories,
     };
     if !has_slot && slot != Slot::default() && !ledger.restore_slot(uid, &slot)? {
-        tracing::error!(target: LOG_TARGET,
+        tracing::error!(
             uid,
             "another pod holds the ids or the address of a running pod, which will be restarted"
         );
@@ -212,7 +209,7 @@ fn pod_addresses(table: &str) -> BTreeMap<String, Ipv4Addr> {
 /// Returns `None` for a missing or unreadable file: recovery continues with its other sources.
 fn read(path: &Path) -> Option<Vec<u8>> {
     runtime::transient::read_if_available(path).unwrap_or_else(|error| {
-        tracing::warn!(target: LOG_TARGET, %error, "failed to read {}", path.display());
+        tracing::warn!(%error, "failed to read {}", path.display());
         None
     })
 }
@@ -220,7 +217,7 @@ fn read(path: &Path) -> Option<Vec<u8>> {
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     let parsed = serde_json::from_slice(&read(path)?);
     parsed
-        .inspect_err(|error| tracing::warn!(target: LOG_TARGET, %error, "failed to parse {}", path.display()))
+        .inspect_err(|error| tracing::warn!(%error, "failed to parse {}", path.display()))
         .ok()
 }
 

@@ -22,7 +22,6 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::headers;
-use crate::LOG_TARGET;
 use crate::context::RequestContext;
 
 /// The size of one read from an upgraded connection.
@@ -83,7 +82,7 @@ pub(crate) async fn send(
                 let chunks = chunks.boxed();
                 tokio::spawn(async move {
                     if let Err(cause) = relay_upgraded(upgrade, reads, chunks).await {
-                        tracing::debug!(target: LOG_TARGET, %cause, "an upgraded proxy connection failed");
+                        tracing::debug!(%cause, "an upgraded proxy connection failed");
                     }
                 });
                 stream::empty().boxed()

@@ -21,9 +21,6 @@ use crate::path::Target;
 use crate::spdy::{self, Frame, ReplyEncoder};
 use crate::streaming::upgrade::{Incoming, Negotiated, Outgoing};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "kube::exec";
-
 /// The channels of the protocol (apimachinery, pkg/util/remotecommand).
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -98,7 +95,7 @@ pub(crate) async fn serve_exec(
         let upgraded = match upgraded.await {
             Ok(upgraded) => upgraded,
             Err(cause) => {
-                return tracing::debug!(target: LOG_TARGET, %cause, "a client disconnected before its exec started");
+                return tracing::debug!(%cause, "a client disconnected before its exec started");
             }
         };
         let (mut incoming, outgoing) = negotiated.split(upgraded);
@@ -125,7 +122,7 @@ pub(crate) async fn serve_exec(
                 )
                 .await
             }
-            None => tracing::debug!(target: LOG_TARGET, "a client did not open the streams of its exec"),
+            None => tracing::debug!("a client did not open the streams of its exec"),
         }
     });
     Ok(response)
@@ -184,7 +181,7 @@ async fn accept_streams(
                 continue;
             }
             Err(broken) => {
-                tracing::debug!(target: LOG_TARGET, cause = broken.0, "closing an exec after a SPDY protocol error");
+                tracing::debug!(cause = broken.0, "closing an exec after a SPDY protocol error");
                 return None;
             }
         };
@@ -240,7 +237,7 @@ async fn relay(
         && output_framing.close(&outgoing).await
         && tokio::time::timeout(CLOSE_TIMEOUT, receiving).await.is_err()
     {
-        tracing::debug!(target: LOG_TARGET, "a client did not close its exec");
+        tracing::debug!("a client did not close its exec");
     }
 }
 
@@ -325,7 +322,7 @@ async fn relay_input(
                 }
                 Ok(None) => incoming.next().await,
                 Err(broken) => {
-                    return tracing::debug!(target: LOG_TARGET, cause = broken.0, "closing an exec after a SPDY protocol error");
+                    return tracing::debug!(cause = broken.0, "closing an exec after a SPDY protocol error");
                 }
             },
             InputFraming::Messages => incoming.next().await,

@@ -13,8 +13,8 @@ use http_body_util::BodyDataStream;
 use tonic::body::Body;
 
 use crate::failure::Failure;
+use crate::protobuf;
 use crate::streaming::upgrade::{Negotiated, Outgoing};
-use crate::{LOG_TARGET, protobuf};
 
 const BASE64_PROTOCOL: &str = "base64.binary.k8s.io";
 const LOG_PROTOCOLS: [&str; 3] = ["binary.k8s.io", BASE64_PROTOCOL, ""];
@@ -79,7 +79,7 @@ fn upgrade(
     let (upgraded, switching) = (hyper::upgrade::on(&mut request), negotiated.response());
     tokio::spawn(async move {
         let Ok(upgraded) = upgraded.await else {
-            return tracing::debug!(target: LOG_TARGET, "a client disconnected before its WebSocket opened");
+            return tracing::debug!("a client disconnected before its WebSocket opened");
         };
         let (mut incoming, outgoing) = negotiated.split(upgraded);
         let mut receiving = pin!(async move { while incoming.next().await.is_some() {} });
@@ -94,7 +94,7 @@ fn upgrade(
             }
         };
         if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
-            tracing::debug!(target: LOG_TARGET, "a client did not close its WebSocket");
+            tracing::debug!("a client did not close its WebSocket");
         }
     });
     switching
@@ -115,7 +115,7 @@ async fn send_body(body: Body, outgoing: &Outgoing, framing: Framing) -> bool {
                     .await
             }
             (Err(status), _) => {
-                tracing::debug!(target: LOG_TARGET, %status, "a streamed response broke off");
+                tracing::debug!(%status, "a streamed response broke off");
                 false
             }
         };

@@ -28,9 +28,6 @@ use crate::query::Query;
 use crate::spdy::{self, Frame, ReplyEncoder};
 use crate::streaming::upgrade::{Incoming, Negotiated, Outgoing};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "kube::forward";
-
 /// The WebSocket protocol with a channel number before each message.
 const CHANNEL_PROTOCOL: &str = "v4.channel.k8s.io";
 /// SPDY tunnelled through a WebSocket.
@@ -77,7 +74,7 @@ pub(crate) async fn serve_port_forward(
         match upgraded.await {
             Ok(upgraded) => serve(&negotiated, upgraded, call, pod, ports).await,
             Err(cause) => {
-                tracing::debug!(target: LOG_TARGET, %cause, "a client disconnected before its port-forward started")
+                tracing::debug!(%cause, "a client disconnected before its port-forward started")
             }
         }
     });
@@ -315,7 +312,7 @@ impl PortForwarder {
                     None => return,
                 },
                 Err(broken) => {
-                    return tracing::debug!(target: LOG_TARGET,
+                    return tracing::debug!(
                         cause = broken.0,
                         "closing a port-forward after a SPDY protocol error"
                     );

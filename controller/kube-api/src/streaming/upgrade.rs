@@ -13,9 +13,6 @@ use tonic::body::Body;
 use crate::failure::{self, Failure};
 use crate::streaming::websocket::{self, Message, Reader};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "kube::upgrade";
-
 /// The `Upgrade` header of a SPDY client.
 const SPDY: &str = "SPDY/3.1";
 /// Negotiates the protocol on SPDY streams. The client sends one header for each protocol that it offers.
@@ -146,7 +143,7 @@ impl Incoming {
                     Ok(Some(Message::Close)) => return None,
                     Ok(None) => {}
                     Err(cause) => {
-                        tracing::debug!(target: LOG_TARGET, %cause, "closing a WebSocket after a protocol error");
+                        tracing::debug!(%cause, "closing a WebSocket after a protocol error");
                         return None;
                     }
                 }

@@ -31,9 +31,6 @@ use crate::api::{
 };
 use crate::clock;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::apply";
-
 /// The default field manager.
 pub(crate) const DEFAULT_MANAGER: &str = "ctl";
 /// Maximum length of the verb in the history, such as `rollout restart`.
@@ -121,7 +118,7 @@ impl Service {
                 }
                 // A concurrent write interfered. The next attempt shows whether it matters.
                 Err(refusal) => {
-                    tracing::debug!(target: LOG_TARGET, attempt, ?refusal, "retrying an apply after a conflict")
+                    tracing::debug!(attempt, ?refusal, "retrying an apply after a conflict")
                 }
             }
         }

@@ -23,9 +23,6 @@ use crate::api::{Author, Service, blocking};
 use crate::backup_records;
 use crate::security::new_uuid;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::backup";
-
 /// Concurrent backups on one member. Each keeps an old version of the state in memory.
 pub(crate) const BACKUPS_MAX: usize = 2;
 /// Buffered chunks of one backup. A chunk has 256 KiB, or the size of the largest object.
@@ -65,7 +62,7 @@ impl Service {
                 }
             };
             if let Err(status) = sent {
-                tracing::warn!(target: LOG_TARGET, %status, "a backup did not complete");
+                tracing::warn!(%status, "a backup did not complete");
                 // If the buffer is full, the client detects the failure by the missing `end`.
                 drop(parts.try_send(Err(status)));
             }
@@ -97,7 +94,7 @@ impl Service {
             return Err(reject(Reason::Conflict, message));
         }
         let id = new_uuid();
-        tracing::info!(target: LOG_TARGET,
+        tracing::info!(
             id,
             cluster = start.cluster_id,
             revision = start.revision,
@@ -112,13 +109,13 @@ impl Service {
             };
             // Leftover parts are dropped after ten minutes, or by the next restore.
             if let Err(cause) = self.propose_part(abandon, by).await {
-                tracing::warn!(target: LOG_TARGET, id, %cause, "cannot discard the staged parts of a failed restore");
+                tracing::warn!(id, %cause, "cannot discard the staged parts of a failed restore");
             }
         }
         let volume_restores = restored?;
         let state = self.state().await?;
         let (counts, state) = blocking(move || (backup_records::count(&state), state)).await?;
-        tracing::info!(target: LOG_TARGET, id, revision = state.revision(), "the cluster was restored");
+        tracing::info!(id, revision = state.revision(), "the cluster was restored");
         Ok(RestoreResponse {
             revision: state.revision(),
             counts,
@@ -152,7 +149,7 @@ impl Service {
                 }
                 Some(Part::End(end)) if end.parts == part => {
                     let mut last = restore(Vec::new(), true);
-                    if self.state().await?.level() >= Feature::VolumeLineage.level() {
+                    if self.state().await?.supports(Feature::VolumeLineage) {
                         last.volume_restores = prepare_volume_restores(id, end.volume_restores)?;
                     }
                     let created = last.volume_restores.clone();
@@ -196,7 +193,7 @@ impl Service {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(refusal)) => return Err(rejection_status(vec![from_state_machine(0, &refusal)])),
                 Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
-                    tracing::info!(target: LOG_TARGET, %status, "waiting for the last step of a restore");
+                    tracing::info!(%status, "waiting for the last step of a restore");
                 }
                 Err(status) => return Err(status),
             }

@@ -21,9 +21,6 @@ use crate::security::ca::Authority;
 use crate::security::listen::Caller;
 use crate::security::{rotation, unix_now};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::rotation";
-
 /// Maximum number of names in an error. The rotation's status lists all of them.
 const NAMES_MAX: usize = 10;
 
@@ -85,7 +82,7 @@ impl Service {
         let settings = settings.ok_or_else(|| Status::unavailable("the cluster is still being set up"))?;
         let failed = |cause: &dyn std::error::Error| {
             let cause = error_chain(cause);
-            tracing::error!(target: LOG_TARGET, cause, "cannot create a new CA");
+            tracing::error!(cause, "cannot create a new CA");
             Status::internal(format!("this controller cannot create a new CA: {cause}"))
         };
         let new =

@@ -15,9 +15,6 @@ use crate::admission::dynamic::Origin;
 use crate::api::{ATTEMPTS_MAX, Author, Service, attempt_id, too_many_conflicts};
 use crate::security::new_uuid;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::change";
-
 /// The change that a call computed from the state.
 pub(super) struct Change {
     /// Empty if nothing needs to change.
@@ -51,7 +48,7 @@ impl Service {
             match self.propose(by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => return Ok((applied.objects, applied.revision)),
                 Err(refusal) => {
-                    tracing::debug!(target: LOG_TARGET, attempt, ?refusal, what, "retrying a change after a conflict")
+                    tracing::debug!(attempt, ?refusal, what, "retrying a change after a conflict")
                 }
             }
         }

@@ -15,9 +15,6 @@ use crate::api::audited_call::{CallInfo, Requester};
 use crate::api::{ATTEMPTS_MAX, Author, Service, attempt_id, too_many_conflicts};
 use crate::security::new_uuid;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::evict";
-
 impl Service {
     pub(crate) async fn handle_evict(&self, request: Request<EvictRequest>) -> Result<EvictResponse, Status> {
         let requester = Requester::from_extensions(request.extensions())?;
@@ -81,7 +78,7 @@ impl Service {
                 Ok(_) => return Ok(EvictResponse::default()),
                 // A concurrent eviction used up the budget. The next attempt reports which budget.
                 Err(refusal) if refusal.reason == Reason::Conflict.as_str() => {
-                    tracing::debug!(target: LOG_TARGET, attempt, ?refusal, "retrying an eviction after a conflict");
+                    tracing::debug!(attempt, ?refusal, "retrying an eviction after a conflict");
                 }
                 Err(refusal) => return Err(rejection_status(vec![from_state_machine(0, &refusal)])),
             }

@@ -26,9 +26,6 @@ use crate::api::{
 };
 use crate::clock;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::history";
-
 /// Maximum number of changed paths reported for one change, about two lines of output.
 const PATHS_MAX: usize = 20;
 
@@ -113,7 +110,7 @@ impl Service {
             match self.propose(&by, attempt_id(&id, attempt), body).await? {
                 Ok(applied) => return Ok(answer(applied.objects.into_iter().next())),
                 Err(refusal) => {
-                    tracing::debug!(target: LOG_TARGET, attempt, ?refusal, "retrying an undo after a conflict")
+                    tracing::debug!(attempt, ?refusal, "retrying an undo after a conflict")
                 }
             }
         }

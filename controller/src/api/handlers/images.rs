@@ -25,9 +25,6 @@ use crate::admission::refusal::{Reason, refusal, rejection_status};
 use crate::api::Service;
 use crate::node_calls::Call;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::images";
-
 /// Maximum number of archive chunks queued for one node. The client is read only as fast as the slowest node accepts them.
 const QUEUED_CHUNKS_MAX: usize = 4;
 /// A node that accepts no chunk for this long is dropped, so that it does not block the others.
@@ -254,7 +251,7 @@ async fn distribute(
         };
         // The nodes discard an archive that ends without `End`.
         if steps.send(Err(failed)).await.is_err() {
-            tracing::trace!(target: LOG_TARGET, "the client disconnected");
+            tracing::trace!("the client disconnected");
         }
         return;
     }
@@ -339,7 +336,7 @@ async fn import_on_node(
     if let Some(down) = down
         && tokio::time::timeout(CANCEL_TIMEOUT, down.closed()).await.is_err()
     {
-        tracing::warn!(target: LOG_TARGET, node, "a node did not close a cancelled import in time");
+        tracing::warn!(node, "a node did not close a cancelled import in time");
     }
 }
 

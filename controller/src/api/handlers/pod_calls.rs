@@ -27,9 +27,6 @@ use crate::api::Service;
 use crate::api::audited_call::{self, Requester};
 use crate::node_calls::Call;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::carry";
-
 /// The client must send the first message of a stream within this time.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node must respond to a query within this time. It only reads a few files.
@@ -404,7 +401,7 @@ async fn forward_input(
             Some(Err(status)) => status,
         };
         if broken.send(failed).is_err() {
-            tracing::trace!(target: LOG_TARGET, "the client disconnected");
+            tracing::trace!("the client disconnected");
         }
         // Wait, so that the node sees a cancellation and not a normal end of the input.
         down.closed().await;
@@ -414,7 +411,7 @@ async fn forward_input(
 
 /// The error for a frame that belongs to another type of call. Only a bug in the agent sends one.
 pub(crate) fn unexpected_frame(frame: &CarryUp) -> Status {
-    tracing::warn!(target: LOG_TARGET,
+    tracing::warn!(
         empty = frame.frame.is_none(),
         "a node sent a frame of the wrong type"
     );

@@ -26,9 +26,6 @@ use crate::api::{Service, blocking};
 use crate::session::controllers;
 use crate::{clock, why};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::api::read";
-
 /// Maximum size of a page, unless a single object is larger.
 const PAGE_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of objects in a page.
@@ -204,7 +201,7 @@ impl Paginator {
         // The scan continues if the client disconnects, so the blocking task holds the permit.
         let (result, permit) = blocking(move || (scan(), permit)).await?;
         if SCAN_PERMIT.try_with(|held| held.set(Some(permit))).is_err() {
-            tracing::trace!(target: LOG_TARGET, "releasing a scan permit before the response is encoded");
+            tracing::trace!("releasing a scan permit before the response is encoded");
         }
         Ok(result)
     }

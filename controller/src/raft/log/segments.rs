@@ -15,9 +15,6 @@ use super::{ENTRY_BYTES_MAX, LogError};
 use crate::store::{Dir, File};
 use seal::{Keys, TAG_BYTES};
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "controller::raft::log::core";
-
 /// The default segment size: it holds two of the largest entries, and is quick to fill with zeros.
 pub const SEGMENT_BYTES: u32 = 16 << 20;
 /// The maximum size of the checkpoint frame at the start of each segment: vote, commit index and purge index.
@@ -197,7 +194,7 @@ impl<D: Dir> SegmentWriter<D> {
         match thread {
             Ok(thread) => self.spare = Some(PreallocatedSegment::Filling { number: next, thread }),
             Err(cause) => {
-                tracing::warn!(target: LOG_TARGET, error = %cause, "failed to start the preallocation thread; the next segment is created on demand")
+                tracing::warn!(error = %cause, "failed to start the preallocation thread; the next segment is created on demand")
             }
         }
     }
@@ -214,7 +211,7 @@ impl<D: Dir> SegmentWriter<D> {
                     .join()
                     .map_err(|_| io::Error::other("the thread that fills segments panicked"))?;
                 filled.or_else(|cause| {
-                    tracing::warn!(target: LOG_TARGET, error = %cause, "failed to preallocate the next segment; creating it now");
+                    tracing::warn!(error = %cause, "failed to preallocate the next segment; creating it now");
                     preallocate(&self.dir, number, self.segment_bytes) // space may have been freed since
                 })
             }
@@ -311,7 +308,7 @@ fn preallocate<D: Dir>(dir: &D, number: u64, bytes: u32) -> io::Result<D::File> 
     let file = dir.create(&name)?;
     if let Err(cause) = write_zeros(&file, bytes as usize) {
         if let Err(cause) = dir.remove(&name) {
-            tracing::warn!(target: LOG_TARGET, error = %cause, name, "failed to remove an unfinished segment");
+            tracing::warn!(error = %cause, name, "failed to remove an unfinished segment");
         }
         return Err(cause);
     }

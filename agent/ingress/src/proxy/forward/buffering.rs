@@ -14,7 +14,6 @@ use http::StatusCode;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 
-use super::LOG_TARGET;
 use super::spool::{SpoolError, SpoolFile};
 use super::timeouts::{Timeouts, Wait};
 use crate::proxy::message::{Client, Length, Request};
@@ -65,7 +64,7 @@ pub(super) async fn read_body(
     loop {
         let frame = poll_fn(|context| match client.poll_receive(context) {
             Poll::Ready(frame) => Poll::Ready(frame.map_err(|error| {
-                tracing::debug!(target: LOG_TARGET, %error, "cannot read the body of a request");
+                tracing::debug!(%error, "cannot read the body of a request");
                 StatusCode::BAD_REQUEST
             })),
             Poll::Pending => timer
@@ -87,10 +86,10 @@ pub(super) async fn read_body(
         {
             let host = &request.head.host.name;
             if body.spooled < CHUNKED_BYTES_MIN || matches!(error, SpoolError::Evicted) {
-                tracing::warn!(target: LOG_TARGET, host, length, %error, "cannot buffer the body of a request");
+                tracing::warn!(host, length, %error, "cannot buffer the body of a request");
                 return Err(StatusCode::INSUFFICIENT_STORAGE);
             }
-            tracing::warn!(target: LOG_TARGET, host, length, %error, "forwarding the body of a request without Content-Length");
+            tracing::warn!(host, length, %error, "forwarding the body of a request without Content-Length");
             return Ok(body);
         }
         timeouts.last_activity = Instant::now();

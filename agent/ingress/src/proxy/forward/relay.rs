@@ -10,11 +10,11 @@ use http::{Method, StatusCode};
 use model::kinds::ingress::retry::RetryCause;
 use tokio::time::Instant;
 
+use super::Traffic;
 use super::attempt::Attempt;
 use super::buffering::BufferedBody;
 use super::request_body::RequestBody;
 use super::timeouts::{Timeouts, Wait};
-use super::{LOG_TARGET, Traffic};
 use crate::proxy::http2::BackendStream;
 use crate::proxy::message::{Client, Frame, PeerError, Request, Response, may_have_body};
 use crate::proxy::net::Timer;
@@ -445,6 +445,6 @@ impl<'a> Relay<'a> {
             &self.request.head.host.name,
             self.traffic.pod.map(tracing::field::display),
         );
-        tracing::debug!(target: LOG_TARGET, host, pod, %error, "{message}");
+        tracing::debug!(host, pod, %error, "{message}");
     }
 }

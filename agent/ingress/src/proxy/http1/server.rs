@@ -11,7 +11,7 @@ use super::decode::Decoder;
 use super::encode::{CONTINUE, Encoder, put_response, response_framing};
 use super::parse::{Framing, HeadParser, RequestOptions};
 use super::stream::BodyStream;
-use crate::proxy::connection::{CLOSE_TIMEOUT, IDLE_TIMEOUT, LOG_TARGET, Session};
+use crate::proxy::connection::{CLOSE_TIMEOUT, IDLE_TIMEOUT, Session};
 use crate::proxy::forward::{handle, reject};
 use crate::proxy::message::{Client, Frame, Peer, PeerError, Rejection, Request, Response};
 use crate::proxy::net::{Socket, Timer, Wire};
@@ -133,7 +133,7 @@ impl<'a> ClientConnection<'a> {
                 Ok(1..) => {}
                 Ok(0) => return Poll::Ready(Arrival::None),
                 Err(error) => {
-                    tracing::debug!(target: LOG_TARGET, address = %self.session.info.peer, %error, "a client connection failed");
+                    tracing::debug!(address = %self.session.info.peer, %error, "a client connection failed");
                     return Poll::Ready(Arrival::None);
                 }
             }
@@ -167,7 +167,7 @@ impl<'a> ClientConnection<'a> {
             Poll::Ready(std::io::Result::Ok(()))
         });
         if let Err(error) = closed.await {
-            tracing::debug!(target: LOG_TARGET, address = %self.session.info.peer, %error, "a client connection failed");
+            tracing::debug!(address = %self.session.info.peer, %error, "a client connection failed");
         }
     }
 }

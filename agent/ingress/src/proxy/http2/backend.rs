@@ -15,7 +15,6 @@ use super::convert::{export_request, import_response};
 use super::stream::{SEND_QUEUE_BYTES, Sender, poll_receive};
 use crate::proxy::message::{Frame, Peer, PeerError, RESPONSE_HEAD_BYTES_MAX, Request, Response};
 use crate::proxy::net::Socket;
-use crate::proxy::pool::LOG_TARGET;
 
 /// The maximum number of concurrent requests on one connection. Servers should allow this many (RFC 9113, 6.5.2); further requests could
 /// wait behind long streams.
@@ -62,7 +61,7 @@ impl BackendConnection {
         let (requests, connection) = handshake.await?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(target: LOG_TARGET, %pod, %error, "a connection to a pod failed");
+                tracing::debug!(%pod, %error, "a connection to a pod failed");
             }
         });
         Ok(Self {

@@ -18,9 +18,6 @@ use crate::proxy::head::{ClientInfo, LocalResponse, RequestHead, ResponseHead};
 use crate::proxy::reports::{AttemptResult, Label, LogEntry, Recorder};
 use crate::proxy::subrequest::Subrequests;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::ingress::proxy::exchange";
-
 /// Rules below this path, such as cert-manager's, are neither redirected to HTTPS nor authenticated (ingress-nginx,
 /// `no-tls-redirect-locations` and `no-auth-locations`).
 const ACME_SOLVER_PATH: &str = "/.well-known/acme-challenge";
@@ -297,7 +294,13 @@ impl Exchange {
                 name,
                 ..
             } = &*backend.label;
-            tracing::debug!(target: LOG_TARGET, kind, namespace, name, service, "the Service has no ready endpoint");
+            tracing::debug!(
+                kind,
+                namespace,
+                name,
+                service,
+                "the Service has no ready endpoint"
+            );
             return Err(NO_ENDPOINT);
         };
         let upstream = endpoints.select(Some(origin.address), pinned_pod(rule, head, &endpoints));

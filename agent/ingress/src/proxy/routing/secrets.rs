@@ -12,9 +12,6 @@ use rustls_pki_types::ServerName;
 
 use crate::references::secret_key;
 
-/// Log filters depend on this name, so it does not follow the module path.
-const LOG_TARGET: &str = "agent::ingress::proxy::certificates";
-
 /// The Secrets by NAMESPACE/NAME. A clone shares its memory with the original.
 #[derive(Clone, Default)]
 pub(super) struct Secrets(OrdMap<Arc<str>, Arc<Entry>>);
@@ -62,7 +59,7 @@ impl Secrets {
 fn load(secret: &Secret) -> Option<Arc<CertifiedKey>> {
     let loaded = rpc::key_pair::load(secret).inspect_err(|cause| {
         let secret = secret_key(secret.metadata.as_ref());
-        tracing::warn!(target: LOG_TARGET, secret, %cause, "cannot serve a certificate");
+        tracing::warn!(secret, %cause, "cannot serve a certificate");
     });
     loaded.ok().map(Arc::new)
 }

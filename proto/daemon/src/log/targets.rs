@@ -1,0 +1,91 @@
+//! The log targets of modules that have been moved or renamed.
+//!
+//! A target is normally the module's path. Users depend on it in `BULKHEAD_LOG` and in queries of the journal, so it must not change when
+//! the module moves. `tests/lint` checks that each module in this table exists.
+
+/// A module's path, and its log target. A path that ends with `*` is a prefix, and its target replaces that prefix. The first match applies.
+#[rustfmt::skip]
+const ALIASES: &[(&str, &str)] = &[
+    ("agent::auth::renew", "agent::renew"),
+    ("agent::auth::token_client", "agent::account"),
+    ("agent::gc", "agent::garbage"),
+    ("agent::host::huge_pages", "agent::huge_pages"),
+    ("agent::host::idmap", "agent::idmap"),
+    ("agent::items", "agent::objects"),
+    ("agent::network::conntrack_cleanup", "agent::network::connections"),
+    ("agent::network::conntrack_limits", "agent::network::room"),
+    ("agent::network::policy::reconciler", "agent::network::policy::keeper"),
+    ("agent::network::repair", "agent::network::mend"),
+    ("agent::network::services::reconciler", "agent::network::services::keeper"),
+    ("agent::network_reconciler", "agent::wiring"),
+    ("agent::pod::ephemeral_storage", "agent::pod::scratch"),
+    ("agent::pod::lifecycle::evict", "agent::pod::evict"),
+    ("agent::pod::lifecycle::execute", "agent::pod::execute"),
+    ("agent::pod::lifecycle::fence", "agent::pod::fence"),
+    ("agent::pod::lifecycle::hold", "agent::pod::hold"),
+    ("agent::pod::oci::rlimits", "agent::pod::rlimits"),
+    ("agent::pod::state::adopt", "agent::pod::adopt"),
+    ("agent::pod::state::finished", "agent::pod::finished"),
+    ("agent::pod::state::history", "agent::pod::history"),
+    ("agent::pod::state::recover", "agent::pod::recover"),
+    ("agent::pod::token", "agent::pod::account"),
+    ("agent::pod_manager", "agent::pods"),
+    ("agent::session::updates", "agent::session::deeds"),
+    ("agent::shutdown", "agent::halt"),
+    ("agent::usage", "agent::session::usage"),
+    ("agent::util::fs_util", "agent::pods::found"),
+    ("agent::volumes::removal", "agent::volumes"),
+    ("agent::volumes::size", "agent::pressure::claims"),
+    ("agent_image::import", "agent::image::import"),
+    ("agent_image::layer_store", "agent::image::layers"),
+    ("agent_image::pull", "agent::image::pull"),
+    ("agent_image::recovery", "agent::image::recovery"),
+    ("agent_image::registry", "agent::image::registry"),
+    ("agent_image::registry::settings", "agent::image::registries"),
+    ("agent_image::selinux", "agent::image::label"),
+    ("agent_ingress::proxy", "agent::ingress::proxy"),
+    ("agent_ingress::proxy::connection", "agent::ingress::proxy::visitor"),
+    ("agent_ingress::proxy::forward", "agent::ingress::proxy::exchange"),
+    ("agent_ingress::proxy::pool", "agent::ingress::proxy::pods"),
+    ("agent_ingress::proxy::routing::exchange", "agent::ingress::proxy::exchange"),
+    ("agent_ingress::proxy::routing::secrets", "agent::ingress::proxy::certificates"),
+    ("controller::api::handlers::apply", "controller::api::apply"),
+    ("controller::api::handlers::backup", "controller::api::backup"),
+    ("controller::api::handlers::ca_rotation", "controller::api::rotation"),
+    ("controller::api::handlers::change", "controller::api::change"),
+    ("controller::api::handlers::evict", "controller::api::evict"),
+    ("controller::api::handlers::history", "controller::api::history"),
+    ("controller::api::handlers::images", "controller::api::images"),
+    ("controller::api::handlers::pod_calls", "controller::api::carry"),
+    ("controller::api::handlers::read", "controller::api::read"),
+    ("controller::leader_loop", "controller::drive"),
+    ("controller::leader_loop::change_tracker", "controller::drive::follower"),
+    ("controller::node_calls", "controller::calls"),
+    ("controller::node_calls::usage", "controller::calls::usage"),
+    ("controller::process_metrics", "controller::figures"),
+    ("controller::raft::batching", "controller::raft::gather"),
+    ("controller::raft::log::segments", "controller::raft::log::core"),
+    ("controller::raft::state_machine", "controller::raft::machine"),
+    ("controller::raft::term", "controller::drive"),
+    ("controller::runtime_thread", "controller::thread"),
+    ("controller::security::member_certificate", "controller::security::live"),
+    ("controller::session::connection", "controller::session::talk"),
+    ("controller::status_queue", "controller::status"),
+    ("daemon::connection_pool", "service::waiting"),
+    ("daemon::log", "service::log"),
+    ("daemon::metrics", "service::metrics"),
+    ("kube_api", "kube"),
+    ("kube_api::streaming::exec", "kube::exec"),
+    ("kube_api::streaming::port_forward", "kube::forward"),
+    ("kube_api::streaming::upgrade", "kube::upgrade"),
+];
+
+/// Returns the log target of a module, if it differs from the module's path.
+pub(super) fn alias(module: &str) -> Option<String> {
+    ALIASES
+        .iter()
+        .find_map(|&(path, target)| match path.strip_suffix('*') {
+            Some(prefix) => module.strip_prefix(prefix).map(|rest| format!("{target}{rest}")),
+            None => (module == path).then(|| target.to_owned()),
+        })
+}
