@@ -6,7 +6,7 @@
 mod constant;
 
 use anyhow::{Context, bail};
-use regex_lite::{Captures, Regex};
+use regex::{Captures, Regex};
 
 use self::constant::Value;
 use crate::finding::Finding;

@@ -4,7 +4,7 @@ mod markdown;
 
 use std::collections::{BTreeMap, HashSet};
 
-use regex_lite::Regex;
+use regex::Regex;
 
 use self::markdown::Page;
 use crate::finding::Finding;

@@ -1,15 +1,19 @@
-//! Checks the repository's prose, links and file layout, the size of the manual, and its page of limits.
+//! Checks the repository's prose, links and file layout, the code's structure, the size of the manual, and its page of limits.
 //!
 //! Run `cargo run -p lint` from the repository root. The program reads the files that Git tracks, prints one line per finding and
 //! exits with code 1 if there are any. Each check is a pure function from files to findings.
 //! With `BULKHEAD_UPDATE_DOCS=1`, the program first regenerates the page of limits.
 
+mod cycles;
 mod finding;
 mod layout;
 mod limits;
 mod links;
+mod log_targets;
 mod manual_size;
+mod mechanisms;
 mod prose;
+mod rust;
 mod source;
 
 use std::process::ExitCode;
@@ -28,6 +32,9 @@ fn main() -> anyhow::Result<ExitCode> {
         prose::check(&files),
         links::check(&files),
         layout::check(&files),
+        mechanisms::check(&files),
+        cycles::check(&files),
+        log_targets::check(&files),
         limits::check(&files),
         manual_size::check(&files),
     ]
