@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use base::error_chain;
 use http::StatusCode;
+use outbound::{HttpClient, HttpError, Routing};
 use tokio::sync::OwnedMutexGuard;
 
 use super::import::no_matching_platform;
@@ -21,7 +22,6 @@ use super::manifest::{
 use super::reference::Reference;
 use super::registry::auth::Login;
 use super::registry::credentials::Credentials;
-use super::registry::http_client::{HttpClient, HttpError, is_plain_http_server};
 use super::registry::mirrors::{Endpoint, Transport};
 use super::registry::settings::Registries;
 use super::registry::{RegistryClient, RegistryError};
@@ -277,7 +277,7 @@ impl Store {
         let attempt = |scheme: &str| Pull {
             store: self,
             registry: RegistryClient::new(
-                HttpClient::new(tls.clone(), RESPONSE_TIMEOUT),
+                HttpClient::new(tls.clone(), Routing::RequireProxy, RESPONSE_TIMEOUT),
                 scheme,
                 endpoint,
                 login.clone(),
@@ -346,7 +346,7 @@ fn lacks_tls(endpoint: &Endpoint, error: &RegistryError) -> bool {
     // For a host other than loopback, a closed connection is more likely caused by a firewall than by a server without TLS.
     let is_certain =
         endpoint.transport == Transport::HttpsOrHttp || source.kind() == io::ErrorKind::InvalidData;
-    is_plain_http_server(error) && is_certain && *host == endpoint.host
+    error.is_plain_http_server() && is_certain && *host == endpoint.host
 }
 
 fn to_pull_error(server: &str, reference: &Reference, error: RegistryError) -> PullError {

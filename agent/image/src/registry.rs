@@ -6,20 +6,21 @@
 pub(crate) mod auth;
 mod credential_helper;
 pub(crate) mod credentials;
-pub(crate) mod http_client;
 pub(crate) mod mirrors;
 pub(crate) mod settings;
-mod tls_verifier;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, RANGE, RETRY_AFTER};
+use base::Backoff;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use http::uri::Uri;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
+use outbound::url::{host, origin, same_origin};
+use outbound::{HttpClient, HttpError, HttpRequest, HttpResponse, RetryAfter};
 use serde_json::Value;
 use tokio::fs::File;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
@@ -27,7 +28,6 @@ use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 use super::manifest::Descriptor;
 use super::{DOCUMENT_BYTES_MAX, Digest, lock};
 use auth::{Login, basic_header, bearer_header, challenges, parse_token, token_request};
-use http_client::{HttpClient, HttpError, HttpRequest, HttpResponse, host, origin, same_origin};
 use mirrors::Endpoint;
 
 /// The `Accept` header: the supported manifest and index media types.
@@ -153,8 +153,8 @@ pub(super) struct RegistryClient {
     query: String,
     /// The latest `Authorization` header, by origin.
     authorizations: Mutex<BTreeMap<String, HeaderValue>>,
-    /// The base delay of the exponential backoff between attempts to resume a blob.
-    pub retry_delay: Duration,
+    /// The delays between attempts to resume a blob.
+    pub backoff: Backoff,
 }
 
 impl RegistryClient {
@@ -176,7 +176,7 @@ impl RegistryClient {
             login,
             query: query.unwrap_or_default(),
             authorizations: Mutex::new(token.map(|token| (origin, token)).into_iter().collect()),
-            retry_delay: Duration::from_secs(1),
+            backoff: Backoff::from_millis(1_000, 7_000).with_factor(3),
         }
     }
 
@@ -247,7 +247,9 @@ impl RegistryClient {
                 }
             }
             // The first retry is immediate, because most failures affect only one connection.
-            tokio::time::sleep(self.retry_delay * ((1 << (attempts - 1)) - 1)).await;
+            if attempts > 1 {
+                tokio::time::sleep(self.backoff.delay(attempts - 2)).await;
+            }
         }
         Ok(())
     }
@@ -291,10 +293,7 @@ impl RegistryClient {
                     let Some(frame) = body.frame().await else {
                         return Ok(true);
                     };
-                    let frame = frame.map_err(|source| HttpError::ConnectionLost {
-                        host: host(&url),
-                        source,
-                    })?;
+                    let frame = frame.map_err(HttpError::connection_lost(&url))?;
                     let data = frame.into_data().unwrap_or_default();
                     at += data.len() as u64;
                     if at > size {
@@ -304,11 +303,8 @@ impl RegistryClient {
                 }
                 Ok(false)
             };
-            let Ok(ended) = tokio::time::timeout(self.http.response_timeout, some).await else {
-                let (host, seconds) = (host(&url), self.http.response_timeout.as_secs());
-                return Err(HttpError::Timeout { host, seconds }.into());
-            };
-            if ended? {
+            let ended = tokio::time::timeout(self.http.response_timeout, some).await;
+            if ended.map_err(|_| self.http.timeout_error(&url))?? {
                 return Ok(());
             }
         }
@@ -436,7 +432,7 @@ impl RegistryClient {
         let mut waits = 0;
         loop {
             let answer = self.http.send(request.clone()).await?;
-            let reported = retry_after(answer.response.headers());
+            let reported = RetryAfter::parse(answer.response.headers()).map(RetryAfter::delay);
             let wait = match answer.response.status() {
                 StatusCode::TOO_MANY_REQUESTS => reported.unwrap_or(WAIT_DEFAULT),
                 StatusCode::SERVICE_UNAVAILABLE if reported.is_some() => reported.unwrap_or_default(),
@@ -513,19 +509,6 @@ fn parse_error_message(body: &[u8]) -> String {
         .collect()
 }
 
-/// Parses `Retry-After`, which is a number of seconds or a date.
-fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    if let Ok(seconds) = text.parse() {
-        return Some(Duration::from_secs(seconds));
-    }
-    let then = jiff::fmt::rfc2822::parse(text).ok()?.timestamp();
-    let left = then
-        .as_second()
-        .saturating_sub(jiff::Timestamp::now().as_second());
-    Some(Duration::from_secs(u64::try_from(left).unwrap_or(0)))
-}
-
 /// Returns the start offset from a `Content-Range` such as `bytes 100-199/200`.
 fn content_range_start(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get(CONTENT_RANGE)?.to_str().ok()?;
@@ -562,19 +545,5 @@ mod tests {
             assert_eq!(parse_error_message(body.as_bytes()), text);
         }
         assert_eq!(parse_error_message(&[b'x'; 5000]).len(), ERROR_CHARACTERS_MAX);
-    }
-
-    #[test]
-    fn retry_after_is_seconds_or_a_date() {
-        let later = |text: &str| {
-            let mut headers = HeaderMap::new();
-            insert_header(&mut headers, RETRY_AFTER, text);
-            retry_after(&headers)
-        };
-        assert_eq!(later("120"), Some(Duration::from_secs(120)));
-        assert_eq!(later("Wed, 21 Oct 2015 07:28:00 GMT"), Some(Duration::ZERO));
-        let hour = later("Fri, 31 Dec 2100 23:59:59 GMT").unwrap();
-        assert!(hour > Duration::from_secs(3600), "{hour:?}");
-        assert_eq!((later("soon"), later("")), (None, None));
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use outbound::{BlockingClient, ProxySettings};
 use rusty_s3::Credentials;
 use rusty_s3::credentials::Ec2SecurityCredentialsMetadataResponse;
 use ureq::http::Request;
@@ -84,10 +85,19 @@ fn fetch_role(endpoint: &str) -> Result<Credentials, Box<dyn std::error::Error>>
     if !endpoint.starts_with("http://") {
         return Err("the URL of the metadata service must start with http://".into());
     }
-    let config = ureq::Agent::config_builder().proxy(None).max_redirects(0);
-    let agent = config.timeout_global(Some(METADATA_TIMEOUT)).build().new_agent();
+    // A proxy would see the keys, or return those of its own machine.
+    let http = BlockingClient::new(
+        &endpoint.parse()?,
+        None,
+        &ProxySettings::default(),
+        METADATA_TIMEOUT,
+    );
     let send = |request: Builder| -> Result<String, ureq::Error> {
-        let body = agent.run(request.body("")?)?.into_body();
+        let request = request.body("")?;
+        let (head, body) = http.send(|agent| agent.run(request.clone()))?.into_parts();
+        if !head.status.is_success() {
+            return Err(ureq::Error::StatusCode(head.status.as_u16()));
+        }
         body.into_with_config().limit(METADATA_BYTES_MAX).read_to_string()
     };
     let token = send(

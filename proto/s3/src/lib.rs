@@ -10,32 +10,34 @@ mod credentials;
 mod error;
 mod location;
 mod role;
-mod routes;
-mod tls;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use base::Backoff;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use md5::{Digest, Md5};
+use outbound::BlockingClient;
+use outbound::tls::{Roots, Trust, client_config};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Bucket, Credentials, S3Action};
-use ureq::http::Request;
 use ureq::http::request::Builder;
+use ureq::http::{Request, Uri};
 
 pub use credentials::Authentication;
 use credentials::CredentialSource;
 pub use error::Error;
 pub use location::BucketLookup;
 use location::{parse_url, relocate};
+pub use outbound::ProxySettings;
 pub use role::Role;
 use role::RoleSession;
-pub use routes::ProxySettings;
-use routes::Routes;
 
-/// Attempts of one request. The delay doubles after each.
+/// Attempts of one request.
 const ATTEMPTS_MAX: u32 = 4;
 /// The time limit of one attempt, against a server that sends slowly. It allows 16 MiB at 20 KiB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
@@ -90,10 +92,10 @@ pub struct Client {
     lookup: BucketLookup,
     credentials: CredentialSource,
     role: Option<RoleSession>,
-    routes: Routes,
+    http: BlockingClient,
     /// The time limit for connecting, and for each read and write.
     stall_timeout: Duration,
-    first_retry_delay: Duration,
+    backoff: Backoff,
 }
 
 impl Client {
@@ -102,7 +104,11 @@ impl Client {
         let url = config.url.trim_end_matches('/').to_owned();
         let (bucket, prefix) =
             parse_url(&url, config.region, config.lookup).ok_or(Error::Url { url: url.clone() })?;
-        let routes = Routes::new(config, bucket.base_url().as_str())?;
+        let server = bucket.base_url().as_str().parse();
+        let http = config.http_client(
+            &server.map_err(|_| Error::Url { url: url.clone() })?,
+            REQUEST_TIMEOUT,
+        )?;
         Ok(Self {
             url,
             prefix,
@@ -118,9 +124,9 @@ impl Client {
                 .role
                 .map(|role| RoleSession::new(role, config))
                 .transpose()?,
-            routes,
+            http,
             stall_timeout: Duration::from_secs(30),
-            first_retry_delay: Duration::from_millis(500),
+            backoff: Backoff::from_millis(500, 2_000),
         })
     }
 
@@ -271,15 +277,13 @@ impl Client {
 
     /// Sends a request until it succeeds or fails permanently, and returns the response's body. All requests of this client are idempotent.
     fn send(&self, request: Signer<'_>, body: Option<&[u8]>, bytes_max: u64) -> Result<Vec<u8>, Error> {
-        let mut delay = self.first_retry_delay;
-        for _ in 1..ATTEMPTS_MAX {
+        for retries in 0..ATTEMPTS_MAX - 1 {
             let region = self.bucket().region();
             match self.send_once(request, body, bytes_max) {
                 Err(_) if self.bucket().region() != region => {}
-                Err(error) if error.is_transient() => std::thread::sleep(delay),
+                Err(error) if error.is_transient() => std::thread::sleep(self.backoff.delay(retries)),
                 response => return response,
             }
-            delay *= 2;
         }
         self.send_once(request, body, bytes_max)
     }
@@ -295,7 +299,7 @@ impl Client {
         let failed = |error| Error::from_transport(&self.url, &error);
         let wants_range = request.headers().contains_key("range");
         let stall = Some(self.stall_timeout);
-        let response = self.routes.send(|agent| {
+        let response = self.http.send(|agent| {
             let request = agent.configure_request(request.clone());
             let request = request.timeout_resolve(stall).timeout_connect(stall);
             let request = request.timeout_per_read(stall).timeout_per_write(stall).build();
@@ -335,12 +339,32 @@ impl Client {
     }
 }
 
-#[expect(
-    deprecated,
-    reason = "the workspace uses ring; see `rpc::tls::crypto_provider`"
-)]
-fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+impl Config<'_> {
+    fn http_client(&self, server: &Uri, timeout: Duration) -> Result<BlockingClient, Error> {
+        let tls = (server.scheme_str() == Some("https")).then(|| self.tls_config());
+        Ok(BlockingClient::new(
+            server,
+            tls.transpose()?,
+            &self.proxy,
+            timeout,
+        ))
+    }
+
+    fn tls_config(&self) -> Result<rustls::ClientConfig, Error> {
+        let roots = Roots::from_bundle(self.ca_bundle).map_err(|cause| Error::Certificate {
+            url: self.url.to_owned(),
+            cause: cause.to_string(),
+        })?;
+        let (builder, pem) = (client_config(Trust::Roots(roots)), self.client_certificate);
+        if pem.is_empty() {
+            return Ok(builder.with_no_client_auth());
+        }
+        // The parser's errors could quote the key.
+        let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
+        let identity = chain.ok().zip(PrivateKeyDer::from_pem_slice(pem).ok());
+        let tls = identity.and_then(|(chain, key)| builder.with_client_auth_cert(chain, key).ok());
+        tls.ok_or(Error::ClientCertificate)
+    }
 }
 
 fn parse_region(error: &[u8]) -> Option<&str> {

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use outbound::BlockingClient;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::{digest, hmac};
 use rusty_s3::Credentials;
@@ -13,7 +14,6 @@ use ureq::http::request::Builder;
 use ureq::http::{Request, Uri};
 
 use crate::credentials::CredentialSource;
-use crate::routes::Routes;
 use crate::{Config, Error};
 
 /// The lifetime of a session. Every role allows an hour.
@@ -45,7 +45,7 @@ pub(crate) struct RoleSession {
     endpoint: Uri,
     region: String,
     form: String,
-    routes: Routes,
+    http: BlockingClient,
     cached: Mutex<Option<(Instant, Credentials)>>,
 }
 
@@ -72,11 +72,12 @@ impl RoleSession {
             ));
         }
         let url = endpoint.parse::<Uri>().ok().filter(|url| url.scheme().is_some());
+        let endpoint = url.ok_or_else(|| failure("the endpoint is not a URL"))?;
         Ok(Self {
-            endpoint: url.ok_or_else(|| failure("the endpoint is not a URL"))?,
+            http: config.http_client(&endpoint, TIMEOUT)?,
+            endpoint,
             region: or_default(region, "us-east-1").to_owned(),
             form,
-            routes: Routes::new(config, &endpoint)?,
             cached: Mutex::default(),
         })
     }
@@ -98,10 +99,9 @@ impl RoleSession {
     fn fetch(&self, own: &Credentials) -> Result<Credentials, Error> {
         let url = self.endpoint.to_string();
         let failed = |error: ureq::Error| Error::from_transport(&url, &error);
-        let response = self.routes.send(|agent| {
+        let response = self.http.send(|agent| {
             let request = sign(&self.endpoint, &self.region, &self.form, own, Timestamp::now());
-            let request = agent.configure_request(request.body(self.form.as_str())?);
-            agent.run(request.timeout_global(Some(TIMEOUT)).build())
+            agent.run(request.body(self.form.as_str())?)
         });
         let (head, body) = response.map_err(failed)?.into_parts();
         let body = body

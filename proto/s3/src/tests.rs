@@ -4,7 +4,9 @@ mod settings;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
+
+use outbound::tls::crypto_provider;
 
 use super::*;
 
@@ -46,7 +48,7 @@ fn client(url: &str, ca_bundle: &[u8]) -> Result<Client, Error> {
         ..Config::default()
     };
     Ok(Client {
-        first_retry_delay: Duration::ZERO,
+        backoff: Backoff::from_millis(0, 0),
         ..Client::new(&config)?
     })
 }

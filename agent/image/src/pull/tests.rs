@@ -348,11 +348,12 @@ async fn stalled_response_times_out() {
     let node = TestNode::new();
     let http = HttpClient::new(
         node.registries.tls_config(&host).unwrap(),
+        Routing::RequireProxy,
         Duration::from_millis(100),
     );
     let endpoint = Endpoint::origin(&Reference::parse(&format!("{host}/x")).unwrap());
     let mut registry = RegistryClient::new(http, "http", &endpoint, Login::Anonymous);
-    registry.retry_delay = Duration::ZERO;
+    registry.backoff = base::Backoff::from_millis(0, 0);
     let error = registry.fetch_manifest("latest").await.unwrap_err();
     assert!(
         matches!(error, RegistryError::Http(HttpError::Timeout { .. })),

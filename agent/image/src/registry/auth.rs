@@ -9,9 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::uri::Uri;
 use http::{HeaderMap, HeaderValue, Method};
+use outbound::HttpRequest;
 use serde::Deserialize;
-
-use super::http_client::HttpRequest;
 
 /// The credentials for a registry.
 #[derive(Clone, Default, PartialEq, Eq)]

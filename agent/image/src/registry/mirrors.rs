@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use http::Uri;
+use outbound::url::{host, is_loopback};
 use regex::Regex;
 use serde::Deserialize;
 
 use super::credentials::DockerAuth;
-use super::http_client::{host, is_loopback};
 use crate::reference::Reference;
 
 /// The maximum number of mirror endpoints for one registry. Each endpoint that is down delays a pull by a connection timeout.

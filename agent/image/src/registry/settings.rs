@@ -2,8 +2,8 @@
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
+use outbound::tls::{Roots, Trust, client_config, read_system_certificates};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -12,7 +12,6 @@ use super::auth::Login;
 use super::credential_helper;
 use super::credentials::DockerConfig;
 use super::mirrors::{Endpoint, RegistrySettings, is_same_registry};
-use super::tls_verifier::RegistryVerifier;
 use crate::PullError;
 use crate::reference::Reference;
 
@@ -112,24 +111,17 @@ impl Registries {
             .host(host)
             .and_then(|host| host.tls.clone())
             .unwrap_or_default();
-        let machine = rustls_native_certs::load_native_certs();
-        for error in machine.errors {
-            tracing::warn!(%error, "failed to read a CA of this machine");
-        }
-        let mut trusted = machine.certs;
+        let mut trusted = read_system_certificates();
         let own = self.dir.join(host).join("ca.crt");
         let ca_file = tls.ca_file.map(|path| self.dir.join(path));
         for path in own.exists().then_some(own).into_iter().chain(ca_file) {
             trusted.extend(read_certificates(&path)?);
         }
-        let provider = Arc::new(crate::registry::tls_verifier::crypto_provider());
-        let trusted = (!tls.insecure_skip_verify).then_some(trusted);
-        let verifier = RegistryVerifier::new(trusted, provider.signature_verification_algorithms);
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| invalid_settings(&self.dir)(error.to_string()))?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
+        let builder = client_config(if tls.insecure_skip_verify {
+            Trust::Any
+        } else {
+            Trust::Roots(Roots::new(trusted))
+        });
         match (tls.cert_file, tls.key_file) {
             (None, None) => Ok(builder.with_no_client_auth()),
             (Some(certificate), Some(key)) => {

@@ -1,9 +1,9 @@
 //! The failures of an exchange with a CA. Their messages become part of a status.
 
 use http::StatusCode;
+use outbound::RetryAfter;
 
 use super::messages::Problem;
-use super::transport::RetryAfter;
 
 /// Why a registration, an order or a query failed.
 #[derive(Debug, thiserror::Error)]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use base::Backoff;
 use leader::Write;
 use model::kinds::acme::DNS_NAMES_MAX;
 use model::object;
@@ -24,9 +25,8 @@ use crate::store;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time for all nodes to receive the challenges. A failed node delays them until its lease expires.
 const NODES_TIMEOUT: Duration = Duration::from_secs(60);
-/// The first pause between two queries of an order. It doubles up to [`POLL_PAUSE_MAX`].
-const POLL_PAUSE_MIN: Duration = Duration::from_millis(250);
-const POLL_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The pauses between the queries of an order.
+const POLL_BACKOFF: Backoff = Backoff::from_millis(250, 8_000);
 /// The longest token. Let's Encrypt's have 43 characters.
 const TOKEN_BYTES_MAX: usize = 128;
 /// How far a new certificate's validity may start in the future, because clocks differ.
@@ -137,7 +137,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn run(mut self) -> Result<(), Error> {
-        let (mut handled, mut pause) = (None, POLL_PAUSE_MIN);
+        let (mut handled, mut polls) = (None, 0);
         let mut unfinished = Vec::new();
         loop {
             let response = self.client.post(&self.stored.url, None).await?;
@@ -162,8 +162,8 @@ impl<'a> Attempt<'a> {
                         .retry_after()
                         .map(|after| after.seconds_from(self.job.cluster.now()));
                     let asked = Duration::from_secs(asked.unwrap_or(0).unsigned_abs());
-                    tokio::time::sleep(asked.clamp(pause, ATTEMPT_TIMEOUT)).await;
-                    pause = POLL_PAUSE_MAX.min(pause * 2);
+                    tokio::time::sleep(asked.clamp(POLL_BACKOFF.delay(polls), ATTEMPT_TIMEOUT)).await;
+                    polls += 1;
                 }
                 Status::Valid => return self.download(&order).await,
                 Status::Invalid => return Err(self.explain_failure(order).await?),

@@ -1,32 +1,24 @@
 //! An HTTP client for a Kubernetes API server. Its only method is GET.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, HOST, RETRY_AFTER, USER_AGENT};
-use http::{Request, Response, StatusCode};
-use http_body_util::{BodyExt, Empty, LengthLimitError, Limited};
-use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
+use http::header::{ACCEPT, AUTHORIZATION, USER_AGENT};
+use http::{Method, Response, StatusCode};
+use outbound::{HttpClient, HttpError, HttpRequest, RetryAfter, Routing};
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::config::{ConfigError, Connection};
 use super::text;
 
-/// The time limit for establishing a TCP connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit of a request. kube-apiserver aborts its own work after 60 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 /// Size limit of a response: a page of objects at etcd's limit of 1.5 MiB, in base64.
-const RESPONSE_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 /// Most attempts of a request that the server throttles.
 const ATTEMPTS_MAX: u32 = 5;
-/// Upper limit on a server's `Retry-After`, in seconds.
-const RETRY_SECONDS_MAX: u64 = 10;
+/// Upper limit on a server's `Retry-After`.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// A request failed.
 #[derive(Debug, thiserror::Error)]
@@ -56,32 +48,30 @@ pub enum RequestError {
     Response(String),
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
 pub(super) struct Client {
     connection: Connection,
-    /// `None` for plain HTTP. As in client-go, such a server receives no credentials.
-    identity: Option<Identity>,
+    identity: Identity,
     /// The server has accepted `identity`, so a rejection means that it has expired since.
     was_accepted: bool,
 }
 
 struct Identity {
-    tls: TlsConnector,
+    http: HttpClient,
     token: Option<String>,
 }
 
 impl Identity {
-    async fn load(connection: &Connection) -> Result<Option<Self>, ConfigError> {
-        if connection.server.scheme_str() == Some("http") {
-            return Ok(None);
-        }
-        let credentials = connection.credentials().await?;
-        Ok(Some(Self {
-            tls: Arc::new(connection.tls_config(&credentials)?).into(),
-            token: credentials.token,
-        }))
+    async fn load(connection: &Connection) -> Result<Self, ConfigError> {
+        let (tls, token) = if connection.server.scheme_str() == Some("http") {
+            // As in client-go, a plain HTTP server receives no credentials, and the TLS settings are not read.
+            (rpc::unverified_tls::client_config(), None)
+        } else {
+            let credentials = connection.credentials().await?;
+            (connection.tls_config(&credentials)?, credentials.token)
+        };
+        let mut http = HttpClient::new(tls, Routing::PreferProxy, REQUEST_TIMEOUT);
+        http.server_name = Some(connection.server_name().to_owned());
+        Ok(Self { http, token })
     }
 }
 
@@ -99,9 +89,7 @@ impl Client {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            let timed_out = |_| unreachable(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()));
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, self.send(path)).await;
-            let response = response.map_err(timed_out)??;
+            let response = self.send(path).await?;
             let body = serde_json::from_slice::<Value>(response.body());
             match response.status() {
                 StatusCode::OK => {
@@ -116,10 +104,8 @@ impl Client {
                 StatusCode::UNAUTHORIZED => return Err(RequestError::Unauthorized),
                 StatusCode::FORBIDDEN => return Err(RequestError::Forbidden),
                 StatusCode::TOO_MANY_REQUESTS if attempts < ATTEMPTS_MAX => {
-                    let header = response.headers().get(RETRY_AFTER);
-                    let seconds: Option<u64> = header.and_then(|value| value.to_str().ok()?.parse().ok());
-                    tokio::time::sleep(Duration::from_secs(seconds.unwrap_or(1).min(RETRY_SECONDS_MAX)))
-                        .await;
+                    let delay = RetryAfter::parse(response.headers()).map(RetryAfter::delay);
+                    tokio::time::sleep(delay.unwrap_or(Duration::from_secs(1)).min(RETRY_DELAY_MAX)).await;
                 }
                 code => {
                     let message = text(&body.unwrap_or_default(), "message").to_owned();
@@ -131,69 +117,27 @@ impl Client {
 
     /// Sends one request on a new connection. A check needs about a hundred requests, so a pool would gain little.
     async fn send(&self, path: &str) -> Result<Response<Bytes>, RequestError> {
-        let server = &self.connection.server;
-        let mut request = Request::get(format!("{}{path}", server.path().trim_end_matches('/')))
-            .header(
-                HOST,
-                server.authority().map_or("", |authority| authority.as_str()),
-            )
-            .header(ACCEPT, "application/json")
-            .header(USER_AGENT, concat!("bulkhead-check/", env!("CARGO_PKG_VERSION")));
-        if let Some(token) = self
-            .identity
-            .as_ref()
-            .and_then(|identity| identity.token.as_ref())
-        {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-        }
-        let request = request.body(Empty::<Bytes>::new());
+        let request = self.build_request(path);
         let request =
             request.map_err(|error| RequestError::Response(format!("invalid token or path: {error}")))?;
-        let handshake = hyper::client::conn::http1::handshake(TokioIo::new(self.connect().await?));
-        let (mut sender, connection) = handshake.await.map_err(|error| unreachable_because(&error))?;
-        let exchange = async move {
-            let response = sender.send_request(request).await;
-            let (head, body) = response
-                .map_err(|error| unreachable_because(&error))?
-                .into_parts();
-            match Limited::new(body, RESPONSE_BYTES_MAX).collect().await {
-                Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-                Err(error) if error.is::<LengthLimitError>() => {
-                    Err(RequestError::Response(error.to_string()))
-                }
-                Err(error) => Err(unreachable_because(&*error)),
-            }
-        };
-        // The connection closes when `sender` is dropped, and it passes its errors to the exchange.
-        tokio::join!(exchange, connection).0
+        let response = self.identity.http.fetch(&request, RESPONSE_BYTES_MAX).await;
+        response.map_err(|error| match error {
+            HttpError::TooLong { .. } => RequestError::Response(error.to_string()),
+            _ => RequestError::Unreachable(base::error_chain(&error)),
+        })
     }
 
-    async fn connect(&self) -> Result<Box<dyn Stream>, RequestError> {
-        let default_port = if self.identity.is_some() { 443 } else { 80 };
-        let port = self.connection.server.port_u16().unwrap_or(default_port);
-        let stream = tokio::time::timeout(
-            CONNECT_TIMEOUT,
-            TcpStream::connect((self.connection.host(), port)),
-        );
-        let stream = stream
-            .await
-            .map_err(|_| unreachable("the connection timed out"))?;
-        let stream = stream.map_err(unreachable)?;
-        let Some(identity) = &self.identity else {
-            return Ok(Box::new(stream));
-        };
-        let name = ServerName::try_from(self.connection.server_name().to_owned()).map_err(unreachable)?;
-        Ok(Box::new(
-            identity.tls.connect(name, stream).await.map_err(unreachable)?,
-        ))
+    fn build_request(&self, path: &str) -> Result<HttpRequest, http::Error> {
+        let server = &self.connection.server;
+        let (origin, prefix) = (outbound::url::origin(server), server.path().trim_end_matches('/'));
+        let mut request = HttpRequest::new(Method::GET, format!("{origin}{prefix}{path}").parse()?);
+        let headers = &mut request.headers;
+        let agent = concat!("bulkhead-check/", env!("CARGO_PKG_VERSION"));
+        headers.insert(USER_AGENT, agent.parse()?);
+        headers.insert(ACCEPT, "application/json".parse()?);
+        if let Some(token) = &self.identity.token {
+            headers.insert(AUTHORIZATION, format!("Bearer {token}").parse()?);
+        }
+        Ok(request)
     }
-}
-
-fn unreachable(cause: impl ToString) -> RequestError {
-    RequestError::Unreachable(cause.to_string())
-}
-
-/// Reports the innermost cause, because hyper's own messages omit it.
-fn unreachable_because(error: &(dyn std::error::Error + 'static)) -> RequestError {
-    unreachable(base::root_cause(error))
 }

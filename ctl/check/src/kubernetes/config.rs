@@ -8,8 +8,9 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::Uri;
+use outbound::tls::{Roots, Trust, client_config, crypto_provider};
+use rustls::ClientConfig;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
@@ -115,15 +116,10 @@ impl Connection {
         })
     }
 
-    /// Returns the server's host, without the brackets of an IPv6 address.
-    pub(super) fn host(&self) -> &str {
-        self.server.host().unwrap_or_default().trim_matches(['[', ']'])
-    }
-
     /// Returns the name that the server's certificate must have.
     pub(super) fn server_name(&self) -> &str {
         match text(&self.cluster, "tls-server-name") {
-            "" => self.host(),
+            "" => outbound::url::host_name(&self.server),
             name => name,
         }
     }
@@ -147,14 +143,10 @@ impl Connection {
     }
 
     pub(super) fn tls_config(&self, credentials: &Credentials) -> Result<ClientConfig, ConfigError> {
-        let provider = Arc::new(rpc::tls::crypto_provider());
+        let provider = crypto_provider();
         let mut config = match self.cluster["insecure-skip-tls-verify"] == true {
             true => rpc::unverified_tls::client_config(),
-            false => ClientConfig::builder_with_provider(Arc::clone(&provider))
-                .with_safe_default_protocol_versions()
-                .map_err(|error| self.invalid(error.to_string()))?
-                .with_root_certificates(self.roots()?)
-                .with_no_client_auth(),
+            false => client_config(Trust::Roots(self.roots()?)).with_no_client_auth(),
         };
         if let Some((chain, key)) = &credentials.certificate {
             let key = PrivateKeyDer::from_pem_slice(key).ok();
@@ -168,14 +160,11 @@ impl Connection {
         Ok(config)
     }
 
-    fn roots(&self) -> Result<RootCertStore, ConfigError> {
-        let certificates = match self.data(&self.cluster, "certificate-authority")? {
-            Some(pem) => self.certificates(&pem, "the certificate authority")?,
-            None => rustls_native_certs::load_native_certs().certs,
-        };
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates);
-        Ok(roots)
+    fn roots(&self) -> Result<Arc<Roots>, ConfigError> {
+        Ok(match self.data(&self.cluster, "certificate-authority")? {
+            Some(pem) => Roots::new(self.certificates(&pem, "the certificate authority")?),
+            None => Roots::system(),
+        })
     }
 
     fn certificates(&self, pem: &[u8], subject: &str) -> Result<Vec<CertificateDer<'static>>, ConfigError> {

@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// Linux connects this address to loopback, but unlike 127.0.0.1 it does not bypass the proxy.
+const PROXIED_HOST: &str = "0.0.0.0";
+
 #[test]
 fn lookup_selects_the_place_of_the_bucket() {
     for (url, lookup, expected) in [
@@ -89,7 +92,7 @@ fn keys_of_an_instance_role_are_cached_and_renewed() {
 
 /// Serves one TLS connection that needs the returned certificate and key. With `is_proxy`, it first accepts a CONNECT request.
 fn serve_mutual_tls(is_proxy: bool) -> (std::net::SocketAddr, String) {
-    let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let identity = rcgen::generate_simple_self_signed([PROXIED_HOST.to_owned()]).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(identity.cert.der().clone()).unwrap();
     let verifier =
@@ -108,7 +111,7 @@ fn serve_mutual_tls(is_proxy: bool) -> (std::net::SocketAddr, String) {
         if is_proxy {
             let head = read_head(&mut socket).unwrap();
             assert!(
-                head.starts_with("CONNECT 127.0.0.1:") && head.contains("Basic dTpw"),
+                head.starts_with(&format!("CONNECT {PROXIED_HOST}:")) && head.contains("Basic dTpw"),
                 "{head}"
             );
             socket.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
@@ -126,11 +129,12 @@ fn serve_mutual_tls(is_proxy: bool) -> (std::net::SocketAddr, String) {
 
 fn delete_through(server: std::net::SocketAddr, pem: &str, proxy: String, exceptions: &str) {
     let client = Client::new(&Config {
-        url: &format!("https://{server}/bucket"),
+        url: &format!("https://{PROXIED_HOST}:{}/bucket", server.port()),
         ca_bundle: pem.as_bytes(),
         client_certificate: pem.as_bytes(),
         proxy: ProxySettings {
-            url: proxy,
+            http: String::new(),
+            https: proxy,
             exceptions: exceptions.to_owned(),
         },
         ..Config::default()
@@ -146,7 +150,7 @@ fn client_certificate_is_presented_through_a_proxy() {
 
 #[test]
 fn server_is_reached_directly_if_it_is_excepted_or_the_proxy_fails() {
-    for (exceptions, attempts) in [("127.0.0.0/8", 0), ("other.test", 1)] {
+    for (exceptions, attempts) in [(PROXIED_HOST, 0), ("other.test", 1)] {
         let (server, pem) = serve_mutual_tls(false);
         let (proxy, requests) = serve(vec![response(502, "")]);
         delete_through(server, &pem, proxy.url.replace("/bucket/prefix", ""), exceptions);
@@ -185,4 +189,29 @@ fn keys_of_an_assumed_role_sign_requests_until_their_renewal() {
         error.contains("403 AccessDenied") && !error.contains("private"),
         "{error}"
     );
+}
+
+#[test]
+fn metadata_service_and_plain_http_server_are_never_reached_through_a_proxy() {
+    let keys =
+        r#"{"AccessKeyId": "i", "SecretAccessKey": "s", "Token": "t", "Expiration": "2030-01-01T00:00:00Z"}"#;
+    let (mock, _requests) = serve(
+        ["session", "role", keys, ""]
+            .map(|body| response(200, body))
+            .into(),
+    );
+    let (proxy, proxied) = serve(vec![response(502, "")]);
+    let url = &mock.url.replace("127.0.0.1", PROXIED_HOST);
+    let client = Client::new(&Config {
+        url,
+        authentication: Authentication::InstanceRole { endpoint: url },
+        proxy: ProxySettings {
+            http: proxy.url.clone(),
+            https: proxy.url,
+            exceptions: String::new(),
+        },
+        ..Config::default()
+    });
+    client.unwrap().delete("key").unwrap();
+    assert_eq!(proxied.try_iter().count(), 0);
 }
