@@ -1,5 +1,6 @@
 //! Scenarios of the pod network, Services, DNS, NetworkPolicies and Ingresses.
 
+mod forward_proxy;
 pub(crate) mod gateway;
 pub(crate) mod ingress;
 mod load_balancers;

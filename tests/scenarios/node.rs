@@ -3,7 +3,7 @@
 mod eviction;
 mod fencing;
 mod finished_pods;
-mod images;
+pub(crate) mod images;
 mod ledger;
 mod log_layout;
 mod progress;

@@ -20,7 +20,7 @@ const TOOLS: &[&str] = &[
 ];
 
 /// Builds the examples' image with umoci.
-fn hello_layout(cluster: &Cluster) -> Layout {
+pub(crate) fn hello_layout(cluster: &Cluster) -> Layout {
     let (tree, layout) = (cluster.directory().join("tree"), Layout::new(cluster, "layout"));
     run(Command::new(tests::machine::root().join("deploy/hello-image")).arg(&tree));
     run(layout.umoci(&["insert"]).arg(&tree).arg("/"));

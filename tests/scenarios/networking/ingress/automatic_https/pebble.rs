@@ -21,13 +21,13 @@ pub(crate) const EXTERNAL_ACCOUNT: (&str, &str) = (
 pub(super) const BLOCKED_HOST: &str = "blocked.example.com";
 
 /// A process that logs to a file, and is killed on drop.
-struct Server {
+pub(crate) struct Server {
     child: Child,
     log: PathBuf,
 }
 
 impl Server {
-    fn start(command: &mut Command, log: PathBuf) -> Self {
+    pub(crate) fn start(command: &mut Command, log: PathBuf) -> Self {
         let file = File::create(&log).expect("the log");
         let child = command
             .stderr(file.try_clone().expect("the log"))
@@ -86,13 +86,14 @@ pub(crate) struct Pebble {
 }
 
 impl Pebble {
-    /// Listens on `port` and the next one, and issues certificates that are valid for `lifetime` seconds.
+    /// Listens on `port` at every address of the namespace and on the next port at loopback, and issues certificates that are valid for `lifetime` seconds.
     pub(crate) fn start(cluster: &Cluster, port: u16, lifetime: u32) -> Self {
-        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+        let own = rcgen::generate_simple_self_signed(["127.0.0.1", "10.89.0.1"].map(str::to_owned))
+            .expect("a certificate");
         let file = |end: &str, text: &str| cluster.write_file(&format!("pebble-{port}.{end}"), text);
         let bundle = file("crt", &own.cert.pem()).display().to_string();
         let config = json!({ "pebble": {
-            "listenAddress": format!("127.0.0.1:{port}"),
+            "listenAddress": format!(":{port}"),
             "managementListenAddress": format!("127.0.0.1:{}", port + 1),
             "certificate": bundle,
             "privateKey": file("key", &own.signing_key.serialize_pem()),
