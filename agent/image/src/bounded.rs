@@ -2,22 +2,7 @@
 
 use std::io::{self, Read};
 
-/// A size limit was exceeded. A bounded reader wraps this error in its `io::Error`.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct LimitExceeded(String);
-
-impl LimitExceeded {
-    pub(super) fn error(reason: String) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, LimitExceeded(reason))
-    }
-
-    /// Returns the description of the exceeded limit, if a limit caused `error`.
-    pub(super) fn find_in(error: &io::Error) -> Option<&str> {
-        let inner = error.get_ref()?.downcast_ref::<LimitExceeded>()?;
-        Some(&inner.0)
-    }
-}
+pub(super) use agent_transfer::archive::reader::LimitExceeded;
 
 /// A reader that fails if the stream is longer than a limit.
 pub(super) struct LimitedReader<R> {

@@ -5,7 +5,8 @@
 //! archive that stops between two entries.
 
 mod members;
-mod pax;
+pub mod pax;
+pub mod reader;
 #[cfg(test)]
 mod tests;
 

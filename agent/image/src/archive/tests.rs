@@ -1,5 +1,6 @@
 //! Tests of the tar reader.
 
+use agent_transfer::archive::reader::{BLOCK_BYTES, LimitExceeded};
 use tar::Builder;
 
 use super::*;
@@ -31,7 +32,11 @@ fn oversized_entry_metadata_is_rejected() {
     for kind in [EntryType::GNULongName, EntryType::GNULongLink, EntryType::XHeader] {
         let mut builder = Builder::new(Vec::new());
         append_entry(&mut builder, EntryType::Regular, &vec![7; 5 << 20]);
-        append_entry(&mut builder, kind, &vec![b'x'; 1 + METADATA_BYTES_MAX as usize]);
+        append_entry(
+            &mut builder,
+            kind,
+            &vec![b'x'; 1 + LIMITS.extension_bytes as usize],
+        );
         append_entry(&mut builder, EntryType::Regular, b"content");
         let refused = total_size(&builder.into_inner().unwrap()).unwrap_err();
         assert!(LimitExceeded::find_in(&refused).is_some(), "{refused}");

@@ -1,21 +1,25 @@
 //! Extended headers (POSIX pax(1), "pax Extended Header"; the GNU tar manual, "Sparse Formats").
 
+use std::io;
+
+use super::reader::invalid_data;
 use crate::tree::Time;
 
 /// The fields that override those of the next ordinary header.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Overrides {
-    pub(super) path: Option<Vec<u8>>,
-    pub(super) link: Option<Vec<u8>>,
-    pub(super) size: Option<u64>,
-    pub(super) uid: Option<u64>,
-    pub(super) gid: Option<u64>,
+#[expect(missing_docs, reason = "the fields are those of a header")]
+pub struct Overrides {
+    pub path: Option<Vec<u8>>,
+    pub link: Option<Vec<u8>>,
+    pub size: Option<u64>,
+    pub uid: Option<u64>,
+    pub gid: Option<u64>,
     pub(super) mtime: Option<Time>,
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
     /// An ACL that goes beyond the mode is given as text.
     has_text_acl: bool,
     /// The real path of a sparse file.
-    pub(super) sparse_path: Option<Vec<u8>>,
+    pub sparse_path: Option<Vec<u8>>,
     /// The size of a sparse file, with its holes.
     pub(super) sparse_size: Option<u64>,
     /// Offsets and lengths of a sparse file's data, alternating (formats 0.0 and 0.1).
@@ -25,20 +29,17 @@ pub(super) struct Overrides {
 }
 
 impl Overrides {
-    /// Adds the records of an extended header. Each is `LENGTH KEYWORD=VALUE\n`, and a value can contain any byte.
-    pub(super) fn parse(&mut self, mut header: &[u8]) -> Result<(), String> {
-        while !header.is_empty() {
-            let (keyword, value, rest) = split_record(header).ok_or("an extended header is malformed")?;
-            let invalid = || {
-                format!(
-                    "the value of {:?} is not supported",
-                    String::from_utf8_lossy(keyword)
-                )
-            };
-            self.set(keyword, value).ok_or_else(invalid)?;
-            header = rest;
-        }
-        Ok(())
+    /// Adds the records of an extended header.
+    pub(super) fn parse(&mut self, header: &[u8]) -> io::Result<()> {
+        records(header).try_for_each(|record| self.add(record?))
+    }
+
+    /// Adds one record. It ignores an unknown keyword.
+    pub fn add(&mut self, (keyword, value): (&[u8], &[u8])) -> io::Result<()> {
+        self.set(keyword, value).ok_or_else(|| {
+            let keyword = String::from_utf8_lossy(keyword);
+            invalid_data(format!("the value of {keyword:?} is not supported"))
+        })
     }
 
     /// Whether an ACL is lost, because the archive has it only as text.
@@ -60,7 +61,7 @@ impl Overrides {
             b"mtime" => self.mtime = Some(time(value)?),
             b"GNU.sparse.name" => self.sparse_path = Some(value.to_vec()),
             b"GNU.sparse.size" | b"GNU.sparse.realsize" => self.sparse_size = Some(decimal(value)?),
-            b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
+            b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" if !value.is_empty() => {
                 for number in value.split(|byte| *byte == b',') {
                     self.sparse_map.push(decimal(number)?);
                 }
@@ -78,6 +79,21 @@ impl Overrides {
         }
         Some(())
     }
+}
+
+/// Returns the keywords and values of an extended header. A record is `LENGTH KEYWORD=VALUE\n`, and its value can contain any byte. The
+/// `tar` crate splits a record at the first newline instead, and then misses the names and sizes that follow.
+pub fn records(mut header: &[u8]) -> impl Iterator<Item = io::Result<(&[u8], &[u8])>> {
+    std::iter::from_fn(move || {
+        if header.is_empty() {
+            return None;
+        }
+        let Some((keyword, value, rest)) = split_record(std::mem::take(&mut header)) else {
+            return Some(Err(invalid_data("an extended header is malformed")));
+        };
+        header = rest;
+        Some(Ok((keyword, value)))
+    })
 }
 
 pub(super) fn decimal(text: &[u8]) -> Option<u64> {
