@@ -337,10 +337,10 @@ fn measure_candidate(node: &NodeContext, pod: &Pod, signal: Signal) -> Result<Ca
     let (uses, requests) = match signal {
         Signal::Memory => {
             let group = Cgroup::open(&node.layout, &node.settings.pod_cgroup(uid));
-            let stats = group
-                .and_then(|group| group.stats())
+            let working_set = group
+                .and_then(|group| group.working_set())
                 .map_err(|error| error_chain(&error))?;
-            (stats.memory_working_set, node.allocations.get(uid).memory_bytes)
+            (working_set, node.allocations.get(uid).memory_bytes)
         }
         Signal::Disk => {
             let requests = spec.map(|spec| pod::requested(spec, signal.resource()).bytes());

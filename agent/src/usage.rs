@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fs, io};
 
-use agent_metrics::cgroup::{Counters, Files, Version};
 use agent_metrics::history::{History, INTERVAL_SECONDS};
 use agent_metrics::interfaces::{self, Interface};
+use base::error_chain;
 use rpc::v1::{ContainerSample, ContainerUsage, NetworkSample, PodUsage, Usage};
-use runtime::cgroup::{Cgroup, Layout};
+use runtime::cgroup::{Cgroup, Counters, Files, Layout};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -63,15 +63,14 @@ impl UsageRecorder {
     }
 }
 
-/// Parses the files of the cgroup at `path`.
+/// Parses the files of the cgroup at `path`. An unreadable file is logged and reads as empty.
 pub(crate) fn read_cgroup<T>(layout: &Layout, path: &Path, parse: fn(&Files<'_>) -> Option<T>) -> Option<T> {
-    let path = path.strip_prefix("/").unwrap_or(path);
-    let read = |controller: &str, file: &str| match layout.controller(controller) {
-        Some(mount) => read_kernel_file(&mount.join(path).join(file)),
-        None => String::new(),
-    };
-    let version = if layout.is_v2() { Version::V2 } else { Version::V1 };
-    parse(&Files { version, read: &read })
+    let on_error = &|error| tracing::warn!("{}", error_chain(&error));
+    parse(&Files {
+        layout,
+        path,
+        on_error,
+    })
 }
 
 /// Returns the counters of the interfaces in the agent's network namespace.
@@ -79,10 +78,10 @@ pub(crate) fn read_interfaces() -> BTreeMap<String, Interface> {
     interfaces::parse(&read_kernel_file(Path::new("/proc/thread-self/net/dev")))
 }
 
-/// Returns an empty string for a file that this kernel lacks, or whose cgroup has just been removed.
+/// Returns an empty string for a file that this kernel lacks.
 pub(crate) fn read_kernel_file(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| {
-        if error.kind() != io::ErrorKind::NotFound && error.raw_os_error() != Some(libc::ENODEV) {
+        if error.kind() != io::ErrorKind::NotFound {
             tracing::warn!(%error, "failed to read {}", path.display());
         }
         String::new()

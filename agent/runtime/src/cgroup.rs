@@ -2,12 +2,14 @@
 //! tree on hybrid hosts for killing and freezing.
 //!
 //! This module uses the cgroup files directly. `Layout` detects the hierarchies once, and a `Cgroup` is a path below all of them.
-//! `limits` writes limits, `stats` reads them back, and `lifecycle` kills, freezes and removes. A process enters its cgroup by
-//! writing to `tasks` (v1, see `EntryFds`) or through clone3 (v2).
+//! `limits` writes limits, `effective_limits` reads them back, `stats` reads the usage, and `lifecycle` kills, freezes and removes.
+//! A process enters its cgroup by writing to `tasks` (v1, see `EntryFds`) or through clone3 (v2).
 
 mod block_io;
 mod delegation;
 mod devices;
+mod effective_limits;
+mod files;
 mod layout;
 mod lifecycle;
 mod limit_hits;
@@ -27,11 +29,13 @@ use std::path::{Component, Path, PathBuf};
 pub use delegation::delegation_owner;
 pub(crate) use delegation::host_id;
 pub(crate) use devices::validate_resources;
+pub use effective_limits::{EffectiveLimits, IoThrottle};
+pub use files::{Files, keyed};
 pub use layout::{Hierarchy, Layout};
 pub use limit_hits::{CpuThrottling, PidsLimitHits};
 pub use limits::shares_to_weight;
 pub(crate) use precreate::PrecreatedCgroup;
-pub use stats::{EffectiveLimits, IoThrottle, Stats};
+pub use stats::{CgroupStats, Counters, DeviceIo, Limits, parse_io_stat};
 
 use crate::spec::CgroupSpec;
 
@@ -336,20 +340,6 @@ impl Cgroup {
         }
     }
 
-    /// Returns the number of OOM kills in this cgroup.
-    pub fn oom_kills(&self) -> Result<u64, CgroupError> {
-        let (file, key) = if self.layout.is_v2() {
-            ("memory.events", "oom_kill")
-        } else {
-            ("memory.oom_control", "oom_kill")
-        };
-        let Some(directory) = self.controller("memory") else {
-            return Ok(0);
-        };
-        let text = read_if_exists(&directory.join(file))?.unwrap_or_default();
-        Ok(stats::parse_keyed_value(&text, key).unwrap_or(0))
-    }
-
     /// Returns a v1 eventfd that becomes readable on an OOM event. It also fires when the cgroup is removed, so check
     /// `oom_kills`. Returns `None` on v2, where `memory.events` raises POLLPRI and the exit watcher reads that file after the
     /// exit.
@@ -476,6 +466,17 @@ fn read_if_exists(path: &Path) -> Result<Option<String>, CgroupError> {
     }
 }
 
+/// Returns an empty string for a missing file, and for a file that the kernel does not support in this cgroup.
+fn read_if_supported(path: &Path) -> Result<String, CgroupError> {
+    match read_if_exists(path) {
+        Err(CgroupError::File { source, .. }) if source.raw_os_error() == Some(EOPNOTSUPP) => {
+            Ok(String::new())
+        }
+        text => Ok(text?.unwrap_or_default()),
+    }
+}
+
+const EOPNOTSUPP: i32 = nix::errno::Errno::EOPNOTSUPP as i32;
 const ENODEV: i32 = nix::errno::Errno::ENODEV as i32;
 
 /// Writes the value in a single write(2), as the kernel requires. Never creates the file.

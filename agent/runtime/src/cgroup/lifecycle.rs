@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::libc::{EBUSY, ENOTEMPTY, EOPNOTSUPP, ESRCH, SIGKILL};
 
-use super::{Cgroup, CgroupError, read, read_if_exists, write, write_if_exists};
+use super::{Cgroup, CgroupError, read, read_if_exists, read_if_supported, write, write_if_exists};
 
 /// Maximum entries listed per cgroup, and maximum nesting depth. They bound the memory that a container can make the runtime use.
 const ENTRIES_MAX: usize = 1 << 20;
@@ -290,11 +290,7 @@ fn wait_for_any_exit(group: &Path, timeout: Duration) -> Result<(), CgroupError>
 /// Lists the processes of one cgroup. A threaded cgroup fails with EOPNOTSUPP; its threaded domain lists all of its processes
 /// (cgroup-v2.rst, Threads).
 fn read_pids(group: &Path) -> Result<Vec<i32>, CgroupError> {
-    let text = match read_if_exists(&group.join("cgroup.procs")) {
-        Err(CgroupError::File { source, .. }) if source.raw_os_error() == Some(EOPNOTSUPP) => None,
-        text => text?,
-    };
-    let text = text.unwrap_or_default();
+    let text = read_if_supported(&group.join("cgroup.procs"))?;
     let pids = text.lines().filter_map(|line| line.parse().ok());
     Ok(pids.take(ENTRIES_MAX).collect())
 }

@@ -2,8 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::stats::parse_keyed_value;
-use super::{Cgroup, CgroupError, read_if_exists};
+use super::{Cgroup, CgroupError, keyed};
 
 /// Processes and threads that were not created because of a pids limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,35 +29,24 @@ pub struct CpuThrottling {
 impl Cgroup {
     /// Returns `None` if the limit was never reached.
     pub fn pids_limit_hits(&self) -> Result<Option<PidsLimitHits>, CgroupError> {
-        let events = self.read_counters("pids", "pids.events")?;
-        let Some(count) = parse_keyed_value(&events, "max").filter(|count| *count > 0) else {
-            return Ok(None);
-        };
-        let limit = self.effective_limits()?.pids_max;
-        Ok(limit.map(|limit| PidsLimitHits { count, limit }))
+        self.read(|files| {
+            let count = Some(keyed(&files.text("pids", "pids.events"), "max")).filter(|count| *count > 0)?;
+            let limit = files.number("pids", "pids.max")?;
+            Some(PidsLimitHits { count, limit })
+        })
     }
 
     /// Returns `None` if the cgroup was never throttled.
     pub fn cpu_throttling(&self) -> Result<Option<CpuThrottling>, CgroupError> {
-        let stat = self.read_counters("cpu", "cpu.stat")?;
-        let Some(throttled_periods) = parse_keyed_value(&stat, "nr_throttled").filter(|count| *count > 0)
-        else {
-            return Ok(None);
-        };
-        let limits = self.effective_limits()?;
-        let limit = limits.cpu_quota_us.zip(limits.cpu_period_us);
-        let limit_millis = limit.and_then(|(quota, period)| quota.saturating_mul(1_000).checked_div(period));
-        Ok(limit_millis.map(|limit_millis| CpuThrottling {
-            periods: parse_keyed_value(&stat, "nr_periods").unwrap_or(throttled_periods),
-            throttled_periods,
-            limit_millis,
-        }))
-    }
-
-    fn read_counters(&self, controller: &str, name: &str) -> Result<String, CgroupError> {
-        let text = self
-            .controller(controller)
-            .map(|directory| read_if_exists(&directory.join(name)));
-        Ok(text.transpose()?.flatten().unwrap_or_default())
+        self.read(|files| {
+            let stat = files.text("cpu", "cpu.stat");
+            let throttled_periods = Some(keyed(&stat, "nr_throttled")).filter(|count| *count > 0)?;
+            let [quota, period] = files.cpu_bandwidth();
+            Some(CpuThrottling {
+                periods: keyed(&stat, "nr_periods"),
+                throttled_periods,
+                limit_millis: quota?.saturating_mul(1_000).checked_div(period?)?,
+            })
+        })
     }
 }

@@ -63,7 +63,7 @@ impl Cgroup {
         if memory.check_before_update() != Some(true) {
             return Ok(());
         }
-        let usage = self.stats()?.memory_usage;
+        let usage = self.read(|files| files.memory_usage())?.unwrap_or(0);
         // As in runc, check memory+swap first: if it is too low, the memory limit is too.
         for (what, limit) in [("memory+swap", memory.swap()), ("memory", memory.limit())] {
             if let Some(limit) = limit.filter(|limit| *limit > 0 && usage > limit.unsigned_abs()) {

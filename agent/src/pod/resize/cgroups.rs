@@ -131,10 +131,7 @@ fn check_memory_fits(group: &Cgroup, wanted: &LinuxResources, who: &str) -> Resu
     let Some(limit) = wanted.memory().and_then(|memory| memory.limit()) else {
         return Ok(());
     };
-    let (limit, uses) = (
-        limit.unsigned_abs(),
-        group.stats().map_err(to_blocker)?.memory_working_set,
-    );
+    let (limit, uses) = (limit.unsigned_abs(), group.working_set().map_err(to_blocker)?);
     let who = who.to_owned();
     match uses > limit {
         true => Err(ResizeBlocker::MemoryInUse { who, uses, limit }),

@@ -2,107 +2,57 @@
 
 use std::fs;
 use std::io;
-use std::path::PathBuf;
 
 use serde_json::{Map, Value, json};
 
 use crate::OciError;
-use runtime::cgroup::Cgroup;
+use runtime::cgroup::{Cgroup, Files, keyed, parse_io_stat};
 
-/// Reads a cgroup's files. A missing file is not an error.
-struct CgroupFiles<'a>(&'a Cgroup);
-
-impl CgroupFiles<'_> {
-    fn read_string(&self, controller: &str, name: &str) -> Result<Option<String>, OciError> {
-        let Some(path) = self
-            .0
-            .controller(controller)
-            .map(|directory| directory.join(name))
-        else {
-            return Ok(None);
-        };
-        match fs::read_to_string(&path) {
-            Ok(text) => Ok(Some(text)),
-            Err(error)
-                if error.kind() == io::ErrorKind::NotFound
-                    // ENODEV: the cgroup was removed. EOPNOTSUPP: the kernel lacks this counter.
-                    || matches!(error.raw_os_error(), Some(nix::libc::ENODEV | nix::libc::EOPNOTSUPP)) =>
-            {
-                Ok(None)
-            }
-            Err(source) => Err(OciError::File {
-                action: "read",
-                path,
-                source,
-            }),
-        }
-    }
-
-    /// Reads a file that contains one number. v2's `max` becomes the maximum value.
-    fn read_number(&self, controller: &str, name: &str) -> Result<Option<u64>, OciError> {
-        Ok(self
-            .read_string(controller, name)?
-            .and_then(|text| match text.trim() {
-                "max" => Some(u64::MAX),
-                number => number.parse().ok(),
-            }))
-    }
-
-    fn read_numbers(&self, controller: &str, name: &str) -> Result<Vec<u64>, OciError> {
-        let text = self.read_string(controller, name)?.unwrap_or_default();
-        Ok(text
-            .split_whitespace()
-            .filter_map(|word| word.parse().ok())
-            .collect())
-    }
-
-    /// Lines `key number`.
-    fn read_key_values(&self, controller: &str, name: &str) -> Result<Map<String, Value>, OciError> {
-        let text = self.read_string(controller, name)?.unwrap_or_default();
-        Ok(text
-            .lines()
-            .filter_map(|line| {
-                let (key, number) = line.split_once(' ')?;
-                Some((key.to_owned(), number.trim().parse::<u64>().ok()?.into()))
-            })
-            .collect())
-    }
-
-    /// Limit, usage, peak and failures of a counter of v1's memory controller.
-    fn memory_v1(&self, prefix: &str) -> Result<Value, OciError> {
-        let of = |name: &str| self.read_number("memory", &format!("memory.{prefix}{name}"));
-        Ok(json!({
-            "limit": of("limit_in_bytes")?.unwrap_or(0),
-            "usage": of("usage_in_bytes")?.unwrap_or(0),
-            "max": of("max_usage_in_bytes")?.unwrap_or(0),
-            "failcnt": of("failcnt")?.unwrap_or(0),
-        }))
-    }
-
-    /// Lines `MAJOR:MINOR OP COUNT` of v1's block controller.
-    fn block_v1(&self, name: &str) -> Result<Vec<Value>, OciError> {
-        let text = self.read_string("blkio", name)?.unwrap_or_default();
-        Ok(text
-            .lines()
-            .filter_map(|line| {
-                let mut words = line.split_whitespace();
-                let (major, minor) = words.next()?.split_once(':')?;
-                let (op, value) = match (words.next()?, words.next()) {
-                    (op, Some(value)) => (op, value),
-                    (value, None) => ("", value),
-                };
-                blkio_entry(major, minor, op, value)
-            })
-            .collect())
+/// Reads a number as runc reports it: v1's "no limit" is unchanged, v2's `max` is the maximum value, and a missing file is 0.
+fn raw_number(files: &Files<'_>, controller: &str, name: &str) -> u64 {
+    match files.text(controller, name).trim() {
+        "max" => u64::MAX,
+        number => number.parse().unwrap_or(0),
     }
 }
 
-fn blkio_entry(major: &str, minor: &str, op: &str, value: &str) -> Option<Value> {
+/// Converts lines `KEY NUMBER` to an object.
+fn key_values(text: &str) -> Map<String, Value> {
+    let parse = |line: &str| {
+        let (key, number) = line.split_once(' ')?;
+        Some((key.to_owned(), number.trim().parse::<u64>().ok()?.into()))
+    };
+    text.lines().filter_map(parse).collect()
+}
+
+/// Limit, usage, peak and failures of a counter of v1's memory controller.
+fn memory_v1(files: &Files<'_>, prefix: &str) -> Value {
+    let read = |name: &str| raw_number(files, "memory", &format!("memory.{prefix}{name}"));
+    json!({
+        "limit": read("limit_in_bytes"),
+        "usage": read("usage_in_bytes"),
+        "max": read("max_usage_in_bytes"),
+        "failcnt": read("failcnt"),
+    })
+}
+
+/// Lines `MAJOR:MINOR OP COUNT` of v1's block controller.
+fn block_v1(files: &Files<'_>, name: &str) -> Vec<Value> {
+    let parse = |line: &str| {
+        let (device, rest) = line.split_once(' ')?;
+        let (op, value) = rest.split_once(' ').unwrap_or(("", rest));
+        blkio_entry(device, op, value.parse().ok()?)
+    };
+    files.text("blkio", name).lines().filter_map(parse).collect()
+}
+
+fn blkio_entry(device: &str, op: &str, value: u64) -> Option<Value> {
+    let (major, minor) = device.split_once(':')?;
     Some(json!({
         "major": major.parse::<u64>().ok()?,
         "minor": minor.parse::<u64>().ok()?,
         "op": op,
-        "value": value.parse::<u64>().ok()?,
+        "value": value,
     }))
 }
 
@@ -146,206 +96,150 @@ const NUMBERS_MAX: usize = 8192;
 
 /// Returns the current usage.
 pub(super) fn stats(cgroup: &Cgroup) -> Result<Value, OciError> {
-    let files = CgroupFiles(cgroup);
-    let v2 = cgroup.layout().is_v2();
-    let mut data = if v2 { stats_v2(&files)? } else { stats_v1(&files)? };
-    data["hugetlb"] = Value::Object(huge_pages(&files, v2)?);
-    let limit = files
-        .read_number("pids", "pids.max")?
-        .filter(|limit| *limit != u64::MAX);
-    data["pids"] = json!({
-        "current": files.read_number("pids", "pids.current")?.unwrap_or(0),
-        "limit": limit.unwrap_or(0),
-    });
-    data["intel_rdt"] = json!({});
-    data["network_interfaces"] = Value::Null;
-    Ok(data)
+    let sizes = huge_page_sizes(cgroup)?;
+    Ok(cgroup.read(|files| {
+        let is_v2 = files.layout.is_v2();
+        let mut data = if is_v2 { stats_v2(files) } else { stats_v1(files) };
+        data["hugetlb"] = sizes.iter().map(|size| (size, huge_pages(files, size))).collect();
+        data["pids"] = json!({
+            "current": files.number("pids", "pids.current").unwrap_or(0),
+            "limit": files.number("pids", "pids.max").unwrap_or(0),
+        });
+        data["intel_rdt"] = json!({});
+        data["network_interfaces"] = Value::Null;
+        data
+    })?)
 }
 
-fn stats_v1(files: &CgroupFiles<'_>) -> Result<Value, OciError> {
-    /// The duration of a USER_HZ tick, the unit of cpuacct.stat. USER_HZ is 100 on all supported architectures.
-    const TICK_NS: u64 = 10_000_000;
-    let ticks = files.read_key_values("cpuacct", "cpuacct.stat")?;
-    let of = |name: &str| {
-        ticks
-            .get(name)
-            .and_then(Value::as_u64)
-            .unwrap_or(0)
-            .saturating_mul(TICK_NS)
-    };
-    let throttling = files.read_key_values("cpu", "cpu.stat")?;
-    let set = |name: &str| files.read_number("cpuset", &format!("cpuset.{name}"));
-    let relax = files
-        .read_string("cpuset", "cpuset.sched_relax_domain_level")?
-        .and_then(|text| text.trim().parse::<i64>().ok());
-    let raw = files.read_key_values("memory", "memory.stat")?;
-    let cache = raw.get("cache").cloned().unwrap_or(0.into());
-    Ok(json!({
-        "cpu": {
-            "usage": {
-                "total": files.read_number("cpuacct", "cpuacct.usage")?.unwrap_or(0),
-                "percpu": files.read_numbers("cpuacct", "cpuacct.usage_percpu")?,
-                "percpu_kernel": files.read_numbers("cpuacct", "cpuacct.usage_percpu_sys")?,
-                "percpu_user": files.read_numbers("cpuacct", "cpuacct.usage_percpu_user")?,
-                "kernel": of("system"),
-                "user": of("user"),
-            },
-            "throttling": throttling_stats(&throttling, "throttled_time", 1),
-        },
-        "cpuset": {
-            "cpus": expand_ranges(&files.read_string("cpuset", "cpuset.cpus")?.unwrap_or_default()),
-            "cpu_exclusive": set("cpu_exclusive")?.unwrap_or(0),
-            "mems": expand_ranges(&files.read_string("cpuset", "cpuset.mems")?.unwrap_or_default()),
-            "mem_hardwall": set("mem_hardwall")?.unwrap_or(0),
-            "mem_exclusive": set("mem_exclusive")?.unwrap_or(0),
-            "memory_migrate": set("memory_migrate")?.unwrap_or(0),
-            "memory_spread_page": set("memory_spread_page")?.unwrap_or(0),
-            "memory_spread_slab": set("memory_spread_slab")?.unwrap_or(0),
-            "memory_pressure": set("memory_pressure")?.unwrap_or(0),
-            "sched_load_balance": set("sched_load_balance")?.unwrap_or(0),
-            "sched_relax_domain_level": relax.unwrap_or(0),
-        },
-        "memory": {
-            "cache": cache,
-            "usage": files.memory_v1("")?,
-            "swap": files.memory_v1("memsw.")?,
-            "kernel": files.memory_v1("kmem.")?,
-            "kernelTCP": files.memory_v1("kmem.tcp.")?,
-            "raw": raw,
-        },
-        "blkio": {
-            "ioServiceBytesRecursive": files.block_v1("blkio.throttle.io_service_bytes_recursive")?,
-            "ioServicedRecursive": files.block_v1("blkio.throttle.io_serviced_recursive")?,
-        },
-    }))
-}
-
-fn throttling_stats(stat: &Map<String, Value>, time: &str, nanoseconds: u64) -> Value {
-    let of = |name: &str| stat.get(name).and_then(Value::as_u64).unwrap_or(0);
+fn cpu_stats(files: &Files<'_>) -> Value {
+    let stat = files.text("cpu", "cpu.stat");
+    let [user, kernel, throttled] = files.cpu_times(&stat);
     json!({
-        "periods": of("nr_periods"),
-        "throttledPeriods": of("nr_throttled"),
-        "throttledTime": of(time).saturating_mul(nanoseconds),
+        "usage": { "total": files.cpu_usage(&stat).unwrap_or(0), "kernel": kernel, "user": user },
+        "throttling": {
+            "periods": keyed(&stat, "nr_periods"),
+            "throttledPeriods": keyed(&stat, "nr_throttled"),
+            "throttledTime": throttled,
+        },
     })
 }
 
-fn stats_v2(files: &CgroupFiles<'_>) -> Result<Value, OciError> {
-    let cpu = files.read_key_values("cpu", "cpu.stat")?;
-    let ns = |name: &str| {
-        cpu.get(name)
-            .and_then(Value::as_u64)
-            .unwrap_or(0)
-            .saturating_mul(1000)
-    };
-    let raw = files.read_key_values("memory", "memory.stat")?;
-    let events = files.read_key_values("memory", "memory.events")?;
-    let count = |map: &Map<String, Value>, name: &str| map.get(name).and_then(Value::as_u64).unwrap_or(0);
-    let of = |name: &str| files.read_number("memory", name);
-    let (usage, swap) = (
-        of("memory.current")?.unwrap_or(0),
-        of("memory.swap.current")?.unwrap_or(0),
-    );
-    let (limit, swap_limit) = (
-        of("memory.max")?.unwrap_or(0),
-        of("memory.swap.max")?.unwrap_or(0),
-    );
-    let (mut bytes, mut operations) = (Vec::new(), Vec::new());
-    for line in files.read_string("io", "io.stat")?.unwrap_or_default().lines() {
-        let mut words = line.split_whitespace();
-        let Some((major, minor)) = words.next().and_then(|device| device.split_once(':')) else {
-            continue;
-        };
-        for (key, value) in words.filter_map(|word| word.split_once('=')) {
-            let (list, op) = match key {
-                "rbytes" => (&mut bytes, "Read"),
-                "wbytes" => (&mut bytes, "Write"),
-                "rios" => (&mut operations, "Read"),
-                "wios" => (&mut operations, "Write"),
-                _ => continue,
-            };
-            list.extend(blkio_entry(major, minor, op, value));
-        }
+fn stats_v1(files: &Files<'_>) -> Value {
+    let mut cpu = cpu_stats(files);
+    for (field, suffix) in [
+        ("percpu", ""),
+        ("percpu_kernel", "_sys"),
+        ("percpu_user", "_user"),
+    ] {
+        let text = files.text("cpuacct", &format!("cpuacct.usage_percpu{suffix}"));
+        cpu["usage"][field] = text.split_whitespace().flat_map(str::parse::<u64>).collect();
     }
-    let mut data = json!({
-        "cpu": {
-            "usage": { "total": ns("usage_usec"), "kernel": ns("system_usec"), "user": ns("user_usec") },
-            "throttling": throttling_stats(&cpu, "throttled_usec", 1000),
-        },
+    let set = |name: &str| raw_number(files, "cpuset", &format!("cpuset.{name}"));
+    let relax = files.text("cpuset", "cpuset.sched_relax_domain_level");
+    let memory = files.text("memory", "memory.stat");
+    json!({
+        "cpu": cpu,
         "cpuset": {
-            "cpus": expand_ranges(&files.read_string("cpuset", "cpuset.cpus.effective")?.unwrap_or_default()),
-            "mems": expand_ranges(&files.read_string("cpuset", "cpuset.mems.effective")?.unwrap_or_default()),
+            "cpus": expand_ranges(&files.text("cpuset", "cpuset.cpus")),
+            "cpu_exclusive": set("cpu_exclusive"),
+            "mems": expand_ranges(&files.text("cpuset", "cpuset.mems")),
+            "mem_hardwall": set("mem_hardwall"),
+            "mem_exclusive": set("mem_exclusive"),
+            "memory_migrate": set("memory_migrate"),
+            "memory_spread_page": set("memory_spread_page"),
+            "memory_spread_slab": set("memory_spread_slab"),
+            "memory_pressure": set("memory_pressure"),
+            "sched_load_balance": set("sched_load_balance"),
+            "sched_relax_domain_level": relax.trim().parse::<i64>().unwrap_or(0),
         },
         "memory": {
-            "cache": raw.get("file").cloned().unwrap_or(0.into()),
+            "cache": keyed(&memory, "cache"),
+            "usage": memory_v1(files, ""),
+            "swap": memory_v1(files, "memsw."),
+            "kernel": memory_v1(files, "kmem."),
+            "kernelTCP": memory_v1(files, "kmem.tcp."),
+            "raw": key_values(&memory),
+        },
+        "blkio": {
+            "ioServiceBytesRecursive": block_v1(files, "blkio.throttle.io_service_bytes_recursive"),
+            "ioServicedRecursive": block_v1(files, "blkio.throttle.io_serviced_recursive"),
+        },
+    })
+}
+
+fn stats_v2(files: &Files<'_>) -> Value {
+    let memory = files.text("memory", "memory.stat");
+    let read = |name: &str| raw_number(files, "memory", name);
+    let (usage, swap) = (read("memory.current"), read("memory.swap.current"));
+    let (limit, swap_limit) = (read("memory.max"), read("memory.swap.max"));
+    let (mut bytes, mut operations) = (Vec::new(), Vec::new());
+    for (device, io) in parse_io_stat(&files.text("io", "io.stat")) {
+        bytes.extend(blkio_entry(&device, "Read", io.read_bytes));
+        bytes.extend(blkio_entry(&device, "Write", io.written_bytes));
+        operations.extend(blkio_entry(&device, "Read", io.reads));
+        operations.extend(blkio_entry(&device, "Write", io.writes));
+    }
+    let mut data = json!({
+        "cpu": cpu_stats(files),
+        "cpuset": {
+            "cpus": expand_ranges(&files.text("cpuset", "cpuset.cpus.effective")),
+            "mems": expand_ranges(&files.text("cpuset", "cpuset.mems.effective")),
+        },
+        "memory": {
+            "cache": keyed(&memory, "file"),
             "usage": {
                 "limit": limit,
                 "usage": usage,
-                "max": of("memory.peak")?.unwrap_or(0),
-                "failcnt": count(&events, "max"),
+                "max": read("memory.peak"),
+                "failcnt": keyed(&files.text("memory", "memory.events"), "max"),
             },
             // As in v1, report memory plus swap.
             "swap": { "limit": limit.saturating_add(swap_limit), "usage": usage.saturating_add(swap), "max": 0, "failcnt": 0 },
-            "kernel": { "limit": 0, "usage": count(&raw, "kernel"), "max": 0, "failcnt": 0 },
-            "kernelTCP": { "limit": 0, "usage": count(&raw, "sock"), "max": 0, "failcnt": 0 },
-            "raw": raw,
+            "kernel": { "limit": 0, "usage": keyed(&memory, "kernel"), "max": 0, "failcnt": 0 },
+            "kernelTCP": { "limit": 0, "usage": keyed(&memory, "sock"), "max": 0, "failcnt": 0 },
+            "raw": key_values(&memory),
         },
         "blkio": { "ioServiceBytesRecursive": bytes, "ioServicedRecursive": operations },
     });
     for (part, controller) in [("cpu", "cpu"), ("memory", "memory"), ("blkio", "io")] {
         // The kernel may be built or booted without PSI.
-        if let Some(text) = files.read_string(controller, &format!("{controller}.pressure"))? {
+        let text = files.text(controller, &format!("{controller}.pressure"));
+        if !text.is_empty() {
             data[part]["psi"] = parse_pressure(&text);
         }
     }
-    Ok(data)
+    data
 }
 
-/// Returns the huge page usage for each page size that the cgroup has files for.
-fn huge_pages(files: &CgroupFiles<'_>, v2: bool) -> Result<Map<String, Value>, OciError> {
-    let mut found = Map::new();
-    let Some(directory) = files.0.controller("hugetlb") else {
-        return Ok(found);
-    };
-    let (usage, max, failures) = if v2 {
-        (".current", None, ".events")
+fn huge_pages(files: &Files<'_>, size: &str) -> Value {
+    let read = |name: &str| raw_number(files, "hugetlb", &format!("hugetlb.{size}.{name}"));
+    if files.layout.is_v2() {
+        let events = files.text("hugetlb", &format!("hugetlb.{size}.events"));
+        json!({ "usage": read("current"), "max": 0, "failcnt": keyed(&events, "max") })
     } else {
-        (".usage_in_bytes", Some(".max_usage_in_bytes"), ".failcnt")
+        json!({ "usage": read("usage_in_bytes"), "max": read("max_usage_in_bytes"), "failcnt": read("failcnt") })
+    }
+}
+
+/// Returns the huge page sizes that the cgroup has files for.
+fn huge_page_sizes(cgroup: &Cgroup) -> Result<Vec<String>, OciError> {
+    let Some(path) = cgroup.controller("hugetlb") else {
+        return Ok(Vec::new());
     };
-    let fail = |path: PathBuf| {
-        move |source| OciError::File {
+    let entries: Vec<fs::DirEntry> = match fs::read_dir(&path).and_then(Iterator::collect) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(|source| OciError::File {
             action: "list",
             path,
             source,
-        }
+        })?,
     };
-    let entries = match fs::read_dir(&directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
-        result => result.map_err(fail(directory.clone()))?,
-    };
-    for entry in entries {
-        let name = entry.map_err(fail(directory.clone()))?.file_name();
-        let size = name.to_str().and_then(|name| {
-            let size = name.strip_prefix("hugetlb.")?.strip_suffix(usage)?;
-            (!size.contains('.')).then_some(size)
-        });
-        let Some(size) = size else {
-            continue;
-        };
-        let of = |suffix: &str| files.read_number("hugetlb", &format!("hugetlb.{size}{suffix}"));
-        let failed = if v2 {
-            let events = files.read_key_values("hugetlb", &format!("hugetlb.{size}{failures}"))?;
-            events.get("max").and_then(Value::as_u64)
-        } else {
-            of(failures)?
-        };
-        let one = json!({
-            "usage": of(usage)?.unwrap_or(0),
-            "max": max.map(of).transpose()?.flatten().unwrap_or(0),
-            "failcnt": failed.unwrap_or(0),
-        });
-        found.insert(size.to_owned(), one);
-    }
-    Ok(found)
+    let sizes = entries.iter().filter_map(|entry| {
+        let name = entry.file_name();
+        let (size, counter) = name.to_str()?.strip_prefix("hugetlb.")?.split_once('.')?;
+        matches!(counter, "usage_in_bytes" | "current").then(|| size.to_owned())
+    });
+    Ok(sizes.collect())
 }
 
 #[cfg(test)]

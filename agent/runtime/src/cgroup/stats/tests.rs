@@ -1,4 +1,9 @@
+use std::cell::Cell;
+use std::fs;
+use std::path::Path;
+
 use super::*;
+use crate::cgroup::{Hierarchy, Layout};
 
 const V1: &[(&str, &str)] = &[
     (
@@ -64,25 +69,80 @@ const V2: &[(&str, &str)] = &[
     ),
 ];
 
-/// Parses a cgroup. The first file of a name applies.
-fn parse(version: Version, files: &[(&str, &str)]) -> Option<CgroupStats> {
-    let read = |controller: &str, file: &str| {
-        let found = files
-            .iter()
-            .find(|(path, _)| *path == format!("{controller}/{file}"));
-        found.map_or("", |(_, content)| content).to_owned()
-    };
-    Files { version, read: &read }.stats()
+#[derive(Clone, Copy, PartialEq)]
+enum Version {
+    V1,
+    Hybrid,
+    V2,
 }
 
-pub(crate) fn example() -> CgroupStats {
-    parse(Version::V2, V2).unwrap()
+/// Writes the files of a cgroup to a temporary directory. The first file of a name applies.
+fn create(version: Version, files: &[(&str, &str)]) -> (tempfile::TempDir, Cgroup) {
+    let top = tempfile::tempdir().unwrap();
+    let mount = top.path().join("unified");
+    let hierarchy = |name: &str| Hierarchy {
+        mount: top.path().join(name),
+        controllers: [name.to_owned()].into(),
+    };
+    let layout = match version {
+        Version::V2 => Layout::V2 { mount },
+        Version::V1 | Version::Hybrid => Layout::V1 {
+            hierarchies: ["cpu", "cpuacct", "memory", "pids", "blkio"]
+                .map(hierarchy)
+                .into(),
+            unified: (version == Version::Hybrid).then_some(mount),
+        },
+    };
+    let cgroup = Cgroup::open(&layout, Path::new("/pod")).unwrap();
+    for (path, content) in files.iter().rev() {
+        let (controller, file) = path.split_once('/').unwrap();
+        let directory = cgroup.controller(controller).unwrap();
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join(file), content).unwrap();
+    }
+    (top, cgroup)
+}
+
+fn parse(version: Version, files: &[(&str, &str)]) -> Option<CgroupStats> {
+    let (_top, cgroup) = create(version, files);
+    cgroup.read(|files| files.stats()).unwrap()
+}
+
+#[test]
+fn single_values_are_equal_in_every_layout() {
+    for (version, files) in [(Version::V1, V1), (Version::Hybrid, V1), (Version::V2, V2)] {
+        let (_top, cgroup) = create(version, files);
+        assert_eq!(cgroup.working_set().unwrap(), 6_000);
+        assert_eq!(cgroup.memory_peak().unwrap(), Some(12_000));
+        assert_eq!(cgroup.oom_kills().unwrap(), 1);
+        assert_eq!(cgroup.cpu_throttling().unwrap().unwrap().limit_millis, 500);
+        assert_eq!(cgroup.effective_limits().unwrap().memory_max, Some(65_536));
+        assert_eq!(cgroup.child("missing").unwrap().working_set().unwrap(), 0);
+    }
+}
+
+#[test]
+fn unreadable_file_is_reported_and_hides_no_other_value() {
+    let (top, cgroup) = create(Version::V2, V2);
+    let peak = top.path().join("unified/pod/memory.peak");
+    fs::remove_file(&peak).unwrap();
+    fs::create_dir(&peak).unwrap();
+    assert!(cgroup.memory_peak().is_err());
+    let errors = Cell::new(0);
+    let files = Files {
+        layout: cgroup.layout(),
+        path: &cgroup.path(),
+        on_error: &|_| errors.set(errors.get() + 1),
+    };
+    assert_eq!(files.stats().unwrap().rss, 3_000);
+    assert_eq!(errors.get(), 1);
 }
 
 #[test]
 fn both_versions_yield_the_same_stats() {
     let stats = parse(Version::V1, V1).unwrap();
-    assert_eq!(stats, example());
+    assert_eq!(stats, parse(Version::V2, V2).unwrap());
+    assert_eq!(stats, parse(Version::Hybrid, V1).unwrap());
     assert_eq!(
         (stats.counters.cpu_ns, stats.counters.working_set),
         (1_500_000_000, 6_000)
