@@ -1,7 +1,10 @@
-//! Detection and measurement of the machine: its address, huge pages, idmapped mounts, disk usage and eviction thresholds.
+//! Access to the machine: its address, files, mount table, huge pages, idmapped mounts, disk usage and eviction thresholds.
 
 pub(crate) mod address;
 pub(crate) mod disk_usage;
+pub(crate) mod durable;
+pub(crate) mod files;
 pub(crate) mod huge_pages;
 pub(crate) mod idmap;
+pub(crate) mod mounts;
 pub(crate) mod thresholds;

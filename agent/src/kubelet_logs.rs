@@ -23,10 +23,10 @@ use nix::mount::{MsFlags, mount};
 use proto::v1::Pod;
 use sha2::{Digest, Sha256};
 
+use crate::host::files::{FileError, file_error, list_subdirectories};
 use crate::pod::NodeContext;
 use crate::pod_manager::PodManager;
 use crate::settings::Settings;
-use crate::util::fs_util::{FileError, file_error, list_subdirectories};
 
 /// Time between two repairs of the mount and the links.
 const INTERVAL: Duration = Duration::from_secs(300);

@@ -41,7 +41,6 @@ pub mod settings;
 mod shutdown;
 mod subsystems;
 mod usage;
-mod util;
 pub mod volumes;
 
 #[cfg(test)]

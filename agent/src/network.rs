@@ -25,6 +25,7 @@ mod plan;
 mod pod;
 pub mod policy;
 mod repair;
+pub(crate) mod resolv_conf;
 pub mod services;
 mod wireguard;
 

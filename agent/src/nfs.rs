@@ -6,7 +6,7 @@
 use std::fs;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -14,6 +14,9 @@ use nix::errno::Errno;
 use nix::mount::MsFlags;
 use proto::v1::NfsVolumeSource;
 use tokio::process::Command;
+
+use crate::host::files::{FileError, file_error};
+use crate::host::mounts::mount_points;
 
 /// Time limit for the server. The kernel retries only after a minute (nfs(5), `timeo`). A server that has not responded by then is
 /// down, or a firewall drops the requests.
@@ -68,15 +71,8 @@ pub enum NfsError {
         source: io::Error,
     },
     /// A file operation on the node failed.
-    #[error("failed to {action} {}", .path.display())]
-    File {
-        /// The failed operation.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The server does not respond in time.
     #[error("{share} did not answer within {} s: check that the server is up and that no firewall blocks it", RESPONSE_TIMEOUT.as_secs())]
     Timeout {
@@ -89,11 +85,6 @@ pub enum NfsError {
         /// Its last line.
         message: String,
     },
-}
-
-fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> NfsError {
-    let path = path.to_owned();
-    move |source| NfsError::File { action, path, source }
 }
 
 /// Formats an export as SERVER:PATH.
@@ -136,7 +127,7 @@ pub(crate) async fn mount(source: &NfsVolumeSource, target: &Path) -> Result<(),
 
 /// Mounts and checks an export. Runs in the separate process.
 pub fn mount_in_process(target: &Path, server: &str, path: &str, options: &[String]) -> Result<(), NfsError> {
-    if !is_mounted(target)? {
+    if !mount_points(target)?.iter().any(|point| point == target) {
         fs::create_dir_all(target).map_err(file_error("create", target))?;
         let address = resolve_server(server)?;
         let share = match server.contains(':') {
@@ -146,17 +137,8 @@ pub fn mount_in_process(target: &Path, server: &str, path: &str, options: &[Stri
         mount_export(target, &share, address, &MountOptions::parse(options)?)?;
     }
     // Blocks until the server responds.
-    fs::metadata(target)
-        .map(drop)
-        .map_err(file_error("inspect", target))
-}
-
-/// Reads the mount table, because an access to the directory itself would block on the server.
-fn is_mounted(target: &Path) -> Result<bool, NfsError> {
-    let table = Path::new("/proc/self/mountinfo");
-    let text = fs::read_to_string(table).map_err(file_error("read", table))?;
-    let mut points = text.lines().filter_map(|line| line.split(' ').nth(4));
-    Ok(points.any(|point| Path::new(&runtime::inspect::unescape(point)) == target))
+    fs::metadata(target).map_err(file_error("inspect", target))?;
+    Ok(())
 }
 
 fn resolve_server(server: &str) -> Result<IpAddr, NfsError> {

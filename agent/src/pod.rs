@@ -12,6 +12,7 @@
 mod actor;
 mod allocation;
 mod context;
+pub(crate) mod cri_log;
 mod diagnosis;
 mod ephemeral_storage;
 mod files;

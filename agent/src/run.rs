@@ -6,7 +6,6 @@
 use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,6 +17,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::auth::token_client::{self, TokenClient};
+use crate::host::files::{FileError, create_missing_dirs};
 
 use crate::auth::controller_link::ControllerLink;
 use crate::auth::identity::IdentityError;
@@ -26,6 +26,7 @@ use crate::calls::CallHandler;
 use crate::cluster::ClusterSettings;
 use crate::events::Events;
 use crate::health::{Health, log_notify_failure, notify};
+use crate::host::durable;
 use crate::host::{address, idmap};
 use crate::items::ItemTable;
 use crate::kubelet::Collector;
@@ -42,7 +43,6 @@ use crate::pod::{Allocations, NodeContext, spare};
 use crate::pod_manager::{Inventory, PodManager, addressed_pods_for_policies};
 use crate::session::{Session, UpdateTargets};
 use crate::settings::Settings;
-use crate::util::durable;
 use crate::volumes::VolumeStore;
 use crate::{gc, ledger, network_reconciler, pressure, shutdown, subsystems};
 use agent_image::{ImageError, Registries, Store};
@@ -64,13 +64,8 @@ pub enum RunError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// A directory cannot be created.
-    #[error("failed to create {}", .path.display())]
-    Directory {
-        /// The directory.
-        path: PathBuf,
-        /// Cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Directory(#[from] FileError),
     /// The ledger failed.
     #[error(transparent)]
     Ledger(#[from] LedgerError),
@@ -165,7 +160,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         (&settings.logs_dir(), 0o755),
     ];
     for (path, mode) in directories {
-        create_directory(path, mode)?;
+        create_missing_dirs(path, mode)?;
     }
     let layout = runtime::cgroup::Layout::detect()?;
     // The ledger also locks the data directory against a second agent.
@@ -361,14 +356,6 @@ async fn open_initial_network(
         Err(_) => tracing::warn!("the node's network is not up yet: its setup timed out"),
     }
     None
-}
-
-fn create_directory(path: &Path, mode: u32) -> Result<(), RunError> {
-    let made = std::fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    made.map_err(|source| RunError::Directory {
-        path: path.to_owned(),
-        source,
-    })
 }
 
 fn log_trim_failure(cause: io::Error) {

@@ -15,12 +15,12 @@ use runtime::cgroup::{Cgroup, Counters, Files, Layout};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::host::files::list_subdirectories;
 use crate::network::pod_interface;
 use crate::node_status;
 use crate::pod::NodeContext;
 use crate::pod::state::record::parse_run_id;
 use crate::settings::Settings;
-use crate::util::fs_util::list_subdirectories;
 
 /// The second sample is taken sooner, so that a new agent can report early.
 const FIRST_INTERVAL: Duration = Duration::from_secs(5);

@@ -25,9 +25,8 @@ mod staging;
 mod subvolume;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -39,10 +38,11 @@ use proto::v1::{BoundVolume, NodeVolume, Pod, PodSpec};
 use tokio::sync::{Notify, watch};
 use tonic::{Code, Status};
 
+use crate::host::durable::sync_dir;
+use crate::host::files::{self, FileError, create_dir, remove_tree};
 use crate::items::ClusterItems;
 use crate::ledger::{Ledger, LedgerError, VolumeState};
 use crate::settings::{LAST_POD_FILE, Settings};
-use crate::util::fs_util::remove_tree;
 
 use self::jobs::Jobs;
 pub(crate) use self::jobs::{Job, spawn_job};
@@ -66,12 +66,8 @@ const REPORTED_MAX: usize = 1_000;
 /// The reason why a volume is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
-    #[error("failed to {action} {}", .path.display())]
-    File {
-        action: &'static str,
-        path: PathBuf,
-        source: io::Error,
-    },
+    #[error(transparent)]
+    File(#[from] FileError),
     #[error(
         "the volume's data is missing from this node (was the disk replaced?): put {} back, restore a backup with `ctl volume restore`, or delete the claim",
         .path.display()
@@ -107,9 +103,9 @@ pub(crate) enum VolumeError {
 impl From<VolumeError> for Status {
     fn from(error: VolumeError) -> Self {
         let code = match &error {
-            VolumeError::File { source, .. } if is_out_of_space(source) => Code::ResourceExhausted,
+            VolumeError::File(error) if is_out_of_space(&error.source) => Code::ResourceExhausted,
             VolumeError::DiskPressure => Code::ResourceExhausted,
-            VolumeError::File { .. } | VolumeError::Ledger(_) => Code::Internal,
+            VolumeError::File(_) | VolumeError::Ledger(_) => Code::Internal,
             VolumeError::Missing { .. } | VolumeError::NoDirectory { .. } | VolumeError::Removed => {
                 Code::NotFound
             }
@@ -122,8 +118,7 @@ impl From<VolumeError> for Status {
 }
 
 fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError {
-    let path = path.to_owned();
-    move |source| VolumeError::File { action, path, source }
+    move |source| files::file_error(action, path)(source).into()
 }
 
 /// All volumes of the node.
@@ -159,7 +154,7 @@ impl VolumeStore {
         let directory = settings.volumes_dir();
         // A killed agent may have renamed a volume without syncing the directory.
         if directory.exists()
-            && let Err(error) = sync(&directory)
+            && let Err(error) = sync_dir(&directory)
         {
             let cause = error_chain(&error);
             tracing::warn!(cause, "failed to sync the volumes' directory");
@@ -228,10 +223,10 @@ impl VolumeStore {
             if ledger.volume_state(DISK_MARKER)?.is_some() {
                 return Ok(false);
             }
-            create_directory(&self.directory, 0o711)?;
+            create_dir(&self.directory, 0o711)?;
             fs::write(&mark, "").map_err(file_error("write", &mark))?;
-            sync(&self.directory)?;
-            sync(self.directory.parent().unwrap_or(&self.directory))?;
+            sync_dir(&self.directory)?;
+            sync_dir(self.directory.parent().unwrap_or(&self.directory))?;
         }
         ledger.set_volume_state(DISK_MARKER, VolumeState::Created)?;
         Ok(true)
@@ -299,7 +294,7 @@ impl VolumeStore {
         let uid = &volume.uid;
         let new = self.directory.join(format!("{CREATING_PREFIX}{uid}"));
         remove_volume_dir(&new)?; // no pod has ever used it
-        create_directory(&new, 0o711)?;
+        create_dir(&new, 0o711)?;
         let mut label = VolumeMetadata {
             claim: claim.to_owned(),
             held_bytes: None,
@@ -315,7 +310,7 @@ impl VolumeStore {
             if self.disk.enable_limits(&self.directory) && subvolume::is_btrfs(&new) {
                 subvolume::create(&data).map_err(file_error("create", &data))?;
             }
-            create_directory(&data, 0o777)?;
+            create_dir(&data, 0o777)?;
         }
         label.write(&new)?; // syncs the directory too
         Ok(new)
@@ -330,7 +325,7 @@ impl VolumeStore {
     /// Makes `rename_into_place` durable, after which the volume is reported.
     fn sync_rename(&self, uid: &str) -> Result<(), VolumeError> {
         if lock_ignoring_poison(&self.unsynced).contains(uid) {
-            sync(&self.directory)?;
+            sync_dir(&self.directory)?;
             lock_ignoring_poison(&self.unsynced).remove(uid);
             self.changed.notify_one();
         }
@@ -438,22 +433,11 @@ fn list_directory(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Creates a directory with this mode, regardless of the umask.
-fn create_directory(path: &Path, mode: u32) -> Result<(), VolumeError> {
-    fs::create_dir_all(path).map_err(file_error("create", path))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(file_error("set the mode of", path))
-}
-
 /// Removes the directory of a volume: a plain directory, a subvolume or an image.
 fn remove_volume_dir(path: &Path) -> Result<(), VolumeError> {
     image::unmount(path)?;
     subvolume::remove(&path.join(DATA)).map_err(file_error("remove", path))?;
     remove_tree(path).map_err(|error| file_error("remove", path)(io::Error::other(error)))
-}
-
-fn sync(directory: &Path) -> Result<(), VolumeError> {
-    let synced = File::open(directory).and_then(|file| file.sync_all());
-    synced.map_err(file_error("sync", directory))
 }
 
 /// Executes removal orders and measures the volumes until the task is dropped.

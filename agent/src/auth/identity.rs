@@ -9,7 +9,8 @@ use rcgen::{CertificateParams, KeyPair};
 use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::util::durable;
+use crate::host::durable;
+use crate::host::files::{FileError, file_error};
 
 /// The file in the configuration directory.
 pub(crate) const FILE: &str = "node.json";
@@ -29,15 +30,8 @@ pub enum IdentityError {
         path: PathBuf,
     },
     /// The file cannot be read or written.
-    #[error("failed to {what} {}", .path.display())]
-    Io {
-        /// The failed operation.
-        what: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     /// The file's content is invalid.
     #[error("{} is damaged: {reason}; join again", .path.display())]
     Damaged {
@@ -97,14 +91,10 @@ impl Identity {
     pub fn load(config_dir: &Path) -> Result<Self, IdentityError> {
         let path = config_dir.join(FILE);
         let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(IdentityError::Missing { path });
             }
-            Err(source) => {
-                let what = "read";
-                return Err(IdentityError::Io { what, path, source });
-            }
+            read => read.map_err(file_error("read", &path))?,
         };
         serde_json::from_slice(&bytes).map_err(|error| IdentityError::Damaged {
             path,
@@ -119,11 +109,7 @@ impl Identity {
             path: path.clone(),
             reason: error.to_string(),
         })?;
-        durable::replace(&path, &bytes, MODE).map_err(|source| IdentityError::Io {
-            what: "write",
-            path,
-            source,
-        })
+        Ok(durable::replace(&path, &bytes, MODE).map_err(file_error("write", &path))?)
     }
 
     /// Returns the validity period of the certificate.

@@ -4,9 +4,7 @@
 //! only when it is complete. The data directory, whose presence starts the unit, is created last.
 
 use std::collections::BTreeMap;
-use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -18,6 +16,7 @@ use rpc::v1::join_client::JoinClient;
 use tonic::{Code, Status};
 
 use crate::auth::identity::{Identity, IdentityError, SigningRequest};
+use crate::host::files::{FileError, create_missing_dirs};
 
 /// Time limit for one controller, which has to commit the join to a quorum.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -91,13 +90,8 @@ pub enum JoinError {
         source: io::Error,
     },
     /// A directory cannot be created.
-    #[error("failed to create {}", .path.display())]
-    Directory {
-        /// The directory.
-        path: PathBuf,
-        /// Cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Directory(#[from] FileError),
 }
 
 /// Registers this machine as a node.
@@ -108,7 +102,7 @@ pub async fn join(join: &JoinOptions) -> Result<Identity, JoinError> {
     }
     let request = SigningRequest::new()?;
     // The directory is created before the token is used, because an identity that cannot be written would be lost.
-    create_directory(&join.config_dir, 0o755)?;
+    create_missing_dirs(&join.config_dir, 0o755)?;
     let noting = |source| JoinError::Attempt {
         path: join.config_dir.clone(),
         source,
@@ -144,7 +138,7 @@ pub async fn join(join: &JoinOptions) -> Result<Identity, JoinError> {
                     key: request.key,
                 };
                 identity.save(&join.config_dir)?;
-                create_directory(&join.data_dir, 0o700)?;
+                create_missing_dirs(&join.data_dir, 0o700)?;
                 // The record of the attempt stays until the first session, because the certificate may still be refused.
                 return Ok(identity);
             }
@@ -203,14 +197,6 @@ fn classify_failure(server: &str, status: &Status) -> FailureAction {
 /// The causes of an error, the nearest first.
 pub(crate) fn causes(error: &dyn std::error::Error) -> Vec<String> {
     base::causes(error).map(ToString::to_string).collect()
-}
-
-fn create_directory(path: &Path, mode: u32) -> Result<(), JoinError> {
-    let made = DirBuilder::new().recursive(true).mode(mode).create(path);
-    made.map_err(|source| JoinError::Directory {
-        path: path.to_owned(),
-        source,
-    })
 }
 
 /// Parses the KEY=VALUE of `--label`.

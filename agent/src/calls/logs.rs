@@ -17,8 +17,8 @@ use tonic::Status;
 use self::files::LogReader;
 use super::exec::container_not_found;
 use super::{CallAbort, ToClient};
+use crate::pod::cri_log::{LineFilter, Position};
 use crate::pod::{ContainerHandle, PodHandle};
-use crate::util::cri_log::{LineFilter, Position};
 
 /// A frame is sent once it has this many bytes.
 const FRAME_BYTES: usize = 64 << 10;

@@ -6,12 +6,15 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
 
 use super::allocate::PARTITIONS;
+
+use crate::host::durable::sync_dir;
+use crate::host::files::{FileError, create_missing_dirs, file_error, remove_file};
 
 /// The directory in which the agents of one machine claim their partitions.
 pub const CLAIMS_DIR: &str = "/var/lib/bulkhead/.claims";
@@ -23,15 +26,8 @@ const LOCK_TRIES: usize = 16;
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
     /// A file operation failed.
-    #[error("failed to {what} {}", .path.display())]
-    Io {
-        /// The operation.
-        what: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     /// All partitions are claimed.
     #[error("all {PARTITIONS} partitions of this machine's user ids are claimed in {}", .directory.display())]
     Full {
@@ -40,18 +36,13 @@ pub enum ClaimError {
     },
 }
 
-fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ClaimError {
-    let path = path.to_owned();
-    move |source| ClaimError::Io { what, path, source }
-}
-
 /// Claims a partition for an existing ledger: its previous one unless another ledger has it, otherwise a free one.
 pub(super) fn claim_partition(
     directory: &Path,
     ledger: &Path,
     before: Option<u32>,
 ) -> Result<u32, ClaimError> {
-    let ledger = ledger.canonicalize().map_err(io_error("find", ledger))?;
+    let ledger = ledger.canonicalize().map_err(file_error("find", ledger))?;
     let _lock = lock(directory)?;
     let mut free = None;
     let mut first_own = None;
@@ -79,43 +70,35 @@ pub(super) fn claim_partition(
         directory: directory.to_owned(),
     })?;
     let link = directory.join(part.to_string());
-    match fs::remove_file(&link) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(io_error("remove", &link)(error));
-        }
-        _ => {}
-    }
-    symlink(&ledger, &link).map_err(io_error("create", &link))?;
-    let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(io_error("sync", directory))?;
+    remove_file(&link)?;
+    symlink(&ledger, &link).map_err(file_error("create", &link))?;
+    sync_dir(directory)?;
     Ok(part)
 }
 
 /// Creates and locks the directory. The lock is held only for a few file operations while an agent starts.
-fn lock(directory: &Path) -> Result<Flock<File>, ClaimError> {
-    let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700);
+fn lock(directory: &Path) -> Result<Flock<File>, FileError> {
     for _ in 0..LOCK_TRIES {
-        builder.create(directory).map_err(io_error("create", directory))?;
-        let opened = File::open(directory).map_err(io_error("open", directory))?;
+        create_missing_dirs(directory, 0o700)?;
+        let opened = File::open(directory).map_err(file_error("open", directory))?;
         let locked = Flock::lock(opened, FlockArg::LockExclusive)
-            .map_err(|(_, error)| io_error("lock", directory)(error.into()))?;
+            .map_err(|(_, error)| file_error("lock", directory)(error.into()))?;
         // `ctl dev down` removes the directory when it is empty, so the path may now refer to a different directory than the locked one.
-        let inode = locked.metadata().map_err(io_error("stat", directory))?.ino();
+        let inode = locked.metadata().map_err(file_error("stat", directory))?.ino();
         if fs::metadata(directory).is_ok_and(|meta| meta.ino() == inode) {
             return Ok(locked);
         }
     }
     let source = io::ErrorKind::ResourceBusy.into();
-    Err(io_error("lock", directory)(source))
+    Err(file_error("lock", directory)(source))
 }
 
-fn partition_owner(directory: &Path, part: u32) -> Result<Option<PathBuf>, ClaimError> {
+fn partition_owner(directory: &Path, part: u32) -> Result<Option<PathBuf>, FileError> {
     let link = directory.join(part.to_string());
     match fs::read_link(&link) {
         Ok(holder) => Ok(Some(holder)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io_error("read", &link)(error)),
+        Err(error) => Err(file_error("read", &link)(error)),
     }
 }
 

@@ -8,15 +8,16 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::mount::{MntFlags, MsFlags, umount2};
+use nix::mount::MsFlags;
 use proto::v1::Pod;
 use runtime::transient;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use super::oci::hostname_dns::{self, ClusterDns, PodHostname};
+pub(super) use crate::host::files::{FileError, create_dir, file_error, remove_file, remove_tree};
+pub(super) use crate::host::mounts::{is_mounted, unmount_below};
 use crate::settings::{LAST_POD_FILE, Settings};
-pub(super) use crate::util::fs_util::{FileError, file_error, is_mounted, remove_tree};
 
 /// The extended attribute that SELinux reads.
 const SELINUX: &str = "security.selinux";
@@ -169,12 +170,6 @@ impl Owner {
             Err(error) => Err(error.into()),
         }
     }
-}
-
-/// Creates a directory and its parents. An existing directory is not an error.
-pub(super) fn create_dir(path: &Path, mode: u32) -> Result<(), FileError> {
-    fs::create_dir_all(path).map_err(file_error("create", path))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(file_error("set the mode of", path))
 }
 
 /// Writes a file in place, so that bind mounts in containers keep referring to it.
@@ -375,30 +370,6 @@ pub(super) fn grow_tmpfs(path: &Path, bytes: u64) -> Result<(), FileError> {
         Ok(())
     };
     grow().map_err(file_error("resize", path))
-}
-
-/// Unmounts whatever is mounted below a directory, the innermost first.
-pub(super) fn unmount_below(directory: &Path) -> Result<(), FileError> {
-    let table = Path::new("/proc/self/mountinfo");
-    let text = fs::read_to_string(table).map_err(file_error("read", table))?;
-    let mut points: Vec<PathBuf> = text
-        .lines()
-        .filter_map(|line| Some(PathBuf::from(runtime::inspect::unescape(line.split(' ').nth(4)?))))
-        .filter(|point| point.starts_with(directory))
-        .collect();
-    points.reverse(); // later lines lie on top
-    for point in points {
-        umount2(&point, MntFlags::MNT_DETACH).map_err(|error| file_error("unmount", &point)(error.into()))?;
-    }
-    Ok(())
-}
-
-/// Removes a file. A missing file is not an error.
-pub(super) fn remove_file(path: &Path) -> Result<(), FileError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", path)(error)),
-        _ => Ok(()),
-    }
 }
 
 /// Removes all of a pod's files except its logs, which `gc` removes later.

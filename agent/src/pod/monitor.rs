@@ -20,6 +20,8 @@ use tokio::time::timeout;
 
 use super::spare::Spare;
 
+use crate::host::files::{FileError, file_error};
+
 /// The timeout of a request that is not a long poll. The monitor may be starting or removing containers meanwhile, and each removal
 /// waits up to ten seconds for processes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -64,26 +66,14 @@ pub enum MonitorError {
         words: String,
     },
     /// An operation on a file in the monitor's directory failed.
-    #[error("failed to {action} {}", .path.display())]
-    File {
-        /// The operation.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The specification could not be serialized.
     #[error("failed to write the pod's specification")]
     Json(#[source] serde_json::Error),
 }
 
 impl MonitorError {
-    fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::File { action, path, source }
-    }
-
     /// Whether the error shows that the monitor has exited.
     pub fn has_monitor_exited(&self) -> bool {
         match self {
@@ -384,15 +374,15 @@ pub(super) fn start(
 ) -> Result<StartingMonitor, MonitorError> {
     let path = directory.join(SPEC_FILE);
     let text = serde_json::to_vec(spec).map_err(MonitorError::Json)?;
-    fs::write(&path, text).map_err(MonitorError::file("write", &path))?;
+    fs::write(&path, text).map_err(file_error("write", &path))?;
     let log = directory.join(LOG_FILE);
     let words = OpenOptions::new()
         .create(true)
         .append(true)
         .mode(0o600)
         .open(&log)
-        .map_err(MonitorError::file("open", &log))?;
-    let failed = MonitorError::file("start", program);
+        .map_err(file_error("open", &log))?;
+    let failed = file_error("start", program);
     let mut child = match spare.and_then(|spare| spare.assign(&spec.id)) {
         Some(child) => Ok(child),
         None => command(program, cache)

@@ -41,12 +41,8 @@ pub(super) enum VolumeError {
     Account { reason: String },
     #[error("hostPath type check failed: {} is not a {kind}", .path.display())]
     HostPathType { path: PathBuf, kind: &'static str },
-    #[error("failed to {action} {}", .path.display())]
-    HostPath {
-        action: &'static str,
-        path: PathBuf,
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    HostPath(FileError),
     #[error("failed to open subPath `{sub_path}` of volume {volume}")]
     SubPath {
         sub_path: String,
@@ -209,7 +205,7 @@ impl<'a> PodVolumes<'a> {
                 VolumeError::NotFound { .. }
                 | VolumeError::NoKey { .. }
                 | VolumeError::HostPathType { .. }
-                | VolumeError::HostPath { .. },
+                | VolumeError::HostPath(_),
             ) if !self.is_used(volume) => Ok(()),
             result => result,
         }

@@ -7,9 +7,9 @@ use proto::v1::Pod;
 use runtime::cgroup::Layout;
 
 use crate::desired;
+use crate::host::files::list_subdirectories;
 use crate::ledger::{Ledger, LedgerError};
 use crate::settings::Settings;
-use crate::util::fs_util::list_subdirectories;
 
 /// The pods and pod remains that exist when the agent starts.
 pub(crate) struct Inventory {

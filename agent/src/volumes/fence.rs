@@ -8,13 +8,14 @@
 //! The fence is the content of the symbolic link `.fence-UID`, which can be created on a disk without free blocks.
 
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
 use proto::v1::Pod;
 
-use super::{VolumeError, VolumeStore, check_uid, file_error, lock_ignoring_poison, sync};
+use super::{VolumeError, VolumeStore, check_uid, file_error, lock_ignoring_poison, sync_dir};
+use crate::host::files::remove_file;
 use crate::ledger::{Ledger, VolumeState};
 use crate::settings::LAST_POD_FILE;
 
@@ -59,8 +60,8 @@ impl VolumeStore {
     }
 
     pub(super) fn remove_fence(&self, uid: &str) -> Result<(), VolumeError> {
-        remove_if_present(&self.fence_path(uid))?;
-        remove_if_present(&self.fence_path(uid).with_extension("new"))
+        remove_file(&self.fence_path(uid))?;
+        Ok(remove_file(&self.fence_path(uid).with_extension("new"))?)
     }
 
     fn raise_fence(&self, uid: &str, revision: u64) -> Result<(), VolumeError> {
@@ -68,11 +69,11 @@ impl VolumeStore {
         if self.read_fence(uid)? < Some(revision) {
             let path = self.fence_path(uid);
             let new = path.with_extension("new");
-            remove_if_present(&new)?;
+            remove_file(&new)?;
             let written = symlink(revision.to_string(), &new).and_then(|()| fs::rename(&new, &path));
             written.map_err(file_error("write", &path))?;
         }
-        sync(&self.directory)
+        Ok(sync_dir(&self.directory)?)
     }
 
     fn read_fence(&self, uid: &str) -> Result<Option<u64>, VolumeError> {
@@ -86,12 +87,5 @@ impl VolumeStore {
 
     fn fence_path(&self, uid: &str) -> PathBuf {
         self.directory.join(format!(".fence-{uid}"))
-    }
-}
-
-fn remove_if_present(path: &Path) -> Result<(), VolumeError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(file_error("remove", path)),
     }
 }

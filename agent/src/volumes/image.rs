@@ -21,8 +21,8 @@ use nix::mount::{MntFlags, MsFlags};
 use rustix::fs::{FallocateFlags, FlockOperation};
 use sys::loop_device::{self, BLOCK_BYTES};
 
-use super::{DATA, VolumeError, create_directory, file_error, list_directory};
-use crate::util::fs_util::is_mounted;
+use super::{DATA, VolumeError, create_dir, file_error, list_directory};
+use crate::host::mounts::is_mounted;
 
 const IMAGE: &str = "image";
 const MOUNT: &str = "mount";
@@ -80,8 +80,8 @@ pub(super) fn create(volume: &Path, bytes: u64) -> Result<(), VolumeError> {
     file.map_err(file_error("create", &path))?;
     preallocate(&path, bytes)?;
     // The mount point temporarily holds the initial contents of the file system.
-    create_directory(&volume.join(MOUNT), 0o711)?;
-    create_directory(&data_dir(volume), 0o777)?;
+    create_dir(&volume.join(MOUNT), 0o711)?;
+    create_dir(&data_dir(volume), 0o777)?;
     format(&path, &volume.join(MOUNT)).map_err(file_error("create a file system in", &path))?;
     fs::remove_dir(data_dir(volume)).map_err(file_error("remove", &data_dir(volume)))?;
     preallocate(&path, bytes)?; // mke2fs zeroes blocks by punching holes

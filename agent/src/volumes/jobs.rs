@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
-    VolumeError, VolumeStore, check_uid, create_directory, data_dir, file_error, image, is_complete,
+    VolumeError, VolumeStore, check_uid, create_dir, data_dir, file_error, image, is_complete,
     lock_ignoring_poison, quota, remove_volume_dir,
 };
 use crate::ledger::Ledger;
@@ -192,7 +192,7 @@ impl VolumeReader {
     /// Creates a private directory on the volumes' disk. It is deleted with the job, or after a crash by the next agent.
     pub(crate) fn scratch(&self) -> Result<OwnedFd, VolumeError> {
         let path = self.job.scratch_path();
-        create_directory(&path, 0o700)?;
+        create_dir(&path, 0o700)?;
         Ok(File::open(&path).map_err(file_error("open", &path))?.into())
     }
 }

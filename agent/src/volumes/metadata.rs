@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{VolumeError, file_error};
-use crate::util::durable;
+use crate::host::durable;
 
 const NAME: &str = "volume.json";
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::{
     CREATING_PREFIX, DATA, REMOVING_PREFIX, VolumeError, VolumeStore, check_uid, file_error, list_directory,
-    lock_ignoring_poison, quota, remove_volume_dir, staging, sync,
+    lock_ignoring_poison, quota, remove_volume_dir, staging, sync_dir,
 };
 use crate::items::ClusterItems;
 use crate::ledger::{Ledger, VolumeState};
@@ -133,7 +133,8 @@ impl VolumeStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             renamed => {
                 renamed.map_err(file_error("remove", &path))?;
-                sync(&self.directory).map(|()| true)
+                sync_dir(&self.directory)?;
+                Ok(true)
             }
         }
     }

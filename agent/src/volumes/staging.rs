@@ -16,7 +16,7 @@ use proto::v1::BoundVolume;
 use rpc::v1::StagedVolume;
 
 use super::{
-    DATA, Job, VolumeError, VolumeStore, check_uid, create_directory, file_error, image, is_complete,
+    DATA, Job, VolumeError, VolumeStore, check_uid, create_dir, file_error, image, is_complete,
     lock_ignoring_poison, quota, request,
 };
 use crate::host::thresholds::Signal;
@@ -134,7 +134,7 @@ impl VolumeStore {
         };
         if !directory.exists() {
             let new = self.create(&staged.claim, &volume)?;
-            create_directory(&new, 0o700)?; // the writer relies on having the tree to itself
+            create_dir(&new, 0o700)?; // the writer relies on having the tree to itself
             fs::rename(&new, directory).map_err(file_error("create", directory))?;
         }
         let is_image = image::is_image(directory);
@@ -158,7 +158,7 @@ impl VolumeStore {
 
     /// The steps of a commit that follow the rename.
     fn record_commit(&self, ledger: &Ledger, uid: &str) -> Result<(), VolumeError> {
-        create_directory(&self.directory.join(uid), 0o711)?;
+        create_dir(&self.directory.join(uid), 0o711)?;
         self.sync_rename(uid)?;
         Ok(ledger.set_volume_state(uid, VolumeState::Created)?)
     }

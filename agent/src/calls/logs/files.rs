@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use runtime::monitor::log::rotated_files;
 
-use crate::util::cri_log::{FileOffset, LINE_BYTES_MAX};
+use crate::pod::cri_log::{FileOffset, LINE_BYTES_MAX};
 
 /// Bytes of a file read at once.
 const READ_BYTES: usize = 64 << 10;

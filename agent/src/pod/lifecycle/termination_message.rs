@@ -6,7 +6,7 @@ use std::path::Path;
 
 use runtime::transient;
 
-use crate::util::cri_log;
+use crate::pod::cri_log;
 
 /// The maximum size of a termination message; Kubernetes' limit.
 const MESSAGE_BYTES_MAX: u64 = 4_096;

@@ -7,7 +7,7 @@ use proto::v1::{Pod, PodSpec};
 
 use crate::cluster::ClusterSettings;
 use crate::network::gateway;
-use crate::util::resolv_conf::ResolvConf;
+use crate::network::resolv_conf::ResolvConf;
 
 /// The maximum length of a DNS label, to which a host name is truncated (RFC 1123, section 2.1).
 const LABEL_BYTES_MAX: usize = 63;

@@ -14,7 +14,7 @@ use runtime::cgroup::{Cgroup, Layout};
 use runtime::spec::ContainerSpec;
 
 use super::resources;
-use crate::util::durable;
+use crate::host::durable;
 
 /// The current run of a container.
 pub(super) struct Run {

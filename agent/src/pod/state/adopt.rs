@@ -17,6 +17,7 @@ use runtime::transient;
 use super::record::{self, ContainerRecord};
 use super::status::{self, ContainerInput, StatusInputs};
 use super::view::{BandwidthLimits, ContainerHandle, RunningContainer};
+use crate::host::durable;
 use crate::pod::actor::{Actor, CONTAINER_RETRY_MS, Monitor, Probes, StepError};
 use crate::pod::image::{self, ImageState};
 use crate::pod::lifecycle::execute::{blocking, set_memory_protection};
@@ -27,7 +28,6 @@ use crate::pod::oci::{container, downward, selinux};
 use crate::pod::plan::{self, DesiredState, Hook, Image, ObservedState, Role, State, Stopping, Stray};
 use crate::pod::probe;
 use crate::pod::volume::PodVolumes;
-use crate::util::durable;
 
 /// Reads a JSON specification. Returns `None` if it is missing or invalid.
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {

@@ -28,13 +28,13 @@ use tokio::sync::watch;
 use super::record::PodRecord;
 use crate::cluster::ClusterSettings;
 use crate::events::Events;
+use crate::host::files::list_subdirectories;
 use crate::items::ClusterItems;
 use crate::ledger::{Ledger, LedgerError, Slot, VolumeState};
 use crate::network;
 use crate::pod::actor::{Actor, Monitor};
 use crate::pod::files::Paths;
 use crate::settings::Settings;
-use crate::util::fs_util;
 
 /// The file in a monitor's directory that holds a [`Checkpoint`].
 const CHECKPOINT: &str = "checkpoint.json";
@@ -90,13 +90,13 @@ pub(crate) fn rebuild_ledger(ledger: &Ledger, settings: &Settings) -> Result<usi
     let addresses = read(Path::new(NEIGHBOURS)).map(|table| pod_addresses(&String::from_utf8_lossy(&table)));
     let addresses = addresses.unwrap_or_default();
     let mut recovered = 0;
-    for uid in fs_util::list_subdirectories(&settings.monitors_dir()) {
+    for uid in list_subdirectories(&settings.monitors_dir()) {
         let address = addresses.get(&network::pod_interface(&uid)).copied();
         recovered += usize::from(rebuild_pod(ledger, &uid, &Paths::new(settings, &uid), address)?);
     }
     if ledger.damage().is_some() || recovered > 0 {
         // The volumes belong to this cluster. Without a state in the ledger they would count as inherited and be offered for reattachment.
-        for uid in fs_util::list_subdirectories(&settings.volumes_dir())
+        for uid in list_subdirectories(&settings.volumes_dir())
             .iter()
             .filter(|name| !name.starts_with('.'))
         {

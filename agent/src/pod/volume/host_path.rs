@@ -1,31 +1,23 @@
 //! hostPath volumes.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use proto::v1::HostPathVolumeSource;
 
 use super::VolumeError;
+use crate::host::files::{create_missing_dirs, file_error};
 
 /// Checks that the path matches its type, and creates it if the type requests that (Kubernetes, "hostPath volume types"). Without a type
 /// nothing is checked, and a missing path is created as a directory, as container engines do.
 pub(super) fn prepare(source: &HostPathVolumeSource) -> Result<(), VolumeError> {
     let path = Path::new(&source.path);
-    let failed = |action: &'static str| {
-        let path = path.to_owned();
-        move |error: io::Error| VolumeError::HostPath {
-            action,
-            path,
-            source: error,
-        }
-    };
+    let failed = |action, error| VolumeError::HostPath(file_error(action, path)(error));
     match source.r#type.as_str() {
         "DirectoryOrCreate" | "" if !path.exists() => {
-            let mut directories = DirBuilder::new();
-            directories.recursive(true).mode(0o755);
-            directories.create(path).map_err(failed("create"))?;
+            create_missing_dirs(path, 0o755).map_err(VolumeError::HostPath)?;
         }
         "FileOrCreate" if !path.exists() => {
             let made: io::Result<File> = OpenOptions::new()
@@ -35,7 +27,7 @@ pub(super) fn prepare(source: &HostPathVolumeSource) -> Result<(), VolumeError> 
                 .open(path);
             match made {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                    return Err(failed("create")(error));
+                    return Err(failed("create", error));
                 }
                 _ => {}
             }
@@ -53,7 +45,7 @@ pub(super) fn prepare(source: &HostPathVolumeSource) -> Result<(), VolumeError> 
     let found = match fs::metadata(path) {
         Ok(found) => holds(&found.file_type()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-        Err(error) => return Err(failed("inspect")(error)),
+        Err(error) => return Err(failed("inspect", error)),
     };
     match found {
         true => Ok(()),

@@ -1,9 +1,11 @@
-//! Atomic replacement of small files.
+//! Changes to small files and directories that survive a power failure.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+
+use super::files::{FileError, file_error};
 
 /// Replaces `path`. After a crash at any point the file has either its complete old or its complete new content. The next
 /// replacement overwrites a leftover `.tmp` file.
@@ -23,6 +25,12 @@ pub(crate) fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     }
     // fsync(2): the file's own sync does not cover its directory entry.
     File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+/// Makes the creation, renaming and removal of a directory's entries durable.
+pub(crate) fn sync_dir(directory: &Path) -> Result<(), FileError> {
+    let synced = File::open(directory).and_then(|file| file.sync_all());
+    synced.map_err(file_error("sync", directory))
 }
 
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {

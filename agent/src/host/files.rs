@@ -1,10 +1,10 @@
-//! File system helpers that pods and volumes share.
+//! Creates, lists and removes the node's files and directories, with errors that name the path.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -13,13 +13,13 @@ use rustix::io::Errno;
 
 use agent_image::remove_entry;
 
-/// A failure to create or remove a pod's file.
+/// A failed operation on a file of the node.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {action} {}", .path.display())]
-pub(crate) struct FileError {
+pub struct FileError {
     action: &'static str,
     path: PathBuf,
-    source: io::Error,
+    pub(crate) source: io::Error,
 }
 
 pub(crate) fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
@@ -27,10 +27,24 @@ pub(crate) fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::E
     move |source| FileError { action, path, source }
 }
 
-/// Whether something is mounted on a directory.
-pub(crate) fn is_mounted(path: &Path) -> io::Result<bool> {
-    let above = path.parent().unwrap_or(path);
-    Ok(path.exists() && fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
+/// Creates the missing directories of a path with this mode. Existing directories keep their mode.
+pub(crate) fn create_missing_dirs(path: &Path, mode: u32) -> Result<(), FileError> {
+    let created = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
+    created.map_err(file_error("create", path))
+}
+
+/// Creates a directory and its parents, and sets its mode regardless of the umask. An existing directory is not an error.
+pub(crate) fn create_dir(path: &Path, mode: u32) -> Result<(), FileError> {
+    fs::create_dir_all(path).map_err(file_error("create", path))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).map_err(file_error("set the mode of", path))
+}
+
+/// Removes a file. A missing file is not an error.
+pub(crate) fn remove_file(path: &Path) -> Result<(), FileError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", path)(error)),
+        _ => Ok(()),
+    }
 }
 
 /// Removes a tree. A missing tree is not an error.
