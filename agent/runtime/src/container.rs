@@ -275,7 +275,7 @@ fn host_error(action: &'static str) -> impl FnOnce(io::Error) -> StartError {
 
 /// A callback that receives the PID after the namespaces exist and before the root is entered (`createRuntime`). An error
 /// terminates the container.
-pub type HookCallback<'a> = dyn FnMut(i32) -> Result<(), String> + 'a;
+pub type HookCallback<'a> = dyn FnMut(i32) -> Result<(), Box<dyn std::error::Error>> + 'a;
 
 /// Creates a container and runs its process. Returns after a successful exec, or with the error that prevented it.
 pub fn start(

@@ -3,22 +3,29 @@
 /// Maximum length of a container ID, so that it fits in a file name together with the runtime's suffixes.
 const BYTES_MAX: usize = 200;
 
-/// Accepts letters, digits and `_ + - .`, without a leading dot or dash. Otherwise returns the reason.
-pub fn validate(id: &str) -> Result<(), &'static str> {
+/// The reason why a container ID is invalid. The caller supplies the sentence's subject.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidId(&'static str);
+
+/// Accepts letters, digits and `_ + - .`, without a leading dot or dash.
+pub fn validate(id: &str) -> Result<(), InvalidId> {
     if id.is_empty() {
-        return Err("is empty");
+        return Err(InvalidId("is empty"));
     }
     if id.len() > BYTES_MAX {
-        return Err("is longer than 200 bytes");
+        return Err(InvalidId("is longer than 200 bytes"));
     }
     if id.starts_with(['.', '-']) {
-        return Err("begins with a dot or a dash");
+        return Err(InvalidId("begins with a dot or a dash"));
     }
     if !id
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'+' | b'-' | b'.'))
     {
-        return Err("has characters other than letters, digits, '_', '+', '-' and '.'");
+        return Err(InvalidId(
+            "has characters other than letters, digits, '_', '+', '-' and '.'",
+        ));
     }
     Ok(())
 }

@@ -199,11 +199,16 @@ pub(crate) fn causes(error: &dyn std::error::Error) -> Vec<String> {
     base::causes(error).map(ToString::to_string).collect()
 }
 
+/// The reason why the value of `--label` is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidLabel(&'static str);
+
 /// Parses the KEY=VALUE of `--label`.
-pub fn parse_label(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+pub fn parse_label(text: &str) -> Result<(String, String), InvalidLabel> {
+    let (key, value) = text.split_once('=').ok_or(InvalidLabel("expected KEY=VALUE"))?;
     if key.is_empty() {
-        return Err("the label has no key".to_owned());
+        return Err(InvalidLabel("the label has no key"));
     }
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -135,15 +135,24 @@ impl Thresholds {
     }
 }
 
-impl FromStr for Thresholds {
-    type Err = String;
+/// The reason why a list of thresholds is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidThresholds(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Thresholds {
+    type Err = InvalidThresholds;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
-        let mut all = words.map(str::parse).collect::<Result<Vec<Threshold>, _>>()?;
+        let all: Result<Vec<Threshold>, _> = words.map(str::parse).collect();
+        let mut all = all.map_err(InvalidThresholds)?;
         all.sort_by_key(|one| one.signal);
         match all.windows(2).find(|pair| pair[0].signal == pair[1].signal) {
-            Some(pair) => Err(format!("{} is named twice", pair[0].signal.name())),
+            Some(pair) => Err(InvalidThresholds(format!(
+                "{} is named twice",
+                pair[0].signal.name()
+            ))),
             None => Ok(Self {
                 all,
                 transition_period: Duration::ZERO,
@@ -213,7 +222,7 @@ mod tests {
                 "twice",
             ),
         ] {
-            let why = text.parse::<Thresholds>().unwrap_err();
+            let why = text.parse::<Thresholds>().unwrap_err().to_string();
             assert!(why.contains(part), "{text}: {why}");
         }
     }

@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use nix::libc::{EBUSY, ENOTEMPTY, EOPNOTSUPP, ESRCH, SIGKILL};
+use nix::libc::{EBUSY, ENOTEMPTY, ESRCH, SIGKILL};
 
 use super::{Cgroup, CgroupError, read, read_if_exists, read_if_supported, write, write_if_exists};
 

@@ -88,7 +88,7 @@ pub(crate) fn launch(
     };
     let mut before = |pid: i32| -> Result<(), StartError> {
         net_devices::move_all(&interfaces, pid)?;
-        hooks(pid).map_err(StartError::Hook)
+        hooks(pid).map_err(|error| StartError::Hook(base::error_chain(&*error)))
     };
     match handle_records(&ours, early, &running, &explain, notify, timeout, &mut before) {
         Ok(listener) => Ok(RunningProcess {

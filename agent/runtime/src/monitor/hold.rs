@@ -30,13 +30,13 @@ impl Server {
 }
 
 /// Waits for `Request::Release`. Any other event aborts the start.
-pub(super) fn wait_for_release(client: Option<&mut Connection>) -> Result<(), String> {
+pub(super) fn wait_for_release(client: Option<&mut Connection>) -> Result<(), Box<dyn std::error::Error>> {
     let payload = client
         .ok_or("the client that held the container has disconnected")?
         .wait_for_frame(HOLD_TIMEOUT);
     let payload = payload.map_err(|error| format!("the container was not released: {error}"))?;
     match frame::decode_json(&payload) {
         Ok(Request::Release) => Ok(()),
-        _ => Err("the container was not released: the client sent a different request".to_owned()),
+        _ => Err("the container was not released: the client sent a different request".into()),
     }
 }

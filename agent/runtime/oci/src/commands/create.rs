@@ -402,14 +402,12 @@ fn build(
     ]
     .iter()
     .any(|point| !point.hooks(&record.config).is_empty());
-    let mut call = |pid: i32| -> Result<(), String> {
+    let mut call = |pid: i32| -> Result<(), Box<dyn std::error::Error>> {
         record.pid = pid;
         record.start_time =
             start_time(pid).map_err(|error| format!("failed to read the process start time: {error}"))?;
         // A hook may query the state.
-        directory
-            .write(&record.to_minimal())
-            .map_err(|error| error_chain(&error))?;
+        directory.write(&record.to_minimal())?;
         for (point, status) in [
             // `created` matches crun and the runtime-tools validation. runc reports `creating` here, but no caller requires
             // that.
@@ -417,7 +415,7 @@ fn build(
             (HookPoint::CreateRuntime, Status::Creating),
             (HookPoint::CreateContainer, Status::Creating),
         ] {
-            hooks::run(&record, point, status).map_err(|error| error_chain(&error))?;
+            hooks::run(&record, point, status)?;
         }
         Ok(())
     };
