@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use base::error_chain;
 use daemon::runtime_thread::RuntimeThread;
+use runtime::cgroup::Layout;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 use crate::auth::token_client::{self, TokenClient};
 use crate::host::files::{FileError, create_missing_dirs};
@@ -134,7 +135,25 @@ fn run_boxed(options: RunOptions, stop: Boxed<()>) -> Boxed<Result<(), RunError>
     Box::pin(run_until(options, stop))
 }
 
-async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError> {
+async fn run_until(mut options: RunOptions, stop: Boxed<()>) -> Result<(), RunError> {
+    prepare_process()?;
+    let settings = &mut options.settings;
+    let link = Arc::new(ControllerLink::load(settings.config_dir.clone())?);
+    let identity = link.identity();
+    if !options.address_given {
+        settings.node_address =
+            address::detect_source_address(&identity.endpoints).ok_or(RunError::Address)?;
+    }
+    prepare_paths(settings)?;
+    let stores = open_stores(settings, &identity.cluster_id)?;
+    let address = settings.metrics_address;
+    let metrics_listener = TcpListener::bind(address).await;
+    let metrics_listener = metrics_listener.map_err(|source| RunError::Listen { address, source })?;
+    let restored = restore_node(settings, link, stores).await?;
+    serve(restored, &options, metrics_listener, stop).await
+}
+
+fn prepare_process() -> Result<(), RunError> {
     if !rustix::process::geteuid().is_root() {
         return Err(RunError::NotRoot);
     }
@@ -142,15 +161,13 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     if let Err(cause) = daemon::open_files::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
-    let mut settings = options.settings;
-    let link = Arc::new(ControllerLink::load(settings.config_dir.clone())?);
-    let identity = link.identity();
-    if !options.address_given {
-        settings.node_address =
-            address::detect_source_address(&identity.endpoints).ok_or(RunError::Address)?;
-    }
+    Ok(())
+}
+
+/// Checks that the runtime exists, and creates the agent's directories.
+fn prepare_paths(settings: &Settings) -> Result<(), RunError> {
     if !settings.runtime.is_file() {
-        let path = settings.runtime;
+        let path = settings.runtime.clone();
         return Err(RunError::Runtime { path });
     }
     let directories = [
@@ -162,26 +179,58 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     for (path, mode) in directories {
         create_missing_dirs(path, mode)?;
     }
-    let layout = runtime::cgroup::Layout::detect()?;
+    Ok(())
+}
+
+/// The node's stored state, and the kernel features that were detected while it was opened.
+struct Stores {
+    layout: Layout,
+    idmapped_mounts: bool,
+    images: Arc<Store>,
+    ledger: Ledger,
+    /// The number of running pods that the ledger had lost.
+    recovered: usize,
+}
+
+fn open_stores(settings: &Settings, cluster_id: &str) -> Result<Stores, RunError> {
+    let layout = Layout::detect()?;
     // The ledger also locks the data directory against a second agent.
     let ledger = Ledger::open(&settings.ledger_file(), Path::new(ledger::CLAIMS_DIR))?;
-    crate::backups::thaw_abandoned_pods(&settings, &layout);
-    let recovered = recover::rebuild_ledger(&ledger, &settings)?;
-    ledger.enter_cluster(&identity.cluster_id)?;
-    let images = Arc::new(Store::open(&settings.images_dir())?);
-    let idmapped_mounts = idmap::probe(&settings.images_dir());
-    let metrics_listener = TcpListener::bind(settings.metrics_address).await;
-    let metrics_listener = metrics_listener.map_err(|source| RunError::Listen {
-        address: settings.metrics_address,
-        source,
-    })?;
+    crate::backups::thaw_abandoned_pods(settings, &layout);
+    let recovered = recover::rebuild_ledger(&ledger, settings)?;
+    ledger.enter_cluster(cluster_id)?;
+    Ok(Stores {
+        layout,
+        images: Arc::new(Store::open(&settings.images_dir())?),
+        idmapped_mounts: idmap::probe(&settings.images_dir()),
+        ledger,
+        recovered,
+    })
+}
 
+/// A node that runs the pods of its ledger, and the inputs of the tasks that have not started yet.
+struct RestoredNode {
+    shared: Arc<Node>,
+    targets: UpdateTargets,
+    statuses: NodeStatusBuilder,
+    settled: watch::Sender<u64>,
+    token_requests: mpsc::Receiver<TokenRequest>,
+    reconcile_network: Boxed<()>,
+}
+
+/// Opens the network and adopts the pods as the ledger describes them.
+async fn restore_node(
+    settings: &Settings,
+    link: Arc<ControllerLink>,
+    stores: Stores,
+) -> Result<RestoredNode, RunError> {
+    let (name, ledger) = (link.identity().name, stores.ledger);
     let (facts, cluster) = watch::channel(ledger.cluster_settings()?);
     let (peers, peers_receiver) = watch::channel(ledger.peers()?);
-    let inventory = Inventory::scan(&ledger, &settings, &layout)?;
+    let inventory = Inventory::scan(&ledger, settings, &stores.layout)?;
     let objects = Arc::new(ItemTable::load(&ledger)?);
     let guarding = PolicyInputs {
-        node: identity.name.clone(),
+        node: name.clone(),
         items: objects.subscribe(),
     };
     // The network is opened before the pods' actors, which would otherwise wait for it. `network_reconciler` retries after a failure.
@@ -190,43 +239,28 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let opened = match &stored_settings {
         Some(facts) => {
             let tenants = addressed_pods_for_policies(&ledger, inventory.pods().iter())?;
-            open_initial_network(
-                &settings,
-                facts,
-                (inventory.uids(), tenants),
-                &stored_peers,
-                &guarding,
-            )
-            .await
+            let pods = (inventory.uids(), tenants);
+            open_initial_network(settings, facts, pods, &stored_peers, &guarding).await
         }
         None => None,
     };
     let open = stored_settings.filter(|_| opened.is_some());
     let (lease_sender, lease) = watch::channel(0);
-    let (reached_sender, reached) = watch::channel(0);
     let (settled_sender, settled) = watch::channel(0);
     let (network_sender, network) = watch::channel(opened);
-    let info = system_info(&layout, idmapped_mounts);
-    tracing::info!(
-        name = identity.name,
-        address = %settings.node_address,
-        cgroups = info.cgroup_mode,
-        idmapped_mounts,
-        selinux = info.selinux,
-        "starting"
-    );
+    let statuses = describe_node(&name, settings, &stores.layout, stores.idmapped_mounts);
     let (accounts, token_requests) = TokenClient::new(link.watch_identity());
     let node = Arc::new(NodeContext {
-        name: identity.name.clone(),
-        layout,
-        idmapped_mounts,
-        images,
-        volumes: Arc::new(VolumeStore::new(&settings)),
+        name: name.clone(),
+        layout: stores.layout,
+        idmapped_mounts: stores.idmapped_mounts,
+        images: stores.images,
+        volumes: Arc::new(VolumeStore::new(settings)),
         registries: Registries {
             dir: settings.registries_dir(),
         },
         ledger: Arc::new(ledger),
-        events: Events::new(&identity.name),
+        events: Events::new(&name),
         cluster: cluster.clone(),
         lease,
         settled,
@@ -238,18 +272,8 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         network,
         settings: settings.clone(),
     });
-    let shared = Arc::new(Node::new(node.clone(), pressure::initial_pressure(&settings)));
-    recover::report(&node.ledger, &node.events, recovered);
-    node.volumes.find_inherited(&node.ledger);
-    let cluster_state = recover::wait_for_cluster_state(node.cluster.clone(), node.items.clone(), recovered);
-    crate::kubelet_logs::prepare(&node);
-    let pods = PodManager::adopt(node.clone(), inventory)?;
-    let counts = pods.counts();
-    tracing::info!(
-        pods = counts.desired,
-        left = counts.terminating,
-        "adopted the pods in the ledger"
-    );
+    let shared = Arc::new(Node::new(node.clone(), pressure::initial_pressure(settings)));
+    let pods = adopt_pods(&node, inventory, stores.recovered)?;
     let reconciler = NetworkReconciler {
         settings: settings.clone(),
         pods: pods.clone(),
@@ -258,27 +282,88 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         network: network_sender,
         policy_inputs: guarding,
     };
-    let health = Arc::new(Health::default());
-    let collector = Collector::new(shared.clone(), pods.clone(), health.clone());
-    let kubelet_port = KubeletPort::new(shared.clone(), link.clone(), peers.subscribe(), collector.clone());
     let targets = UpdateTargets {
         ledger: node.ledger.clone(),
-        pods: pods.clone(),
-        link: link.clone(),
+        pods,
+        link,
         cluster_settings: facts,
         peers,
-        objects: objects.clone(),
+        objects,
         lease: lease_sender,
     };
+    Ok(RestoredNode {
+        shared,
+        targets,
+        statuses,
+        settled: settled_sender,
+        token_requests,
+        reconcile_network: Box::pin(async move {
+            recover::wait_for_cluster_state(node.cluster.clone(), node.items.clone(), stores.recovered).await;
+            reconciler.run(open).await;
+        }),
+    })
+}
+
+/// Reads and logs the parts of the node's status that never change.
+fn describe_node(
+    name: &str,
+    settings: &Settings,
+    layout: &Layout,
+    idmapped_mounts: bool,
+) -> NodeStatusBuilder {
+    let info = system_info(layout, idmapped_mounts);
+    tracing::info!(
+        name,
+        address = %settings.node_address,
+        cgroups = info.cgroup_mode,
+        idmapped_mounts,
+        selinux = info.selinux,
+        "starting"
+    );
+    NodeStatusBuilder::new(name, settings.clone(), info)
+}
+
+fn adopt_pods(
+    node: &Arc<NodeContext>,
+    inventory: Inventory,
+    recovered: usize,
+) -> Result<Arc<PodManager>, RunError> {
+    recover::report(&node.ledger, &node.events, recovered);
+    node.volumes.find_inherited(&node.ledger);
+    crate::kubelet_logs::prepare(node);
+    let pods = PodManager::adopt(node.clone(), inventory)?;
+    let counts = pods.counts();
+    tracing::info!(
+        pods = counts.desired,
+        left = counts.terminating,
+        "adopted the pods in the ledger"
+    );
+    Ok(pods)
+}
+
+/// Starts the session and the node's tasks, and runs them until the agent stops or must restart. The tasks are dropped before the session.
+async fn serve(
+    restored: RestoredNode,
+    options: &RunOptions,
+    metrics_listener: TcpListener,
+    stop: Boxed<()>,
+) -> Result<(), RunError> {
+    let (link, objects) = (restored.targets.link.clone(), restored.targets.objects.clone());
+    let (shared, targets) = (restored.shared, restored.targets);
+    let (node, pods) = (&shared.context, targets.pods.clone());
+    let (reached_sender, reached) = watch::channel(0);
+    let peers = targets.peers.subscribe();
+    let health = Arc::new(Health::default());
+    let collector = Collector::new(shared.clone(), pods.clone(), health.clone());
+    let kubelet_port = KubeletPort::new(shared.clone(), link.clone(), peers, collector.clone());
     let calls = CallHandler::new(node.clone(), pods.clone(), health.clone(), collector);
-    let statuses = NodeStatusBuilder::new(&node.name, settings, info);
     let session = Session::new(
         shared.clone(),
         targets,
         calls,
-        statuses,
+        restored.statuses,
         health.clone(),
-        (reached, settled_sender),
+        (reached, restored.settled),
     );
     let mut session = RuntimeThread::start("session", move || session.run()).map_err(RunError::Thread)?;
     let metrics_source = MetricsSource {
@@ -299,15 +384,15 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         () = session.finished() => return Err(RunError::Session),
         // None of the following futures ever completes.
         () = health.run_ticker() => {}
-        () = async { cluster_state.await; reconciler.run(open).await } => {}
+        () = restored.reconcile_network => {}
         () = subsystems::run(shared.clone(), objects.subscribe(), reached_sender) => {}
-        () = token_client::forward_requests(link.clone(), token_requests) => {}
+        () = token_client::forward_requests(link.clone(), restored.token_requests) => {}
         () = renew::run(link.clone()) => {}
         () = pressure::run(node.clone(), pods.clone(), &shared.pressure) => {}
         () = spare::maintain(&node.spares, &node.ledger, &node.settings, &node.layout) => {}
         () = crate::kubelet_logs::maintain(node.clone(), pods.clone()) => {}
         () = gc::run(node.images.clone(), node.settings.logs_dir(), pods) => {}
-        () = shared.usage.run(&node) => {}
+        () = shared.usage.run(node) => {}
         () = kubelet_port.run(options.kubelet_port) => {}
         () = daemon::metrics::serve(metrics_listener, metrics_source) => {}
         never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, log_trim_failure) => match never {},

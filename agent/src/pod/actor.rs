@@ -1,13 +1,13 @@
 //! The task of one pod. It observes, plans, executes and reports, then waits for a change.
 
+mod run;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use base::error_chain;
 use proto::v1::{Container, Pod};
 use rpc::v1::PodReport;
-use runtime::monitor::CONTAINERS_MAX;
 use runtime::monitor::protocol::PodState;
 use runtime::spec::{ContainerSpec, SandboxSpec};
 use tokio::sync::oneshot::error::TryRecvError;
@@ -21,6 +21,7 @@ use super::image::{ImageFailure, ImageState};
 use super::lifecycle::backoff::Backoff;
 use super::lifecycle::early_files::EarlyFiles;
 use super::lifecycle::evict;
+use super::lifecycle::execute::{FAILED_SANDBOX, step_error};
 use super::lifecycle::fence::LeaseForwarder;
 use super::lifecycle::hook::{HookKind, HttpHookTask};
 use super::lifecycle::prepare::PreparedRun;
@@ -29,7 +30,7 @@ use super::lifecycle::refusal::Refusal;
 use super::lifecycle::start_gate::StartGate;
 use super::lifecycle::stop_gate::StopGate;
 use super::monitor::{Client, MonitorError};
-use super::plan::{self, DesiredState, NextAction, ObservedState, Sandbox, Step};
+use super::plan::{DesiredState, ObservedState, Sandbox, Step};
 use super::probe::ProbeResults;
 use super::state::record::PodRecord;
 use super::state::recover::Checkpoint;
@@ -56,6 +57,13 @@ pub(super) const CONTAINER_RETRY_MS: i64 = 1_000;
 pub(super) struct StepError {
     pub(super) reason: &'static str,
     pub(super) message: String,
+}
+
+impl StepError {
+    pub(super) fn new(reason: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { reason, message }
+    }
 }
 
 /// The pod's monitor.
@@ -220,122 +228,6 @@ impl Actor {
         }
     }
 
-    /// Runs the pod until it is removed, it has stopped for a machine shutdown, or the agent stops.
-    pub(super) async fn run(mut self) {
-        let mut cluster = self.node.cluster.clone();
-        let mut network = self.node.network_changes();
-        // Mark the initial values as seen, so that they do not wake the actor as changes.
-        cluster.mark_unchanged();
-        network.mark_unchanged();
-        let wake = Arc::clone(&self.view.wake);
-        self.apply_desired();
-        // Do nothing until the ledger is readable, because the pod's history is unknown.
-        while let Err(failure) = self.adopt().await {
-            self.on_step_failure(None, failure);
-            let wait = self.backoff.delay_ms.unsigned_abs();
-            tokio::select! {
-                () = tokio::time::sleep(Duration::from_millis(wait)) => {}
-                changed = self.desired.changed() => match changed {
-                    Ok(()) => self.apply_desired(),
-                    Err(_) => return,
-                },
-            }
-        }
-        let mut steps = 0;
-        loop {
-            self.process_events().await;
-            // Resize before a new generation is reported, and before a container starts in a cgroup that is too small.
-            self.resize().await;
-            let (now_ms, pass_start) = (now(), Instant::now());
-            self.adjust_for_clock_change(now_ms);
-            let wanted = self.desired_state(now_ms);
-            let mut observed = self.observe(&wanted, now_ms);
-            self.publish_status(&wanted, &observed, now_ms);
-            // Check the start delay only now, after the status with the pod's address has been published.
-            let start_delay = self.start_delay();
-            observed.may_start &= start_delay.is_none();
-            let wait = match plan::plan(&wanted, &observed, now_ms) {
-                NextAction::Do(step) => {
-                    let then = plan::overlapping_container(&step, &wanted, observed, now_ms);
-                    if let Err(failure) = self.execute(&step, then).await {
-                        self.discard_prepared().await;
-                        self.on_step_failure(Some(&step), failure);
-                    }
-                    steps += 1;
-                    // The limit includes `CONTAINERS_MAX`, because each stray run, which is not in the record, also takes its own step to
-                    // kill.
-                    if steps >= steps_max(self.containers.len() + CONTAINERS_MAX) {
-                        self.report_no_progress(&step);
-                        steps = 0;
-                    }
-                    // Yield to other actors, also after a step that did not wait.
-                    tokio::task::yield_now().await;
-                    continue;
-                }
-                NextAction::Wait(until) => until,
-                NextAction::Removed => {
-                    self.report.send_modify(|report| report.gone = true);
-                    return;
-                }
-            };
-            steps = 0;
-            self.discard_prepared().await;
-            // Let the report be sent first: the ledger's worker thread would compete with the session for the CPU.
-            tokio::task::yield_now().await;
-            // Do not save the record of a new pod yet. It has nothing worth saving, and its monitor responds sooner than the disk write
-            // would finish.
-            let is_new = self.saved.is_empty() && observed.sandbox == Sandbox::Starting;
-            if !is_new && let Err(failure) = self.save_record().await {
-                self.on_step_failure(None, failure);
-            }
-            self.write_checkpoint();
-            // Exit even if saving failed on a full disk: the shutdown must not wait.
-            if self.desired.borrow().shutdown_since.is_some() && observed.sandbox == Sandbox::Absent {
-                return;
-            }
-            let until = self.inspect(wait, now_ms);
-            let until = self.enforce_limits(&wanted, &observed, until, now_ms).await;
-            self.signal_if_finished(&wanted, &observed);
-            let pause = until.saturating_sub(now_ms).clamp(0, WAIT_MS_MAX).unsigned_abs();
-            let pause = Duration::from_millis(pause);
-            let stop_delay = self.stop_delay();
-            let others = stop_delay
-                .into_iter()
-                .chain(start_delay)
-                .chain(self.resizing.time_until_retry());
-            let pause = others.fold(pause, Duration::min);
-            tokio::select! {
-                biased; // changes of the desired state have priority
-                changed = self.desired.changed() => match changed {
-                    Ok(()) => self.apply_desired(),
-                    // The agent is stopping; its pods keep running.
-                    Err(_) => return,
-                },
-                () = wake.notified() => {}
-                Some(arrival) = self.pull_results.1.recv() => self.on_pull_result(arrival),
-                Ok(()) = cluster.changed() => self.retry_soon(),
-                Ok(()) = network.changed() => {
-                    // The node's network was replaced, so the pod must be attached again.
-                    self.attached = false;
-                    self.retry_soon();
-                }
-                () = self.stop_gate.changed(), if stop_delay.is_some() => {}
-                () = self.start_gate.changed(), if start_delay.is_some() => {}
-                () = tokio::time::sleep_until((pass_start + pause).into()) => {}
-            }
-        }
-    }
-
-    /// Reports that the steps make no progress, and backs off as after a failure.
-    fn report_no_progress(&mut self, step: &Step) {
-        self.container_retry_at = Some(now().saturating_add(CONTAINER_RETRY_MS));
-        let failure = StepError {
-            reason: "FailedSync",
-            message: format!("the pod's reconcile makes no progress; the last step was {step:?}"),
-        };
-        self.on_step_failure(None, failure);
-    }
-
     /// Processes the events since the last pass.
     async fn process_events(&mut self) {
         while let Ok(arrival) = self.pull_results.1.try_recv() {
@@ -390,14 +282,8 @@ impl Actor {
 
     fn on_sandbox_failure(&mut self, error: &MonitorError) {
         self.monitor = Monitor::Dead;
-        let message = error_chain(error);
-        self.on_step_failure(
-            None,
-            StepError {
-                reason: "FailedCreatePodSandBox",
-                message: format!("Failed to create pod sandbox: {message}"),
-            },
-        );
+        let failure = step_error(FAILED_SANDBOX, "Failed to create pod sandbox")(error);
+        self.on_step_failure(None, failure);
     }
 
     fn on_pull_result(&mut self, (name, reference, result): PullResult) {
@@ -483,9 +369,7 @@ impl Actor {
         let now_ms = now();
         let StepError { reason, message } = &failure;
         tracing::warn!(uid = self.uid, ?step, reason, message, "a step of a pod failed");
-        if let Some(pod) = &self.pod {
-            self.node.events.record(pod, "Warning", reason, message.clone());
-        }
+        self.record_event("Warning", reason, message.clone());
         let of_container = matches!(
             step,
             Some(
@@ -508,24 +392,17 @@ impl Actor {
 
     /// Writes the record to the ledger if it has changed.
     pub(super) async fn save_record(&mut self) -> Result<(), StepError> {
-        let ledger = |error: &dyn std::error::Error| StepError {
-            reason: "FailedLedger",
-            message: format!("failed to save the pod's record: {}", error_chain(error)),
-        };
-        let bytes = serde_json::to_vec(&self.record).map_err(|error| ledger(&error))?;
+        let (reason, what) = ("FailedLedger", "failed to save the pod's record");
+        let bytes = serde_json::to_vec(&self.record).map_err(step_error(reason, what))?;
         if bytes == self.saved {
             return Ok(());
         }
         let (node, uid, kept) = (Arc::clone(&self.node), self.uid.clone(), bytes.clone());
         let put = tokio::task::spawn_blocking(move || node.ledger.put_record(&uid, &kept)).await;
-        match put {
-            Ok(Ok(())) => {
-                self.saved = bytes;
-                Ok(())
-            }
-            Ok(Err(error)) => Err(ledger(&error)),
-            Err(error) => Err(ledger(&error)),
-        }
+        put.map_err(step_error(reason, what))?
+            .map_err(step_error(reason, what))?;
+        self.saved = bytes;
+        Ok(())
     }
 
     pub(super) fn send_report(&self, status: proto::v1::PodStatus) {

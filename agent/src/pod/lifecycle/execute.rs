@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,14 +36,11 @@ pub(crate) const FAILED_KILL: &str = "FailedKillPod";
 const VOLUME_RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Converts an error to the reason and message of an event.
-pub(crate) fn step_error<E: std::error::Error + ?Sized>(
+pub(crate) fn step_error<E: std::error::Error>(
     reason: &'static str,
     what: &str,
-) -> impl FnOnce(&E) -> StepError {
-    move |error| StepError {
-        reason,
-        message: format!("{what}: {}", error_chain(error)),
-    }
+) -> impl Fn(E) -> StepError + Copy {
+    move |error| StepError::new(reason, format!("{what}: {}", error_chain(&error)))
 }
 
 /// Runs work that blocks on the disk or the kernel.
@@ -53,10 +49,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T, StepError> {
     tokio::task::spawn_blocking(work)
         .await
-        .map_err(|error| StepError {
-            reason: "Failed",
-            message: format!("a worker of the agent died: {error}"),
-        })
+        .map_err(|error| StepError::new("Failed", format!("a worker of the agent died: {error}")))
 }
 
 /// Sets the cgroup v2 memory protection to the pod's requests, or removes its share if `pod` is `None`. A failure is logged and only
@@ -68,16 +61,15 @@ pub(crate) async fn set_memory_protection(node: Arc<NodeContext>, uid: String, p
     let done = blocking(move || -> Result<(), StepError> {
         let what = "failed to protect the pod's memory";
         let group = Cgroup::open(&node.layout, &node.settings.pod_cgroup(&uid));
-        let group = group.map_err(|error| step_error(FAILED_SANDBOX, what)(&error))?;
+        let group = group.map_err(step_error(FAILED_SANDBOX, what))?;
         let done = match pod.as_ref().and_then(|pod| pod.spec.as_ref()) {
             Some(spec) => {
-                let bytes = resources::protected_memory(spec)
-                    .map_err(|error| step_error(FAILED_SANDBOX, what)(&error))?;
+                let bytes = resources::protected_memory(spec).map_err(step_error(FAILED_SANDBOX, what))?;
                 group.set_memory_low(bytes)
             }
             None => group.update_ancestor_memory_low(),
         };
-        done.map_err(|error| step_error(FAILED_SANDBOX, what)(&error))
+        done.map_err(step_error(FAILED_SANDBOX, what))
     });
     if let Err(trouble) = done.await.and_then(|done| done) {
         tracing::warn!("{}", trouble.message);
@@ -128,10 +120,9 @@ impl Actor {
 
     /// Returns the pod. `plan` chooses no step that needs it while it is unknown.
     pub(crate) fn pod(&self) -> Result<Arc<Pod>, StepError> {
-        self.pod.clone().ok_or_else(|| StepError {
-            reason: "Failed",
-            message: "the pod's spec is unknown".to_owned(),
-        })
+        self.pod
+            .clone()
+            .ok_or_else(|| StepError::new("Failed", "the pod's spec is unknown"))
     }
 
     async fn allocate_slot(&mut self, then: Option<usize>) -> Result<(), StepError> {
@@ -159,8 +150,7 @@ impl Actor {
             }
         };
         let (slot, groundwork) = join(allot, meanwhile).await;
-        let slot =
-            slot?.map_err(|error| step_error(FAILED_SANDBOX, "Failed to create pod sandbox")(&error))?;
+        let slot = slot?.map_err(step_error(FAILED_SANDBOX, "Failed to create pod sandbox"))?;
         (self.slot, self.early_files) = (Some(slot), groundwork);
         Ok(())
     }
@@ -173,20 +163,17 @@ impl Actor {
         let domain = hostname_dns::domain(self.node.cluster.borrow().as_ref());
         let name = PodHostname::new(&pod, &domain, String::new);
         if let Some(refusal) = name.length_error() {
-            return Err(StepError {
-                reason: FAILED_SANDBOX,
-                message: format!("{failed}: {refusal}"),
-            });
+            return Err(StepError::new(FAILED_SANDBOX, format!("{failed}: {refusal}")));
         }
         let sandbox = sandbox_spec::sandbox(&self.uid, &pod, name.hostname(), &slot, cgroup);
-        let sandbox = sandbox.map_err(|error| step_error(FAILED_SANDBOX, failed)(&error))?;
+        let sandbox = sandbox.map_err(step_error(FAILED_SANDBOX, failed))?;
         let laid = files::remove_sandbox_files(&self.paths).and_then(|()| self.create_early_files(&pod));
-        laid.map_err(|error| step_error(FAILED_SANDBOX, failed)(&error))?;
+        laid.map_err(step_error(FAILED_SANDBOX, failed))?;
         let cache = files::seccomp_cache(&self.node.settings);
         let program = &self.node.settings.runtime;
         let spare = self.node.spares.take(program, &sandbox);
         let starting = monitor::start(program, &self.paths.monitor, &cache, &sandbox, spare)
-            .map_err(|error| step_error(FAILED_SANDBOX, failed)(&error))?;
+            .map_err(step_error(FAILED_SANDBOX, failed))?;
         self.set_sandbox(sandbox);
         // Init containers run again in each new sandbox.
         for (init, container) in self.containers().iter() {
@@ -237,9 +224,7 @@ impl Actor {
             Ok::<_, volumes::VolumeError>(as_before)
         });
         let published = published.await?;
-        for message in
-            published.map_err(|error| step_error(FAILED_MOUNT, "MountVolume.SetUp failed")(&error))?
-        {
+        for message in published.map_err(step_error(FAILED_MOUNT, "MountVolume.SetUp failed"))? {
             self.record_event("Warning", refresh::RESIZE_FAILED, message);
         }
         if volumes::bound_volumes(spec).all(|volume| volume.made || !volume.path.is_empty()) {
@@ -251,10 +236,10 @@ impl Actor {
                 self.apply_desired();
                 Ok(false)
             }
-            _ => Err(StepError {
-                reason: FAILED_MOUNT,
-                message: "waiting until a controller has recorded the creation of the new volume".to_owned(),
-            }),
+            _ => Err(StepError::new(
+                FAILED_MOUNT,
+                "waiting until a controller has recorded the creation of the new volume",
+            )),
         }
     }
 
@@ -264,7 +249,7 @@ impl Actor {
             if let Some(Source::Nfs(source)) = &volume.source {
                 let mounted = nfs::mount(source, &self.paths.volume(&volume.name)).await;
                 let what = format!("MountVolume.SetUp failed for volume \"{}\"", volume.name);
-                mounted.map_err(|error| step_error(FAILED_MOUNT, &what)(&error))?;
+                mounted.map_err(step_error(FAILED_MOUNT, &what))?;
             }
         }
         Ok(())
@@ -294,19 +279,16 @@ impl Actor {
             let default = Default::default();
             let pod_spec = pod.spec.as_ref().unwrap_or(&default);
             let owner = container::owner(pod_spec, &slot);
-            let owner =
-                owner.map_err(|error| step_error(FAILED_MOUNT, "MountVolume.SetUp failed")(&error))?;
-            let files_failed =
-                |error: files::FileError| step_error(FAILED_MOUNT, "MountVolume.SetUp failed")(&error);
+            let owner = owner.map_err(step_error(FAILED_MOUNT, "MountVolume.SetUp failed"))?;
+            let files_failed = step_error(FAILED_MOUNT, "MountVolume.SetUp failed");
             files::create_dir(&paths.data, 0o711).map_err(files_failed)?;
             ephemeral_storage::set_pod_quota(&node.quota_support, pod_spec, &paths).map_err(files_failed)?;
             files::mount_pod_tmpfs(&paths, &owner, fresh).map_err(files_failed)?;
             files::write_etc(&paths, &pod, slot.address, &domain, &owner).map_err(files_failed)?;
             let volumes = PodVolumes::new(&pod, pod_spec, &configs, &paths, &owner, &slot);
-            let outdated = volumes.prepare(&account, fresh).map_err(|error| StepError {
-                reason: FAILED_MOUNT,
-                message: error_chain(&error),
-            })?;
+            let outdated = volumes
+                .prepare(&account, fresh)
+                .map_err(|error| StepError::new(FAILED_MOUNT, error_chain(&error)))?;
             if fresh {
                 ephemeral_storage::set_volume_quotas(&node.quota_support, pod_spec, &paths)
                     .map_err(files_failed)?;
@@ -329,29 +311,27 @@ impl Actor {
         let failed = "Failed to create pod sandbox: failed to set up its network";
         let pod = self.pod()?;
         let Some(network) = self.node.network().await else {
-            return Err(StepError {
-                reason: "NetworkNotReady",
-                message: "network is not ready: no controller has assigned this node a pod CIDR yet"
-                    .to_owned(),
-            });
+            return Err(StepError::new(
+                "NetworkNotReady",
+                "network is not ready: no controller has assigned this node a pod CIDR yet",
+            ));
         };
         let (Monitor::Up { state, .. }, Some(address)) =
             (&self.monitor, self.slot.and_then(|slot| slot.address))
         else {
-            return Err(StepError {
-                reason: FAILED_SANDBOX,
-                message: format!("{failed}: it has no address"),
-            });
+            return Err(StepError::new(
+                FAILED_SANDBOX,
+                format!("{failed}: it has no address"),
+            ));
         };
         let Some(fd) = state.namespaces.net else {
-            return Err(StepError {
-                reason: FAILED_SANDBOX,
-                message: format!("{failed}: it has no namespace"),
-            });
+            return Err(StepError::new(
+                FAILED_SANDBOX,
+                format!("{failed}: it has no namespace"),
+            ));
         };
         let path = PathBuf::from(format!("/proc/{}/fd/{fd}", state.pid));
-        let netns =
-            File::open(&path).map_err(|error: io::Error| step_error(FAILED_SANDBOX, failed)(&error))?;
+        let netns = File::open(&path).map_err(step_error(FAILED_SANDBOX, failed))?;
         let pod_net = PodNet {
             uid: self.uid.clone(),
             netns: netns.into(),
@@ -372,7 +352,7 @@ impl Actor {
             self.build_and_hold(index).await?;
         }
         let attached = network.attach(&pod_net).await;
-        attached.map_err(|error| step_error(FAILED_SANDBOX, failed)(&error))?;
+        attached.map_err(step_error(FAILED_SANDBOX, failed))?;
         self.attached = true;
         if !std::mem::replace(&mut self.record.addressed, true) {
             self.start_gate.begin(Instant::now());
@@ -384,8 +364,7 @@ impl Actor {
         // Without a node network there is nothing to detach: the interface was removed with its namespace.
         if let Some(network) = self.node.network().await {
             let detached = network.detach(&self.uid).await;
-            detached
-                .map_err(|error| step_error(FAILED_KILL, "failed to detach the pod's network")(&error))?;
+            detached.map_err(step_error(FAILED_KILL, "failed to detach the pod's network"))?;
         }
         self.attached = false;
         self.has_network_entries = false;
@@ -408,21 +387,17 @@ impl Actor {
 
     pub(crate) async fn shutdown(&mut self) -> Result<(), StepError> {
         let failed = "failed to stop the pod's sandbox";
-        let mut client = self
-            .client()
-            .await
-            .map_err(|error| step_error(FAILED_KILL, failed)(&error))?;
+        let mut client = self.client().await.map_err(step_error(FAILED_KILL, failed))?;
         match client.shutdown().await {
             Ok(()) => self.monitor = Monitor::Absent,
             Err(error) if error.has_monitor_exited() => {
                 self.monitor = Monitor::Dead;
                 return Ok(());
             }
-            Err(error) => return Err(step_error(FAILED_KILL, failed)(&error)),
+            Err(error) => return Err(step_error(FAILED_KILL, failed)(error)),
         }
         set_memory_protection(Arc::clone(&self.node), self.uid.clone(), None).await;
-        self.forget_sandbox()
-            .map_err(|error| step_error(FAILED_KILL, failed)(&error))
+        self.forget_sandbox().map_err(step_error(FAILED_KILL, failed))
     }
 
     fn forget_sandbox(&mut self) -> Result<(), files::FileError> {
@@ -441,15 +416,12 @@ impl Actor {
         };
         let directory = self.paths.monitor.clone();
         let cleaned = blocking(move || runtime::monitor::cleanup(&sandbox, &directory)).await?;
-        cleaned.map_err(|error| step_error(FAILED_KILL, failed)(&error))?;
+        cleaned.map_err(step_error(FAILED_KILL, failed))?;
         set_memory_protection(Arc::clone(&self.node), self.uid.clone(), None).await;
         self.monitor = Monitor::Absent;
-        self.forget_sandbox()
-            .map_err(|error| step_error(FAILED_KILL, failed)(&error))?;
-        if let Some(pod) = &self.pod {
-            let message = "The pod's monitor exited; its sandbox was cleaned up.".to_owned();
-            self.node.events.record(pod, "Normal", "SandboxChanged", message);
-        }
+        self.forget_sandbox().map_err(step_error(FAILED_KILL, failed))?;
+        let message = "The pod's monitor exited; its sandbox was cleaned up.".to_owned();
+        self.record_event("Normal", "SandboxChanged", message);
         Ok(())
     }
 
@@ -457,7 +429,7 @@ impl Actor {
         self.early_files = None;
         let paths = self.paths.clone();
         let removed = blocking(move || files::remove_all(&paths)).await?;
-        removed.map_err(|error| step_error(FAILED_KILL, "failed to remove the pod's files")(&error))?;
+        removed.map_err(step_error(FAILED_KILL, "failed to remove the pod's files"))?;
         self.has_files = false;
         self.volumes_ready = false;
         Ok(())
@@ -487,10 +459,10 @@ impl Actor {
             let what = "failed to release the pod's ids";
             if let Some(ids) = slot.and_then(|slot| slot.ids) {
                 let removed = node.images.remove_shifted(ids.start, ids.count);
-                removed.map_err(|error| step_error(FAILED_KILL, what)(&error))?;
+                removed.map_err(step_error(FAILED_KILL, what))?;
             }
             let released = note(&node.ledger, &uid);
-            released.map_err(|error| step_error(FAILED_KILL, what)(&error))
+            released.map_err(step_error(FAILED_KILL, what))
         });
         released.await??;
         self.slot = None;

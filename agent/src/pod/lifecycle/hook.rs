@@ -294,9 +294,7 @@ impl Actor {
                 "ContainerNotRunning" | "NoSuchContainer" => Ok(()),
                 _ => Err(message),
             })),
-            Err(error) => Err(step_error(when.failure_reason(), "failed to start a hook")(
-                &error,
-            )),
+            Err(error) => Err(step_error(when.failure_reason(), "failed to start a hook")(error)),
         }
     }
 

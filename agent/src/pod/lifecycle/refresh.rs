@@ -81,7 +81,7 @@ impl Actor {
                 }
             }
             let owner = container::owner(spec, &slot)
-                .map_err(|error| step_error(FAILED_MOUNT, "MountVolume.SetUp failed")(&error))?;
+                .map_err(step_error(FAILED_MOUNT, "MountVolume.SetUp failed"))?;
             let volumes = PodVolumes::new(&pod, spec, &configs, &paths, &owner, &slot);
             Ok(messages(&volumes.refresh(&tokens)))
         })

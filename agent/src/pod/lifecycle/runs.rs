@@ -41,10 +41,7 @@ impl Actor {
         let found = containers.get(index);
         found
             .map(|(_, container)| container.clone())
-            .ok_or_else(|| StepError {
-                reason: "Failed",
-                message: "the pod has no such container".to_owned(),
-            })
+            .ok_or_else(|| StepError::new("Failed", "the pod has no such container"))
     }
 
     pub(crate) fn record_event(&self, kind: &str, reason: &str, message: String) {
@@ -172,7 +169,7 @@ impl Actor {
                 self.monitor = Monitor::Dead;
                 Ok(())
             }
-            Err(error) => Err(step_error("Failed", "failed to start a container")(&error)),
+            Err(error) => Err(step_error("Failed", "failed to start a container")(error)),
         }
     }
 
@@ -337,9 +334,10 @@ impl Actor {
             }
         })
         .await?;
-        let termination_message = termination_message.map_err(|error: std::io::Error| {
-            step_error("Failed", "failed to read a container's termination message")(&error)
-        })?;
+        let termination_message = termination_message.map_err(step_error(
+            "Failed",
+            "failed to read a container's termination message",
+        ))?;
         let mut end = match self.run_state(&id) {
             Some(ContainerState { exit: Some(exit), .. }) => {
                 build_termination(&run, exit, termination_message)
@@ -438,9 +436,10 @@ impl Actor {
             Ok(())
         });
         let removed = removed.await?;
-        removed.map_err(|error| {
-            step_error("Failed", "failed to remove the files of a terminated container")(&error)
-        })
+        removed.map_err(step_error(
+            "Failed",
+            "failed to remove the files of a terminated container",
+        ))
     }
 }
 

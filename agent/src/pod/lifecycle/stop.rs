@@ -121,7 +121,7 @@ impl Actor {
                 Ok(())
             }
             Err(MonitorError::Failed { reason, .. }) if reason == "NoSuchContainer" => Ok(()),
-            Err(error) => Err(step_error("FailedKillPod", "failed to stop a container")(&error)),
+            Err(error) => Err(step_error("FailedKillPod", "failed to stop a container")(error)),
         }
     }
 
