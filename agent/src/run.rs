@@ -17,7 +17,7 @@ use runtime::cgroup::Layout;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-use crate::auth::token_client::{self, TokenClient};
+use crate::auth::token_client::{self, TokenClient, TokenRequest};
 use crate::host::files::{FileError, create_missing_dirs};
 
 use crate::auth::controller_link::ControllerLink;

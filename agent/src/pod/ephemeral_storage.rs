@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use model::pod_spec::sidecar;
-use proto::v1::volume::Source;
-use proto::v1::{Container, EmptyDirVolumeSource, PodSpec, Quantity};
+use proto::v1::{Container, PodSpec, Quantity};
 
 use super::files::{self, FileError, Paths};
 use super::oci::sandbox_spec;
+use super::volume::VolumeType;
 use crate::host::disk_usage::{self, LimitCheck};
 use crate::volumes::quota::{self, QuotaSupport};
 
@@ -87,20 +87,8 @@ fn volumes<'a>(
     paths: &'a Paths,
 ) -> impl Iterator<Item = (PathBuf, Option<StorageLimit>)> + 'a {
     spec.volumes.iter().filter_map(move |volume| {
-        let none = EmptyDirVolumeSource::default();
-        let source = match &volume.source {
-            Some(Source::EmptyDir(source)) => source,
-            None => &none,
-            Some(
-                Source::HostPath(_)
-                | Source::Nfs(_)
-                | Source::ConfigMap(_)
-                | Source::Secret(_)
-                | Source::DownwardApi(_)
-                | Source::Projected(_)
-                | Source::PersistentVolumeClaim(_)
-                | Source::Ephemeral(_),
-            ) => return None,
+        let VolumeType::EmptyDir(source) = VolumeType::new(volume) else {
+            return None;
         };
         if !source.medium.is_empty() {
             return None;
@@ -235,6 +223,8 @@ pub(super) fn release_quotas(paths: &Paths) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::v1::EmptyDirVolumeSource;
+    use proto::v1::volume::Source;
     use proto::v1::{ResourceRequirements, Volume};
 
     fn paths(temp: &Path) -> Paths {

@@ -4,13 +4,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use agent_metrics::stats::{ProbeCount, VolumeKind};
-use proto::v1::volume::Source;
 use proto::v1::{PodSpec, Quantity, Volume};
 
 use super::PodHandle;
 use super::files::Paths;
+use super::volume::VolumeType;
 use crate::settings::Settings;
-use crate::volumes;
 
 /// How often each probe of a pod had each result. Clones share the counts.
 #[derive(Clone, Debug, Default)]
@@ -63,9 +62,8 @@ pub(crate) fn run_directory(settings: &Settings, uid: &str, run: &str) -> PathBu
 pub(crate) fn measured_volumes(settings: &Settings, uid: &str, spec: &PodSpec) -> Vec<MeasuredVolume> {
     let paths = Paths::new(settings, uid);
     let measured = |volume: &Volume| {
-        let (kind, directory, limit) = match &volume.source {
-            None => (VolumeKind::Disk, paths.volume(&volume.name), None),
-            Some(Source::EmptyDir(source)) => {
+        let (kind, directory, limit) = match VolumeType::new(volume) {
+            VolumeType::EmptyDir(source) => {
                 let kind = if source.medium.is_empty() {
                     VolumeKind::Disk
                 } else {
@@ -77,24 +75,12 @@ pub(crate) fn measured_volumes(settings: &Settings, uid: &str, spec: &PodSpec) -
                     source.size_limit.as_ref().and_then(bytes),
                 )
             }
-            Some(Source::PersistentVolumeClaim(claim)) => {
-                let bound = claim.volume.as_ref()?;
-                let directory = volumes::data_dir(&paths.claims, bound);
-                (
-                    VolumeKind::Claim(claim.claim_name.clone()),
-                    directory,
-                    Some(bound.size),
-                )
+            VolumeType::Persistent(driver) => {
+                let (directory, size) = driver.measured_directory(&paths)?;
+                let kind = VolumeKind::Claim(driver.managed_claim()?.to_owned());
+                (kind, directory, Some(size))
             }
-            Some(
-                Source::HostPath(_)
-                | Source::Nfs(_)
-                | Source::ConfigMap(_)
-                | Source::Secret(_)
-                | Source::DownwardApi(_)
-                | Source::Projected(_)
-                | Source::Ephemeral(_),
-            ) => return None,
+            VolumeType::HostPath(_) | VolumeType::Config | VolumeType::Projected => return None,
         };
         Some(MeasuredVolume {
             name: volume.name.clone(),

@@ -399,8 +399,8 @@ pub(super) fn start(
             child,
             ready_pipe: readiness_pipe,
         }),
-        (Err(error), _) => Err(failed(error)),
-        (Ok(_), None) => Err(failed(io::ErrorKind::BrokenPipe.into())),
+        (Err(error), _) => Err(failed(error).into()),
+        (Ok(_), None) => Err(failed(io::ErrorKind::BrokenPipe.into()).into()),
     }
 }
 

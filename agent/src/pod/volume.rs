@@ -1,6 +1,7 @@
 //! A pod's volumes on the node, and their mounts in its containers.
 
 mod config;
+pub(super) mod driver;
 mod fs_group;
 mod host_path;
 mod memory;
@@ -17,10 +18,11 @@ use std::path::{Path, PathBuf};
 use model::Kind;
 use oci_spec::runtime::Mount;
 use proto::v1::volume::Source;
-use proto::v1::{
-    Container, EmptyDirVolumeSource, PersistentVolumeClaimVolumeSource, Pod, PodSpec, Volume, VolumeMount,
-};
+use proto::v1::{Container, EmptyDirVolumeSource, HostPathVolumeSource, Pod, PodSpec, Volume, VolumeMount};
 
+use self::driver::VolumeDriver;
+use self::driver::local::LocalVolume;
+use self::driver::nfs::NfsVolume;
 use super::files::{self, FileError, Owner, Paths};
 use super::oci::security::SecurityError;
 use super::oci::{sandbox_spec, selinux};
@@ -60,6 +62,12 @@ pub(super) enum VolumeError {
         .path.display()
     )]
     Propagation { path: PathBuf, propagation: String },
+    #[error(transparent)]
+    Local(#[from] crate::volumes::VolumeError),
+    #[error("a worker of the agent died")]
+    Worker(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Nfs(#[from] crate::nfs::NfsError),
     #[error("NFS volumes require `hostUsers: true`, because the kernel cannot idmap NFS mounts")]
     NfsNeedsHostUsers,
     #[error("the pod has no volume `{name}`")]
@@ -70,6 +78,52 @@ pub(super) enum VolumeError {
     Resources(#[from] super::oci::resources::ResourceError),
     #[error("invalid sizeLimit")]
     SizeLimit(#[source] model::quantity::QuantityError),
+}
+
+/// The way in which the agent provides a volume.
+pub(super) enum VolumeType<'a> {
+    HostPath(&'a HostPathVolumeSource),
+    EmptyDir(EmptyDirVolumeSource),
+    /// A ConfigMap or a Secret.
+    Config,
+    /// A projected or downwardAPI volume.
+    Projected,
+    Persistent(Box<dyn VolumeDriver + 'a>),
+}
+
+impl<'a> VolumeType<'a> {
+    pub(super) fn new(volume: &'a Volume) -> Self {
+        let name = &volume.name;
+        match &volume.source {
+            Some(Source::HostPath(host)) => Self::HostPath(host),
+            Some(Source::EmptyDir(source)) => Self::EmptyDir(source.clone()),
+            None => Self::EmptyDir(EmptyDirVolumeSource::default()),
+            Some(Source::ConfigMap(_) | Source::Secret(_)) => Self::Config,
+            Some(Source::DownwardApi(_) | Source::Projected(_)) => Self::Projected,
+            Some(Source::Nfs(export)) => Self::Persistent(Box::new(NfsVolume { name, export })),
+            Some(Source::PersistentVolumeClaim(source)) => Self::Persistent(Box::new(LocalVolume {
+                claim: &source.claim_name,
+                bound: source.volume.as_ref(),
+                read_only: source.read_only,
+            })),
+            // A controller normally replaces an ephemeral volume with its claim.
+            Some(Source::Ephemeral(_)) => Self::Persistent(Box::new(LocalVolume {
+                claim: name,
+                bound: None,
+                read_only: false,
+            })),
+        }
+    }
+}
+
+/// Returns the name and the driver of each persistent volume of a pod.
+pub(super) fn drivers(pod: &Pod) -> Vec<(&str, Box<dyn VolumeDriver + '_>)> {
+    let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes);
+    let drivers = volumes.filter_map(|volume| match VolumeType::new(volume) {
+        VolumeType::Persistent(driver) => Some((volume.name.as_str(), driver)),
+        _ => None,
+    });
+    drivers.collect()
 }
 
 /// The owner of a volume's files.
@@ -85,13 +139,11 @@ enum FileOwnership {
 
 impl FileOwnership {
     fn for_volume(volume: &Volume) -> FileOwnership {
-        match &volume.source {
-            Some(Source::HostPath(_) | Source::Nfs(_)) => FileOwnership::Node,
-            Some(
-                Source::ConfigMap(_) | Source::Secret(_) | Source::DownwardApi(_) | Source::Projected(_),
-            ) => FileOwnership::Manifest,
-            Some(Source::PersistentVolumeClaim(_) | Source::Ephemeral(_)) => FileOwnership::Claim,
-            Some(Source::EmptyDir(_)) | None => FileOwnership::Pod,
+        match VolumeType::new(volume) {
+            VolumeType::Persistent(driver) if driver.managed_claim().is_some() => FileOwnership::Claim,
+            VolumeType::Persistent(_) | VolumeType::HostPath(_) => FileOwnership::Node,
+            VolumeType::Config | VolumeType::Projected => FileOwnership::Manifest,
+            VolumeType::EmptyDir(_) => FileOwnership::Pod,
         }
     }
 }
@@ -118,7 +170,7 @@ pub(super) struct PrepareError {
 }
 
 impl PrepareError {
-    fn new(volume: &str, source: VolumeError) -> Self {
+    pub(super) fn new(volume: &str, source: VolumeError) -> Self {
         Self {
             volume: volume.to_owned(),
             source,
@@ -218,45 +270,29 @@ impl<'a> PodVolumes<'a> {
     }
 
     fn prepare_source(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
-        match &volume.source {
-            Some(Source::HostPath(host)) => host_path::prepare(host),
-            Some(Source::Nfs(_)) => Ok(()), // already mounted by a separate process
-            Some(Source::ConfigMap(_) | Source::Secret(_)) => self.prepare_files(volume, account),
-            Some(Source::DownwardApi(_) | Source::Projected(_)) => self.prepare_projected(volume, account),
-            Some(Source::PersistentVolumeClaim(claim)) => self.prepare_claim(claim),
-            Some(Source::Ephemeral(_)) => Err(unresolved_ephemeral(volume)),
-            Some(Source::EmptyDir(source)) => self.prepare_empty_dir(&volume.name, source),
-            None => self.prepare_empty_dir(&volume.name, &EmptyDirVolumeSource::default()),
+        match VolumeType::new(volume) {
+            VolumeType::HostPath(host) => host_path::prepare(host),
+            VolumeType::Config => self.prepare_files(volume, account),
+            VolumeType::Projected => self.prepare_projected(volume, account),
+            VolumeType::Persistent(driver) => self.prepare_claim(&*driver),
+            VolumeType::EmptyDir(source) => self.prepare_empty_dir(&volume.name, &source),
         }
     }
 
-    /// Prepares the volume of a PersistentVolumeClaim. Its directory already exists, because `VolumeStore::publish` ran earlier.
-    fn prepare_claim(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<(), VolumeError> {
-        let data = self.claim_data_dir(source)?;
+    /// Sets the ownership of a claim's files. Their directory already exists, because the volume was staged earlier.
+    fn prepare_claim(&self, driver: &dyn VolumeDriver) -> Result<(), VolumeError> {
+        let Some(claim) = driver.managed_claim().map(str::to_owned) else {
+            return Ok(());
+        };
+        let source = driver.mount_source(self.paths, self.has_user_namespace)?;
         if source.read_only {
             return Ok(());
         }
         let owner = self.owner_of_claims()?;
         let context = self.spec.security_context.as_ref();
         let trusts_root = context.is_some_and(|context| context.fs_group_change_policy == "OnRootMismatch");
-        fs_group::set_ownership(&data, self.fs_group(), &owner, trusts_root).map_err(|error| {
-            VolumeError::Claim {
-                claim: source.claim_name.clone(),
-                source: error,
-            }
-        })
-    }
-
-    fn claim_data_dir(&self, source: &PersistentVolumeClaimVolumeSource) -> Result<PathBuf, VolumeError> {
-        let volume = source.volume.as_ref().ok_or_else(|| VolumeError::NoVolume {
-            claim: source.claim_name.clone(),
-        })?;
-        let path = crate::volumes::data_dir(&self.paths.claims, volume);
-        if volume.path.is_empty() {
-            return Ok(path);
-        }
-        // The path of a static PersistentVolume may be a symbolic link. An administrator chose it, unlike the links inside a volume.
-        Ok(fs::canonicalize(&path).map_err(files::file_error("resolve", &path))?)
+        fs_group::set_ownership(&source.path, self.fs_group(), &owner, trusts_root)
+            .map_err(|source| VolumeError::Claim { claim, source })
     }
 
     /// Returns the owner for a claim's files. It has neither the pod's host ids nor its SELinux categories, because the next pod has
@@ -354,8 +390,8 @@ impl<'a> PodVolumes<'a> {
         let mut source = self.paths.volume(&volume.name);
         let ownership = FileOwnership::for_volume(volume);
         let mut read_only = mount.read_only || ownership == FileOwnership::Manifest;
-        match &volume.source {
-            Some(Source::HostPath(host)) => {
+        match VolumeType::new(volume) {
+            VolumeType::HostPath(host) => {
                 if host.r#type.is_empty() || !self.is_used(volume) {
                     // Check at every start, as container engines do. The setup did not enforce the type of an unused volume.
                     host_path::prepare(host)?;
@@ -365,31 +401,16 @@ impl<'a> PodVolumes<'a> {
                     options.push("ridmap");
                 }
             }
-            Some(Source::Nfs(share)) => {
-                // The kernel cannot idmap NFS, so the files would belong to ids that the next pod does not have.
-                if self.has_user_namespace {
-                    return Err(VolumeError::NfsNeedsHostUsers);
-                }
-                options.extend(["nodev", "nosuid"]);
-                read_only |= share.read_only;
-            }
-            Some(Source::Ephemeral(_)) => return Err(unresolved_ephemeral(volume)),
-            Some(Source::PersistentVolumeClaim(claim)) => {
-                source = self.claim_data_dir(claim)?;
+            VolumeType::Persistent(driver) => {
+                let provided = driver.mount_source(self.paths, self.has_user_namespace)?;
+                source = provided.path;
+                read_only |= provided.read_only;
                 options.extend(["nodev", "nosuid"]);
                 if self.has_user_namespace {
                     options.push("ridmap");
                 }
-                read_only |= claim.read_only;
             }
-            Some(
-                Source::EmptyDir(_)
-                | Source::ConfigMap(_)
-                | Source::Secret(_)
-                | Source::DownwardApi(_)
-                | Source::Projected(_),
-            )
-            | None => options.push("nodev"),
+            VolumeType::EmptyDir(_) | VolumeType::Config | VolumeType::Projected => options.push("nodev"),
         }
         options.insert(1, propagation::mount_option(&mount.mount_propagation, &source)?);
         if !mount.sub_path.is_empty() {
@@ -480,13 +501,6 @@ impl<'a> PodVolumes<'a> {
                 )
             })
             .collect()
-    }
-}
-
-/// The error for an unresolved ephemeral volume. A controller normally replaces it with the name of its claim.
-fn unresolved_ephemeral(volume: &Volume) -> VolumeError {
-    VolumeError::NoVolume {
-        claim: volume.name.clone(),
     }
 }
 

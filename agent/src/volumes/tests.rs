@@ -3,6 +3,8 @@
 mod size_limit;
 mod staging;
 
+use std::fs::File;
+
 use proto::v1::{ObjectMeta, PersistentVolumeClaimVolumeSource, Volume};
 use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use base::error_chain;
 use futures_util::future::join;
 use proto::v1::Pod;
-use proto::v1::volume::Source;
 use runtime::cgroup::Cgroup;
 use runtime::monitor::SPEC_FILE;
 
@@ -25,8 +24,8 @@ use crate::pod::monitor::{self, Client, MonitorError};
 use crate::pod::oci::hostname_dns::{self, PodHostname};
 use crate::pod::oci::{container, resources, sandbox_spec, selinux};
 use crate::pod::plan::Step;
-use crate::pod::volume::PodVolumes;
-use crate::{nfs, volumes};
+use crate::pod::volume::driver::Readiness;
+use crate::pod::volume::{self, PodVolumes};
 
 /// Kubernetes' event reasons.
 pub(crate) const FAILED_SANDBOX: &str = "FailedCreatePodSandBox";
@@ -200,34 +199,16 @@ impl Actor {
         Ok(())
     }
 
-    /// Prepares the volumes of the pod's claims. No pod writes to a new volume before the cluster has recorded it, because a lost
-    /// volume would otherwise be replaced by an empty one. Returns false if the desired pod changed meanwhile.
-    async fn publish_claims(&mut self, pod: &Arc<Pod>) -> Result<bool, StepError> {
-        let Some(spec) = pod
-            .spec
-            .as_ref()
-            .filter(|spec| volumes::bound_volumes(spec).next().is_some())
-        else {
-            return Ok(true);
-        };
-        let (node, uid, wanted) = (Arc::clone(&self.node), self.uid.clone(), Arc::clone(pod));
-        let published = blocking(move || {
-            let namespace = wanted.metadata.as_ref().map_or("", |meta| &meta.namespace);
-            let mut as_before = Vec::new();
-            for (name, volume) in wanted.spec.iter().flat_map(volumes::bound_volumes_by_claim) {
-                let claim = format!("{namespace}/{name}");
-                node.volumes.check_fence(&node.ledger, &volume.uid, &wanted)?;
-                node.volumes.publish(&node.ledger, &uid, &claim, volume)?;
-                as_before.extend(refresh::expand_claim(&node, name, volume));
-                refresh::warn_if_unlimited(&node, &wanted, name, volume);
-            }
-            Ok::<_, volumes::VolumeError>(as_before)
-        });
-        let published = published.await?;
-        for message in published.map_err(step_error(FAILED_MOUNT, "MountVolume.SetUp failed"))? {
-            self.record_event("Warning", refresh::RESIZE_FAILED, message);
+    /// Stages the pod's persistent volumes, and waits until all are ready. Returns false if the desired pod changed meanwhile.
+    async fn stage_volumes(&mut self, pod: &Arc<Pod>) -> Result<bool, StepError> {
+        let mut is_ready = true;
+        for (name, driver) in volume::drivers(pod) {
+            let staged = driver.stage(&self.node, pod).await;
+            let readiness = staged.map_err(step_error(FAILED_MOUNT, "MountVolume.SetUp failed"))?;
+            is_ready &= readiness == Readiness::Ready;
+            self.expand_volume(name, &*driver).await;
         }
-        if volumes::bound_volumes(spec).all(|volume| volume.made || !volume.path.is_empty()) {
+        if is_ready {
             return Ok(true);
         }
         // The controller sends the pod again once it has recorded the volume.
@@ -243,22 +224,10 @@ impl Actor {
         }
     }
 
-    /// Mounts the pod's NFS exports and checks that their servers respond, because any later access would block.
-    pub(crate) async fn mount_nfs_volumes(&self, pod: &Pod) -> Result<(), StepError> {
-        for volume in pod.spec.iter().flat_map(|spec| &spec.volumes) {
-            if let Some(Source::Nfs(source)) = &volume.source {
-                let mounted = nfs::mount(source, &self.paths.volume(&volume.name)).await;
-                let what = format!("MountVolume.SetUp failed for volume \"{}\"", volume.name);
-                mounted.map_err(step_error(FAILED_MOUNT, &what))?;
-            }
-        }
-        Ok(())
-    }
-
     /// Sets up the volumes and the files of /etc, once for each sandbox.
     async fn prepare_volumes(&mut self) -> Result<(), StepError> {
         let pod = self.pod()?;
-        if !self.publish_claims(&pod).await? {
+        if !self.stage_volumes(&pod).await? {
             return Ok(());
         }
         let slot = self.slot.unwrap_or_default();

@@ -17,6 +17,7 @@ use crate::pod::oci::container::{BuildError, BuiltRun, RunBuilder};
 use crate::pod::oci::hostname_dns;
 use crate::pod::plan::Step;
 use crate::pod::state::record;
+use crate::pod::volume::{self, PrepareError};
 use agent_image::Image;
 
 /// The next run of a container.
@@ -93,8 +94,11 @@ impl Actor {
             return unmade("CreateContainerConfigError", message);
         }
         let pod = self.pod()?;
-        if let Err(trouble) = self.mount_nfs_volumes(&pod).await {
-            return unmade("CreateContainerError", trouble.message);
+        for (name, driver) in volume::drivers(&pod) {
+            if let Err(error) = driver.publish(&self.paths).await {
+                let error = PrepareError::new(name, error);
+                return unmade("CreateContainerError", error_chain(&error));
+            }
         }
         match self.build(container, image, lowers, number).await? {
             Ok(made) => Ok(Ok(made)),

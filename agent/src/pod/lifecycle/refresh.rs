@@ -6,19 +6,17 @@
 use std::sync::Arc;
 
 use base::error_chain;
-use proto::v1::{BoundVolume, Pod};
 
 use super::backoff::Backoff;
 use super::execute::{FAILED_MOUNT, blocking, step_error};
 use crate::pod::actor::{Actor, StepError, now};
-use crate::pod::context::NodeContext;
 use crate::pod::oci::container;
 use crate::pod::token::TokenRenewer;
-use crate::pod::volume::{PodVolumes, PrepareError};
-use crate::volumes;
+use crate::pod::volume::driver::VolumeDriver;
+use crate::pod::volume::{self, PodVolumes, PrepareError};
 
 /// Kubernetes' event reason for a claim that was not expanded.
-pub(super) const RESIZE_FAILED: &str = "FileSystemResizeFailed";
+const RESIZE_FAILED: &str = "FileSystemResizeFailed";
 
 /// The pending refresh of a pod's volumes.
 #[derive(Debug, Default)]
@@ -64,51 +62,37 @@ impl Actor {
         }
     }
 
+    /// Applies the requested size to a volume, and reports a failure as an event.
+    pub(super) async fn expand_volume(&self, name: &str, driver: &dyn VolumeDriver) {
+        if let Err(error) = driver.expand(&self.node).await {
+            let (claim, cause) = (driver.managed_claim().unwrap_or(name), error_chain(&error));
+            let message =
+                format!("pvc/{claim} was not expanded; the next pod that mounts it retries: {cause}");
+            self.record_event("Warning", RESIZE_FAILED, message);
+        }
+    }
+
     /// Returns a message for each volume that could not be updated.
     async fn update_volumes(&self) -> Result<Vec<String>, StepError> {
         let (pod, slot) = (self.pod()?, self.slot.unwrap_or_default());
         let (paths, configs) = (self.paths.clone(), Arc::clone(&self.configs));
-        let (node, expands_claims) = (Arc::clone(&self.node), self.refresh.expands_claims);
+        if self.refresh.expands_claims {
+            for (name, driver) in volume::drivers(&pod) {
+                self.expand_volume(name, &*driver).await;
+            }
+        }
         let tokens = self.token_renewer.as_ref().and_then(TokenRenewer::cached_tokens);
         let tokens = tokens.unwrap_or_else(|| Err("the pod has no token".to_owned()));
         blocking(move || {
             let Some(spec) = &pod.spec else {
                 return Ok(Vec::new());
             };
-            for (name, volume) in volumes::bound_volumes_by_claim(spec).filter(|_| expands_claims) {
-                if let Some(message) = expand_claim(&node, name, volume) {
-                    node.events.record(&pod, "Warning", RESIZE_FAILED, message);
-                }
-            }
             let owner = container::owner(spec, &slot)
                 .map_err(step_error(FAILED_MOUNT, "MountVolume.SetUp failed"))?;
             let volumes = PodVolumes::new(&pod, spec, &configs, &paths, &owner, &slot);
             Ok(messages(&volumes.refresh(&tokens)))
         })
         .await?
-    }
-}
-
-/// Applies the requested size to a claim's volume. Returns the event message of a failure.
-pub(super) fn expand_claim(node: &NodeContext, name: &str, volume: &BoundVolume) -> Option<String> {
-    let cause = error_chain(&node.volumes.enforce_size(volume).err()?);
-    Some(format!(
-        "pvc/{name} was not expanded; the next pod that mounts it retries: {cause}"
-    ))
-}
-
-/// Records a warning for the first pod of a claim whose size the node cannot enforce.
-pub(super) fn warn_if_unlimited(node: &NodeContext, pod: &Pod, name: &str, volume: &BoundVolume) {
-    let is_new_directory = !volume.made && volume.path.is_empty() && !volume.image;
-    if is_new_directory && !node.volumes.has_quotas() {
-        let message = format!(
-            "pvc/{name} can exceed its size and fill the disk of node {}, which has no quotas. Enable quotas for {}, or use a StorageClass \
-             with `backing: image`",
-            node.name,
-            node.settings.volumes_dir().display()
-        );
-        node.events
-            .record(pod, "Warning", "VolumeSizeNotEnforced", message);
     }
 }
 

@@ -61,13 +61,7 @@ pub(super) fn source(volume: &Volume) -> Option<Source<'_>> {
             default_mode: secret.default_mode,
             optional: secret.optional == Some(true),
         }),
-        volume::Source::EmptyDir(_)
-        | volume::Source::HostPath(_)
-        | volume::Source::Nfs(_)
-        | volume::Source::DownwardApi(_)
-        | volume::Source::Projected(_)
-        | volume::Source::PersistentVolumeClaim(_)
-        | volume::Source::Ephemeral(_) => None,
+        _ => None,
     }
 }
 

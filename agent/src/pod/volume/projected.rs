@@ -52,13 +52,7 @@ fn projected_sources(volume: &Volume) -> Option<(Vec<ProjectedSource<'_>>, Optio
             });
             Some((parts.collect(), it.default_mode))
         }
-        volume::Source::ConfigMap(_)
-        | volume::Source::Secret(_)
-        | volume::Source::EmptyDir(_)
-        | volume::Source::HostPath(_)
-        | volume::Source::Nfs(_)
-        | volume::Source::PersistentVolumeClaim(_)
-        | volume::Source::Ephemeral(_) => None,
+        _ => None,
     }
 }
 

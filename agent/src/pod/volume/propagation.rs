@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use super::VolumeError;
+use crate::host::files::file_error;
 
 /// Returns the bind mount's option. Fails if the mount that contains the volume cannot propagate.
 pub(super) fn mount_option(propagation: &str, source: &Path) -> Result<&'static str, VolumeError> {
@@ -16,11 +17,8 @@ pub(super) fn mount_option(propagation: &str, source: &Path) -> Result<&'static 
         "Bidirectional" => ("rshared", &["shared:"][..]),
         _ => return Ok("rprivate"),
     };
-    let fields = optional_fields(source).map_err(|error| VolumeError::HostPath {
-        action: "find the mount of",
-        path: source.to_owned(),
-        source: error,
-    })?;
+    let fields = optional_fields(source).map_err(file_error("find the mount of", source));
+    let fields = fields.map_err(VolumeError::HostPath)?;
     let is_in_one = fields
         .iter()
         .any(|field| groups.iter().any(|group| field.starts_with(group)));

@@ -1,5 +1,6 @@
 //! Tests of image and subvolume volumes against the real kernel.
 
+use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::process::Command;
 

@@ -61,7 +61,7 @@ fn created_container_waits_for_its_release() {
         (0, "started\n".to_owned())
     );
     // A failing hook terminates the container and leaves nothing behind.
-    let mut refuse = |_| Err("the hook says no".to_owned());
+    let mut refuse = |_| Err("the hook says no".into());
     let stdio = Stdio::null().unwrap();
     let error =
         container::create(&spec, None, &cgroup, stdio, &options, &fifo, Some(&mut refuse)).unwrap_err();
