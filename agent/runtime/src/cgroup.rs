@@ -21,7 +21,7 @@ mod stats;
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Component, Path, PathBuf};
@@ -266,12 +266,7 @@ impl Cgroup {
                     Ok(()) => created.push(directory.clone()),
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                     Err(source) => {
-                        return Err(CgroupError::File {
-                            action: "create",
-                            path: directory,
-                            value: None,
-                            source,
-                        });
+                        return Err(file_error("create", &directory)(source));
                     }
                 }
                 if cpuset {
@@ -350,24 +345,24 @@ impl Cgroup {
         let Some(directory) = self.controller("memory") else {
             return Ok(None);
         };
-        let fail = |source| CgroupError::File {
-            action: "watch",
-            path: directory.join("memory.oom_control"),
-            value: None,
-            source,
-        };
+        let fail = |source| file_error("watch", &directory.join("memory.oom_control"))(source);
         let event = sys::fd::eventfd().map_err(fail)?;
         let control = fs::File::open(directory.join("memory.oom_control")).map_err(fail)?;
         write(
             &directory.join("cgroup.event_control"),
-            &format!("{} {}", raw_fd(event.as_fd()), raw_fd(control.as_fd())),
+            &format!("{} {}", event.as_raw_fd(), control.as_raw_fd()),
         )?;
         Ok(Some(event))
     }
 }
 
-fn raw_fd(fd: BorrowedFd<'_>) -> i32 {
-    std::os::fd::AsRawFd::as_raw_fd(&fd)
+fn file_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> CgroupError + Copy {
+    move |source| CgroupError::File {
+        action,
+        path: path.to_owned(),
+        value: None,
+        source,
+    }
 }
 
 const O_DIRECTORY: i32 = nix::fcntl::OFlag::O_DIRECTORY.bits();
@@ -418,12 +413,7 @@ fn inherit_cpuset(parent: &Path, directory: &Path) -> Result<(), CgroupError> {
 }
 
 fn open(path: &Path, options: &fs::OpenOptions) -> Result<fs::File, CgroupError> {
-    options.open(path).map_err(|source| CgroupError::File {
-        action: "open",
-        path: path.to_owned(),
-        value: None,
-        source,
-    })
+    options.open(path).map_err(file_error("open", path))
 }
 
 /// Reads a cgroup file of unknown size. The initial buffer fits most files, because every additional read makes the kernel
@@ -442,12 +432,7 @@ fn read_bounded(path: &Path) -> io::Result<String> {
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 fn read(path: &Path) -> Result<String, CgroupError> {
-    read_bounded(path).map_err(|source| CgroupError::File {
-        action: "read",
-        path: path.to_owned(),
-        value: None,
-        source,
-    })
+    read_bounded(path).map_err(file_error("read", path))
 }
 
 fn read_if_exists(path: &Path) -> Result<Option<String>, CgroupError> {
@@ -457,12 +442,7 @@ fn read_if_exists(path: &Path) -> Result<Option<String>, CgroupError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound || error.raw_os_error() == Some(ENODEV) => {
             Ok(None)
         }
-        Err(source) => Err(CgroupError::File {
-            action: "read",
-            path: path.to_owned(),
-            value: None,
-            source,
-        }),
+        Err(source) => Err(file_error("read", path)(source)),
     }
 }
 

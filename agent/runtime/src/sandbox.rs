@@ -297,12 +297,6 @@ impl Sandbox {
         self.pid.as_ref().map(AsFd::as_fd)
     }
 
-    /// Returns the PID of the shared PID namespace's init, which is a child of the caller of `create`. Its exit terminates the
-    /// pod.
-    pub fn init_pid(&self) -> Option<i32> {
-        self.init.as_ref().map(|(pid, _)| *pid)
-    }
-
     /// The pod's cgroup.
     pub fn cgroup(&self) -> &Cgroup {
         &self.cgroup

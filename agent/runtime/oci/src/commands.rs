@@ -22,7 +22,7 @@ use oci_spec::runtime::{LinuxNamespace, LinuxNamespaceType, Process, Spec};
 use super::arguments::Arguments;
 use super::config::requests_user_namespace;
 use super::state::{ContainerRecord, StateDirectory, Status};
-use super::{GlobalOptions, OciError, SPEC_VERSION, invalid};
+use super::{GlobalOptions, OciError, SPEC_VERSION, file_error, invalid};
 use console::Console;
 use runtime::container::{RunningProcess, Stdio};
 
@@ -173,11 +173,7 @@ fn select_stdio(
             Ok((stdio, Some(console)))
         }
         (true, Some(path)) => {
-            let socket = UnixStream::connect(path).map_err(|source| OciError::File {
-                action: "connect to",
-                path: PathBuf::from(path),
-                source,
-            })?;
+            let socket = UnixStream::connect(path).map_err(file_error("connect to", path.as_ref()))?;
             let socket = OwnedFd::from(socket);
             // The receiver of the master configures the terminal.
             let stdio = Stdio::Terminal {
@@ -253,11 +249,7 @@ fn report_pid(arguments: &Arguments, running: &RunningProcess) -> Result<(), Oci
     };
     UnixStream::connect(path)
         .and_then(|socket| sys::socket::send_fds(socket.as_fd(), b"pidfd", &[running.pidfd.as_fd()]))
-        .map_err(|source| OciError::File {
-            action: "send the pidfd to",
-            path: PathBuf::from(path),
-            source,
-        })
+        .map_err(file_error("send the pidfd to", path.as_ref()))
 }
 
 fn write_pid_file(arguments: &Arguments, pid: i32) -> Result<(), OciError> {
@@ -269,11 +261,7 @@ fn write_pid_file(arguments: &Arguments, pid: i32) -> Result<(), OciError> {
     new.push(".new");
     fs::write(&new, pid.to_string())
         .and_then(|()| fs::rename(&new, &path))
-        .map_err(|source| OciError::File {
-            action: "write",
-            path,
-            source,
-        })
+        .map_err(file_error("write", &path))
 }
 
 /// Protects the runtime's executable if a container process could be host root and overwrite it. That includes a joined user

@@ -18,7 +18,7 @@ use std::ffi::OsString;
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use arguments::Arguments;
 use base::error_chain;
@@ -131,6 +131,14 @@ impl From<hooks::HookError> for OciError {
 
 fn invalid(message: impl Into<String>) -> OciError {
     OciError::Invalid(message.into())
+}
+
+fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> OciError + use<'a> {
+    move |source| OciError::File {
+        action,
+        path: path.to_owned(),
+        source,
+    }
 }
 
 /// The global flags.

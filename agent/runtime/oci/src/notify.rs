@@ -16,7 +16,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use oci_spec::runtime::{Mount, Spec};
 
 use super::state::StateDirectory;
-use super::{Log, OciError};
+use super::{Log, OciError, file_error};
 use runtime::container::selinux_enabled;
 
 /// The variable that holds the notification socket's address, for both the container and the runtime.
@@ -78,11 +78,7 @@ impl ServiceManager {
         let source = directory.notify_path();
         let linux = config.linux().as_ref();
         let label = linux.and_then(|linux| linux.mount_label().clone());
-        create_directory(&source, label).map_err(|error| OciError::File {
-            action: "create",
-            path: source.clone(),
-            source: error,
-        })?;
+        create_directory(&source, label).map_err(file_error("create", &source))?;
         let mut mount = Mount::default();
         mount
             .set_destination(self.container_directory.clone().into())
@@ -111,11 +107,7 @@ impl ServiceManager {
         let path = directory.notify_path();
         let socket = match bind(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            result => result.map_err(|source| OciError::File {
-                action: "create a socket in",
-                path,
-                source,
-            })?,
+            result => result.map_err(file_error("create a socket in", &path))?,
         };
         Ok(Some(ReadinessSocket {
             socket,

@@ -17,7 +17,7 @@ use sys::process::{self, CStrings, CloneArgs, Termination};
 use sys::{fd, mount, path, socket};
 
 use super::arguments::Arguments;
-use super::{OciError, invalid};
+use super::{OciError, file_error, invalid};
 
 /// Whether to run rootless: as the flag specifies, otherwise based on the caller's identity. Root in a user namespace is not host
 /// root; rootless podman calls the runtime that way.
@@ -36,11 +36,7 @@ pub(super) fn is_enabled(arguments: &Arguments) -> Result<bool, OciError> {
 /// Whether this process is outside the initial user namespace.
 pub(super) fn in_user_namespace() -> Result<bool, OciError> {
     let path = Path::new("/proc/self/uid_map");
-    let text = fs::read_to_string(path).map_err(|source| OciError::File {
-        action: "read",
-        path: path.to_owned(),
-        source,
-    })?;
+    let text = fs::read_to_string(path).map_err(file_error("read", path))?;
     // The initial user namespace maps all IDs (user_namespaces(7)).
     Ok(!text.split_whitespace().eq(["0", "0", "4294967295"]))
 }
@@ -152,11 +148,7 @@ fn create_user_namespace(uids: &[IdMap], gids: &[IdMap]) -> Result<(), OciError>
     ))?;
     let write = |file: &str, text: &str| {
         let path = Path::new("/proc/self").join(file);
-        fs::write(&path, text).map_err(|source| OciError::File {
-            action: "write the ID map",
-            path,
-            source,
-        })
+        fs::write(&path, text).map_err(file_error("write the ID map", &path))
     };
     if own_uid {
         write("uid_map", &format_id_maps(uids))?;

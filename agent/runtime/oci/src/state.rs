@@ -11,7 +11,7 @@ use nix::fcntl::{Flock, FlockArg};
 use oci_spec::runtime::Spec;
 use serde::{Deserialize, Serialize};
 
-use super::{CONFIG_BYTES_MAX, OciError, SPEC_VERSION};
+use super::{CONFIG_BYTES_MAX, OciError, SPEC_VERSION, file_error};
 use crate::systemd::Unit;
 use runtime::cgroup::{Cgroup, Layout};
 use runtime::rdt::ServiceClass;
@@ -92,14 +92,6 @@ const NOTIFY: &str = "notify";
 pub(super) struct StateDirectory {
     path: PathBuf,
     _lock: Flock<File>,
-}
-
-fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> OciError + use<'a> {
-    move |source| OciError::File {
-        action,
-        path: path.to_owned(),
-        source,
-    }
 }
 
 impl StateDirectory {

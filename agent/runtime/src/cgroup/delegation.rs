@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use oci_spec::runtime::{LinuxIdMapping, LinuxNamespaceType, Spec};
 
-use super::{Cgroup, CgroupError, Layout};
+use super::{Cgroup, CgroupError, Layout, file_error};
 
 /// The kernel's list of the files that the owner of a delegated cgroup needs.
 const DELEGATE_LIST_PATH: &str = "/sys/kernel/cgroup/delegate";
@@ -97,12 +97,7 @@ impl Cgroup {
         let path = PathBuf::from(DELEGATE_LIST_PATH);
         let kernel_list = match fs::read_to_string(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            text => Some(text.map_err(|source| CgroupError::File {
-                action: "read",
-                path,
-                value: None,
-                source,
-            })?),
+            text => Some(text.map_err(file_error("read", &path))?),
         };
         chown_cgroup(
             &mount.join(&self.path),

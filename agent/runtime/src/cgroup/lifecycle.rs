@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use nix::libc::{EBUSY, ENOTEMPTY, ESRCH, SIGKILL};
 
-use super::{Cgroup, CgroupError, read, read_if_exists, read_if_supported, write, write_if_exists};
+use super::{
+    Cgroup, CgroupError, file_error, read, read_if_exists, read_if_supported, write, write_if_exists,
+};
 
 /// Maximum entries listed per cgroup, and maximum nesting depth. They bound the memory that a container can make the runtime use.
 const ENTRIES_MAX: usize = 1 << 20;
@@ -187,12 +189,7 @@ impl Cgroup {
         while !reached()? {
             if begin.elapsed() > FREEZE_TIMEOUT {
                 let source = io::ErrorKind::TimedOut.into();
-                return Err(CgroupError::File {
-                    action,
-                    path: self.path(),
-                    value: None,
-                    source,
-                });
+                return Err(file_error(action, &self.path())(source));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -236,20 +233,6 @@ impl Cgroup {
         }
         removed
     }
-
-    /// Removes the parents that are empty now, up to but not including `top`.
-    pub fn remove_empty_parents(&self, top: &Path) -> Result<(), CgroupError> {
-        let mut path = self.path();
-        while path.pop() && path != top && path != Path::new("/") {
-            for directory in Self::open(&self.layout, &path)?.directories() {
-                if !remove_if_empty(&directory)? {
-                    // The parent has another child cgroup or a process.
-                    return Ok(());
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Removes a cgroup if it has no processes and no children. Returns whether the cgroup is now absent.
@@ -258,12 +241,7 @@ fn remove_if_empty(group: &Path) -> Result<bool, CgroupError> {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(error) if matches!(error.raw_os_error(), Some(EBUSY | ENOTEMPTY)) => Ok(false),
-        Err(source) => Err(CgroupError::File {
-            action: "remove",
-            path: group.to_owned(),
-            value: None,
-            source,
-        }),
+        Err(source) => Err(file_error("remove", group)(source)),
     }
 }
 
@@ -277,12 +255,7 @@ fn wait_for_any_exit(group: &Path, timeout: Duration) -> Result<(), CgroupError>
     match sys::process::pidfd_open(pid) {
         Ok(pidfd) => sys::fd::wait_readable(pidfd.as_fd(), Some(timeout))
             .map(drop)
-            .map_err(|source| CgroupError::File {
-                action: "wait for a process of",
-                path: group.to_owned(),
-                value: None,
-                source,
-            }),
+            .map_err(file_error("wait for a process of", group)),
         Err(_) => Ok(()), // The process has already exited.
     }
 }
@@ -310,12 +283,7 @@ fn list_subtree(directory: &Path) -> Result<Vec<PathBuf>, CgroupError> {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(source) => {
-                return Err(CgroupError::File {
-                    action: "list",
-                    path: here,
-                    value: None,
-                    source,
-                });
+                return Err(file_error("list", &here)(source));
             }
         };
         for entry in entries.flatten() {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use nix::libc::EINVAL;
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 
-use super::{Cgroup, CgroupError, devices, read_if_exists, write, write_reusing_file};
+use super::{Cgroup, CgroupError, devices, file_error, read_if_exists, write, write_reusing_file};
 
 /// Whether the cgroup is new. Device rules can be replaced only before the cgroup has children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -291,12 +291,7 @@ impl Cgroup {
 
 fn attach_device_program(directory: &Path, program: &[sys::bpf::Instruction]) -> Result<(), CgroupError> {
     use std::os::fd::AsFd;
-    let fail = |source| CgroupError::File {
-        action: "set the device program of",
-        path: directory.to_owned(),
-        value: None,
-        source,
-    };
+    let fail = file_error("set the device program of", directory);
     let group = std::fs::File::open(directory).map_err(fail)?;
     let program = sys::bpf::load_device_program(program).map_err(fail)?;
     sys::bpf::attach_device_program(group.as_fd(), program.as_fd()).map_err(fail)

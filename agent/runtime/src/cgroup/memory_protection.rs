@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use super::{Cgroup, CgroupError, Layout, read_if_exists, write_if_exists};
+use super::{Cgroup, CgroupError, Layout, file_error, read_if_exists, write_if_exists};
 
 /// Maximum attempts to update a parent's sum. Owners of sibling cgroups may write it concurrently.
 const ATTEMPTS_MAX: u32 = 100;
@@ -86,12 +86,7 @@ fn read_memory_low(directory: &Path) -> Result<u64, CgroupError> {
 }
 
 fn sum_child_memory_low(directory: &Path) -> Result<u64, CgroupError> {
-    let failed = |source| CgroupError::File {
-        action: "list",
-        path: directory.to_owned(),
-        value: None,
-        source,
-    };
+    let failed = file_error("list", directory);
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         entries => entries.map_err(failed)?,

@@ -9,7 +9,7 @@ use std::fs;
 use std::io::ErrorKind::{AlreadyExists, NotFound};
 use std::path::Path;
 
-use super::{Cgroup, CgroupError, Layout};
+use super::{Cgroup, CgroupError, Layout, file_error};
 
 /// Files that most container starts write. The kernel creates the inode of each on the first lookup.
 const PREFETCHED_FILES: [&str; 12] = [
@@ -70,12 +70,7 @@ impl Cgroup {
                 if let Err(source) = fs::create_dir(&path)
                     && !matches!(source.kind(), AlreadyExists | NotFound)
                 {
-                    return Err(CgroupError::File {
-                        action: "create",
-                        path,
-                        value: None,
-                        source,
-                    });
+                    return Err(file_error("create", &path)(source));
                 }
                 let is_here = |file: &&str| {
                     file.split_once('.')

@@ -146,24 +146,6 @@ impl ManagedContainer {
         }
     }
 
-    /// Queues input for the process.
-    pub(super) fn queue_input(&mut self, bytes: &[u8], watch: &mut Poller) {
-        if let Some(input) = &mut self.input {
-            input.push(bytes);
-            self.flush_input(watch);
-        }
-    }
-
-    /// Writes pending input.
-    pub(super) fn flush_input(&mut self, watch: &mut Poller) {
-        if let Some(input) = &mut self.input
-            && !input.write(watch)
-            && let Some(input) = self.input.take()
-        {
-            input.close(watch);
-        }
-    }
-
     /// Runs an exec process in the container.
     pub(super) fn exec(
         &mut self,

@@ -113,24 +113,6 @@ impl Exec {
         }
     }
 
-    /// Queues input for the process.
-    pub(super) fn queue_input(&mut self, bytes: &[u8], watch: &mut Poller) {
-        if let Some(input) = &mut self.input {
-            input.push(bytes);
-            self.flush_input(watch);
-        }
-    }
-
-    /// Writes pending input.
-    pub(super) fn flush_input(&mut self, watch: &mut Poller) {
-        if let Some(input) = &mut self.input
-            && !input.write(watch)
-            && let Some(input) = self.input.take()
-        {
-            input.close(watch);
-        }
-    }
-
     /// Resizes the terminal.
     pub(super) fn resize(&self, columns: u16, rows: u16) -> io::Result<()> {
         match (&self.stdout, self.terminal) {

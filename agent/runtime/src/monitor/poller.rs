@@ -188,6 +188,21 @@ pub(super) struct InputBuffer {
     member: FdOwner,
 }
 
+/// Queues input for a process, unless its input is closed.
+pub(super) fn queue_input(input: &mut Option<InputBuffer>, bytes: &[u8], watch: &mut Poller) {
+    if let Some(buffer) = input {
+        buffer.push(bytes);
+        flush_input(input, watch);
+    }
+}
+
+/// Writes pending input, and closes the input if it is finished.
+pub(super) fn flush_input(input: &mut Option<InputBuffer>, watch: &mut Poller) {
+    if let Some(finished) = input.take_if(|buffer| !buffer.write(watch)) {
+        finished.close(watch);
+    }
+}
+
 impl InputBuffer {
     pub(super) fn new(fd: OwnedFd, member: FdOwner, terminal: bool) -> io::Result<Self> {
         sys::fd::set_nonblocking(fd.as_fd(), true)?;
@@ -206,7 +221,7 @@ impl InputBuffer {
     }
 
     /// Queues input. Empty input marks the end of input.
-    pub(super) fn push(&mut self, bytes: &[u8]) {
+    fn push(&mut self, bytes: &[u8]) {
         if self.at_eof {
             return;
         }
@@ -221,7 +236,7 @@ impl InputBuffer {
     }
 
     /// Writes as much as the process accepts. Returns false if the input is finished and the caller must close it.
-    pub(super) fn write(&mut self, watch: &mut Poller) -> bool {
+    fn write(&mut self, watch: &mut Poller) -> bool {
         while !self.pending.is_empty() {
             match sys::fd::write(self.fd.as_fd(), &self.pending) {
                 Ok(count) => {

@@ -11,7 +11,7 @@ use super::exec::Exec;
 use super::frame::{self, CHUNK_BYTES_MAX, FrameError, StreamFrame};
 use super::hold;
 use super::log::Output;
-use super::poller::{FdOwner, InputBuffer, OutputSource};
+use super::poller::{FdOwner, InputBuffer, OutputSource, flush_input, queue_input};
 use super::protocol::{ExecExit, Reply, Request, TerminalSize, stream};
 use super::server::{CONNECTIONS_MAX, CONTAINERS_MAX, Server};
 use super::streams;
@@ -129,7 +129,7 @@ impl Server {
                     return Ok(());
                 };
                 match StreamFrame::decode(frame)? {
-                    StreamFrame::Stdin(bytes) => exec.queue_input(&bytes, &mut self.poller),
+                    StreamFrame::Stdin(bytes) => queue_input(&mut exec.input, &bytes, &mut self.poller),
                     StreamFrame::Resize { columns, rows } => exec.resize(columns, rows)?,
                     _ => return Err(ConnectionError::WrongDirection),
                 }
@@ -139,7 +139,7 @@ impl Server {
                     return Ok(());
                 };
                 match StreamFrame::decode(frame)? {
-                    StreamFrame::Stdin(bytes) => container.queue_input(&bytes, &mut self.poller),
+                    StreamFrame::Stdin(bytes) => queue_input(&mut container.input, &bytes, &mut self.poller),
                     StreamFrame::Resize { columns, rows } => container.resize(columns, rows)?,
                     _ => return Err(ConnectionError::WrongDirection),
                 }
@@ -475,7 +475,7 @@ impl Server {
         let Some(container) = self.containers.iter_mut().find(|one| one.key == key) else {
             return;
         };
-        container.flush_input(&mut self.poller);
+        flush_input(&mut container.input, &mut self.poller);
         for attached in container.attached_clients.clone() {
             self.drive(attached);
         }
@@ -509,7 +509,7 @@ impl Server {
         let Some(exec) = self.execs.iter_mut().find(|one| one.key == key) else {
             return;
         };
-        exec.flush_input(&mut self.poller);
+        flush_input(&mut exec.input, &mut self.poller);
         if let Some(client) = exec.client {
             self.drive(client);
         }

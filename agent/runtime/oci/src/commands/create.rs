@@ -16,7 +16,7 @@ use super::super::state::{ContainerRecord, StateDirectory, Status, mount_id, sta
 use super::super::{GlobalOptions, Log, NO_CGROUP, OciError, invalid, rootless, seccomp_cache_directory};
 use super::console::{self, Console};
 use super::{
-    KILL_TIMEOUT, json, kill_and_delete, open_container, prepare_passed_fds, protect_binary,
+    KILL_TIMEOUT, file_error, json, kill_and_delete, open_container, prepare_passed_fds, protect_binary,
     protect_binary_before_parse, report_pid, select_stdio, step_error,
 };
 use crate::systemd::{ScopePlaceholder, Unit};
@@ -102,11 +102,7 @@ fn root_parent_mount_id(config: &Spec, bundle: &Path) -> Result<Option<u64>, Oci
     match config.root() {
         Some(root) if !namespaces.is_some_and(|list| list.iter().any(own)) => {
             let root = bundle.join(root.path());
-            let mount = mount_id(&root).map_err(|source| OciError::File {
-                action: "open the root file system",
-                path: root,
-                source,
-            })?;
+            let mount = mount_id(&root).map_err(file_error("open the root file system", &root))?;
             Ok(Some(mount))
         }
         _ => Ok(None),
@@ -146,11 +142,7 @@ fn create_container(
         Some(bundle) => PathBuf::from(bundle),
         None => std::env::current_dir().map_err(step_error("find the working directory"))?,
     };
-    let bundle = bundle.canonicalize().map_err(|source| OciError::File {
-        action: "find",
-        path: bundle.clone(),
-        source,
-    })?;
+    let bundle = bundle.canonicalize().map_err(file_error("find", &bundle))?;
     let path = bundle.join(arguments.non_empty_value("config").unwrap_or("config.json"));
     let text = json::read_bytes(&path)?;
     // A non-root caller either gets a user namespace without host root or is rejected below.

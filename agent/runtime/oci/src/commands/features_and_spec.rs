@@ -10,6 +10,7 @@ use super::super::arguments::Arguments;
 use super::super::hooks::HookPoint;
 use super::super::{OciError, SPEC_VERSION_MAX};
 use super::print_json;
+use crate::file_error;
 use crate::systemd::PROPERTY_ANNOTATION_PREFIX;
 use runtime::cgroup::Layout;
 use runtime::spec::WRITABLE_ANNOTATION;
@@ -111,11 +112,7 @@ pub(super) fn spec(arguments: &Arguments) -> Result<i32, OciError> {
     let text = format!("{config:#}\n");
     let file = OpenOptions::new().write(true).create_new(true).open(&path);
     file.and_then(|mut file| file.write_all(text.as_bytes()))
-        .map_err(|source| OciError::File {
-            action: "write",
-            path,
-            source,
-        })?;
+        .map_err(file_error("write", &path))?;
     Ok(0)
 }
 

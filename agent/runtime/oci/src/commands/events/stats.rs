@@ -5,7 +5,7 @@ use std::io;
 
 use serde_json::{Map, Value, json};
 
-use crate::OciError;
+use crate::{OciError, file_error};
 use runtime::cgroup::{Cgroup, Files, keyed, parse_io_stat};
 
 /// Reads a number as runc reports it: v1's "no limit" is unchanged, v2's `max` is the maximum value, and a missing file is 0.
@@ -228,11 +228,7 @@ fn huge_page_sizes(cgroup: &Cgroup) -> Result<Vec<String>, OciError> {
     };
     let entries: Vec<fs::DirEntry> = match fs::read_dir(&path).and_then(Iterator::collect) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        entries => entries.map_err(|source| OciError::File {
-            action: "list",
-            path,
-            source,
-        })?,
+        entries => entries.map_err(file_error("list", &path))?,
     };
     let sizes = entries.iter().filter_map(|entry| {
         let name = entry.file_name();
