@@ -52,11 +52,6 @@ enum Role<'a, 'b> {
     Target(&'a Staging),
 }
 
-/// The entry point of a worker process.
-pub async fn serve() -> Result<(), Status> {
-    spawn_job(|| Ok(agent_backup::worker::serve()?)).await
-}
-
 impl JobRunner<'_> {
     /// Runs the job. Do not drop the future: cancel the job and await it, because it must thaw pods and release the volume.
     pub(crate) async fn run(&self) -> Result<BackupJobResult, Status> {
@@ -168,7 +163,7 @@ impl JobRunner<'_> {
         start: &Start,
         mut role: Role<'_, '_>,
     ) -> Result<BackupJobResult, Status> {
-        worker.send(start).await?;
+        let _location = worker.start(start).await?;
         let mut thaw_deadline = None;
         loop {
             let event = match thaw_deadline {
@@ -192,16 +187,16 @@ impl JobRunner<'_> {
                     return Err(Status::new(failure.code.into(), failure.message));
                 }
                 (Event::Pause(()), Role::Source(pause)) => {
-                    let reply = pause.begin().await?;
+                    let (reply, freezers) = pause.begin().await?;
                     let limit = Duration::from_millis(reply.freeze_limit_ms) + THAW_TIMEOUT;
-                    thaw_deadline = (!reply.cgroups.is_empty()).then(|| Instant::now() + limit);
-                    worker.send(&reply).await?;
+                    thaw_deadline = (!freezers.is_empty()).then(|| Instant::now() + limit);
+                    worker.send(&reply, &freezers).await?;
                 }
                 (Event::Resume(()), Role::Source(pause)) => {
                     thaw_deadline = None;
                     pause.check_no_new_user()?;
                     pause.end().await?;
-                    worker.send(&Reply::default()).await?;
+                    worker.send(&Reply::default(), &[]).await?;
                 }
                 (Event::Pause(()) | Event::Resume(()), _) => {
                     return Err(Status::internal("only a backup pauses pods"));

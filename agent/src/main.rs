@@ -42,7 +42,7 @@ enum AgentCommand {
     /// Run the ingress proxy (started by the agent)
     #[command(hide = true)]
     Ingress {
-        /// Empty directory that becomes the proxy's root directory
+        /// Directory of its control socket; identifies the node in process listings
         directory: PathBuf,
     },
     /// Run the DNS server for the node's pods (started by the agent)
@@ -54,7 +54,7 @@ enum AgentCommand {
     /// Run the server of the kubelet's port (started by the agent)
     #[command(hide = true)]
     Metrics {
-        /// Empty directory that becomes the server's root directory
+        /// Identifies the node in process listings
         directory: PathBuf,
     },
     /// Run one job on a backup repository (started by the agent)
@@ -247,7 +247,15 @@ fn parse_interface(text: &str) -> Result<String, String> {
 }
 
 fn main() -> ExitCode {
+    use AgentCommand::{Backup, Dns, Ingress, Metrics};
     let cli = Cli::parse();
+    // A descriptor that the agent's parent has leaked would bypass a helper's confinement. This process has not opened any yet.
+    if matches!(cli.verb, Backup | Dns { .. } | Ingress { .. } | Metrics { .. })
+        && let Err(cause) = sys::fd::close_from(3)
+    {
+        eprintln!("error: failed to close inherited file descriptors: {cause}");
+        return ExitCode::FAILURE;
+    }
     let log = daemon::log::init("info");
     if let Err(cause) = sys::memory::tune_allocator() {
         tracing::warn!(%cause, "failed to tune the allocator; the agent may use more memory");
@@ -310,12 +318,14 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
             daemon::settings::warn_about_unknown(&Cli::command());
             run_agent(args, log).await
         }
-        AgentCommand::Ingress { directory } => Ok(agent_ingress::serve(&directory).await?),
-        AgentCommand::Dns { directory } => Ok(agent::network::dns::serve(&directory).await?),
-        AgentCommand::Metrics { directory } => agent_metrics::server::serve(&directory)
+        AgentCommand::Ingress { .. } => agent_ingress::serve().await.context("failed to serve Ingresses"),
+        AgentCommand::Dns { directory } => agent::network::dns::serve(&directory)
+            .await
+            .context("the DNS process failed"),
+        AgentCommand::Metrics { .. } => agent_metrics::server::serve()
             .await
             .context("failed to serve the kubelet's port"),
-        AgentCommand::Backup => Ok(agent::backups::serve().await?),
+        AgentCommand::Backup => Ok(agent_backup::worker::serve()?),
         AgentCommand::Share {
             target,
             server,

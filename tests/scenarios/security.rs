@@ -3,6 +3,7 @@
 mod ca_rotation;
 mod diagnosis;
 mod grpc_limits;
+mod helper_processes;
 mod isolation;
 mod join_tokens;
 mod rbac;

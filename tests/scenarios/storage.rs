@@ -1,7 +1,7 @@
 //! Scenarios of persistent volumes, backup and restore.
 
 mod backup;
-mod backup_pauses;
+pub(crate) mod backup_pauses;
 mod interrupted_restore;
 mod moves;
 mod persistent_volumes;

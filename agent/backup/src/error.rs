@@ -59,6 +59,8 @@ pub(crate) enum Error {
     Freeze { cause: String },
     #[error("the job exceeds the limit of {limit} {unit}; use restic directly for this repository")]
     Limit { limit: u64, unit: &'static str },
+    #[error("{cause}")]
+    Confinement { cause: String },
     #[error("invalid backup job: {cause}")]
     Invalid { cause: String },
     #[error("the job was cancelled")]
@@ -85,6 +87,7 @@ impl Error {
             | Self::NoSpace { .. }
             | Self::LocationFull { .. }
             | Self::Password
+            | Self::Confinement { .. }
             | Self::Capture { .. }
             | Self::Limit { .. } => Code::FailedPrecondition,
         }

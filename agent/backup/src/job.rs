@@ -13,24 +13,34 @@ use crate::error::Error;
 use crate::password::Password;
 use crate::protocol::Start;
 use crate::repository::Repository;
-use crate::store::{Medium, Store};
+use crate::store::{Directory, Medium, Store};
 use crate::tracker::Tracker;
 use crate::{repair, restore, snapshots, verify};
 
 /// Returns the job's result or its first failure.
-pub(crate) fn execute(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJobResult, Error> {
+pub(crate) fn execute(
+    start: &Start,
+    directory: Option<Directory>,
+    pods: &dyn Pods,
+    tracker: &Tracker,
+) -> Result<BackupJobResult, Error> {
     tracker.begin_step("Opening", 0);
-    dispatch(start, pods, tracker).map_err(|error| tracker.fail(error))
+    dispatch(start, directory, pods, tracker).map_err(|error| tracker.fail(error))
 }
 
-fn dispatch(start: &Start, pods: &dyn Pods, tracker: &Tracker) -> Result<BackupJobResult, Error> {
+fn dispatch(
+    start: &Start,
+    directory: Option<Directory>,
+    pods: &dyn Pods,
+    tracker: &Tracker,
+) -> Result<BackupJobResult, Error> {
     let parts = start
         .job
         .as_ref()
         .and_then(|job| job.repository.as_ref().zip(job.action.as_ref()));
     let (location, action) =
         parts.ok_or_else(|| Error::invalid("it lacks a repository or a known action"))?;
-    let (store, password) = (Store::open(location)?, &Password::new(location)?);
+    let (store, password) = (Store::open(location, directory)?, &Password::new(location)?);
     let open = || {
         let path = store.path.clone();
         Repository::open(&store, password, tracker)?.ok_or(Error::NoRepository { path })

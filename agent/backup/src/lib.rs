@@ -12,8 +12,10 @@
 mod backend;
 mod budget;
 mod capture;
+mod confinement;
 mod create;
 mod error;
+pub mod freezer;
 mod index;
 mod job;
 mod key;

@@ -1,15 +1,14 @@
-//! The messages between the agent and a worker process, on the worker's standard input and output.
+//! The messages between the agent and a worker process, on the worker's control socket.
 //!
-//! Each is a big-endian 32-bit length and a protobuf message. The agent sends `Start`, and then one `Reply` to each `Pause` and `Resume`.
+//! The agent sends `Start`. The worker responds with a tag that carries the open directory of the location, if any, and then sends `Report`s.
+//! The agent sends one `Reply` to each `Pause` and `Resume`.
 //! Closing the worker's input cancels the job. Both sides run the same executable, so the format has no version.
-
-use std::io::{self, Read};
 
 use prost::Message;
 use rpc::v1::{BackupJob, BackupJobOutput, CallError};
 
 /// The size limit of a message, which is that of gRPC.
-pub const MESSAGE_BYTES_MAX: u32 = 4 << 20;
+pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The first message to the worker.
 #[derive(Clone, PartialEq, Message)]
@@ -31,9 +30,9 @@ pub struct Start {
 /// The agent's reply to `Pause` or `Resume`. If a hook fails, the agent cancels the job instead.
 #[derive(Clone, PartialEq, Message)]
 pub struct Reply {
-    /// The cgroups that the worker must freeze until it sends `Resume`.
-    #[prost(string, repeated, tag = "1")]
-    pub cgroups: Vec<String>,
+    /// The number of `CgroupFreezer`s that follow this message. The worker must freeze them until it sends `Resume`.
+    #[prost(uint64, tag = "1")]
+    pub freezers: u64,
     /// The time limit for the freeze.
     #[prost(uint64, tag = "2")]
     pub freeze_limit_ms: u64,
@@ -65,28 +64,4 @@ pub enum Event {
     /// Reports that the cgroups are thawed, and requests the post hooks.
     #[prost(message, tag = "4")]
     Resume(()),
-}
-
-/// Returns a message with its length.
-pub fn encode(message: &impl Message) -> Vec<u8> {
-    let length = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
-    [&length.to_be_bytes()[..], &message.encode_to_vec()].concat()
-}
-
-/// Returns a buffer for a message of this length.
-pub fn allocate(length: u32) -> io::Result<Vec<u8>> {
-    match length <= MESSAGE_BYTES_MAX {
-        true => Ok(vec![0; length as usize]),
-        false => Err(io::Error::other(format!(
-            "a message has {length} bytes, the limit is {MESSAGE_BYTES_MAX}"
-        ))),
-    }
-}
-
-pub(crate) fn read<M: Message + Default>(input: &mut impl Read) -> io::Result<M> {
-    let mut length = [0; 4];
-    input.read_exact(&mut length)?;
-    let mut message = allocate(u32::from_be_bytes(length))?;
-    input.read_exact(&mut message)?;
-    Ok(M::decode(&message[..])?)
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use rpc::v1::{ResticBucket, ResticRepository};
 use s3_client::{Authentication, BucketLookup, Client, Config, Listing, ProxySettings, Role};
 
-use self::directory::Directory;
+pub(crate) use self::directory::Directory;
 use crate::error::Error;
 
 /// The size limit of a file that is read whole. restic and rustic write index files of less than 50 MiB.
@@ -43,14 +43,16 @@ enum Location {
 }
 
 impl Store {
-    pub(crate) fn open(repository: &ResticRepository) -> Result<Self, Error> {
+    /// `directory` is the location, if the caller has already opened it.
+    pub(crate) fn open(repository: &ResticRepository, directory: Option<Directory>) -> Result<Self, Error> {
         let path = repository.path.clone();
         if !path.is_empty() && path.split('/').any(|part| matches!(part, "" | "." | "..")) {
             return Err(Error::invalid(format!("`{path}` is not a plain relative path")));
         }
-        let location = match &repository.s3 {
-            Some(bucket) => Location::S3(Box::new(connect(bucket)?)),
-            None => Location::Directory(Directory::open(repository.directory.as_ref())?),
+        let location = match (&repository.s3, directory) {
+            (Some(bucket), _) => Location::S3(Box::new(connect(bucket)?)),
+            (None, Some(directory)) => Location::Directory(directory),
+            (None, None) => Location::Directory(Directory::open(repository.directory.as_ref())?.0),
         };
         let location = Arc::new(location);
         Ok(Self { location, path })

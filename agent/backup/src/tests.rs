@@ -103,7 +103,7 @@ impl Fixture {
 
     fn open(&self) -> Repository {
         Repository::open_or_create(
-            &Store::open(&self.location).unwrap(),
+            &Store::open(&self.location, None).unwrap(),
             &Password::new(&self.location).unwrap(),
             &CreateSnapshot::default(),
             Medium::NodeDisk,
@@ -133,7 +133,7 @@ impl Fixture {
             scratch: scratch.path().display().to_string(),
             reserved_bytes: 0,
         };
-        crate::job::execute(&start, pods, tracker)
+        crate::job::execute(&start, None, pods, tracker)
     }
 
     fn run(&self, action: Action) -> Result<BackupJobResult, Error> {
@@ -153,7 +153,7 @@ impl Fixture {
 
     /// Returns the files in a directory of the repository.
     fn files(&self, directory: &str) -> Vec<PathBuf> {
-        let files = Store::open(&self.location)
+        let files = Store::open(&self.location, None)
             .unwrap()
             .list(directory)
             .unwrap()

@@ -13,4 +13,4 @@ pub mod protocol;
 mod proxy;
 pub mod references;
 
-pub use proxy::{ServeError, serve};
+pub use proxy::serve;

@@ -44,11 +44,12 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{PermissionsExt, chown};
-use std::os::unix::net::UnixListener as StdUnixListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_process::syscalls::{CONNECT, OPEN_FILES, Rule};
+use agent_process::{Access, Confinement, Mount, frame};
 use arc_swap::ArcSwap;
 use daemon::open_files;
 use nix::sys::socket::{Backlog, listen};
@@ -71,20 +72,10 @@ use worker::{Workers, spawn_worker};
 const THREADS_MAX: usize = 8;
 /// How long connections may drain after a handover or after the last Ingress is deleted. Then their clients must reconnect.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// The proxy's uid and gid. Neither Debian nor systemd assigns this number ("Users, Groups, UIDs and GIDs on systemd Systems").
+/// The proxy's uid and gid.
 const USER: u32 = 65_520;
-
-/// A failure that stops the proxy.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to {action}")]
-pub struct ServeError {
-    action: &'static str,
-    source: io::Error,
-}
-
-fn failed(action: &'static str) -> impl FnOnce(io::Error) -> ServeError {
-    move |source| ServeError { action, source }
-}
+/// The only directory that the proxy sees. It is for the temporary files of request bodies.
+const SPOOL: &str = "/spool";
 
 /// The state that all threads share.
 pub(crate) struct Server {
@@ -140,32 +131,34 @@ impl Server {
 }
 
 /// Serves clients until a handover, or until no Ingress is left. Standard input is the listening control socket.
-/// `directory` becomes the root directory of the process, unless [`protocol::SPOOL_VARIABLE`] names a usable one.
-pub async fn serve(directory: &Path) -> Result<(), ServeError> {
+pub async fn serve() -> io::Result<()> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let agents = io::stdin().as_fd().try_clone_to_owned();
-    let agents = StdUnixListener::from(agents.map_err(failed("open the control socket"))?);
-    agents
-        .set_nonblocking(true)
-        .map_err(failed("open the control socket"))?;
+    let agents = agent_process::control_listener()?;
     // Call listen(2) again, because `SO_PEERCRED` reports the process that called it last. A later agent uses that pid to check whether
     // this proxy runs the agent's own executable.
-    listen(&agents, Backlog::MAXALLOWABLE)
-        .map_err(|errno| failed("listen on the control socket")(errno.into()))?;
+    listen(&agents, Backlog::MAXALLOWABLE)?;
     if let Err(cause) = open_files::raise_open_files() {
         tracing::warn!(%cause, "failed to raise the limit of open files");
     }
-    // The proxy must not inherit the agent's protection from the OOM killer. The agent restarts it.
-    if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
-        tracing::warn!(%cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the proxy");
-    }
-    drop_privileges(spool_directory().as_deref().unwrap_or(directory)).map_err(failed("drop privileges"))?;
     let limits = Limits::new(getrlimit(Resource::Nofile).current);
-    let server = Server::new(limits, threads.min(THREADS_MAX), Spool::new("/".into()))
-        .map_err(failed("set up TLS"))?;
-    let agents = UnixListener::from_std(agents).map_err(failed("listen on the control socket"))?;
-    let served = serve_control_socket(&server, &agents);
-    served.await.map_err(failed("serve Ingresses"))
+    let spool = spool_directory();
+    let spool = spool
+        .as_ref()
+        .map(|path| Mount::new(path, SPOOL, Access::ReadWrite));
+    let confinement = Confinement {
+        user: USER,
+        capabilities: 0,
+        mounts: spool.as_slice(),
+        syscalls: &[
+            CONNECT,
+            OPEN_FILES,
+            &[Rule::Allow("accept4 pwrite64 unlink unlinkat")],
+        ],
+        oom_score_adj: Some(0),
+    };
+    confinement.enter().map_err(io::Error::other)?;
+    let server = Server::new(limits, threads.min(THREADS_MAX), Spool::new(SPOOL.into()))?;
+    serve_control_socket(&server, &agents).await
 }
 
 /// Prepares the directory for temporary files. A full or read-only disk must not keep the proxy from serving other requests.
@@ -181,17 +174,6 @@ fn spool_directory() -> Option<PathBuf> {
     Some(directory)
 }
 
-/// Drops all privileges. Call it before any thread starts: these system calls affect only the calling thread.
-fn drop_privileges(directory: &Path) -> io::Result<()> {
-    nix::unistd::chroot(directory)?;
-    nix::unistd::chdir("/")?;
-    sys::cred::setgroups(&[])?;
-    sys::cred::setgid(USER)?;
-    sys::cred::setuid(USER)?; // also drops the capabilities
-    sys::process::set_no_new_privs()?;
-    sys::process::set_dumpable(false) // its memory contains private keys
-}
-
 /// Accepts control connections, one at a time, and applies their messages.
 async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener) -> io::Result<()> {
     let mut builder = TableBuilder::default();
@@ -200,7 +182,7 @@ async fn serve_control_socket(server: &Arc<Server>, agents: &UnixListener) -> io
     loop {
         let (mut agent, _) = agents.accept().await?;
         match protocol::receive_greeting(&agent).await {
-            Ok((Greeting::Serve, given)) => ports = Some(protocol::listener_pair(given)?),
+            Ok((Greeting::Serve, given)) => ports = Some(frame::descriptor_pair(given)?),
             Ok((Greeting::Continue, _)) => {}
             Ok((Greeting::HandOver, _)) => {
                 let given: Vec<_> = ports.iter().flatten().map(AsFd::as_fd).collect();

@@ -6,7 +6,6 @@
 use std::io;
 
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 /// The size limit of a request or of credentials: a request head and a certificate chain fit.
@@ -73,33 +72,5 @@ impl Response {
 pub async fn send(channel: &mut UnixStream, message: impl Message) -> io::Result<()> {
     let bytes = message.encode_to_vec();
     drop(message); // the peer may read slowly
-    let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-    channel.write_u32(length).await?;
-    channel.write_all(&bytes).await
-}
-
-/// Receives a message of at most `limit` bytes. Fails with `UnexpectedEof` if the peer has closed the channel.
-pub async fn receive<M: Message + Default>(channel: &mut UnixStream, limit: usize) -> io::Result<M> {
-    let length = channel.read_u32().await? as usize;
-    if length > limit {
-        return Err(io::Error::other(format!(
-            "a message has {length} bytes, the limit is {limit}"
-        )));
-    }
-    let mut bytes = vec![0; length];
-    channel.read_exact(&mut bytes).await?;
-    M::decode(bytes.as_slice()).map_err(io::Error::other)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn oversized_message_is_rejected_before_it_is_read() {
-        let (mut server, mut agent) = UnixStream::pair().unwrap();
-        server.write_u32(u32::MAX).await.unwrap();
-        let received = receive::<Request>(&mut agent, REQUEST_BYTES_MAX).await;
-        assert!(received.is_err_and(|error| error.to_string().contains("the limit is")));
-    }
+    agent_process::frame::send(channel, &bytes, RESPONSE_BYTES_MAX).await
 }

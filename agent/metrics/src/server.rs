@@ -6,11 +6,11 @@
 
 use std::error::Error;
 use std::io::{self, Write};
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_process::{Confinement, frame};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -25,7 +25,6 @@ use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::server::Acceptor;
 use rustls::server::WebPkiClientVerifier;
-use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -33,8 +32,14 @@ use tokio_rustls::LazyConfigAcceptor;
 
 use crate::protocol::{self, Credentials, REQUEST_BYTES_MAX, RESPONSE_BYTES_MAX, Request, Response};
 
-/// The server's uid and gid, next to those of the ingress proxy and the DNS server.
-const USER: u32 = 65_522;
+/// The server uses only the sockets that the agent passes to it.
+const CONFINEMENT: Confinement = Confinement {
+    user: 65_522,
+    capabilities: 0,
+    mounts: &[],
+    syscalls: &[],
+    oom_score_adj: Some(0),
+};
 /// The time limit for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may wait for its next request, as in the kubelet.
@@ -44,40 +49,19 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 
 type ConnectionError = Box<dyn Error + Send + Sync>;
 
-/// Serves the connections that the agent passes over standard input, until the agent closes that socket. The empty `directory` becomes
-/// the root directory of the process.
-pub async fn serve(directory: &Path) -> io::Result<()> {
-    let control = unix_stream(io::stdin().as_fd().try_clone_to_owned()?)?;
-    // The server must not inherit the agent's protection from the OOM killer.
-    if let Err(cause) = std::fs::write("/proc/self/oom_score_adj", "0") {
-        tracing::warn!(%cause, "failed to reset oom_score_adj; the OOM killer will prefer pods to the metrics server");
-    }
-    confine(directory)?;
-    loop {
-        let receive = || sys::socket::recv_fds(control.as_fd(), &mut [0]);
-        let (count, descriptors) = control.async_io(Interest::READABLE, receive).await?;
-        if count == 0 {
-            return Ok(());
-        }
-        let [client, channel] = <[OwnedFd; 2]>::try_from(descriptors)
-            .map_err(|_| io::Error::other("the agent did not send exactly two sockets"))?;
+/// Serves the connections that the agent passes over standard input, until the agent closes that socket.
+pub async fn serve() -> io::Result<()> {
+    let control = unix_stream(agent_process::control_socket()?)?;
+    CONFINEMENT.enter().map_err(io::Error::other)?;
+    while let Some((_, sockets)) = frame::unless_closed(frame::receive_tag(&control).await)? {
+        let [client, channel] = frame::descriptor_pair(sockets)?;
         tokio::spawn(async move {
             if let Err(cause) = serve_connection(client, channel).await {
                 tracing::debug!(%cause, "a connection to the kubelet's port failed");
             }
         });
     }
-}
-
-/// Drops all privileges. The process must have no other thread, because these system calls affect only the calling thread.
-fn confine(directory: &Path) -> io::Result<()> {
-    std::os::unix::fs::chroot(directory)?;
-    std::env::set_current_dir("/")?;
-    sys::cred::setgroups(&[])?;
-    sys::cred::setgid(USER)?;
-    sys::cred::setuid(USER)?; // also drops the capabilities
-    sys::process::set_no_new_privs()?;
-    sys::process::set_dumpable(false) // its memory contains tokens
+    Ok(())
 }
 
 fn unix_stream(socket: OwnedFd) -> io::Result<UnixStream> {
@@ -90,7 +74,7 @@ async fn serve_connection(client: OwnedFd, channel: OwnedFd) -> Result<(), Conne
     let client = TcpStream::from_std(client.into())?; // the agent accepted it as non-blocking
     client.set_nodelay(true)?;
     let mut channel = unix_stream(channel)?;
-    let credentials = protocol::receive(&mut channel, REQUEST_BYTES_MAX).await?;
+    let credentials = frame::receive(&mut channel, REQUEST_BYTES_MAX).await?;
     let configs = ServerConfigs::new(|provider| tls_config(&credentials, provider))?;
     let handshake = async {
         let start = LazyConfigAcceptor::new(Acceptor::default(), client).await?;
@@ -143,7 +127,7 @@ async fn respond(
             certificate,
         };
         protocol::send(agent, request).await?;
-        protocol::receive(agent, RESPONSE_BYTES_MAX).await?
+        frame::receive(agent, RESPONSE_BYTES_MAX).await?
     } else {
         Response::error(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed")
     };

@@ -7,6 +7,7 @@ use std::fs;
 use std::io;
 use std::path::PathBuf;
 
+use agent_backup::freezer::CgroupFreezer;
 use agent_backup::protocol::Reply;
 use base::error_chain;
 use model::annotations::backup::{FREEZE_LIMIT_MAX, Hooks};
@@ -54,7 +55,7 @@ impl<'a> Pause<'a> {
     }
 
     /// Runs the pre hooks, and returns the cgroups to freeze.
-    pub(super) async fn begin(&mut self) -> Result<Reply, Status> {
+    pub(super) async fn begin(&mut self) -> Result<(Reply, Vec<CgroupFreezer>), Status> {
         for (uid, handle) in self.users() {
             self.add(uid, handle).await?;
         }
@@ -66,6 +67,7 @@ impl<'a> Pause<'a> {
         }
         let limit = self.paused.iter().map(|pod| pod.hooks.freeze_limit).min();
         reply.freeze_limit_ms = limit.unwrap_or(FREEZE_LIMIT_MAX).as_secs() * 1_000;
+        let mut freezers = Vec::new();
         for pod in self.paused.iter().filter(|_| self.freezes) {
             let markers = markers_dir(&self.node.settings);
             let marked = fs::create_dir_all(&markers).and_then(|()| fs::write(markers.join(&pod.uid), ""));
@@ -73,11 +75,18 @@ impl<'a> Pause<'a> {
                 Status::internal(format!("failed to write to {}: {error}", markers.display()))
             })?;
             pod.turn.set_frozen(true);
-            reply
-                .cgroups
-                .push(self.node.settings.pod_cgroup(&pod.uid).display().to_string());
+            let cgroup = Cgroup::open(&self.node.layout, &self.node.settings.pod_cgroup(&pod.uid));
+            let freezer = cgroup
+                .map_err(io::Error::other)
+                .and_then(|cgroup| CgroupFreezer::open(&cgroup));
+            freezers.push(freezer.map_err(|error| {
+                Status::unavailable(format!(
+                    "failed to freeze or thaw a pod: {error}; try again, or use the consistency Live"
+                ))
+            })?);
         }
-        Ok(reply)
+        reply.freezers = freezers.len() as u64;
+        Ok((reply, freezers))
     }
 
     /// Fails if a pod that was not frozen has started to use the volume.

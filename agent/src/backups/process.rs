@@ -1,25 +1,29 @@
 //! The worker process of one job, as the agent sees it.
 
 use std::io;
-use std::process::Stdio;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use agent_backup::protocol::{self, Event, Report};
+use agent_backup::freezer::CgroupFreezer;
+use agent_backup::protocol::{Event, MESSAGE_BYTES_MAX, Report, Start};
 use agent_backup::worker::EXIT_TIMEOUT;
+use agent_process::{Helper, frame};
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::net::UnixStream;
+use tokio::process::Child;
 use tonic::Status;
 
-/// The environment variables that the worker inherits. They configure logging, the root certificates, the proxy and the instance role.
-const ENVIRONMENT: [&str; 9] = [
+/// The environment variables that the worker inherits. They configure the root certificates, the proxy and the instance role.
+const ENVIRONMENT: [&str; 11] = [
     "AWS_EC2_METADATA_SERVICE_ENDPOINT",
     "HTTPS_PROXY",
     "https_proxy",
     "NO_PROXY",
     "no_proxy",
-    "BULKHEAD_LOG",
-    "JOURNAL_STREAM",
+    "HTTP_PROXY",
+    "http_proxy",
+    "ALL_PROXY",
+    "all_proxy",
     "SSL_CERT_DIR",
     "SSL_CERT_FILE",
 ];
@@ -28,68 +32,55 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Worker {
     child: Child,
-    input: ChildStdin,
-    output: ChildStdout,
+    control: UnixStream,
 }
 
 impl Worker {
     pub(super) fn spawn() -> Result<Self, Status> {
-        let environment = ENVIRONMENT
-            .iter()
-            .filter_map(|name| Some((name, std::env::var_os(name)?)));
-        let spawned = Command::new("/proc/self/exe") // works even if the path was replaced
-            .arg0("bulkhead-agent")
-            .arg("backup")
-            .env_clear()
-            .envs(environment)
-            .current_dir("/")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn();
-        let mut child = spawned
+        // The worker logs to its standard error. With the journal's datagram socket, it could send to abstract Unix sockets as uid 0.
+        let helper = Helper::new("backup", None).env("JOURNAL_STREAM", "");
+        let spawned = helper.inherit(&ENVIRONMENT).spawn();
+        let (child, control) = spawned
             .map_err(|error| Status::unavailable(format!("failed to start a backup process: {error}")))?;
-        let pipes = child.stdin.take().zip(child.stdout.take());
-        let (input, output) = pipes.ok_or_else(|| Status::internal("the backup process has no pipes"))?;
-        Ok(Self { child, input, output })
+        Ok(Self { child, control })
     }
 
-    pub(super) async fn send(&mut self, message: &impl Message) -> Result<(), Status> {
-        self.input
-            .write_all(&protocol::encode(message))
-            .await
-            .map_err(lost)
+    /// Sends the job. Returns the open directory of its location, if any, which prevents an unmount during the job.
+    pub(super) async fn start(&mut self, start: &Start) -> Result<Vec<OwnedFd>, Status> {
+        self.send(start, &[]).await?;
+        Ok(unless_silent(frame::receive_tag(&self.control)).await?.1)
+    }
+
+    pub(super) async fn send(
+        &mut self,
+        message: &impl Message,
+        freezers: &[CgroupFreezer],
+    ) -> Result<(), Status> {
+        let body = message.encode_to_vec();
+        unless_silent(frame::send(&mut self.control, &body, MESSAGE_BYTES_MAX)).await?;
+        for freezer in freezers {
+            unless_silent(freezer.send(&self.control)).await?;
+        }
+        Ok(())
     }
 
     /// Returns the next event. After a failure or a cancellation, only `stop` may follow.
     pub(super) async fn receive(&mut self) -> Result<Event, Status> {
-        let read = async {
-            let mut message = protocol::allocate(self.output.read_u32().await?)?;
-            self.output.read_exact(&mut message).await?;
-            Report::decode(&message[..])?
-                .event
-                .ok_or(io::ErrorKind::InvalidData.into())
-        };
-        let event = tokio::time::timeout(SILENCE_TIMEOUT, read).await;
-        event.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(lost)
+        let Report { event } = unless_silent(frame::receive(&mut self.control, MESSAGE_BYTES_MAX)).await?;
+        event.ok_or_else(|| lost(io::ErrorKind::InvalidData.into()))
     }
 
     /// Cancels the job unless it has finished, and waits until the process has exited.
     pub(super) async fn stop(self) {
-        // The output stays open for the worker's last report.
-        let Self {
-            mut child,
-            input,
-            output: _output,
-        } = self;
-        drop(input);
-        let exited = match tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await {
-            Ok(status) => status.map(drop),
-            Err(_) => child.kill().await,
-        };
-        if let Err(error) = exited {
+        if let Err(error) = agent_process::stop(self.child, self.control, EXIT_TIMEOUT).await {
             tracing::error!(%error, "failed to stop a backup process");
         }
     }
+}
+
+async fn unless_silent<T>(transfer: impl Future<Output = io::Result<T>>) -> Result<T, Status> {
+    let result = tokio::time::timeout(SILENCE_TIMEOUT, transfer).await;
+    result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(lost)
 }
 
 fn lost(error: io::Error) -> Status {

@@ -6,17 +6,16 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::time::Duration;
 
 use agent_ingress::protocol::{self, Greeting};
+use agent_process::{Helper, frame};
 use model::kinds::ingress::PORTS;
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt,
 };
 use rpc::v1::{Desired, ProxyReport};
 use tokio::net::UnixStream;
-use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::network::dns;
@@ -25,8 +24,6 @@ use crate::network::dns;
 const SOCKET: &str = "socket";
 /// The time limit for a handover of the ports. A working proxy responds immediately.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The environment variables that the proxy inherits. They configure logging.
-const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
 
 /// The directories of the proxy.
 pub(super) struct Directories {
@@ -97,14 +94,9 @@ impl ProxyProcess {
         protocol::request_report(&mut self.stream).await
     }
 
-    /// Returns when the proxy has exited. The proxy sends nothing unprompted, so any readable event means that.
+    /// Returns when the proxy has exited.
     pub(super) async fn exited(&self) {
-        while self.stream.readable().await.is_ok() {
-            match self.stream.try_read(&mut [0]) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                _ => return,
-            }
-        }
+        agent_process::disconnected(&self.stream).await;
     }
 }
 
@@ -112,7 +104,7 @@ async fn hand_over(stream: &UnixStream) -> io::Result<[OwnedFd; 2]> {
     let given = async {
         protocol::send_greeting(stream, Greeting::HandOver, &[]).await?;
         let (_, ports) = protocol::receive_greeting(stream).await?;
-        protocol::listener_pair(ports)
+        frame::descriptor_pair(ports)
     };
     let given = timeout(HANDOVER_TIMEOUT, given).await;
     given.map_err(|_| io::Error::other("timed out waiting for the ingress proxy to hand over its ports"))?
@@ -140,28 +132,12 @@ async fn start(directories: &Directories) -> io::Result<UnixStream> {
         .recursive(true)
         .mode(0o700)
         .create(&directories.control)?;
-    let path = directories.control.join(SOCKET);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let listener = std::os::unix::net::UnixListener::bind(&path)?;
-    let environment = ENVIRONMENT.iter();
-    let environment = environment.filter_map(|name| Some((name, std::env::var_os(name)?)));
-    let child = Command::new("/proc/self/exe") // works even if the path was replaced
-        .arg0("bulkhead-agent")
-        .arg("ingress")
-        .arg(&directories.control)
-        .env_clear()
-        .envs(environment)
-        .env(protocol::SPOOL_VARIABLE, std::path::absolute(&directories.spool)?)
-        .current_dir("/")
-        .stdin(Stdio::from(OwnedFd::from(listener)))
-        .stdout(Stdio::null())
-        .spawn()?;
+    let (child, stream) = Helper::new("ingress", Some(&directories.control))
+        .env(protocol::SPOOL_VARIABLE, &directories.spool)
+        .spawn_daemon(&directories.control.join(SOCKET))
+        .await?;
     tracing::info!(pid = child.id(), "started the ingress proxy");
-    // The connection waits in the listen queue until the proxy accepts it.
-    UnixStream::connect(&path).await
+    Ok(stream)
 }
 
 /// Listens on a port on all addresses of the node.

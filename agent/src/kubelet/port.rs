@@ -2,27 +2,23 @@
 //! to the unprivileged server (`agent_metrics::server`), which it starts for the first client and stops when no client is left.
 
 use std::convert::Infallible;
-use std::fs::DirBuilder;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Shutdown, TcpStream};
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::net::UnixStream as StdUnixStream;
-use std::path::Path;
-use std::process::Stdio;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent_metrics::protocol::{self, REQUEST_BYTES_MAX, Request, Response};
 use agent_metrics::render::{Endpoint, NOT_FOUND};
+use agent_process::{Helper, RestartTimer, frame};
 use daemon::connection_pool::{Limits, Pool, Slot, raise_backlog};
 use http::StatusCode;
 use rpc::v1::Peer;
 use tokio::net::{TcpListener, UnixStream};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::Collector;
 use super::access::AccessControl;
@@ -37,14 +33,10 @@ const CONNECTIONS_MAX: Limits = Limits {
 };
 /// The server is stopped after this time without a connection. It is longer than any usual scrape interval.
 const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The minimum time between two starts of the server, in case a client can make it crash.
-const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before another attempt to listen on a port that is in use.
 const LISTEN_RETRY: Duration = Duration::from_secs(5);
 /// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The environment variables that the server inherits. They configure logging.
-const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
 
 /// The state of the port.
 pub(crate) struct KubeletPort {
@@ -57,14 +49,13 @@ pub(crate) struct KubeletPort {
     authorized: Pool,
     connections: JoinSet<()>,
     server: Option<ServerProcess>,
-    /// The earliest time at which a server may be started.
-    next_start: Instant,
+    restarts: RestartTimer,
 }
 
-/// The unprivileged server. Dropping it kills the process.
+/// The unprivileged server.
 struct ServerProcess {
     child: Child,
-    control: StdUnixStream,
+    control: UnixStream,
 }
 
 impl KubeletPort {
@@ -83,7 +74,7 @@ impl KubeletPort {
             authorized: Pool::new(CONNECTIONS_MAX),
             connections: JoinSet::new(),
             server: None,
-            next_start: Instant::now(),
+            restarts: RestartTimer::default(),
         }
     }
 
@@ -117,7 +108,13 @@ impl KubeletPort {
                     tracing::warn!(?status, "the metrics server exited; the next connection restarts it");
                     self.server = None;
                 }
-                () = sleep(SERVER_IDLE_TIMEOUT), if is_idle => self.server = None,
+                () = sleep(SERVER_IDLE_TIMEOUT), if is_idle => {
+                    if let Some(ServerProcess { child, control }) = self.server.take()
+                        && let Err(cause) = agent_process::stop(child, control, Duration::ZERO).await
+                    {
+                        tracing::warn!(%cause, "failed to stop the metrics server");
+                    }
+                }
             }
         }
     }
@@ -128,21 +125,17 @@ impl KubeletPort {
             tracing::debug!(%source, "closed a connection to the kubelet's port from outside the cluster");
             return Ok(());
         }
-        if self.server.is_none() && self.next_start <= Instant::now() {
-            self.next_start = Instant::now() + RESTART_INTERVAL;
-            self.server = Some(ServerProcess::start(
-                &self.node.context.settings.run_dir.join("metrics"),
-            )?);
+        if self.server.is_none() && self.restarts.try_start() {
+            let directory = self.node.context.settings.run_dir.join("metrics");
+            let (child, control) = Helper::new("metrics", Some(&directory)).spawn()?;
+            tracing::info!(pid = child.id(), "started the metrics server");
+            self.server = Some(ServerProcess { child, control });
         }
         let Some(server) = &self.server else {
             return Ok(());
         };
         let (client, (channel, servers_end)) = (client.into_std()?, UnixStream::pair()?);
-        match sys::socket::send_fds(
-            server.control.as_fd(),
-            b"c",
-            &[client.as_fd(), servers_end.as_fd()],
-        ) {
+        match frame::blocking::send_tag(&server.control, b'c', &[client.as_fd(), servers_end.as_fd()]) {
             // The server is behind by hundreds of connections, which only a flood causes.
             Err(cause) if cause.kind() == io::ErrorKind::WouldBlock => return Ok(()),
             sent => sent?,
@@ -203,31 +196,6 @@ async fn listen(port: u16) -> TcpListener {
     }
 }
 
-impl ServerProcess {
-    /// Starts a server whose root directory is `directory`. It exits when the agent does, because its control socket closes.
-    fn start(directory: &Path) -> io::Result<Self> {
-        DirBuilder::new().recursive(true).mode(0o555).create(directory)?;
-        let (control, servers_end) = StdUnixStream::pair()?;
-        control.set_nonblocking(true)?;
-        let child = Command::new("/proc/self/exe") // works even if the path was replaced
-            .arg0("bulkhead-agent")
-            .arg("metrics")
-            .arg(directory)
-            .env_clear()
-            .envs(
-                ENVIRONMENT
-                    .iter()
-                    .filter_map(|name| Some((name, std::env::var_os(name)?))),
-            )
-            .stdin(Stdio::from(OwnedFd::from(servers_end)))
-            .stdout(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()?;
-        tracing::info!(pid = child.id(), "started the metrics server");
-        Ok(Self { child, control })
-    }
-}
-
 /// The agent's side of one client's connection.
 struct Connection {
     /// A duplicate of the server's socket, with which the agent can close the connection.
@@ -273,7 +241,7 @@ impl Connection {
 
     /// Returns whether the request was successful.
     async fn answer_request(&mut self) -> io::Result<bool> {
-        let request: Request = protocol::receive(&mut self.channel, REQUEST_BYTES_MAX).await?;
+        let request: Request = frame::receive(&mut self.channel, REQUEST_BYTES_MAX).await?;
         let response = match Endpoint::parse(&request.target) {
             None => Response::error(StatusCode::NOT_FOUND, NOT_FOUND),
             Some(endpoint) => match self.access.authorize(request, endpoint.subresource()).await {

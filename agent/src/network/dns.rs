@@ -27,6 +27,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{fmt, io};
 
+use agent_process::RestartTimer;
 use ipnet::Ipv4Net;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -39,14 +40,12 @@ use listen::Listeners;
 use sockets::SocketStore;
 use zone::ZoneConfig;
 
-pub use daemon::{ServeError, serve};
+pub use daemon::serve;
 
 /// The port of DNS.
 const PORT: u16 = 53;
 /// Pause before binding a port that another program holds.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Least time between two starts of the DNS process.
-const RESTART_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 static SOCKETS: LazyLock<Arc<SocketStore>> = LazyLock::new(|| Arc::new(SocketStore::from_systemd()));
 
@@ -199,7 +198,13 @@ impl Supervisor {
             return;
         }
         let mut logged = None;
+        let mut restarts = RestartTimer::default();
         loop {
+            tokio::select! {
+                biased; // without a delay, pods wait for the new process
+                () = restarts.wait_for_start() => {}
+                () = self.acknowledge_revisions() => return,
+            }
             let started = Instant::now();
             let Err(error) = self.replace_process(directory, config).await else {
                 return;
@@ -208,10 +213,6 @@ impl Supervisor {
             if logged != cause || started.elapsed() > BIND_RETRY_DELAY {
                 tracing::error!(%error, "restarting the DNS process");
                 logged = cause;
-            }
-            tokio::select! {
-                () = sleep_until(started + RESTART_INTERVAL_MIN) => {}
-                () = self.acknowledge_revisions() => return,
             }
         }
     }
@@ -233,7 +234,10 @@ impl Supervisor {
             drop(previous);
             Ok(())
         };
-        let fed = self.sync_process(client, config, promote).await;
+        let fed = tokio::select! {
+            fed = self.sync_process(client, config, promote) => fed,
+            never = process::follow_resolv_conf(directory) => match never {},
+        };
         if fed.is_err() && child.try_wait()?.is_none() {
             child.kill().await?;
         }

@@ -37,12 +37,12 @@ spec:
   volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
 "#;
 
-/// A write lease on a new file. It blocks the capture, which keeps the pod frozen (fcntl(2), "Leases").
-struct Lease(Child);
+/// A write lease, which blocks a worker that opens the file (fcntl(2), "Leases").
+pub(crate) struct Lease(Child);
 
 impl Lease {
-    fn take(path: &Path) -> Self {
-        let script = r#"$SIG{IO} = "IGNORE"; $| = 1; open(F, ">", shift) && fcntl(F, 1024, 1) or die $!; print "held\n"; sleep"#;
+    pub(crate) fn take(path: &Path) -> Self {
+        let script = r#"$SIG{IO} = "IGNORE"; $| = 1; open(F, ">>", shift) && fcntl(F, 1024, 1) or die $!; print "held\n"; sleep"#;
         let spawned = Command::new("perl")
             .args(["-e", script])
             .arg(path)
@@ -124,6 +124,8 @@ fn hooks_surround_the_freeze_and_no_crash_leaves_a_pod_frozen() {
     let created = cluster.ctl_ok(&["volume", "backup", "data", "--wait=false"]);
     for (kills_worker, kills_agent) in [(true, false), (false, true), (true, true)] {
         take_file("waiting");
+        // The capture opens a changed file, so the lease keeps the pod frozen.
+        fs::write(volume.join("leased"), "").expect("a file");
         let lease = Lease::take(&volume.join("leased"));
         finish_hook("0");
         wait_for("the freeze", TIMEOUT, || is_frozen(&cluster, &pod).then_some(()));

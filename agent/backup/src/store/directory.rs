@@ -20,18 +20,22 @@ use crate::error::Error;
 pub(super) const PARTIAL_SUFFIX: &str = ".partial";
 const MOUNTS: &str = "/proc/self/mounts";
 
-pub(super) struct Directory {
+pub(crate) struct Directory {
     path: PathBuf,
     device: u64,
     /// The inode number and the creation time, which survive a remount and differ between disks. Empty without a creation time.
     pub(super) id: String,
-    /// Keeps the file system busy, so that an automounter does not unmount it during the job.
-    _handle: File,
+    is_mount_point: bool,
+    is_on_root_disk: bool,
+    /// A mount point at or above the directory that /etc/fstab lists and that is not mounted.
+    missing_mount: Option<PathBuf>,
 }
 
 impl Directory {
     /// The directory is never created: a missing one may be a file system that is not mounted.
-    pub(super) fn open(path: &Path) -> Result<Self, Error> {
+    ///
+    /// This inspects the node's mounts, so it must precede the confinement. The returned file keeps the file system busy.
+    pub(crate) fn open(path: &Path) -> Result<(Self, File), Error> {
         if !path.is_absolute() || !path.is_dir() {
             return Err(Error::NoDirectory {
                 path: path.display().to_string(),
@@ -45,37 +49,34 @@ impl Directory {
             .ok()
             .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let created = created.filter(|time| !time.is_zero());
-        Ok(Self {
+        let (canonical, mounts) = (fs::canonicalize(path).map_err(failed)?, read_table(MOUNTS)?);
+        let directory = Self {
             path: path.to_owned(),
             device: status.dev(),
             id: created.map_or_else(String::new, |time| {
                 format!("{}-{}", status.ino(), time.as_nanos())
             }),
-            _handle: handle,
-        })
+            is_mount_point: nearest_mount(&canonical, &mounts).is_some_and(|target| target == canonical),
+            is_on_root_disk: fs::metadata("/").map_err(failed)?.dev() == status.dev(),
+            missing_mount: find_missing_mount(&canonical, &read_table("/etc/fstab")?, &mounts),
+        };
+        Ok((directory, handle))
     }
 
     pub(super) fn find_medium(&self, scratch: &Path) -> Result<Medium, Error> {
-        let path = self.canonical_path()?;
-        if nearest_mount(&path, &read_table(MOUNTS)?).is_some_and(|target| target == path) {
-            return Ok(Medium::MountPoint);
-        }
-        for own in [Path::new("/"), scratch] {
-            if fs::metadata(own)
-                .map_err(|error| Error::file("inspect", own, error))?
-                .dev()
-                == self.device
-            {
-                return Ok(Medium::NodeDisk);
-            }
-        }
-        Ok(Medium::OtherDisk)
+        let volumes = fs::metadata(scratch).map_err(|error| Error::file("inspect", scratch, error))?;
+        Ok(if self.is_mount_point {
+            Medium::MountPoint
+        } else if self.is_on_root_disk || volumes.dev() == self.device {
+            Medium::NodeDisk
+        } else {
+            Medium::OtherDisk
+        })
     }
 
     /// Fails if the directory appears to be a bare mount point, or to lie below one.
     pub(super) fn check_mounted(&self, medium: Medium, had_backups: bool) -> Result<(), Error> {
-        let path = self.canonical_path()?;
-        if let Some(target) = find_missing_mount(&path, &read_table("/etc/fstab")?, &read_table(MOUNTS)?) {
+        if let Some(target) = &self.missing_mount {
             let cause = format!("/etc/fstab lists a file system at {}", target.display());
             return Err(Error::NotMounted { cause });
         }
@@ -84,10 +85,6 @@ impl Directory {
             return Err(Error::UnexpectedLocation { cause });
         }
         Ok(())
-    }
-
-    fn canonical_path(&self) -> Result<PathBuf, Error> {
-        fs::canonicalize(&self.path).map_err(|error| Error::file("open", &self.path, error))
     }
 
     pub(super) fn list(&self, key: &str) -> Result<Listing, Error> {

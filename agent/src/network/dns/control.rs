@@ -4,15 +4,16 @@
 //! request is in effect. Only [`Request::HandOver`] is ever exchanged between different versions, so it must not change.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_process::frame;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use proto::Message;
 use rpc::v1::{Desired, Item, ServiceView, item};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 
 use super::DnsConfig;
@@ -44,15 +45,11 @@ pub(super) enum Request {
 
 /// Reads the next request. Returns `None` when the agent has disconnected.
 pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Option<Request>> {
-    let Some((opcode, sockets)) = receive_opcode(stream).await? else {
+    let Some((opcode, sockets)) = frame::unless_closed(frame::receive_tag(stream).await)? else {
         return Ok(None);
     };
-    let length = stream.read_u32().await? as usize;
-    if length > BODY_BYTES_MAX {
-        return Err(too_large_error(length));
-    }
-    let mut body = vec![0; length];
-    stream.read_exact(&mut body).await?;
+    let length = stream.read_u32().await?;
+    let body = frame::receive_body(stream, length, BODY_BYTES_MAX).await?;
     let request = match opcode {
         CONFIGURE => Request::Configure(
             DnsConfig::parse(&String::from_utf8_lossy(&body))
@@ -68,7 +65,7 @@ pub(super) async fn receive(stream: &mut UnixStream) -> io::Result<Option<Reques
 
 /// Confirms the last request.
 pub(super) async fn respond(stream: &UnixStream, sockets: &[OwnedFd]) -> io::Result<()> {
-    send_opcode(stream, ACK, sockets).await
+    frame::send_tag(stream, ACK, sockets).await
 }
 
 /// The agent's connection to a DNS process.
@@ -133,23 +130,16 @@ impl Client {
 
     /// Resolves when the process has exited. It never sends anything unrequested.
     pub(super) async fn closed(&self) -> io::Error {
-        receive_opcode(&self.stream)
-            .await
-            .err()
-            .unwrap_or_else(exited_error)
+        agent_process::disconnected(&self.stream).await;
+        exited_error()
     }
 
     async fn call(&mut self, opcode: u8, body: &[u8], sockets: &[OwnedFd]) -> io::Result<Vec<OwnedFd>> {
-        let length = u32::try_from(body.len())
-            .ok()
-            .filter(|_| body.len() <= BODY_BYTES_MAX);
-        let length = length.ok_or_else(|| too_large_error(body.len()))?;
         let exchange = async {
-            send_opcode(&self.stream, opcode, sockets).await?;
-            self.stream
-                .write_all(&[length.to_be_bytes().as_slice(), body].concat())
-                .await?;
-            let (_, sockets) = receive_opcode(&self.stream).await?.ok_or_else(exited_error)?;
+            frame::send_tag(&self.stream, opcode, sockets).await?;
+            frame::send(&mut self.stream, body, BODY_BYTES_MAX).await?;
+            let response = frame::unless_closed(frame::receive_tag(&self.stream).await)?;
+            let (_, sockets) = response.ok_or_else(exited_error)?;
             Ok(sockets)
         };
         let done = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await;
@@ -157,28 +147,6 @@ impl Client {
     }
 }
 
-async fn send_opcode(stream: &UnixStream, opcode: u8, sockets: &[OwnedFd]) -> io::Result<()> {
-    let sockets: Vec<BorrowedFd> = sockets.iter().map(AsFd::as_fd).collect();
-    let send = || match sockets.is_empty() {
-        true => sys::socket::send(stream.as_fd(), &[opcode]),
-        false => sys::socket::send_fds(stream.as_fd(), &[opcode], &sockets),
-    };
-    stream.async_io(Interest::WRITABLE, send).await
-}
-
-async fn receive_opcode(stream: &UnixStream) -> io::Result<Option<(u8, Vec<OwnedFd>)>> {
-    let mut opcode = [0];
-    let receive = || sys::socket::recv_fds(stream.as_fd(), &mut opcode);
-    let (count, sockets) = stream.async_io(Interest::READABLE, receive).await?;
-    Ok((count > 0).then_some((opcode[0], sockets)))
-}
-
 fn exited_error() -> io::Error {
     io::Error::other("the DNS process has exited")
-}
-
-fn too_large_error(bytes: usize) -> io::Error {
-    io::Error::other(format!(
-        "a request to the DNS process has {bytes} bytes, the limit is {BODY_BYTES_MAX}"
-    ))
 }

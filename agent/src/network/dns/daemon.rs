@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use agent_process::syscalls::{CONNECT, OPEN_FILES, Rule};
+use agent_process::{Access, Confinement, Mount};
 use rpc::v1::{Desired, item};
 use tokio::net::{TcpListener, UdpSocket, UnixListener, UnixStream};
 use tokio::task::JoinSet;
@@ -17,44 +19,34 @@ use super::DnsConfig;
 use super::control::{Request, receive, respond};
 use super::forward::Forwarder;
 use super::listen::Transport;
-use super::process::{CURRENT_SOCKET, NEXT_SOCKET};
+use super::process::{CURRENT_SOCKET, NEXT_SOCKET, RESOLV_CONF_COPY};
 use super::resolvers::{QUERY_TIMEOUT, Resolvers};
 use super::server::Server;
 use super::zone::Zone;
 use crate::items::ClusterItems;
 
-/// Lists the upstream resolvers.
-const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// The user and group of the process: unassigned in Debian and by systemd, and distinct from the ingress controller's.
-const USER: u32 = 65_521;
+/// The only directory that the process sees. It has the control sockets and a copy of resolv.conf.
+const DIRECTORY: &str = "/dns";
 /// How often a process without an agent checks that it is still the current one.
 const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A failure of the DNS process.
-#[derive(Debug, thiserror::Error)]
-#[error("the DNS process failed to {action}")]
-pub struct ServeError {
-    action: &'static str,
-    source: io::Error,
-}
-
 /// Serves DNS until another process replaces this one, or its control socket is removed while no agent is connected. Standard
 /// input is the control socket, and `directory` contains it.
-pub async fn serve(directory: &Path) -> Result<(), ServeError> {
-    let failed = |action| move |source| ServeError { action, source };
-    std::env::set_current_dir(directory).map_err(failed("enter its directory"))?;
-    let inode = fs::metadata(NEXT_SOCKET)
-        .map_err(failed("find its control socket"))?
-        .ino();
-    let agents = control_socket().map_err(failed("open its control socket"))?;
-    drop_privileges().map_err(failed("drop its privileges"))?;
-    if let Err(error) = fs::File::open(RESOLV_CONF) {
-        tracing::warn!(%error, "the DNS process cannot read {RESOLV_CONF}; it forwards queries to 127.0.0.1");
-    }
-    let mut daemon = Daemon::new(RESOLV_CONF.into());
+pub async fn serve(directory: &Path) -> io::Result<()> {
+    let inode = fs::metadata(directory.join(NEXT_SOCKET))?.ino();
+    let agents = agent_process::control_listener()?;
+    let confinement = Confinement {
+        user: 65_521,
+        capabilities: 0,
+        mounts: &[Mount::new(directory, DIRECTORY, Access::ReadOnly)],
+        syscalls: &[CONNECT, OPEN_FILES, &[Rule::Allow("accept4")]],
+        oom_score_adj: None,
+    };
+    confinement.enter().map_err(io::Error::other)?;
+    let mut daemon = Daemon::new(Path::new(DIRECTORY).join(RESOLV_CONF_COPY));
     let warn = |error: io::Error| tracing::warn!(%error, "the DNS process failed to release memory");
     tokio::select! {
-        done = daemon.accept(&agents, inode) => done.map_err(failed("accept an agent"))?,
+        done = daemon.accept(&agents, inode) => done?,
         never = daemon::systemd::release_memory_periodically(sys::memory::release_unused, warn) => match never {},
     }
     // Stop reading queries, and give the forwarded ones time to complete.
@@ -111,7 +103,9 @@ impl Daemon {
                     tracing::info!(%error, "the DNS process lost its connection to the agent");
                 }
             }
-            if !fs::metadata(CURRENT_SOCKET).is_ok_and(|current| current.ino() == inode) {
+            if !fs::metadata(Path::new(DIRECTORY).join(CURRENT_SOCKET))
+                .is_ok_and(|current| current.ino() == inode)
+            {
                 return Ok(());
             }
         }
@@ -164,18 +158,4 @@ impl Daemon {
         let server = self.server.as_ref();
         server.ok_or_else(|| io::Error::other("the agent has not sent the configuration"))
     }
-}
-
-fn control_socket() -> io::Result<UnixListener> {
-    let listener = std::os::unix::net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned()?);
-    listener.set_nonblocking(true)?;
-    UnixListener::from_std(listener)
-}
-
-/// Drops the process's privileges. Call it before a second thread exists: these system calls affect only the calling thread.
-fn drop_privileges() -> io::Result<()> {
-    sys::cred::setgroups(&[])?;
-    sys::cred::setgid(USER)?;
-    sys::cred::setuid(USER)?;
-    sys::process::set_no_new_privs()
 }

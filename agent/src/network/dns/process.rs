@@ -9,23 +9,29 @@
 //! | 2. start a process at [`NEXT_SOCKET`]; send it the Services, then the sockets | the current process stays, the new one exits |
 //! | 3. rename [`NEXT_SOCKET`] to [`CURRENT_SOCKET`] | the new process stays, the previous one exits |
 
+use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::time::Duration;
 
+use agent_process::Helper;
 use tokio::net::UnixStream;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
 use super::control::Client;
 
 /// Names of the control sockets in the directory.
 pub(super) const CURRENT_SOCKET: &str = "socket";
 pub(super) const NEXT_SOCKET: &str = "next";
-/// The variables that configure logging.
-const ENVIRONMENT: [&str; 2] = ["BULKHEAD_LOG", "JOURNAL_STREAM"];
+/// Lists the upstream resolvers.
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// The name of its copy in the directory. A bind mount would not follow the file when a network manager replaces it.
+pub(super) const RESOLV_CONF_COPY: &str = "resolv.conf";
+/// How often the copy is compared with the original.
+const RESOLV_CONF_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Connects to the current process, if there is one, and returns copies of its sockets.
 pub(super) async fn connect_to_current(directory: &Path) -> io::Result<Option<(Client, Vec<OwnedFd>)>> {
@@ -48,35 +54,41 @@ pub(super) async fn connect_to_current(directory: &Path) -> io::Result<Option<(C
 /// Starts a process. Its standard input is its control socket.
 pub(super) async fn start(directory: &Path) -> io::Result<(Child, Client)> {
     fs::create_dir_all(directory)?;
-    let path = directory.join(NEXT_SOCKET);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
     // The unprivileged process must be able to check the names, but only root may connect.
     fs::set_permissions(directory, fs::Permissions::from_mode(0o711))?;
-    let listener = std::os::unix::net::UnixListener::bind(&path)?;
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
-    // Connecting first makes this agent the process's first client.
-    let client = Client::new(UnixStream::connect(&path).await?);
-    let environment = ENVIRONMENT.iter();
-    let environment = environment.filter_map(|name| Some((name, std::env::var_os(name)?)));
-    // This path works even if an upgrade has replaced the file.
-    let child = Command::new("/proc/self/exe")
-        .arg0("bulkhead-agent")
-        .arg("dns")
-        .arg(directory)
-        .env_clear()
-        .envs(environment)
-        .process_group(0)
-        .stdin(Stdio::from(OwnedFd::from(listener)))
-        .stdout(Stdio::null())
-        .spawn()?;
+    copy_resolv_conf(directory)?;
+    let helper = Helper::new("dns", Some(directory));
+    let (child, stream) = helper.spawn_daemon(&directory.join(NEXT_SOCKET)).await?;
     tracing::info!(pid = child.id(), "started the DNS process");
-    Ok((child, client))
+    Ok((child, Client::new(stream)))
 }
 
 /// Makes the process that was started last the current one.
 pub(super) fn promote(directory: &Path) -> io::Result<()> {
     fs::rename(directory.join(NEXT_SOCKET), directory.join(CURRENT_SOCKET))
+}
+
+/// Keeps the copy of resolv.conf up to date.
+pub(super) async fn follow_resolv_conf(directory: &Path) -> Infallible {
+    loop {
+        tokio::time::sleep(RESOLV_CONF_INTERVAL).await;
+        if let Err(error) = copy_resolv_conf(directory) {
+            tracing::warn!(%error, "failed to copy {RESOLV_CONF}; the DNS process keeps its upstream resolvers");
+        }
+    }
+}
+
+fn copy_resolv_conf(directory: &Path) -> io::Result<()> {
+    let (copy, partial) = (directory.join(RESOLV_CONF_COPY), directory.join("partial"));
+    let original = fs::read(RESOLV_CONF);
+    let content = original.as_deref().unwrap_or_default();
+    if fs::read(&copy).is_ok_and(|copied| copied == content) {
+        return Ok(());
+    }
+    if let Err(error) = &original {
+        tracing::warn!(%error, "the DNS process cannot read {RESOLV_CONF}; it forwards queries to 127.0.0.1");
+    }
+    fs::write(&partial, content)?;
+    fs::set_permissions(&partial, fs::Permissions::from_mode(0o644))?;
+    fs::rename(partial, copy)
 }

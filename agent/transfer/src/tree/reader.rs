@@ -174,8 +174,12 @@ impl Entry {
         if FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
             return Ok(None);
         }
-        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::CLOEXEC;
-        let file = rustix::fs::open(proc_path(&named), flags, Mode::empty());
+        let open = |flags| rustix::fs::open(proc_path(&named), flags | OFlags::CLOEXEC, Mode::empty());
+        let file = match open(OFlags::RDONLY | OFlags::NOATIME) {
+            // O_NOATIME needs CAP_FOWNER. A backup lacks it, but its read-only mount preserves access times too.
+            Err(Errno::PERM) => open(OFlags::RDONLY),
+            opened => opened,
+        };
         Ok(Some(file.map_err(file_error("open", &self.path))?.into()))
     }
 
