@@ -1,6 +1,6 @@
 //! The built-in ingress controller: routes HTTP and HTTPS from the node's ports 80 and 443 to Services.
 //!
-//! A separate process, `bulkhead-agent ingress`, is the proxy. It runs this same program without root, in an empty directory. The agent
+//! A separate process, `bulkhead-agent ingress`, is the proxy. It runs this same program without root and without the node's files. The agent
 //! opens the ports, starts the proxy while it has something to serve, and sends it routes, endpoints and Secrets. The proxy keeps
 //! running without an agent, and the next agent adopts it. A proxy of another version hands its ports over and exits with its last
 //! connection. Certificates exist only in memory, so that handover waits until a controller has sent them to the new agent.

@@ -23,7 +23,12 @@ const CAP_FSETID: Capabilities = 1 << 4;
 const CAP_SETFCAP: Capabilities = 1 << 31;
 
 /// For the memory limit, the owner of a lock, and the time zone of retention rules.
-const JOB_FILES: [&str; 3] = ["/proc/self/status", "/proc/sys/kernel/hostname", "/etc/localtime"];
+const JOB_FILES: [&str; 4] = [
+    "/proc/self/status",
+    "/proc/sys/kernel/hostname",
+    "/etc/localtime",
+    "/usr/share/zoneinfo",
+];
 const RESOLVER_FILES: [&str; 4] = [
     "/etc/resolv.conf",
     "/etc/hosts",

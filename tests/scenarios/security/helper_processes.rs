@@ -92,7 +92,7 @@ fn each_helper_has_only_its_declared_files_and_privileges() {
         "password",
     ]);
     cluster.ctl_ok(&["volume", "backup", "data"]);
-    let config = shell(location.path(), "find $PWD -name config");
+    let index = shell(location.path(), "find $PWD -path '*/index/*' -print -quit");
     let repository = format!("{directory} rw");
     let mut common = vec![
         "/proc/self/fd ro",
@@ -100,14 +100,11 @@ fn each_helper_has_only_its_declared_files_and_privileges() {
         "/proc/sys/kernel/hostname ro",
         &repository,
     ];
-    common.extend(
-        Path::new("/etc/localtime")
-            .exists()
-            .then_some("/etc/localtime ro"),
-    );
+    let zones = ["/etc/localtime ro", "/usr/share/zoneinfo ro"].into_iter();
+    common.extend(zones.filter(|mount| Path::new(mount.trim_end_matches(" ro")).exists()));
     let check_worker = |command: &[&str], capabilities, mounts: &[&str]| {
         std::thread::scope(|scope| {
-            let _lease = Lease::take(config.trim().as_ref()); // blocks the worker when it opens the repository
+            let _lease = Lease::take(index.trim().as_ref()); // blocks a backup or a restore, but no listing
             scope.spawn(|| cluster.ctl_ok(command));
             let worker = find_helper(agent, "backup", ".bulkhead/volume");
             assert_confined(worker, 0, capabilities, &[mounts, &common].concat());
