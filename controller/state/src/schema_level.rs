@@ -7,12 +7,13 @@
 //! The effect of a command may differ between versions only if the cluster's level selects the behaviour. [`Feature`] names those
 //! levels.
 
-use model::annotations::{backup, compatibility, isolation, rollout};
+use model::annotations::table;
 use model::encoding::level;
 use model::kinds::horizontal_pod_autoscaler::scales_custom_resource;
 use model::kinds::ingress::pattern::has_patterns;
 use model::kinds::pod_disruption_budget::has_no_bounds;
 use model::kinds::resource_quota::counted_crds;
+use model::kinds::service::has_system_class;
 use model::{Kind, crd};
 use proto::Feature;
 use proto::Message;
@@ -23,7 +24,7 @@ use proto::v1::persistent_volume_spec::Source;
 use proto::v1::{Node, Object, PersistentVolume, PodSpec};
 
 use crate::SCHEMA_LEVEL_MIN;
-use crate::kinds::api_access;
+use crate::kinds::api_access::names_api_service;
 use crate::kinds::encryption::Phase;
 use crate::record::{PodRecord, Record};
 use crate::store::State;
@@ -42,65 +43,38 @@ pub fn for_encoded_command(command: &Command, bytes: &[u8]) -> u32 {
     level::required_for_encoded(bytes, "bulkhead.state.v1.Command").max(raised)
 }
 
-/// Returns the lowest schema level that supports all fields of an object.
+/// Returns the lowest schema level that supports all fields and annotations of an object. It only decides whether a write is proposed,
+/// so it may differ between versions.
 pub fn for_object(object: &Object) -> u32 {
-    let own = match &object.object {
-        Some(_) if rollout::is_annotated(model::object::meta(object)) => Feature::ManagedRollouts.level(),
-        _ if backup::is_used_by(object) => Feature::VolumeOperations.level(),
-        _ if isolation::is_used_by(object) => Feature::IsolationDiagnosis.level(),
-        Some(Any::ResourceQuota(quota)) if counted_crds(quota).next().is_some() => {
-            Feature::AnyCreationOrder.level()
-        }
-        Some(Any::Secret(secret)) if secret.r#type == model::kinds::secret::TOKEN_TYPE => {
-            Feature::SignedTokens.level()
-        }
-        Some(Any::Namespace(namespace))
-            if namespace.metadata.as_ref().is_some_and(compatibility::is_enabled) =>
-        {
-            Feature::CompatibilityMode.level()
-        }
-        Some(Any::Service(service))
-            if service
-                .metadata
-                .as_ref()
-                .is_some_and(api_access::names_api_service) =>
-        {
-            Feature::ApiAccessObjects.level()
-        }
-        Some(Any::Service(service)) if crate::kinds::address_pools::needs_pools(service) => {
-            Feature::AddressPools.level()
-        }
-        Some(Any::Ingress(ingress)) if has_patterns(ingress) => Feature::IngressPathPatterns.level(),
-        Some(Any::IngressClass(class)) if model::kinds::ingress_class::settings::has_settings(class) => {
-            Feature::IngressFilters.level()
-        }
-        Some(Any::CustomResourceDefinition(definition)) if crd::has_extended_validation(definition) => {
-            Feature::ExtendedValidation.level()
-        }
-        Some(Any::CustomResourceDefinition(definition)) if crd::has_rules(definition) => {
-            Feature::CelRules.level()
-        }
-        Some(Any::StorageClass(class)) if model::kinds::storage_class::is_external(class) => {
-            Feature::OtherControllers.level()
-        }
-        Some(Any::PodDisruptionBudget(budget)) if has_no_bounds(budget) => {
-            Feature::RelaxedPolicyKinds.level()
-        }
-        Some(Any::HorizontalPodAutoscaler(it)) if scales_custom_resource(it) => {
-            Feature::RelaxedPolicyKinds.level()
-        }
-        Some(Any::ReplicaSet(_) | Any::ControllerRevision(_)) => Feature::OtherControllers.level(),
-        _ => SCHEMA_LEVEL_MIN,
-    };
-    level::required(object, "bulkhead.v1.Object").max(own)
+    let features = table::member_features(object).chain(content_feature(object));
+    level::required(object, "bulkhead.v1.Object").max(highest_level(features))
+}
+
+/// Returns the feature for content that the schema's options cannot describe. The cases of one kind are in descending order of level.
+fn content_feature(object: &Object) -> Option<Feature> {
+    Some(match object.object.as_ref()? {
+        Any::ResourceQuota(quota) if counted_crds(quota).next().is_some() => Feature::AnyCreationOrder,
+        Any::Secret(secret) if secret.r#type == model::kinds::secret::TOKEN_TYPE => Feature::SignedTokens,
+        Any::Service(it) if it.spec.as_ref().is_some_and(has_system_class) => Feature::AddressPools,
+        Any::Service(it) if it.metadata.as_ref().is_some_and(names_api_service) => Feature::ApiAccessObjects,
+        Any::Ingress(ingress) if has_patterns(ingress) => Feature::IngressPathPatterns,
+        Any::CustomResourceDefinition(it) if crd::has_extended_validation(it) => Feature::ExtendedValidation,
+        Any::CustomResourceDefinition(it) if crd::has_rules(it) => Feature::CelRules,
+        Any::StorageClass(it) if model::kinds::storage_class::is_external(it) => Feature::OtherControllers,
+        Any::PodDisruptionBudget(budget) if has_no_bounds(budget) => Feature::RelaxedPolicyKinds,
+        Any::HorizontalPodAutoscaler(it) if scales_custom_resource(it) => Feature::RelaxedPolicyKinds,
+        Any::ReplicaSet(_) | Any::ControllerRevision(_) => Feature::OtherControllers,
+        _ => return None,
+    })
+}
+
+fn highest_level(features: impl Iterator<Item = Feature>) -> u32 {
+    features.map(Feature::level).fold(SCHEMA_LEVEL_MIN, u32::max)
 }
 
 /// Returns the lowest schema level of an agent that honours a pod's annotations. Controllers reject them below that level.
 pub(crate) fn for_pod_metadata(meta: Option<&proto::v1::ObjectMeta>) -> u32 {
-    match meta.is_some_and(isolation::is_annotated) {
-        true => Feature::IsolationDiagnosis.level(),
-        false => SCHEMA_LEVEL_MIN,
-    }
+    highest_level(meta.into_iter().flat_map(table::agent_features))
 }
 
 /// Returns the lowest schema level of an agent that can run a pod.

@@ -23,9 +23,8 @@ use proto::Message;
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, ObjectMeta};
 
-use crate::annotations::load_balancer::POOL;
+use crate::annotations::table::{self, Owner};
 use crate::annotations::wellknown::{self, AppliesTo, KeyLocation};
-use crate::annotations::{at_most_once, backup, encryption, isolation, oom_kill, rollout};
 use crate::apply::merge;
 use crate::kinds::each;
 use crate::rules::KindRules;
@@ -285,64 +284,13 @@ fn validate_metadata(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
     validate_labels_and_annotations(errors, "metadata", meta);
     validate_finalizers(errors, "metadata", meta, kind);
     validate_well_known_keys(errors, "metadata", kind, meta);
-    let is_of_cluster = kind == Kind::Namespace && meta.name == encryption::NAMESPACE;
-    for annotation in CLUSTER_ANNOTATIONS {
-        let Some(value) = meta.annotations.get(annotation) else {
-            continue;
-        };
-        let wrong = match is_of_cluster {
-            true => encryption::validate(annotation, value).err(),
-            false => Some(format!(
-                "is for the whole cluster: write it into the namespace {}",
-                encryption::NAMESPACE
-            )),
-        };
-        if let Some(wrong) = wrong {
-            errors.add(format!("metadata.annotations[{annotation}]"), wrong);
-        }
-    }
-    if meta.annotations.contains_key(POOL) && kind != Kind::Service && !kind.is_custom() {
-        let message = "has no effect here: write it into a Service, a Gateway or a GatewayClass";
-        errors.add(format!("metadata.annotations[{POOL}]"), message);
-    }
-    rollout::validate(errors, meta, kind);
-    if kind == Kind::Pod {
-        return;
-    }
-    for annotation in POD_ANNOTATIONS.into_iter().chain(backup::ANNOTATIONS) {
-        if !meta.annotations.contains_key(annotation) {
-            continue;
-        }
-        let place = match kind.creates_pods() {
-            true => format!("write it into {}.metadata.annotations", kind.template_path()),
-            false => "remove it".to_owned(),
-        };
-        errors.add(
-            format!("metadata.annotations[{annotation}]"),
-            format!("is a pod annotation and has no effect here: {place}"),
-        );
-    }
+    table::validate(errors, "metadata", Owner::Object(kind), meta);
 }
 
-/// The prefix of Bulkhead's annotations. Unknown keys are rejected, because a misspelled one would be ignored silently.
-const ANNOTATION_PREFIX: &str = "bulkhead.io/";
-const POD_ANNOTATIONS: [&str; 5] = [
-    crate::config_rollout::VERSIONS_ANNOTATION,
-    at_most_once::ANNOTATION,
-    oom_kill::ANNOTATION,
-    isolation::PIDS_LIMIT,
-    isolation::SECCOMP_LISTENER,
-];
-/// Annotations of one Namespace that configure all nodes.
-const CLUSTER_ANNOTATIONS: [&str; 3] = [
-    encryption::ANNOTATION,
-    encryption::KEYS_ANNOTATION,
-    encryption::PORT_ANNOTATION,
-];
-
-/// Validates the user-written metadata of a template.
-pub(crate) fn validate_template_metadata(errors: &mut Errors, path: &str, meta: &ObjectMeta) {
+/// Validates the user-written metadata of a template for objects of `kind`.
+pub(crate) fn validate_template_metadata(errors: &mut Errors, path: &str, kind: Kind, meta: &ObjectMeta) {
     validate_labels_and_annotations(errors, path, meta);
+    table::validate(errors, path, Owner::Template(kind), meta);
     validate_finalizers(errors, path, meta, Kind::Pod);
 }
 
@@ -357,41 +305,6 @@ fn validate_labels_and_annotations(errors: &mut Errors, path: &str, meta: &Objec
             format!("{path}.annotations[{key}]"),
             name::validate_label_key(&key.to_ascii_lowercase()),
         );
-        let is_of_object = path == "metadata"
-            && ([
-                POOL,
-                crate::config_rollout::SOURCE_ANNOTATION,
-                crate::config_rollout::SUPERSEDED_ANNOTATION,
-                crate::config_rollout::CURRENT_VERSIONS_ANNOTATION,
-            ]
-            .contains(&key.as_str())
-                || CLUSTER_ANNOTATIONS.contains(&key.as_str()));
-        if rollout::ANNOTATIONS.contains(&key.as_str()) {
-            if path != "metadata" {
-                errors.add(format!("{path}.annotations[{key}]"), rollout::misplaced_message());
-            }
-        } else if backup::ANNOTATIONS.contains(&key.as_str()) {
-            if let Err(defect) = backup::validate(key, value) {
-                errors.add(format!("{path}.annotations[{key}]"), defect);
-            }
-        } else if key.starts_with(ANNOTATION_PREFIX)
-            && !POD_ANNOTATIONS.contains(&key.as_str())
-            && !is_of_object
-        {
-            let known = [
-                &POD_ANNOTATIONS[..],
-                &CLUSTER_ANNOTATIONS,
-                &rollout::ANNOTATIONS,
-                &backup::ANNOTATIONS,
-                &[POOL],
-            ]
-            .concat();
-            let near = schema::did_you_mean(schema::closest_name(key, known).as_deref());
-            errors.add(
-                format!("{path}.annotations[{key}]"),
-                format!("unknown annotation{near}"),
-            );
-        }
     }
     if bytes > CONFIG_BYTES_MAX / 4 {
         let limit = CONFIG_BYTES_MAX / 4;
@@ -448,7 +361,8 @@ pub(crate) fn validate_well_known_keys(errors: &mut Errors, path: &str, kind: Ki
         (KeyLocation::Annotation, "annotations", &meta.annotations),
     ] {
         for (key, value) in entries {
-            if let Some(known) = wellknown::find(place, AppliesTo::Kind(kind), key) {
+            let is_own = place == KeyLocation::Annotation && table::parser(kind, key).is_some();
+            if !is_own && let Some(known) = wellknown::find(place, AppliesTo::Kind(kind), key) {
                 errors.check(format!("{path}.{field}[{key}]"), known.check(value));
             }
         }

@@ -1,6 +1,7 @@
 //! Schema levels of commands, agents and the state.
 
 use model::object::from;
+use proto::Feature;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{Bind, ClusterSettings, NodeStatusUpdate, RaiseLevel, StatusBatch};
 use proto::v1::{NodeStatus, NodeSystemInfo, Pod, PodSpec};
@@ -148,4 +149,16 @@ fn late_binding_is_rejected_if_the_node_is_full() {
     let (reason, message) = expect_rejection(&state.apply(&bind("c")));
     assert_eq!(reason, "Conflict");
     assert!(message.contains("lack cpu (need 600m"), "{message}");
+}
+
+#[test]
+fn object_needs_the_highest_level_of_its_features() {
+    let mut service = model::object::with_key(model::Kind::Service, "default", "kubernetes");
+    assert_eq!(
+        schema_level::for_object(&service),
+        Feature::ApiAccessObjects.level()
+    );
+    let annotations = &mut model::object::meta_mut(&mut service).annotations;
+    annotations.insert("bulkhead.io/address-pool".to_owned(), "lan".to_owned());
+    assert_eq!(schema_level::for_object(&service), Feature::AddressPools.level());
 }

@@ -17,9 +17,8 @@ mod rules;
 use std::net::Ipv4Addr;
 
 use model::Kind;
-use model::annotations::load_balancer::POOL;
 use model::kinds::address_pool::ranges;
-use model::kinds::service::{CONTROL_PLANE_CLASS, INGRESS_CLASS, has_system_class};
+use model::kinds::service::{CONTROL_PLANE_CLASS, INGRESS_CLASS};
 use proto::v1::{AddressAssignment, AddressPool, AddressPoolStatus, Service, ServiceStatus};
 
 pub use index::PoolIndex;
@@ -52,13 +51,6 @@ pub fn shared_ingress_address(service: &Service) -> Option<Ipv4Addr> {
     let meta = service.metadata.as_ref()?;
     let is_shared = meta.namespace == SYSTEM_NAMESPACE && controller_ref(&meta.owner_references).is_none();
     verified_address(service).filter(|_| is_shared && class(service) == INGRESS_CLASS)
-}
-
-/// Whether a Service has a class or an annotation that would have no effect in a cluster without support for pools.
-pub(crate) fn needs_pools(service: &Service) -> bool {
-    let meta = service.metadata.as_ref();
-    meta.is_some_and(|meta| meta.annotations.contains_key(POOL))
-        || service.spec.as_ref().is_some_and(has_system_class)
 }
 
 /// Restores the stored assignment in a status that the leader computed from an earlier state.

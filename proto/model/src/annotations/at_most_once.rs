@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::schema;
-
 /// Marks a pod or pod template that must never run on two nodes at once, or alongside the pod that it replaces, even if its node
 /// fails. The node terminates the pod itself if no controller confirms the node in time.
 pub const ANNOTATION: &str = "bulkhead.io/at-most-once";
@@ -13,9 +11,4 @@ pub const ENABLED: &str = "true";
 /// Whether these annotations request at-most-once execution.
 pub fn is_requested(annotations: &BTreeMap<String, String>) -> bool {
     annotations.get(ANNOTATION).is_some_and(|value| value == ENABLED)
-}
-
-/// Validates the annotation's value.
-pub(crate) fn validate(value: &str) -> Result<(), String> {
-    schema::one_of(value, &[ENABLED, "false"])
 }

@@ -19,13 +19,6 @@ pub fn is_enabled(namespace: &ObjectMeta) -> bool {
     value.is_some_and(|value| value == KUBERNETES)
 }
 
-/// Validates the annotation of a namespace, if it has one.
-pub(crate) fn validate(namespace: &ObjectMeta) -> Result<(), String> {
-    match namespace.annotations.get(ANNOTATION) {
-        None => Ok(()),
-        Some(value) if namespace.name == NAMESPACE => schema::one_of(value, &[KUBERNETES, STRICT]),
-        Some(_) => Err(format!(
-            "applies to the whole cluster: set it on the namespace {NAMESPACE}"
-        )),
-    }
+pub(super) fn validate(value: &str) -> Result<(), String> {
+    schema::one_of(value, &[KUBERNETES, STRICT])
 }

@@ -36,7 +36,7 @@ pub fn ports(annotations: &BTreeMap<String, String>) -> [u16; 2] {
     configured.unwrap_or(DEFAULT_PORTS)
 }
 
-fn parse_ports(value: &str) -> Result<[u16; 2], String> {
+pub(super) fn parse_ports(value: &str) -> Result<[u16; 2], String> {
     let first = value.parse::<u16>().ok();
     let Some(first) = first.filter(|first| (1024..u16::MAX).contains(first)) else {
         return Err("must be a port from 1024 to 65534; WireGuard uses it and the next port".to_owned());
@@ -55,15 +55,13 @@ fn parse_ports(value: &str) -> Result<[u16; 2], String> {
     }
 }
 
-/// Validates the value of one of these annotations.
-pub(crate) fn validate(annotation: &str, value: &str) -> Result<(), String> {
-    match annotation {
-        KEYS_ANNOTATION if value.len() > KEYS_BYTES_MAX => Err(format!(
-            "has {} bytes, at most {KEYS_BYTES_MAX} are allowed",
-            value.len()
-        )),
-        KEYS_ANNOTATION => Ok(()),
-        PORT_ANNOTATION => parse_ports(value).map(drop),
-        _ => schema::one_of(value, &[ENABLED, "none"]),
+pub(super) fn validate_mode(value: &str) -> Result<(), String> {
+    schema::one_of(value, &[ENABLED, "none"])
+}
+
+pub(super) fn validate_keys(value: &str) -> Result<(), String> {
+    match value.len() {
+        ..=KEYS_BYTES_MAX => Ok(()),
+        bytes => Err(format!("has {bytes} bytes, at most {KEYS_BYTES_MAX} are allowed")),
     }
 }

@@ -2,9 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use proto::v1::object::Object as Any;
-use proto::v1::{Object, ObjectMeta};
-
 use crate::schema;
 use crate::text::excerpt;
 
@@ -30,36 +27,6 @@ pub fn containers_own_listener(annotations: &BTreeMap<String, String>) -> bool {
     annotations
         .get(SECCOMP_LISTENER)
         .is_some_and(|value| value == LISTENER_CONTAINER)
-}
-
-/// Whether the metadata of a pod or template has one of the annotations.
-pub fn is_annotated(meta: &ObjectMeta) -> bool {
-    meta.annotations.contains_key(PIDS_LIMIT) || meta.annotations.contains_key(SECCOMP_LISTENER)
-}
-
-/// Whether an object is a pod with one of the annotations, or has a template for such pods.
-pub fn is_used_by(object: &Object) -> bool {
-    object
-        .object
-        .as_ref()
-        .and_then(pod_metadata)
-        .is_some_and(is_annotated)
-}
-
-pub(super) fn pod_metadata(object: &Any) -> Option<&ObjectMeta> {
-    let template = match object {
-        Any::Pod(pod) => return pod.metadata.as_ref(),
-        Any::Deployment(it) => &it.spec.as_ref()?.template,
-        Any::ReplicaSet(it) => &it.spec.as_ref()?.template,
-        Any::ReplicationController(it) => &it.spec.as_ref()?.template,
-        Any::StatefulSet(it) => &it.spec.as_ref()?.template,
-        Any::DaemonSet(it) => &it.spec.as_ref()?.template,
-        Any::Job(it) => &it.spec.as_ref()?.template,
-        Any::CronJob(it) => &it.spec.as_ref()?.job_template.as_ref()?.spec.as_ref()?.template,
-        Any::PodTemplate(it) => &it.template,
-        _ => return None,
-    };
-    template.as_ref()?.metadata.as_ref()
 }
 
 pub(crate) fn validate_pids_limit(value: &str) -> Result<(), String> {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use proto::v1::ObjectMeta;
 
+use super::table::{self, Place};
+use crate::Kind;
 use crate::text::excerpt;
 use crate::validate::Errors;
-use crate::{Kind, schema};
 
 /// `"true"`: a change of a referenced ConfigMap or Secret starts a rollout.
 pub const CONFIG_ROLLOUT: &str = "bulkhead.io/config-rollout";
@@ -18,14 +19,6 @@ pub const CANARY: &str = "bulkhead.io/canary";
 pub const CANARY_DURATION: &str = "bulkhead.io/canary-duration";
 /// The equivalent of a Deployment's `progressDeadlineSeconds` for the other two kinds.
 pub const PROGRESS_DEADLINE: &str = "bulkhead.io/progress-deadline";
-/// All annotations of this module.
-pub const ANNOTATIONS: [&str; 5] = [
-    CONFIG_ROLLOUT,
-    AUTO_ROLLBACK,
-    CANARY,
-    CANARY_DURATION,
-    PROGRESS_DEADLINE,
-];
 
 /// The longest duration: a week. A larger value is probably a mistake in the unit.
 const DURATION_SECONDS_MAX: i64 = 7 * 24 * 3600;
@@ -49,7 +42,7 @@ impl CanarySize {
         i32::try_from(pods).map_or(desired, |pods| pods.min(desired))
     }
 
-    fn parse(text: &str) -> Result<CanarySize, String> {
+    pub(super) fn parse(text: &str) -> Result<CanarySize, String> {
         let size = match text.strip_suffix('%') {
             Some(percent) => percent.parse().map(CanarySize::Percent),
             None => text.parse().map(CanarySize::Pods),
@@ -96,42 +89,35 @@ impl RolloutPolicy {
     }
 }
 
-/// Whether an object has any annotation of this module.
-pub fn is_annotated(meta: &ObjectMeta) -> bool {
-    ANNOTATIONS.iter().any(|key| meta.annotations.contains_key(*key))
+/// Returns all annotations of this module.
+pub fn keys() -> impl Iterator<Item = &'static str> {
+    table::keys(|place| place == Place::Workload)
 }
 
-/// Validates the annotations in an object's own metadata.
-pub(crate) fn validate(errors: &mut Errors, meta: &ObjectMeta, kind: Kind) {
-    let has = |key: &str| meta.annotations.contains_key(key);
+/// Whether an object may have the annotations.
+pub(super) fn is_workload(kind: Kind, meta: &ObjectMeta) -> bool {
     // A Deployment copies them to its ReplicaSets, from which `kubectl rollout undo` restores its annotations.
-    let is_copy =
-        || kind == Kind::ReplicaSet && meta.owner_references.iter().any(|it| it.kind == "Deployment");
-    for key in ANNOTATIONS {
-        let Some(value) = meta.annotations.get(key) else {
-            continue;
-        };
-        let result = match key {
-            _ if !kind.rolls_out() && !is_copy() => Err(misplaced_message()),
-            CANARY => CanarySize::parse(value).map(drop),
-            CANARY_DURATION if !has(CANARY) => Err(format!("has no effect without {CANARY}")),
-            PROGRESS_DEADLINE if kind == Kind::Deployment => {
-                Err("is for StatefulSets and DaemonSets: set spec.progressDeadlineSeconds".to_owned())
-            }
-            PROGRESS_DEADLINE if !has(AUTO_ROLLBACK) && !has(CANARY) => {
-                Err(format!("has no effect without {AUTO_ROLLBACK} or {CANARY}"))
-            }
-            CANARY_DURATION | PROGRESS_DEADLINE => parse_seconds(value).map(drop),
-            _ => schema::one_of(value, &["true", "false"]),
-        };
-        errors.check(path(key), result);
+    let is_copy = kind == Kind::ReplicaSet && meta.owner_references.iter().any(|it| it.kind == "Deployment");
+    is_copy || kind.rolls_out()
+}
+
+/// Rejects an annotation that has no effect with this kind of workload and its other annotations.
+pub(super) fn validate_dependencies(kind: Kind, meta: &ObjectMeta, key: &str) -> Result<(), String> {
+    let has = |key: &str| meta.annotations.contains_key(key);
+    match key {
+        CANARY_DURATION if !has(CANARY) => Err(format!("has no effect without {CANARY}")),
+        PROGRESS_DEADLINE if kind == Kind::Deployment => {
+            Err("is for StatefulSets and DaemonSets: set spec.progressDeadlineSeconds".to_owned())
+        }
+        PROGRESS_DEADLINE if !has(AUTO_ROLLBACK) && !has(CANARY) => {
+            Err(format!("has no effect without {AUTO_ROLLBACK} or {CANARY}"))
+        }
+        _ => Ok(()),
     }
 }
 
-/// Returns the error for an annotation on a pod template or on another kind.
-pub(crate) fn misplaced_message() -> String {
-    "has no effect here: write it into metadata.annotations of a Deployment, StatefulSet or DaemonSet"
-        .to_owned()
+pub(super) fn validate_duration(text: &str) -> Result<(), String> {
+    parse_seconds(text).map(drop)
 }
 
 /// Validates the annotations against a workload's strategy type and its `minReadySeconds`.

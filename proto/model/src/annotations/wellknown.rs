@@ -2,7 +2,7 @@
 //! explicitly rejected. An informational key is accepted.
 //!
 //! The table follows Kubernetes' "Well-Known Labels, Annotations and Taints" (1.34), plus the keys that kubectl and the workload
-//! controllers write. Other keys belong to third-party tools and are accepted.
+//! controllers write. Bulkhead's own annotations are in [`super::table`]. Other keys belong to third-party tools and are accepted.
 
 mod ingress;
 
@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 
-use crate::annotations::{at_most_once, isolation, oom_kill};
 use crate::kinds::{endpoint_slice, persistent_volume_claim, storage_class};
 use crate::pod_spec::taint;
 use crate::{Kind, pod_security, schema};
@@ -85,7 +84,7 @@ const fn row(place: KeyLocation, of: AppliesTo, key: &'static str, here: Handlin
     }
 }
 
-fn accept_any(_: &str) -> Result<(), String> {
+pub(super) fn accept_any(_: &str) -> Result<(), String> {
     Ok(())
 }
 
@@ -118,25 +117,6 @@ pub const TABLE: &[WellKnownKey] = &[
     ), // ignored since 1.25
     row(Annotation, POD, BANDWIDTH[0], Honored(validate_bandwidth)),
     row(Annotation, POD, BANDWIDTH[1], Honored(validate_bandwidth)),
-    row(
-        Annotation,
-        POD,
-        at_most_once::ANNOTATION,
-        Honored(at_most_once::validate),
-    ),
-    row(Annotation, POD, oom_kill::ANNOTATION, Honored(oom_kill::validate)),
-    row(
-        Annotation,
-        POD,
-        isolation::PIDS_LIMIT,
-        Honored(isolation::validate_pids_limit),
-    ),
-    row(
-        Annotation,
-        POD,
-        isolation::SECCOMP_LISTENER,
-        Honored(isolation::validate_seccomp_listener),
-    ),
     row(
         Annotation,
         POD,
@@ -237,12 +217,6 @@ pub const TABLE: &[WellKnownKey] = &[
         Honored(validate_security_version),
     ),
     row(Label, NAMESPACE, "pod-security.kubernetes.io/*", Informational),
-    row(
-        Annotation,
-        NAMESPACE,
-        pod_security::DEFAULT_LEVEL,
-        Honored(validate_security_level),
-    ),
     row(
         Annotation,
         Any,
@@ -491,7 +465,7 @@ impl WellKnownKey {
     }
 
     /// Validates a value of this key.
-    pub fn check(&self, value: &str) -> Result<(), String> {
+    pub(crate) fn check(&self, value: &str) -> Result<(), String> {
         match self.handling {
             Honored(check) => check(value),
             Informational => Ok(()),
@@ -534,7 +508,7 @@ pub fn deletion_cost(annotations: &BTreeMap<String, String>) -> i32 {
     number.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-fn validate_security_level(text: &str) -> Result<(), String> {
+pub(super) fn validate_security_level(text: &str) -> Result<(), String> {
     pod_security::Level::parse(text).map(drop)
 }
 
@@ -542,7 +516,7 @@ fn validate_security_version(text: &str) -> Result<(), String> {
     pod_security::Version::parse(text).map(drop)
 }
 
-fn validate_bool(text: &str) -> Result<(), String> {
+pub(super) fn validate_bool(text: &str) -> Result<(), String> {
     schema::one_of(text, &["true", "false"])
 }
 

@@ -3,6 +3,7 @@
 use proto::v1::{Condition, CronJob, CronJobSpec, CronJobStatus};
 
 use super::job;
+use crate::Kind;
 use crate::cron::{Schedule, time_zone};
 use crate::display::age;
 use crate::kinds::workload;
@@ -78,7 +79,7 @@ impl KindRules for CronJob {
             return errors.missing("spec.jobTemplate");
         };
         if let Some(meta) = &template.metadata {
-            validate::validate_template_metadata(errors, "spec.jobTemplate.metadata", meta);
+            validate::validate_template_metadata(errors, "spec.jobTemplate.metadata", Kind::Job, meta);
         }
         match &template.spec {
             Some(spec) => job::validate_spec(errors, "spec.jobTemplate.spec", spec),

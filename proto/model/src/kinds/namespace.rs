@@ -79,9 +79,13 @@ impl KindRules for Namespace {
                 message,
             );
         }
-        if let Some(meta) = &self.metadata {
-            let path = format!("metadata.annotations[{}]", compatibility::ANNOTATION);
-            errors.check(path, compatibility::validate(meta));
+        if let Some(meta) = &self.metadata
+            && meta.name != compatibility::NAMESPACE
+            && meta.annotations.contains_key(compatibility::ANNOTATION)
+        {
+            let (key, namespace) = (compatibility::ANNOTATION, compatibility::NAMESPACE);
+            let message = format!("applies to the whole cluster: set it on the namespace {namespace}");
+            errors.add(format!("metadata.annotations[{key}]"), message);
         }
         if foreign_finalizers(self).count() > FINALIZERS_MAX {
             return errors.add(

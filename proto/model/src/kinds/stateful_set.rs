@@ -287,7 +287,7 @@ fn validate_claim_templates(errors: &mut Errors, templates: &[PersistentVolumeCl
             }
         }
         let of_meta = format!("{path}.metadata");
-        validate::validate_template_metadata(errors, &of_meta, &meta);
+        validate::validate_template_metadata(errors, &of_meta, Kind::PersistentVolumeClaim, &meta);
         validate::validate_well_known_keys(errors, &of_meta, Kind::PersistentVolumeClaim, &meta);
         for (field, value, is) in [
             (

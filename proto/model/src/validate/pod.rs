@@ -14,7 +14,7 @@ use crate::{Kind, name};
 /// Validates the metadata and spec of a pod template.
 pub(crate) fn validate_template(errors: &mut Errors, path: &str, template: &PodTemplateSpec) {
     if let Some(meta) = &template.metadata {
-        validate_template_metadata(errors, &format!("{path}.metadata"), meta);
+        validate_template_metadata(errors, &format!("{path}.metadata"), Kind::Pod, meta);
         validate_well_known_keys(errors, &format!("{path}.metadata"), Kind::Pod, meta);
     }
     match &template.spec {

@@ -9,6 +9,7 @@ use proto::v1::{
 };
 
 use super::{Errors, downward, limits, validate_template_metadata};
+use crate::Kind;
 use crate::kinds::persistent_volume_claim;
 use crate::pod_spec::huge_pages::PageSize;
 use crate::{name, quantity};
@@ -93,7 +94,12 @@ fn validate_ephemeral(errors: &mut Errors, path: &str, source: &EphemeralVolumeS
         return; // schema validation reports the missing field
     };
     if let Some(meta) = &claim.metadata {
-        validate_template_metadata(errors, &format!("{path}.metadata"), meta);
+        validate_template_metadata(
+            errors,
+            &format!("{path}.metadata"),
+            Kind::PersistentVolumeClaim,
+            meta,
+        );
         if !meta.name.is_empty() {
             errors.add(
                 format!("{path}.metadata.name"),

@@ -31,7 +31,7 @@ impl DeploymentSync<'_> {
     /// Copies the annotations that every revision needs, so that no undo turns off a rollout feature or removes the Deployment from its
     /// release.
     pub(super) fn copy_shared_annotations(&self, annotations: &mut BTreeMap<String, String>) {
-        for key in rollout::ANNOTATIONS.into_iter().chain(OWNERSHIP) {
+        for key in rollout::keys().chain(OWNERSHIP) {
             match self.meta.annotations.get(key) {
                 Some(value) => annotations.insert(key.to_owned(), value.clone()),
                 None => annotations.remove(key),

@@ -8,7 +8,7 @@ use super::KeyLocation::{Annotation, Label};
 use super::{AppliesTo, HONORED, Handling, WellKnownKey, row, validate_bool};
 use crate::Kind;
 use crate::kinds::ingress;
-use crate::kinds::ingress_class::{self, settings};
+use crate::kinds::ingress_class;
 
 const INGRESS: AppliesTo = AppliesTo::Kind(Kind::Ingress);
 const INGRESS_CLASS: AppliesTo = AppliesTo::Kind(Kind::IngressClass);
@@ -37,49 +37,7 @@ pub const INGRESSES: &[WellKnownKey] = &[
         ingress_class::DEFAULT,
         Honored(validate_bool),
     ),
-    row(
-        Annotation,
-        INGRESS_CLASS,
-        settings::TRUSTED_PROXIES,
-        Honored(settings::validate_ranges),
-    ),
-    row(
-        Annotation,
-        INGRESS_CLASS,
-        settings::PROXY_PROTOCOL,
-        Honored(settings::validate_ranges),
-    ),
-    row(
-        Annotation,
-        INGRESS_CLASS,
-        settings::ACCESS_LOG,
-        Honored(validate_bool),
-    ),
-    row(
-        Annotation,
-        INGRESS_CLASS,
-        settings::UNDERSCORES_IN_HEADERS,
-        Honored(validate_bool),
-    ),
     row(Annotation, INGRESS, ingress::CLASS_ANNOTATION, HONORED),
-    row(
-        Annotation,
-        INGRESS,
-        ingress::SHARE_HOSTS,
-        Honored(ingress::validate_shared_namespaces),
-    ),
-    row(
-        Annotation,
-        AppliesTo::Kind(Kind::Namespace),
-        ingress::SHARE_HOSTS,
-        Honored(ingress::validate_shared_namespaces),
-    ),
-    row(
-        Annotation,
-        AppliesTo::Kind(Kind::CustomObject), // Gateways and routes
-        ingress::SHARE_HOSTS,
-        Honored(ingress::validate_shared_namespaces),
-    ),
     row(
         Annotation,
         AppliesTo::Any,

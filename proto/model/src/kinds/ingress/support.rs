@@ -22,6 +22,7 @@ use super::{
     third_party,
 };
 use crate::Kind;
+use crate::annotations::table;
 use crate::annotations::wellknown::{self, AppliesTo, Handling, KeyLocation, WellKnownKey};
 use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
@@ -69,6 +70,9 @@ pub fn classify(key: &str, value: &str) -> Support {
     if (key, value) == (ENTRYPOINTS, "web") || key == "traefik.ingress.kubernetes.io/router.tls.certresolver"
     {
         return Support::Ignored;
+    }
+    if let Some(parse) = table::parser(Kind::Ingress, key) {
+        return parse(value).map_or_else(Support::Unsupported, |()| Support::Accepted);
     }
     let known = wellknown::find(KeyLocation::Annotation, AppliesTo::Kind(Kind::Ingress), key);
     // A row for a whole domain of another controller only identifies that domain.
@@ -166,6 +170,7 @@ pub fn is_read_by_nodes(key: &str) -> bool {
     let known = wellknown::find(KeyLocation::Annotation, AppliesTo::Kind(Kind::Ingress), key);
     key == SERVED_SPEC
         || nginx::is_parsed(key)
+        || table::parser(Kind::Ingress, key).is_some()
         || known.is_some_and(|known| matches!(known.handling, Handling::Honored(_)))
 }
 

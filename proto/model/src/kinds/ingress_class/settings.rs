@@ -52,7 +52,7 @@ impl ProxySettings {
 }
 
 /// Whether a class has any setting.
-pub fn has_settings(class: &IngressClass) -> bool {
+fn has_settings(class: &IngressClass) -> bool {
     settings(class).next().is_some()
 }
 
@@ -72,7 +72,7 @@ pub fn for_nodes(class: &IngressClass) -> Option<IngressClass> {
     })
 }
 
-/// Rejects settings on any class except the built-in one. The table of well-known keys validates their values.
+/// Rejects settings on any class except the built-in one. The table of annotations validates their values.
 pub(super) fn validate(errors: &mut Errors, class: &IngressClass) {
     if class
         .metadata
