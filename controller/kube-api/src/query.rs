@@ -41,7 +41,7 @@ impl Query {
     /// Rejects a `timeout` that is not a Go duration (Kubernetes, apiserver/pkg/endpoints/filters/request_deadline.go).
     pub(crate) fn check_timeout(&self) -> Result<(), Failure> {
         let text = self.text("timeout");
-        if text.is_empty() || model::parse_duration(text).is_some() {
+        if text.is_empty() || base::duration::parse_go(text).is_some() {
             return Ok(());
         }
         Err(failure::bad_request(format!(

@@ -1,5 +1,6 @@
 //! Formats and parses durations, using this machine's clock.
 
+use base::duration;
 use model::display::age;
 use proto::Timestamp;
 
@@ -25,37 +26,25 @@ pub fn until(then: Option<&Timestamp>) -> String {
 
 /// Parses `90`, `90s`, `5m`, `1h30m` or `2d` into seconds.
 pub fn parse_duration(text: &str) -> Result<u64, String> {
-    let mut total = 0u64;
-    let mut digits = String::new();
-    for character in text.chars() {
-        if character.is_ascii_digit() {
-            digits.push(character);
-            continue;
-        }
-        let unit = match character {
-            's' => 1,
-            'm' => 60,
-            'h' => 3600,
-            'd' => 86400,
-            _ => return Err(format!("`{text}` is not a duration such as 30s, 5m or 1h30m")),
-        };
-        let number: u64 = digits
-            .parse()
-            .map_err(|_| format!("`{text}`: a number is missing before `{character}`"))?;
-        total = total.saturating_add(number.saturating_mul(unit));
-        digits.clear();
-    }
-    if !digits.is_empty() {
-        let seconds: u64 = digits
-            .parse()
-            .map_err(|_| format!("`{text}` exceeds the maximum of {} seconds", u64::MAX))?;
-        total = total.saturating_add(seconds);
-    }
     if text.is_empty() {
-        Err("expected a duration such as 30s".to_owned())
-    } else {
-        Ok(total)
+        return Err("expected a duration such as 30s".to_owned());
     }
+    let mut total = 0u64;
+    for (number, suffix) in duration::terms(text, "") {
+        let mut number = number.parse::<u64>().ok();
+        if suffix.is_empty() {
+            let too_long = || format!("`{text}` exceeds the maximum of {} seconds", u64::MAX);
+            total = total.saturating_add(number.ok_or_else(too_long)?);
+        }
+        // Each character is a unit, and only the first one has a number.
+        for name in suffix.matches(|_: char| true) {
+            let unit = duration::unit(name).filter(|_| "smhd".contains(name));
+            let unit = unit.ok_or_else(|| format!("`{text}` is not a duration such as 30s, 5m or 1h30m"))?;
+            let missing = || format!("`{text}`: a number is missing before `{name}`");
+            total = total.saturating_add(number.take().ok_or_else(missing)?.saturating_mul(unit.as_secs()));
+        }
+    }
+    Ok(total)
 }
 
 /// Parses a timeout. As in kubectl, 0 means no timeout.

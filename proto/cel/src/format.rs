@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use base::duration;
 use base64::Engine;
 use base64::alphabet::STANDARD;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
@@ -68,38 +69,31 @@ pub fn describe_mismatch(format: &str, text: &str) -> Option<&'static str> {
 
 /// Returns the nanoseconds of a Go duration, or else the sum of all terms such as `3 days` or `2w` in the text (strfmt, `ParseDuration`).
 pub fn parse_duration(text: &str) -> Option<i64> {
-    const SECOND: i64 = 1_000_000_000;
     // Abbreviations must match exactly, names as a prefix.
-    const UNITS: [(&[&str], &str, i64); 8] = [
-        (&["ns"], "nano", 1),
-        (&["us", "µs"], "micro", 1_000),
-        (&["ms"], "milli", 1_000_000),
-        (&["s"], "sec", SECOND),
-        (&["m"], "min", 60 * SECOND),
-        (&["h", "hr"], "hour", 3_600 * SECOND),
-        (&["d"], "day", 86_400 * SECOND),
-        (&["w", "wk"], "week", 7 * 86_400 * SECOND),
+    const UNITS: [(&[&str], &str); 8] = [
+        (&["ns"], "nano"),
+        (&["us", "µs"], "micro"),
+        (&["ms"], "milli"),
+        (&["s"], "sec"),
+        (&["m"], "min"),
+        (&["h", "hr"], "hour"),
+        (&["d"], "day"),
+        (&["w", "wk"], "week"),
     ];
-    if let Some(nanos) = library::parse_duration(text) {
+    if let Some(nanos) = duration::parse_go(text) {
         return Some(nanos);
     }
-    let (mut rest, mut sum) = (text, None);
-    while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
-        let after = rest[start..].trim_start_matches(|c: char| c.is_ascii_digit());
-        let (number, word) = (&rest[start..rest.len() - after.len()], after.trim_ascii_start());
-        rest = word.trim_start_matches(|c: char| c.is_ascii_alphabetic() || c == 'µ');
-        let word = word[..word.len() - rest.len()].to_ascii_lowercase();
+    let mut sum = None;
+    for (number, suffix) in duration::terms(text, "").filter(|(number, _)| !number.is_empty()) {
+        let is_separator = |c: char| !c.is_ascii_alphabetic() && c != 'µ';
+        let mut words = suffix.trim_ascii_start().split(is_separator);
+        let word = words.next()?.to_ascii_lowercase();
         let unit = UNITS
             .iter()
-            .find(|(short, name, _)| short.contains(&word.as_str()) || word.starts_with(name));
-        if let Some((_, _, nanos)) = unit {
-            sum = Some(
-                number
-                    .parse::<i64>()
-                    .ok()?
-                    .checked_mul(*nanos)?
-                    .checked_add(sum.unwrap_or(0))?,
-            );
+            .find(|(short, name)| short.contains(&word.as_str()) || word.starts_with(name));
+        if let Some((short, _)) = unit {
+            let nanos = (duration::unit(short[0])?.as_nanos() as i64).checked_mul(number.parse().ok()?)?;
+            sum = Some(nanos.checked_add(sum.unwrap_or(0))?);
         }
     }
     sum

@@ -31,7 +31,7 @@ mod tests;
 pub use ast::{Comprehension, Expression, Macro, Operator};
 pub use cost::CostMeter;
 pub use evaluate::{DEPTH_MAX, evaluate, evaluate_with_authorizer};
-pub use library::{AccessCheck, AuthorizationStep, Authorizer, Function, Version, parse_duration};
+pub use library::{AccessCheck, AuthorizationStep, Authorizer, Function, Version};
 pub use parse::{Dialect, parse, parse_dialect};
 pub use value::{Key, List, Map, Type, Value};
 

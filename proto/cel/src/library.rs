@@ -22,7 +22,6 @@ pub(crate) use lists::sort_by_keys;
 pub(crate) use network::is_url;
 pub(crate) use numbers::{arithmetic, negate};
 pub use quantity_semver::Version;
-pub use times::parse_duration;
 
 use super::{CostMeter, Dialect, EvalResult, Type, Value};
 use crate::text::excerpt;

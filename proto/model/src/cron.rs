@@ -240,7 +240,7 @@ fn has_wildcard(field: &str) -> bool {
 
 /// Parses a Go duration such as `1h30m` or `1.5h`. Fractions of a second are dropped (robfig/cron, `Every`).
 fn parse_interval(text: &str) -> Result<i64, String> {
-    let nanos = cel::parse_duration(text)
+    let nanos = base::duration::parse_go(text)
         .ok_or_else(|| format!("`{}` is not a duration such as 1h30m", excerpt(text)))?;
     match nanos / 1_000_000_000 {
         seconds @ EVERY_MIN.. => Ok(seconds),

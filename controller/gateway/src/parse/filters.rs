@@ -1,5 +1,6 @@
 //! The filters and timeouts of route rules.
 
+use base::duration::{Syntax, terms};
 use proto::node::v1::{HeaderChanges, NameValue, PathChange, RouteFilters, RouteRedirect, RouteRewrite};
 
 use super::field::Field;
@@ -28,8 +29,6 @@ const PROTECTED_HEADERS: [&str; 9] = [
     "upgrade",
 ];
 const REDIRECT_STATUSES: [u32; 5] = [301, 302, 303, 307, 308];
-/// The units of a duration in milliseconds. `ms` precedes `m`, which is its prefix.
-const UNITS: [(&str, u64); 4] = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000)];
 
 pub(super) fn filters(field: &Field, supported: &[&'static str]) -> Result<RouteFilters, Problem> {
     let mut filters = RouteFilters::default();
@@ -160,19 +159,19 @@ pub(super) fn duration(field: &Field) -> Result<u64, Problem> {
 }
 
 /// A duration has one to four parts, each with one to five digits and a unit.
-fn parse_duration(mut rest: &str) -> Option<u64> {
-    let mut total = 0;
-    for _ in 0..4 {
-        let digits = rest.bytes().take(5).take_while(u8::is_ascii_digit).count();
-        let (number, after) = rest.split_at(digits);
-        let (unit, millis) = UNITS.into_iter().find(|(unit, _)| after.starts_with(unit))?;
-        total += number.parse::<u64>().ok()? * millis;
-        rest = &after[unit.len()..];
-        if rest.is_empty() {
-            return Some(total);
-        }
-    }
-    None
+fn parse_duration(text: &str) -> Option<u64> {
+    let syntax = Syntax {
+        units: &["h", "m", "s", "ms"],
+        allows_plus: false,
+    };
+    let mut parts = terms(text, "").enumerate();
+    let is_short = parts.all(|(index, (number, _))| index < 4 && number.len() <= 5);
+    syntax
+        .parse(text)
+        .filter(|_| is_short)?
+        .as_millis()
+        .try_into()
+        .ok()
 }
 
 #[cfg(test)]

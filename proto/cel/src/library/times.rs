@@ -22,21 +22,11 @@ pub(super) const SIGNATURES: Signatures = &[
 pub(super) const SECOND: i128 = 1_000_000_000;
 /// The Unix seconds of the years 1 to 9999.
 const TIMESTAMP_RANGE: std::ops::Range<i128> = -62_135_596_800..253_402_300_800;
-const UNITS: [(&str, i128); 8] = [
-    ("ns", 1),
-    ("us", 1_000),
-    ("µs", 1_000),
-    ("μs", 1_000),
-    ("ms", 1_000_000),
-    ("s", SECOND),
-    ("m", 60 * SECOND),
-    ("h", 3_600 * SECOND),
-];
 
 pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut CostMeter) -> EvalResult {
     match (name, arguments) {
         ("duration", [value @ Duration(_)]) | ("timestamp", [value @ Timestamp(_)]) => Ok(value.clone()),
-        ("duration", [Text(text)]) => match parse_duration(text) {
+        ("duration", [Text(text)]) => match base::duration::parse_go(text) {
             Some(nanos) => Ok(Duration(nanos)),
             None => invalid_string("duration", text),
         },
@@ -107,25 +97,4 @@ pub(super) fn checked_timestamp(nanos: i128) -> EvalResult {
 
 pub(super) fn format_timestamp(nanos: i128) -> String {
     time::format(nanos.div_euclid(SECOND) as i64, nanos.rem_euclid(SECOND) as i32)
-}
-
-/// Parses a duration such as `1h30m` into nanoseconds, as Go's `time.ParseDuration` does.
-pub fn parse_duration(text: &str) -> Option<i64> {
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
-    if rest == "0" {
-        return Some(0);
-    }
-    let mut sum = 0_i128;
-    loop {
-        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let (unit, nanos) = UNITS.into_iter().find(|(unit, _)| after.starts_with(unit))?;
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let fraction = &fraction[..fraction.len().min(18)]; // further digits are below a nanosecond
-        let digits: i128 = [whole, fraction].concat().parse().ok()?;
-        sum = sum.checked_add(digits.checked_mul(nanos)? / 10_i128.pow(fraction.len() as u32))?;
-        rest = &after[unit.len()..];
-        if rest.is_empty() {
-            return i64::try_from(if text.starts_with('-') { -sum } else { sum }).ok();
-        }
-    }
 }

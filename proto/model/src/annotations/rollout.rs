@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use base::duration;
 use proto::v1::ObjectMeta;
 
 use super::table::{self, Place};
@@ -152,15 +153,13 @@ fn path(key: &str) -> String {
 
 /// Parses a duration of whole hours, minutes and seconds, such as `1h30m`.
 pub(super) fn parse_seconds(text: &str) -> Result<i64, String> {
-    let mut parts = text.split_inclusive(['h', 'm', 's']);
-    let total = parts.try_fold(0_i64, |total, part| {
-        let units = [('h', 3600), ('m', 60), ('s', 1)];
-        let (number, unit) = units
-            .into_iter()
-            .find_map(|(suffix, unit)| Some((part.strip_suffix(suffix)?, unit)))?;
-        total.checked_add(i64::from(number.parse::<u32>().ok()?) * unit)
-    });
-    total
+    let syntax = duration::Syntax {
+        units: &["h", "m", "s"],
+        allows_plus: true,
+    };
+    syntax
+        .parse(text)
+        .and_then(|total| i64::try_from(total.as_secs()).ok())
         .filter(|total| (1..=DURATION_SECONDS_MAX).contains(total))
         .ok_or_else(|| {
             format!(

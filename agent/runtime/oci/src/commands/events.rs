@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use base::duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde_json::{Value, json};
 
@@ -113,27 +114,11 @@ fn print_event(record: &ContainerRecord, kind: &str, data: Option<Value>) -> Res
 
 /// Parses a duration such as `1m30s`, `5s` or `500ms`.
 fn parse_duration(text: &str) -> Option<Duration> {
-    let mut rest = text;
-    let mut whole = Duration::ZERO;
-    while !rest.is_empty() {
-        let digits = rest.find(|letter: char| !letter.is_ascii_digit())?;
-        let number: u32 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let unit = rest
-            .find(|letter: char| letter.is_ascii_digit())
-            .unwrap_or(rest.len());
-        let one = match &rest[..unit] {
-            "h" => Duration::from_secs(3600),
-            "m" => Duration::from_secs(60),
-            "s" => Duration::from_secs(1),
-            "ms" => Duration::from_millis(1),
-            "us" => Duration::from_micros(1),
-            _ => return None,
-        };
-        whole = whole.checked_add(one.checked_mul(number)?)?;
-        rest = &rest[unit..];
-    }
-    (!text.is_empty()).then_some(whole)
+    let syntax = duration::Syntax {
+        units: &["h", "m", "s", "ms", "us"],
+        allows_plus: false,
+    };
+    syntax.parse(text)
 }
 
 #[cfg(test)]
