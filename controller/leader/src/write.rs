@@ -1,4 +1,4 @@
-//! Builds transactions. Every write has a precondition, so a decision that is based on an old state has no effect.
+//! Builds transactions. Every [`Write`] has a precondition, so a decision that is based on an old state has no effect.
 
 use model::object;
 use proto::state::v1::operation::Operation as Op;
@@ -50,15 +50,37 @@ impl Write {
             })
         })
     }
+
+    /// Deletes a stored object even if it has changed, but not a later object with the same name.
+    pub fn delete_any_version(stored: Object) -> Self {
+        let uid = object::meta(&stored).uid.clone();
+        let mut write = Self::delete(stored);
+        write.precondition.expect = Some(Expect::Uid(uid));
+        write
+    }
+
+    /// Returns a transaction without preconditions, for operations that identify their objects by uid.
+    pub fn unconditional(operations: impl IntoIterator<Item = Op>) -> Transaction {
+        let operations = operations.into_iter().map(|it| Operation { operation: Some(it) });
+        Transaction {
+            operations: operations.collect(),
+            ..Transaction::default()
+        }
+    }
+
+    /// Appends the write to a transaction.
+    pub fn add_to(self, transaction: &mut Transaction) {
+        transaction.preconditions.push(self.precondition);
+        let operation = Some(self.operation);
+        transaction.operations.push(Operation { operation });
+    }
 }
 
 impl FromIterator<Write> for Transaction {
     fn from_iter<I: IntoIterator<Item = Write>>(writes: I) -> Self {
         let mut transaction = Self::default();
         for write in writes {
-            transaction.preconditions.push(write.precondition);
-            let operation = Some(write.operation);
-            transaction.operations.push(Operation { operation });
+            write.add_to(&mut transaction);
         }
         // Consecutive writes of one object, such as its creation and its status, share a precondition.
         transaction.preconditions.dedup();

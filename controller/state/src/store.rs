@@ -77,6 +77,13 @@ impl State {
         State::default()
     }
 
+    /// Returns the stored object of type `T` with this namespace and name; always `None` for a pod.
+    pub fn find_typed<T: Typed>(&self, namespace: &str, name: &str) -> Option<&T> {
+        self.records
+            .get(&ObjectKey::new(T::KIND, namespace, name))?
+            .typed()
+    }
+
     /// Returns the revision of the last change.
     #[inline]
     pub fn revision(&self) -> u64 {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use base::Backoff;
 use futures_util::future::join_all;
 use futures_util::stream::{BoxStream, StreamExt};
+use leader::Write;
 use model::kinds::volume_operations::{KINDS, Phase};
 use model::{Kind, object};
 use proto::state::v1::Transaction;
@@ -23,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use crate::cluster::Cluster;
 use crate::operation::{Failure, Operation};
 use crate::slots::Slots;
-use crate::{backups, moves, queue, replace, store};
+use crate::{backups, moves, queue, replace};
 
 /// The shortest time between two scans of all operations.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -184,7 +185,8 @@ async fn do_periodic_work(cluster: &dyn Cluster, mut own_changed: watch::Receive
     loop {
         let (state, now) = (cluster.state(), cluster.now_ms());
         let plan = backups::plan_schedules(&state, now);
-        let expired = Vec::from_iter(queue::expired(&state, now).into_iter().map(store::delete));
+        let delete = |it: &Object| Transaction::from(Write::delete_any_version(it.clone()));
+        let expired = Vec::from_iter(queue::expired(&state, now).into_iter().map(delete));
         drop(state);
         // Each backup has its own transaction, so that one namespace's quota cannot block the others. The status follows the backups,
         // so that a new leader completes an interrupted round.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use leader::Write;
 use model::kinds::persistent_volume::node_name;
 use model::kinds::storage_class::allows_node;
 use proto::Timestamp;
@@ -28,7 +29,6 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use crate::cluster::NodeCall;
-use crate::store;
 
 /// How long the claim stays held after its member has died. It outlasts an election.
 const LEASE_SECONDS: i64 = 45;
@@ -86,7 +86,7 @@ impl Import {
         };
         let hold = import.replacement.hold(Pods::Refuse);
         let stage = import.replacement.stage(&import.node, import.deadline());
-        import.host.commit(store::transaction([stage, hold])).await?;
+        import.host.commit(Write::unconditional([stage, hold])).await?;
         match import.open(start).await {
             Ok(call) => Ok((import, call)),
             Err(status) => Err(import.abort(status).await),
@@ -164,7 +164,7 @@ impl Import {
         loop {
             sleep(RENEW_INTERVAL).await;
             let renew = self.replacement.stage(&self.node, self.deadline());
-            match self.host.commit(store::transaction([renew])).await {
+            match self.host.commit(Write::unconditional([renew])).await {
                 Err(status) if status.code() != Code::Unavailable => return status,
                 Ok(()) | Err(_) => {} // the deadline allows for several attempts
             }
@@ -173,7 +173,7 @@ impl Import {
 
     async fn switch(&self) -> Result<(), Status> {
         let switch = self.replacement.switch_to_new_lineage(Vec::new(), self.level);
-        match self.host.commit(store::transaction([switch])).await {
+        match self.host.commit(Write::unconditional([switch])).await {
             Ok(()) => Ok(()),
             Err(status) if status.code() == Code::Unavailable => Err(Status::unavailable(format!(
                 "{}; the import is complete if the claim's PersistentVolume has the uid {}, and must be repeated otherwise",
@@ -188,7 +188,7 @@ impl Import {
     async fn abort(&self, cause: Status) -> Status {
         if let Err(status) = self
             .host
-            .commit(store::transaction([self.replacement.abort()]))
+            .commit(Write::unconditional([self.replacement.abort()]))
             .await
         {
             tracing::warn!(
@@ -253,7 +253,7 @@ fn importable_claim<'a>(
     start: &VolumeImportStart,
 ) -> Result<&'a PersistentVolumeClaim, Status> {
     let (namespace, name) = (&start.namespace, &start.claim);
-    let Some(claim) = store::find::<PersistentVolumeClaim>(state, namespace, name) else {
+    let Some(claim) = state.find_typed::<PersistentVolumeClaim>(namespace, name) else {
         return Err(Status::not_found(format!(
             "pvc/{name} not found in namespace {namespace}; create it before the import"
         )));

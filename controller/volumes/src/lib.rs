@@ -24,7 +24,6 @@ mod queue;
 mod replace;
 mod size_limit;
 mod slots;
-mod store;
 
 pub use backups::{
     failing_repositories, hook_denial, list_snapshots, oldest_verification_seconds, unverified_claims,

@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use leader::Write;
 use model::object;
 use proto::v1::VolumeMove;
 use state::event::EventSubject;
@@ -27,7 +28,6 @@ use tokio::time::sleep;
 use self::plan::{Memory, Next, Pass, Transition};
 use crate::operation::{Failure, Operation};
 use crate::slots::Peer;
-use crate::store;
 
 /// The pause after a failed copy or proposal. It adds to the downtime, and an agent restarts within about this time.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -85,7 +85,7 @@ fn stored_move(operation: &Operation) -> Result<VolumeMove, Failure> {
 }
 
 async fn commit(operation: &Operation, transition: Transition) -> Result<(), Failure> {
-    let transaction = store::transaction(transition.operations);
+    let transaction = Write::unconditional(transition.operations);
     let message = transition.status.message.clone();
     let committed = operation.commit(transaction, |status| *status = transition.status);
     if let Err(failure) = committed.await {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
+use leader::Write;
 use model::kinds::volume_operations::{self, Phase};
 use model::object;
 use proto::Feature;
@@ -19,7 +20,6 @@ use tonic::{Code, Status};
 
 use crate::cluster::Cluster;
 use crate::slots::{Peer, Slot, Slots};
-use crate::store;
 
 /// The shortest time between two writes of an operation's progress.
 const PROGRESS_INTERVAL_MS: i64 = 2000;
@@ -185,7 +185,8 @@ impl Operation {
         if *status == before && transaction.operations.is_empty() {
             return Ok(());
         }
-        store::set_status(&mut transaction, &stored);
+        // A write whose reply was lost may still be applied. The version prevents it from reverting a later status, and the reverse.
+        Write::status(stored).add_to(&mut transaction);
         self.cluster.commit(transaction).await.map_err(Failure::Transient)
     }
 

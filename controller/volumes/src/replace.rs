@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leader::Write;
 use proto::state::v1::operation::Operation as Op;
 use state::State;
 use state::kinds::storage::replacement::StagedVolume;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::Cluster;
-use crate::{queue, store};
+use crate::queue;
 
 /// The shortest time between two scans. It bounds their cost in a busy cluster, and adds to the downtime of a failed operation.
 const SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,7 +33,7 @@ pub(crate) async fn sweep(cluster: Arc<dyn Cluster>, mut changed: watch::Receive
             )
         };
         for abort in aborts {
-            if let Err(cause) = cluster.commit(store::transaction([abort])).await {
+            if let Err(cause) = cluster.commit(Write::unconditional([abort])).await {
                 tracing::warn!(cause, "an abandoned volume was not removed; trying again");
                 sleep(DEADLINE_INTERVAL).await;
             }

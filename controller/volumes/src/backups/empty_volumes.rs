@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use leader::Write;
 use model::kinds::volume_operations::{self, Phase};
 use proto::Feature;
-use proto::state::v1::Transaction;
 use proto::v1::Object;
 use rpc::v1::ResticRepository;
 use rpc::v1::backup_job::Action;
@@ -21,7 +21,7 @@ use super::job::Worker;
 use super::placement::{self, LocalVolume};
 use crate::cluster::Cluster;
 use crate::operation::{Failure, Operation};
-use crate::{queue, store};
+use crate::queue;
 
 /// The pause between two rounds of checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,9 +67,7 @@ async fn release_if_filled(cluster: &dyn Cluster, mut restore: Object) {
     if let Some(status) = volume_operations::status_mut(&mut restore) {
         status.volume_may_be_empty = false;
     }
-    let mut transaction = Transaction::default();
-    store::set_status(&mut transaction, &restore);
-    if let Err(cause) = cluster.commit(transaction).await {
+    if let Err(cause) = cluster.commit(Write::status(restore).into()).await {
         tracing::info!(
             cause,
             "a failed restore has not released its volume; trying again"

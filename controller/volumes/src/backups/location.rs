@@ -13,7 +13,6 @@ use state::record::millis;
 use state::{State, identity};
 
 use super::repository::Repository;
-use crate::store;
 
 /// The evidence of earlier backups to a location.
 #[derive(Default)]
@@ -31,7 +30,7 @@ pub(super) struct KnownLocation {
 impl KnownLocation {
     /// Returns the evidence for the next backup of a claim. The newest successful VolumeBackup of an existing claim never expires.
     pub(super) fn find(state: &State, key: &ObjectKey, namespace: &str, claim: &str, node: &str) -> Self {
-        let Some(repository) = store::find::<BackupRepository>(state, key.namespace(), key.name()) else {
+        let Some(repository) = state.find_typed::<BackupRepository>(key.namespace(), key.name()) else {
             return Self::default();
         };
         let id = location_id(repository);

@@ -15,7 +15,7 @@ use state::key::ObjectKey;
 use state::record::millis;
 
 use super::job::Worker;
-use crate::{queue, store};
+use crate::queue;
 
 /// The optional entry of the Secret for temporary credentials.
 const SESSION_TOKEN_ENTRY: &str = "AWS_SESSION_TOKEN";
@@ -132,7 +132,7 @@ impl<'a> Repository<'a> {
     /// must consist of validated names.
     pub(super) fn access(&self, state: &State, path: String) -> Result<Access, String> {
         let (namespace, name) = (self.key.namespace(), &self.spec.secret_name);
-        let secret = store::find::<Secret>(state, namespace, name);
+        let secret = state.find_typed::<Secret>(namespace, name);
         let owner = format!(
             "the Secret {namespace}/{name} of BackupRepository {}",
             self.key.name()

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use leader::Write;
 use model::kinds::volume_operations::{OPTIONAL_RESTORE_ANNOTATION, RestoreMode, short_id, source_claim};
 use model::{Kind, object};
 use proto::v1::{BoundVolume, PersistentVolumeClaim, VolumeBackup, VolumeRestoreSpec};
@@ -22,7 +23,6 @@ use super::tenants::FormerNamespace;
 use crate::operation::{Failure, Operation};
 use crate::queue;
 use crate::slots::Slot;
-use crate::store::transaction;
 
 /// The time after which a restore reports that pods are still terminating.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -177,7 +177,7 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
     let fill = || fill_action(&operation.cluster.state(), namespace, spec, &replacement, &id);
     let (snapshot, result) = worker.run_for_snapshot(operation, fill()?).await?;
 
-    let hold = transaction([replacement.hold(Pods::Delete)]);
+    let hold = Write::unconditional([replacement.hold(Pods::Delete)]);
     let held = operation.commit(hold, |status| {
         status.snapshot = snapshot.id;
         "StoppingPods".clone_into(&mut status.step);
@@ -205,7 +205,7 @@ async fn replace_volume(operation: &Operation, spec: &VolumeRestoreSpec) -> Resu
         ),
         false => Vec::new(),
     };
-    let switch = transaction([replacement.switch_to_new_lineage(ancestors, state.level())]);
+    let switch = Write::unconditional([replacement.switch_to_new_lineage(ancestors, state.level())]);
     operation
         .commit(switch, |status| {
             SWITCHED.clone_into(&mut status.step);
@@ -292,7 +292,7 @@ async fn stage(operation: &Operation, spec: &VolumeRestoreSpec) -> Result<(Repla
         .users_of_claim(claim)
         .is_empty()
         .then(|| replacement.hold(Pods::Refuse));
-    let staging = transaction([stage].into_iter().chain(hold));
+    let staging = Write::unconditional([stage].into_iter().chain(hold));
     operation
         .commit(staging, |status| STAGED.clone_into(&mut status.step))
         .await?;

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use leader::Write;
 use model::cron::{Schedule, time_zone};
 use model::kinds::volume_operations::{self, Phase, SCHEDULED_TAG, SHARED_NAMESPACE, name_prefix};
 use model::selector::Labels;
@@ -24,7 +25,7 @@ use super::placement::local_volume;
 use super::repository::Repository;
 use super::tenants::record_namespaces;
 use super::verification::Verifications;
-use crate::{queue, store};
+use crate::queue;
 
 /// The writes of one round.
 #[derive(Default)]
@@ -97,9 +98,7 @@ pub(crate) fn plan_schedules(state: &State, now_ms: i64) -> SchedulePlan {
                 status: Some(status),
                 ..repository.clone()
             });
-            let mut transaction = Transaction::default();
-            store::set_status(&mut transaction, &changed);
-            plan.statuses.push(transaction);
+            plan.statuses.push(Write::status(changed).into());
         }
     }
     plan
@@ -234,13 +233,13 @@ fn describe_failures(claims: &[ScheduledClaim<'_>], scheduled_ms: i64) -> String
 /// Marks the backup in its status, which users cannot write.
 fn create_scheduled(state: &State, mut backup: Object) -> Transaction {
     if !state.supports(Feature::VolumeLineage) {
-        return store::create(&backup);
+        return Write::put(backup).into();
     }
     object::init_status(&mut backup);
     if let Some(status) = volume_operations::status_mut(&mut backup) {
         status.scheduled = true;
     }
-    store::create_with_status(&backup)
+    Transaction::from_iter([Write::put(backup.clone()), Write::status(backup)])
 }
 
 fn new_backup(repository_uid: &str, repository: &str, claim: &ObjectKey, due_ms: i64) -> Object {

@@ -13,7 +13,7 @@ use state::record::millis;
 use state::{State, identity};
 
 use super::repository::Repository;
-use crate::{queue, store};
+use crate::queue;
 
 /// The requester of scheduled backups. All other requesters are UIDs.
 const SCHEDULE: &str = "schedule";
@@ -23,7 +23,7 @@ const NAMESPACES_MAX: usize = 2_000;
 /// Identifies the creator of a VolumeBackup, which expires only the snapshots of the same creator. Users choose the spec and the metadata,
 /// so neither is evidence.
 pub(super) fn requester(state: &State, key: &ObjectKey, uid: &str) -> String {
-    let backup = store::find::<VolumeBackup>(state, key.namespace(), key.name());
+    let backup = state.find_typed::<VolumeBackup>(key.namespace(), key.name());
     let is_scheduled = backup
         .and_then(|it| it.status.as_ref())
         .is_some_and(|status| status.scheduled);

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tonic::Status;
 
 use super::placement::{LocalVolume, local_volume};
-use crate::{Cluster, store};
+use crate::Cluster;
 use cluster::TestCluster;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -168,7 +168,7 @@ async fn blocked_backup_is_not_duplicated_and_becomes_overdue() {
     );
     assert!(matches!(repository_progress(&cluster), Progress::Failed(_)));
 
-    cluster.write(store::delete(&cluster.get(Kind::VolumeRestore, "stuck")));
+    cluster.delete(&cluster.get(Kind::VolumeRestore, "stuck"));
     sleep(MINUTE).await;
     assert_eq!(
         (count_backups(&cluster), repository_progress(&cluster)),
@@ -237,7 +237,7 @@ async fn recovered_cluster_resumes_no_operation() {
 async fn restore_spares_a_deleted_node_that_joins_again() {
     let cluster = with_repository("");
     cluster.join("n2");
-    cluster.write(store::delete(&cluster.get(Kind::Node, "n1")));
+    cluster.delete(&cluster.get(Kind::Node, "n1"));
     *cluster.failure.lock().unwrap() = Some(Status::unavailable("S3 timed out"));
     cluster.create_own(Kind::VolumeRestore, "name: r", "claimName: db");
     cluster.lead();
@@ -263,11 +263,11 @@ async fn backup_expects_the_earlier_repository_until_the_object_is_recreated() {
     assert_eq!(expectations().await, (String::new(), false));
     assert_eq!(expectations().await, ("restic-id".to_owned(), true));
     for (_, backup) in crate::queue::operations(&cluster.state()) {
-        cluster.write(store::delete(backup));
+        cluster.delete(backup);
     }
     assert_eq!(expectations().await, (String::new(), true));
 
-    cluster.write(store::delete(&cluster.get(Kind::BackupRepository, "main")));
+    cluster.delete(&cluster.get(Kind::BackupRepository, "main"));
     cluster.create_own(
         Kind::BackupRepository,
         "name: main, namespace: kube-system",

@@ -17,8 +17,6 @@ use state::kinds::storage::{self, format_nodes, replacement};
 use state::record::{PodRecord, controller_ref};
 use state::schema_level::agent_supports;
 
-use crate::store;
-
 /// The most claims that move together. Each needs a connection to both nodes.
 pub(super) const CLAIMS_MAX: usize = 16;
 /// The most nodes whose reason for rejecting a move a message lists.
@@ -97,7 +95,7 @@ fn is_ephemeral(claim: &PersistentVolumeClaim) -> bool {
 /// Returns all claims of the StatefulSet pod that has this claim. That pod may not exist at the moment.
 fn sibling_claims(state: &State, namespace: &str, claim: &str) -> Vec<String> {
     let siblings = pod_ordinal::candidate_sets_of_claim(claim).find_map(|set| {
-        let spec = store::find::<StatefulSet>(state, namespace, set)?.spec.as_ref()?;
+        let spec = state.find_typed::<StatefulSet>(namespace, set)?.spec.as_ref()?;
         let templates = spec.volume_claim_templates.iter().flat_map(|it| &it.metadata);
         let mut pods = templates
             .clone()

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::{BoxFuture, ready};
 use futures_util::{FutureExt, StreamExt, stream};
+use leader::Write;
 use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{ClusterSettings, RaiseLevel, Transaction};
@@ -21,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{Cluster, NodeCall, store};
+use crate::{Cluster, NodeCall};
 
 /// Half a minute past the start of 2030.
 const START_MS: i64 = 1_893_456_030_000;
@@ -97,7 +98,7 @@ impl TestCluster {
             volume_uid: volume_uid.to_owned(),
         };
         let stage = replacement.stage(node, Owner::Until(timestamp(START_MS)));
-        self.write(store::transaction([
+        self.write(Write::unconditional([
             stage,
             replacement.hold(Pods::Refuse),
             replacement.switch(),
@@ -157,8 +158,11 @@ impl TestCluster {
             object::meta_mut(&mut new).uid = identity::uid(&[&self.state().revision().to_string()]);
             // The settings create some of the default objects.
             if !self.state().contains(&object::key(&new)) {
-                self.execute_as(&self.user.lock().unwrap(), Body::Transaction(store::create(&new)))
-                    .unwrap();
+                self.execute_as(
+                    &self.user.lock().unwrap(),
+                    Body::Transaction(Write::put(new).into()),
+                )
+                .unwrap();
             }
         }
     }
@@ -169,6 +173,10 @@ impl TestCluster {
             .entries(kind, None, None)
             .find(|(key, _)| key.name() == name);
         found.map(|(key, record)| record.object(key)).unwrap()
+    }
+
+    pub(super) fn delete(&self, stored: &Object) {
+        self.write(Write::delete_any_version(stored.clone()).into());
     }
 
     pub(super) fn write(&self, transaction: Transaction) {

@@ -182,8 +182,8 @@ async fn snapshots_from_another_cluster_pass_from_its_last_namespace_to_our_firs
     );
     sleep(MINUTE).await;
     assert_eq!(count_listed(&cluster).await, 1);
-    cluster.write(store::delete(&cluster.get(Kind::VolumeRestore, "r")));
-    cluster.write(store::delete(&cluster.get(Kind::Namespace, "shop")));
+    cluster.delete(&cluster.get(Kind::VolumeRestore, "r"));
+    cluster.delete(&cluster.get(Kind::Namespace, "shop"));
     cluster.create("{apiVersion: v1, kind: Namespace, metadata: {name: shop}}");
     assert_eq!(count_listed(&cluster).await, 0);
 }

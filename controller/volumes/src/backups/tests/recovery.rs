@@ -1,5 +1,6 @@
 //! No pod starts on empty or stale data.
 
+use leader::Write;
 use proto::state::v1::Remove;
 use proto::state::v1::operation::Operation as Op;
 use proto::v1::Pod;
@@ -43,7 +44,7 @@ async fn claim_without_data_waits_until_a_restore_succeeds_or_is_deleted() {
     assert!(obstacle(&cluster, "late").contains("volumerestore/late has failed"));
     assert_eq!(obstacle(&cluster, "db"), "", "it has data");
 
-    cluster.write(store::delete(&cluster.get(Kind::VolumeRestore, "late")));
+    cluster.delete(&cluster.get(Kind::VolumeRestore, "late"));
     cluster.create_own(
         Kind::VolumeRestore,
         "name: check",
@@ -62,8 +63,8 @@ async fn failed_restore_of_a_deleted_claim_does_not_hold_its_successor() {
     cluster.lead();
     assert_eq!(restore(&cluster, "claimName: db").await.phase, "Failed");
     let claim = cluster.get(Kind::PersistentVolumeClaim, "db");
-    cluster.write(store::delete(&claim));
-    cluster.write(store::transaction([Op::Remove(Remove {
+    cluster.delete(&claim);
+    cluster.write(Write::unconditional([Op::Remove(Remove {
         key: Some(object::key(&claim)),
         uid: object::meta(&claim).uid.clone(),
     })]));

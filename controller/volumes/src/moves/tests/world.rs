@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use leader::Write;
 use model::kinds::persistent_volume::node_name;
 use model::kinds::volume_operations::Phase;
 use model::{Kind, object};
@@ -19,7 +20,7 @@ use state::{SCHEMA_LEVEL, State};
 
 use crate::moves::plan::{self, Memory, Next, Pass};
 use crate::operation::Failure;
-use crate::{replace, store};
+use crate::replace;
 
 pub(super) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 pub(super) const CLAIMS: [&str; 2] = ["data-db-0", "wal-db-0"];
@@ -127,7 +128,7 @@ impl World {
     }
 
     pub(super) fn commit(&mut self, operations: impl IntoIterator<Item = Op>) -> bool {
-        self.apply(Body::Transaction(store::transaction(operations)))
+        self.apply(Body::Transaction(Write::unconditional(operations)))
     }
 
     /// Creates the objects of a manifest.
@@ -407,9 +408,9 @@ impl World {
                 (status.phase, status.message) = ("Failed".to_owned(), cause);
             }
         }
-        let mut transaction = store::transaction(operations);
+        let mut transaction = Write::unconditional(operations);
         let status = Some(status);
-        store::set_status(&mut transaction, &object::from(VolumeMove { status, ..stored }));
+        Write::status(object::from(VolumeMove { status, ..stored })).add_to(&mut transaction);
         if delivery != Delivery::RequestLost {
             assert!(
                 self.apply(Body::Transaction(transaction)),
