@@ -1,5 +1,7 @@
 //! Query strings. As in Kubernetes, an unknown parameter is ignored, and an invalid value of a known one is rejected.
 
+use percent_encoding::percent_decode_str;
+
 use crate::failure::{self, Failure};
 
 /// The decoded names and values, in order.
@@ -65,26 +67,7 @@ impl Query {
 
 /// Decodes percent-encoding (RFC 3986, section 2.1). Invalid escapes are left unchanged.
 pub(crate) fn percent_decode(text: &str) -> String {
-    if !text.contains('%') {
-        return text.to_owned();
-    }
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        let code = after.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let code = code.filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        match code.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(coded) if byte == b'%' => {
-                bytes.push(coded);
-                rest = &after[2..];
-            }
-            _ => {
-                bytes.push(byte);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]

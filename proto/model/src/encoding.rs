@@ -6,5 +6,5 @@ pub mod level;
 pub mod oneof;
 pub mod precheck;
 pub mod unknown_fields;
-pub(crate) mod wire;
+pub mod wire;
 pub mod yaml_copies;

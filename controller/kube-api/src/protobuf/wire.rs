@@ -1,55 +1,12 @@
-//! Reads and writes the protobuf wire format (protobuf.dev, "Encoding").
+//! Extends [`model::encoding::wire`] with errors for malformed bodies, and with fields whose length is not known in advance.
+
+pub(super) use model::encoding::wire::{Value as WireValue, put_bytes, put_header, put_number};
+use model::encoding::wire::{put_varint, read_field};
 
 use crate::failure::{self, Failure};
 
-const LENGTH_DELIMITED: u64 = 2;
-
-/// The value of an encoded field.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum WireValue<'a> {
-    Number(u64),
-    Double(f64),
-    Bytes(&'a [u8]),
-}
-
 /// Iterates over the fields of an encoded message.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
-
-impl<'a> Fields<'a> {
-    fn varint(&mut self) -> Option<u64> {
-        let mut number = 0;
-        for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.0.split_first()?;
-            self.0 = rest;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(number);
-            }
-        }
-        None
-    }
-
-    fn bytes(&mut self, length: u64) -> Option<&'a [u8]> {
-        let (bytes, rest) = self.0.split_at_checked(usize::try_from(length).ok()?)?;
-        self.0 = rest;
-        Some(bytes)
-    }
-
-    fn field(&mut self) -> Option<(u64, WireValue<'a>)> {
-        let tag = self.varint()?;
-        let wire = match tag & 7 {
-            0 => WireValue::Number(self.varint()?),
-            1 => WireValue::Double(f64::from_le_bytes(self.bytes(8)?.try_into().ok()?)),
-            2 => {
-                let length = self.varint()?;
-                WireValue::Bytes(self.bytes(length)?)
-            }
-            // Kubernetes' messages have no other fixed-length numbers.
-            _ => return None,
-        };
-        Some((tag >> 3, wire))
-    }
-}
 
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u64, WireValue<'a>), Failure>;
@@ -58,30 +15,13 @@ impl<'a> Iterator for Fields<'a> {
         if self.0.is_empty() {
             return None;
         }
-        let field = self.field();
+        // Kubernetes' messages have no fixed-width numbers except doubles.
+        let field = read_field(&mut self.0).filter(|(_, value)| !matches!(value, WireValue::Fixed));
         if field.is_none() {
             self.0 = &[]; // parsing cannot resume after an invalid field
         }
         Some(field.ok_or_else(|| failure::bad_request("the body is not valid protobuf")))
     }
-}
-
-/// Appends a bool or an integer field. A negative integer must be sign-extended to 64 bits.
-pub(super) fn put_number(number: u32, value: u64, out: &mut Vec<u8>) {
-    put_varint(u64::from(number) << 3, out);
-    put_varint(value, out);
-}
-
-/// Appends a string, bytes or message field.
-pub(super) fn put_bytes(number: u32, bytes: &[u8], out: &mut Vec<u8>) {
-    put_header(number, bytes.len(), out);
-    out.extend_from_slice(bytes);
-}
-
-/// Appends the tag and the length of a field whose content follows.
-pub(super) fn put_header(number: u32, length: usize, out: &mut Vec<u8>) {
-    put_varint(u64::from(number) << 3 | LENGTH_DELIMITED, out);
-    put_varint(length as u64, out);
 }
 
 /// A length-delimited field whose content is being appended.
@@ -112,14 +52,6 @@ impl OpenField {
         out.copy_within(self.start..content_end, self.start + length_bytes - 1);
         out[self.start - 1..][..length_bytes].copy_from_slice(&encoded[..length_bytes]);
     }
-}
-
-fn put_varint(mut value: u64, out: &mut Vec<u8>) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
 }
 
 #[cfg(test)]

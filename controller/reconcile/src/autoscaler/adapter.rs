@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use model::kinds::horizontal_pod_autoscaler::MetricSource;
 use model::selector::Labels;
 use model::{Kind, quantity};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use proto::v1::CrossVersionObjectReference;
 use serde::Deserialize;
 use serde_json::Value;
@@ -198,11 +199,12 @@ fn object_path(state: &State, object: &CrossVersionObjectReference) -> Result<St
 
 /// Encodes every byte except the unreserved characters (RFC 3986, section 2.3).
 fn percent_encode(text: &str) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
+    utf8_percent_encode(text, ENCODED).to_string()
 }
 
 fn shorten(message: &str) -> String {

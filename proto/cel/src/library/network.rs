@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use percent_encoding::{percent_decode_str, percent_encode_byte};
+
 use super::{Signatures, invalid_string};
 use crate::Value::{Bool, Cidr, Int, Ip, Text};
 use crate::{CostMeter, EvalResult, Key, Type, Value, no_overload};
@@ -174,14 +176,9 @@ impl<'a> Url<'a> {
 
 /// Returns `None` if a percent sign is not followed by two hexadecimal digits.
 fn percent_decode(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2).filter(|_| !part.starts_with('+'))?;
-        bytes.push(u8::from_str_radix(digits, 16).ok()?);
-        bytes.extend(rest.bytes());
-    }
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    let is_escape = |part: &str| part.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let is_valid = text.split('%').skip(1).all(is_escape);
+    is_valid.then(|| percent_decode_str(text).decode_utf8_lossy().into_owned())
 }
 
 fn percent_encode(path: &str) -> String {
@@ -189,7 +186,7 @@ fn percent_encode(path: &str) -> String {
     for byte in path.bytes() {
         match byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,;=:@/[]%".contains(&byte) {
             true => text.push(char::from(byte)),
-            false => text.push_str(&format!("%{byte:02X}")),
+            false => text.push_str(percent_encode_byte(byte)),
         }
     }
     text

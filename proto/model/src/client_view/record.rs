@@ -235,7 +235,7 @@ fn content(object: &[u8]) -> &[u8] {
 fn bytes(value: Value<'_>) -> &[u8] {
     match value {
         Value::Bytes(bytes) => bytes,
-        Value::Number(_) | Value::Fixed => &[],
+        Value::Number(_) | Value::Double(_) | Value::Fixed => &[],
     }
 }
 

@@ -46,7 +46,7 @@ fn max_level(message: &MessageInfo, bytes: &[u8], left_out: &[&str]) -> u32 {
             }
             Value::Bytes(bytes) => bytes,
             Value::Number(0) => b"false",
-            Value::Number(_) | Value::Fixed => b"true",
+            Value::Number(_) | Value::Double(_) | Value::Fixed => b"true",
         };
         let mut words = field.options().values.iter();
         if let Some(word) = words.find(|word| word.text.as_bytes() == text) {

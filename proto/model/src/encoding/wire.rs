@@ -1,13 +1,15 @@
 //! Reads and writes the protobuf wire format field by field (protobuf.dev, "Encoding").
 
 /// The value of an encoded field.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Value<'a> {
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Value<'a> {
     /// A bool or an integer.
     Number(u64),
     /// A string, bytes, a message, or packed numbers.
     Bytes(&'a [u8]),
-    /// A 32-bit or 64-bit fixed-width value. The schema uses no such type.
+    /// A 64-bit fixed-width value. Only Kubernetes' messages use the type, for doubles.
+    Double(f64),
+    /// A 32-bit fixed-width value, which no message uses.
     Fixed,
 }
 
@@ -19,35 +21,52 @@ impl<'a> Iterator for Fields<'a> {
     type Item = (u32, Value<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let key = varint(&mut self.0)?;
-        let value = match key & 7 {
-            0 => Value::Number(varint(&mut self.0)?),
-            1 => take(&mut self.0, 8).map(|_| Value::Fixed)?,
-            2 => {
-                let length = varint(&mut self.0)?;
-                Value::Bytes(take(&mut self.0, usize::try_from(length).ok()?)?)
-            }
-            5 => take(&mut self.0, 4).map(|_| Value::Fixed)?,
-            _ => return None,
-        };
-        Some((u32::try_from(key >> 3).ok()?, value))
+        let (number, value) = read_field(&mut self.0)?;
+        Some((u32::try_from(number).ok()?, value))
     }
 }
 
+/// Consumes one field and returns its number and value. Returns `None` if the input is empty or malformed.
+#[inline]
+pub fn read_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Value<'a>)> {
+    let key = varint(bytes)?;
+    let value = match key & 7 {
+        0 => Value::Number(varint(bytes)?),
+        1 => Value::Double(f64::from_le_bytes(take(bytes, 8)?.try_into().ok()?)),
+        2 => {
+            let length = varint(bytes)?;
+            Value::Bytes(take(bytes, usize::try_from(length).ok()?)?)
+        }
+        5 => take(bytes, 4).map(|_| Value::Fixed)?,
+        _ => return None,
+    };
+    Some((key >> 3, value))
+}
+
 /// Appends a bool or integer field. A negative integer must be sign-extended to 64 bits.
-pub(crate) fn put_number(field: u32, number: u64, message: &mut Vec<u8>) {
+#[inline]
+pub fn put_number(field: u32, number: u64, message: &mut Vec<u8>) {
     put_varint(u64::from(field) << 3, message);
     put_varint(number, message);
 }
 
 /// Appends a string, bytes or message field.
-pub(crate) fn put_bytes(field: u32, bytes: &[u8], message: &mut Vec<u8>) {
-    put_varint(u64::from(field) << 3 | 2, message);
-    put_varint(bytes.len() as u64, message);
+#[inline]
+pub fn put_bytes(field: u32, bytes: &[u8], message: &mut Vec<u8>) {
+    put_header(field, bytes.len(), message);
     message.extend_from_slice(bytes);
 }
 
-fn put_varint(mut number: u64, bytes: &mut Vec<u8>) {
+/// Appends the tag and the length of a field whose content follows.
+#[inline]
+pub fn put_header(field: u32, length: usize, message: &mut Vec<u8>) {
+    put_varint(u64::from(field) << 3 | 2, message);
+    put_varint(length as u64, message);
+}
+
+/// Appends a number without a tag.
+#[inline]
+pub fn put_varint(mut number: u64, bytes: &mut Vec<u8>) {
     while number >= 0x80 {
         bytes.push(number as u8 | 0x80);
         number >>= 7;
@@ -66,6 +85,7 @@ fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
     Some(taken)
 }
 
+#[inline]
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
