@@ -116,18 +116,61 @@ pub trait Status: Clone + Default + PartialEq {
     fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>>;
 }
 
-/// The status type of kinds without a status.
-impl Status for () {
-    fn initial() {}
+/// Defines the methods of `KindRules` for a kind that creates no pods and is in its desired state as soon as it is stored.
+macro_rules! passive_kind {
+    () => {
+        fn progress(&self, _: i64) -> $crate::rules::Progress {
+            $crate::rules::Progress::Reached
+        }
 
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        None
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        None
-    }
+        fn workload_mut(&mut self) -> Option<$crate::rules::WorkloadFields<'_>> {
+            None
+        }
+    };
 }
+
+/// Implements [`Status`] for a type that starts empty and has the field `conditions`.
+macro_rules! status_with_conditions {
+    ($status:ty) => {
+        impl $crate::rules::Status for $status {
+            fn initial() -> Self {
+                Self::default()
+            }
+
+            fn conditions(&self) -> Option<&Vec<::proto::v1::Condition>> {
+                Some(&self.conditions)
+            }
+
+            fn conditions_mut(&mut self) -> Option<&mut Vec<::proto::v1::Condition>> {
+                Some(&mut self.conditions)
+            }
+        }
+    };
+}
+
+/// Implements [`Status`] for a type that starts empty and has no field `conditions`.
+macro_rules! status_without_conditions {
+    ($status:ty) => {
+        impl $crate::rules::Status for $status {
+            fn initial() -> Self {
+                Self::default()
+            }
+
+            fn conditions(&self) -> Option<&Vec<::proto::v1::Condition>> {
+                None
+            }
+
+            fn conditions_mut(&mut self) -> Option<&mut Vec<::proto::v1::Condition>> {
+                None
+            }
+        }
+    };
+}
+
+pub(crate) use {passive_kind, status_with_conditions, status_without_conditions};
+
+// The status type of kinds without a status.
+status_without_conditions!(());
 
 /// An object's progress towards its desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,15 +5,12 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use proto::v1::{AddressPool, AddressPoolSpec, AddressPoolStatus, Condition};
+use proto::v1::{AddressPool, AddressPoolSpec, AddressPoolStatus};
 
 use super::service::is_special_address;
 use super::workload::validate_label_selector;
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::text::excerpt;
 use crate::validate::Errors;
 
@@ -153,13 +150,7 @@ impl KindRules for AddressPool {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let none = AddressPoolSpec::default();
@@ -176,19 +167,7 @@ impl KindRules for AddressPool {
     }
 }
 
-impl Status for AddressPoolStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        None
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        None
-    }
-}
+rules::status_without_conditions!(AddressPoolStatus);
 
 fn validate_addresses(errors: &mut Errors, texts: &[String]) {
     let path = "spec.addresses";

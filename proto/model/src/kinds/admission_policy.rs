@@ -1,15 +1,12 @@
 //! ValidatingAdmissionPolicy, MutatingAdmissionPolicy and their bindings (Kubernetes, pkg/apis/admissionregistration).
 
 use proto::v1::{
-    Condition, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ParamKind, ParamRef,
-    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding, ValidatingAdmissionPolicyStatus,
+    MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, ParamKind, ParamRef, ValidatingAdmissionPolicy,
+    ValidatingAdmissionPolicyBinding, ValidatingAdmissionPolicyStatus,
 };
 
 use crate::admission_policy::validation;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 use crate::{default, name};
 
@@ -39,13 +36,7 @@ macro_rules! shared_rules {
     () => {
         fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-        fn progress(&self, _: i64) -> Progress {
-            Progress::Reached
-        }
-
-        fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-            None
-        }
+        rules::passive_kind!();
     };
 }
 
@@ -160,19 +151,7 @@ impl KindRules for MutatingAdmissionPolicyBinding {
     }
 }
 
-impl Status for ValidatingAdmissionPolicyStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(ValidatingAdmissionPolicyStatus);
 
 fn param_kind_cell(kind: Option<&ParamKind>) -> Cell {
     let text = kind.map(|kind| format!("{}/{}", kind.api_version, kind.kind));

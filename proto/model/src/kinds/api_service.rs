@@ -3,8 +3,8 @@
 use proto::v1::{ApiService, ApiServiceReference, ApiServiceSpec, ApiServiceStatus, Condition};
 
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::validate::{Cause, Errors};
 use crate::{Kind, name};
@@ -106,19 +106,7 @@ impl KindRules for ApiService {
     }
 }
 
-impl Status for ApiServiceStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(ApiServiceStatus);
 
 /// Returns the Service of an aggregated API, or `None` for a local one.
 pub fn service(api: &ApiService) -> Option<&ApiServiceReference> {

@@ -11,8 +11,8 @@ use proto::v1::{
 use crate::display::age;
 use crate::name;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::text::excerpt;
 use crate::validate::{Cause, Errors};
@@ -172,19 +172,7 @@ impl KindRules for CertificateSigningRequest {
     }
 }
 
-impl Status for CertificateSigningRequestStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(CertificateSigningRequestStatus);
 
 fn validate_signer_name(text: &str) -> Result<(), String> {
     if text == LEGACY_SIGNER {

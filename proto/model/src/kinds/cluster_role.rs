@@ -4,9 +4,7 @@ use proto::v1::ClusterRole;
 
 use crate::kinds::{rbac, workload};
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope};
 use crate::validate::Errors;
 
 impl KindRules for ClusterRole {
@@ -46,13 +44,7 @@ impl KindRules for ClusterRole {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, _: i64) -> Vec<Cell> {
         vec![rules::name_cell(self), rbac::created_cell(self)]

@@ -4,9 +4,7 @@ use proto::v1::ClusterRoleBinding;
 
 use crate::kinds::rbac;
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope};
 use crate::validate::Errors;
 
 impl KindRules for ClusterRoleBinding {
@@ -39,13 +37,7 @@ impl KindRules for ClusterRoleBinding {
         rbac::validate_role_ref_update(errors, before.role_ref.as_ref(), self.role_ref.as_ref());
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let mut row = vec![

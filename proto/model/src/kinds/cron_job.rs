@@ -1,6 +1,6 @@
 //! CronJob: creates Jobs on a schedule (Kubernetes, pkg/apis/batch/validation).
 
-use proto::v1::{Condition, CronJob, CronJobSpec, CronJobStatus};
+use proto::v1::{CronJob, CronJobSpec, CronJobStatus};
 
 use super::job;
 use crate::Kind;
@@ -8,8 +8,8 @@ use crate::cron::{Schedule, time_zone};
 use crate::display::age;
 use crate::kinds::workload;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::validate::{self, Errors};
 use crate::{default, name};
@@ -138,19 +138,7 @@ impl KindRules for CronJob {
     }
 }
 
-impl Status for CronJobStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        None
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        None
-    }
-}
+rules::status_without_conditions!(CronJobStatus);
 
 fn validate_cron_job_name(text: &str) -> Result<(), String> {
     name::validate_dns1123_subdomain(text)?;

@@ -1,13 +1,10 @@
 //! CustomObject and ClusterCustomObject: the internal kinds that store custom resources. Their CRDs determine the valid content
 //! ([`crate::crd`]).
 
-use proto::v1::{ClusterCustomObject, Condition, CustomObject, CustomObjectStatus, Json};
+use proto::v1::{ClusterCustomObject, CustomObject, CustomObjectStatus, Json};
 use serde_json::Value;
 
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope};
 use crate::validate::Errors;
 use crate::{crd, name};
 
@@ -63,13 +60,7 @@ macro_rules! custom {
 
             fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-            fn progress(&self, _: i64) -> Progress {
-                Progress::Reached
-            }
-
-            fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-                None
-            }
+            rules::passive_kind!();
 
             fn table_row(&self, now: i64) -> Vec<Cell> {
                 vec![rules::name_cell(self), rules::age_cell(self, now)]
@@ -80,16 +71,4 @@ macro_rules! custom {
 custom!(CustomObject, "customobjects", Namespaced);
 custom!(ClusterCustomObject, "clustercustomobjects", Cluster);
 
-impl Status for CustomObjectStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        None
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        None
-    }
-}
+rules::status_without_conditions!(CustomObjectStatus);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proto::v1::{
-    Condition, CustomResourceConversion, CustomResourceDefinition, CustomResourceDefinitionNames,
+    CustomResourceConversion, CustomResourceDefinition, CustomResourceDefinitionNames,
     CustomResourceDefinitionSpec, CustomResourceDefinitionStatus, CustomResourceDefinitionVersion,
 };
 use serde_json::Value;
@@ -13,8 +13,8 @@ use crate::crd::{self, ESTABLISHED, Schema};
 use crate::display::age;
 use crate::display::jsonpath::Template;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, has_condition,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell, has_condition,
 };
 use crate::validate::{Cause, Errors};
 use crate::{Kind, default, name};
@@ -128,19 +128,7 @@ impl KindRules for CustomResourceDefinition {
     }
 }
 
-impl Status for CustomResourceDefinitionStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(CustomResourceDefinitionStatus);
 
 fn validate_conversion(errors: &mut Errors, conversion: &CustomResourceConversion) {
     let path = "spec.conversion.webhook";

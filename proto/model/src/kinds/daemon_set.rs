@@ -2,16 +2,16 @@
 
 use proto::v1::int_or_string::Value;
 use proto::v1::{
-    Condition, Container, DaemonSet, DaemonSetSpec, DaemonSetStatus, DaemonSetUpdateStrategy, IntOrString,
-    PodSpec, RollingUpdateDaemonSet, Toleration,
+    Container, DaemonSet, DaemonSetSpec, DaemonSetStatus, DaemonSetUpdateStrategy, IntOrString, PodSpec,
+    RollingUpdateDaemonSet, Toleration,
 };
 
 use crate::annotations::at_most_once;
 use crate::kinds::workload;
 use crate::pod_spec::taint;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::validate::Errors;
 use crate::{annotations, default, name, rollout};
@@ -157,19 +157,7 @@ impl KindRules for DaemonSet {
     }
 }
 
-impl Status for DaemonSetStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(DaemonSetStatus);
 
 /// Returns the `controller-revision-hash` label for a revision's pods. It is only the hash suffix, because the DaemonSet's name
 /// may be too long for a label value.

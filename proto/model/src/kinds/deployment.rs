@@ -2,15 +2,14 @@
 
 use proto::v1::int_or_string::Value;
 use proto::v1::{
-    Condition, Deployment, DeploymentSpec, DeploymentStatus, DeploymentStrategy, IntOrString,
-    RollingUpdateDeployment,
+    Deployment, DeploymentSpec, DeploymentStatus, DeploymentStrategy, IntOrString, RollingUpdateDeployment,
 };
 
 use crate::annotations::at_most_once;
 use crate::kinds::workload;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::validate::Errors;
 use crate::{annotations, default, name, rollout};
@@ -168,19 +167,7 @@ impl KindRules for Deployment {
     }
 }
 
-impl Status for DeploymentStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(DeploymentStatus);
 
 /// An at-most-once pod must not run alongside the pod that it replaces, so its rollout cannot surge.
 fn validate_at_most_once(errors: &mut Errors, spec: &DeploymentSpec) {

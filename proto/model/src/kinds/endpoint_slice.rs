@@ -8,10 +8,7 @@ use proto::v1::{Endpoint, EndpointPort, EndpointSlice};
 use super::service::is_special_address;
 use crate::default::set_if_empty;
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::text::excerpt;
 use crate::validate::Errors;
 
@@ -78,13 +75,7 @@ impl KindRules for EndpointSlice {
         }
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let addresses = self.endpoints.iter().flat_map(|endpoint| &endpoint.addresses);

@@ -6,10 +6,7 @@ use super::endpoint_slice::{
     abbreviate_list, default_ports, validate_address, validate_hostname, validate_ports,
 };
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 
 /// Maximum number of addresses in one object. Kubernetes' controllers truncate at this number
@@ -67,13 +64,7 @@ impl KindRules for Endpoints {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let places = self.subsets.iter().flat_map(|subset| {

@@ -4,9 +4,7 @@ use proto::Timestamp;
 use proto::v1::{Event, EventSeries, MicroTime};
 
 use crate::display::age;
-use crate::rules::{
-    BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields, cell,
-};
+use crate::rules::{BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::{Errors, FieldError};
 use crate::{default, name};
 
@@ -184,13 +182,7 @@ impl KindRules for Event {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let mut event = self.clone();

@@ -5,17 +5,14 @@ mod metric;
 
 use proto::v1::object::Object as Any;
 use proto::v1::{
-    Condition, CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec,
+    CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec,
     HorizontalPodAutoscalerStatus, HpaScalingRules, MetricSpec, MetricTarget, Object, ResourceMetricSource,
 };
 
 pub use self::metric::{MetricSource, TargetValue};
 use crate::kind::KindError;
 use crate::kinds::Kind;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 use crate::{name, quantity};
 
@@ -91,13 +88,7 @@ impl KindRules for HorizontalPodAutoscaler {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.clone().unwrap_or_default();
@@ -120,19 +111,7 @@ impl KindRules for HorizontalPodAutoscaler {
     }
 }
 
-impl Status for HorizontalPodAutoscalerStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(HorizontalPodAutoscalerStatus);
 
 /// Converts an autoscaling/v1 spec to autoscaling/v2.
 fn convert_spec_to_v2(spec: &mut HorizontalPodAutoscalerSpec) {

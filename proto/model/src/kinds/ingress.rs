@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use proto::v1::{
-    Condition, HttpIngressPath, Ingress, IngressBackend, IngressServiceBackend, IngressSpec, IngressStatus,
+    HttpIngressPath, Ingress, IngressBackend, IngressServiceBackend, IngressSpec, IngressStatus,
     LoadBalancerIngress, LoadBalancerStatus,
 };
 
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
@@ -170,19 +170,7 @@ impl KindRules for Ingress {
     }
 }
 
-impl Status for IngressStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(IngressStatus);
 
 /// Returns the name of the Ingress's class, or an empty string if it names none.
 pub fn class_name(ingress: &Ingress) -> &str {

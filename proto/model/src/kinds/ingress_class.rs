@@ -4,10 +4,7 @@ pub mod settings;
 
 use proto::v1::{IngressClass, IngressClassParametersReference, IngressClassSpec, ObjectMeta};
 
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 use crate::{default, name};
 
@@ -83,13 +80,7 @@ impl KindRules for IngressClass {
         }
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![

@@ -10,8 +10,8 @@ use crate::display::age;
 use crate::kinds::workload;
 use crate::name;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::validate::{Errors, pod};
 
@@ -154,19 +154,7 @@ impl KindRules for Job {
     }
 }
 
-impl Status for JobStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(JobStatus);
 
 /// Applies the defaults to a Job spec.
 pub(super) fn default_spec(spec: &mut JobSpec) {

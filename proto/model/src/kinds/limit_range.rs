@@ -9,9 +9,7 @@ use super::persistent_volume_claim::STORAGE;
 use crate::default::STANDARD_RESOURCES;
 use crate::pod_spec::huge_pages::{PageSize, SIZES};
 use crate::quantity::{self, Amount};
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope};
 use crate::validate::Errors;
 use crate::{name, schema};
 
@@ -62,13 +60,7 @@ impl KindRules for LimitRange {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![rules::name_cell(self), rules::age_cell(self, now)]

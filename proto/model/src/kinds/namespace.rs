@@ -4,8 +4,7 @@ use proto::v1::{Condition, Namespace, NamespaceStatus};
 
 use crate::annotations::{compatibility, wellknown};
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, Status, cell,
 };
 use crate::validate::Errors;
 use crate::{name, pod_security};
@@ -108,13 +107,7 @@ impl KindRules for Namespace {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let phase = self.status.as_ref().map_or("Active", |status| &status.phase);

@@ -1,11 +1,11 @@
 //! Node: a machine that runs pods.
 
-use proto::v1::{Condition, Node, NodeStatus};
+use proto::v1::{Node, NodeStatus};
 
 use crate::name;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, wide_cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell, wide_cell,
 };
 use crate::validate::{Errors, taint};
 
@@ -77,19 +77,7 @@ impl KindRules for Node {
     }
 }
 
-impl Status for NodeStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(NodeStatus);
 
 /// Returns Ready, NotReady or Unknown, with a suffix if the node is unschedulable.
 pub fn status_text(node: &Node) -> String {

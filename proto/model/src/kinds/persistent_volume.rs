@@ -8,8 +8,7 @@ use super::persistent_volume_claim::{
     FILESYSTEM, format_access_modes, format_capacity, validate_modes, validate_size,
 };
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, Status, cell,
 };
 use crate::validate::{Errors, limits, scheduling, volume};
 use crate::{default, name};
@@ -95,13 +94,7 @@ impl KindRules for PersistentVolume {
         }
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.clone().unwrap_or_default();

@@ -2,14 +2,11 @@
 //! pkg/apis/policy/validation).
 
 use proto::v1::int_or_string::Value;
-use proto::v1::{Condition, IntOrString, PodDisruptionBudget, PodDisruptionBudgetStatus};
+use proto::v1::{IntOrString, PodDisruptionBudget, PodDisruptionBudgetStatus};
 
 use crate::kinds::workload;
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 
 impl KindRules for PodDisruptionBudget {
@@ -51,13 +48,7 @@ impl KindRules for PodDisruptionBudget {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let spec = self.spec.clone().unwrap_or_default();
@@ -81,19 +72,7 @@ impl KindRules for PodDisruptionBudget {
     }
 }
 
-impl Status for PodDisruptionBudgetStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(PodDisruptionBudgetStatus);
 
 /// Whether a budget sets neither `minAvailable` nor `maxUnavailable`. As in Kubernetes, it then allows no eviction of a ready pod.
 pub fn has_no_bounds(budget: &PodDisruptionBudget) -> bool {

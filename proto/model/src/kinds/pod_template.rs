@@ -4,10 +4,7 @@ use proto::v1::PodTemplate;
 
 use crate::kinds::workload;
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::{Errors, pod};
 
 impl KindRules for PodTemplate {
@@ -41,13 +38,7 @@ impl KindRules for PodTemplate {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, _: i64) -> Vec<Cell> {
         let template = self.template.as_ref();

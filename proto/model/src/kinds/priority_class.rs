@@ -2,10 +2,7 @@
 
 use proto::v1::{ObjectMeta, PriorityClass};
 
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 use crate::{default, name};
 
@@ -74,13 +71,7 @@ impl KindRules for PriorityClass {
         }
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![

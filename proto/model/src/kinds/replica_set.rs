@@ -1,12 +1,12 @@
 //! ReplicaSet: a number of identical pods. A Deployment creates one for each revision.
 
-use proto::v1::{Condition, ReplicaSet, ReplicaSetStatus};
+use proto::v1::{ReplicaSet, ReplicaSetStatus};
 
 use crate::kinds::workload;
 use crate::name;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::validate::Errors;
 
@@ -98,16 +98,4 @@ impl KindRules for ReplicaSet {
     }
 }
 
-impl Status for ReplicaSetStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(ReplicaSetStatus);

@@ -1,15 +1,10 @@
 //! ResourceQuota: limits the total resource usage of a namespace (Kubernetes, pkg/apis/core/validation, ValidateResourceQuota;
 //! pkg/quota/v1/evaluator).
 
-use proto::v1::{
-    Condition, ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, ScopedResourceSelectorRequirement,
-};
+use proto::v1::{ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, ScopedResourceSelectorRequirement};
 
 use crate::default::STANDARD_RESOURCES;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 use crate::{Kind, crd, name, quantity, schema};
 
@@ -260,13 +255,7 @@ impl KindRules for ResourceQuota {
         }
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     /// As in kubectl, limits have their own column.
     fn table_row(&self, now: i64) -> Vec<Cell> {
@@ -340,19 +329,7 @@ pub fn usage_lines(quota: &ResourceQuota) -> impl Iterator<Item = UsageLine<'_>>
     })
 }
 
-impl Status for ResourceQuotaStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        None
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        None
-    }
-}
+rules::status_without_conditions!(ResourceQuotaStatus);
 
 #[cfg(test)]
 mod tests {

@@ -3,9 +3,7 @@
 use proto::v1::RoleBinding;
 
 use crate::kinds::rbac;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope};
 use crate::validate::Errors;
 use crate::{default, name};
 
@@ -46,13 +44,7 @@ impl KindRules for RoleBinding {
         rbac::validate_role_ref_update(errors, before.role_ref.as_ref(), self.role_ref.as_ref());
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let mut row = vec![

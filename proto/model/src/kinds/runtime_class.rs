@@ -3,10 +3,7 @@
 use proto::v1::RuntimeClass;
 
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::{Errors, container, taint, validate_labels};
 
 /// The handlers that select Bulkhead's runtime. `runc` and `crun` isolate containers with the same kernel features, and no others.
@@ -56,13 +53,7 @@ impl KindRules for RuntimeClass {
         }
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![

@@ -8,15 +8,15 @@ use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
 use proto::v1::int_or_string::Value;
-use proto::v1::{Condition, IntOrString, PodSpec, Service, ServicePort, ServiceSpec, ServiceStatus};
+use proto::v1::{IntOrString, PodSpec, Service, ServicePort, ServiceSpec, ServiceStatus};
 
 use super::network_policy::{Cidr, invalid_cidr_message};
 use crate::default::set_if_empty;
 use crate::name;
 use crate::pod_spec::sidecar;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, wide_cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell, wide_cell,
 };
 use crate::text::excerpt;
 use crate::validate::{Errors, validate_labels};
@@ -225,19 +225,7 @@ impl KindRules for Service {
     }
 }
 
-impl Status for ServiceStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(ServiceStatus);
 
 /// Carries allocated values over from the stored Service `before`. Values that the new type does not use are cleared unless the
 /// update changed them, so a user can change the type without editing the address.

@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use proto::v1::int_or_string::Value;
 use proto::v1::volume::Source;
 use proto::v1::{
-    Condition, PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodSpec, StatefulSet,
-    StatefulSetSpec, StatefulSetStatus, StatefulSetUpdateStrategy, Volume,
+    PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, PodSpec, StatefulSet, StatefulSetSpec,
+    StatefulSetStatus, StatefulSetUpdateStrategy, Volume,
 };
 
 use super::persistent_volume_claim as claim;
 
 use crate::kinds::workload;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell,
 };
 use crate::validate::{self, Errors};
 use crate::{Kind, annotations, default, name, rollout};
@@ -215,19 +215,7 @@ impl KindRules for StatefulSet {
     }
 }
 
-impl Status for StatefulSetStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(StatefulSetStatus);
 
 /// Returns the number of lowest-ordinal pods that keep the old template.
 pub fn partition(spec: &StatefulSetSpec) -> i32 {

@@ -5,10 +5,7 @@ use std::sync::LazyLock;
 
 use proto::v1::{ObjectMeta, StorageClass};
 
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::{Errors, limits};
 use crate::{default, name};
 
@@ -132,13 +129,7 @@ impl KindRules for StorageClass {
         }
     }
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         let mut name = rules::name_cell(self);

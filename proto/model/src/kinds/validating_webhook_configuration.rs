@@ -5,10 +5,7 @@ use proto::v1::ValidatingWebhookConfiguration;
 use crate::admission::validation::validate_webhooks;
 use crate::admission::webhook::{self, Webhook};
 use crate::name;
-use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
-    cell,
-};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
 
 impl KindRules for ValidatingWebhookConfiguration {
@@ -40,13 +37,7 @@ impl KindRules for ValidatingWebhookConfiguration {
 
     fn validate_update(&self, _: &Self, _: &mut Errors) {}
 
-    fn progress(&self, _: i64) -> Progress {
-        Progress::Reached
-    }
-
-    fn workload_mut(&mut self) -> Option<WorkloadFields<'_>> {
-        None
-    }
+    rules::passive_kind!();
 
     fn table_row(&self, now: i64) -> Vec<Cell> {
         vec![

@@ -1,13 +1,13 @@
 //! AcmeCertificate: the state of an automatic certificate. Only the leader writes it.
 
-use proto::v1::{AcmeCertificate, AcmeCertificateStatus, Condition};
+use proto::v1::{AcmeCertificate, AcmeCertificateStatus};
 
 use super::{API_VERSION, READY};
 use crate::display::age;
 use crate::name;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, has_condition, wide_cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell, has_condition, wide_cell,
 };
 use crate::validate::Errors;
 
@@ -123,19 +123,7 @@ impl KindRules for AcmeCertificate {
     }
 }
 
-impl Status for AcmeCertificateStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(AcmeCertificateStatus);
 
 fn list_hosts(hosts: &[String]) -> String {
     match hosts.split_at_checked(HOSTS_SHOWN_MAX) {

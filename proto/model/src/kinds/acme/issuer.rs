@@ -5,8 +5,8 @@ use proto::v1::{AcmeIssuer, AcmeIssuerSpec, AcmeIssuerStatus, Condition};
 use super::{API_VERSION, HTTP_01, READY, TLS_ALPN_01};
 use crate::name;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
-    WorkloadFields, cell, wide_cell,
+    self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
+    cell, wide_cell,
 };
 use crate::validate::Errors;
 
@@ -85,19 +85,7 @@ impl KindRules for AcmeIssuer {
     }
 }
 
-impl Status for AcmeIssuerStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        Some(&self.conditions)
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        Some(&mut self.conditions)
-    }
-}
+rules::status_with_conditions!(AcmeIssuerStatus);
 
 fn readiness(issuer: &AcmeIssuer) -> Option<&Condition> {
     let mut conditions = issuer.status.iter().flat_map(|status| &status.conditions);

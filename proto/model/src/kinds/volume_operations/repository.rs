@@ -2,7 +2,7 @@
 
 use proto::v1::backup_repository_spec::Location;
 use proto::v1::{
-    BackupBucket, BackupRepository, BackupRepositorySpec, BackupRepositoryStatus, BackupRetention, Condition,
+    BackupBucket, BackupRepository, BackupRepositorySpec, BackupRepositoryStatus, BackupRetention,
 };
 
 use super::{operation_info, or_dash, validate_reference};
@@ -10,8 +10,7 @@ use crate::cron::{Schedule, time_zone};
 use crate::display::age;
 use crate::kinds::workload::validate_label_selector;
 use crate::rules::{
-    self, BuiltinRole, Cell, CreationOrder, KindInfo, KindRules, Progress, Status, WorkloadFields, cell,
-    wide_cell,
+    self, BuiltinRole, Cell, CreationOrder, KindInfo, KindRules, Progress, WorkloadFields, cell, wide_cell,
 };
 use crate::validate::Errors;
 
@@ -111,19 +110,7 @@ impl KindRules for BackupRepository {
     }
 }
 
-impl Status for BackupRepositoryStatus {
-    fn initial() -> Self {
-        Self::default()
-    }
-
-    fn conditions(&self) -> Option<&Vec<Condition>> {
-        None
-    }
-
-    fn conditions_mut(&mut self) -> Option<&mut Vec<Condition>> {
-        None
-    }
-}
+rules::status_without_conditions!(BackupRepositoryStatus);
 
 /// Whether the requests to a bucket are signed with the access key in the Secret.
 pub fn uses_keys(bucket: &BackupBucket) -> bool {
