@@ -32,7 +32,7 @@ use self::recommendation::{MetricFailure, Recommendation};
 pub use self::review::ScaleReview;
 use self::status::needs_status_update;
 use self::target::Target;
-use crate::controllers::{expect_version, set_status};
+use crate::controllers::{expect_version, set_status, status_metadata};
 
 /// In the message of a true `ScalingActive` condition, this precedes the failure of a metric while others are available.
 pub const PARTIAL_FAILURE: &str = "; it does not scale down while a metric fails: ";
@@ -298,12 +298,7 @@ impl<'a> AutoscalerSync<'a> {
         }
         let events = self.events(key, stored, &status, outcome);
         let object = HorizontalPodAutoscaler {
-            metadata: Some(ObjectMeta {
-                uid: self.meta.uid.clone(),
-                name: self.meta.name.clone(),
-                namespace: self.meta.namespace.clone(),
-                ..ObjectMeta::default()
-            }),
+            metadata: Some(status_metadata(self.meta)),
             status: Some(status),
             ..HorizontalPodAutoscaler::default()
         };

@@ -49,11 +49,11 @@ use model::Kind;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::precondition::Expect;
 use proto::state::v1::{DeleteOp, Key, Precondition, Put, SetStatus};
-use proto::v1::Object;
+use proto::v1::{Condition, Object, ObjectMeta, Pod, PodStatus};
 use state::State;
 use state::event::PendingEvent;
 use state::key::ObjectKey;
-use state::record::Template;
+use state::record::{PodRecord, Template};
 
 use crate::cache::object_admission::ObjectAdmission;
 use crate::cache::pod_admission::PodAdmission;
@@ -334,4 +334,37 @@ pub(crate) fn set_status(object: Object, remove_conditions: Vec<String>) -> Op {
         object: Some(object),
         remove_conditions,
     }))
+}
+
+/// Returns the metadata that identifies the object of a status update.
+pub(crate) fn status_metadata(meta: &ObjectMeta) -> ObjectMeta {
+    ObjectMeta {
+        name: meta.name.clone(),
+        namespace: meta.namespace.clone(),
+        uid: meta.uid.clone(),
+        ..ObjectMeta::default()
+    }
+}
+
+pub(crate) fn set_pod_status(key: &ObjectKey, pod: &PodRecord, status: PodStatus) -> Op {
+    let update = Pod {
+        metadata: Some(ObjectMeta {
+            name: key.name().to_owned(),
+            namespace: key.namespace().to_owned(),
+            uid: pod.uid.as_ref().to_owned(),
+            ..ObjectMeta::default()
+        }),
+        status: Some(status),
+        ..Pod::default()
+    };
+    set_status(model::object::from(update), Vec::new())
+}
+
+/// Returns the operation that adds a condition to a pod's status.
+pub(crate) fn set_pod_condition(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
+    let status = PodStatus {
+        conditions: vec![condition],
+        ..PodStatus::default()
+    };
+    set_pod_status(key, pod, status)
 }

@@ -21,6 +21,7 @@ use state::record::{controller_ref, millis, timestamp};
 use super::replica_set::controller_reference;
 use super::{
     BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_absent, expect_version, set_status,
+    status_metadata,
 };
 
 /// The annotation with a Job's scheduled time.
@@ -123,12 +124,7 @@ impl CronJobSync<'_> {
         }
         preconditions.push(expect_version(self.key, &self.meta.resource_version));
         let object = CronJob {
-            metadata: Some(ObjectMeta {
-                uid: self.meta.uid.clone(),
-                name: self.meta.name.clone(),
-                namespace: self.meta.namespace.clone(),
-                ..ObjectMeta::default()
-            }),
+            metadata: Some(status_metadata(self.meta)),
             status: Some(status),
             ..CronJob::default()
         };

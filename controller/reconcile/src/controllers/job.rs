@@ -27,7 +27,7 @@ use super::replica_set::{
 };
 use super::{
     BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, scale_down,
-    set_status,
+    set_status, status_metadata,
 };
 
 pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileResult {
@@ -491,12 +491,7 @@ impl JobSync<'_> {
         };
         let expected = is_decided.then(|| expect_version(self.key, &self.meta.resource_version));
         let object = Job {
-            metadata: Some(ObjectMeta {
-                uid: self.meta.uid.clone(),
-                name: self.meta.name.clone(),
-                namespace: self.meta.namespace.clone(),
-                ..ObjectMeta::default()
-            }),
+            metadata: Some(status_metadata(self.meta)),
             status: Some(status),
             ..Job::default()
         };

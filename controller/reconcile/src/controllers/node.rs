@@ -7,7 +7,7 @@ use model::{Kind, object};
 use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Precondition, Remove};
-use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Pod, PodStatus, Taint};
+use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Taint};
 use state::event::{self, EventSubject, PendingEvent};
 use state::fields::conditions;
 use state::key::ObjectKey;
@@ -15,7 +15,8 @@ use state::kinds::nodes::{NODE_STATUS_UNKNOWN, is_lost};
 use state::record::{PodRecord, controller_ref, millis};
 
 use super::{
-    Lease, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, fencing, set_status,
+    Lease, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version, fencing,
+    set_pod_condition, set_status,
 };
 
 /// Nodes lost within this time count as lost together, probably by one cause such as a switch or the leader's own network.
@@ -197,24 +198,6 @@ fn evict_by_taints(result: &mut ReconcileResult, view: &ReconcileContext, name: 
         operations.push(delete(key, &pod.uid, "Background"));
         result.add_step(Vec::new(), operations, vec![event]);
     }
-}
-
-/// Returns the operation that adds a condition to a pod's status.
-fn set_pod_condition(key: &ObjectKey, pod: &PodRecord, condition: Condition) -> Op {
-    let status = Pod {
-        metadata: Some(ObjectMeta {
-            name: key.name().to_owned(),
-            namespace: key.namespace().to_owned(),
-            uid: pod.uid.as_ref().to_owned(),
-            ..Default::default()
-        }),
-        status: Some(PodStatus {
-            conditions: vec![condition],
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
-    set_status(object::from(status), Vec::new())
 }
 
 /// Returns until when a pod tolerates a taint that was added at `since`; `None`: forever.

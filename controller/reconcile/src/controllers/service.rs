@@ -9,9 +9,7 @@ mod pool_triggers;
 
 use model::kinds::service::{ANNOUNCED, has_system_class};
 use model::object;
-use proto::v1::{
-    Condition, LoadBalancerIngress, LoadBalancerStatus, Node, ObjectMeta, Service, ServiceStatus,
-};
+use proto::v1::{Condition, LoadBalancerIngress, LoadBalancerStatus, Node, Service, ServiceStatus};
 use state::State;
 use state::event::{EventSubject, PendingEvent};
 use state::fields::conditions;
@@ -23,7 +21,7 @@ use state::node_view::endpoints::{as_service, serving_nodes};
 
 pub(crate) use pool_triggers::PoolTriggers;
 
-use super::{ReconcileContext, ReconcileResult, set_status};
+use super::{ReconcileContext, ReconcileResult, set_status, status_metadata};
 
 /// Most addresses in one status: enough for DNS records and external load balancers, and few enough that a node change does not
 /// write long lists for thousands of Services.
@@ -70,12 +68,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     status.conditions.retain(|other| other.r#type != ANNOUNCED);
     status.conditions.extend(condition);
     let update = Service {
-        metadata: Some(ObjectMeta {
-            name: meta.name.clone(),
-            namespace: meta.namespace.clone(),
-            uid: meta.uid.clone(),
-            ..ObjectMeta::default()
-        }),
+        metadata: Some(status_metadata(meta)),
         status: Some(status),
         ..Service::default()
     };

@@ -25,7 +25,7 @@ use state::record::{PodRecord, ROUTING_WAIT_MS_MAX, is_recently_ready, may_be_un
 use super::config_rollout::current_template;
 use super::replica_set::{PodAdopter, admitted_pod_count, adopt_object, adoptable, pods};
 use super::revisions::{RevisionOwner, Revisions, write_status};
-use super::{BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_version};
+use super::{BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_version, status_metadata};
 use crate::rollout::{self, Decision, Target};
 use order::{ObservedPod, OrderingRules, OrdinalPlan, PodStage};
 
@@ -357,12 +357,7 @@ impl StatefulSetSync<'_> {
         }
         let events = events.or_else(|| status.config.as_ref().map(|_| Vec::new()));
         let object = StatefulSet {
-            metadata: Some(ObjectMeta {
-                uid: self.meta.uid.clone(),
-                name: self.meta.name.clone(),
-                namespace: self.meta.namespace.clone(),
-                ..Default::default()
-            }),
+            metadata: Some(status_metadata(self.meta)),
             status: Some(status),
             ..Default::default()
         };

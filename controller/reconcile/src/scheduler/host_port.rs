@@ -3,10 +3,9 @@
 //! In Kubernetes such a pod bypasses the scheduler, and the kubelet rejects it (pkg/kubelet/lifecycle/predicate.go). Its controller then
 //! replaces it.
 
-use model::object;
 use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
-use proto::v1::{ObjectMeta, Pod, PodStatus};
+use proto::v1::PodStatus;
 use state::State;
 use state::fit::FilterFailure;
 use state::key::ObjectKey;
@@ -14,7 +13,7 @@ use state::record::PodRecord;
 
 use super::NodeIndex;
 use crate::cache::pod_classes::PodShape;
-use crate::controllers::set_status;
+use crate::controllers::set_pod_status;
 
 /// Returns the status message if pods of this shape must fail instead of waiting.
 pub(crate) fn host_port_rejection(state: &State, nodes: &NodeIndex, shape: &PodShape) -> Option<String> {
@@ -33,20 +32,11 @@ pub(crate) fn host_port_rejection(state: &State, nodes: &NodeIndex, shape: &PodS
 
 /// Returns the operation that fails an unbound pod.
 pub(crate) fn reject_pod(key: &ObjectKey, pod: &PodRecord, message: &str) -> Op {
-    let pod = Pod {
-        metadata: Some(ObjectMeta {
-            name: key.name().to_owned(),
-            namespace: key.namespace().to_owned(),
-            uid: pod.uid.as_ref().to_owned(),
-            ..ObjectMeta::default()
-        }),
-        status: Some(PodStatus {
-            phase: "Failed".to_owned(),
-            reason: "NodePorts".to_owned(),
-            message: message.to_owned(),
-            ..PodStatus::default()
-        }),
-        ..Pod::default()
+    let status = PodStatus {
+        phase: "Failed".to_owned(),
+        reason: "NodePorts".to_owned(),
+        message: message.to_owned(),
+        ..PodStatus::default()
     };
-    set_status(object::from(pod), Vec::new())
+    set_pod_status(key, pod, status)
 }

@@ -2,16 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use model::object;
 use proto::state::v1::operation::Operation as Op;
-use proto::v1::{Condition, ObjectMeta, Pod, PodStatus};
+use proto::v1::Condition;
 use state::fields::conditions;
 use state::fit::{FilterFailure, NodeInfo, describe_failure};
 use state::key::ObjectKey;
 use state::record::{PodRecord, Template, millis, timestamp};
 
 use super::{InterPodConstraints, NodeReason};
-use crate::controllers::set_status;
+use crate::controllers::set_pod_condition;
 
 /// The shortest interval between updates of a pod's reason, so that pending pods do not flood the log.
 pub(crate) const REASON_UPDATE_MS: i64 = 10_000;
@@ -136,20 +135,7 @@ pub(crate) fn update_reason(
         last_update_time: Some(timestamp(now)),
         ..Default::default()
     };
-    let pod = Pod {
-        metadata: Some(ObjectMeta {
-            name: key.name().to_owned(),
-            namespace: key.namespace().to_owned(),
-            uid: pod.uid.as_ref().to_owned(),
-            ..Default::default()
-        }),
-        status: Some(PodStatus {
-            conditions: vec![condition],
-            ..Default::default()
-        }),
-        ..Default::default()
-    };
-    ReasonUpdate::Now(set_status(object::from(pod), Vec::new()))
+    ReasonUpdate::Now(set_pod_condition(key, pod, condition))
 }
 
 /// Returns the words of a message that contain no digit.

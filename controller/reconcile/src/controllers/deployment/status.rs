@@ -3,7 +3,7 @@
 use model::rollout::Phase;
 use model::status::conditions::foreign;
 use model::{Kind, object};
-use proto::v1::{Condition, Deployment, DeploymentStatus, ObjectMeta};
+use proto::v1::{Condition, Deployment, DeploymentStatus};
 use state::REVISION_ANNOTATION;
 use state::fields::conditions;
 use state::record::{millis, timestamp};
@@ -12,6 +12,7 @@ use super::rollout::RolloutBounds;
 use super::{DeploymentSync, Revision};
 use crate::controllers::replica_set::REPLICA_FAILURE;
 use crate::controllers::set_status;
+use crate::controllers::status_metadata;
 use crate::rollout::{self, DEADLINE_SECONDS};
 
 /// The reason of the condition Progressing while a canary runs.
@@ -90,12 +91,7 @@ impl DeploymentSync<'_> {
             return;
         }
         let object = Deployment {
-            metadata: Some(ObjectMeta {
-                name: self.meta.name.clone(),
-                namespace: self.meta.namespace.clone(),
-                uid: self.meta.uid.clone(),
-                ..Default::default()
-            }),
+            metadata: Some(status_metadata(self.meta)),
             status: Some(status),
             ..Default::default()
         };
