@@ -163,14 +163,7 @@ fn encode_nested(number: u32, message: &[u8]) -> Vec<u8> {
 /// Encodes a length-delimited protobuf field.
 fn encode_bytes(number: u32, content: &[u8]) -> Vec<u8> {
     let mut field = Vec::with_capacity(content.len() + 8);
-    for mut rest in [u64::from(number << 3 | 2), content.len() as u64] {
-        while rest > 0x7f {
-            field.push(rest as u8 | 0x80);
-            rest >>= 7;
-        }
-        field.push(rest as u8);
-    }
-    field.extend_from_slice(content);
+    model::encoding::wire::put_bytes(number, content, &mut field);
     field
 }
 

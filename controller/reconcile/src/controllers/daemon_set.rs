@@ -20,8 +20,7 @@ use base::Backoff;
 use model::kinds::daemon_set::{add_default_tolerations, revision_hash};
 use model::kinds::stateful_set::REVISION;
 use model::{Kind, object};
-use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{CreatePods, NewPod};
+use proto::state::v1::NewPod;
 use proto::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, ObjectMeta, PodTemplateSpec, RollingUpdateDaemonSet,
 };
@@ -35,8 +34,8 @@ use state::record::{
 
 use super::config_rollout::current_template;
 use super::replica_set::{
-    PodAdopter, admitted_pod_count, adopt_object, adoptable, creation_blocker, new_pods, pods,
-    with_replica_failure,
+    PodAdopter, add_create_steps, admitted_pod_count, adopt_object, adoptable, creation_blocker, new_pods,
+    pods, with_replica_failure,
 };
 use super::revisions::{RevisionOwner, Revisions, write_status};
 use super::{BATCH_MAX, OPERATIONS_MAX, ReconcileContext, ReconcileResult, delete, expect_version};
@@ -500,19 +499,8 @@ impl<'a> DaemonSetSync<'a> {
                 ..pod
             });
         let new: Vec<NewPod> = new.collect();
-        for pods in new.chunks(BATCH_MAX) {
-            let names = pods.iter().map(|pod| pod.name.as_str());
-            let events = self.subject().pod_events("SuccessfulCreate", "Created", names);
-            let create = CreatePods {
-                owner: Some(self.key.to_proto()),
-                uid: self.meta.uid.clone(),
-                pods: pods.to_vec(),
-                revision: revision.to_owned(),
-                admitted: None,
-            };
-            let unchanged = expect_version(self.key, &self.meta.resource_version);
-            result.add_step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
-        }
+        let unchanged = expect_version(self.key, &self.meta.resource_version);
+        add_create_steps(self.subject(), &unchanged, result, new, revision);
     }
 
     fn delete(&self, result: &mut ReconcileResult, pods: &[(&ObjectKey, &PodRecord)]) {

@@ -380,7 +380,7 @@ impl JobSync<'_> {
             groups.entry(failures.get(&pod.index)).or_default().push(pod);
         }
         for pods in groups.into_values() {
-            add_create_steps(self.subject(), &self.expect_uid(), result, pods);
+            add_create_steps(self.subject(), &self.expect_uid(), result, pods, "");
         }
     }
 

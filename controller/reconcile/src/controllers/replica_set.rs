@@ -482,7 +482,7 @@ pub(super) fn create(
     missing: usize,
 ) {
     let new = new_pods(view.state, owner).take(missing.min(OPERATIONS_MAX));
-    add_create_steps(owner, &expected, result, new.collect());
+    add_create_steps(owner, &expected, result, new.collect(), "");
 }
 
 /// Returns an endless sequence of pods with free names. Names and uids derive from the owner and the revision, so reconciling the same
@@ -502,12 +502,13 @@ pub(super) fn new_pods<'a>(state: &'a State, owner: EventSubject<'a>) -> impl It
     })
 }
 
-/// Adds the steps that create these pods, in batches, under a precondition.
+/// Adds the steps that create these pods, in batches, under a precondition. An empty `revision` selects the owner's template.
 pub(super) fn add_create_steps(
     owner: EventSubject,
     expected: &Precondition,
     result: &mut ReconcileResult,
     mut new: Vec<NewPod>,
+    revision: &str,
 ) {
     while !new.is_empty() {
         let rest = new.split_off(new.len().min(BATCH_MAX));
@@ -518,7 +519,8 @@ pub(super) fn add_create_steps(
             owner: Some(owner.key.to_proto()),
             uid: owner.uid.to_owned(),
             pods,
-            ..CreatePods::default()
+            revision: revision.to_owned(),
+            admitted: None,
         };
         result.add_step(
             vec![expected.clone()],

@@ -12,8 +12,7 @@ use std::ops::Range;
 
 use model::kinds::stateful_set::{PARALLEL, REVISION, is_on_delete, max_unavailable, partition};
 use model::{Kind, object};
-use proto::state::v1::operation::Operation as Op;
-use proto::state::v1::{CreatePods, NewPod};
+use proto::state::v1::NewPod;
 use proto::v1::{ObjectMeta, StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use state::event::EventSubject;
 use state::identity;
@@ -23,7 +22,7 @@ use state::node_view::endpoints::is_selected_by_service;
 use state::record::{PodRecord, ROUTING_WAIT_MS_MAX, is_recently_ready, may_be_unrouted, millis};
 
 use super::config_rollout::current_template;
-use super::replica_set::{PodAdopter, admitted_pod_count, adopt_object, adoptable, pods};
+use super::replica_set::{PodAdopter, add_create_steps, admitted_pod_count, adopt_object, adoptable, pods};
 use super::revisions::{RevisionOwner, Revisions, write_status};
 use super::{BATCH_MAX, ReconcileContext, ReconcileResult, delete, expect_version, status_metadata};
 use crate::rollout::{self, Decision, Target};
@@ -260,19 +259,8 @@ impl StatefulSetSync<'_> {
         let template = state.revision_template(self.key.namespace(), revision);
         let (allowed_count, _) = admitted_pod_count(self.view, self.key, template, result, new.len());
         new.truncate(allowed_count); // `ctl why` reports the quota that blocks the rest
-        for pods in new.chunks(BATCH_MAX) {
-            let names = pods.iter().map(|pod| pod.name.as_str());
-            let events = self.subject().pod_events("SuccessfulCreate", "Created", names);
-            let create = CreatePods {
-                owner: Some(self.key.to_proto()),
-                uid: self.meta.uid.clone(),
-                pods: pods.to_vec(),
-                revision: revision.to_owned(),
-                admitted: None,
-            };
-            let unchanged = expect_version(self.key, &self.meta.resource_version);
-            result.add_step(vec![unchanged], vec![Op::CreatePods(Box::new(create))], events);
-        }
+        let unchanged = expect_version(self.key, &self.meta.resource_version);
+        add_create_steps(self.subject(), &unchanged, result, new, revision);
     }
 
     /// Adopts orphaned pods and revisions, and releases pods that no longer match the selector (Kubernetes,

@@ -317,11 +317,6 @@ impl State {
         let users = self.users_of_claim(claim).into_iter();
         users.map(ObjectKey::to_proto).collect()
     }
-
-    /// Like [`State::volume_nodes`], as a list.
-    pub fn volume_node_names(&self, volume: &PersistentVolume) -> Option<Vec<String>> {
-        Some(self.volume_nodes(volume)?.into_iter().collect())
-    }
 }
 
 impl NodeRestriction {

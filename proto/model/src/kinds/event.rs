@@ -4,7 +4,7 @@ use proto::Timestamp;
 use proto::v1::{Event, EventSeries, MicroTime};
 
 use crate::display::age;
-use crate::rules::{BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
+use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::{Errors, FieldError};
 use crate::{default, name};
 
