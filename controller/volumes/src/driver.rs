@@ -185,8 +185,8 @@ async fn do_periodic_work(cluster: &dyn Cluster, mut own_changed: watch::Receive
     loop {
         let (state, now) = (cluster.state(), cluster.now_ms());
         let plan = backups::plan_schedules(&state, now);
-        let delete = |it: &Object| Transaction::from(Write::delete_any_version(it.clone()));
-        let expired = Vec::from_iter(queue::expired(&state, now).into_iter().map(delete));
+        let expired = queue::expired(&state, now).into_iter().cloned();
+        let expired: Vec<Transaction> = expired.map(|it| Write::delete_any_version(it).into()).collect();
         drop(state);
         // Each backup has its own transaction, so that one namespace's quota cannot block the others. The status follows the backups,
         // so that a new leader completes an interrupted round.
