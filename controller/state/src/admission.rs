@@ -8,3 +8,14 @@ pub(crate) mod quota;
 mod runtime_class;
 pub(crate) mod service_account_token;
 pub mod webhooks;
+
+/// The reason why a pod cannot be created.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct PodError(pub(crate) String);
+
+impl From<PodError> for String {
+    fn from(error: PodError) -> Self {
+        error.0
+    }
+}

@@ -66,7 +66,7 @@ impl CostMeter {
             return Ok(cached_pattern.clone());
         }
         self.charge_steps(text.len())?;
-        let pattern = Pattern::parse(text);
+        let pattern = Pattern::parse(text).map_err(String::from);
         // An invalid pattern may have been parsed almost completely.
         let bytes = pattern
             .as_ref()

@@ -35,6 +35,17 @@ pub use library::{AccessCheck, AuthorizationStep, Authorizer, Function, Version}
 pub use parse::{Dialect, parse, parse_dialect};
 pub use value::{Key, List, Map, Type, Value};
 
+/// The defect of a value that a user wrote. The caller adds the field or the flag.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidValue(pub String);
+
+impl From<InvalidValue> for String {
+    fn from(error: InvalidValue) -> Self {
+        error.0
+    }
+}
+
 /// An evaluation error.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {

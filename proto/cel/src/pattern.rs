@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 
 use regex::{Error, Regex, RegexBuilder};
 
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 /// The estimated memory of one compiled pattern. `\p{L}{1,256}` fits.
@@ -25,15 +26,15 @@ pub struct Pattern {
     pub positions: usize,
     /// The estimated memory of the compiled pattern.
     pub bytes: usize,
-    regex: OnceLock<Result<Regex, String>>,
+    regex: OnceLock<Result<Regex, InvalidValue>>,
 }
 
 impl Pattern {
     /// Validates the syntax and the size of a pattern.
-    pub fn parse(source: &str) -> Result<Self, String> {
+    pub fn parse(source: &str) -> Result<Self, InvalidValue> {
         let (translated, size) = translate::from_go(source);
         if size.bytes > PATTERN_BYTES_MAX {
-            return Err(too_large_message(source));
+            return Err(InvalidValue(too_large_message(source)));
         }
         // With a size limit of 0 the crate parses the pattern and stops before it builds the automaton.
         if let Err(Error::Syntax(report)) = RegexBuilder::new(&translated).size_limit(0).build() {
@@ -43,10 +44,10 @@ impl Pattern {
                 .last()
                 .unwrap_or_default()
                 .trim_start_matches("error: ");
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "`{}` is not a valid regular expression: {cause}",
                 excerpt(source)
-            ));
+            )));
         }
         Ok(Self {
             source: source.to_owned(),
@@ -63,15 +64,15 @@ impl Pattern {
     }
 
     /// Compiles the pattern. Fails only if the automaton is far larger than its estimate.
-    pub fn regex(&self) -> Result<&Regex, String> {
+    pub fn regex(&self) -> Result<&Regex, InvalidValue> {
         let regex = self.regex.get_or_init(|| {
             RegexBuilder::new(&self.translated)
                 .size_limit(2 * self.bytes + OVERHEAD_BYTES)
                 .dfa_size_limit(DFA_CACHE_BYTES_MAX)
                 .build()
-                .map_err(|_| too_large_message(&self.source))
+                .map_err(|_| InvalidValue(too_large_message(&self.source)))
         });
-        regex.as_ref().map_err(String::clone)
+        regex.as_ref().map_err(InvalidValue::clone)
     }
 }
 
@@ -140,12 +141,17 @@ mod tests {
             "\\",
             "*",
         ] {
-            let error = Pattern::parse(pattern).unwrap_err();
+            let error = Pattern::parse(pattern).unwrap_err().to_string();
             assert!(error.contains("not a valid regular expression"), "{error}");
         }
         assert!(Pattern::parse(r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,256}$").is_ok());
         for pattern in [r"\pL{1000}", "((a{1000}){1000}){1000}", &r"\pL{0}".repeat(1000)] {
-            assert!(Pattern::parse(pattern).unwrap_err().contains("too large"));
+            assert!(
+                Pattern::parse(pattern)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("too large")
+            );
         }
     }
 

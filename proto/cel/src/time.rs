@@ -6,6 +6,7 @@ use jiff::SignedDuration;
 use jiff::civil::{DateTime, datetime};
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
@@ -21,7 +22,7 @@ const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 static ZONES: LazyLock<TimeZoneDatabase> = LazyLock::new(TimeZoneDatabase::bundled);
 
 /// Looks up an IANA time zone in the bundled database. An empty name means UTC.
-pub fn time_zone(name: &str) -> Result<TimeZone, String> {
+pub fn time_zone(name: &str) -> Result<TimeZone, InvalidValue> {
     if name.is_empty() {
         return Ok(TimeZone::UTC);
     }
@@ -29,12 +30,14 @@ pub fn time_zone(name: &str) -> Result<TimeZone, String> {
         .get(name)
         .ok()
         .filter(|_| !name.eq_ignore_ascii_case("local"));
-    found.ok_or_else(|| {
-        format!(
-            "`{}` is not a known time zone; use an IANA name such as Europe/Berlin",
-            excerpt(name)
-        )
-    })
+    found
+        .ok_or_else(|| {
+            format!(
+                "`{}` is not a known time zone; use an IANA name such as Europe/Berlin",
+                excerpt(name)
+            )
+        })
+        .map_err(InvalidValue)
 }
 
 /// Splits Unix seconds into the year and a UTC date and time that is correct in every field except the year.

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::{Offset, TimeZone};
 
-use crate::schema;
 use crate::text::excerpt;
+use crate::{InvalidValue, schema};
 
 const MINUTE: i64 = 60;
 const DAY_MINUTES: i64 = 24 * 60;
@@ -96,45 +96,51 @@ const fn field(name: &'static str, low: u64, high: u64, names: &'static [&'stati
 
 impl Schedule {
     /// Parses a schedule.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         if text.len() > BYTES_MAX {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "has {} bytes; at most {BYTES_MAX} are possible",
                 text.len()
-            ));
+            )));
         }
         if text.starts_with("TZ=") || text.starts_with("CRON_TZ=") {
-            return Err("must not name a time zone: write it as timeZone".to_owned());
+            return Err(InvalidValue(
+                "must not name a time zone: write it as timeZone".to_owned(),
+            ));
         }
         if let Some(every) = text.strip_prefix("@every ") {
-            return Ok(Self(Rule::Every(parse_interval(every.trim())?)));
+            return Ok(Self(Rule::Every(
+                parse_interval(every.trim()).map_err(InvalidValue)?,
+            )));
         }
         if text.starts_with('@') {
             let word = DESCRIPTORS.iter().find(|(word, _)| *word == text);
-            let (_, fields) = word.ok_or_else(|| {
-                let near = schema::closest_name(text, DESCRIPTORS.iter().map(|(word, _)| *word));
-                format!(
-                    "unknown word `{}`{}",
-                    excerpt(text),
-                    schema::did_you_mean(near.as_deref())
-                )
-            })?;
+            let (_, fields) = word
+                .ok_or_else(|| {
+                    let near = schema::closest_name(text, DESCRIPTORS.iter().map(|(word, _)| *word));
+                    format!(
+                        "unknown word `{}`{}",
+                        excerpt(text),
+                        schema::did_you_mean(near.as_deref())
+                    )
+                })
+                .map_err(InvalidValue)?;
             return Self::parse(fields);
         }
         let parts: Vec<&str> = text.split_whitespace().collect();
         let Ok([minutes, hours, days, months, weekdays]) = <[&str; 5]>::try_from(parts.as_slice()) else {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "must have five fields (minute, hour, day of the month, month, day of the week), has {}",
                 parts.len()
-            ));
+            )));
         };
         let [minute, hour, day, month, weekday] = &FIELDS;
         let fields = Fields {
-            minutes: minute.parse_bits(minutes)?,
-            hours: hour.parse_bits(hours)?,
-            days: day.parse_bits(days)?,
-            months: month.parse_bits(months)?,
-            weekdays: weekday.parse_bits(weekdays)?,
+            minutes: minute.parse_bits(minutes).map_err(InvalidValue)?,
+            hours: hour.parse_bits(hours).map_err(InvalidValue)?,
+            days: day.parse_bits(days).map_err(InvalidValue)?,
+            months: month.parse_bits(months).map_err(InvalidValue)?,
+            weekdays: weekday.parse_bits(weekdays).map_err(InvalidValue)?,
             either_day: !has_wildcard(days) && !has_wildcard(weekdays),
             is_fixed: !hours.starts_with(['*', '?']),
         };

@@ -37,6 +37,6 @@ pub mod text;
 pub mod validate;
 pub mod write;
 
-pub use cel::quantity;
+pub use cel::{InvalidValue, quantity};
 pub use kind::KindError;
 pub use kinds::Kind;

@@ -7,6 +7,8 @@ mod baseline;
 mod restricted;
 
 use std::collections::BTreeMap;
+
+use crate::InvalidValue;
 use std::fmt;
 
 use proto::v1::{Container, ObjectMeta, PodSpec, SecurityContext};
@@ -45,10 +47,15 @@ pub enum Level {
 
 impl Level {
     /// Parses the value of a label.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         let mut levels = [Self::Privileged, Self::Baseline, Self::Restricted].into_iter();
         let found = levels.find(|level| level.as_str() == text);
-        found.ok_or_else(|| invalid_value_message(text, "must be one of privileged, baseline, restricted"))
+        found.ok_or_else(|| {
+            InvalidValue(invalid_value_message(
+                text,
+                "must be one of privileged, baseline, restricted",
+            ))
+        })
     }
 
     /// The value of a label.
@@ -73,7 +80,7 @@ pub enum Version {
 
 impl Version {
     /// Parses the value of a label.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         if text == "latest" {
             return Ok(Self::Latest);
         }
@@ -85,7 +92,7 @@ impl Version {
                 .filter(|minor| minor.to_string() == digits)
         });
         let version = minor.map(Self::Minor);
-        version.ok_or_else(|| invalid_value_message(text, r#"must be "latest" or "v1.x""#))
+        version.ok_or_else(|| InvalidValue(invalid_value_message(text, r#"must be "latest" or "v1.x""#)))
     }
 
     fn is_at_least(self, minor: u32) -> bool {

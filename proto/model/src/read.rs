@@ -30,7 +30,7 @@ use proto::v1::{Object, ObjectMeta};
 use crate::crd::Definitions;
 use crate::{Kind, object, schema, text};
 use budget::Budget;
-pub use encoding::decode_text;
+use encoding::decode_text;
 pub use survey::{ObjectError, Survey, SurveyedObject, survey};
 
 /// Size limit of one file. It exceeds the largest transaction but is safe for a small machine.

@@ -119,7 +119,7 @@ impl Errors {
     }
 
     /// Records the error in `result`, if any.
-    pub(crate) fn check(&mut self, path: impl Into<String>, result: Result<(), String>) {
+    pub(crate) fn check(&mut self, path: impl Into<String>, result: Result<(), impl Into<String>>) {
         if let Err(message) = result {
             self.add(path, message);
         }

@@ -408,10 +408,10 @@ pub(super) fn creation_blocker(
     if !state.has_service_account(namespace, name) {
         return Some(rbac::missing_account_error(namespace, name));
     }
-    if let Err(message) = state.resolve_runtime_class(spec) {
-        return Some(message);
+    if let Err(error) = state.resolve_runtime_class(spec) {
+        return Some(error.into());
     }
-    let priority = state.resolve_priority_class(spec).err();
+    let priority = state.resolve_priority_class(spec).err().map(String::from);
     priority.or_else(|| state.services().host_port_conflict(&HostPort::from_spec(spec)))
 }
 

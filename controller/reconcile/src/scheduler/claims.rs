@@ -50,7 +50,7 @@ impl VolumeReservations {
         }
         let reach = match state.claim_placement(pod, spec) {
             Ok(reach) if reach.binds_claim => reach,
-            other => return Some(other),
+            other => return Some(other.map_err(String::from)),
         };
         let demands = unbound_claims(state, pod, spec);
         let mut wanted = demands.iter().flat_map(|demand| &demand.volumes);

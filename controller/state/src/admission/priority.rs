@@ -5,6 +5,7 @@ use model::{Kind, object};
 use proto::Feature;
 use proto::v1::{Object, PodSpec, PriorityClass};
 
+use crate::admission::PodError;
 use crate::key::ObjectKey;
 use crate::record::Record;
 use crate::store::State;
@@ -43,13 +44,13 @@ impl State {
     }
 
     /// Resolves a new pod's class; `None` if it has none and its priority is 0. The error explains why the pod is invalid.
-    pub fn resolve_priority_class(&self, spec: &PodSpec) -> Result<Option<&PriorityClass>, String> {
+    pub fn resolve_priority_class(&self, spec: &PodSpec) -> Result<Option<&PriorityClass>, PodError> {
         let name = spec.priority_class_name.as_str();
         let class = match name {
             "" => self.default_priority_class(),
             name => Some(
                 self.priority_class(name)
-                    .ok_or_else(|| missing_class_error(name))?,
+                    .ok_or_else(|| PodError(missing_class_error(name)))?,
             ),
         };
         let value = class.map_or(0, |class| class.value);
@@ -59,14 +60,14 @@ impl State {
                 || "of pods without a priority class".to_owned(),
                 |meta| format!("of priority class {}", meta.name),
             );
-            return Err(format!(
+            return Err(PodError(format!(
                 "the priority {} is not {value}, the priority {whose}: remove it, the cluster sets it",
                 spec.priority
-            ));
+            )));
         }
         let never_preempts = class.is_some_and(|class| class.preemption_policy == NEVER);
         if spec.preemption_policy == NEVER && !never_preempts {
-            return Err("the preemptionPolicy Never is not that of its priority class: remove it, the cluster sets it".to_owned());
+            return Err(PodError("the preemptionPolicy Never is not that of its priority class: remove it, the cluster sets it".to_owned()));
         }
         Ok(class)
     }

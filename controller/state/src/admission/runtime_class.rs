@@ -6,6 +6,7 @@ use model::kinds::runtime_class::is_supported;
 use model::{Kind, quantity};
 use proto::v1::{Pod, PodSpec, Quantity, RuntimeClass, Scheduling};
 
+use crate::admission::PodError;
 use crate::key::ObjectKey;
 use crate::store::State;
 
@@ -17,42 +18,42 @@ impl State {
     }
 
     /// Returns a new pod's class; `None` if it names none. The error explains why the pod is rejected.
-    pub fn resolve_runtime_class(&self, spec: &PodSpec) -> Result<Option<&RuntimeClass>, String> {
+    pub fn resolve_runtime_class(&self, spec: &PodSpec) -> Result<Option<&RuntimeClass>, PodError> {
         let name = spec.runtime_class_name.as_str();
         if name.is_empty() {
             return match spec.overhead.is_empty() {
                 true => Ok(None),
-                false => Err(
+                false => Err(PodError(
                     "pod rejected: it has an overhead and no RuntimeClass: remove the overhead".to_owned(),
-                ),
+                )),
             };
         }
         let Some(class) = self.runtime_class(name) else {
-            return Err(format!(
+            return Err(PodError(format!(
                 "pod rejected: RuntimeClass \"{name}\" not found: create it first"
-            ));
+            )));
         };
         let overhead = class.overhead.as_ref().map(|overhead| &overhead.pod_fixed);
         if !spec.overhead.is_empty()
             && !overhead.is_some_and(|fixed| has_equal_amounts(fixed, &spec.overhead))
         {
-            return Err(format!(
+            return Err(PodError(format!(
                 "pod rejected: its overhead differs from that of RuntimeClass \"{name}\": remove it, the cluster sets it"
-            ));
+            )));
         }
         let labels = class.scheduling.iter().flat_map(|it| &it.node_selector);
         for (key, value) in labels {
             if let Some(own) = spec.node_selector.get(key).filter(|own| *own != value) {
-                return Err(format!(
+                return Err(PodError(format!(
                     "pod rejected: its nodeSelector has {key}={own}, and RuntimeClass \"{name}\" requires {key}={value}"
-                ));
+                )));
             }
         }
         Ok(Some(class))
     }
 
     /// Adds the overhead and the scheduling constraints of its class to a new pod. A second call changes nothing.
-    pub fn apply_runtime_class(&self, spec: &mut PodSpec) -> Result<(), String> {
+    pub(crate) fn apply_runtime_class(&self, spec: &mut PodSpec) -> Result<(), String> {
         let Some(class) = self.resolve_runtime_class(spec)? else {
             return Ok(());
         };

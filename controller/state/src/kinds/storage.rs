@@ -119,6 +119,17 @@ pub fn capacity_bytes(volume: &PersistentVolume) -> i64 {
         .map_or(0, |size| size.bytes())
 }
 
+/// The reason why a claim cannot be bound or used yet.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ClaimError(pub(crate) String);
+
+impl From<ClaimError> for String {
+    fn from(error: ClaimError) -> Self {
+        error.0
+    }
+}
+
 impl State {
     /// Returns a PersistentVolumeClaim.
     pub fn claim(&self, namespace: &str, name: &str) -> Option<&PersistentVolumeClaim> {
@@ -158,12 +169,12 @@ impl State {
     }
 
     /// Returns the nodes that a pod's claims allow, or the reason why they allow none.
-    pub fn claim_placement(&self, pod: &ObjectKey, spec: &PodSpec) -> Result<ClaimPlacement, String> {
+    pub fn claim_placement(&self, pod: &ObjectKey, spec: &PodSpec) -> Result<ClaimPlacement, ClaimError> {
         let mut reach = ClaimPlacement::default();
         for name in claim_names(spec, pod.name()) {
-            let nowhere = |why: String| format!("pvc/{name}: {why}");
+            let nowhere = |why: String| ClaimError(format!("pvc/{name}: {why}"));
             let claim = self.usable_claim(pod, &name).map_err(nowhere)?;
-            let offer = self.binding_options(claim).map_err(nowhere)?;
+            let offer = self.binding_options(claim).map_err(|why| nowhere(why.0))?;
             reach.binds_claim |= !offer.is_bound;
             let Some(nodes) = offer.nodes(self) else {
                 continue;
@@ -171,7 +182,7 @@ impl State {
             let here = NodeRestriction { nodes, claim: name };
             reach.restriction = Some(match reach.restriction.take() {
                 None => here,
-                Some(before) => before.intersect(&here)?,
+                Some(before) => before.intersect(&here).map_err(ClaimError)?,
             });
         }
         Ok(reach)
@@ -309,7 +320,7 @@ impl State {
 
     /// Returns why a claim cannot be bound; `None` if it is bound or only waits for a pod.
     pub fn claim_pending_reason(&self, claim: &PersistentVolumeClaim) -> Option<String> {
-        self.binding_options(claim).err()
+        self.binding_options(claim).err().map(String::from)
     }
 
     /// Returns the pods that block the deletion of a claim.

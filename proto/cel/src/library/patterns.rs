@@ -28,7 +28,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], meter: &mut CostMete
         _ => return no_overload(name, arguments),
     };
     charge_search(&pattern, text, meter)?;
-    let regex = pattern.regex().map_err(Error::Runtime)?;
+    let regex = pattern.regex().map_err(|error| Error::Runtime(error.into()))?;
     Ok(match name {
         "matches" => Bool(regex.is_match(text)),
         "find" => Value::string(regex.find(text).map_or("", |found| found.as_str())),

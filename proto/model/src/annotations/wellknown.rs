@@ -509,11 +509,11 @@ pub fn deletion_cost(annotations: &BTreeMap<String, String>) -> i32 {
 }
 
 pub(super) fn validate_security_level(text: &str) -> Result<(), String> {
-    pod_security::Level::parse(text).map(drop)
+    pod_security::Level::parse(text).map(drop).map_err(String::from)
 }
 
 fn validate_security_version(text: &str) -> Result<(), String> {
-    pod_security::Version::parse(text).map(drop)
+    pod_security::Version::parse(text).map(drop).map_err(String::from)
 }
 
 pub(super) fn validate_bool(text: &str) -> Result<(), String> {

@@ -231,7 +231,7 @@ impl Validator {
             match pattern.regex() {
                 Ok(regex) if regex.is_match(text) => {}
                 Ok(_) => self.add_error(format!("must match {}, is `{}`", pattern.as_str(), excerpt(text))),
-                Err(cause) => self.add_error(cause),
+                Err(cause) => self.add_error(cause.to_string()),
             }
         }
         if let Some(wanted) = format::describe_mismatch(&limits.format, text) {

@@ -230,11 +230,14 @@ fn invalid_schedule_error_names_the_cause() {
         ("TZ=UTC 0 0 * * *", "write it as timeZone"),
         ("", "must have five fields"),
     ] {
-        let error = Schedule::parse(text).unwrap_err();
+        let error = Schedule::parse(text).unwrap_err().to_string();
         assert!(error.contains(why), "{text}: {error}");
     }
     assert!(time_zone("Europe/Berlin").is_ok());
     for name in ["Local", "Berlin", "../etc/passwd"] {
-        assert!(time_zone(name).unwrap_err().contains("Europe/Berlin"), "{name}");
+        assert!(
+            time_zone(name).unwrap_err().to_string().contains("Europe/Berlin"),
+            "{name}"
+        );
     }
 }

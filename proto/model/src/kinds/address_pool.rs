@@ -9,10 +9,10 @@ use proto::v1::{AddressPool, AddressPoolSpec, AddressPoolStatus};
 
 use super::service::is_special_address;
 use super::workload::validate_label_selector;
-use crate::name;
 use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::text::excerpt;
 use crate::validate::Errors;
+use crate::{InvalidValue, name};
 
 /// The reason of a node's report that it has no working interface for a pool address.
 pub const NO_INTERFACE: &str = "NoInterface";
@@ -34,12 +34,12 @@ pub struct AddressRange {
 
 impl AddressRange {
     /// Parses `192.0.2.16/28`, `192.0.2.40-192.0.2.49` or `192.0.2.7`. The error is a message for the user.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         let invalid = || {
-            format!(
+            InvalidValue(format!(
                 "`{}` is not an IPv4 CIDR, range or address: write 192.0.2.16/28, 192.0.2.40-192.0.2.49 or 192.0.2.7",
                 excerpt(text)
-            )
+            ))
         };
         let address = |part: &str| part.trim().parse::<Ipv4Addr>().map_err(|_| invalid());
         let Some((base, prefix)) = text.split_once('/') else {
@@ -47,7 +47,9 @@ impl AddressRange {
             let (first, last) = (address(first)?, address(last)?);
             return match first <= last {
                 true => Ok(Self { first, last }),
-                false => Err(format!("the range is reversed: write {last}-{first}")),
+                false => Err(InvalidValue(format!(
+                    "the range is reversed: write {last}-{first}"
+                ))),
             };
         };
         let prefix = prefix.parse().ok().filter(|prefix| *prefix <= 32);
@@ -55,9 +57,9 @@ impl AddressRange {
         let (first, host_bits) = (address(base)?, u32::MAX.checked_shr(prefix).unwrap_or(0));
         let network = Ipv4Addr::from_bits(first.to_bits() & !host_bits);
         if network != first {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "{first} is not the first address of a /{prefix}: write {network}/{prefix}, or a range"
-            ));
+            )));
         }
         let last = Ipv4Addr::from_bits(first.to_bits() | host_bits);
         Ok(Self { first, last })
@@ -182,7 +184,10 @@ fn validate_addresses(errors: &mut Errors, texts: &[String]) {
     }
     let mut valid: Vec<AddressRange> = Vec::new();
     for (index, text) in texts.iter().enumerate() {
-        match AddressRange::parse(text).and_then(|range| check_range(range, &valid)) {
+        match AddressRange::parse(text)
+            .map_err(String::from)
+            .and_then(|range| check_range(range, &valid))
+        {
             Ok(range) => valid.push(range),
             Err(message) => errors.add(format!("{path}[{index}]"), message),
         }

@@ -14,7 +14,7 @@ use crate::kind::KindError;
 use crate::kinds::Kind;
 use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
-use crate::{name, quantity};
+use crate::{InvalidValue, name, quantity};
 
 /// The older API version, whose only metric is `targetCPUUtilizationPercentage`.
 pub const LEGACY_API_VERSION: &str = "autoscaling/v1";
@@ -162,21 +162,25 @@ pub fn scales_custom_resource(autoscaler: &HorizontalPodAutoscaler) -> bool {
 }
 
 /// Returns the kind of a built-in scale target.
-pub fn target_kind(target: &CrossVersionObjectReference) -> Result<Kind, String> {
+pub fn target_kind(target: &CrossVersionObjectReference) -> Result<Kind, InvalidValue> {
     let kind = Kind::from_name(&target.kind).filter(|kind| kind.has_replicas());
-    let kind = kind.ok_or_else(|| {
-        let built_in = Kind::list_matching(Kind::has_replicas);
-        format!("must be {built_in}, unless apiVersion names a custom resource")
-    })?;
+    let kind = kind
+        .ok_or_else(|| {
+            let built_in = Kind::list_matching(Kind::has_replicas);
+            format!("must be {built_in}, unless apiVersion names a custom resource")
+        })
+        .map_err(InvalidValue)?;
     match target.api_version.as_str() {
         "" => Ok(kind),
         version if version == kind.api_version() => Ok(kind),
-        found => Err(KindError::Version {
-            kind: kind.as_str(),
-            expected: kind.api_version(),
-            found: found.to_owned(),
-        }
-        .to_string()),
+        found => Err(InvalidValue(
+            KindError::Version {
+                kind: kind.as_str(),
+                expected: kind.api_version(),
+                found: found.to_owned(),
+            }
+            .to_string(),
+        )),
     }
 }
 

@@ -6,7 +6,7 @@ use proto::v1::{ResourceQuota, ResourceQuotaSpec, ResourceQuotaStatus, ScopedRes
 use crate::default::STANDARD_RESOURCES;
 use crate::rules::{self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, cell};
 use crate::validate::Errors;
-use crate::{Kind, crd, name, quantity, schema};
+use crate::{InvalidValue, Kind, crd, name, quantity, schema};
 
 /// The scope of pods with `activeDeadlineSeconds`.
 pub const TERMINATING: &str = "Terminating";
@@ -57,7 +57,7 @@ pub enum QuotaResource {
 
 impl QuotaResource {
     /// Parses a resource name from `hard`.
-    pub fn parse(text: &str) -> Result<QuotaResource, String> {
+    pub fn parse(text: &str) -> Result<QuotaResource, InvalidValue> {
         if let Some(counted) = text.strip_prefix("count/") {
             let found = Kind::ALL.into_iter().find(|kind| {
                 let group = kind.group();
@@ -70,10 +70,12 @@ impl QuotaResource {
             });
             let custom = || is_crd_name(counted).then(|| QuotaResource::CustomObjects(counted.to_owned()));
             let found = found.map(QuotaResource::Objects).or_else(custom);
-            return found.ok_or_else(|| {
-                "does not name a namespaced kind: use its plural and group, as in count/deployments.apps"
-                    .to_owned()
-            });
+            return found
+                .ok_or_else(|| {
+                    "does not name a namespaced kind: use its plural and group, as in count/deployments.apps"
+                        .to_owned()
+                })
+                .map_err(InvalidValue);
         }
         if let Some(kind) = LEGACY_COUNTED_KINDS
             .into_iter()
@@ -85,9 +87,9 @@ impl QuotaResource {
             return match what {
                 "requests.storage" => Ok(QuotaResource::Storage(Some(class.to_owned()))),
                 "persistentvolumeclaims" => Ok(QuotaResource::Claims(class.to_owned())),
-                _ => Err(format!(
+                _ => Err(InvalidValue(format!(
                     "a StorageClass quota supports requests.storage and persistentvolumeclaims, not {what}"
-                )),
+                ))),
             };
         }
         let is_requested = |name: &&str| STANDARD_RESOURCES.contains(name);
@@ -110,7 +112,10 @@ impl QuotaResource {
         match (requested, limited) {
             (Some(name), _) => Ok(QuotaResource::Requests(name.to_owned())),
             (None, Some(name)) => Ok(QuotaResource::Limits(name.to_owned())),
-            (None, None) => Err(format!("is not a quota resource{}", suggest_name(text))),
+            (None, None) => Err(InvalidValue(format!(
+                "is not a quota resource{}",
+                suggest_name(text)
+            ))),
         }
     }
 
@@ -367,7 +372,7 @@ mod tests {
             ("request.cpu", "requests.cpu"),
             ("requests.pods", "not a quota resource"),
         ] {
-            let message = QuotaResource::parse(text).unwrap_err();
+            let message = QuotaResource::parse(text).unwrap_err().to_string();
             assert!(message.contains(part), "{text}: {message}");
         }
     }

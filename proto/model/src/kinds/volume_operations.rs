@@ -15,7 +15,7 @@ use crate::{Kind, name};
 pub use backup::{CLUSTER_TAG, LIVE, SCHEDULED_TAG};
 pub use repository::{
     ACCESS_KEY_ENTRY, CLIENT_CERTIFICATE_ENTRY, PASSWORD_ENTRY, SECRET_KEY_ENTRY, SHARED_NAMESPACE,
-    uses_keys, validate_authentication, validate_s3_url,
+    uses_keys, validate_authentication,
 };
 pub use restore::{OPTIONAL_RESTORE_ANNOTATION, RestoreMode, source_claim};
 

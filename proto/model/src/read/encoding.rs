@@ -8,7 +8,7 @@ use super::{Position, TEXT_BYTES_MAX, end_position};
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Decodes a text file other than a manifest. It accepts a byte order mark, UTF-16 and CR line ends. The error has no text from the file.
-pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+pub(crate) fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     decode(bytes).map_err(|(at, problem)| format!("line {}, column {}: {problem}", at.line, at.column))
 }
 

@@ -188,7 +188,7 @@ impl ApplyContext {
                     forbidden("it has data from before a cluster restore: start its pod first")
                 }
                 Ok((None, None)) => forbidden("its StorageClass must have the provisioner bulkhead.io/local"),
-                Err(why) => forbidden(&why),
+                Err(why) => forbidden(&why.0),
             };
         };
         if let Some(why) = foreign_volume_reason(bound) {

@@ -14,6 +14,7 @@ use proto::state::v1::{CreatePods, NewPod};
 use proto::v1::{LabelSelector, Object, ObjectMeta, Pod, PodSpec, PodTemplateSpec, TemplateContent};
 
 use super::owner_reference;
+use crate::admission::PodError;
 use crate::apply::put::{initial_status, shared_template};
 use crate::fields::quantity::HostPort;
 use crate::key::ObjectKey;
@@ -57,10 +58,10 @@ impl State {
     }
 
     /// Returns the template of an operation's pods before admission.
-    pub fn source_template(&self, create: &CreatePods) -> Result<PodTemplateSpec, String> {
-        let (owner, record) = self.find_owner(create)?;
+    pub fn source_template(&self, create: &CreatePods) -> Result<PodTemplateSpec, PodError> {
+        let (owner, record) = self.find_owner(create).map_err(PodError)?;
         let template = self.owner_template(&owner, record, &create.revision);
-        template.map_err(|rejection| rejection.message)
+        template.map_err(|rejection| PodError(rejection.message))
     }
 
     /// Returns a pod as a controller of Kubernetes would send it to the API.

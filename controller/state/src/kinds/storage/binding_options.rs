@@ -12,8 +12,8 @@ use proto::Feature;
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
 
 use super::external::{self, Provisioning};
-use super::is_bound;
 use super::reattach::OrphanedVolume;
+use super::{ClaimError, is_bound};
 use crate::key::ObjectKey;
 use crate::record::millis;
 use crate::store::State;
@@ -56,7 +56,7 @@ impl BindingOptions<'_> {
 
 impl State {
     /// Returns the ways to bind a claim, or the reason why it must wait.
-    pub fn binding_options(&self, claim: &PersistentVolumeClaim) -> Result<BindingOptions<'_>, String> {
+    pub fn binding_options(&self, claim: &PersistentVolumeClaim) -> Result<BindingOptions<'_>, ClaimError> {
         let of = |volume, is_bound| BindingOptions {
             candidates: vec![volume],
             is_bound,
@@ -71,11 +71,15 @@ impl State {
         let none = PersistentVolumeClaimSpec::default();
         let spec = claim.spec.as_ref().unwrap_or(&none);
         if !spec.volume_name.is_empty() {
-            return Ok(of(self.requested_volume(claim, &spec.volume_name)?, false));
+            return Ok(of(
+                self.requested_volume(claim, &spec.volume_name)
+                    .map_err(ClaimError)?,
+                false,
+            ));
         }
-        let class_name = self
-            .class_name(spec)
-            .ok_or_else(|| "it names no storageClassName, and no class is the default".to_owned())?;
+        let class_name = self.class_name(spec).ok_or_else(|| {
+            ClaimError("it names no storageClassName, and no class is the default".to_owned())
+        })?;
         let class = self.storage_class(class_name);
         let mut there = self.matching_volumes(claim, spec, class_name);
         // A provisioned volume has no labels, so it cannot match a selector.
@@ -85,21 +89,23 @@ impl State {
             .filter(|_| there.is_empty())
             .map(|class| self.provisioning_step(claim, class))
         {
-            Some(Provisioning::NeedsVolume(class)) => return Err(external::waiting_reason(class)),
+            Some(Provisioning::NeedsVolume(class)) => {
+                return Err(ClaimError(external::waiting_reason(class)));
+            }
             Some(Provisioning::NeedsNode(class)) => Some(class),
             None => None,
         };
         if there.is_empty() {
             let Some(provisioning) = makes.or(external_class) else {
-                return Err(self.no_volume_reason(class_name, class));
+                return Err(ClaimError(self.no_volume_reason(class_name, class)));
             };
             if self
                 .allowed_nodes(provisioning)
                 .is_some_and(|nodes| nodes.is_empty())
             {
-                return Err(format!(
+                return Err(ClaimError(format!(
                     "no node matches the allowedTopologies of the StorageClass {class_name}"
-                ));
+                )));
             }
         }
         // A PersistentVolume whose claimRef names the claim is an administrator's choice, and takes precedence.
@@ -108,7 +114,7 @@ impl State {
             spec.is_some_and(|spec| spec.claim_ref.is_some())
         });
         let orphan = match makes {
-            Some(_) if !is_reserved => self.orphan_for(claim)?,
+            Some(_) if !is_reserved => self.orphan_for(claim).map_err(ClaimError)?,
             _ => None,
         };
         if orphan.is_some() {

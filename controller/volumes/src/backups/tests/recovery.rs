@@ -21,6 +21,7 @@ fn obstacle(cluster: &TestCluster, claim: &str) -> String {
         .state()
         .claim_placement(&key, &pod.spec.unwrap())
         .err()
+        .map(String::from)
         .unwrap_or_default()
 }
 

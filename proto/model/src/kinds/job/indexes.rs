@@ -11,7 +11,7 @@ pub struct Indexes {
 
 impl Indexes {
     /// Parses user input: increasing numbers and ranges, all within `0..end`.
-    pub fn parse(text: &str, end: i32) -> Result<Indexes, String> {
+    pub(crate) fn parse(text: &str, end: i32) -> Result<Indexes, String> {
         let mut indexes = Indexes::default();
         let mut last = -1;
         for part in text.split(',').filter(|_| !text.is_empty()) {

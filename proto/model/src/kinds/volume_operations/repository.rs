@@ -6,6 +6,7 @@ use proto::v1::{
 };
 
 use super::{operation_info, or_dash, validate_reference};
+use crate::InvalidValue;
 use crate::cron::{Schedule, time_zone};
 use crate::display::age;
 use crate::kinds::workload::validate_label_selector;
@@ -118,17 +119,17 @@ pub fn uses_keys(bucket: &BackupBucket) -> bool {
 }
 
 /// Checks that the BackupRepository of a tenant's namespace does not act with the identity of the nodes.
-pub fn validate_authentication(bucket: &BackupBucket, namespace: &str) -> Result<(), String> {
+pub fn validate_authentication(bucket: &BackupBucket, namespace: &str) -> Result<(), InvalidValue> {
     match bucket.authentication == "InstanceRole" && namespace != SHARED_NAMESPACE {
-        true => Err(format!(
+        true => Err(InvalidValue(format!(
             "only a BackupRepository in {SHARED_NAMESPACE} may use InstanceRole"
-        )),
+        ))),
         false => Ok(()),
     }
 }
 
 /// Validates `http[s]://HOST[:PORT]/BUCKET[/PREFIX]`. The prefix is percent-decoded, as in restic.
-pub fn validate_s3_url(url: &str) -> Result<(), String> {
+fn validate_s3_url(url: &str) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"));
     let (host, path) = rest.and_then(|rest| rest.split_once('/')).unwrap_or_default();
     let consists_of = |text: &str, others: &[u8]| {
