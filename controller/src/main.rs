@@ -9,15 +9,15 @@ use anyhow::Context;
 use backup::key::{self, GeneratedKey};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use controller::directories::{create_owned_by, service_user};
-use controller::raft::{ELECTION_MS, heartbeat_ms};
 use controller::run::{RunOptions, run};
-use controller::security::renewal;
 use controller::setup::{
     MemberPaths, NewCluster, OfflineBackup, RecoveryMode, host_port, init, issue_admin, join, recover,
 };
 use controller::storage_keys;
 use daemon::log::LogReloader;
 use daemon::owner::run_as_owner;
+use identity::renewal;
+use raft::{ELECTION_MS, heartbeat_ms};
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -1,18 +1,17 @@
 //! The controller's readiness check and metrics.
 
+use api::audit::Audit;
 use daemon::metrics::Source;
 use model::Kind;
+use nodes::process_metrics::ProcessMetrics;
+use nodes::session::Sessions;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
+use raft::Node;
 use state::State;
-
-use crate::audit::Audit;
-use crate::process_metrics::ProcessMetrics;
-use crate::raft::Node;
-use crate::session::Sessions;
 
 /// The components that the metrics are read from.
 #[derive(Clone)]

@@ -1,5 +1,4 @@
-//! The port of the Kubernetes API. The crate `kube-api` translates the requests; this module provides the connections, the certificate and
-//! the process state.
+//! The port of the Kubernetes API. The crate `kube-api` translates the requests; this module provides the connections and the certificate.
 //!
 //! The port also serves gRPC, because `kubernetes.default` pointed to the gRPC port at earlier schema levels.
 
@@ -9,20 +8,27 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::kubernetes::new_endpoint;
 use base::error_chain;
 use futures_util::StreamExt;
+use host::clock::unix_now;
+use host::wait_for_stop;
 use http::Request;
 use http::header::CONTENT_TYPE;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use kube_api::{ByteCharge, Channel, KubeEndpoint};
-use model::crd::Definitions;
-use proto::Feature;
+use identity::account_token;
+use identity::authorities::Authorities;
+use identity::ca::{Authority, CaError, IssuedCertificate, Subject};
+use identity::listen::{self, Connection};
+use identity::member_certificate::{ReloadableCertificate, is_due};
+use identity::revocations::RevocationList;
+use kube_api::{Channel, KubeEndpoint};
+use raft::Node;
 use rpc::tls::Corked;
 use state::kinds::services;
-use state::rbac::{self, Access, RbacUser};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::either::Either;
@@ -30,23 +36,8 @@ use tonic::body::Body;
 use tonic::transport::server::Connected;
 use tower::ServiceExt;
 
-use crate::api::guard::buffer_quota::BufferQuota;
-use crate::clock;
-use crate::raft::Node;
-use crate::run::{RunError, bind, wait_for_stop};
-use crate::security::account_token;
-use crate::security::authorities::Authorities;
-use crate::security::ca::{Authority, CaError, IssuedCertificate, Subject};
-use crate::security::identity::Identity;
-use crate::security::listen::{self, Connection};
-use crate::security::member_certificate::{ReloadableCertificate, is_due};
-use crate::security::revocations::RevocationList;
-use crate::security::unix_now;
+use crate::run::{RunError, bind};
 
-/// The offset below the API port: 7443 gives Kubernetes' usual 6443. Members derive each other's ports from it.
-const PORT_OFFSET: u16 = 1000;
-/// The only group of a client without credentials.
-const UNAUTHENTICATED: &str = "system:unauthenticated";
 /// The connection limit. It is separate from the API port's limit, so dashboards cannot lock agents out.
 const CONNECTIONS_MAX: usize = 4096;
 /// Concurrent requests on one connection.
@@ -62,19 +53,6 @@ const BIND_PAUSE: Duration = Duration::from_secs(10);
 /// How often the certificate is checked for renewal.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the Kubernetes port for an API port, or `None` if the API port is too low.
-pub(crate) fn port(api: u16) -> Option<u16> {
-    api.checked_sub(PORT_OFFSET).filter(|port| *port > 0)
-}
-
-/// Returns the address that pods use for the member whose API is at `address`.
-pub(crate) fn address_for_pods(address: SocketAddr, level: u32) -> SocketAddr {
-    match port(address.port()) {
-        Some(port) if Feature::KubernetesPort.is_in(level) => SocketAddr::new(address.ip(), port),
-        _ => address,
-    }
-}
-
 /// The dependencies of the Kubernetes endpoint.
 pub(crate) struct RestServer {
     pub(crate) node: Node,
@@ -84,80 +62,6 @@ pub(crate) struct RestServer {
     /// The gRPC API, including its authentication and authorization.
     pub(crate) api: Channel,
     pub(crate) metrics: crate::metrics::Sources,
-}
-
-struct Process {
-    node: Node,
-    authorities: Authorities,
-    intake: BufferQuota,
-}
-
-impl kube_api::Process for Process {
-    fn ready(&self) -> Result<(), String> {
-        match self.node.leadership().borrow().leader {
-            Some(_) => Ok(()),
-            None => Err("no controller leads".to_owned()),
-        }
-    }
-
-    fn now(&self) -> i64 {
-        clock::now_ms() / 1000
-    }
-
-    fn definitions(&self) -> Definitions {
-        self.node.local_state().definitions().clone()
-    }
-
-    fn token_issuer(&self) -> Option<kube_api::TokenIssuer> {
-        Some(kube_api::TokenIssuer {
-            url: account_token::issuer_url(&self.node.local_state())?,
-            algorithm: account_token::ALGORITHM,
-            keys: self.authorities.token_keys(),
-        })
-    }
-
-    fn is_public(&self, path: &str) -> bool {
-        let anonymous = RbacUser {
-            name: Identity::Anonymous.to_string(),
-            groups: vec![UNAUTHENTICATED.to_owned()],
-            uid: String::new(),
-            extra: Default::default(),
-        };
-        let access = Access {
-            verb: "get".to_owned(),
-            resource: path.to_owned(),
-            ..Access::default()
-        };
-        rbac::authorize(&self.node.local_state(), &anonymous, &access).is_some()
-    }
-
-    fn token_seconds_max(&self) -> u32 {
-        account_token::LIFETIME_SECONDS_MAX
-    }
-
-    fn is_compatibility_mode(&self) -> bool {
-        self.node.local_state().is_compatibility_mode()
-    }
-
-    fn is_aggregated(&self, group: &str, version: &str) -> bool {
-        crate::aggregator::find_remote(&self.node.local_state(), group, version).is_some()
-    }
-
-    fn start_charge(&self, user: &str) -> ByteCharge {
-        let mut held = self.intake.start_charge(user.to_owned());
-        Box::new(move |bytes| held.add(bytes))
-    }
-}
-
-/// Creates the Kubernetes endpoint on top of the gRPC API.
-pub(crate) fn new_endpoint(node: Node, authorities: Authorities, api: Channel) -> KubeEndpoint {
-    let intake = BufferQuota::default();
-    let process = Process {
-        node,
-        authorities,
-        intake,
-    };
-    KubeEndpoint::new(api, process)
 }
 
 impl RestServer {
@@ -353,26 +257,4 @@ fn service_addresses(node: &Node) -> Vec<Ipv4Addr> {
     let mut addresses = state.control_plane_addresses();
     addresses.extend(state.settings().and_then(services::kubernetes_address));
     addresses
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pods_use_the_kubernetes_port_from_its_schema_level() {
-        let at = |port: u16| SocketAddr::from(([192, 0, 2, 1], port));
-        assert_eq!(
-            address_for_pods(at(7443), Feature::KubernetesPort.level()),
-            at(6443)
-        );
-        assert_eq!(
-            address_for_pods(at(7443), Feature::KubernetesPort.level() - 1),
-            at(7443)
-        );
-        assert_eq!(
-            address_for_pods(at(443), Feature::KubernetesPort.level()),
-            at(443)
-        );
-    }
 }

@@ -6,11 +6,19 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::TryStreamExt;
+use api::audit::Audit;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, TryStreamExt};
+use host::clock::unix_now;
+use host::wait_for_stop;
+use identity::MemberId;
+use identity::listen::{self, CONNECTION_AGE_MAX};
+use identity::member_certificate::{ClientAuth, ServerTls};
+use identity::revocations::RevocationList;
+use nodes::rotation::CaRotator;
+use nodes::{Components, relay};
+use raft::{Member, Node, NodeConfig, StartError, log};
 use rpc::tls::Corked;
-use rpc::v1::join_server::JoinServer;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -18,27 +26,11 @@ use tonic::Status;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::audit::Audit;
-use crate::barrier::Barrier;
-use crate::events::Events;
-use crate::leases::{self, Leases, Renewals};
 use crate::metrics::Sources;
-use crate::node_calls::NodeCalls;
-use crate::process_metrics::ProcessMetrics;
-use crate::raft::{Member, MemberId, Node, NodeConfig, StartError, log};
-use crate::rest::{self, RestServer};
+use crate::rest::RestServer;
 use crate::runtime_thread::RuntimeThread;
-use crate::security::authorities::Authorities;
-use crate::security::join::{self, JoinService};
-use crate::security::listen::{self, CONNECTION_AGE_MAX};
-use crate::security::member_certificate::{ClientAuth, ServerTls};
-use crate::security::revocations::RevocationList;
-use crate::security::rotation::CaRotator;
-use crate::security::unix_now;
-use crate::session::{self, SessionContext, Sessions};
 use crate::setup::{MemberConfig, MemberIdentity, MemberPaths, SetupError, member_subject};
-use crate::status_queue::StatusQueue;
-use crate::{api, leader_task, relay, storage_keys};
+use crate::storage_keys;
 
 /// The limit on API connections, enough for thousands of agents and some users.
 const API_CONNECTIONS_MAX: usize = 16_384;
@@ -158,7 +150,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let peer_tls = live.server_tls(trust, ClientAuth::Required)?;
     let peers = {
         let (node, left) = (node.clone(), wait_for_stop(left));
-        let more = components.relay_routes();
+        let more = relay::routes(&components);
         consensus.spawn(async move { node.serve(peer_listener, peer_tls, more, left).await })
     };
     node.wait_for_recovery().await;
@@ -169,7 +161,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
     let rotator = CaRotator::new(node.clone(), authorities.clone(), live.clone(), subject.clone());
     let maintenance = spawn_maintenance(&node, paths, &config);
     let mut loops = JoinSet::new();
-    let routes = components.start(rotator, audit.clone(), &mut loops, stopped.clone());
+    let routes = start(&components, rotator, audit.clone(), &mut loops, stopped.clone());
     let sources = Sources {
         node: node.clone(),
         sessions: components.sessions.clone(),
@@ -184,7 +176,7 @@ async fn run_until(options: RunOptions, stop: Boxed<()>) -> Result<(), RunError>
         subject,
         api: kube_api::Channel::new(routes.clone()),
     };
-    let rest_port = rest::port(options.api.port()).filter(|_| options.serve_kube_api);
+    let rest_port = nodes::kubernetes_port::port(options.api.port()).filter(|_| options.serve_kube_api);
     let rest = rest_port.map(|port| {
         let address = SocketAddr::new(options.api.ip(), port);
         let thread =
@@ -314,94 +306,18 @@ where
     Ok(())
 }
 
-/// The components that a member's listeners and loops share.
-#[derive(Clone)]
-pub(crate) struct Components {
-    pub(crate) node: Node,
-    pub(crate) authorities: Authorities,
-    pub(crate) terminated_pod_gc_threshold: usize,
-    pub(crate) leases: Leases,
-    pub(crate) barrier: Barrier,
-    pub(crate) events: Events,
-    pub(crate) sessions: Sessions,
-    pub(crate) calls: NodeCalls,
-    pub(crate) metrics: ProcessMetrics,
-}
-
-impl Components {
-    pub(crate) fn new(node: &Node, authorities: &Authorities) -> Self {
-        let sessions = Sessions::new(StatusQueue::default());
-        Self {
-            node: node.clone(),
-            authorities: authorities.clone(),
-            terminated_pod_gc_threshold: reconcile::TERMINATED_POD_GC_THRESHOLD,
-            leases: Leases::default(),
-            barrier: Barrier::default(),
-            events: Events::new(),
-            calls: NodeCalls::new(node.clone(), sessions.clone()),
-            sessions,
-            metrics: ProcessMetrics::default(),
-        }
-    }
-
-    /// Returns the relay service for the peer port.
-    pub(crate) fn relay_routes(&self) -> Routes {
-        relay::routes(
-            self.node.clone(),
-            self.authorities.clone(),
-            self.leases.clone(),
-            self.barrier.clone(),
-            self.events.clone(),
-            self.calls.clone(),
-        )
-    }
-
-    /// Spawns the background loops and returns the routes of the API port.
-    pub(crate) fn start(
-        &self,
-        rotator: CaRotator,
-        audit: Audit,
-        loops: &mut JoinSet<()>,
-        stopped: watch::Receiver<bool>,
-    ) -> Routes {
-        let Self {
-            node, authorities, ..
-        } = self;
-        let (renewals, renewed) = Renewals::new();
-        let (desk, dispatch) = SessionContext::new(
-            node.clone(),
-            self.sessions.clone(),
-            renewals,
-            self.events.clone(),
-            self.barrier.settled(),
-        );
-        loops.spawn(dispatch);
-        let (barrier, leases) = (self.barrier.clone(), self.leases.clone());
-        loops.spawn(barrier.run(node.clone(), leases, self.sessions.clone(), desk.items()));
-        leader_task::spawn_all(self, loops);
-        loops.spawn(rotator.run());
-        loops.spawn(crate::clock::guard(node.clone(), self.sessions.clone()));
-        loops.spawn(self.metrics.clone().observe_pod_starts(node.clone()));
-        loops.spawn(leases::forward(renewed, node.clone(), self.leases.clone()));
-        loops.spawn(self.sessions.reports().clone().propose(node.clone()));
-        loops.spawn(self.events.clone().forward(node.clone()));
-        let join = JoinServer::new(JoinService::new(node.clone(), authorities.clone(), audit.clone()))
-            .max_decoding_message_size(join::MESSAGE_BYTES_MAX);
-        let join = api::guard::Guard::new(join, join::MESSAGE_BYTES_MAX);
-        let (events, calls) = (self.events.clone(), self.calls.clone());
-        let figures = self.metrics.clone();
-        api::routes(
-            node.clone(),
-            events,
-            calls,
-            authorities.clone(),
-            audit,
-            figures,
-            stopped,
-        )
-        .add_service(join)
-        .add_service(session::server(desk, authorities.clone()))
-    }
+/// Spawns the background loops and returns the routes of the API port.
+pub(crate) fn start(
+    components: &Components,
+    rotator: CaRotator,
+    audit: Audit,
+    loops: &mut JoinSet<()>,
+    stopped: watch::Receiver<bool>,
+) -> Routes {
+    let sessions = components.spawn_loops(loops);
+    leader_tasks::spawn_all(components, loops);
+    loops.spawn(rotator.run());
+    api::routes(components, sessions, audit, stopped)
 }
 
 /// Binds a listener. `[::]` is dual-stack, with a fallback to IPv4 on a machine without IPv6.
@@ -418,12 +334,6 @@ pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, RunError> {
 fn is_ipv6_unavailable(cause: &io::Error) -> bool {
     const EAFNOSUPPORT: i32 = 97; // Linux, include/uapi/asm-generic/errno.h
     cause.kind() == io::ErrorKind::AddrNotAvailable || cause.raw_os_error() == Some(EAFNOSUPPORT)
-}
-
-pub(crate) async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
-    if stopped.wait_for(|stopped| *stopped).await.is_err() {
-        tracing::debug!("the sender of the stop signal was dropped");
-    }
 }
 
 /// Transfers leadership before a graceful stop, so that the cluster does not wait for an election.

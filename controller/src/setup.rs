@@ -2,13 +2,13 @@
 //!
 //! | file                    | contents                                                      |
 //! |-------------------------|---------------------------------------------------------------|
-//! | `CONFIG/ca.pem`         | the CA's certificate, see `security/authorities.rs`           |
+//! | `CONFIG/ca.pem`         | the CA's certificate, see `identity::authorities`             |
 //! | `CONFIG/ca.key`         | its key, which grants full control of the cluster             |
 //! | `CONFIG/storage.keys`   | the keys for encryption at rest, see `storage_keys.rs`        |
 //! | `CONFIG/admin.yaml`     | client configuration of the first administrator (`init` only) |
 //! | `DATA/member.json`      | the member's identity; written last to mark setup as complete |
 //! | `DATA/log`, `snapshots` | the Raft log and snapshot                                     |
-//! | `DATA/audit`            | the audit log, see `audit.rs`                                 |
+//! | `DATA/audit`            | the audit log, see `api::audit`                               |
 
 pub(crate) mod init;
 pub(crate) mod join;
@@ -20,31 +20,30 @@ pub use join::join;
 pub use offline_backup::OfflineBackup;
 pub use recover::{RecoveryMode, RecoveryReport, RecoveryState, recover};
 
-use std::io::{self, Write};
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
 use std::pin::Pin;
-use std::{fmt, fs};
+use std::{fmt, fs, io};
 
+use api::audit::Audit;
+use host::clock::unix_now;
+use identity::MemberId;
+use identity::authorities::Authorities;
+use identity::ca::{CaError, Subject};
+use identity::config_file::{ConfigError, read, write};
+use identity::member_certificate::ReloadableCertificate;
+use identity::principal::member_server_name;
+use raft::store::Disk;
+use raft::store::os::OsDir;
+use raft::{Member, OfflineError, ProposeError, StartError};
 use rpc::tls::TlsError;
 use rpc::token::TokenError;
+use seal::Keys;
 use serde::{Deserialize, Serialize};
 
-use crate::audit::Audit;
-use crate::raft::{Member, MemberId, OfflineError, ProposeError, StartError};
-use crate::security::authorities::Authorities;
-use crate::security::ca::{CaError, Subject};
-use crate::security::identity::member_server_name;
-use crate::security::member_certificate::ReloadableCertificate;
-use crate::security::unix_now;
 use crate::storage_keys::StorageKeysError;
-use crate::store::Disk;
-use crate::store::os::OsDir;
-use seal::Keys;
 
-/// The size limit of a configuration file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Prefix length of a node's share of the pod network.
 const NODE_PREFIX: u32 = 24;
 
@@ -73,22 +72,9 @@ pub enum SetupError {
         /// The leftover log.
         path: PathBuf,
     },
-    /// Neither `init` nor `join` was run.
-    #[error("{} does not exist: run `bulkhead-controller init` or `join` first", .path.display())]
-    Missing {
-        /// The missing file.
-        path: PathBuf,
-    },
-    /// The operating system failed.
-    #[error("failed to {what} {}", .path.display())]
-    Io {
-        /// The operation.
-        what: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// Cause.
-        source: io::Error,
-    },
+    /// A file or the CA cannot be read or written.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
     /// The file is not valid JSON of the expected form.
     #[error("{} is damaged", .path.display())]
     Damaged {
@@ -240,11 +226,7 @@ impl MemberPaths {
         let open = |name: &str| {
             let path = self.data.join(name);
             let opened = OsDir::open(&path).map(Disk::from);
-            opened.map_err(|source| SetupError::Io {
-                what: "open",
-                path,
-                source,
-            })
+            opened.map_err(ConfigError::io("open", &path))
         };
         Ok((open("log")?, open("snapshots")?))
     }
@@ -252,11 +234,7 @@ impl MemberPaths {
     /// Opens the audit log of the named member.
     pub(crate) fn open_audit(&self, member: &str) -> Result<Audit, SetupError> {
         let path = self.data.join("audit");
-        Audit::open(&path, member).map_err(|source| SetupError::Io {
-            what: "open",
-            path,
-            source,
-        })
+        Ok(Audit::open(&path, member).map_err(ConfigError::io("open", &path))?)
     }
 
     /// Reads `member.json`.
@@ -274,7 +252,7 @@ impl MemberPaths {
             path: path.clone(),
             source,
         })?;
-        write(&path, &bytes)
+        Ok(write(&path, &bytes)?)
     }
 
     /// Records a new host for this member and keeps its ports. The member reports the change to the cluster when it runs.
@@ -296,18 +274,14 @@ impl MemberPaths {
 
     /// Reads the CA with its key, or both CAs during a rotation.
     pub fn authorities(&self) -> Result<Authorities, SetupError> {
-        Authorities::open(&self.config)
+        Ok(Authorities::open(&self.config)?)
     }
 
     /// Creates the directories. Fails if they contain a member.
     fn create_directories(&self) -> Result<(), SetupError> {
         for path in [&self.data, &self.config] {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-            made.map_err(|source| SetupError::Io {
-                what: "create",
-                path: path.clone(),
-                source,
-            })?;
+            made.map_err(ConfigError::io("create", path))?;
         }
         let path = self.member_file();
         if path.exists() {
@@ -333,48 +307,6 @@ impl MemberPaths {
             }
         }
     }
-}
-
-pub(crate) fn read(path: &Path) -> Result<String, SetupError> {
-    let failed = |source: io::Error| match source.kind() {
-        io::ErrorKind::NotFound => SetupError::Missing {
-            path: path.to_owned(),
-        },
-        _ => SetupError::Io {
-            what: "read",
-            path: path.to_owned(),
-            source,
-        },
-    };
-    let len = fs::metadata(path).map_err(failed)?.len();
-    if len > FILE_BYTES_MAX {
-        return Err(failed(io::Error::new(
-            io::ErrorKind::InvalidData,
-            format!("it has {len} bytes; the limit is {FILE_BYTES_MAX}"),
-        )));
-    }
-    fs::read_to_string(path).map_err(failed)
-}
-
-/// Writes a file atomically, with mode 0600.
-pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), SetupError> {
-    let tmp = path.with_added_extension("tmp");
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let directory = directory.unwrap_or(Path::new(".")); // a bare file name, as in `--output admin.yaml`
-    let written = fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&tmp)
-        .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
-        .and_then(|()| fs::rename(&tmp, path))
-        .and_then(|()| fs::File::open(directory)?.sync_all());
-    written.map_err(|source| SetupError::Io {
-        what: "write",
-        path: path.to_owned(),
-        source,
-    })
 }
 
 /// HOST:PORT, with brackets around an IPv6 address.

@@ -1,18 +1,38 @@
-//! Test replacements for the machine's clock, randomness and blocking threads. They are simulated while `simulation` runs on this thread,
-//! and real in all other tests.
-
-#![cfg_attr(not(tokio_unstable), allow(dead_code))] // the simulation needs `tokio_unstable`
+//! The simulated clocks, randomness and blocking threads, which `host::simulation` substitutes for the machine's.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use host::simulation::{self, Simulation};
 use tokio::time::Instant;
+
+use crate::simulation::leader_tasks::{acme_server, aggregated_api};
+use crate::simulation::{ca, retry_check, webhooks};
 
 /// The start of daylight saving time in Berlin, in seconds since 1970: 2026-03-29T01:00:00Z.
 pub(crate) const DST_START: i64 = 1_774_746_000;
 /// The start time of every simulation, chosen so that faults overlap the clock change.
 const EPOCH: Duration = Duration::from_secs(DST_START.unsigned_abs() - 14);
+
+const SIMULATION: Simulation = Simulation {
+    wall,
+    steady_ms,
+    set_steady_ms,
+    fill_random,
+    delay_blocking_work,
+    hooks: &[
+        &(ca::derive_from_name as identity::ca::SimulatedGenerator),
+        &(acme_server::respond as acme::SimulatedCa),
+        &(retry_check::new_observer as leader_tasks::NewObserver),
+        &WEBHOOK,
+        &AGGREGATED_API,
+    ],
+};
+const WEBHOOK: extensions::webhooks::SimulatedWebhook = |url, body| Box::pin(webhooks::respond(url, body));
+const AGGREGATED_API: extensions::aggregator::SimulatedServer =
+    |tls, request| Box::pin(aggregated_api::respond(tls, request));
 
 thread_local! {
     static WORLD: RefCell<Option<World>> = const { RefCell::new(None) };
@@ -75,18 +95,15 @@ pub(crate) fn enter(seed: u64) -> SimulationGuard {
         busy: BTreeMap::new(),
     };
     WORLD.set(Some(world));
+    simulation::install(Some(&SIMULATION));
     SimulationGuard(())
 }
 
 impl Drop for SimulationGuard {
     fn drop(&mut self) {
+        simulation::install(None);
         WORLD.set(None);
     }
-}
-
-/// Whether a simulation is active on this thread.
-pub(crate) fn is_active() -> bool {
-    WORLD.with_borrow(Option::is_some)
 }
 
 /// Returns the host of the running task.
@@ -116,23 +133,8 @@ pub(crate) fn jump_clock(host: u64, by_ms: i64) {
     });
 }
 
-/// Returns the running host's wall clock, as the time since 1970.
-pub(crate) fn now() -> Duration {
-    WORLD.with_borrow(|world| match world {
-        None => SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
-        Some(world) => {
-            let wrong = world.clock_offsets_ms.get(&host()).copied().unwrap_or(0);
-            let right = EPOCH + world.began.elapsed();
-            match wrong {
-                0.. => right + Duration::from_millis(wrong.unsigned_abs()),
-                _ => right.saturating_sub(Duration::from_millis(wrong.unsigned_abs())),
-            }
-        }
-    })
-}
-
 /// Returns the time that the running host last set, advanced by the monotonic clock; `None` outside a simulation.
-pub(crate) fn steady_ms() -> Option<i64> {
+fn steady_ms() -> Option<i64> {
     WORLD.with_borrow(|world| {
         let (at, time) = world.as_ref()?.steady.get(&host())?;
         Some(time + i64::try_from(at.elapsed().as_millis()).ok()?)
@@ -140,26 +142,12 @@ pub(crate) fn steady_ms() -> Option<i64> {
 }
 
 /// Sets the time that [`steady_ms`] counts from.
-pub(crate) fn set_steady_ms(now_ms: i64) {
+fn set_steady_ms(now_ms: i64) {
     WORLD.with_borrow_mut(|world| {
         if let Some(world) = world {
             world.steady.insert(host(), (Instant::now(), now_ms));
         }
     });
-}
-
-/// Returns random bytes, from the seed during a simulation.
-pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
-    WORLD.with_borrow_mut(|world| {
-        let mut bytes = [0; N];
-        match world {
-            None => getrandom::fill(&mut bytes).expect("the kernel has random bytes once it has booted"),
-            Some(world) => bytes
-                .chunks_mut(8)
-                .for_each(|piece| piece.copy_from_slice(&world.random.next().to_le_bytes()[..piece.len()])),
-        }
-        bytes
-    })
 }
 
 /// Sets the maximum duration of blocking work on a host.
@@ -171,21 +159,36 @@ pub(crate) fn set_blocking_delay(host: u64, max: Duration) {
     });
 }
 
-/// Replaces `spawn_blocking`. In a simulation, the work runs inline after the host's simulated delay.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, tokio::task::JoinError> {
-    if !is_active() {
-        return tokio::task::spawn_blocking(work).await;
+/// Returns the running host's wall clock, as the time since 1970.
+fn wall() -> Duration {
+    with_world(|world| {
+        let wrong = world.clock_offsets_ms.get(&host()).copied().unwrap_or(0);
+        let right = EPOCH + world.began.elapsed();
+        match wrong {
+            0.. => right + Duration::from_millis(wrong.unsigned_abs()),
+            _ => right.saturating_sub(Duration::from_millis(wrong.unsigned_abs())),
+        }
+    })
+}
+
+fn fill_random(bytes: &mut [u8]) {
+    for piece in bytes.chunks_mut(8) {
+        let random = with_world(|world| world.random.next());
+        piece.copy_from_slice(&random.to_le_bytes()[..piece.len()]);
     }
-    let takes = WORLD.with_borrow_mut(|world| {
-        let world = world.as_mut()?;
+}
+
+fn delay_blocking_work() -> BoxFuture<'static, ()> {
+    let delay = with_world(|world| {
         let max = world.busy.get(&host()).copied().unwrap_or_default();
         (!max.is_zero()).then(|| world.random.millis(0, max.as_millis() as u64))
     });
-    match takes {
-        Some(takes) => tokio::time::sleep(takes).await,
-        None => tokio::task::yield_now().await,
+    match delay {
+        Some(delay) => Box::pin(tokio::time::sleep(delay)),
+        None => Box::pin(tokio::task::yield_now()),
     }
-    Ok(work())
+}
+
+fn with_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
+    WORLD.with_borrow_mut(|world| work(world.as_mut().expect("a simulation runs")))
 }

@@ -10,13 +10,14 @@
 //! - `rollouts` is a scenario of its own for rollbacks and canaries.
 //! - `leader_tasks` is another, for CA rotation, API access objects, ACME, volume operations and aggregation.
 //!
-//! `leader_loop/retry_check.rs` checks in every scenario that rejected steps back off and do not delay other objects.
+//! `retry_check` checks in every scenario that rejected steps back off and do not delay other objects.
 //!
-//! All of this crate is real except TLS, TCP and HTTP/2. `store/sim.rs` replaces the disk, `simulated_host.rs` the wall clock, ids and
+//! The whole controller is real except TLS, TCP and HTTP/2. `raft::store::sim` replaces the disk, `simulated_host.rs` the wall clock, ids and
 //! threads, and openraft's seeded generator the election timing. tokio's choices come from the seed too, through its unstable API (`--cfg
 //! tokio_unstable`, in `.cargo/config.toml`).
 
 mod agent;
+pub(crate) mod ca;
 mod check;
 mod client;
 mod constraints;
@@ -30,6 +31,7 @@ mod long_faults;
 mod member;
 mod membership;
 mod network;
+pub(crate) mod retry_check;
 mod rollouts;
 mod scenario;
 mod volumes;
@@ -44,12 +46,11 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
+use identity::ca::Authority;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::task::Id;
 
 use self::scenario::ScenarioReport;
-use crate::raft::types::Runtime;
-use crate::security::ca::Authority;
 use crate::simulated_host;
 
 /// The total number of seeds, unless `BULKHEAD_SEEDS` overrides it.
@@ -88,7 +89,7 @@ fn run_in_simulation<T>(seed: u64, work: impl Future<Output = T>) -> T {
         .expect("a runtime without I/O");
     runtime.block_on(async {
         let _world = simulated_host::enter(seed);
-        Runtime::scope(seed, work).await
+        work.await
     })
 }
 
@@ -124,7 +125,7 @@ fn run_and_catch_panics(seed: u64, work: impl Future<Output = ScenarioReport>) -
 /// Returns the CA that all seeds share.
 fn authority() -> Arc<Authority> {
     static AUTHORITY: OnceLock<Arc<Authority>> = OnceLock::new();
-    let made = || Arc::new(Authority::derive_from_name("bulkhead simulated", 0).expect("a CA"));
+    let made = || Arc::new(ca::derive_from_name("bulkhead simulated", 0).expect("a CA"));
     AUTHORITY.get_or_init(made).clone()
 }
 

@@ -15,8 +15,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::setup::{MemberPaths, SetupError, read, write};
+use identity::config_file::{ConfigError, read, write};
 use seal::{HEADER_BYTES, KEYS_MAX, Key, KeyId, Keys};
+
+use crate::setup::{MemberPaths, SetupError};
 
 /// How often a member checks for unused keys. Segments are removed after snapshots, which are at least minutes apart.
 const DROP_INTERVAL: Duration = Duration::from_secs(60);
@@ -95,25 +97,21 @@ fn load(config: &Path) -> Result<Vec<Key>, SetupError> {
 
 fn save(config: &Path, keys: &[Key]) -> Result<(), SetupError> {
     let text: String = keys.iter().map(Key::to_line).collect();
-    write(&path_in(config), text.as_bytes())
+    Ok(write(&path_in(config), text.as_bytes())?)
 }
 
 /// Locks the file for a read-modify-write, because a rotation and the running member are separate processes. The kernel releases the lock
 /// when the process exits.
 fn lock(config: &Path) -> Result<fs::File, SetupError> {
     let locked = fs::File::open(config).and_then(|directory| directory.lock().map(|()| directory));
-    locked.map_err(|source| SetupError::Io {
-        what: "lock",
-        path: config.to_owned(),
-        source,
-    })
+    Ok(locked.map_err(ConfigError::io("lock", config))?)
 }
 
 /// Adds a new first key and returns its id. A running member keeps using its current key.
 pub fn rotate(config: &Path) -> Result<KeyId, SetupError> {
     let path = path_in(config);
     if !path.exists() {
-        return Err(SetupError::Missing { path });
+        return Err(ConfigError::Missing { path }.into());
     }
     let _locked = lock(config)?;
     let mut keys = load(config)?;
@@ -137,7 +135,7 @@ impl MemberPaths {
         let _locked = lock(&self.config)?;
         let keys = match load(&self.config) {
             Ok(keys) => keys,
-            Err(SetupError::Missing { .. }) => {
+            Err(SetupError::Config(ConfigError::Missing { .. })) => {
                 if let Some((sealed, id)) = self.sealed_files()?.into_iter().next() {
                     return Err(StorageKeysError::Lost { path, sealed, id }.into());
                 }
@@ -154,11 +152,7 @@ impl MemberPaths {
     fn sealed_files(&self) -> Result<Vec<(PathBuf, KeyId)>, SetupError> {
         let mut found = Vec::new();
         for directory in self.stores() {
-            let failed = |source| SetupError::Io {
-                what: "read",
-                path: directory.clone(),
-                source,
-            };
+            let failed = ConfigError::io("read", &directory);
             let entries = match fs::read_dir(&directory) {
                 Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue, // a new member has no such directory
                 entries => entries.map_err(failed)?,

@@ -1,7 +1,7 @@
 //! The rules of admission: they turn a write into either one transaction or the list of all reasons for rejecting it.
 //!
-//! The crate is pure. The controller runs it outside Raft for each write, and `ctl check` runs it without a cluster. Authorization,
-//! webhooks and CEL policies are in the controller.
+//! The crate is pure. The controller runs it outside Raft for each write, and `ctl check` runs it without a cluster. The rules that
+//! depend on the user are in the crate `authorization`, and `extensions` runs webhooks and CEL policies.
 //!
 //! Start at [`admit`], which merges, defaults and validates each object, tries the transaction on a copy of the state, and enforces Pod
 //! Security. The checks that need serialization, such as preconditions and quotas, run again when Raft applies the transaction. If webhooks
@@ -11,11 +11,15 @@
 
 mod certificate_warnings;
 mod crd;
+pub mod delete;
+mod generated;
 mod item;
+pub mod keys;
 mod policy;
 mod prune;
 pub mod refusal;
 mod rejected_values;
+pub mod request;
 mod results;
 pub mod signing_request;
 pub mod warnings;

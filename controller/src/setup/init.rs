@@ -1,20 +1,24 @@
 //! The first member of a cluster, and its first administrator.
 
-use super::{
-    MemberIdentity, MemberPaths, NODE_PREFIX, NewCluster, RecoveryState, SetupError, SetupFuture,
-    member_subject, write,
-};
-use crate::raft::{Member, Node, NodeConfig, StartError};
-use crate::runtime_thread::RuntimeThread;
-use crate::security::authorities::Authorities;
-use crate::security::ca::{Authority, Subject};
-use crate::security::member_certificate::ReloadableCertificate;
-use crate::security::{new_uuid, unix_now};
+use std::path::{Path, PathBuf};
+
+use host::clock::unix_now;
+use host::new_uuid;
+use identity::authorities::Authorities;
+use identity::ca::{Authority, Subject};
+use identity::config_file::write;
+use identity::member_certificate::ReloadableCertificate;
 use proto::state::v1::{
     ClusterSettings, Command, Operation, RaiseLevel, Transaction, command, command_reply,
 };
+use raft::{Member, Node, NodeConfig, StartError};
 use state::{LEASE_MS, SCHEMA_LEVEL};
-use std::path::{Path, PathBuf};
+
+use super::{
+    MemberIdentity, MemberPaths, NODE_PREFIX, NewCluster, RecoveryState, SetupError, SetupFuture,
+    member_subject,
+};
+use crate::runtime_thread::RuntimeThread;
 
 /// Creates a cluster with one member: CA, log, settings and administrator. Returns the path of the client configuration.
 pub fn init<'a>(paths: &'a MemberPaths, new: &'a NewCluster) -> SetupFuture<'a, PathBuf> {
@@ -80,7 +84,7 @@ async fn write_first_entries(node: &Node, me: Member, settings: ClusterSettings)
     node.initialize(me).await?;
     let encryption = Transaction {
         operations: vec![Operation {
-            operation: Some(reconcile::offer_encryption(crate::clock::now_ms())),
+            operation: Some(reconcile::offer_encryption(host::clock::now_ms())),
         }],
         ..Default::default()
     };
@@ -128,7 +132,7 @@ fn write_admin(authorities: &Authorities, address: &str, name: &str, file: &Path
         &admin.certificate,
         &admin.key,
     );
-    write(file, config.as_bytes())
+    Ok(write(file, config.as_bytes())?)
 }
 
 /// A client configuration, as `ctl` reads it.

@@ -1,12 +1,14 @@
 //! Joins a member to an existing cluster with a token.
 
-use super::{MemberIdentity, MemberPaths, RecoveryState, SetupError, SetupFuture};
-use crate::security::authorities::Authorities;
 use daemon::join_attempt::{self, JoinAttempt};
+use identity::authorities::Authorities;
+use identity::config_file::ConfigError;
 use rpc::token::JoinToken;
 use rpc::v1::JoinMemberRequest;
 use rpc::v1::join_client::JoinClient;
 use state::SCHEMA_LEVEL;
+
+use super::{MemberIdentity, MemberPaths, RecoveryState, SetupError, SetupFuture};
 
 /// Joins the cluster that `server` belongs to.
 pub fn join<'a>(
@@ -31,11 +33,7 @@ async fn join_cluster(
     paths.create_directories()?;
     let parsed: JoinToken = token.parse()?;
     let channel = rpc::tls::channel_pinned(server, parsed.ca_sha256)?;
-    let noting = |source| SetupError::Io {
-        what: "record the join attempt in",
-        path: paths.config.clone(),
-        source,
-    };
+    let noting = ConfigError::io("record the join attempt in", &paths.config);
     let attempt = JoinAttempt::begin(&paths.config, &parsed.id).map_err(noting)?;
     let request = JoinMemberRequest {
         token: token.trim().to_owned(),

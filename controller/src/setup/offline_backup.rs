@@ -4,14 +4,15 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter};
 use std::path::Path;
 
+use api::backup_records;
 use backup::atomic_file::AtomicFile;
 use backup::format::{Reader, Writer};
+use identity::config_file::ConfigError;
 use rpc::v1::BackupStart;
 use seal::Key;
 use state::State;
 
 use super::{MemberPaths, SetupError, SetupFuture};
-use crate::backup_records;
 
 /// The state of a stopped member, ready to be written as a backup.
 pub struct OfflineBackup {
@@ -40,11 +41,7 @@ impl OfflineBackup {
             read_back(target.temporary(), key)?;
             target.persist_noclobber()
         });
-        written.map(|()| start).map_err(|source| SetupError::Io {
-            what: "write",
-            path: path.to_owned(),
-            source,
-        })
+        Ok(written.map(|()| start).map_err(ConfigError::io("write", path))?)
     }
 }
 

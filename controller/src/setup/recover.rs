@@ -5,14 +5,15 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use identity::MemberId;
+use raft::offline::Offline;
+use raft::peers::Lane;
+use raft::{Peers, next_generation};
 use rpc::v1::ProgressRequest;
 use rpc::v1::raft_client::RaftClient;
 use serde::{Deserialize, Serialize};
 
 use super::{MemberConfig, MemberIdentity, MemberPaths, SetupError, SetupFuture};
-use crate::raft::offline::Offline;
-use crate::raft::peers::Lane;
-use crate::raft::{MemberId, Peers, next_generation};
 
 /// How long another member has to respond before it counts as stopped.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -6,6 +6,12 @@ use std::time::Duration;
 
 use daemon::join_attempt::JoinAttempt;
 use futures_util::TryFutureExt;
+use host::clock::unix_now;
+use host::new_uuid;
+use identity::ca::{Authority, Subject};
+use identity::config_file::ConfigError;
+use identity::principal::{Authenticated, Identity};
+use identity::token::{Role, create};
 use proto::Message;
 use proto::state::v1::{Command, Token, TokenChange, UseToken, command, token_change};
 use rcgen::{CertificateParams, KeyPair};
@@ -26,10 +32,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::run::{RunError, RunOptions, run};
-use crate::security::ca::{Authority, Subject};
-use crate::security::identity::{Authenticated, Identity};
-use crate::security::token::{Role, create};
-use crate::security::{new_uuid, unix_now};
 use crate::setup::{MemberPaths, NewCluster, SetupError, init, issue_admin, join};
 
 /// Returns a unique loopback address, so that controllers do not compete for ports.
@@ -390,7 +392,10 @@ async fn a_controller_is_set_up_once_and_notices_that_its_log_is_gone() {
     let nowhere = Controller::new();
     let missing = run(nowhere.options(), std::future::pending()).await;
     assert!(
-        matches!(missing, Err(RunError::Setup(SetupError::Missing { .. }))),
+        matches!(
+            missing,
+            Err(RunError::Setup(SetupError::Config(ConfigError::Missing { .. })))
+        ),
         "{missing:?}"
     );
     let running = controller.run();
@@ -430,7 +435,7 @@ async fn bad_networks_are_refused_and_leave_no_controller() {
     assert!(refused.to_string().contains("overlaps"), "{refused}");
     assert!(matches!(
         controller.places.identity(),
-        Err(SetupError::Missing { .. })
+        Err(SetupError::Config(ConfigError::Missing { .. }))
     ));
     init(
         &controller.places,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use identity::principal::Identity;
 use proto::v1::{BoundVolume, Condition, NodeStatus, NodeVolume, Pod, PodStatus, Quantity};
 use rpc::v1::agent_message::Message as Up;
 use rpc::v1::controller_message::Message as Down;
@@ -21,7 +22,6 @@ use super::leader_tasks::{acme_server, backups};
 use super::member::{World, caller};
 use super::network::{AGENTS, Host, Port};
 use super::volumes::{self, Volumes};
-use crate::security::identity::Identity;
 use crate::simulated_host::Random;
 
 /// CPUs per node; few, so that some pods stay pending.
@@ -244,7 +244,7 @@ impl Agent {
                     sequence += 1;
                     all = sequence % FULL_REPORT_HEARTBEATS == 0;
                     sent.insert(sequence, Instant::now());
-                    let wall_clock_ms = crate::clock::wall_ms();
+                    let wall_clock_ms = host::clock::wall_ms();
                     if let Err(why) = send(&up, Up::Heartbeat(Heartbeat { sequence, wall_clock_ms })) {
                         return why;
                     }

@@ -2,6 +2,8 @@
 
 use std::future::Future;
 
+use host::new_uuid;
+use identity::principal::{ADMINS, Identity};
 use model::object;
 use proto::state::v1::{DeleteOp, Key};
 use proto::v1::{ConfigMap, Object, ObjectMeta};
@@ -15,8 +17,6 @@ use tonic::{Code, Response, Status};
 use super::history::{CallOutcome, VALUE, WatchRecord, named_value, version};
 use super::member::{World, caller};
 use super::network::{Host, Link, Port};
-use crate::security::identity::{ADMINS, Identity};
-use crate::security::new_uuid;
 use crate::simulated_host::Random;
 
 /// The number of distinct ConfigMaps; few, so that clients conflict.

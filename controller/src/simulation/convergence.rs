@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use identity::MemberId;
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
+use raft::store::sim::Fault;
 use state::{State, invariant};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -12,9 +14,7 @@ use tokio::time::Instant;
 use super::member::Machine;
 use super::scenario::{HEALTHY_NETWORK, Scenario};
 use super::workload_checks;
-use crate::raft::MemberId;
 use crate::simulated_host;
-use crate::store::sim::Fault;
 
 /// The time limit for convergence.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);

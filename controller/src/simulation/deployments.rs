@@ -1,5 +1,6 @@
 //! Simulated clients that manage Deployments, cordon nodes and delete pods.
 
+use host::new_uuid;
 use model::annotations::at_most_once;
 use model::object;
 use proto::state::v1::DeleteOp;
@@ -14,7 +15,6 @@ use super::check::newest_version;
 use super::client::{Client, key, meta};
 use super::fence::GRACE_S;
 use super::history::{CallOutcome, version};
-use crate::security::new_uuid;
 
 /// The Deployments and their maximum replicas. Each pod requests half a CPU.
 const DEPLOYMENTS: [&str; 3] = ["web", "db", "queue"];

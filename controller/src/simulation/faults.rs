@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
+use host::clock;
+use identity::MemberId;
 use model::Kind;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::operation::Operation as Op;
 use proto::state::v1::{Bind, Command, Operation, Transaction};
 use proto::v1::object::Object as Any;
+use raft::store::sim::Fault;
 use reconcile::Reconciler;
 use state::State;
+use state::record::timestamp;
 use tokio::time::Instant;
 
 use super::network::{CLIENTS, Host, NetworkConditions};
 use super::scenario::Scenario;
-use crate::clock;
-use crate::raft::MemberId;
 use crate::simulated_host::{self, Random};
-use crate::store::sim::Fault;
 
 type InjectFault = fn(&mut Scenario);
 
@@ -404,7 +405,7 @@ fn conflicting_bindings(state: &State) -> Vec<Command> {
         })
     });
     let commands = pods.take(REBOUND_MAX).map(|bind| Command {
-        time: Some(clock::timestamp(clock::now_ms())),
+        time: Some(timestamp(clock::now_ms())),
         kind: Some(Body::Transaction(Transaction {
             operations: vec![Operation {
                 operation: Some(Op::Bind(bind)),

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use identity::MemberId;
 use model::kinds::api_service::AUTHENTICATION_CONFIG_MAP;
 use model::object;
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use proto::v1::object::Object as Any;
 use proto::v1::{ConfigMap, Node as NodeObject, Object};
+use raft::{Node, StateChange};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
 use super::LEASE;
 use super::network::{Host, Network};
-use crate::raft::{MemberId, Node, StateChange};
 
 /// The longest delay between the leader's decision that a node is lost and its application. Heartbeats granted in between came too late to
 /// affect the decision.
@@ -252,7 +253,7 @@ impl History {
         let (history, mut leadership) = (self.clone(), node.leadership());
         drop(network.spawn(0, async move {
             while let Ok(now) = leadership.wait_for(|now| now.is_me).await.map(|now| *now) {
-                history.record_leader(id, now.term());
+                history.record_leader(id, now.term);
                 if leadership.changed().await.is_err() {
                     return;
                 }

@@ -15,6 +15,7 @@ mod ca_rotation;
 use std::cell::RefCell;
 use std::time::Duration;
 
+use host::new_uuid;
 use model::Kind;
 use model::object::{self, Typed};
 use proto::state::v1::DeleteOp;
@@ -30,7 +31,6 @@ use super::client::Client;
 use super::member::World;
 use super::scenario::{MEMBERSHIP_CLIENT, Scenario, ScenarioReport};
 use super::{SEEDS, authority, env_number, run_and_catch_panics};
-use crate::security::new_uuid;
 use crate::simulated_host::Random;
 
 /// This scenario runs once for this many seeds of the general one.

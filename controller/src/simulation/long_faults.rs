@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use identity::MemberId;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -14,7 +15,6 @@ use super::client::Client;
 use super::membership::MembershipOperator;
 use super::network::CLIENTS;
 use super::scenario::{MEMBERSHIP_CLIENT, Scenario};
-use crate::raft::MemberId;
 use crate::simulated_host;
 
 /// The fault's duration: from just over a lease to beyond the replacement of an at-most-once pod.

@@ -4,30 +4,32 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use api::audit::Audit;
 use base::error_chain;
+use host::clock::unix_now;
+use identity::MemberId;
+use identity::authorities::Authorities;
+use identity::ca::{Authority, Subject};
+use identity::listen::Caller;
+use identity::member_certificate::ReloadableCertificate;
+use identity::principal::{Authenticated, Identity};
+use nodes::rotation::CaRotator;
+use nodes::{Components, relay};
+use raft::log::WriteMode;
+use raft::peers::{Channel, Lane, Peers, Transport};
+use raft::store::Disk;
+use raft::store::sim::{Fault, SimDir};
+use raft::{Member, Node, NodeConfig};
+use rpc::tls::TlsError;
+use seal::{Key, Keys};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::fence::Monitors;
 use super::history::History;
 use super::network::{Host, Network, Port};
-use crate::audit::Audit;
-use crate::raft::log::WriteMode;
-use crate::raft::peers::{Channel, Lane, Peers, Transport};
-use crate::raft::{Member, MemberId, Node, NodeConfig};
-use crate::run::{Components, request_promotion};
-use crate::security::authorities::Authorities;
-use crate::security::ca::{Authority, Subject};
-use crate::security::identity::{Authenticated, Identity};
-use crate::security::listen::Caller;
-use crate::security::member_certificate::ReloadableCertificate;
-use crate::security::rotation::CaRotator;
-use crate::security::unix_now;
+use crate::run::request_promotion;
 use crate::simulated_host::Random;
-use crate::store::Disk;
-use crate::store::sim::{Fault, SimDir};
-use rpc::tls::TlsError;
-use seal::{Key, Keys};
 
 /// The member, incarnation and reason of a process exit.
 pub(super) type ProcessExit = (MemberId, u64, String);
@@ -234,7 +236,7 @@ async fn run(
             *there.lock().unwrap_or_else(PoisonError::into_inner) = Some(node.clone());
             world.history.observe_member(&world.network, id, life, &node);
             let parts = Components::new(&node, &authorities);
-            let members = node.routes(parts.relay_routes());
+            let members = node.routes(relay::routes(&parts));
             world.network.serve(id, Port::Members, members);
             node.wait_for_recovery().await;
             let mut asks = JoinSet::new(); // ends with this process
@@ -250,7 +252,7 @@ async fn run(
                 .expect("a certificate");
             let certificate = ReloadableCertificate::new(&issued).expect("a valid certificate");
             let rotator = CaRotator::new(node.clone(), authorities, certificate, subject);
-            let api = parts.start(rotator, Audit::discarding(), &mut loops, stopped);
+            let api = crate::run::start(&parts, rotator, Audit::discarding(), &mut loops, stopped);
             world.network.serve(id, Port::Api, api);
             tokio::select! {
                 biased;

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use identity::MemberId;
+use raft::Member;
 use rpc::v1::join_client::JoinClient;
 use rpc::v1::{CreateTokenRequest, JoinMemberRequest, MembersRequest, RemoveMemberRequest};
 use tokio::sync::mpsc;
@@ -10,7 +12,6 @@ use tonic::Code;
 
 use super::client::Client;
 use super::member::Machine;
-use crate::raft::{Member, MemberId};
 
 /// The cluster sizes to choose from.
 const SIZES: [usize; 3] = [1, 3, 5];

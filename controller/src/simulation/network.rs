@@ -17,6 +17,7 @@ use futures_util::StreamExt;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
+use identity::listen::Caller;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -26,8 +27,6 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
-use crate::raft::types::Runtime;
-use crate::security::listen::Caller;
 use crate::simulated_host::{self, Random};
 
 /// The id of a machine. Members use their member id; agents and clients use higher numbers.
@@ -258,8 +257,7 @@ impl Network {
         host: Host,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        let seed = self.lock().random.next();
-        simulated_host::as_host(host, || tokio::spawn(Runtime::scope(seed, work)))
+        simulated_host::as_host(host, || tokio::spawn(work))
     }
 }
 

@@ -10,6 +10,7 @@ use proto::v1::{
     ContainerState, ContainerStateWaiting, ContainerStatus, Node, Object, Pod, PodStatus, RolloutStatus,
 };
 use state::kinds::nodes::is_lost;
+use state::record::millis;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -17,7 +18,6 @@ use super::client::Client;
 use super::history::HistorySnapshot;
 use super::scenario::{MEMBERSHIP_CLIENT, Scenario};
 use super::{SEEDS, authority, env_number, run_in_simulation};
-use crate::events::millis;
 
 const KINDS: [Kind; 3] = [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet];
 const GOOD: &str = "app:2";

@@ -7,17 +7,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use host::new_uuid;
+use identity::MemberId;
+use identity::ca::Authority;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
 use proto::state::v1::{ClusterSettings, Command, NodeJoin, StatusBatch};
 use proto::v1::{Node as NodeObject, ObjectMeta};
+use raft::Node;
+use raft::store::sim::Fault;
+use state::record::timestamp;
 use state::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::agent;
-use super::check;
 use super::client::Client;
 use super::faults::FaultMix;
 use super::fence::Monitors;
@@ -25,12 +29,8 @@ use super::history::History;
 use super::member::{Endpoints, Machine, ProcessExit, World};
 use super::membership::{MachineCommand, MembershipOperator};
 use super::network::{CLIENTS, Host, Network, NetworkConditions};
-use super::{webhooks, workload_checks};
-use crate::raft::{MemberId, Node};
-use crate::security::ca::Authority;
-use crate::security::new_uuid;
+use super::{agent, check, webhooks, workload_checks};
 use crate::simulated_host::{self, Random};
-use crate::store::sim::Fault;
 
 /// The network conditions outside the fault phase.
 pub(super) const HEALTHY_NETWORK: NetworkConditions = NetworkConditions {
@@ -480,7 +480,7 @@ impl Scenario {
 async fn write(node: &Node, kind: Body) -> Result<(), String> {
     let command = Command {
         request_id: new_uuid(),
-        time: Some(crate::clock::timestamp(crate::clock::now_ms())),
+        time: Some(timestamp(host::clock::now_ms())),
         kind: Some(kind),
         ..Default::default()
     };

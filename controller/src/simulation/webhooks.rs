@@ -8,13 +8,13 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::Response;
 use model::{Kind, object};
+use nodes::tunnel::TunnelError;
 use serde_json::{Value, json};
 use state::State;
 use tokio::time::Instant;
 
 use super::client::Client;
 use crate::simulated_host::Random;
-use crate::tunnel::TunnelError;
 
 /// The annotation that the mutating webhook adds. It has one of two values, so the pods of one request get different templates.
 const INJECTED: &str = "simulation/injected";

@@ -1,12 +1,12 @@
 //! A simulated client that runs a StatefulSet, a DaemonSet, Jobs and CronJobs, and evicts pods.
 
+use host::new_uuid;
 use model::{object, read};
 use proto::state::v1::Evict;
 use rpc::v1::{ApplyItem, ApplyRequest, EvictRequest};
 use tokio::time::Instant;
 
 use super::client::Client;
-use crate::security::new_uuid;
 
 /// The `minAvailable` of the PodDisruptionBudget for the Deployment `web`.
 pub(super) const MIN_AVAILABLE: usize = 1;

@@ -3,14 +3,15 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use identity::config_file::ConfigError;
 use openraft::storage::RaftLogStorage;
+use raft::log::{LogStore, WriteMode};
+use raft::store::Disk;
+use raft::types::{LogId, Vote};
+use seal::{KEYS_MAX, Keys};
 
-use crate::raft::log::{LogStore, WriteMode};
-use crate::raft::types::{LogId, Vote};
 use crate::setup::{MemberPaths, SetupError};
 use crate::storage_keys::{StorageKeysError, rotate};
-use crate::store::Disk;
-use seal::{KEYS_MAX, Keys};
 
 fn temporary_paths() -> (tempfile::TempDir, MemberPaths) {
     let tmp = tempfile::tempdir().unwrap();
@@ -96,7 +97,10 @@ async fn old_key_is_dropped_once_no_file_needs_it() {
 #[test]
 fn key_count_is_limited_and_malformed_lines_are_reported() {
     let (_tmp, places) = temporary_paths();
-    assert!(matches!(rotate(&places.config), Err(SetupError::Missing { .. })));
+    assert!(matches!(
+        rotate(&places.config),
+        Err(SetupError::Config(ConfigError::Missing { .. }))
+    ));
     places.storage_keys().unwrap();
     for _ in 1..KEYS_MAX {
         rotate(&places.config).unwrap();

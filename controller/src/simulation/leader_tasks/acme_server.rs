@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use state::State;
 
 use super::{Counterparts, find, require, with_counterparts};
-use crate::security::ca::Authority;
+use crate::simulation::ca::derive_from_name;
 
 const URL: &str = "https://acme.invalid";
 /// The names of the Ingresses and their Secrets. Each has the host `NAME.test`.
@@ -39,7 +39,7 @@ struct Order {
 
 /// The account key is given, because it determines the jitter of retries.
 pub(super) fn manifest() -> String {
-    let key = STANDARD.encode(Authority::derive_from_name("account", 0).expect("a key").key());
+    let key = STANDARD.encode(derive_from_name("account", 0).expect("a key").key());
     let ingresses = SITES.map(|name| {
         format!(
             "---

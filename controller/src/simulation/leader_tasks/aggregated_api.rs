@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
+use identity::authorities::Authorities;
 use model::Kind;
 use model::kinds::api_service::{self, AUTHENTICATION_CONFIG_MAP, SYSTEM_NAMESPACE};
+use nodes::tunnel::{Tls, TunnelError};
 use proto::v1::{ApiService, ConfigMap};
 use state::State;
 use x509_parser::parse_x509_certificate;
 
 use super::{Leaders, Scenario, find, require, with_counterparts};
-use crate::security::authorities::Authorities;
-use crate::tunnel::{Tls, TunnelError};
 
 pub(super) const MANIFEST: &str = "
 {apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.widgets.example.com},

@@ -1,5 +1,6 @@
 //! API access objects: they follow a CA rotation and are recreated, and a token Secret does not outlive its ServiceAccount.
 
+use identity::authorities::{Authorities, id};
 use model::Kind;
 use model::kinds::secret::TOKEN_KEY;
 use model::pod_spec::token_volume::{ROOT_CA_CONFIG_MAP, ROOT_CA_KEY};
@@ -7,7 +8,6 @@ use proto::v1::{ConfigMap, Secret, Service};
 use state::State;
 
 use super::{Scenario, find, require};
-use crate::security::authorities::{Authorities, id};
 
 pub(super) const MANIFEST: &str = "
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: robot}}

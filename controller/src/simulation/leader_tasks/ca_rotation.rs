@@ -1,12 +1,12 @@
 //! CA rotation: a new CA signs only after every member has its key, and every member finally trusts only that CA.
 
+use identity::authorities::Authorities;
 use rpc::v1::RotateCaRequest;
 use state::State;
 use state::rotation::{FINISHED, SPREADING};
 use tokio::time::Instant;
 
 use super::{Request, Scenario, require};
-use crate::security::authorities::Authorities;
 
 impl Scenario {
     /// Makes one member miss the start of the rotation.

@@ -6,6 +6,7 @@ mod oracle;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use host::new_uuid;
 use proto::state::v1::NodeJoin;
 use proto::state::v1::command::Kind as Body;
 use proto::v1::{Node, ObjectMeta};
@@ -13,7 +14,6 @@ use rpc::v1::{SetSchedulableRequest, SimulationReport};
 
 use self::oracle::{Machines, Oracle};
 use super::{FIRST, MEMBERSHIP_CLIENT, NODES, Scenario, write};
-use crate::security::new_uuid;
 use crate::simulation::agent::SimulatedNode;
 use crate::simulation::client::Client;
 use crate::simulation::network::Link;

@@ -4,11 +4,11 @@
 
 #[path = "../../checks/token.rs"]
 mod checks;
-#[path = "../../../../../controller/src/security/account_token/encoding.rs"]
+#[path = "../../../../../controller/identity/src/account_token/encoding.rs"]
 mod encoding;
-#[path = "../../../../../controller/src/security/account_token/error.rs"]
+#[path = "../../../../../controller/identity/src/account_token/error.rs"]
 mod error;
-#[path = "../../../../../controller/src/security/account_token/signing.rs"]
+#[path = "../../../../../controller/identity/src/account_token/signing.rs"]
 mod signing;
 
 use error::AccountTokenError;

@@ -1,0 +1,63 @@
+//! Diagnoses a node from its conditions.
+
+use proto::v1::Node;
+
+use crate::{Cause, Diagnoser, Severity, cause, condition, non_empty_or};
+
+impl Diagnoser<'_> {
+    pub(crate) fn diagnose_node(&self, node: &Node) -> Vec<Cause> {
+        let meta = node.metadata.clone().unwrap_or_default();
+        let subject = format!("node/{}", meta.name);
+        let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
+        let mut causes = Vec::new();
+        match condition(conditions, "Ready") {
+            None => causes.push(
+                cause(
+                    Severity::Waiting,
+                    &subject,
+                    "NeverHeard",
+                    "its agent has sent no heartbeat since the node joined",
+                )
+                .hint("is bulkhead-agent running there?"),
+            ),
+            Some(ready) if ready.status != "True" => {
+                let since = self.ago(ready.last_transition_time.as_ref());
+                let message = format!(
+                    "{} (since {since})",
+                    non_empty_or(&ready.message, "the node is not ready")
+                );
+                causes.push(
+                    cause(Severity::Error, &subject, non_empty_or(&ready.reason, "NotReady"), message)
+                        .hint("is the machine up, bulkhead-agent running there, and a controller reachable from it?"),
+                );
+            }
+            Some(_) => {}
+        }
+        for condition in conditions {
+            match (condition.r#type.as_str(), condition.status.as_str()) {
+                ("ReplacementPaused", "True") => causes.push(
+                    cause(Severity::Error, &subject, "ReplacementPaused", condition.message.clone())
+                        .hint("bring nodes back, or delete those that will not come back with `ctl delete node/NAME`"),
+                ),
+                ("Ready" | "ReplacementPaused", _) => {}
+                // As in Kubernetes, these conditions are true when there is a problem.
+                (name, "True") if name.ends_with("Pressure") || name.ends_with("Unavailable") => {
+                    causes.push(cause(Severity::Error, &subject, name, condition.message.clone()));
+                }
+                _ => {}
+            }
+        }
+        if node.spec.as_ref().is_some_and(|spec| spec.unschedulable) {
+            causes.push(
+                cause(
+                    Severity::Waiting,
+                    &subject,
+                    "Cordoned",
+                    "it is cordoned and accepts no new pods",
+                )
+                .hint(format!("`ctl uncordon {}` makes it schedulable again", meta.name)),
+            );
+        }
+        causes
+    }
+}

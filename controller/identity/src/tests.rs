@@ -1,0 +1,3 @@
+//! Tests of certificates and listeners.
+
+pub(crate) mod certificate;

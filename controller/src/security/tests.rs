@@ -1,3 +1,0 @@
-//! Tests of `security`.
-
-pub(crate) mod certificate;
