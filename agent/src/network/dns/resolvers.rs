@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::message::{QueryFormat, UpstreamQuery, UpstreamResponse};
 use crate::auth::controller_link::random;
-use crate::util::resolv_conf::ResolvConf;
+use crate::network::resolv_conf::ResolvConf;
 
 /// Maximum number of resolvers for one query, as in C libraries (resolv.conf(5), MAXNS).
 const RESOLVERS_MAX: usize = 3;
