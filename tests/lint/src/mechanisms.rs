@@ -40,7 +40,7 @@ const MECHANISMS: &[Mechanism] = &[
     },
     Mechanism {
         pattern: r"\b(trace|debug|info|warn|error)!\(\s*target:",
-        owners: &[],
+        owners: &["agent/src/volumes/size.rs"], // has two released targets
         advice: "this overrides a log target; add a row to proto/daemon/src/log/targets.rs",
     },
     Mechanism {
