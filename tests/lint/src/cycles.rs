@@ -10,7 +10,7 @@ use crate::source::SourceFile;
 
 /// A reader must understand all modules of a cycle together.
 const CYCLE_MODULES_MAX: usize = 5;
-/// In these crates, most modules add methods to one central type.
+/// The crates whose cycles are known to be larger.
 const EXEMPT: &[&str] = &["controller/kube-api", "controller/state"];
 
 /// The top-level modules that each top-level module imports.

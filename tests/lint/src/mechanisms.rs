@@ -25,7 +25,12 @@ const MECHANISMS: &[Mechanism] = &[
     },
     Mechanism {
         pattern: r"\bclient::(conn|legacy)\b|\bureq::(get|post|put|agent)\(|\bAgent::(new_with|with_parts|config_builder)|\breqwest::",
-        owners: &["proto/http/"],
+        // Probes and the tunnel send requests inside the cluster, over their own connections.
+        owners: &[
+            "proto/http/",
+            "agent/src/pod/probe/",
+            "controller/nodes/src/tunnel",
+        ],
         advice: "this is an HTTP client; use the crate `outbound`",
     },
     Mechanism {
@@ -34,8 +39,8 @@ const MECHANISMS: &[Mechanism] = &[
         advice: "this loads the system's root certificates; use the crate `outbound`",
     },
     Mechanism {
-        pattern: r"wait_for\([^;]*\bis_me\b",
-        owners: &["controller/raft/"],
+        pattern: r"wait_for\([^;!]*\bis_me\b",
+        owners: &["controller/raft/src/term.rs"],
         advice: "this is a term loop; add a task to controller/src/leader_task.rs",
     },
     Mechanism {
@@ -47,6 +52,11 @@ const MECHANISMS: &[Mechanism] = &[
         pattern: r"(\.level\(\)|schema_level|agent_level\(\w+\))\s+[<>]=? (\d|Feature::)",
         owners: &[],
         advice: "this is a schema gate; use State::supports or Feature::is_in",
+    },
+    Mechanism {
+        pattern: r"\bsimulation::install\b",
+        owners: &["controller/src/simulated_host.rs"],
+        advice: "only the simulation may replace the clock and the random numbers",
     },
 ];
 
