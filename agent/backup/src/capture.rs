@@ -10,6 +10,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use agent_transfer::tree::{self, Entry, Kind, Reader};
@@ -146,7 +147,7 @@ impl Capture {
                 Some(existing) => existing,
                 None => {
                     let (number, path, target) = self.create_copy()?;
-                    if rustix::fs::ioctl_ficlone(&target, &source).is_ok() {
+                    if reflink(&source, &target).is_ok() {
                         return remove_copy(&path); // reflinks need no preparation
                     }
                     // A failed reflink may have cloned a part.
@@ -216,7 +217,7 @@ impl Capture {
         let (number, path, target) = self.create_copy()?;
         let failed = |error| Error::file("write", &path, error);
         // Any failure means that a reflink is impossible here. A plain copy reports those that matter.
-        if rustix::fs::ioctl_ficlone(&target, source).is_ok() {
+        if reflink(source, &target).is_ok() {
             self.files_cloned += 1;
             return Ok(number);
         }
@@ -238,9 +239,33 @@ impl Capture {
         let number = self.next_number;
         self.next_number += 1;
         let path = self.directory.join(number.to_string());
-        let file = File::create(&path).map_err(|error| Error::file("write", &path, error))?;
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path)
+            .map_err(|error| Error::file("write", &path, error))?;
         Ok((number, path, file))
     }
+}
+
+fn reflink(source: &File, target: &File) -> io::Result<()> {
+    match rustix::fs::ioctl_ficlone(target, source) {
+        Err(rustix::io::Errno::XDEV) => reflink_across_mounts(source, target),
+        result => Ok(result?),
+    }
+}
+
+/// Before Linux 5.18, FICLONE fails between two mounts of one file system, such as the worker's. copy_file_range(2) creates reflinks
+/// there, but silently copies the data if the file system has none. Cloning the empty target onto itself detects that case.
+pub(crate) fn reflink_across_mounts(source: &File, target: &File) -> io::Result<()> {
+    let status = source.metadata()?;
+    if status.dev() != target.metadata()?.dev() {
+        return Err(io::ErrorKind::CrossesDevices.into());
+    }
+    rustix::fs::ioctl_ficlone(target, target)?;
+    copy_range(source, target, 0, status.len())
 }
 
 fn remove_copy(path: &Path) -> Result<(), Error> {

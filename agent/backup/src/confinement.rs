@@ -1,6 +1,5 @@
 //! The files, capabilities and system calls of a worker, which depend on its job.
 
-use std::net::ToSocketAddrs;
 use std::path::Path;
 
 use agent_process::Access::{ReadOnly, ReadWrite};
@@ -20,6 +19,7 @@ const CAP_DAC_OVERRIDE: Capabilities = 1 << 1;
 const CAP_DAC_READ_SEARCH: Capabilities = 1 << 2;
 const CAP_FOWNER: Capabilities = 1 << 3;
 const CAP_FSETID: Capabilities = 1 << 4;
+const CAP_SYS_ADMIN: Capabilities = 1 << 21;
 const CAP_SETFCAP: Capabilities = 1 << 31;
 
 /// For the memory limit, the owner of a lock, and the time zone of retention rules.
@@ -55,8 +55,8 @@ const RESTORE_CALLS: &[Rule] = &[
     Allow("fchownat chmod fchmod fchmodat utimensat listxattr setxattr removexattr"),
 ];
 
-/// Confines the process, and changes the paths in `start` to those in its new root. `directory` is the location, unless that is in S3.
-pub(crate) fn enter(start: &mut Start, directory: Option<&str>) -> Result<(), ConfineError> {
+/// Confines the process, and changes the paths in `start` to those in its new root. `directory` contains the repository, unless that is in S3.
+pub(crate) fn enter(start: &mut Start, directory: Option<&Path>) -> Result<(), ConfineError> {
     let existing = |path| Path::new(path).exists().then(|| Mount::new(path, path, ReadOnly));
     let mut mounts: Vec<_> = JOB_FILES.into_iter().filter_map(existing).collect();
     let mut syscalls = vec![OPEN_FILES, JOB_CALLS];
@@ -68,7 +68,8 @@ pub(crate) fn enter(start: &mut Start, directory: Option<&str>) -> Result<(), Co
         mounts.push(Mount::new(&start.volume, VOLUME, ReadOnly));
         mounts.push(Mount::new(&start.scratch, SCRATCH, ReadWrite));
         syscalls.push(BACKUP_CALLS);
-        capabilities |= CAP_DAC_READ_SEARCH;
+        // Without CAP_SYS_ADMIN, the kernel silently hides `trusted.*` attributes (xattr(7)). The filter denies mounts and namespaces.
+        capabilities |= CAP_DAC_READ_SEARCH | CAP_SYS_ADMIN;
     } else if !start.volume.is_empty() {
         mounts.push(Mount::new(DESCRIPTORS, DESCRIPTORS, ReadOnly));
         mounts.push(Mount::new(&start.volume, VOLUME, ReadWrite));
@@ -85,7 +86,15 @@ pub(crate) fn enter(start: &mut Start, directory: Option<&str>) -> Result<(), Co
     } else {
         mounts.extend(RESOLVER_FILES.into_iter().filter_map(existing));
         syscalls.push(CONNECT);
-        load_resolver();
+        let bucket = start
+            .job
+            .as_ref()
+            .and_then(|job| job.repository.as_ref()?.s3.as_ref());
+        let role = bucket.and_then(|bucket| bucket.assume_role.as_ref());
+        outbound::preload(&[
+            bucket.map_or("", |it| &it.url),
+            role.map_or("", |it| &it.sts_endpoint),
+        ]);
     }
     let confinement = Confinement {
         user: 0, // an NFS server checks the uid and ignores capabilities
@@ -101,9 +110,4 @@ pub(crate) fn enter(start: &mut Start, directory: Option<&str>) -> Result<(), Co
         }
     }
     Ok(())
-}
-
-/// Makes glibc load its NSS modules while their files are visible. The name is malformed, so the lookup fails without a DNS query.
-fn load_resolver() {
-    drop(("malformed..invalid", 0).to_socket_addrs());
 }

@@ -15,6 +15,10 @@ pub(crate) enum Error {
     S3(#[from] s3_client::Error),
     #[error("the backup directory {path} does not exist on the node; create or mount it")]
     NoDirectory { path: String },
+    #[error(
+        "the confined backup process cannot follow the symbolic link {path}; replace it with a bind mount"
+    )]
+    Link { path: String },
     #[error("the backup disk is not mounted: {cause}; mount it, then try again")]
     NotMounted { cause: String },
     #[error(
@@ -81,6 +85,7 @@ impl Error {
             Self::Invalid { .. } => Code::InvalidArgument,
             Self::S3(_)
             | Self::NoDirectory { .. }
+            | Self::Link { .. }
             | Self::NotMounted { .. }
             | Self::UnexpectedLocation { .. }
             | Self::File { .. }

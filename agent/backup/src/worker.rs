@@ -74,7 +74,11 @@ fn confine(start: &mut Start, agent: &UnixStream) -> Result<Option<Directory>, E
     let handles: Vec<_> = opened.iter().flatten().map(|(_, handle)| handle).collect();
     frame::send_tag(agent, b'd', &handles).map_err(|_| Error::Cancelled)?;
     let directory = opened.transpose()?.map(|(directory, _)| directory);
-    confinement::enter(start, path.as_deref()).map_err(|error| Error::Confinement {
+    let source = directory
+        .as_ref()
+        .zip(location)
+        .map(|(directory, it)| directory.mount_source(&it.path));
+    confinement::enter(start, source.transpose()?.as_deref()).map_err(|error| Error::Confinement {
         cause: error_chain(&error),
     })?;
     Ok(directory)

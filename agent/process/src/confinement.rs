@@ -106,7 +106,11 @@ impl Confinement<'_> {
 
 impl<'a> Mount<'a> {
     /// Shows the node's `source`, with the mounts below it, at the absolute path `target`.
-    pub fn new(source: &'a (impl AsRef<Path> + ?Sized), target: &'a str, access: Access) -> Self {
+    pub fn new(
+        source: &'a (impl AsRef<Path> + ?Sized),
+        target: &'a (impl AsRef<Path> + ?Sized),
+        access: Access,
+    ) -> Self {
         Self {
             source: source.as_ref(),
             target: target.as_ref(),

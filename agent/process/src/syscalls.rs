@@ -45,6 +45,10 @@ const BASE: &[Rule] = &[
     AllowIf("prctl", 0, &[libc::PR_SET_NAME]),
 ];
 
+/// The namespaces that clone(2) can create for a thread.
+const NEW_NAMESPACES: i32 =
+    libc::CLONE_NEWNS | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS | libc::CLONE_NEWCGROUP;
+
 pub(crate) fn load_filter(lists: &[&[Rule]]) -> Result<(), SeccompError> {
     let mut filter = ScmpFilterContext::new(ScmpAction::Errno(libc::ENOSYS))?;
     // Before Linux 5.16, a filter would also enable slow mitigations for processes that execute untrusted code.
@@ -55,8 +59,15 @@ pub(crate) fn load_filter(lists: &[&[Rule]]) -> Result<(), SeccompError> {
             .add_rule_conditional(ScmpAction::Allow, call, conditions)
             .map(drop)
     };
-    // A helper can start threads but no processes, and can signal only itself, as abort(3) does.
-    allow("clone", &[has_bits(0, libc::CLONE_THREAD, libc::CLONE_THREAD)])?;
+    // A helper can start threads but no processes or namespaces, and can signal only itself, as abort(3) does.
+    allow(
+        "clone",
+        &[has_bits(
+            0,
+            libc::CLONE_THREAD | NEW_NAMESPACES,
+            libc::CLONE_THREAD,
+        )],
+    )?;
     allow("tgkill", &[has_bits(0, !0, sys::process::getpid())])?;
     for rule in lists.iter().copied().flatten().chain(BASE) {
         match *rule {

@@ -1,5 +1,6 @@
 //! The blocking HTTP/1.1 client, which is ureq with this crate's proxies and TLS.
 
+pub(crate) mod resolver;
 mod tls;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,6 @@ use http::Uri;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rustls::ClientConfig;
 use ureq::Agent;
-use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{ConnectProxyConnector, Connector, TcpConnector};
 
 use crate::proxy::Proxy;
@@ -34,11 +34,11 @@ impl BlockingClient {
                 .http_status_as_error(false)
                 .timeout_global(Some(timeout))
                 .build();
-            let Some(tls) = tls.clone() else {
-                return settings.new_agent();
-            };
             let tcp = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
-            Agent::with_parts(settings, tcp.chain(tls), DefaultResolver::default())
+            match tls.clone() {
+                Some(tls) => Agent::with_parts(settings, tcp.chain(tls), resolver::Resolver),
+                None => Agent::with_parts(settings, tcp, resolver::Resolver),
+            }
         };
         let proxy = proxies
             .select(server, Routing::PreferProxy)

@@ -17,8 +17,17 @@ pub use error::HttpError;
 pub use proxy::{ProxySettings, Routing};
 pub use retry_after::RetryAfter;
 
-/// Reads the proxy variables and the machine's root certificates now. Call it before the process loses access to the file system.
-pub fn preload() {
-    ProxySettings::from_environment();
+/// Prepares [`BlockingClient`]s for the URLs in `servers`. Call it before the process loses access to files and Unix sockets.
+/// It starts no thread.
+pub fn preload(servers: &[&str]) {
     tls::Roots::system();
+    let proxies = ProxySettings::from_environment();
+    let servers = servers.iter().filter_map(|server| server.parse().ok());
+    let urls = servers.flat_map(|server| {
+        [
+            proxies.select(&server, Routing::PreferProxy).map(|it| it.url),
+            Some(server),
+        ]
+    });
+    blocking::resolver::preload(urls.flatten());
 }

@@ -110,10 +110,10 @@ fn each_helper_has_only_its_declared_files_and_privileges() {
             assert_confined(worker, 0, capabilities, &[mounts, &common].concat());
         });
     };
-    // CAP_DAC_OVERRIDE and CAP_DAC_READ_SEARCH
+    // CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH and CAP_SYS_ADMIN
     check_worker(
         &["volume", "backup", "data"],
-        0x6,
+        0x20_0006,
         &["/.bulkhead/volume ro", "/.bulkhead/scratch rw"],
     );
     cluster.ctl_ok(&["delete", "pod", "db"]);
@@ -131,6 +131,60 @@ fn each_helper_has_only_its_declared_files_and_privileges() {
         let length = getxattr(restored.join("link"), name, &mut value[..]).expect(name);
         assert_eq!(&value[..length], expected);
     }
+}
+
+#[test]
+fn confined_worker_keeps_trusted_attributes_and_follows_links_only_to_repositories() {
+    if !can_run(
+        "confined_worker_keeps_trusted_attributes_and_follows_links_only_to_repositories",
+        &["ip", "nft", "restic"],
+    ) {
+        return;
+    }
+    let scratch = tempfile::tempdir().expect("a directory");
+    let sh = |script: &str| shell(scratch.path(), script);
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(OBJECTS);
+    cluster.wait_ready("db");
+    let file = volume_path(&cluster).join("file");
+    fs::write(&file, "first").expect("a file");
+    setxattr(&file, "trusted.note", b"text", XattrFlags::empty()).expect("an attribute");
+    cluster.write_file("password", "password");
+    let location = sh("mkdir location; printf %s $PWD/location");
+    cluster.ctl_ok(&[
+        "volume",
+        "repository",
+        "local",
+        &location,
+        "--password-file",
+        "password",
+    ]);
+    cluster.ctl_ok(&["volume", "backup", "data"]);
+
+    sh("mv location/default moved; ln -s ../moved location/default");
+    fs::write(&file, "second").expect("a file");
+    cluster.ctl_ok(&["volume", "backup", "data"]);
+    let restored = sh(
+        "RESTIC_PASSWORD=password restic --no-cache -r moved/data restore latest --target out >&2; find $PWD/out -name file",
+    );
+    assert_eq!(fs::read_to_string(restored.trim()).expect("the file"), "second");
+    assert_eq!(
+        getxattr(restored.trim(), "trusted.note", &mut [0_u8; 4][..]),
+        Ok(4)
+    );
+
+    for change in [
+        "mv moved/data/data packs; ln -s $PWD/packs moved/data/data",
+        "rm -r moved/data; mkdir moved/data",
+    ] {
+        sh(change);
+        let output = cluster.ctl(&["volume", "backup", "data"]);
+        assert!(
+            output.code != 0 && output.stderr.contains("replace it with a bind mount"),
+            "{output:?}"
+        );
+    }
+    assert_eq!(sh("ls moved/data"), "");
 }
 
 /// Waits for a child of the agent that has loaded its filter, and whose root directory contains `path`.

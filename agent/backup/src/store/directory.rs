@@ -63,6 +63,30 @@ impl Directory {
         Ok((directory, handle))
     }
 
+    /// Returns the directory that a worker needs for the repository `key`.
+    ///
+    /// A symbolic link can dangle in the worker, where the backups behind it would appear to be missing. A hostile file server can also
+    /// point it to any directory of the node. So a link is followed only to an existing repository, and any other link is an error.
+    pub(crate) fn mount_source(&self, key: &str) -> Result<PathBuf, Error> {
+        let repository = self.path.join(key);
+        let refuse = |link: &Path| Error::Link {
+            path: link.display().to_string(),
+        };
+        let parts =
+            ["config", "keys", "data", "index", "snapshots", "locks"].map(|name| repository.join(name));
+        if let Some(link) = parts.iter().find(|part| part.is_symlink()) {
+            return Err(refuse(link));
+        }
+        let mut parents = repository.ancestors().take_while(|path| *path != self.path);
+        match parents.find(|path| path.is_symlink()) {
+            None => Ok(self.path.clone()),
+            Some(_) if repository.join("config").is_file() && repository.join("keys").is_dir() => {
+                Ok(repository)
+            }
+            Some(link) => Err(refuse(link)),
+        }
+    }
+
     pub(super) fn find_medium(&self, scratch: &Path) -> Result<Medium, Error> {
         let volumes = fs::metadata(scratch).map_err(|error| Error::file("inspect", scratch, error))?;
         Ok(if self.is_mount_point {
@@ -88,7 +112,7 @@ impl Directory {
     }
 
     pub(super) fn list(&self, key: &str) -> Result<Listing, Error> {
-        let path = self.resolve(key)?;
+        let path = self.path.join(key);
         let listing = missing_as_none(list(&path)).map_err(|error| Error::file("list", &path, error))?;
         Ok(listing.unwrap_or_default())
     }
@@ -105,7 +129,7 @@ impl Directory {
     }
 
     pub(super) fn read(&self, key: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, Error> {
-        let path = self.resolve(key)?;
+        let path = self.path.join(key);
         let read = || {
             let (mut file, mut content) = (File::open(&path)?, Vec::new());
             file.seek(SeekFrom::Start(range.start))?;
@@ -116,7 +140,7 @@ impl Directory {
     }
 
     pub(super) fn write(&self, key: &str, content: &[u8]) -> Result<(), Error> {
-        let path = self.resolve(key)?;
+        let path = self.path.join(key);
         let partial = format!("{key}-{}{PARTIAL_SUFFIX}", Id::random());
         let write = || {
             let parent = self.create_parents(key)?;
@@ -144,25 +168,11 @@ impl Directory {
 
     /// The removal is synced, because a prune must remove an index before the packs that it lists.
     pub(super) fn remove(&self, key: &str) -> Result<(), Error> {
-        let path = self.resolve(key)?;
+        let path = self.path.join(key);
         let removed = fs::remove_file(&path).and_then(|()| sync(path.parent().unwrap_or(&self.path)));
         missing_as_none(removed)
             .map(drop)
             .map_err(|error| Error::file("remove", &path, error))
-    }
-
-    /// Returns the path of a file. After a lazy unmount, that path would be on the disk below.
-    fn resolve(&self, key: &str) -> Result<PathBuf, Error> {
-        let status = fs::metadata(&self.path).map_err(|error| Error::file("open", &self.path, error))?;
-        match status.dev() == self.device {
-            true => Ok(self.path.join(key)),
-            false => Err(Error::NotMounted {
-                cause: format!(
-                    "the file system of {} changed during the job",
-                    self.path.display()
-                ),
-            }),
-        }
     }
 
     /// Creates the directories of a file below the location, and returns the last one.

@@ -78,6 +78,38 @@ fn changed_files_are_captured_by_reflink_on_xfs() {
 }
 
 #[test]
+fn fallback_for_older_kernels_creates_a_reflink_or_fails() {
+    for has_reflinks in [true, false] {
+        let (image, disk) = (
+            tempfile::NamedTempFile::new().unwrap(),
+            tempfile::tempdir().unwrap(),
+        );
+        image.as_file().set_len(300 << 20).unwrap();
+        let script = format!(
+            "mkfs.xfs -q -m reflink={1} {0} && mount -o loop {0} $0",
+            image.path().display(),
+            u8::from(has_reflinks)
+        );
+        let Some(_mount) = Mount::new(
+            "fallback_for_older_kernels_creates_a_reflink_or_fails",
+            disk.path(),
+            &script,
+        ) else {
+            return;
+        };
+        let [source, target] = ["source", "target"].map(|name| disk.path().join(name));
+        let content = vec![7; (150 << 20) + 1]; // the disk has no space for a copy
+        fs::write(&source, &content).unwrap();
+        let result = crate::capture::reflink_across_mounts(
+            &fs::File::open(source).unwrap(),
+            &fs::File::create_new(&target).unwrap(),
+        );
+        assert_eq!(result.is_ok(), has_reflinks, "{result:?}");
+        assert!(fs::read(target).unwrap() == if has_reflinks { content } else { Vec::new() });
+    }
+}
+
+#[test]
 fn capture_over_the_time_limit_resumes_the_pods_and_saves_no_snapshot() {
     let (fixture, is_resumed) = (Fixture::new(), Cell::new(false));
     let pods = FakePods {

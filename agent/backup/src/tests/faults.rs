@@ -203,15 +203,7 @@ fn backup_creates_nothing_below_the_mount_point_of_a_missing_disk() {
     let id = back_up("").unwrap().repository_id;
     back_up(&id).unwrap();
 
-    let mount = std::cell::Cell::new(Some(mount));
-    let pods = FakePods {
-        after_thaw: &|| drop(mount.take()),
-        ..IDLE_PODS
-    };
-    assert_fails(
-        fixture.run_on(create(true), &fixture.volume, &pods),
-        "changed during the job",
-    );
+    drop(mount);
     assert_fails(back_up(&id), "is missing at shop/db");
     assert_fails(back_up(""), "none of the earlier backups");
     assert!(fs::read_dir(location).unwrap().next().is_none());
