@@ -57,7 +57,7 @@ impl VolumeStore {
             let size = self.measure_volume(&uid);
             if let Err(error) = self.unmount_if_unused(&uid) {
                 let cause = error_chain(&error);
-                tracing::warn!(target: "agent::pressure::claims", uid, cause, "failed to unmount an unused volume image");
+                tracing::warn!(uid, cause, "failed to unmount an unused volume image");
             }
             match size {
                 Ok(size) => Some((uid, size?)),
