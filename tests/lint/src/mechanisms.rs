@@ -41,7 +41,7 @@ const MECHANISMS: &[Mechanism] = &[
     Mechanism {
         pattern: r"wait_for\([^;!]*\bis_me\b",
         owners: &["controller/raft/src/term.rs"],
-        advice: "this is a term loop; add a task to controller/src/leader_task.rs",
+        advice: "this is a term loop; add a task to controller/tasks/src/lib.rs",
     },
     Mechanism {
         pattern: r"\b(trace|debug|info|warn|error)!\(\s*target:",
