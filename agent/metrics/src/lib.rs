@@ -4,7 +4,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `cgroup`, `interfaces` | parse the kernel's counters; pure |
+//! | `cgroup`, `interfaces` | the kernel's counters; `runtime` reads those of cgroups |
 //! | `stats` | the measurements of a node and its pods |
 //! | `render` | formats them as the kubelet does; pure |
 //! | `history` | stores an hour of usage; pure |

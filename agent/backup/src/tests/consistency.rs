@@ -101,8 +101,8 @@ fn fallback_for_older_kernels_creates_a_reflink_or_fails() {
         let content = vec![7; (150 << 20) + 1]; // the disk has no space for a copy
         fs::write(&source, &content).unwrap();
         let result = crate::capture::reflink_across_mounts(
-            &fs::File::open(source).unwrap(),
-            &fs::File::create_new(&target).unwrap(),
+            &File::open(source).unwrap(),
+            &File::create_new(&target).unwrap(),
         );
         assert_eq!(result.is_ok(), has_reflinks, "{result:?}");
         assert!(fs::read(target).unwrap() == if has_reflinks { content } else { Vec::new() });
