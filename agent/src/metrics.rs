@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::sync::Arc;
 
-use daemon::metrics::Source;
+use daemon::metrics::{NotReady, Source};
 use tokio::sync::watch;
 
 use crate::health::Health;
@@ -22,10 +22,10 @@ pub(crate) struct MetricsSource {
 }
 
 impl Source for MetricsSource {
-    fn ready(&self) -> Result<String, String> {
+    fn ready(&self) -> Result<String, NotReady> {
         match self.health.is_connected() {
             true => Ok("in session with a controller".to_owned()),
-            false => Err("no session with a controller".to_owned()),
+            false => Err(NotReady("no session with a controller".to_owned())),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The controller's readiness check and metrics.
 
 use api::audit::Audit;
-use daemon::metrics::Source;
+use daemon::metrics::{NotReady, Source};
 use model::Kind;
 use nodes::process_metrics::ProcessMetrics;
 use nodes::session::Sessions;
@@ -31,10 +31,10 @@ impl Sources {
 }
 
 impl Source for Sources {
-    fn ready(&self) -> Result<String, String> {
+    fn ready(&self) -> Result<String, NotReady> {
         match self.node.leadership().borrow().leader {
             Some(leader) => Ok(format!("member {leader} leads")),
-            None => Err("no controller leads".to_owned()),
+            None => Err(NotReady("no controller leads".to_owned())),
         }
     }
 

@@ -24,10 +24,15 @@ impl Digest {
     }
 }
 
-impl TryFrom<String> for Digest {
-    type Error = String;
+/// A string that does not have the format of a [`Digest`].
+#[derive(Debug, thiserror::Error)]
+#[error("`{0}` is not a sha256 digest")]
+pub struct InvalidDigest(String);
 
-    fn try_from(text: String) -> Result<Self, String> {
+impl TryFrom<String> for Digest {
+    type Error = InvalidDigest;
+
+    fn try_from(text: String) -> Result<Self, InvalidDigest> {
         let digits = text.strip_prefix("sha256:").unwrap_or_default();
         let fits = digits.len() == 64
             && digits
@@ -36,7 +41,7 @@ impl TryFrom<String> for Digest {
         if fits {
             Ok(Self(digits.to_owned()))
         } else {
-            Err(format!("`{text}` is not a sha256 digest"))
+            Err(InvalidDigest(text))
         }
     }
 }

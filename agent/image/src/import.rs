@@ -357,7 +357,7 @@ pub(super) fn no_matching_platform(reference: &str) -> ImageError {
 fn normalize_name(name: &str) -> Result<String, ImportError> {
     normalize(name).map_err(|reason| ImportError::InvalidName {
         name: name.to_owned(),
-        reason,
+        reason: reason.into(),
     })
 }
 

@@ -51,7 +51,7 @@ use proto::v1::ContainerImage;
 use serde::{Deserialize, Serialize};
 
 pub use config::ImageConfig;
-pub use digest::Digest;
+pub use digest::{Digest, InvalidDigest};
 pub use import::{ImportError, RootfsDefaults, Spool};
 pub use progress::PullProgress;
 pub use pull::PullError;

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use model::InvalidValue;
+
 /// A parsed image reference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reference {
@@ -57,7 +59,7 @@ impl fmt::Display for Reference {
 }
 
 /// Normalizes a reference with Docker's defaults: docker.io, `library/` and `latest`.
-pub fn normalize(reference: &str) -> Result<String, String> {
+pub fn normalize(reference: &str) -> Result<String, InvalidValue> {
     Ok(Reference::parse(reference)?.to_string())
 }
 

@@ -15,7 +15,7 @@ pub(super) fn collect(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>
         let added = match configs.secret(&format!("{namespace}/{name}")) {
             // No controller has sent Secrets yet, so this one may exist. Do not report it as missing.
             None if !configs.is_complete_for(Kind::Secret) => continue,
-            None => Err("there is no such Secret".to_owned()),
+            None => Err("there is no such Secret".into()),
             Some(secret) => match &*secret.r#type {
                 "kubernetes.io/dockerconfigjson" => {
                     let config = secret.data.get(".dockerconfigjson");
@@ -27,7 +27,8 @@ pub(super) fn collect(pod: &Pod, configs: &Configs) -> (Credentials, Vec<String>
                 }
                 other => Err(format!(
                     "its type is {other}: create it with `ctl create secret docker-registry`"
-                )),
+                )
+                .into()),
             },
         };
         if let Err(reason) = added {

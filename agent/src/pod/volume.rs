@@ -15,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use model::Kind;
+use model::{InvalidValue, Kind};
 use oci_spec::runtime::Mount;
 use proto::v1::volume::Source;
 use proto::v1::{Container, EmptyDirVolumeSource, HostPathVolumeSource, Pod, PodSpec, Volume, VolumeMount};
@@ -73,7 +73,7 @@ pub(super) enum VolumeError {
     #[error("the pod has no volume `{name}`")]
     Unknown { name: String },
     #[error("medium: {0}")]
-    Pages(String),
+    Pages(InvalidValue),
     #[error(transparent)]
     Resources(#[from] super::oci::resources::ResourceError),
     #[error("invalid sizeLimit")]

@@ -107,7 +107,7 @@ async fn commit_with_retries(
         let writes = writes(&cluster.state())?;
         match cluster.commit(writes.into_iter().collect()).await {
             Err(_) if attempts < WRITE_ATTEMPTS_MAX => attempts += 1,
-            result => return result,
+            result => return result.map_err(|cause| cause.0),
         }
     }
 }

@@ -172,7 +172,7 @@ impl Reconciler {
             .into_iter()
             .map(|(key, write)| cluster.commit(write.into()).map(|it| (key, it)));
         for (key, outcome) in join_all(commits).await {
-            self.record_outcome(key, outcome);
+            self.record_outcome(key, outcome.map_err(|cause| cause.0));
         }
         if !self.queue.has_due() {
             self.queue.extend(self.slots.take_waiting());

@@ -1,7 +1,7 @@
 //! Reads and writes the replicated state.
 
 use futures_util::future::BoxFuture;
-use leader::Write;
+use leader::{Write, WriteError};
 use model::object::{self, Typed};
 use proto::state::v1::Transaction;
 use proto::v1::Object;
@@ -18,7 +18,7 @@ pub trait Cluster: Send + Sync {
     /// Returns the time in seconds since 1970.
     fn now(&self) -> i64;
     /// Proposes a transaction and waits until [`Cluster::state`] includes it. The error explains why that is not known to be the case.
-    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>>;
+    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), WriteError>>;
     /// Subscribes to the revision that all nodes have applied.
     fn settled(&self) -> watch::Receiver<u64>;
     /// Returns the CA that replaces all real ones in a simulation.

@@ -4,7 +4,7 @@ use host::clock;
 use identity::account_token;
 use identity::authorities::Authorities;
 use identity::principal::Identity;
-use kube_api::{ByteCharge, Channel, KubeEndpoint};
+use kube_api::{ByteCharge, Channel, KubeEndpoint, NoLeader};
 use model::crd::Definitions;
 use raft::Node;
 use state::rbac::{self, Access, RbacUser};
@@ -32,10 +32,10 @@ struct Process {
 }
 
 impl kube_api::Process for Process {
-    fn ready(&self) -> Result<(), String> {
+    fn ready(&self) -> Result<(), NoLeader> {
         match self.node.leadership().borrow().leader {
             Some(_) => Ok(()),
-            None => Err("no controller leads".to_owned()),
+            None => Err(NoLeader),
         }
     }
 

@@ -12,7 +12,7 @@ use model::admission_policy::{
 };
 use model::crd::{self, Definition, Definitions};
 use model::selector::Labels;
-use model::{Kind, client_view, object};
+use model::{InvalidValue, Kind, client_view, object};
 use proto::v1::{Object, ParamKind, ParamRef};
 use serde_json::Value;
 use state::rbac::{self, Access, RbacUser};
@@ -70,7 +70,7 @@ pub(crate) fn match_conditions(
     conditions: &MatchConditions,
     request: &Attributes,
 ) -> Result<bool, String> {
-    conditions.matches(&ClusterView::new(state, request), request)
+    Ok(conditions.matches(&ClusterView::new(state, request), request)?)
 }
 
 /// Runs `evaluate` on the blocking thread pool, and repeats it until it needs no further conversion.
@@ -271,7 +271,7 @@ impl Cluster for ClusterView {
         kind: &ParamKind,
         reference: &ParamRef,
         namespace: &str,
-    ) -> Result<Vec<Value>, String> {
+    ) -> Result<Vec<Value>, InvalidValue> {
         let parsed = GroupVersionKind::new(&kind.api_version, &kind.kind);
         let unknown = || {
             format!(
@@ -303,14 +303,14 @@ impl Cluster for ClusterView {
                 .map(|object| version.to_client_json(object))
                 .collect());
         }
-        let stored: Result<Vec<Value>, String> = objects
+        let stored: Result<Vec<Value>, _> = objects
             .iter()
             .map(|object| definition.conversion_input(object))
             .collect();
-        self.convert_all(definition, stored?, version.name())
+        Ok(self.convert_all(definition, stored?, version.name())?)
     }
 
-    fn convert(&self, object: Value, version: &str) -> Result<Value, String> {
+    fn convert(&self, object: Value, version: &str) -> Result<Value, InvalidValue> {
         let text = |name: &str| object[name].as_str().unwrap_or_default();
         let parsed = GroupVersionKind::new(text("apiVersion"), text("kind"));
         let Some(definition) = self.definitions().find_by_kind(&parsed.group, &parsed.kind) else {
@@ -318,10 +318,10 @@ impl Cluster for ClusterView {
             // metric other than CPU.
             return match parsed.api_version() == Kind::HorizontalPodAutoscaler.api_version() {
                 true => Ok(kube_api::to_autoscaling_v1(object)),
-                false => Err(format!(
+                false => Err(InvalidValue(format!(
                     "a policy can mutate a {} only as {version}; add {version} to its rules",
                     parsed.kind
-                )),
+                ))),
             };
         };
         Ok(self

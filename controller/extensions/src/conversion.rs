@@ -169,12 +169,14 @@ impl Converter {
         let error = |problem: String| ConversionError::new(definition, version, problem);
         let target = definition.declared_version(version);
         let target = target.ok_or_else(|| error("failed: the CRD has no such version".to_owned()))?;
-        let inputs: Result<Vec<Value>, String> =
+        let inputs: Result<Vec<Value>, _> =
             objects.iter().map(|it| definition.conversion_input(it)).collect();
         let inputs = inputs.map_err(|cause| error(format!("failed: {cause}")))?;
         let outputs = self.call(definition, inputs, version).await?;
         for (object, converted) in objects.into_iter().zip(outputs) {
-            *object = target.with_converted_content(object, converted).map_err(error)?;
+            *object = target
+                .with_converted_content(object, converted)
+                .map_err(|cause| error(cause.into()))?;
         }
         Ok(())
     }
@@ -193,7 +195,7 @@ impl Converter {
         let review = ConversionReview::new(webhook, new_uuid(), definition.api_version(version), objects);
         let response = post(&self.tunnel, config, CALL_TIMEOUT, review.request_body()).await;
         let response = response.map_err(|cause| error(format!("failed: {cause}")))?;
-        let read = host::blocking(move || review.read_response(&response)).await;
+        let read = host::blocking(move || review.read_response(&response).map_err(String::from)).await;
         read.map_err(|cause| format!("failed: {cause}"))
             .flatten()
             .map_err(error)

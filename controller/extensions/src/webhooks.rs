@@ -92,7 +92,7 @@ impl<'a> Origin<'a> {
     }
 }
 
-fn invalid_mutation(cause: &str) -> Denial {
+fn invalid_mutation(cause: &impl std::fmt::Display) -> Denial {
     Denial::internal(&format!("the mutated object is invalid: {cause}"))
 }
 

@@ -3,6 +3,8 @@
 
 use std::net::IpAddr;
 
+use model::InvalidValue;
+
 /// Whether every host that `inner` matches also matches `outer`.
 pub(crate) fn covers(outer: &str, inner: &str) -> bool {
     match outer.strip_prefix('*') {
@@ -36,9 +38,9 @@ pub(crate) fn is_exact(pattern: &str) -> bool {
 }
 
 /// Validates a name or a wildcard.
-pub(crate) fn validate(pattern: &str) -> Result<(), String> {
+pub(crate) fn validate(pattern: &str) -> Result<(), InvalidValue> {
     if pattern.parse::<IpAddr>().is_ok() {
-        return Err("must be a name, not an IP address".to_owned());
+        return Err("must be a name, not an IP address".into());
     }
     model::name::validate_dns1123_subdomain(pattern.strip_prefix("*.").unwrap_or(pattern))
 }

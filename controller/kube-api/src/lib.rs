@@ -102,10 +102,15 @@ pub struct KubeEndpoint {
     process_metrics: Option<MetricsSource>,
 }
 
+/// The controller is not ready, because the cluster has no leader.
+#[derive(Debug, thiserror::Error)]
+#[error("no controller leads")]
+pub struct NoLeader;
+
 /// Information from the controller process that no gRPC call provides.
 pub trait Process: Send + Sync {
     /// Returns the reason if the controller is not ready.
-    fn ready(&self) -> Result<(), String>;
+    fn ready(&self) -> Result<(), NoLeader>;
     /// Seconds since 1970.
     fn now(&self) -> i64;
     /// Returns the CRDs. Every authenticated user may discover them.
@@ -287,7 +292,7 @@ impl KubeEndpoint {
             Route::Liveness => text(StatusCode::OK, "ok".to_owned()),
             Route::Readiness => match self.process.ready() {
                 Ok(()) => text(StatusCode::OK, "ok".to_owned()),
-                Err(cause) => text(StatusCode::SERVICE_UNAVAILABLE, cause),
+                Err(cause) => text(StatusCode::SERVICE_UNAVAILABLE, cause.to_string()),
             },
             Route::Oidc(document) if method == Method::GET && self.process.is_public(document.path()) => {
                 return Some(oidc::render(*document, self.process.token_issuer()));

@@ -2,6 +2,7 @@
 //! (apiserver, pkg/endpoints/request/requestinfo.go). The server of that API derives the same attributes.
 
 use http::{Method, Uri};
+use model::InvalidValue;
 use model::selector::Fields;
 
 use crate::query::{Query, percent_decode};
@@ -25,18 +26,18 @@ pub struct RequestInfo {
 
 impl RequestInfo {
     /// Rejects a path that the server could normalize to another resource than the authorized one.
-    pub fn parse(method: &Method, uri: &Uri) -> Result<Self, &'static str> {
+    pub fn parse(method: &Method, uri: &Uri) -> Result<Self, InvalidValue> {
         let path = percent_decode(uri.path());
         let path = path.strip_prefix('/').unwrap_or(&path);
         let segments: Vec<&str> = path.strip_suffix('/').unwrap_or(path).split('/').collect();
         if segments.iter().any(|segment| matches!(*segment, "" | "." | "..")) {
-            return Err("the path must not have the segments `.` and `..`, or an empty segment");
+            return Err("the path must not have the segments `.` and `..`, or an empty segment".into());
         }
         let ["apis", group, version, rest @ ..] = segments.as_slice() else {
-            return Err("the path must begin with /apis/GROUP/VERSION");
+            return Err("the path must begin with /apis/GROUP/VERSION".into());
         };
         let (mut verb, rest) = match rest {
-            ["watch" | "proxy"] => return Err("the path has no resource"),
+            ["watch" | "proxy"] => return Err("the path has no resource".into()),
             [verb @ ("watch" | "proxy"), rest @ ..] => ((*verb).to_owned(), rest),
             rest => (verb_of(method), rest),
         };
@@ -90,7 +91,7 @@ pub fn verb_of(method: &Method) -> String {
 mod tests {
     use super::*;
 
-    fn describe(method: &str, path: &str) -> Result<String, &'static str> {
+    fn describe(method: &str, path: &str) -> Result<String, InvalidValue> {
         let uri = format!("/apis/shop.example.com/v1{path}").parse().unwrap();
         let info = RequestInfo::parse(&method.parse().unwrap(), &uri)?;
         Ok([info.verb, info.namespace, info.resource, info.name].join(" "))

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use host::clock;
+use leader::WriteError;
 use proto::state::v1::Transaction;
 use proto::v1::Event;
 use raft::{Node, Term};
@@ -57,13 +58,13 @@ impl Cluster for Member {
         clock::now_ms()
     }
 
-    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
+    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), WriteError>> {
         match &self.term {
             Some(term) => term
                 .commit(transaction)
-                .map_err(|cause| cause.to_string())
+                .map_err(|cause| WriteError(cause.to_string()))
                 .boxed(),
-            None => std::future::ready(Err("only the leader changes volumes".to_owned())).boxed(),
+            None => std::future::ready(Err(WriteError("only the leader changes volumes".to_owned()))).boxed(),
         }
     }
 

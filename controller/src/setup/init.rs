@@ -43,7 +43,8 @@ async fn create_cluster(paths: &MemberPaths, new: &NewCluster) -> Result<PathBuf
         // The default is stored as 0, so that older controllers can read the settings.
         lease_ms: if new.lease_ms == LEASE_MS { 0 } else { new.lease_ms },
     };
-    state::kinds::services::validate_service_cidr(&settings).map_err(SetupError::Settings)?;
+    state::kinds::services::validate_service_cidr(&settings)
+        .map_err(|cause| SetupError::Settings(cause.into()))?;
     let ca = Authority::generate(&cluster_id, unix_now())?;
     let authorities = Authorities::from_pem(ca.certificate(), ca.key(), &paths.config)?;
     let identity = MemberIdentity {

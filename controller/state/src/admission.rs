@@ -14,6 +14,12 @@ pub mod webhooks;
 #[error("{0}")]
 pub struct PodError(pub(crate) String);
 
+impl From<String> for PodError {
+    fn from(message: String) -> Self {
+        Self(message)
+    }
+}
+
 impl From<PodError> for String {
     fn from(error: PodError) -> Self {
         error.0

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use host::clock;
+use leader::WriteError;
 use proto::state::v1::Transaction;
 use raft::Term;
 use state::State;
@@ -31,8 +32,12 @@ impl acme::Cluster for Leader {
         clock::now_ms() / 1000
     }
 
-    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(self.term.commit(transaction).map_err(|cause| cause.to_string()))
+    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), WriteError>> {
+        Box::pin(
+            self.term
+                .commit(transaction)
+                .map_err(|cause| WriteError(cause.to_string())),
+        )
     }
 
     fn settled(&self) -> watch::Receiver<u64> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use leader::WriteError;
 use proto::state::v1::Transaction;
 use proto::v1::Event;
 use rpc::v1::{CarryDown, CarryUp, carry_up, open};
@@ -21,7 +22,7 @@ pub trait Cluster: Send + Sync {
     /// Returns the time in milliseconds since 1970.
     fn now_ms(&self) -> i64;
     /// Proposes a transaction and waits until [`Cluster::state`] includes it. The error explains why that is not known to be the case.
-    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>>;
+    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), WriteError>>;
     /// Opens a call to a node. Fails with UNAVAILABLE if the node has no session.
     fn call<'a>(&'a self, node: &'a str, call: open::Call) -> BoxFuture<'a, Result<NodeCall, Status>>;
     /// Records an event.

@@ -213,7 +213,7 @@ async fn commit_each(cluster: &dyn Cluster, transactions: &[Transaction]) -> boo
             .iter()
             .map(|transaction| cluster.commit(transaction.clone()));
         for cause in join_all(commits).await.into_iter().filter_map(Result::err) {
-            tracing::warn!(cause, "a write for volume backups was not applied");
+            tracing::warn!(cause = cause.0, "a write for volume backups was not applied");
             are_applied = false;
         }
     }

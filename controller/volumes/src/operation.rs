@@ -187,7 +187,10 @@ impl Operation {
         }
         // A write whose reply was lost may still be applied. The version prevents it from reverting a later status, and the reverse.
         Write::status(stored).add_to(&mut transaction);
-        self.cluster.commit(transaction).await.map_err(Failure::Transient)
+        self.cluster
+            .commit(transaction)
+            .await
+            .map_err(|cause| Failure::Transient(cause.0))
     }
 
     /// Waits until `check` returns a value, and checks after every change of the state. Returns `None` after `limit`.

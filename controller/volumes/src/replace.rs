@@ -34,7 +34,10 @@ pub(crate) async fn sweep(cluster: Arc<dyn Cluster>, mut changed: watch::Receive
         };
         for abort in aborts {
             if let Err(cause) = cluster.commit(Write::unconditional([abort])).await {
-                tracing::warn!(cause, "an abandoned volume was not removed; trying again");
+                tracing::warn!(
+                    cause = cause.0,
+                    "an abandoned volume was not removed; trying again"
+                );
                 sleep(DEADLINE_INTERVAL).await;
             }
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use admission::AdmissionRequest;
 use admission::warnings::response_with_warnings;
 use model::read::Manifest;
-use model::{Kind, object};
+use model::{InvalidValue, Kind, object};
 use proto::Timestamp;
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::command_reply::Reply;
@@ -35,7 +35,7 @@ pub(crate) type FieldMessage = (String, String);
 pub enum ClusterError {
     /// The Service range is invalid.
     #[error("{0}")]
-    ServiceCidr(String),
+    ServiceCidr(InvalidValue),
     /// The state machine rejected a default object, which is a bug.
     #[error("failed to set up the cluster for the check: {0}")]
     Setup(String),

@@ -1,6 +1,7 @@
 //! Formats and parses durations, using this machine's clock.
 
 use base::duration;
+use model::InvalidValue;
 use model::display::age;
 use proto::Timestamp;
 
@@ -25,9 +26,9 @@ pub fn until(then: Option<&Timestamp>) -> String {
 }
 
 /// Parses `90`, `90s`, `5m`, `1h30m` or `2d` into seconds.
-pub fn parse_duration(text: &str) -> Result<u64, String> {
+pub fn parse_duration(text: &str) -> Result<u64, InvalidValue> {
     if text.is_empty() {
-        return Err("expected a duration such as 30s".to_owned());
+        return Err("expected a duration such as 30s".into());
     }
     let mut total = 0u64;
     for (number, suffix) in duration::terms(text, "") {
@@ -48,7 +49,7 @@ pub fn parse_duration(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a timeout. As in kubectl, 0 means no timeout.
-pub fn parse_timeout(text: &str) -> Result<u64, String> {
+pub fn parse_timeout(text: &str) -> Result<u64, InvalidValue> {
     parse_duration(text).map(|seconds| if seconds == 0 { NO_TIMEOUT_SECONDS } else { seconds })
 }
 

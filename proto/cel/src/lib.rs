@@ -40,6 +40,18 @@ pub use value::{Key, List, Map, Type, Value};
 #[error("{0}")]
 pub struct InvalidValue(pub String);
 
+impl From<String> for InvalidValue {
+    fn from(message: String) -> Self {
+        Self(message)
+    }
+}
+
+impl From<&str> for InvalidValue {
+    fn from(message: &str) -> Self {
+        Self(message.to_owned())
+    }
+}
+
 impl From<InvalidValue> for String {
     fn from(error: InvalidValue) -> Self {
         error.0

@@ -1,5 +1,6 @@
 //! Validates DNS names and label keys and values, as Kubernetes does.
 
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 /// Maximum length of a DNS label (RFC 1123).
@@ -9,7 +10,7 @@ pub const LABEL_MAX: usize = 63;
 pub const SUBDOMAIN_MAX: usize = 253;
 
 /// The result of validating a name. The error describes the allowed format.
-pub type NameResult = Result<(), String>;
+pub type NameResult = Result<(), InvalidValue>;
 
 /// Whether the byte is a lower-case ASCII letter or a digit.
 pub fn is_lower_alphanumeric(byte: u8) -> bool {
@@ -19,8 +20,10 @@ pub fn is_lower_alphanumeric(byte: u8) -> bool {
 /// Validates that `text` is not empty and has at most `max` bytes.
 pub fn validate_length(text: &str, max: usize) -> NameResult {
     match text.len() {
-        0 => Err("must not be empty".to_owned()),
-        length if length > max => Err(format!("must be at most {max} characters, is {length}")),
+        0 => Err("must not be empty".into()),
+        length if length > max => Err(InvalidValue(format!(
+            "must be at most {max} characters, is {length}"
+        ))),
         _ => Ok(()),
     }
 }
@@ -35,11 +38,11 @@ pub fn validate_dns1123_label(text: &str) -> NameResult {
     if inner && is_lower_alphanumeric(bytes[0]) && is_lower_alphanumeric(bytes[bytes.len() - 1]) {
         return Ok(());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "`{}` is not a DNS-1123 label: lower case letters, digits and `-`, a letter or digit at both ends{}",
         excerpt(text),
         suggest_name(text, validate_dns1123_label)
-    ))
+    )))
 }
 
 /// Validates a DNS subdomain, the format of most object names.
@@ -57,11 +60,11 @@ pub fn validate_dns1123_subdomain(text: &str) -> NameResult {
     if text.split('.').all(label) {
         return Ok(());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "`{}` is not a DNS-1123 name: lower case letters, digits, `-` and `.`, a letter or digit at both ends of each part{}",
         excerpt(text),
         suggest_name(text, validate_dns1123_subdomain)
-    ))
+    )))
 }
 
 /// Suggests a valid name if a small change is enough.
@@ -92,7 +95,7 @@ pub fn validate_label_key(text: &str) -> NameResult {
         validate_dns1123_subdomain(prefix).map_err(|reason| format!("the part before `/`: {reason}"))?;
     }
     if name.is_empty() {
-        return Err("the name of a key must not be empty".to_owned());
+        return Err("the name of a key must not be empty".into());
     }
     validate_qualified_name(name)
 }
@@ -108,10 +111,10 @@ pub fn validate_label_value(text: &str) -> NameResult {
 
 fn validate_qualified_name(text: &str) -> NameResult {
     if text.len() > LABEL_MAX {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "must be at most {LABEL_MAX} characters, is {}",
             text.len()
-        ));
+        )));
     }
     let bytes = text.as_bytes();
     let inner = bytes
@@ -120,8 +123,8 @@ fn validate_qualified_name(text: &str) -> NameResult {
     if inner && bytes[0].is_ascii_alphanumeric() && bytes[bytes.len() - 1].is_ascii_alphanumeric() {
         return Ok(());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "`{}` may have letters, digits, `-`, `_` and `.` only, with a letter or digit at both ends",
         excerpt(text)
-    ))
+    )))
 }

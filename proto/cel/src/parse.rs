@@ -4,6 +4,7 @@ use super::ast::{Comprehension, Expression, Macro, Operator};
 use super::lexer::{Token, tokenize};
 use super::library::Function;
 use super::{Type, Value};
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 /// Maximum length of one expression, approximately Kubernetes' limit.
@@ -41,14 +42,14 @@ struct Parser<'a> {
 }
 
 /// Parses an expression with the given variables in scope.
-pub fn parse(text: &str, variables: &[&str]) -> Result<Expression, String> {
+pub fn parse(text: &str, variables: &[&str]) -> Result<Expression, InvalidValue> {
     parse_dialect(text, variables, Dialect::Rules)
 }
 
 /// Like [`parse`], in any dialect. The name of a variable may have two parts, such as `variables.replicas`.
-pub fn parse_dialect(text: &str, variables: &[&str], dialect: Dialect) -> Result<Expression, String> {
+pub fn parse_dialect(text: &str, variables: &[&str], dialect: Dialect) -> Result<Expression, InvalidValue> {
     if text.len() > TEXT_BYTES_MAX {
-        return Err(format!("it has more than {TEXT_BYTES_MAX} bytes"));
+        return Err(InvalidValue(format!("it has more than {TEXT_BYTES_MAX} bytes")));
     }
     let mut parser = Parser {
         tokens: tokenize(text)?.into_iter().rev().collect(),
@@ -59,7 +60,7 @@ pub fn parse_dialect(text: &str, variables: &[&str], dialect: Dialect) -> Result
     let subtree = parser.expression()?;
     match parser.tokens.is_empty() {
         true => Ok(subtree.0),
-        false => parser.expected("an operator"),
+        false => parser.expected("an operator").map_err(InvalidValue),
     }
 }
 

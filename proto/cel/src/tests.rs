@@ -154,7 +154,7 @@ fn parser_rejects_unknown_names_and_oversized_input() {
         ("1+".repeat(10_000) + "1", "nested operations"),
         (" ".repeat(100_001), "more than 100000 bytes"),
     ] {
-        let message = parse(&text, &[]).expect_err(expected);
+        let message = parse(&text, &[]).expect_err(expected).0;
         assert!(message.contains(expected), "{expected}: {message}");
     }
 }

@@ -27,10 +27,15 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// The reason why a service is not ready.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct NotReady(pub String);
+
 /// The health and metrics of a service.
 pub trait Source: Clone + Send + Sync + 'static {
     /// Returns a description of the ready service, or the reason why it is not ready.
-    fn ready(&self) -> Result<String, String>;
+    fn ready(&self) -> Result<String, NotReady>;
     /// Returns the metrics in Prometheus' text format.
     fn metrics(&self) -> Result<String, std::fmt::Error>;
 }
@@ -105,11 +110,11 @@ mod tests {
     use super::*;
 
     #[derive(Clone)]
-    struct NotReady;
+    struct UnreadySource;
 
-    impl Source for NotReady {
-        fn ready(&self) -> Result<String, String> {
-            Err("nobody is there".to_owned())
+    impl Source for UnreadySource {
+        fn ready(&self) -> Result<String, NotReady> {
+            Err(NotReady("nobody is there".to_owned()))
         }
 
         fn metrics(&self) -> Result<String, std::fmt::Error> {
@@ -121,7 +126,7 @@ mod tests {
     fn endpoints_return_the_expected_status_codes() {
         let ask = |method: &str, path: &str| {
             let request = Request::builder().method(method).uri(path).body(()).unwrap();
-            respond(&request, &NotReady).status().as_u16()
+            respond(&request, &UnreadySource).status().as_u16()
         };
         assert_eq!(ask("GET", "/healthz"), 200);
         assert_eq!(ask("GET", "/readyz"), 503);

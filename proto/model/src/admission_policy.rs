@@ -21,9 +21,9 @@ use std::sync::Arc;
 use proto::v1::{MatchCondition, Object, ParamKind, ParamRef};
 use serde_json::Value;
 
-use crate::Kind;
 use crate::admission::Attributes;
 use crate::crd::Definitions;
+use crate::{InvalidValue, Kind};
 use evaluation::Evaluator;
 use policy::{Binding, Policy};
 use program::{Program, Scope};
@@ -46,9 +46,9 @@ pub trait Cluster: Authorizer {
         kind: &ParamKind,
         reference: &ParamRef,
         namespace: &str,
-    ) -> Result<Vec<Value>, String>;
+    ) -> Result<Vec<Value>, InvalidValue>;
     /// Converts an object of the request to another version of its resource.
-    fn convert(&self, object: Value, version: &str) -> Result<Value, String>;
+    fn convert(&self, object: Value, version: &str) -> Result<Value, InvalidValue>;
 }
 
 /// The rejection of a request by a policy.
@@ -143,12 +143,12 @@ impl MatchConditions {
     }
 
     /// Returns false if any condition is false, even if others fail. Otherwise a failed condition is an error.
-    pub fn matches(&self, cluster: &dyn Cluster, request: &Attributes) -> Result<bool, String> {
+    pub fn matches(&self, cluster: &dyn Cluster, request: &Attributes) -> Result<bool, InvalidValue> {
         if self.0.is_empty() {
             return Ok(true);
         }
         let mut evaluator = Evaluator::new(cluster);
         let inputs = evaluator.inputs(request, &request.resource.version)?;
-        evaluator.match_conditions(&self.0, &inputs, &cel::Value::Null)
+        Ok(evaluator.match_conditions(&self.0, &inputs, &cel::Value::Null)?)
     }
 }

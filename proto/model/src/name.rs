@@ -7,6 +7,7 @@ pub use cel::name::{
 };
 use cel::name::{is_lower_alphanumeric, validate_length};
 
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 /// Maximum prefix length of a generated name. The prefix and suffix together must fit in a DNS label.
@@ -20,10 +21,10 @@ const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 pub fn validate_path_segment(text: &str) -> NameResult {
     validate_length(text, SUBDOMAIN_MAX)?;
     if text == "." || text == ".." || text.contains(['/', '%']) || text.chars().any(char::is_control) {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "`{}` must not be `.` or `..`, nor have `/`, `%` or control characters in it",
             excerpt(text)
-        ));
+        )));
     }
     Ok(())
 }
@@ -31,7 +32,7 @@ pub fn validate_path_segment(text: &str) -> NameResult {
 /// Validates an environment variable name. Kubernetes 1.34 allows any printable ASCII character except `=`.
 pub fn validate_env_name(text: &str) -> NameResult {
     if text.is_empty() {
-        return Err("must not be empty".to_owned());
+        return Err("must not be empty".into());
     }
     if text
         .bytes()
@@ -39,10 +40,10 @@ pub fn validate_env_name(text: &str) -> NameResult {
     {
         return Ok(());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "`{}` is not a valid variable name: printable ASCII without `=`",
         excerpt(text)
-    ))
+    )))
 }
 
 /// Validates a port name (an IANA service name): at most 15 lower-case letters, digits and non-adjacent hyphens, with at least
@@ -61,10 +62,10 @@ pub fn validate_port_name(text: &str) -> NameResult {
     if ok {
         return Ok(());
     }
-    Err(format!(
+    Err(InvalidValue(format!(
         "`{}` is not a valid port name: at most 15 lower case letters, digits and single `-`, at least one letter",
         excerpt(text)
-    ))
+    )))
 }
 
 /// Validates a ConfigMap key, which must be usable as a file name.
@@ -74,16 +75,16 @@ pub fn validate_config_key(text: &str) -> NameResult {
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
     {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "`{}` may have letters, digits, `-`, `_` and `.` only",
             excerpt(text)
-        ));
+        )));
     }
     if text == "." || text.starts_with("..") {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "must not be `.` or begin with `..`, is `{}`",
             excerpt(text)
-        ));
+        )));
     }
     Ok(())
 }
@@ -170,6 +171,7 @@ mod tests {
         assert!(
             validate_dns1123_label("My_App")
                 .unwrap_err()
+                .0
                 .ends_with("; for example `my-app`")
         );
     }

@@ -3,6 +3,7 @@
 
 use proto::v1::{Condition, PodTemplateSpec};
 
+use crate::InvalidValue;
 use crate::object::Typed;
 use crate::validate::Errors;
 
@@ -19,7 +20,7 @@ pub struct KindInfo {
     /// Whether the kind is namespaced.
     pub scope: Scope,
     /// The validator for object names.
-    pub validate_name: fn(&str) -> Result<(), String>,
+    pub validate_name: fn(&str) -> Result<(), InvalidValue>,
     /// The origin of the kind's objects.
     pub created_by: CreatedBy,
     /// Whether `apply --prune` deletes objects that are no longer in the manifests.

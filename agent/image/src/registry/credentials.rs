@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::alphabet;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use model::InvalidValue;
 use model::read::confidential;
 use serde::Deserialize;
 
@@ -87,17 +88,17 @@ pub struct Credentials(Vec<(String, Login)>);
 
 impl Credentials {
     /// Adds the credentials from a Secret that contains a complete `config.json`.
-    pub fn add_config(&mut self, json: &[u8]) -> Result<(), String> {
+    pub fn add_config(&mut self, json: &[u8]) -> Result<(), InvalidValue> {
         // Parse as a map first, because serde would also accept a JSON array as the struct's fields.
         let config: serde_json::Map<String, serde_json::Value> = confidential::json(json)?;
         let config: DockerConfig = serde_json::from_value(config.into())
             .map_err(|_| r#"expected {"auths": {HOST: {...}}} with strings as credentials"#)?;
-        self.add(config.auths)
+        Ok(self.add(config.auths)?)
     }
 
     /// Adds the credentials from a Secret in the legacy `.dockercfg` format, which lacks the enclosing `auths` object.
-    pub fn add_dockercfg(&mut self, json: &[u8]) -> Result<(), String> {
-        self.add(confidential::json(json)?)
+    pub fn add_dockercfg(&mut self, json: &[u8]) -> Result<(), InvalidValue> {
+        Ok(self.add(confidential::json(json)?)?)
     }
 
     fn add(&mut self, auths: BTreeMap<String, DockerAuth>) -> Result<(), String> {
@@ -228,7 +229,7 @@ mod tests {
         let image = Reference::parse("a.example/x").unwrap();
         assert_eq!(credentials.logins(&image).len(), 1);
         let refused = credentials.add_config(br#"{"auths": {"b.example": {"auth": "bm90aGluZw=="}}}"#);
-        assert!(refused.unwrap_err().contains("auth of b.example"));
+        assert!(refused.unwrap_err().0.contains("auth of b.example"));
         assert!(credentials.add_config(b"[]").is_err());
     }
 
@@ -259,7 +260,7 @@ mod tests {
             r#"{"auths": {"a": {"password": 73531}}, "a": "s3cr3t"}"#,
         ] {
             for add in [Credentials::add_config, Credentials::add_dockercfg] {
-                let error = add(&mut Credentials::default(), text.as_bytes()).unwrap_err();
+                let error = add(&mut Credentials::default(), text.as_bytes()).unwrap_err().0;
                 assert!(!error.contains("s3cr3t") && !error.contains("73531"), "{error}");
             }
         }

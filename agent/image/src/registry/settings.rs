@@ -61,9 +61,9 @@ impl Registries {
         }
         let path = self.dir.join(DOCKER_CONFIG);
         let config: DockerConfig = match read_optional(&path)? {
-            Some(text) => {
-                model::read::confidential::json(text.as_bytes()).map_err(invalid_settings(&path))?
-            }
+            Some(text) => model::read::confidential::json(text.as_bytes())
+                .map_err(String::from)
+                .map_err(invalid_settings(&path))?,
             None => DockerConfig::default(),
         };
         let is_for_host = |key: &str| {

@@ -95,6 +95,6 @@ fn read_list(
     parsed.transpose().map_err(|reason| LearnedProfileError::Invalid {
         config_map: config_map.to_owned(),
         container: container.to_owned(),
-        reason,
+        reason: reason.into(),
     })
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
-use leader::Write;
+use leader::{Write, WriteError};
 use model::object;
 use proto::state::v1::{RaiseLevel, Transaction, command};
 use proto::v1::{AcmeCertificate, AcmeCertificateStatus, Object, Secret};
@@ -148,8 +148,12 @@ impl Cluster for TestCluster {
         self.clock.load(Ordering::Relaxed)
     }
 
-    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
-        async move { self.execute(command::Kind::Transaction(transaction)) }.boxed()
+    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), WriteError>> {
+        async move {
+            self.execute(command::Kind::Transaction(transaction))
+                .map_err(WriteError)
+        }
+        .boxed()
     }
 
     fn settled(&self) -> watch::Receiver<u64> {

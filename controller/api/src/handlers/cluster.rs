@@ -54,7 +54,7 @@ fn validate_token_request(request: &CreateTokenRequest) -> Result<TokenParameter
     if !request.name.is_empty()
         && let Err(message) = name::validate_dns1123_subdomain(&request.name)
     {
-        refuse("name", message);
+        refuse("name", message.into());
     }
     match role {
         Some(role) if refusals.is_empty() => Ok(TokenParameters {

@@ -241,16 +241,16 @@ impl Subject {
     /// Returns the prepared object with the mutations in `request.object`.
     fn mutated_object(&self, original: &Object) -> Result<Object, String> {
         let Some(paths) = &self.scale else {
-            return self
+            return Ok(self
                 .object_type
-                .apply_mutation(original, &self.request.object, self.part);
+                .apply_mutation(original, &self.request.object, self.part)?);
         };
         let mut whole = self.object_type.to_json(original);
         let place = whole
             .pointer_mut(&paths.spec)
             .ok_or("the object has no replica count")?;
         *place = scale::replicas(&self.request.object)?.into();
-        self.object_type.apply_mutation(original, &whole, self.part)
+        Ok(self.object_type.apply_mutation(original, &whole, self.part)?)
     }
 
     /// Replaces the requested object with the result of the dry run, which has its name, uid, addresses and generation.

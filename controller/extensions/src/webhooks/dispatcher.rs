@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 use host::new_uuid;
-use model::Kind;
 use model::admission::Attributes;
 use model::admission::matching::{matches_namespace, matches_object};
 use model::admission::object_type::{ObjectType, WrittenPart, keep_identity};
@@ -14,6 +13,7 @@ use model::admission::review::{self, Denial, Phase, Review, Verdict};
 use model::admission::webhook::Webhook;
 use model::admission_policy::{self, MatchConditions, Reinvocation};
 use model::read::UnknownFields;
+use model::{InvalidValue, Kind};
 use nodes::tunnel::Tunnel;
 use serde_json::{Value, json};
 use state::State;
@@ -212,7 +212,7 @@ impl Dispatcher {
         let patch = self
             .call(scope, webhook, Phase::Mutating, position, &invocation)
             .await?;
-        let invalid = |cause: String| {
+        let invalid = |cause: InvalidValue| {
             let name = webhook.name;
             Denial::internal(&format!(
                 "admission webhook {name:?} returned an invalid patch: {cause}"
@@ -226,7 +226,7 @@ impl Dispatcher {
                 if let Some(patched) = &mut patched {
                     keep_identity(&seen, patched)?;
                 }
-                Ok::<_, String>(patched)
+                Ok::<_, InvalidValue>(patched)
             });
             if let Some(mut patched) = patched.await?.map_err(invalid)? {
                 if invocation.version != request.resource.version {
@@ -414,7 +414,7 @@ async fn normalize_patched(
     schema: Schema<'_>,
     before: &Value,
     patched: Value,
-) -> Result<Result<Value, String>, Denial> {
+) -> Result<Result<Value, InvalidValue>, Denial> {
     let copy = webhook.ignores_failure.then(|| patched.clone());
     let normalized = normalize(unknown_fields(scope.state), schema, before, patched).await?;
     let (Err(cause), Some(patched)) = (&normalized, copy) else {
@@ -448,7 +448,7 @@ async fn normalize(
     schema: Schema<'_>,
     before: &Value,
     mut mutated: Value,
-) -> Result<Result<Value, String>, Denial> {
+) -> Result<Result<Value, InvalidValue>, Denial> {
     let Some((object_type, part)) = schema else {
         return Ok(keep_identity(before, &mut mutated).map(|()| mutated));
     };

@@ -119,7 +119,7 @@ fn scale_request(object_type: &ObjectType, live: &Object, replicas: i32) -> Opti
 }
 
 fn requested_replicas(request: &Attributes) -> Result<i32, String> {
-    scale::replicas(&request.object)
+    Ok(scale::replicas(&request.object)?)
 }
 
 /// Removes the zero values. A webhook in Go adds or drops them when it encodes an object again.

@@ -52,8 +52,8 @@ impl<'a> Field<'a> {
     }
 
     /// Adds the path to the result of a validation.
-    pub(super) fn check(&self, result: Result<(), String>) -> Result<(), Problem> {
-        result.map_err(|message| self.problem(message))
+    pub(super) fn check(&self, result: Result<(), impl Into<String>>) -> Result<(), Problem> {
+        result.map_err(|message| self.problem(message.into()))
     }
 
     /// Rejects all other fields of an object, because ignoring one could expose a backend that it was meant to protect.

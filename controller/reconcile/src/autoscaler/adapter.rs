@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use model::kinds::horizontal_pod_autoscaler::MetricSource;
 use model::selector::Labels;
-use model::{Kind, quantity};
+use model::{InvalidValue, Kind, quantity};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use proto::v1::CrossVersionObjectReference;
 use serde::Deserialize;
@@ -142,20 +142,23 @@ impl MetricQuery {
     }
 
     /// Interprets the adapter's response.
-    pub fn parse_response(&self, status_code: u16, body: &[u8]) -> Result<MetricValues, String> {
+    pub fn parse_response(&self, status_code: u16, body: &[u8]) -> Result<MetricValues, InvalidValue> {
         let group = self.api.group();
         if status_code != 200 {
             let status = serde_json::from_slice::<Status>(body);
             let message = status.map_or_else(|_| String::from_utf8_lossy(body).into_owned(), |it| it.message);
-            return Err(format!("{group} returned {status_code}: {}", shorten(&message)));
+            return Err(InvalidValue(format!(
+                "{group} returned {status_code}: {}",
+                shorten(&message)
+            )));
         }
         let invalid = |cause: String| format!("{group} returned an invalid response: {}", shorten(&cause));
         let list: ValueList = serde_json::from_slice(body).map_err(|cause| invalid(cause.to_string()))?;
         let items = list.items.unwrap_or_default();
         match (items.len(), self.shape) {
-            (0, _) => return Err(format!("no metrics returned from {group}")),
+            (0, _) => return Err(InvalidValue(format!("no metrics returned from {group}"))),
             (count @ 2.., ResponseShape::OneItem) => {
-                return Err(invalid(format!("{count} values for one object")));
+                return Err(InvalidValue(invalid(format!("{count} values for one object"))));
             }
             _ => {}
         }

@@ -49,7 +49,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         r#type: SERVED.to_owned(),
         status: if served.is_ok() { "True" } else { "False" }.to_owned(),
         reason: if served.is_ok() { "ByNodes" } else { "ByNobody" }.to_owned(),
-        message: served.err().unwrap_or_default(),
+        message: served.err().map(String::from).unwrap_or_default(),
         ..Condition::default()
     };
     let is_current = conditions::get(&there.conditions, SERVED)

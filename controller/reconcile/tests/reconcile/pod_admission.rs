@@ -114,6 +114,7 @@ impl Leader {
             self.state
                 .template_of_mutated_pod(&request.operation, new, pod)
                 .map(Some)
+                .map_err(String::from)
         };
         let results = request.pods.iter().map(mutate).collect();
         self.reconciler

@@ -7,7 +7,7 @@ use model::kinds::ingress::{CLASS_ANNOTATION, EXACT, PORTS, class_name, support}
 use model::kinds::ingress_class::{CONTROLLER, EMULATED_CLASSES, is_default, is_served};
 use model::kinds::service::uses_built_in_balancer;
 use model::validate::FieldError;
-use model::{Kind, object};
+use model::{InvalidValue, Kind, object};
 use proto::Feature;
 use proto::v1::object::Object as Any;
 use proto::v1::{Ingress, IngressClass, Object, Service};
@@ -21,10 +21,10 @@ use crate::store::State;
 
 impl State {
     /// Whether the nodes route requests to the backends of an Ingress. The error is the reason why they do not.
-    pub fn check_ingress_served(&self, ingress: &Ingress) -> Result<(), String> {
+    pub fn check_ingress_served(&self, ingress: &Ingress) -> Result<(), InvalidValue> {
         self.check_class(ingress)?;
         match support::unsupported_features(ingress).first() {
-            Some(error) => Err(format!("its paths return 503 because of {error}")),
+            Some(error) => Err(InvalidValue(format!("its paths return 503 because of {error}"))),
             None => Ok(()),
         }
     }

@@ -18,7 +18,7 @@ use model::kinds::service::{
     EXTERNAL_NAME, HEADLESS, LOCAL, NODE_PORTS, has_cluster_ip, has_node_ports, needs_health_check,
     uses_built_in_balancer,
 };
-use model::{Kind, object};
+use model::{InvalidValue, Kind, object};
 use proto::state::v1::ClusterSettings;
 use proto::v1::{ObjectMeta, Service, ServicePort, ServiceSpec};
 
@@ -454,27 +454,27 @@ pub fn is_cluster_address(settings: &ClusterSettings, address: Ipv4Addr) -> bool
 }
 
 /// Validates the Service CIDR of a new cluster. Existing clusters are not checked.
-pub fn validate_service_cidr(settings: &ClusterSettings) -> Result<(), String> {
+pub fn validate_service_cidr(settings: &ClusterSettings) -> Result<(), InvalidValue> {
     let text = &settings.service_cidr;
     let Some((base, prefix)) = pod_cidr::parse(text) else {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "the services' range `{text}` is not an IPv4 network such as 10.96.0.0/16"
-        ));
+        )));
     };
     if prefix > PREFIX_MAX {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "the services' range {text} is too small: the first address is for the API and the tenth for DNS, so it needs /{PREFIX_MAX} \
              or a larger one"
-        ));
+        )));
     }
     if let Some((pods, of_pods)) = pod_cidr::parse(&settings.pod_cidr) {
         // If two networks overlap, the larger contains the smaller.
         let bits = 32 - prefix.min(of_pods);
         if u64::from(base) >> bits == u64::from(pods) >> bits {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "the services' range {text} overlaps that of pods, {}: choose another one",
                 settings.pod_cidr
-            ));
+            )));
         }
     }
     Ok(())

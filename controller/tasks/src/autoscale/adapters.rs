@@ -64,5 +64,5 @@ async fn send(
     // Boxed, so that a queued request takes little memory.
     let response = Box::pin(aggregator.get_metric(&server, &query.path)).await;
     let response = response.map_err(|cause| format!("{}: {cause}", query.api.group()))?;
-    query.parse_response(response.status().as_u16(), response.body())
+    Ok(query.parse_response(response.status().as_u16(), response.body())?)
 }

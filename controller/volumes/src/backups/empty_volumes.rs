@@ -69,7 +69,7 @@ async fn release_if_filled(cluster: &dyn Cluster, mut restore: Object) {
     }
     if let Err(cause) = cluster.commit(Write::status(restore).into()).await {
         tracing::info!(
-            cause,
+            cause = cause.0,
             "a failed restore has not released its volume; trying again"
         );
     }

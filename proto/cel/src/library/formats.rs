@@ -2,9 +2,9 @@
 
 use super::Signatures;
 use crate::Value::{Format, Text};
-use crate::format;
 use crate::name::{self, NameResult};
 use crate::{CostMeter, EvalResult, Type, Value, no_overload};
+use crate::{InvalidValue, format};
 
 const FORMAT_CONSTRUCTORS: &str = "format.dns1123Label/0 format.dns1123Subdomain/0 format.dns1035Label/0 format.qualifiedName/0 \
     format.dns1123LabelPrefix/0 format.dns1123SubdomainPrefix/0 format.dns1035LabelPrefix/0 format.labelValue/0 \
@@ -29,7 +29,7 @@ pub(super) fn call(name: &'static str, arguments: &[Value], _: &mut CostMeter) -
         ("validate", [Format(format), Text(text)]) => {
             let causes = validate_format(format, text)
                 .err()
-                .map(|cause| Value::list(vec![Value::string(&cause)]));
+                .map(|cause| Value::list(vec![Value::string(&cause.0)]));
             Value::optional(causes)
         }
         _ => return no_overload(name, arguments),
@@ -47,14 +47,13 @@ fn validate_format(format: &str, text: &str) -> NameResult {
     }
     match format {
         "dns1035Label" if text.starts_with(|c: char| c.is_ascii_digit()) => {
-            Err("must begin with a letter".to_owned())
+            Err("must begin with a letter".into())
         }
         "dns1035Label" | "dns1123Label" => name::validate_dns1123_label(text),
         "dns1123Subdomain" => name::validate_dns1123_subdomain(text),
         "qualifiedName" => name::validate_label_key(text),
         "labelValue" => name::validate_label_value(text),
-        _ => {
-            format::describe_mismatch(format, text).map_or(Ok(()), |wanted| Err(format!("must be {wanted}")))
-        }
+        _ => format::describe_mismatch(format, text)
+            .map_or(Ok(()), |wanted| Err(InvalidValue(format!("must be {wanted}")))),
     }
 }

@@ -10,7 +10,7 @@ use super::{Attributes, GroupVersionKind, GroupVersionResource, Operation};
 use crate::crd::{self, Definition, Definitions, Version};
 use crate::kinds::horizontal_pod_autoscaler::LEGACY_API_VERSION;
 use crate::read::{ManifestErrors, Parse, UnknownFields, Validation};
-use crate::{Kind, client_view, default, object, read, write};
+use crate::{InvalidValue, Kind, client_view, default, object, read, write};
 
 /// The fields that identify an object. Authorization and the choice of webhooks depend on them, so a mutation may not change them.
 const IDENTITY: [&str; 6] = [
@@ -168,7 +168,7 @@ impl ObjectType {
         original: &Object,
         mutated: &Value,
         part: WrittenPart,
-    ) -> Result<Object, String> {
+    ) -> Result<Object, InvalidValue> {
         // `normalize_mutation` has rejected the unknown fields, if they are an error.
         let mut parsed = self.parse(mutated, part, UnknownFields::Drop)?;
         if part == WrittenPart::Status {
@@ -190,7 +190,7 @@ impl ObjectType {
         mut mutated: Value,
         part: WrittenPart,
         unknown_fields: UnknownFields,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, InvalidValue> {
         keep_identity(before, &mut mutated)?;
         if matches!(self, Self::BuiltIn(Kind::CertificateSigningRequest)) {
             for name in REQUESTER {
@@ -241,15 +241,18 @@ impl ObjectType {
 }
 
 /// Rejects a mutation that changed the identity of an object. A field that the mutation dropped is restored.
-pub fn keep_identity(before: &Value, mutated: &mut Value) -> Result<(), String> {
+pub fn keep_identity(before: &Value, mutated: &mut Value) -> Result<(), InvalidValue> {
     if !mutated.is_object() || before["metadata"].is_object() && !mutated["metadata"].is_object() {
-        return Err("the result is not an object with metadata".to_owned());
+        return Err("the result is not an object with metadata".into());
     }
     for pointer in IDENTITY {
         let (old, new) = (before.pointer(pointer), mutated.pointer(pointer));
         let is_dropped = new.is_none_or(|new| new.is_null() || new == "");
         if !is_dropped && old != new {
-            return Err(format!("{} cannot be changed", pointer[1..].replace('/', ".")));
+            return Err(InvalidValue(format!(
+                "{} cannot be changed",
+                pointer[1..].replace('/', ".")
+            )));
         }
         if let (Some(old), Some((parent, name))) = (old, pointer.rsplit_once('/'))
             && let Some(Value::Object(parent)) = mutated.pointer_mut(parent)

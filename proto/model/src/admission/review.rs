@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::Attributes;
+use crate::InvalidValue;
 use crate::encoding::json_size::JsonSize;
 use crate::patch::{self, PatchType};
 use crate::text::excerpt;
@@ -79,11 +80,11 @@ impl Review<'_> {
     }
 
     /// Parses a response body. An error counts as a failed call, to which `failurePolicy` applies.
-    pub fn parse_response(&self, body: &[u8]) -> Result<Verdict, String> {
+    pub fn parse_response(&self, body: &[u8]) -> Result<Verdict, InvalidValue> {
         let review = parse_json(body).map_err(|cause| format!("the body {cause}"))?;
         let response = &review["response"];
         if !response.is_object() {
-            return Err("webhook response was absent".to_owned());
+            return Err("webhook response was absent".into());
         }
         let patch = STANDARD
             .decode(string_field(response, "patch")?)
@@ -155,7 +156,7 @@ fn check_decodable(patch: &[u8]) -> Result<(), String> {
 }
 
 /// Applies the patch of a response to `object`. Returns `None` if the patch has no operations.
-pub fn apply_patch(object: &Value, patch: &[u8]) -> Result<Option<Value>, String> {
+pub fn apply_patch(object: &Value, patch: &[u8]) -> Result<Option<Value>, InvalidValue> {
     if patch.is_empty() {
         return Ok(None);
     }
@@ -164,12 +165,12 @@ pub fn apply_patch(object: &Value, patch: &[u8]) -> Result<Option<Value>, String
         return Ok(None);
     }
     if object.is_null() {
-        return Err(
-            "it attempted to modify the object, which is not supported for this operation".to_owned(),
-        );
+        return Err("it attempted to modify the object, which is not supported for this operation".into());
     }
     let patched = patch::apply_to_json(object.clone(), None, &patch, PatchType::Json);
-    patched.map(Some).map_err(|cause| format!("the patch: {cause}"))
+    patched
+        .map(Some)
+        .map_err(|cause| format!("the patch: {cause}").into())
 }
 
 impl Denial {

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::object_type::ObjectType;
 use super::{Attributes, GroupVersionKind};
+use crate::InvalidValue;
 use crate::selector::Labels;
 
 /// The name of the subresource.
@@ -69,13 +70,13 @@ impl ScalePaths {
 }
 
 /// Returns the replica count of a possibly mutated `Scale`.
-pub fn replicas(scale: &Value) -> Result<i32, String> {
+pub fn replicas(scale: &Value) -> Result<i32, InvalidValue> {
     let count = match &scale["spec"]["replicas"] {
         Value::Null => Some(0),
         value => value.as_i64().and_then(|count| i32::try_from(count).ok()),
     };
     let count = count.filter(|count| *count >= 0);
-    count.ok_or_else(|| "spec.replicas must be a non-negative integer".to_owned())
+    count.ok_or_else(|| "spec.replicas must be a non-negative integer".into())
 }
 
 /// Formats a selector that is a string already, a label selector, or a plain map of labels.

@@ -119,7 +119,10 @@ fn apply_policy(
     if request.kind_in_version(&selection.version) == request.kind {
         return Ok(Some(object));
     }
-    evaluator.cluster.convert(object, &request.kind.version).map(Some)
+    Ok(evaluator
+        .cluster
+        .convert(object, &request.kind.version)
+        .map(Some)?)
 }
 
 /// Applies a JSON patch. If one of its `test` operations fails, the object stays unchanged.

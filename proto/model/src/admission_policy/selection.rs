@@ -79,9 +79,7 @@ impl Selection<'_> {
         let found = cluster.find_params(kind, reference, &request.namespace);
         let found = found.and_then(|found| {
             match found.is_empty() && reference.parameter_not_found_action == "Deny" {
-                true => {
-                    Err("no params found for policy binding with `Deny` parameterNotFoundAction".to_owned())
-                }
+                true => Err("no params found for policy binding with `Deny` parameterNotFoundAction".into()),
                 false => Ok(found),
             }
         });

@@ -6,6 +6,7 @@ use std::time::Duration;
 use proto::v1::Object;
 
 use super::table::{self, Place};
+use crate::InvalidValue;
 
 /// The longest freeze. Most clients wait that long for a response.
 pub const FREEZE_LIMIT_MAX: Duration = Duration::from_secs(FREEZE.max);
@@ -41,13 +42,13 @@ pub struct Hooks {
 
 impl Hooks {
     /// Parses the annotations of a pod. An error has the key and the defect.
-    pub fn parse(annotations: &BTreeMap<String, String>) -> Result<Self, (&'static str, String)> {
+    pub fn parse(annotations: &BTreeMap<String, String>) -> Result<Self, (&'static str, InvalidValue)> {
         let command = |key: &'static str| match annotations.get(key) {
-            Some(text) => parse_command(text).map_err(|defect| (key, defect)),
+            Some(text) => parse_command(text).map_err(|defect| (key, defect.into())),
             None => Ok(Vec::new()),
         };
         let duration = |key: &'static str, seconds: Seconds| match annotations.get(key) {
-            Some(text) => seconds.parse(text).map_err(|defect| (key, defect)),
+            Some(text) => seconds.parse(text).map_err(|defect| (key, defect.into())),
             None => Ok(Duration::from_secs(seconds.default)),
         };
         Ok(Self {

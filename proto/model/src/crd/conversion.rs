@@ -12,7 +12,7 @@ use crate::admission::webhook::REVIEW_VERSIONS;
 use crate::encoding::json_size::JsonSize;
 use crate::text::excerpt;
 use crate::validate::limits::OBJECT_BYTES_MAX;
-use crate::{object, validate};
+use crate::{InvalidValue, object, validate};
 
 /// A webhook's error message is truncated to this length.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
@@ -51,7 +51,7 @@ impl Definition {
     }
 
     /// Converts a stored object to the JSON that a conversion webhook receives.
-    pub fn conversion_input(&self, object: &Object) -> Result<Value, String> {
+    pub fn conversion_input(&self, object: &Object) -> Result<Value, InvalidValue> {
         let name = self.content_version(object);
         let version = self.declared_version(name);
         let version =
@@ -63,7 +63,11 @@ impl Definition {
 impl Version<'_> {
     /// Returns the stored form of `original` after a webhook converted it to this version. Of the metadata, only the labels and the
     /// annotations change.
-    pub fn with_converted_content(&self, original: &Object, mut converted: Value) -> Result<Object, String> {
+    pub fn with_converted_content(
+        &self,
+        original: &Object,
+        mut converted: Value,
+    ) -> Result<Object, InvalidValue> {
         let mut object = original.clone();
         let meta = object::meta_mut(&mut object);
         meta.labels = string_map(&converted, "labels")?;
@@ -84,7 +88,7 @@ impl Version<'_> {
             return Ok(object);
         }
         match validate::new_errors(original, &object).first() {
-            Some(error) => Err(format!("returned invalid object: {error}")),
+            Some(error) => Err(InvalidValue(format!("returned invalid object: {error}"))),
             None => Ok(object),
         }
     }
@@ -134,19 +138,22 @@ impl ConversionReview {
 
     /// Validates the body of the response, and returns the converted objects with their original metadata, except labels and annotations.
     /// An error continues the sentence `conversion webhook for KIND`.
-    pub fn read_response(self, body: &[u8]) -> Result<Vec<Value>, String> {
+    pub fn read_response(self, body: &[u8]) -> Result<Vec<Value>, InvalidValue> {
         let converted = self
             .converted_objects(body)
             .map_err(|cause| format!("failed: {cause}"))?;
         let (found, expected) = (converted.len(), self.objects.len());
         if found != expected {
-            return Err(format!("returned {found} objects, expected {expected}"));
+            return Err(InvalidValue(format!(
+                "returned {found} objects, expected {expected}"
+            )));
         }
         let pairs = self.objects.into_iter().zip(converted).enumerate();
         pairs
             .map(|(index, (original, converted))| {
-                restore_metadata(original, converted, &self.desired_api_version)
-                    .map_err(|cause| format!("returned invalid converted object at index {index}: {cause}"))
+                restore_metadata(original, converted, &self.desired_api_version).map_err(|cause| {
+                    format!("returned invalid converted object at index {index}: {cause}").into()
+                })
             })
             .collect()
     }
@@ -270,7 +277,7 @@ mod tests {
         response["response"] =
             json!({ "uid": "id", "result": { "status": "Success" }, "convertedObjects": [widget("v2")] });
         change(&mut response);
-        review.read_response(response.to_string().as_bytes())
+        Ok(review.read_response(response.to_string().as_bytes())?)
     }
 
     #[test]

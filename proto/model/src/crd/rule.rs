@@ -86,6 +86,7 @@ impl Rule {
         let expression = |name: &str, gives: Type| match text(name) {
             "" => Ok(None),
             text => cel::parse(text, &VARIABLES)
+                .map_err(String::from)
                 .and_then(|read| type_check::type_check(&read, site, is_optional, gives).map(|()| Some(read)))
                 .or_else(|cause| rule_error(name, cause)),
         };

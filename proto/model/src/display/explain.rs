@@ -6,10 +6,10 @@ use std::sync::LazyLock;
 
 use prost_reflect::{Cardinality, FieldDescriptor, Kind as Type, MessageDescriptor};
 
-use crate::Kind;
 use crate::client_view::shape::{Rules, Shape};
 use crate::schema::{self, MessageInfo, closest_name, did_you_mean, field_options};
 use crate::text::excerpt;
+use crate::{InvalidValue, Kind};
 
 /// The documentation of a kind or of one of its fields.
 #[derive(Clone, Debug)]
@@ -20,7 +20,7 @@ pub struct FieldDoc {
 }
 
 /// Looks up a field path such as `spec.strategy` or `spec.containers[0].image`. An empty path returns the kind itself.
-pub fn find(kind: Kind, path: &str) -> Result<FieldDoc, String> {
+pub fn find(kind: Kind, path: &str) -> Result<FieldDoc, InvalidValue> {
     let message = schema::message_descriptor(&kind.message_name()).expect("the schema has every kind");
     let mut found = FieldDoc {
         message: Some(message),
@@ -29,19 +29,22 @@ pub fn find(kind: Kind, path: &str) -> Result<FieldDoc, String> {
     let mut above = kind.as_str().to_owned();
     for step in path_segments(path) {
         let Some(message) = found.message.as_ref().filter(|_| found.has_fields()) else {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "{above} has no fields: it is of type {}",
                 found.type_name()
-            ));
+            )));
         };
         let Some(field) = message.get_field_by_name(step).filter(is_public) else {
             let path = format!("{above}.{}", excerpt(step));
             if message.reserved_names().any(|name| name == step) {
-                return Err(format!("{path}: not supported yet"));
+                return Err(InvalidValue(format!("{path}: not supported yet")));
             }
             let fields: Vec<FieldDescriptor> = message.fields().filter(is_public).collect();
             let near = closest_name(step, fields.iter().map(FieldDescriptor::name));
-            return Err(format!("{path}: unknown field{}", did_you_mean(near.as_deref())));
+            return Err(InvalidValue(format!(
+                "{path}: unknown field{}",
+                did_you_mean(near.as_deref())
+            )));
         };
         above = format!("{above}.{step}");
         found = FieldDoc::from_field(field);
@@ -315,7 +318,7 @@ mod tests {
                 "Deployment.spec.template.spec.resourceClaims: not supported yet",
             ),
         ] {
-            assert_eq!(find(Kind::Deployment, path).unwrap_err(), message);
+            assert_eq!(find(Kind::Deployment, path).unwrap_err().0, message);
         }
     }
 

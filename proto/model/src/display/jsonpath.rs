@@ -6,6 +6,8 @@ use std::str::FromStr;
 
 use serde_json::Value;
 
+use crate::InvalidValue;
+
 /// The characters that terminate a field name.
 const NAME_TERMINATORS: [char; 14] = [
     '.', '[', ']', '{', '}', '(', ')', '=', '!', '<', '>', '"', '\'', ' ',
@@ -43,12 +45,12 @@ struct Comparison {
 
 impl Template {
     /// Evaluates the template for a value.
-    pub fn render(&self, value: &Value) -> Result<String, String> {
+    pub fn render(&self, value: &Value) -> Result<String, InvalidValue> {
         self.render_with(value, " ")
     }
 
     /// Evaluates the template, separating the values of one expression with `between`.
-    pub fn render_with(&self, value: &Value, between: &str) -> Result<String, String> {
+    pub fn render_with(&self, value: &Value, between: &str) -> Result<String, InvalidValue> {
         let mut text = String::new();
         render_parts(&self.0, value, between, &mut text)?;
         Ok(text)
@@ -56,11 +58,11 @@ impl Template {
 }
 
 impl FromStr for Template {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         if !text.contains('{') {
-            return Err("a path must be in braces, as in {.metadata.name}".to_owned());
+            return Err("a path must be in braces, as in {.metadata.name}".into());
         }
         let mut reader = Parser { text, at: 0 };
         Ok(Self(reader.parse_parts(None)?))
@@ -350,10 +352,10 @@ mod tests {
             })
         };
         let list = serde_json::json!({"kind": "List", "items": [pod("a", "True"), pod("b", "False")]});
-        let template: Result<Template, String> = template.parse();
+        let template: Result<Template, _> = template.parse();
         template
             .and_then(|template| template.render(&list))
-            .unwrap_or_else(|error| error)
+            .unwrap_or_else(String::from)
     }
 
     #[test]

@@ -5,6 +5,8 @@ mod issuer;
 
 use proto::v1::ObjectMeta;
 
+use crate::InvalidValue;
+
 pub use certificate::Phase;
 
 /// The annotation of an Ingress or a Gateway that names the AcmeIssuer of its certificates.
@@ -53,11 +55,11 @@ pub fn account_secret_name(issuer: &str) -> String {
 }
 
 /// Checks that a CA can validate a host with HTTP-01 or TLS-ALPN-01.
-pub fn check_host(host: &str) -> Result<(), String> {
+pub fn check_host(host: &str) -> Result<(), InvalidValue> {
     match host.starts_with('*') {
-        true => Err(format!(
+        true => Err(InvalidValue(format!(
             "the wildcard {host} needs the DNS-01 challenge, which is not supported: list each host, or create the Secret yourself"
-        )),
+        ))),
         false => Ok(()),
     }
 }

@@ -9,13 +9,13 @@ use proto::v1::{
 };
 
 use crate::display::age;
-use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell,
 };
 use crate::text::excerpt;
 use crate::validate::{Cause, Errors};
+use crate::{InvalidValue, name};
 
 /// The signer whose certificates authenticate users to this cluster.
 pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
@@ -174,18 +174,20 @@ impl KindRules for CertificateSigningRequest {
 
 rules::status_with_conditions!(CertificateSigningRequestStatus);
 
-fn validate_signer_name(text: &str) -> Result<(), String> {
+fn validate_signer_name(text: &str) -> Result<(), InvalidValue> {
     if text == LEGACY_SIGNER {
-        return Err("is the legacy signer, which this API version does not accept".to_owned());
+        return Err("is the legacy signer, which this API version does not accept".into());
     }
     if text.len() > SIGNER_NAME_BYTES_MAX {
-        return Err(format!("must have at most {SIGNER_NAME_BYTES_MAX} characters"));
+        return Err(InvalidValue(format!(
+            "must have at most {SIGNER_NAME_BYTES_MAX} characters"
+        )));
     }
     let Some((domain, path)) = text.split_once('/').filter(|(domain, _)| domain.contains('.')) else {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "`{}` must be a domain and a path, such as example.com/signer",
             excerpt(text)
-        ));
+        )));
     };
     name::validate_dns1123_subdomain(domain)?;
     path.split('.').try_for_each(name::validate_dns1123_subdomain)

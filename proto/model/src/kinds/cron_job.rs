@@ -3,7 +3,6 @@
 use proto::v1::{CronJob, CronJobSpec, CronJobStatus};
 
 use super::job;
-use crate::Kind;
 use crate::cron::{Schedule, time_zone};
 use crate::display::age;
 use crate::kinds::workload;
@@ -12,6 +11,7 @@ use crate::rules::{
     cell,
 };
 use crate::validate::{self, Errors};
+use crate::{InvalidValue, Kind};
 use crate::{default, name};
 
 /// Job names append a dash and the scheduled minute, and must still be valid label values.
@@ -140,12 +140,12 @@ impl KindRules for CronJob {
 
 rules::status_without_conditions!(CronJobStatus);
 
-fn validate_cron_job_name(text: &str) -> Result<(), String> {
+fn validate_cron_job_name(text: &str) -> Result<(), InvalidValue> {
     name::validate_dns1123_subdomain(text)?;
     match text.len() {
         ..=NAME_BYTES_MAX => Ok(()),
-        length => Err(format!(
+        length => Err(InvalidValue(format!(
             "has {length} characters; at most {NAME_BYTES_MAX} are allowed, because its Job names append a timestamp"
-        )),
+        ))),
     }
 }

@@ -17,7 +17,7 @@ fn name_of_both(text: &str) -> name::NameResult {
         Some((definition, own)) => {
             name::validate_dns1123_subdomain(definition).and_then(|()| name::validate_dns1123_subdomain(own))
         }
-        None => Err("must begin with the name of its CustomResourceDefinition and a colon".to_owned()),
+        None => Err("must begin with the name of its CustomResourceDefinition and a colon".into()),
     }
 }
 

@@ -179,7 +179,7 @@ fn validate_group(
 /// Validates a DNS label that begins with a letter (RFC 1035, section 2.3.1).
 fn validate_dns1035_label(text: &str) -> name::NameResult {
     match text.starts_with(|c: char| c.is_ascii_digit()) {
-        true => Err("must begin with a letter".to_owned()),
+        true => Err("must begin with a letter".into()),
         false => name::validate_dns1123_label(text),
     }
 }

@@ -24,7 +24,7 @@ use crate::rules::{
 };
 use crate::text::excerpt;
 use crate::validate::{Errors, FieldError};
-use crate::{name, schema};
+use crate::{InvalidValue, name, schema};
 
 /// The path type that matches only the exact path.
 pub const EXACT: &str = "Exact";
@@ -233,7 +233,7 @@ pub fn check_addresses(balancer: Option<&LoadBalancerStatus>) -> Vec<FieldError>
             one.hostname.is_empty(),
             name::validate_dns1123_subdomain(&one.hostname),
         ) {
-            refuse("hostname", message);
+            refuse("hostname", message.into());
         }
     }
     errors
@@ -291,18 +291,18 @@ pub fn host_matches(pattern: &str, host: &str) -> bool {
     }
 }
 
-fn check_host(host: &str) -> Result<(), String> {
+fn check_host(host: &str) -> Result<(), InvalidValue> {
     if host.parse::<IpAddr>().is_ok() {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "{host} is an address, and must be a name: leave it out for every host"
-        ));
+        )));
     }
     match host.strip_prefix("*.") {
         Some(rest) => name::validate_dns1123_subdomain(rest),
-        None if host.contains('*') => Err(format!(
+        None if host.contains('*') => Err(InvalidValue(format!(
             "`{}`: a wildcard must be the whole first label, as in *.example.com",
             excerpt(host)
-        )),
+        ))),
         None => name::validate_dns1123_subdomain(host),
     }
 }
@@ -471,7 +471,7 @@ pub(crate) fn validate_shared_namespaces(text: &str) -> Result<(), String> {
     let mut names = text.split(',').map(str::trim);
     names.try_for_each(|one| match one {
         "" | "*" => Ok(()),
-        one => name::validate_dns1123_label(one),
+        one => name::validate_dns1123_label(one).map_err(String::from),
     })
 }
 

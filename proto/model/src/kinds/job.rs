@@ -8,12 +8,12 @@ use proto::v1::{Affinity, Condition, Job, JobSpec, JobStatus, Object, PodTemplat
 
 use crate::display::age;
 use crate::kinds::workload;
-use crate::name;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell,
 };
 use crate::validate::{Errors, pod};
+use crate::{InvalidValue, name};
 
 /// The default `backoffLimit`.
 pub const BACKOFF_LIMIT: i32 = 6;
@@ -302,7 +302,7 @@ fn find_true_condition<'a>(conditions: &'a [Condition], name: &str) -> Option<&'
 }
 
 /// A Job's name must also be a valid label value, because its pods carry it in a label.
-fn validate_job_name(text: &str) -> Result<(), String> {
+fn validate_job_name(text: &str) -> Result<(), InvalidValue> {
     name::validate_dns1123_subdomain(text)?;
     name::validate_label_value(text)
 }

@@ -95,7 +95,7 @@ impl KindRules for Namespace {
         // Kubernetes, pkg/apis/core/validation, validateFinalizerName.
         for finalizer in foreign_finalizers(self) {
             let result = match finalizer.contains('/') {
-                true => name::validate_label_key(finalizer),
+                true => name::validate_label_key(finalizer).map_err(String::from),
                 false => Err(format!(
                     "`{}` must have a domain, such as example.com/cleanup",
                     crate::text::excerpt(finalizer)

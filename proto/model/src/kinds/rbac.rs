@@ -108,7 +108,7 @@ pub(crate) fn validate_subjects(errors: &mut Errors, subjects: &[Subject]) {
             }
             // In a RoleBinding, defaulting has already set the namespace.
             let namespace = match subject.namespace.as_str() {
-                "" => Err("is required: a ClusterRoleBinding has no namespace to default to".to_owned()),
+                "" => Err("is required: a ClusterRoleBinding has no namespace to default to".into()),
                 namespace => name::validate_dns1123_label(namespace),
             };
             errors.check(format!("{path}.namespace"), namespace);

@@ -17,7 +17,7 @@ use crate::rules::{
     cell,
 };
 use crate::validate::{self, Errors};
-use crate::{Kind, annotations, default, name, rollout};
+use crate::{InvalidValue, Kind, annotations, default, name, rollout};
 
 /// The pod management policy that creates and terminates all pods in parallel.
 pub const PARALLEL: &str = "Parallel";
@@ -306,13 +306,13 @@ fn without_sizes(templates: &[PersistentVolumeClaim]) -> Vec<PersistentVolumeCla
 }
 
 /// Validates a StatefulSet's name. Kubernetes accepts names longer than [`NAME_MAX`] but then never creates a pod (k8s#64023).
-fn validate_name(text: &str) -> Result<(), String> {
+fn validate_name(text: &str) -> Result<(), InvalidValue> {
     name::validate_dns1123_label(text)?;
     if text.len() > NAME_MAX {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "must have at most {NAME_MAX} characters, has {}: its pod names append a suffix",
             text.len()
-        ));
+        )));
     }
     Ok(())
 }

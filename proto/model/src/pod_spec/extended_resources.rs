@@ -1,8 +1,8 @@
 //! Extended resources: node resources with a third-party name, such as `example.com/gpu` (Kubernetes, "Resource Management for
 //! Pods and Containers"). They are counted in integers and cannot be overcommitted.
 
-use crate::name;
 use crate::pod_spec::huge_pages::PageSize;
+use crate::{InvalidValue, name};
 
 /// The placeholder for any extended resource in the `values` option of a map in the schema.
 pub(crate) const ANY: &str = "DOMAIN/NAME";
@@ -34,17 +34,17 @@ fn is_reserved_domain(domain: &str) -> bool {
 }
 
 /// Validates the name of an extended resource.
-pub fn validate_name(resource: &str) -> Result<(), String> {
+pub fn validate_name(resource: &str) -> Result<(), InvalidValue> {
     if !is_extended(resource) {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "needs a domain other than {}, as in example.com/gpu",
             RESERVED_DOMAINS.join(" and ")
-        ));
+        )));
     }
     if resource.starts_with(QUOTA_PREFIX) {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "must not begin with `{QUOTA_PREFIX}`, which is reserved for quotas"
-        ));
+        )));
     }
     name::validate_label_key(resource)
 }

@@ -2,6 +2,7 @@
 
 use proto::v1::{Container, PodSpec};
 
+use crate::InvalidValue;
 use crate::pod_spec::sidecar;
 use crate::quantity::{self, Amount};
 
@@ -39,7 +40,7 @@ impl PageSize {
 
     /// Returns the page size of an `emptyDir` medium, or `None` for other media. Fails if the pod's resources do not permit the
     /// medium.
-    pub fn from_medium(medium: &str, pod: &PodSpec) -> Result<Option<PageSize>, String> {
+    pub fn from_medium(medium: &str, pod: &PodSpec) -> Result<Option<PageSize>, InvalidValue> {
         let Some(rest) = medium.strip_prefix(MEDIUM) else {
             return Ok(None);
         };
@@ -49,16 +50,16 @@ impl PageSize {
             .filter(|size| is_meant(size) && size.pod_limit(pod) > 0);
         match (requested.next(), requested.next()) {
             (Some(size), None) => Ok(Some(size)),
-            (Some(size), Some(_)) => Err(format!(
+            (Some(size), Some(_)) => Err(InvalidValue(format!(
                 "the pod has huge pages of two sizes: specify one, such as {MEDIUM}-{}",
                 size.as_str()
-            )),
+            ))),
             (None, _) => {
                 let size = SIZES.into_iter().find(is_meant).unwrap_or(SIZES[0]);
-                Err(format!(
+                Err(InvalidValue(format!(
                     "needs pages: write {} among the limits of a container",
                     size.resource
-                ))
+                )))
             }
         }
     }

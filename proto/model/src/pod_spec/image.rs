@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use proto::Message;
 use proto::v1::ContainerImage;
 
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 /// The registries' limit on the length of a repository name.
@@ -82,18 +83,21 @@ pub fn node_status_images(mut images: Vec<ContainerImage>) -> Vec<ContainerImage
 }
 
 /// Parses an image reference.
-pub fn parse(text: &str) -> Result<Reference<'_>, String> {
+pub fn parse(text: &str) -> Result<Reference<'_>, InvalidValue> {
     if text.is_empty() {
-        return Err("must not be empty".to_owned());
+        return Err("must not be empty".into());
     }
     if text.trim() != text {
-        return Err(format!(
+        return Err(InvalidValue(format!(
             "`{}` must not begin or end with white space",
             excerpt(text)
-        ));
+        )));
     }
     if text.contains("://") {
-        return Err(format!("`{}` is a URL; an image has no scheme", excerpt(text)));
+        return Err(InvalidValue(format!(
+            "`{}` is a URL; an image has no scheme",
+            excerpt(text)
+        )));
     }
     let (rest, digest) = match text.split_once('@') {
         Some((rest, digest)) => (rest, Some(digest)),
@@ -111,10 +115,10 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
                     .all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte))
         });
         if !good {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "`{}` is not a digest such as sha256: and 64 hexadecimal digits",
                 excerpt(digest)
-            ));
+            )));
         }
     }
     // By common convention, the first component is a registry if it contains `.` or `:`, or is `localhost`.
@@ -138,14 +142,17 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
         if !first || !rest || tag.len() > 128 {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "`{}` is not a tag: letters, digits, `_`, `.`, `-`, at most 128",
                 excerpt(tag)
-            ));
+            )));
         }
     }
     if repository.is_empty() || repository.len() > NAME_MAX {
-        return Err(format!("`{}` has no valid repository name", excerpt(text)));
+        return Err(InvalidValue(format!(
+            "`{}` has no valid repository name",
+            excerpt(text)
+        )));
     }
     for part in repository.split('/') {
         if !is_valid_component(part) {
@@ -154,10 +161,10 @@ pub fn parse(text: &str) -> Result<Reference<'_>, String> {
             } else {
                 ""
             };
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "`{}` is not a repository name{upper}",
                 excerpt(repository)
-            ));
+            )));
         }
     }
     Ok(Reference {

@@ -8,8 +8,8 @@ use std::fmt;
 
 use proto::v1::{Container, PodSpec, SeccompProfile};
 
-use crate::name;
 use crate::text::excerpt;
+use crate::{InvalidValue, name};
 
 /// The reserved directory of `localhostProfile`.
 const PREFIX: &str = "bulkhead.io/";
@@ -38,7 +38,7 @@ pub struct LearnedProfile<'a> {
 
 impl<'a> LearnedProfile<'a> {
     /// Parses a `localhostProfile`. Returns `None` for a path outside the reserved directory, which is a file on the node.
-    pub fn parse(path: &'a str) -> Option<Result<Self, String>> {
+    pub fn parse(path: &'a str) -> Option<Result<Self, InvalidValue>> {
         let parsed = match path.strip_prefix(PREFIX)?.split_once('/') {
             Some(("audit", config_map)) => Some((Mode::Audit, config_map)),
             Some(("enforce", config_map)) => Some((Mode::Enforce, config_map)),
@@ -51,6 +51,7 @@ impl<'a> LearnedProfile<'a> {
                 "must be {PREFIX}audit/CONFIGMAP or {PREFIX}enforce/CONFIGMAP, is `{}`",
                 excerpt(path)
             )
+            .into()
         }))
     }
 
@@ -79,7 +80,7 @@ pub fn effective_profile<'a>(spec: &'a PodSpec, container: &'a Container) -> Opt
 }
 
 /// Parses one container's list: names separated by white space. `#` starts a comment.
-pub fn parse_syscalls(text: &str) -> Result<BTreeSet<String>, String> {
+pub fn parse_syscalls(text: &str) -> Result<BTreeSet<String>, InvalidValue> {
     let is_name_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     let mut names = BTreeSet::new();
     for (index, line) in text.lines().enumerate() {
@@ -87,13 +88,15 @@ pub fn parse_syscalls(text: &str) -> Result<BTreeSet<String>, String> {
         for word in line.split_whitespace() {
             if word.len() > NAME_BYTES_MAX || !word.bytes().all(is_name_byte) {
                 let (number, word) = (index + 1, excerpt(word));
-                return Err(format!(
+                return Err(InvalidValue(format!(
                     "line {number}: `{word}` is not the name of a system call"
-                ));
+                )));
             }
             names.insert(word.to_owned());
             if names.len() > SYSCALLS_MAX {
-                return Err(format!("lists more than {SYSCALLS_MAX} system calls"));
+                return Err(InvalidValue(format!(
+                    "lists more than {SYSCALLS_MAX} system calls"
+                )));
             }
         }
     }
@@ -126,6 +129,7 @@ mod tests {
         assert!(
             parse_syscalls("read\n{\"a\": 1}")
                 .unwrap_err()
+                .0
                 .starts_with("line 2")
         );
         let many = Vec::from_iter((0..=SYSCALLS_MAX).map(|number| format!("call{number}")));

@@ -8,22 +8,24 @@ use serde_json::error::Category;
 use serde_saphyr::Error as YamlError;
 
 use super::decode_text;
+use crate::InvalidValue;
 
 /// Parses one YAML document.
-pub fn yaml<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    serde_saphyr::from_str(&decode_text(bytes)?).map_err(|error| describe_yaml_error(&error))
+pub fn yaml<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, InvalidValue> {
+    serde_saphyr::from_str(&decode_text(bytes)?).map_err(|error| describe_yaml_error(&error).into())
 }
 
 /// Parses one JSON value.
-pub fn json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+pub fn json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, InvalidValue> {
     serde_json::from_str(&decode_text(bytes)?).map_err(|error| match error.classify() {
         // These messages are constants with a position.
-        Category::Syntax | Category::Eof => error.to_string(),
+        Category::Syntax | Category::Eof => error.to_string().into(),
         Category::Data | Category::Io => format!(
             "line {}, column {}: a field is missing, repeated or of the wrong type",
             error.line(),
             error.column()
-        ),
+        )
+        .into(),
     })
 }
 

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use proto::v1::{PodDnsConfig, PodSpec};
 
 use super::{Errors, limits};
+use crate::InvalidValue;
 use crate::name::{self, NameResult};
 use crate::text::excerpt;
 
@@ -121,6 +122,6 @@ fn validate_search_domain(domain: &str) -> NameResult {
 fn validate_ip(text: &str) -> NameResult {
     match text.parse::<IpAddr>() {
         Ok(_) => Ok(()),
-        Err(_) => Err(format!("`{}` is not an IP address", excerpt(text))),
+        Err(_) => Err(InvalidValue(format!("`{}` is not an IP address", excerpt(text)))),
     }
 }

@@ -7,7 +7,7 @@ use model::admission_policy::{
     AccessCheck, Authorizer, Cluster, Denial, MatchConditions, Policies, Reinvocation, Verdict, type_warnings,
 };
 use model::crd::Definitions;
-use model::{default, object, read};
+use model::{InvalidValue, default, object, read};
 use proto::v1::{MatchCondition, Object, ParamKind, ParamRef, ValidatingAdmissionPolicy};
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ impl Cluster for TestCluster {
         json!({ "metadata": { "name": name, "labels": { "tier": "production" } } })
     }
 
-    fn find_params(&self, _: &ParamKind, reference: &ParamRef, _: &str) -> Result<Vec<Value>, String> {
+    fn find_params(&self, _: &ParamKind, reference: &ParamRef, _: &str) -> Result<Vec<Value>, InvalidValue> {
         let all = [("two", "2"), ("five", "5")].into_iter();
         let selected = all.filter(|(name, _)| reference.selector.is_some() || *name == reference.name);
         Ok(selected
@@ -41,8 +41,8 @@ impl Cluster for TestCluster {
             .collect())
     }
 
-    fn convert(&self, _: Value, version: &str) -> Result<Value, String> {
-        Err(format!("no version {version}"))
+    fn convert(&self, _: Value, version: &str) -> Result<Value, InvalidValue> {
+        Err(InvalidValue(format!("no version {version}")))
     }
 }
 
@@ -361,6 +361,7 @@ fn a_false_match_condition_overrides_a_failed_one() {
     assert!(
         matches(["object.missing", "true"])
             .unwrap_err()
+            .0
             .contains("no such key")
     );
 }

@@ -52,11 +52,13 @@ fn huge_page_requests_equal_limits_and_volumes_match_the_pod() {
     assert!(
         size(both, "HugePages")
             .unwrap_err()
+            .0
             .contains("specify one, such as HugePages-2Mi")
     );
     assert!(
         size("hugepages-2Mi: 2Mi", "HugePages-1Gi")
             .unwrap_err()
+            .0
             .contains("write hugepages-1Gi")
     );
     let text = pod("", ", volumes: [{name: v, emptyDir: {medium: HugePages}}]");

@@ -187,7 +187,7 @@ fn only_v1_responses_are_checked_strictly() {
         ),
     ] {
         assert!(
-            parse("v1", phase, &response).unwrap_err().contains(problem),
+            parse("v1", phase, &response).unwrap_err().0.contains(problem),
             "{response}"
         );
         parse("v1beta1", phase, &response).unwrap();
@@ -203,7 +203,7 @@ fn only_v1_responses_are_checked_strictly() {
 #[test]
 fn patch_is_measured_before_it_is_parsed() {
     let many = format!("[{}0]", "0,".repeat(300_000));
-    let error = apply_patch(&json!({}), many.as_bytes()).unwrap_err();
+    let error = apply_patch(&json!({}), many.as_bytes()).unwrap_err().0;
     assert!(error.contains("keys and values"), "{error}");
     assert_eq!(apply_patch(&Value::Null, b"[]"), Ok(None));
     apply_patch(&Value::Null, br#"[{"op":"add","path":"/a","value":1}]"#).unwrap_err();
@@ -233,13 +233,14 @@ fn mutation_keeps_the_identity_and_the_server_set_metadata() {
         part,
         UnknownFields::Refuse,
     );
-    assert_eq!(renamed.unwrap_err(), "metadata.name cannot be changed");
+    assert_eq!(renamed.unwrap_err().0, "metadata.name cannot be changed");
     let unknown = |handling| {
         object_type.normalize_mutation(&before, json!({ "metadata": {}, "dta": {} }), part, handling)
     };
     assert!(
         unknown(UnknownFields::Refuse)
             .unwrap_err()
+            .0
             .starts_with("dta: unknown field")
     );
     assert_eq!(unknown(UnknownFields::Drop).unwrap()["dta"], Value::Null);

@@ -44,7 +44,7 @@ pub(super) fn check(bytes: &[u8]) {
             assert_eq!((again.map(summarize), same_steps), (result.map(summarize), steps));
         }
         Err(message) => assert!(
-            message.contains("deeper than") || message.contains("more than"),
+            message.0.contains("deeper than") || message.0.contains("more than"),
             "{message}"
         ),
     }

@@ -48,7 +48,7 @@ fn scale(fixture: &mut Fixture, values: &[&str]) -> i32 {
                 if query.path.contains("/load") { 200 } else { 404 },
                 body.as_bytes(),
             );
-            (query, result)
+            (query, result.map_err(String::from))
         });
     let measurements = Measurements {
         responses: responses.collect(),

@@ -65,7 +65,7 @@ impl State {
     }
 
     /// Returns a pod as a controller of Kubernetes would send it to the API.
-    pub fn submitted_pod(&self, create: &CreatePods, new: &NewPod) -> Result<Object, String> {
+    pub fn submitted_pod(&self, create: &CreatePods, new: &NewPod) -> Result<Object, PodError> {
         let (owner, record) = self.find_owner(create)?;
         let TemplateContent { metadata, spec } = self.source_template(create)?.into();
         let mut meta = metadata.unwrap_or_default();
@@ -89,7 +89,7 @@ impl State {
     }
 
     /// Returns a pod as the operation would store it, or the reason why it cannot be created.
-    pub fn stored_pod(&self, create: &CreatePods, new: &NewPod, now: Timestamp) -> Result<Object, String> {
+    pub fn stored_pod(&self, create: &CreatePods, new: &NewPod, now: Timestamp) -> Result<Object, PodError> {
         let (owner, record) = self.find_owner(create)?;
         let content = self.creation_template(&owner, record, create);
         let template = content.and_then(|content| self.intern_for_owner(&owner, record, content));
@@ -102,12 +102,12 @@ impl State {
         if let Some(spec) = &pod.spec {
             let (namespace, account) = (owner.namespace(), &spec.service_account_name);
             if !self.has_service_account(namespace, account) {
-                return Err(rbac::missing_account_error(namespace, account));
+                return Err(PodError(rbac::missing_account_error(namespace, account)));
             }
             let ports = HostPort::from_spec(spec);
             let conflict = self.services().host_port_conflict(&ports);
             if let Some(conflict) = conflict.or_else(|| self.host_port_ingress_conflict(&ports)) {
-                return Err(conflict);
+                return Err(PodError(conflict));
             }
         }
         Ok(object::from(pod))
@@ -120,7 +120,7 @@ impl State {
         create: &CreatePods,
         new: &NewPod,
         mutated: Object,
-    ) -> Result<PodTemplateSpec, String> {
+    ) -> Result<PodTemplateSpec, PodError> {
         let (_, record) = self.find_owner(create)?;
         let parts = |object: Object| {
             let pod = object::into::<Pod>(object).unwrap_or_default();
@@ -129,7 +129,7 @@ impl State {
         let (before, spec_before) = parts(self.submitted_pod(create, new)?);
         let (mut meta, mut spec) = parts(mutated);
         if meta.owner_references != before.owner_references {
-            return Err("metadata.ownerReferences cannot be changed".to_owned());
+            return Err(PodError("metadata.ownerReferences cannot be changed".to_owned()));
         }
         let is_changed = |key: &&str| {
             before
@@ -138,15 +138,17 @@ impl State {
                 .is_some_and(|old| meta.labels.get(*key) != Some(old))
         };
         if let Some(key) = CONTROLLER_LABELS.into_iter().find(is_changed) {
-            return Err(format!("the label {key} cannot be changed"));
+            return Err(PodError(format!("the label {key} cannot be changed")));
         }
         if !matches_labels(record.selector().as_deref(), &meta.labels) {
-            return Err("its labels no longer match the selector of its owner".to_owned());
+            return Err(PodError(
+                "its labels no longer match the selector of its owner".to_owned(),
+            ));
         }
         let source = self.source_template(create)?.spec.clone().unwrap_or_default();
         if new.ordinal.is_some() || new.index.is_some() {
             if spec.hostname != spec_before.hostname {
-                return Err("spec.hostname cannot be changed".to_owned());
+                return Err(PodError("spec.hostname cannot be changed".to_owned()));
             }
             spec.hostname.clone_from(&source.hostname);
         }

@@ -77,7 +77,7 @@ fn service_cidr_must_be_large_ipv4_and_apart_from_pods() {
             pod_cidr: pods.to_owned(),
             ..settings(services)
         });
-        let message = checked.err().unwrap_or_default();
+        let message = checked.err().map(String::from).unwrap_or_default();
         assert!(message.contains(wrong), "{services}, {pods}: {message}");
         assert_eq!(
             message.is_empty(),

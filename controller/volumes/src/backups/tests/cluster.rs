@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::future::{BoxFuture, ready};
 use futures_util::{FutureExt, StreamExt, stream};
-use leader::Write;
+use leader::{Write, WriteError};
 use model::{Kind, object};
 use proto::state::v1::command::Kind as Body;
 use proto::state::v1::{ClusterSettings, RaiseLevel, Transaction};
@@ -246,13 +246,13 @@ impl Cluster for TestCluster {
         START_MS + i64::try_from(self.started.elapsed().as_millis()).unwrap()
     }
 
-    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), String>> {
-        let result = self.execute(Body::Transaction(transaction));
+    fn commit(&self, transaction: Transaction) -> BoxFuture<'_, Result<(), WriteError>> {
+        let result = self.execute(Body::Transaction(transaction)).map_err(WriteError);
         let mut remaining = self.lost_reply.lock().unwrap();
         let is_lost = *remaining == Some(0);
         *remaining = remaining.and_then(|count| count.checked_sub(1));
         ready(if is_lost {
-            Err("no reply".to_owned())
+            Err(WriteError("no reply".to_owned()))
         } else {
             result
         })

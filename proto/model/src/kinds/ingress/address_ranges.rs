@@ -5,6 +5,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 /// The maximum number of entries in one list. Published lists of a CDN or a cloud provider have a few hundred.
@@ -34,16 +35,16 @@ impl AddressRanges {
 }
 
 impl FromStr for AddressRanges {
-    type Err = String;
+    type Err = InvalidValue;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
         let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         let entries = entries.take(ENTRIES_MAX + 1).map(parse_entry);
         let mut ranges = entries.collect::<Result<Vec<_>, _>>()?;
         if ranges.len() > ENTRIES_MAX {
-            return Err(format!(
+            return Err(InvalidValue(format!(
                 "must have at most {ENTRIES_MAX} entries: merge adjacent ranges"
-            ));
+            )));
         }
         // Two CIDR ranges are either disjoint or nested, and the outer one sorts first.
         ranges.sort_unstable_by_key(|range| (range.network(), range.prefix_len()));

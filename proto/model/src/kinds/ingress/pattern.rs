@@ -9,6 +9,7 @@ use proto::v1::{HttpIngressPath, Ingress};
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::{EXACT, IngressOptions, REGEX, REWRITE};
+use crate::InvalidValue;
 use crate::text::excerpt;
 
 /// The maximum number of regular expressions in one Ingress. A request may be matched against all of them.
@@ -85,10 +86,10 @@ pub fn path_match<'p>(path: &'p HttpIngressPath, options: &IngressOptions) -> Pa
 }
 
 /// Compiles a path as ingress-nginx does: `location ~* "^PATH"`.
-pub fn compile(path: &str) -> Result<Regex, String> {
+pub fn compile(path: &str) -> Result<Regex, InvalidValue> {
     // The group also anchors `/a|/b`. Checking `path` on its own rejects `a)|(b`, which would escape from the group.
     compile_unanchored(path)?;
-    build(&format!("(?i)^(?:{path})"))
+    Ok(build(&format!("(?i)^(?:{path})"))?)
 }
 
 pub(super) fn compile_unanchored(expression: &str) -> Result<Regex, String> {
@@ -200,7 +201,7 @@ pub(super) fn validate_path(path: &HttpIngressPath, options: &IngressOptions) ->
         ));
     }
     match path_match(path, options) {
-        PathMatch::Regex(text) => compile(text).map(drop),
+        PathMatch::Regex(text) => compile(text).map(drop).map_err(String::from),
         PathMatch::Literal(_) => Ok(()),
     }
 }

@@ -88,7 +88,7 @@ pub(super) fn validate(errors: &mut Errors, class: &IngressClass) {
 }
 
 pub(crate) fn validate_ranges(text: &str) -> Result<(), String> {
-    text.parse::<AddressRanges>().map(drop)
+    text.parse::<AddressRanges>().map(drop).map_err(String::from)
 }
 
 fn settings(class: &IngressClass) -> impl Iterator<Item = (&String, &String)> {

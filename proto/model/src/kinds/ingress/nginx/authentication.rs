@@ -215,7 +215,8 @@ fn parse_secret_name(text: &str, own_namespace: &str) -> Result<String, String> 
             excerpt(namespace)
         ));
     }
-    name::validate_dns1123_subdomain(secret).map(|()| secret.to_owned())
+    name::validate_dns1123_subdomain(secret)?;
+    Ok(secret.to_owned())
 }
 
 /// Escapes a realm for a quoted string (RFC 9110, 5.6.4).
