@@ -5,7 +5,7 @@ use super::encoding::TOKEN_BYTES_MAX;
 /// Why a token does not authenticate its bearer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccountTokenError {
-    /// The token exceeds [`TOKEN_BYTES_MAX`].
+    /// The token exceeds `TOKEN_BYTES_MAX`.
     #[error("the bearer token has {bytes} bytes, more than {TOKEN_BYTES_MAX}")]
     TooLarge {
         /// Its size.
