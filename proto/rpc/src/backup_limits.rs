@@ -24,7 +24,8 @@ pub fn server(repository: &ResticRepository) -> &str {
 /// A semaphore for each key that is in use.
 pub struct KeyedSemaphore {
     permits: usize,
-    used: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    /// The semaphores, and their number after the last removal of unused ones.
+    used: Mutex<(BTreeMap<String, Weak<Semaphore>>, usize)>,
 }
 
 impl KeyedSemaphore {
@@ -32,17 +33,21 @@ impl KeyedSemaphore {
     pub const fn new(permits: usize) -> Self {
         Self {
             permits,
-            used: Mutex::new(BTreeMap::new()),
+            used: Mutex::new((BTreeMap::new(), 0)),
         }
     }
 
     /// Returns the semaphore of a key.
     pub fn get(&self, key: &str) -> Arc<Semaphore> {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let (used, pruned_size) = &mut *self.used.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(semaphore) = used.get(key).and_then(Weak::upgrade) {
             return semaphore;
         }
-        used.retain(|_, semaphore| semaphore.strong_count() > 0);
+        // A scan for each new key would take quadratic time.
+        if used.len() > 2 * *pruned_size {
+            used.retain(|_, semaphore| semaphore.strong_count() > 0);
+            *pruned_size = used.len();
+        }
         let new = Arc::new(Semaphore::new(self.permits));
         used.insert(key.to_owned(), Arc::downgrade(&new));
         new
@@ -71,5 +76,19 @@ impl JobLimit {
     ) -> Result<(OwnedSemaphorePermit, SemaphorePermit<'_>), AcquireError> {
         let own = self.servers.get(server).acquire_owned().await?;
         Ok((own, self.total.acquire().await?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unused_keys_are_removed_and_used_keys_keep_their_semaphore() {
+        let semaphores = KeyedSemaphore::new(1);
+        let used = semaphores.get("used");
+        (0..100).for_each(|key| drop(semaphores.get(&key.to_string())));
+        assert!(semaphores.used.lock().unwrap().0.len() <= 3);
+        assert!(Arc::ptr_eq(&used, &semaphores.get("used")));
     }
 }
