@@ -5,6 +5,7 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -25,6 +26,7 @@ pub struct Simulation {
     pub hooks: &'static [&'static (dyn Any + Sync)],
 }
 
+static STRICT: AtomicBool = AtomicBool::new(false);
 thread_local!(static CURRENT: Cell<Option<&'static Simulation>> = const { Cell::new(None) });
 
 /// Starts or stops a simulation on this thread.
@@ -32,9 +34,14 @@ pub fn install(simulation: Option<&'static Simulation>) {
     CURRENT.set(simulation);
 }
 
-/// Whether a simulation runs on this thread.
-pub fn is_active() -> bool {
-    current().is_some()
+/// Makes the whole process as strict as a simulation, for tests with real clocks and sockets.
+pub fn make_strict() {
+    STRICT.store(true, Ordering::Relaxed);
+}
+
+/// Whether the controller must fail on an inconsistency that it would repair in production.
+pub fn is_strict() -> bool {
+    current().is_some() || STRICT.load(Ordering::Relaxed)
 }
 
 /// Returns the simulation's hook of this type, or `None` outside a simulation. Panics if a simulation lacks the hook, because it would

@@ -103,7 +103,7 @@ impl NodeConfig {
             quorum_loss_probe_interval: Some(3 * millis(self.election.1)),
             // Resend entries to a follower whose disk was rolled back, which would otherwise never catch up. Tests disable this, to detect
             // the loss of acknowledged entries.
-            allow_log_reversion: Some(!cfg!(test) && !host::simulation::is_active()),
+            allow_log_reversion: Some(!cfg!(test) && !host::simulation::is_strict()),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             max_in_snapshot_log_to_keep: self.keep_entries,
             replication_lag_threshold: self.keep_entries / 2,

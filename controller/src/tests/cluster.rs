@@ -72,6 +72,7 @@ impl Controller {
         };
         let authorities = Authorities::single(ca);
         let client = live.client_config(authorities.trust());
+        host::simulation::make_strict();
         let node = Node::start(config, open("log"), open("snapshots"), client)
             .await
             .unwrap();

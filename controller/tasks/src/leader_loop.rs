@@ -42,7 +42,7 @@ const LOST_AGE_MAX: Duration = Duration::from_millis(100);
 /// Interval of the full reconcile that detects missed changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// The same in the simulation, whose runs are shorter than that.
-const SIMULATED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const STRICT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The simulation's hook that creates the observer of one term.
 pub type NewObserver = fn() -> Box<dyn Observer>;
@@ -147,8 +147,8 @@ impl LeaderLoop {
                 IterationOutcome::NoChange => PAUSE,
                 IterationOutcome::Idle => Duration::ZERO,
             };
-            let check_interval = if host::simulation::is_active() {
-                SIMULATED_CHECK_INTERVAL
+            let check_interval = if host::simulation::is_strict() {
+                STRICT_CHECK_INTERVAL
             } else {
                 CHECK_INTERVAL
             };

@@ -54,9 +54,9 @@ const MECHANISMS: &[Mechanism] = &[
         advice: "this is a schema gate; use State::supports or Feature::is_in",
     },
     Mechanism {
-        pattern: r"\bsimulation::install\b",
+        pattern: r"\bsimulation::(install|make_strict)\b",
         owners: &["controller/src/simulated_host.rs"],
-        advice: "only the simulation may replace the clock and the random numbers",
+        advice: "only tests may enable the simulation or its checks",
     },
 ];
 

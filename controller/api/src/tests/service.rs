@@ -90,6 +90,7 @@ impl TestMember {
         let open = |name: &str| Disk::from(OsDir::open(&tmp.path().join(name)).unwrap());
         let authorities = Authorities::single(&authority);
         let tls = live.client_config(authorities.trust());
+        host::simulation::make_strict();
         let node = Node::start(config, open("log"), open("snapshots"), tls)
             .await
             .unwrap();

@@ -127,7 +127,7 @@ impl ChangeTracker {
         };
         if let Some(first) = found.first() {
             let step = &first.command.kind;
-            if host::simulation::is_active() {
+            if host::simulation::is_strict() {
                 panic!("the leader's loop missed a change: {step:?}");
             }
             tracing::error!(?step, "the leader's loop missed a change: please report this");

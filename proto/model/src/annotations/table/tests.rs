@@ -53,12 +53,17 @@ fn annotation_needs_its_feature_only_where_it_has_an_effect() {
 }
 
 #[test]
-fn rows_take_precedence_over_the_wildcards_of_their_domains() {
+fn invalid_value_or_place_causes_exactly_one_error() {
     for (kind, key, valid) in [
         (Kind::Namespace, pod_security::DEFAULT_LEVEL, "baseline"),
         (Kind::Namespace, SHARE_HOSTS, "shop"),
         (Kind::IngressClass, settings::TRUSTED_PROXIES, "10.0.0.0/8"),
         (Kind::IngressClass, settings::ACCESS_LOG, "true"),
+        (Kind::IngressClass, settings::PROXY_PROTOCOL, "10.0.0.0/8"),
+        (Kind::IngressClass, settings::UNDERSCORES_IN_HEADERS, "true"),
+        (Kind::Pod, at_most_once::ANNOTATION, "true"),
+        (Kind::Pod, oom_kill::ANNOTATION, "container"),
+        (Kind::Pod, isolation::PIDS_LIMIT, "100"),
     ] {
         let count_errors = |kind, value| {
             let (object, mut errors) = (annotated(kind, key, value), Errors::default());
