@@ -205,7 +205,15 @@ impl HttpClient {
     }
 
     async fn connect_in_time(&self, url: &Uri, proxy: Option<&Proxy>) -> Result<Connection, HttpError> {
-        let connection = timeout(CONNECT_TIMEOUT, self.connect_through(url, proxy)).await;
+        // A pull has mirrors, and an optional proxy has the direct route. The last resort gets more time, for example for a slow resolver.
+        let is_last_resort =
+            self.routing == Routing::PreferProxy && self.proxies.select(url, self.routing).is_none();
+        let limit = if is_last_resort {
+            self.response_timeout
+        } else {
+            CONNECT_TIMEOUT
+        };
+        let connection = timeout(limit, self.connect_through(url, proxy)).await;
         connection.map_err(|_| HttpError::Connect {
             host: host(url),
             source: io::Error::from(io::ErrorKind::TimedOut).into(),
