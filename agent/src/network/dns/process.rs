@@ -56,7 +56,7 @@ pub(super) async fn start(directory: &Path) -> io::Result<(Child, Client)> {
     fs::create_dir_all(directory)?;
     // The unprivileged process must be able to check the names, but only root may connect.
     fs::set_permissions(directory, fs::Permissions::from_mode(0o711))?;
-    copy_resolv_conf(directory)?;
+    update_resolv_conf(directory);
     let helper = Helper::new("dns", Some(directory));
     let (child, stream) = helper.spawn_daemon(&directory.join(NEXT_SOCKET)).await?;
     tracing::info!(pid = child.id(), "started the DNS process");
@@ -72,9 +72,14 @@ pub(super) fn promote(directory: &Path) -> io::Result<()> {
 pub(super) async fn follow_resolv_conf(directory: &Path) -> Infallible {
     loop {
         tokio::time::sleep(RESOLV_CONF_INTERVAL).await;
-        if let Err(error) = copy_resolv_conf(directory) {
-            tracing::warn!(%error, "failed to copy {RESOLV_CONF}; the DNS process keeps its upstream resolvers");
-        }
+        update_resolv_conf(directory);
+    }
+}
+
+/// A failure, such as a full disk, must not keep the process from serving the cluster's names.
+fn update_resolv_conf(directory: &Path) {
+    if let Err(error) = copy_resolv_conf(directory) {
+        tracing::warn!(%error, "failed to copy {RESOLV_CONF}; the DNS process keeps its upstream resolvers");
     }
 }
 
