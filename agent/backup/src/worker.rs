@@ -77,10 +77,14 @@ fn confine(start: &mut Start, agent: &UnixStream) -> Result<Option<Directory>, E
     let source = directory
         .as_ref()
         .zip(location)
-        .map(|(directory, it)| directory.mount_source(&it.path));
-    confinement::enter(start, source.transpose()?.as_deref()).map_err(|error| Error::Confinement {
+        .map(|(directory, it)| directory.mount_source(&it.path))
+        .transpose()?;
+    confinement::enter(start, source.as_deref()).map_err(|error| Error::Confinement {
         cause: error_chain(&error),
     })?;
+    if let Some((directory, source)) = directory.as_ref().zip(source) {
+        directory.check_same_disk(&source)?;
+    }
     Ok(directory)
 }
 

@@ -173,6 +173,8 @@ fn confined_worker_keeps_trusted_attributes_and_follows_links_only_to_repositori
         Ok(4)
     );
 
+    assert!(cluster.ctl_ok(&["volume", "list"]).contains("data"));
+
     for change in [
         "mv moved/data/data packs; ln -s $PWD/packs moved/data/data",
         "rm -r moved/data; mkdir moved/data",

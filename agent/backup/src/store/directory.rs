@@ -66,7 +66,7 @@ impl Directory {
     /// Returns the directory that a worker needs for the repository `key`.
     ///
     /// A symbolic link can dangle in the worker, where the backups behind it would appear to be missing. A hostile file server can also
-    /// point it to any directory of the node. So a link is followed only to an existing repository, and any other link is an error.
+    /// point it to any directory of the node. So a link is followed only to existing repositories, and any other link is an error.
     pub(crate) fn mount_source(&self, key: &str) -> Result<PathBuf, Error> {
         let repository = self.path.join(key);
         let refuse = |link: &Path| Error::Link {
@@ -80,11 +80,20 @@ impl Directory {
         let mut parents = repository.ancestors().take_while(|path| *path != self.path);
         match parents.find(|path| path.is_symlink()) {
             None => Ok(self.path.clone()),
-            Some(_) if repository.join("config").is_file() && repository.join("keys").is_dir() => {
-                Ok(repository)
-            }
+            Some(_) if is_repository(&repository) => Ok(repository),
+            Some(link) if has_only_repositories(link) => Ok(link.to_owned()),
             Some(link) => Err(refuse(link)),
         }
+    }
+
+    /// Fails if the disk was lazily unmounted before the worker mounted `source`, which would then be on the disk below.
+    pub(crate) fn check_same_disk(&self, source: &Path) -> Result<(), Error> {
+        let status = fs::metadata(source).map_err(|error| Error::file("open", source, error))?;
+        if source == self.path && status.dev() != self.device {
+            let cause = format!("the file system of {} changed during the job", source.display());
+            return Err(Error::NotMounted { cause });
+        }
+        Ok(())
     }
 
     pub(super) fn find_medium(&self, scratch: &Path) -> Result<Medium, Error> {
@@ -187,6 +196,27 @@ impl Directory {
         }
         Ok(directory)
     }
+}
+
+fn is_repository(path: &Path) -> bool {
+    path.join("config").is_file() && path.join("keys").is_dir()
+}
+
+fn has_only_repositories(path: &Path) -> bool {
+    list(path).is_ok_and(
+        |Listing {
+             mut directories,
+             objects,
+         }| {
+            directories.remove("lost+found");
+            // An interrupted first backup may not have written `config`.
+            objects.is_empty()
+                && directories
+                    .iter()
+                    .all(|name| path.join(name).join("keys").is_dir())
+                && directories.iter().any(|name| is_repository(&path.join(name)))
+        },
+    )
 }
 
 /// Returns the nearest mount point above `path` in `fstab`, unless `mounts` has it or a nearer one. Both have the format of fstab(5).

@@ -203,7 +203,10 @@ fn backup_creates_nothing_below_the_mount_point_of_a_missing_disk() {
     let id = back_up("").unwrap().repository_id;
     back_up(&id).unwrap();
 
+    let directory = crate::store::Directory::open(location).unwrap().0;
+    directory.check_same_disk(location).unwrap();
     drop(mount);
+    directory.check_same_disk(location).unwrap_err();
     assert_fails(back_up(&id), "is missing at shop/db");
     assert_fails(back_up(""), "none of the earlier backups");
     assert!(fs::read_dir(location).unwrap().next().is_none());
