@@ -41,7 +41,7 @@ const LEVEL_INTERVAL: Duration = Duration::from_secs(5);
 const LOST_AGE_MAX: Duration = Duration::from_millis(100);
 /// Interval of the full reconcile that detects missed changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
-/// The same in the simulation, whose runs are shorter than that.
+/// The same in tests, whose runs are shorter than that.
 const STRICT_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The simulation's hook that creates the observer of one term.
