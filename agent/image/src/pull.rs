@@ -340,7 +340,7 @@ impl Store {
 
 /// Whether an endpoint answered the TLS handshake as a plain HTTP server does.
 fn lacks_tls(endpoint: &Endpoint, error: &RegistryError) -> bool {
-    let RegistryError::Http(error @ HttpError::Tls { host, source }) = error else {
+    let RegistryError::Http(error @ HttpError::Tls { host, source, .. }) = error else {
         return false;
     };
     // For a host other than loopback, a closed connection is more likely caused by a firewall than by a server without TLS.

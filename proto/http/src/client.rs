@@ -20,12 +20,10 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tower::ServiceExt;
 
-use crate::proxy::Proxy;
+use crate::proxy::{Proxy, log_route_change};
 use crate::url::{host, host_name, is_https, is_supported, origin, port, resolve_location, same_origin};
-use crate::{HttpError, ProxySettings, Routing};
+use crate::{CONNECT_TIMEOUT, HttpError, ProxySettings, Routing};
 
-/// Timeout for establishing a connection on one route, including DNS, the proxy and the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of redirects for one request.
 const REDIRECTS_MAX: u32 = 10;
 /// Connections kept for reuse: one for each concurrent layer of a pull, to the registry and to its blob storage.
@@ -197,9 +195,23 @@ impl HttpClient {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
-        // After two failures, report that of the proxy, which is the configured route.
-        let second = attempt(!prefers_proxy).await;
-        let connection = second.map_err(|second| if prefers_proxy { first } else { second })?;
+        let connection = match attempt(!prefers_proxy).await {
+            Ok(connection) => connection,
+            Err(second) => {
+                let (proxied, direct) = if prefers_proxy {
+                    (first, second)
+                } else {
+                    (second, first)
+                };
+                // The proxy is the configured route, so report its failure unless the direct route reached the server.
+                return Err(if matches!(direct, HttpError::Tls { .. }) {
+                    direct
+                } else {
+                    proxied
+                });
+            }
+        };
+        log_route_change(!prefers_proxy, &first);
         self.prefers_proxy.store(!prefers_proxy, Ordering::Relaxed);
         Ok(connection)
     }
@@ -215,7 +227,7 @@ impl HttpClient {
         };
         let connection = timeout(limit, self.connect_through(url, proxy)).await;
         connection.map_err(|_| HttpError::Connect {
-            host: host(url),
+            host: host(url) + &proxy.map(Proxy::route).unwrap_or_default(),
             source: io::Error::from(io::ErrorKind::TimedOut).into(),
         })?
     }
@@ -230,13 +242,13 @@ impl HttpClient {
         }
         let stream = self.tcp.clone().oneshot(first.clone()).await;
         let stream = stream.map_err(|error| HttpError::Connect {
-            host: host(first),
+            host: host(url) + &proxy.map(Proxy::route).unwrap_or_default(),
             source: error.into(),
         })?;
         let mut stream: Box<dyn Io> = Box::new(stream.into_inner());
         if let Some(proxy) = proxy {
             if is_https(first) {
-                stream = self.tls_handshake(stream, first, host_name(first)).await?;
+                stream = self.tls_handshake(stream, first, host_name(first), None).await?;
             }
             if secure {
                 stream = open_tunnel(stream, proxy, url).await?;
@@ -244,7 +256,7 @@ impl HttpClient {
         }
         if secure {
             let name = self.server_name.as_deref().unwrap_or(host_name(url));
-            stream = self.tls_handshake(stream, url, name).await?;
+            stream = self.tls_handshake(stream, url, name, proxy).await?;
         }
         let sender = http_handshake(stream, url).await?;
         let proxy = proxy.filter(|_| !secure).cloned();
@@ -256,12 +268,14 @@ impl HttpClient {
         stream: Box<dyn Io>,
         url: &Uri,
         name: &str,
+        proxy: Option<&Proxy>,
     ) -> Result<Box<dyn Io>, HttpError> {
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| HttpError::InvalidUrl { url: url.to_string() })?;
         match self.tls.connect(name, stream).await {
             Ok(stream) => Ok(Box::new(stream)),
             Err(source) => Err(HttpError::Tls {
+                route: proxy.map(Proxy::route).unwrap_or_default(),
                 host: host(url),
                 source,
             }),

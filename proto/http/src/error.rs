@@ -10,14 +10,16 @@ pub enum HttpError {
     /// The connection to the server or its proxy failed.
     #[error("cannot reach {host}")]
     Connect {
-        /// Host and port.
+        /// Host and port, followed by the proxy if there is one.
         host: String,
         /// Cause.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The TLS handshake failed, or the certificate is not trusted.
-    #[error("TLS handshake with {host} failed")]
+    #[error("TLS handshake with {host}{route} failed")]
     Tls {
+        /// Names the proxy, which may have answered instead of the server. Empty for a direct connection.
+        route: String,
         /// Host and port.
         host: String,
         /// Cause.

@@ -17,6 +17,9 @@ pub use error::HttpError;
 pub use proxy::{ProxySettings, Routing};
 pub use retry_after::RetryAfter;
 
+/// Timeout for establishing a connection on one route, including DNS, the proxy and the TLS handshake.
+const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Prepares [`BlockingClient`]s for the URLs in `servers`. Call it before the process loses access to files and Unix sockets.
 /// It starts no thread.
 pub fn preload(servers: &[&str]) {

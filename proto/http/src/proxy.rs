@@ -11,7 +11,7 @@ use http::{HeaderValue, Uri};
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
-use crate::url::{host_name, is_https, is_loopback, is_supported, port};
+use crate::url::{host, host_name, is_https, is_loopback, is_supported, port};
 
 /// The proxy variables. The default uses no proxy. The type lacks `Debug`, because the URLs can contain passwords.
 #[derive(Clone, Default)]
@@ -82,6 +82,7 @@ impl ProxySettings {
 impl Proxy {
     /// Parses `[SCHEME://][USER[:PASSWORD]@]HOST[:PORT]`. As in Go, an invalid value means no proxy.
     fn parse(text: &str) -> Option<Self> {
+        let text = text.trim();
         let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
         // A URL parser would mistake a part of a password with an unescaped `/` or `#` for the host, which errors quote.
         let (login, address) = rest.rsplit_once('@').unzip();
@@ -94,10 +95,27 @@ impl Proxy {
         (is_supported(&url) || scheme.starts_with("socks")).then_some(Self { url, login })
     }
 
+    /// Returns the words that follow a server's name in an error.
+    pub(crate) fn route(&self) -> String {
+        format!(" through the proxy {}", host(&self.url))
+    }
+
     /// Returns the value of `Proxy-Authorization` (RFC 7617).
     pub(crate) fn authorization(&self) -> Option<HeaderValue> {
         let login = BASE64_STANDARD.encode(self.login.as_ref()?.join(&b':'));
         format!("Basic {login}").parse().ok()
+    }
+}
+
+/// Logs that a client with [`Routing::PreferProxy`] has switched to its other route.
+pub(crate) fn log_route_change(uses_proxy: bool, error: &(dyn std::error::Error + 'static)) {
+    if uses_proxy {
+        tracing::info!(error, "the direct connection failed; using the proxy again");
+    } else {
+        tracing::warn!(
+            error,
+            "the proxy failed; connecting directly. List a local server in NO_PROXY"
+        );
     }
 }
 

@@ -301,7 +301,7 @@ impl Client {
         let stall = Some(self.stall_timeout);
         let response = self.http.send(|agent| {
             let request = agent.configure_request(request.clone());
-            let request = request.timeout_resolve(stall).timeout_connect(stall);
+            let request = request.timeout_resolve(stall);
             let request = request.timeout_per_read(stall).timeout_per_write(stall).build();
             match body {
                 Some(body) => agent.run(request.map(|()| body)),

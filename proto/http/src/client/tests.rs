@@ -15,6 +15,7 @@ const PROXIED_HOST: &str = "0.0.0.0";
 fn untrusted_certificate_is_not_mistaken_for_plain_http() {
     let is_plain = |source| {
         HttpError::is_plain_http_server(&HttpError::Tls {
+            route: String::new(),
             host: String::new(),
             source,
         })
@@ -192,6 +193,7 @@ async fn failed_or_silent_proxy_is_bypassed_unless_it_is_required() {
         fetch_despite(refusal, Routing::PreferProxy).await.unwrap();
         let error = fetch_despite(refusal, Routing::RequireProxy).await.unwrap_err();
         let text = format!("{error} {error:?}");
+        assert!(error.to_string().contains("the proxy 127.0.0.1:"), "{text}");
         assert!(text.contains(cause) && !text.contains("hunter2"), "{text}");
     }
 }

@@ -159,6 +159,28 @@ fn server_is_reached_directly_if_it_is_excepted_or_the_proxy_fails() {
 }
 
 #[test]
+fn failed_proxy_is_named_and_hides_no_certificate_error() {
+    let (server, _) = serve_mutual_tls(false);
+    let other = rcgen::generate_simple_self_signed([]).unwrap().cert.pem();
+    let (proxy, _requests) = serve(vec![response(502, "")]);
+    let client = Client::new(&Config {
+        url: &format!("https://{PROXIED_HOST}:{}/bucket", server.port()),
+        ca_bundle: other.as_bytes(),
+        proxy: ProxySettings {
+            https: proxy.url.replace("/bucket/prefix", " "), // trailing spaces are ignored
+            ..ProxySettings::default()
+        },
+        ..Config::default()
+    });
+    let mut client = client.unwrap();
+    client.backoff = Backoff::from_millis(0, 0);
+    assert!(matches!(client.delete("key"), Err(Error::Certificate { .. })));
+    // Each server accepts only one connection.
+    let error = client.delete("key").unwrap_err().to_string();
+    assert!(error.contains("through the proxy 127.0.0.1:"), "{error}");
+}
+
+#[test]
 fn keys_of_an_assumed_role_sign_requests_until_their_renewal() {
     let keys = "<AccessKeyId>assumed</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t</SessionToken>";
     let (sts, sts_requests) = serve(vec![
