@@ -146,8 +146,7 @@ impl JobRunner<'_> {
         role: Role<'_, '_>,
         revocation: &CancellationToken,
     ) -> Result<BackupJobResult, Status> {
-        start.job = Some(self.job.clone());
-        let mut worker = Worker::spawn()?;
+        let mut worker = Worker::spawn(start.job.insert(self.job.clone()))?;
         let result = tokio::select! {
             result = self.converse(&mut worker, &start, role) => result,
             () = self.cancellation.cancelled() => Err(cancelled()),

@@ -9,11 +9,12 @@ use agent_backup::protocol::{Event, MESSAGE_BYTES_MAX, Report, Start};
 use agent_backup::worker::EXIT_TIMEOUT;
 use agent_process::{Helper, frame};
 use prost::Message;
+use rpc::v1::BackupJob;
 use tokio::net::UnixStream;
 use tokio::process::Child;
 use tonic::Status;
 
-/// The environment variables that the worker inherits. They configure the root certificates, the proxy and the instance role.
+/// The environment variables that a job with S3 inherits. They configure the root certificates, the proxy and the instance role.
 const ENVIRONMENT: [&str; 11] = [
     "AWS_EC2_METADATA_SERVICE_ENDPOINT",
     "HTTPS_PROXY",
@@ -36,10 +37,11 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub(super) fn spawn() -> Result<Self, Status> {
+    pub(super) fn spawn(job: &BackupJob) -> Result<Self, Status> {
         // The worker logs to its standard error. With the journal's datagram socket, it could send to abstract Unix sockets as uid 0.
         let helper = Helper::new("backup", None).env("JOURNAL_STREAM", "");
-        let spawned = helper.inherit(&ENVIRONMENT).spawn();
+        let uses_s3 = job.repository.as_ref().is_some_and(|it| it.s3.is_some());
+        let spawned = helper.inherit(if uses_s3 { &ENVIRONMENT } else { &[] }).spawn();
         let (child, control) = spawned
             .map_err(|error| Status::unavailable(format!("failed to start a backup process: {error}")))?;
         Ok(Self { child, control })
