@@ -17,14 +17,14 @@ struct Mechanism {
 const MECHANISMS: &[Mechanism] = &[
     Mechanism {
         pattern: concat!(
-            r"(?i)(delay|pause|backoff|wait)\w*\s*(\*= *2|= [^;]*(delay|pause|backoff|wait)\w* \* 2\b|<<|\.(saturating|checked)_mul\(2\))",
+            r"(?i)(delay|pause|backoff|wait|interval|retry)\w*\s*(\*= *2|= [^;]*(delay|pause|backoff|wait|interval|retry)\w* \* 2\b|<<|\.(saturating|checked)_mul\(2\)|\.mul_f\d+\([1-9])",
             r"|(<< |shl\(|pow\()\(*[\w.]*(attempt|failure|retr[iy]|tries)\w*([^.\w]|\.\w+\()"
         ),
         owners: &["proto/base/"],
         advice: "this is an exponential backoff; use base::Backoff",
     },
     Mechanism {
-        pattern: r"\bclient::(conn|legacy)\b|\bureq::(get|post|put|agent)\(|\bAgent::(new_with|with_parts|config_builder)|\breqwest::",
+        pattern: r"\bclient::(conn|legacy)\b|\bureq::(get|head|post|put|patch|delete|run|agent)\(|\bAgent::(new_with|with_parts|config_builder)|\breqwest::",
         // Probes and the tunnel send requests inside the cluster, over their own connections.
         owners: &[
             "proto/http/",
@@ -39,8 +39,8 @@ const MECHANISMS: &[Mechanism] = &[
         advice: "this loads the system's root certificates; use the crate `outbound`",
     },
     Mechanism {
-        pattern: r"wait_for\([^;!]*\bis_me\b",
-        owners: &["controller/raft/src/term.rs"],
+        pattern: r"wait_for\([^;!]*\bis_me\b|\bleadership\w*\.changed\(\)",
+        owners: &["controller/raft/"],
         advice: "this is a term loop; add a task to controller/tasks/src/lib.rs",
     },
     Mechanism {
@@ -86,6 +86,8 @@ mod tests {
     fn second_implementations_are_reported() {
         for (code, advice) in [
             ("delay *= 2;", "backoff"),
+            ("retry_after = retry_after.mul_f64(1.5);", "backoff"),
+            ("leadership.changed().await", "term loop"),
             ("pause = (pause * 2).min(PAUSE_MAX);", "backoff"),
             ("FIRST.saturating_mul(1 << self.failures.min(16))", "backoff"),
             ("sleep(FIRST * 2_u32.pow(attempt))", "backoff"),
