@@ -184,7 +184,7 @@ async fn issue(
     user_config.set_current_context(context(args.name.clone()));
     user_config.write(&file)?;
     out.line(format_args!(
-        "{} is for user {}, until {expires}: hand it over on a safe way; `ctl config import` takes it",
+        "{} is for user {}, until {expires}: send it over a secure channel, and load it with `ctl config import`",
         file.display(),
         args.name
     ))

@@ -100,6 +100,12 @@ async fn restart_exited(
             layout.name, record.controllers, record.nodes
         )));
     }
+    if args.bin_dir.is_some() {
+        out.note(format_args!(
+            "cluster {} exists and keeps its programs; --bin-dir applies only to a new cluster",
+            layout.name
+        ));
+    }
     let mut record = Record {
         processes: record.processes.clone(),
         name: record.name.clone(),
