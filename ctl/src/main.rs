@@ -167,7 +167,7 @@ commands! {
     Token(commands::token::TokenArgs),
     /// Manage user certificates and the CA, and check permissions
     Auth(commands::auth::AuthArgs),
-    /// List or remove controllers; back up or restore the cluster
+    /// Create, change, back up or restore a cluster; list or remove controllers
     Cluster(commands::cluster::ClusterArgs),
     /// Back up, restore, move and import the data of PersistentVolumeClaims
     Volume(commands::volume::VolumeArgs),
@@ -285,7 +285,7 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Create(args) => commands::create::run(args, open, global.namespace.as_deref(), out).await,
         CtlCommand::Token(args) => commands::token::run(args, &open()?, out).await,
         CtlCommand::Auth(args) => commands::auth::run(args, &open()?, &path, used, out).await,
-        CtlCommand::Cluster(args) => commands::cluster::run(args, open, out).await,
+        CtlCommand::Cluster(args) => commands::cluster::run(args, &path, open, out).await,
         CtlCommand::Volume(args) => commands::volume::run(args, &open()?, out).await,
         CtlCommand::Config(args) => commands::config::run(args, &path, used, out),
         CtlCommand::Dev(args) => dev::run(args, path, out).await,

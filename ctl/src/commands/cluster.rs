@@ -1,7 +1,10 @@
 //! `ctl cluster members`: lists the controllers with their roles and progress. `ctl cluster remove`: removes one. The backup
 //! subcommands are in `backup.rs`.
 
+mod apply;
 mod check_upgrade;
+
+use std::path::Path;
 
 use clap::Subcommand;
 use rpc::v1::{MembersRequest, RemoveMemberRequest};
@@ -19,6 +22,8 @@ pub(crate) struct ClusterArgs {
 
 #[derive(Subcommand)]
 enum ClusterCommand {
+    /// Create or change a cluster over SSH, from a file that lists its hosts
+    Apply(apply::ApplyArgs),
     /// List the controllers with their Raft role, lag and health
     Members,
     /// Remove a running or failed controller from the cluster; its name can then be reused
@@ -45,10 +50,12 @@ struct RemoveArgs {
 /// Runs `ctl cluster`.
 pub(crate) async fn run(
     args: ClusterArgs,
+    config: &Path,
     open: impl FnOnce() -> Result<Cluster, CtlError>,
     out: &mut Output,
 ) -> Result<(), CtlError> {
     match args.verb {
+        ClusterCommand::Apply(args) => apply::run(args, config, out).await,
         ClusterCommand::Members => list_members(&open()?, out).await,
         ClusterCommand::Remove(args) => remove(args, &open()?, out).await,
         ClusterCommand::Backup(args) => backup::backup(args, &open()?, out).await,

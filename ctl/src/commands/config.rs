@@ -1,6 +1,6 @@
 //! `ctl config`: manages the contexts in the client's configuration.
 
-mod kubeconfig;
+pub(super) mod kubeconfig;
 
 use std::path::{Path, PathBuf};
 

@@ -26,7 +26,7 @@ const SEC1_HEADER: &[u8] = b"\x30\x77";
 const PEM_LINE_BYTES: usize = 48;
 
 /// Builds a kubeconfig. A kubeconfig cluster has one server, so further controllers get their own contexts: NAME-2 and so on.
-pub(super) fn from_context(context: &Context) -> Result<Value, CtlError> {
+pub(crate) fn from_context(context: &Context) -> Result<Value, CtlError> {
     let user = match context.credentials()? {
         Credentials::Certificate { cert, key } => json!({
             "client-certificate-data": STANDARD.encode(cert),

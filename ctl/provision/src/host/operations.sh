@@ -1,0 +1,267 @@
+# shellcheck shell=bash
+# The operations that `ctl cluster apply` runs on a host as root. Each `op_` function stops at its first failure, and can be repeated.
+# Secrets are passed only to builtins, or in the environment.
+export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C
+unset "${!BULKHEAD_@}"
+umask 022
+run=/run/bulkhead-apply
+work=$run/work
+packages=/var/cache/bulkhead-apply
+etc=/etc/bulkhead
+data=/var/lib/bulkhead/controller
+# This file exists during an init or a controller's join. It proves that data without member.json belongs to no running cluster.
+marker=$etc/controller.incomplete
+backup_unit=bulkhead-cluster-backup
+
+fail() { echo "$*" >&2; exit 1; }
+fact() { printf '%s=%s\036' "$1" "$2"; }
+file_fact() { [[ ! -e $2 ]] || fact "$1" "$(<"$2")"; }
+
+replace_file() { # PATH MODE CONTENT: atomic and durable. An existing file keeps its owner and mode, and a symlink its target.
+	local path
+	path=$(realpath "$1")
+	if [[ -e $path ]]; then cp -p "$path" "$path.new"; else install -m "$2" /dev/null "$path.new"; fi
+	printf %s "$3" >"$path.new" || fail "cannot write $path"
+	sync "$path.new"
+	mv "$path.new" "$path"
+	sync "${path%/*}"
+}
+
+# --- Facts ---
+
+op_programs() {
+	local program
+	for program in $(type -P bulkhead-controller bulkhead-agent); do stat -L -c '%n %s %Y' "$program"; done
+}
+
+op_facts() {
+	local role version active
+	active=" $(systemctl list-units --state=active --plain --no-legend --full 'bulkhead-*' {'k3s*','k0s*','rke2-*',kubelet}.service | cut -d ' ' -f 1 | xargs) "
+	fact units "$active"
+	fact hostname "${HOSTNAME,,}"
+	fact free "$(df -B1 --output=avail /usr /var/lib /var/cache)"
+	fact programs "$(op_programs)"
+	file_fact record "$etc/cluster.json"
+	for role in controller agent; do
+		# A program that is missing or was truncated by a power cut has no version.
+		if version=$("bulkhead-$role" --version 2>/dev/null); then fact "$role.version" "$version"; fi
+		file_fact "$role.env" "$etc/$role.env"
+		file_fact "$role.restart" "$run/restart-$role"
+	done
+	# The node's key stays on the host.
+	[[ ! -e $etc/node.json ]] || fact agent.identity "{$(grep -oE '"(name|clusterId)": *"[^"]*"' "$etc/node.json" | paste -sd ,)}"
+	if [[ -e $data/member.json ]]; then
+		file_fact controller.identity "$data/member.json"
+		[[ ! -e $marker ]] || rm "$marker"
+	elif [[ -e $marker ]]; then
+		fact leftovers interrupted
+	elif [[ -e $data/log || -e $data/snapshots || -e $etc/controller/ca.key ]]; then
+		fact leftovers unexplained
+	fi
+	[[ ! -d $etc/backup ]] || fact backups ''
+	[[ $active != *" $backup_unit.timer "* ]] || file_fact backups "$etc/backup/fingerprint"
+}
+
+# --- Installation ---
+
+op_stage() { # INSTALL.SH SHA256SUMS
+	printf %s "$1" >"$work/install.sh"
+	printf %s "$2" >"$work/SHA256SUMS"
+}
+
+# The workstation has verified the signature, and install.sh verifies the checksums again.
+op_list_packages() { sh "$work/install.sh" --from "$work" --unsigned --components "$1" --list; }
+
+op_upload() { # NAME BYTES
+	mkdir -p "$packages"
+	timeout 30m head -c "$2" >"$packages/$1" || fail "cannot write $packages/$1"
+}
+
+op_install() { # COMPONENTS
+	cp "$work/SHA256SUMS" "$packages/"
+	sh "$work/install.sh" --from "$packages" --unsigned --components "$1" >&2
+	rm -r "$packages"
+	sync -f /usr /etc /var/lib
+}
+
+op_record() { replace_file "$etc/cluster.json" 0644 "$1"; }
+
+# --- Services ---
+
+op_check_settings() { # ROLE NAME...
+	local help name
+	help=$("bulkhead-$1" run --help)
+	for name in "${@:2}"; do
+		[[ $name != BULKHEAD_* || $name == BULKHEAD_LOG || $help == *"${name}="* ]] ||
+			fail "the $1 has no setting $name; \`bulkhead-$1 run --help\` lists the settings"
+	done
+}
+
+write_settings() { # ROLE CONTENT
+	local group=root
+	[[ $1 == agent ]] || group=bulkhead # the controller reads the file on a reload
+	[[ -e $etc/$1.env ]] || install -m 0640 -g "$group" /dev/null "$etc/$1.env"
+	replace_file "$etc/$1.env" 0640 "$2"
+}
+
+op_configure() { # ROLE SETTINGS: precedes an init or a join, which starts the service
+	write_settings "$1" "$2"
+	rm -f "$run/restart-$1"
+}
+
+fail_with_journal() { # UNIT MESSAGE
+	journalctl --unit "$1" --lines 12 --output cat --no-pager >&2
+	fail "$2; see \`journalctl -u $1\`"
+}
+
+op_restart() { # ROLE SETTINGS
+	: >"$run/restart-$1" # a reboot restarts the service too, so this marker need not be durable
+	write_settings "$1" "$2"
+	systemctl --quiet is-enabled "bulkhead-$1" || systemctl --quiet enable "bulkhead-$1"
+	systemctl --quiet restart "bulkhead-$1" || fail_with_journal "bulkhead-$1" "the $1 does not start"
+	rm "$run/restart-$1"
+}
+
+op_check_agent() { # HOST PORT of its health endpoint
+	local status
+	exec 3<>"/dev/tcp/$1/$2"
+	printf 'GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n' >&3
+	read -r -t 30 _ status _ <&3
+	[[ $status == 200 ]] || fail 'the agent has no session with a controller'
+}
+
+# Moves the controller's files into subdirectories, because the directories may be mount points. member.json moves last, so that the
+# next run repeats an interrupted move.
+move_controller_aside() {
+	local aside path
+	printf -v aside 'removed-%(%Y%m%dT%H%M%S)T'
+	for path in "$etc"/controller/* "$data"/{log,snapshots,audit,member.json}; do
+		[[ -e $path && $path != */removed-* ]] || continue
+		mkdir -p "${path%/*}/$aside"
+		mv "$path" "${path%/*}/$aside/"
+		sync "${path%/*}"
+	done
+	rm -f "$work/admin.yaml"
+}
+
+op_prepare_controller() {
+	[[ ! -e $data/member.json ]] || fail 'a controller was set up on this host after the plan was made'
+	[[ ! -e $marker ]] || move_controller_aside
+	replace_file "$marker" 0644 ''
+}
+
+op_init() { # FLAG...
+	bulkhead-controller init "$@"
+	rm "$marker"
+}
+
+op_join_controller() { # TOKEN FLAG...
+	if [[ -e $data/member.json ]]; then
+		systemctl --quiet start bulkhead-controller || fail_with_journal bulkhead-controller 'the controller does not start'
+	else
+		BULKHEAD_TOKEN=$1 timeout --verbose 5m bulkhead-controller join "${@:2}"
+	fi
+	rm "$marker"
+}
+
+op_join_agent() { # TOKEN FLAG...
+	# After an interrupted join, the certificate of a deleted node must not appear to be valid.
+	if [[ -e $etc/node.json ]]; then
+		systemctl stop bulkhead-agent
+		rm "$etc/node.json"
+		sync "$etc"
+	fi
+	BULKHEAD_TOKEN=$1 bulkhead-agent join "${@:2}"
+}
+
+stop_if_installed() { [[ $(systemctl show -P LoadState "$1") != loaded ]] || systemctl --quiet disable --now "$1"; }
+
+op_retire_controller() {
+	stop_if_installed bulkhead-controller
+	move_controller_aside
+}
+
+op_retire_agent() { # END-PODS
+	printf %s "$1" >"$work/end-pods"
+	bash "$work/end-pods"
+	rm "$etc/node.json"
+	sync "$etc"
+}
+
+# --- The API. Only the first controller has an admin.yaml, which may have expired, so each session issues its own certificate. ---
+
+op_ctl() {
+	type -P ctl >/dev/null || fail 'ctl is not installed on this controller; install the package bulkhead-ctl'
+	[[ -e $work/admin.yaml ]] || bulkhead-controller issue-admin --name cluster-apply --output "$work/admin.yaml" >/dev/null
+	ctl --config "$work/admin.yaml" "$@"
+}
+
+op_members() {
+	# The list of members is served without a quorum, so a linearizable read must first prove that this controller is up to date.
+	op_ctl token list >/dev/null
+	op_ctl cluster members
+}
+
+op_drain() { # NODE
+	op_ctl drain "$1" --ignore-daemonsets --delete-emptydir-data ||
+		fail "node $1 is not drained; run \`ctl drain $1\` with the flags that its pods need, or \`ctl uncordon $1\` to keep the node"
+}
+
+op_ca() { cat "$etc/controller/ca.pem"; }
+op_identity() { cat "$data/member.json"; }
+
+op_diff_objects() { # MANIFESTS: prints the differences
+	printf %s "$1" >"$work/objects.yaml"
+	op_ctl diff -f "$work/objects.yaml" || (($? == 1))
+}
+
+op_apply_objects() { # MANIFESTS
+	printf %s "$1" >"$work/objects.yaml"
+	op_ctl apply -f "$work/objects.yaml"
+}
+
+op_issue_context() { # USER
+	op_ctl auth issue --group bulkhead:admins --ttl 90d --file "$work/user.yaml" -- "$1" >/dev/null
+	cat "$work/user.yaml"
+	rm "$work/user.yaml"
+}
+
+# --- Backups ---
+
+op_schedule_backups() { # SCHEDULE SCRIPT KEY ENVIRONMENT FINGERPRINT
+	systemd-analyze calendar -- "$1" || fail 'backups.schedule is not a calendar event; see systemd.time(7)'
+	install -d -m 0700 "$etc/backup"
+	rm -f "$etc/backup/fingerprint"
+	replace_file "$etc/backup/run" 0600 "$2"
+	replace_file "$etc/backup/key" 0600 "$3"
+	replace_file "$etc/backup/env" 0600 "$4"
+	replace_file "/etc/systemd/system/$backup_unit.service" 0644 "[Unit]
+Description=Bulkhead cluster backup
+After=bulkhead-controller.service
+ConditionPathExists=$data/member.json
+[Service]
+Type=oneshot
+EnvironmentFile=$etc/backup/env
+RuntimeDirectory=$backup_unit
+RuntimeDirectoryMode=0700
+UMask=0077
+ExecStart=/bin/sh $etc/backup/run
+"
+	replace_file "/etc/systemd/system/$backup_unit.timer" 0644 "[Timer]
+OnCalendar=$1
+Persistent=true
+[Install]
+WantedBy=timers.target
+"
+	systemctl --quiet enable "$backup_unit.timer" # also reloads the units
+	systemctl restart "$backup_unit.timer"
+	systemctl --quiet start "$backup_unit.service" || fail_with_journal "$backup_unit" 'the first backup failed'
+	replace_file "$etc/backup/fingerprint" 0600 "$5"
+}
+
+op_unschedule_backups() {
+	stop_if_installed "$backup_unit.timer"
+	rm -f "/etc/systemd/system/$backup_unit".{service,timer}
+	systemctl daemon-reload
+	rm -r "$etc/backup"
+}

@@ -1,0 +1,264 @@
+//! Collects the facts about the hosts, and about the cluster through one of its controllers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::Backoff;
+use model::kinds::persistent_volume::HOSTNAME;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::contexts::Contexts;
+use crate::error::{self, ProvisionError};
+use crate::facts::{ClusterFacts, Facts, HostFacts, Leftovers, Member, MemberState, Node, ServiceFacts};
+use crate::file::{ClusterFile, Host, Role};
+use crate::in_parallel;
+use crate::release::Release;
+use crate::ssh::Session;
+
+const INSTALL_SCRIPT: &str = include_str!("../../../deploy/install.sh");
+/// The attempts of an operation that uses the API. Each includes the retries of `ctl`, so together they outlast an election.
+pub(crate) const ATTEMPTS_MAX: u32 = 4;
+pub(crate) const BACKOFF: Backoff = Backoff::from_millis(500, 4000);
+
+pub(crate) async fn observe(
+    file: &ClusterFile,
+    sessions: &[Session],
+    release: &Release,
+    contexts: &Contexts,
+) -> Result<Facts, ProvisionError> {
+    let hosts = file
+        .hosts
+        .iter()
+        .zip(sessions)
+        .map(|(host, session)| observe_host(host, session, release));
+    let mut facts = Facts {
+        hosts: error::collect(in_parallel(hosts).await)?,
+        release_version: release.version.clone(),
+        release_checksums: release.checksums.values().cloned().collect(),
+        ..Facts::default()
+    };
+    match find_cluster(file, sessions, &facts.hosts).await? {
+        Ok(cluster) => facts.cluster = Some(cluster),
+        Err(errors) => facts.cluster_errors = errors,
+    }
+    if let Some(cluster) = facts.cluster.as_mut().filter(|_| !file.manifests.is_empty()) {
+        let differences =
+            call_with_retries(&sessions[cluster.observer], &["diff_objects", &file.manifests]).await?;
+        cluster.objects_differ = !differences.is_empty();
+    }
+    (facts.context, facts.warnings) = contexts.observe(&file.name, facts.cluster.as_ref())?;
+    Ok(facts)
+}
+
+/// Repeats an idempotent operation that uses the API, unless the connection to the host fails.
+pub(crate) async fn retry<T>(
+    operation: impl AsyncFn() -> Result<T, ProvisionError>,
+) -> Result<T, ProvisionError> {
+    for retries in 0..ATTEMPTS_MAX - 1 {
+        match operation().await {
+            Err(ProvisionError::Operation { .. }) => tokio::time::sleep(BACKOFF.delay(retries)).await,
+            result => return result,
+        }
+    }
+    operation().await
+}
+
+pub(crate) async fn call_with_retries(session: &Session, words: &[&str]) -> Result<String, ProvisionError> {
+    retry(async || session.call(words).await).await
+}
+
+/// Returns the names of the release's files that a host needs for these roles.
+pub(crate) async fn list_packages(
+    session: &Session,
+    roles: &BTreeSet<Role>,
+) -> Result<Vec<String>, ProvisionError> {
+    let names = session.call(&["list_packages", &Role::components(roles)]).await?;
+    Ok(names.lines().map(str::to_owned).collect())
+}
+
+/// Lists the members. It fails unless the host's controller has a quorum and has applied all committed entries.
+pub(crate) async fn list_members(session: &Session) -> Result<Vec<Member>, ProvisionError> {
+    let table = session.call(&["members"]).await?;
+    let members = table.lines().skip(1).map(parse_member).collect::<Option<_>>();
+    members.ok_or_else(|| session.error(format!("unexpected output of `ctl cluster members`:\n{table}")))
+}
+
+pub(crate) async fn list_nodes(session: &Session) -> Result<Vec<Node>, ProvisionError> {
+    #[derive(serde::Deserialize)]
+    struct List {
+        items: Vec<Value>,
+    }
+    let output = session
+        .call(&["ctl", "get", "nodes,persistentvolumes", "-o", "json"])
+        .await?;
+    let list: List = parse_json(session, "the list of nodes", &output)?;
+    let mut volumes = BTreeMap::<_, Vec<_>>::new();
+    for volume in list
+        .items
+        .iter()
+        .filter(|item| item["kind"] == "PersistentVolume")
+    {
+        let terms = items(&volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]);
+        let expressions = terms.flat_map(|term| items(&term["matchExpressions"]));
+        let expressions = expressions.filter(|it| it["key"] == HOSTNAME && it["operator"] == "In");
+        let description = match &volume["spec"]["claimRef"] {
+            claim if volume["status"]["phase"] == "Bound" => format!(
+                "pvc/{} (namespace {})",
+                text(&claim["name"]),
+                text(&claim["namespace"])
+            ),
+            _ => format!("pv/{}", text(&volume["metadata"]["name"])),
+        };
+        for node in expressions.flat_map(|expression| items(&expression["values"])) {
+            volumes.entry(text(node)).or_default().push(description.clone());
+        }
+    }
+    let nodes = list
+        .items
+        .iter()
+        .filter(|item| item["kind"] == "Node")
+        .map(|node| Node {
+            name: text(&node["metadata"]["name"]).to_owned(),
+            is_ready: items(&node["status"]["conditions"])
+                .any(|it| it["type"] == "Ready" && it["status"] == "True"),
+            is_cordoned: node["spec"]["unschedulable"] == true,
+            volumes: volumes
+                .remove(text(&node["metadata"]["name"]))
+                .unwrap_or_default(),
+        });
+    Ok(nodes.collect())
+}
+
+pub(crate) fn parse_json<T: DeserializeOwned>(
+    session: &Session,
+    source: &str,
+    text: &str,
+) -> Result<T, ProvisionError> {
+    model::read::confidential::json(text.as_bytes())
+        .map_err(|cause| session.error(format!("{source} is damaged: {cause}")))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn parse_member(row: &str) -> Option<Member> {
+    let mut cells = row.split_whitespace();
+    Some(Member {
+        id: cells.next()?.parse().ok()?,
+        name: cells.next()?.to_owned(),
+        state: match cells.next()? {
+            "leader" => MemberState::Leader,
+            "follower" => MemberState::Follower,
+            "learner" => MemberState::Learner,
+            "unreachable" => MemberState::Unreachable,
+            _ => return None,
+        },
+        address: cells.next()?.to_owned(),
+    })
+}
+
+async fn observe_host(
+    host: &Host,
+    session: &Session,
+    release: &Release,
+) -> Result<HostFacts, ProvisionError> {
+    let output = session.call(&["facts"]).await?;
+    let values = BTreeMap::from_iter(output.split('\x1e').filter_map(|fact| fact.split_once('=')));
+    let get = |key: &str| values.get(key).copied();
+    let words = |key| get(key).unwrap_or_default().split_whitespace();
+    let service = |role: Role, identity_file| {
+        let get = |key| get(&format!("{role}.{key}"));
+        Ok::<_, ProvisionError>(ServiceFacts {
+            version: get("version")
+                .and_then(|line| line.split_whitespace().nth(1))
+                .map(str::to_owned),
+            identity: get("identity")
+                .map(|text| parse_json(session, identity_file, text))
+                .transpose()?,
+            is_active: words("units").any(|unit| unit == format!("bulkhead-{role}.service")),
+            env_file: get("env").map(|text| format!("{text}\n")).unwrap_or_default(),
+            needs_restart: get("restart").is_some(),
+        })
+    };
+    let mut packages = BTreeSet::new();
+    if !host.roles.is_empty() {
+        session.call(&["stage", INSTALL_SCRIPT, &release.index]).await?;
+        for name in list_packages(session, &host.roles.keys().copied().collect()).await? {
+            packages.insert(release.checksum(&name)?.clone());
+        }
+    }
+    let free_bytes = words("free").filter_map(|word| word.parse().ok()).min();
+    Ok(HostFacts {
+        hostname: get("hostname").unwrap_or_default().to_owned(),
+        conflicting_units: Vec::from_iter(words("units").filter(|unit| !unit.starts_with("bulkhead-")))
+            .join(", "),
+        free_bytes: free_bytes.ok_or_else(|| session.error("`df` did not report the free disk space"))?,
+        programs: get("programs").unwrap_or_default().to_owned(),
+        packages,
+        record: get("record")
+            .map(|text| parse_json(session, "/etc/bulkhead/cluster.json", text))
+            .transpose()?,
+        services: [
+            service(Role::Controller, "/var/lib/bulkhead/controller/member.json")?,
+            service(Role::Agent, "/etc/bulkhead/node.json")?,
+        ],
+        leftovers: match get("leftovers") {
+            None => Leftovers::None,
+            Some("interrupted") => Leftovers::Interrupted,
+            Some(_) => Leftovers::Unexplained,
+        },
+        backups: get("backups").map(str::to_owned),
+    })
+}
+
+/// Queries the running controllers in turn. The inner error has the last failure of each.
+async fn find_cluster(
+    file: &ClusterFile,
+    sessions: &[Session],
+    hosts: &[HostFacts],
+) -> Result<Result<ClusterFacts, Vec<String>>, ProvisionError> {
+    let services = hosts
+        .iter()
+        .map(|host| host.service(Role::Controller))
+        .enumerate();
+    let running = services.filter(|(_, service)| service.is_active);
+    let mut candidates =
+        Vec::from_iter(running.filter_map(|(index, service)| Some((index, service.identity.as_ref()?.id))));
+    candidates.sort_by_key(|(index, _)| !file.hosts[*index].has(Role::Controller));
+    let mut errors = Vec::new();
+    for retries in 0..ATTEMPTS_MAX {
+        if !std::mem::take(&mut errors).is_empty() {
+            tokio::time::sleep(BACKOFF.delay(retries)).await;
+        }
+        for &(index, id) in &candidates {
+            match observe_cluster(&sessions[index], index, id).await {
+                Err(error @ ProvisionError::Operation { .. }) => errors.push(error.to_string()),
+                result => return result.map(Ok),
+            }
+        }
+    }
+    Ok(Err(errors))
+}
+
+async fn observe_cluster(
+    session: &Session,
+    observer: usize,
+    id: u64,
+) -> Result<ClusterFacts, ProvisionError> {
+    let members = list_members(session).await?;
+    if !members.iter().any(|member| member.id == id && member.is_voting()) {
+        return Err(session.error("the controller is not a voting member"));
+    }
+    Ok(ClusterFacts {
+        observer,
+        members,
+        ca: session.call(&["ca"]).await?,
+        nodes: list_nodes(session).await?,
+        objects_differ: false,
+    })
+}
