@@ -110,7 +110,8 @@ op_configure() { # ROLE SETTINGS: precedes an init or a join, which starts the s
 }
 
 fail_with_journal() { # UNIT MESSAGE
-	journalctl --unit "$1" --lines 12 --output cat --no-pager >&2
+	# --unit would add the messages of systemd, which logs a line for every pod.
+	journalctl "_SYSTEMD_UNIT=$1.service" --lines 8 --output cat --no-pager >&2
 	fail "$2; see \`journalctl -u $1\`"
 }
 

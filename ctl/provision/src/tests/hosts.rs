@@ -218,3 +218,22 @@ async fn damaged_release_is_refused_from_a_directory_and_from_a_url() {
     }
     lab.run("rmdir a/etc/bulkhead");
 }
+
+#[tokio::test]
+async fn settings_that_the_program_does_not_list_are_refused() {
+    let Some(lab) = Lab::start(&["a"]).await else {
+        return;
+    };
+    lab.run("cd a/usr/local/bin; echo 'echo \"[env: BULKHEAD_BRIDGE=]\"' >bulkhead-agent; chmod +x bulkhead-agent");
+    let session = lab.open("a", None).await.unwrap();
+    let words = [
+        "check_settings",
+        "agent",
+        "BULKHEAD_BRIDGE",
+        "BULKHEAD_LOG",
+        "HTTPS_PROXY",
+        "BULKHEAD_BRIDG",
+    ];
+    assert_fails(session.call(&words).await, &["has no setting BULKHEAD_BRIDG;"]);
+    session.close().await;
+}
