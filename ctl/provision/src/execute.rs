@@ -100,6 +100,11 @@ impl Executor<'_> {
             Action::Initialize => self.initialize(&file.init).await,
             Action::Join { role, via } => self.join(*role, &sessions[*via]).await,
             Action::Start(role) => {
+                // A busy controller can appear unreachable while the quorum depends on it.
+                let is_running = *role == Role::Controller && self.facts.service(*role).is_active;
+                if is_running && retry(async || self.check_controller().await).await.is_ok() {
+                    return self.restart(*role, self.session).await;
+                }
                 self.call(&["restart", role.as_str(), &self.render_settings(*role).await?])
                     .await
             }

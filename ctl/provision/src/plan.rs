@@ -410,7 +410,11 @@ impl<'a> Planner<'a> {
                 count - 1
             ));
         }
-        if count < 3 && !restarts.is_empty() {
+        let leaving = self
+            .leaving_members()
+            .into_iter()
+            .filter(|member| member.is_voting());
+        if count + leaving.count() < 3 && !restarts.is_empty() {
             self.plan.warnings.push(
                 "with fewer than three controllers, the API is unavailable while one restarts".to_owned(),
             );
