@@ -1,6 +1,6 @@
 //! The files, capabilities and system calls of a worker, which depend on its job.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use agent_process::Access::{ReadOnly, ReadWrite};
 use agent_process::syscalls::Rule::{self, Allow, AllowIf};
@@ -55,8 +55,9 @@ const RESTORE_CALLS: &[Rule] = &[
     Allow("fchownat chmod fchmod fchmodat utimensat listxattr setxattr removexattr"),
 ];
 
-/// Confines the process, and changes the paths in `start` to those in its new root. `directory` contains the repository, unless that is in S3.
-pub(crate) fn enter(start: &mut Start, directory: Option<&Path>) -> Result<(), ConfineError> {
+/// Confines the process, and changes the paths in `start` to those in its new root.
+/// `directories` has the sources and targets of the repository's mounts, and is empty for S3.
+pub(crate) fn enter(start: &mut Start, directories: &[(PathBuf, PathBuf)]) -> Result<(), ConfineError> {
     let existing = |path| Path::new(path).exists().then(|| Mount::new(path, path, ReadOnly));
     let mut mounts: Vec<_> = JOB_FILES.into_iter().filter_map(existing).collect();
     let mut syscalls = vec![OPEN_FILES, JOB_CALLS];
@@ -76,11 +77,11 @@ pub(crate) fn enter(start: &mut Start, directory: Option<&Path>) -> Result<(), C
         syscalls.push(RESTORE_CALLS);
         capabilities |= CAP_CHOWN | CAP_DAC_OVERRIDE | CAP_FOWNER | CAP_FSETID | CAP_SETFCAP;
     }
-    if let Some(directory) = directory {
+    if !directories.is_empty() {
         // All other jobs write at least a lock.
         let is_listing = matches!(action, Some(Action::List(_)));
         let access = if is_listing { ReadOnly } else { ReadWrite };
-        mounts.push(Mount::new(directory, directory, access));
+        mounts.extend(directories.iter().map(|(from, to)| Mount::new(from, to, access)));
         syscalls.push(DIRECTORY_CALLS);
         capabilities |= CAP_DAC_OVERRIDE; // the directory may belong to any user
     } else {

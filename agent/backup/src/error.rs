@@ -16,7 +16,7 @@ pub(crate) enum Error {
     #[error("the backup directory {path} does not exist on the node; create or mount it")]
     NoDirectory { path: String },
     #[error(
-        "the confined backup process cannot follow the symbolic link {path}; replace it with a bind mount"
+        "the symbolic link {path} leads to a system directory or to files that are not backups; correct the link, or replace it with a bind mount"
     )]
     Link { path: String },
     #[error("the backup disk is not mounted: {cause}; mount it, then try again")]

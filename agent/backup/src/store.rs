@@ -1,6 +1,7 @@
 //! The files of a location: objects in a bucket, or files in a directory.
 
 mod directory;
+mod links;
 
 use std::ops::Range;
 use std::path::Path;

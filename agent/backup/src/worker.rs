@@ -74,16 +74,15 @@ fn confine(start: &mut Start, agent: &UnixStream) -> Result<Option<Directory>, E
     let handles: Vec<_> = opened.iter().flatten().map(|(_, handle)| handle).collect();
     frame::send_tag(agent, b'd', &handles).map_err(|_| Error::Cancelled)?;
     let directory = opened.transpose()?.map(|(directory, _)| directory);
-    let source = directory
-        .as_ref()
-        .zip(location)
-        .map(|(directory, it)| directory.mount_source(&it.path))
-        .transpose()?;
-    confinement::enter(start, source.as_deref()).map_err(|error| Error::Confinement {
+    let mounts = match directory.as_ref().zip(location) {
+        Some((directory, location)) => directory.mounts(&location.path)?,
+        None => Vec::new(),
+    };
+    confinement::enter(start, &mounts).map_err(|error| Error::Confinement {
         cause: error_chain(&error),
     })?;
-    if let Some((directory, source)) = directory.as_ref().zip(source) {
-        directory.check_same_disk(&source)?;
+    if let Some((directory, (_, path))) = directory.as_ref().zip(mounts.first()) {
+        directory.check_same_disk(path)?;
     }
     Ok(directory)
 }

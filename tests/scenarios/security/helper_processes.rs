@@ -151,14 +151,17 @@ fn confined_worker_keeps_trusted_attributes_and_follows_links_only_to_repositori
     setxattr(&file, "trusted.note", b"text", XattrFlags::empty()).expect("an attribute");
     cluster.write_file("password", "password");
     let location = sh("mkdir location; printf %s $PWD/location");
-    cluster.ctl_ok(&[
-        "volume",
-        "repository",
-        "local",
-        &location,
-        "--password-file",
-        "password",
-    ]);
+    let create_repository = || {
+        cluster.ctl_ok(&[
+            "volume",
+            "repository",
+            "local",
+            &location,
+            "--password-file",
+            "password",
+        ])
+    };
+    create_repository();
     cluster.ctl_ok(&["volume", "backup", "data"]);
 
     sh("mv location/default moved; ln -s ../moved location/default");
@@ -177,7 +180,22 @@ fn confined_worker_keeps_trusted_attributes_and_follows_links_only_to_repositori
 
     for change in [
         "mv moved/data/data packs; ln -s $PWD/packs moved/data/data",
-        "rm -r moved/data; mkdir moved/data",
+        "mv moved/data/index index; ln -s ../../index moved/data/index",
+        "rm -rf moved/data/locks; mkdir locks; ln -s $PWD/locks moved/data/locks",
+        "touch moved/README",
+    ] {
+        sh(change);
+        fs::write(&file, change).expect("a file");
+        cluster.ctl_ok(&["volume", "backup", "data"]);
+    }
+    sh(
+        "RESTIC_PASSWORD=password restic --no-cache -r moved/data dump latest / | grep -ac 'touch moved/README'",
+    );
+    assert!(cluster.ctl_ok(&["volume", "list"]).contains("data"));
+
+    for change in [
+        "touch packs/unrelated",
+        "rm -r moved/data; mkdir moved/data; touch moved/data/config",
     ] {
         sh(change);
         let output = cluster.ctl(&["volume", "backup", "data"]);
@@ -186,7 +204,13 @@ fn confined_worker_keeps_trusted_attributes_and_follows_links_only_to_repositori
             "{output:?}"
         );
     }
-    assert_eq!(sh("ls moved/data"), "");
+    assert_eq!(sh("ls moved/data"), "config\n");
+
+    sh("rm -r moved/data");
+    cluster.ctl_ok(&["delete", "backuprepository/local"]);
+    create_repository();
+    cluster.ctl_ok(&["volume", "backup", "data"]);
+    sh("RESTIC_PASSWORD=password restic --no-cache -r moved/data check");
 }
 
 /// Waits for a child of the agent that has loaded its filter, and whose root directory contains `path`.

@@ -63,27 +63,9 @@ impl Directory {
         Ok((directory, handle))
     }
 
-    /// Returns the directory that a worker needs for the repository `key`.
-    ///
-    /// A symbolic link can dangle in the worker, where the backups behind it would appear to be missing. A hostile file server can also
-    /// point it to any directory of the node. So a link is followed only to existing repositories, and any other link is an error.
-    pub(crate) fn mount_source(&self, key: &str) -> Result<PathBuf, Error> {
-        let repository = self.path.join(key);
-        let refuse = |link: &Path| Error::Link {
-            path: link.display().to_string(),
-        };
-        let parts =
-            ["config", "keys", "data", "index", "snapshots", "locks"].map(|name| repository.join(name));
-        if let Some(link) = parts.iter().find(|part| part.is_symlink()) {
-            return Err(refuse(link));
-        }
-        let mut parents = repository.ancestors().take_while(|path| *path != self.path);
-        match parents.find(|path| path.is_symlink()) {
-            None => Ok(self.path.clone()),
-            Some(_) if is_repository(&repository) => Ok(repository),
-            Some(link) if has_only_repositories(link) => Ok(link.to_owned()),
-            Some(link) => Err(refuse(link)),
-        }
+    /// Returns each directory of the node that a worker needs for the repository `key`, and its path in the worker.
+    pub(crate) fn mounts(&self, key: &str) -> Result<Vec<(PathBuf, PathBuf)>, Error> {
+        super::links::resolve(&self.path, key)
     }
 
     /// Fails if the disk was lazily unmounted before the worker mounted `source`, which would then be on the disk below.
@@ -196,27 +178,6 @@ impl Directory {
         }
         Ok(directory)
     }
-}
-
-fn is_repository(path: &Path) -> bool {
-    path.join("config").is_file() && path.join("keys").is_dir()
-}
-
-fn has_only_repositories(path: &Path) -> bool {
-    list(path).is_ok_and(
-        |Listing {
-             mut directories,
-             objects,
-         }| {
-            directories.remove("lost+found");
-            // An interrupted first backup may not have written `config`.
-            objects.is_empty()
-                && directories
-                    .iter()
-                    .all(|name| path.join(name).join("keys").is_dir())
-                && directories.iter().any(|name| is_repository(&path.join(name)))
-        },
-    )
 }
 
 /// Returns the nearest mount point above `path` in `fstab`, unless `mounts` has it or a nearer one. Both have the format of fstab(5).

@@ -1,0 +1,147 @@
+//! Selects the directories that a worker needs, if a directory location contains symbolic links.
+//!
+//! An unresolved link would dangle in the worker, where the backups behind it would appear to be missing. A hostile file server can
+//! point a link to any directory of the node, though. So the worker gets only directories that contain nothing but backups.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use super::directory::PARTIAL_SUFFIX;
+use crate::error::Error;
+
+/// The entries of a repository (restic's design document, "Repository Layout").
+const PARTS: [&str; 6] = ["config", "keys", "data", "index", "snapshots", "locks"];
+/// An empty directory looks like a new repository. Below these paths, a file in it could configure the node or reach a pod.
+const SYSTEM_DIRECTORIES: &str = "/boot /dev /etc /lib /proc /root /run /sys /usr /var/lib /var/spool";
+
+/// Returns each directory of the node that the jobs for `key` need, and its path in the worker.
+pub(super) fn resolve(location: &Path, key: &str) -> Result<Vec<(PathBuf, PathBuf)>, Error> {
+    let repository = location.join(key);
+    let mut parents = repository.ancestors().take_while(|path| *path != location);
+    let mut mounts = match parents.find(|path| path.is_symlink()) {
+        Some(link) => follow(link, |target| find_repositories(target, &repository))?,
+        None => vec![(location.to_owned(), location.to_owned())],
+    };
+    let parts = PARTS.map(|name| repository.join(name));
+    for link in parts.iter().filter(|part| part.is_symlink()) {
+        mounts.extend(follow(link, |target| {
+            let mount = (target.to_owned(), repository.join(fs::read_link(link)?));
+            Ok(Vec::from_iter(has_only(target, is_id)?.then_some(mount)))
+        })?);
+    }
+    Ok(mounts)
+}
+
+/// Passes the link's target to `select`, and fails if that returns no directory.
+fn follow<T>(link: &Path, select: impl FnOnce(&Path) -> io::Result<Vec<T>>) -> Result<Vec<T>, Error> {
+    match fs::canonicalize(link).and_then(|target| select(&target)) {
+        Ok(selected) if selected.is_empty() => Err(Error::Link {
+            path: link.display().to_string(),
+        }),
+        selected => selected.map_err(|error| Error::file("follow the symbolic link", link, error)),
+    }
+}
+
+/// Returns the repository at `path`, which may be new, or else the repositories in it. `path` passes through a link to `target`.
+fn find_repositories(target: &Path, path: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    if !path.try_exists()? {
+        if is_system_directory(target) && !list(target)?.iter().any(|it| is_repository(it)) {
+            return Ok(Vec::new());
+        }
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(path.join("keys"))?;
+        for directory in path.ancestors().take(2) {
+            File::open(directory)?.sync_all()?;
+        }
+    }
+    let source = fs::canonicalize(path)?;
+    let mut inner = list(&source)?;
+    inner.retain(|it| !it.is_symlink() && is_repository(it));
+    // An interrupted first backup leaves only keys and locks.
+    let is_new = || -> io::Result<bool> {
+        let mut files = Vec::new();
+        for part in ["keys", "locks"]
+            .map(|name| source.join(name))
+            .iter()
+            .filter(|it| it.is_dir())
+        {
+            files.extend(list_names(part)?);
+        }
+        Ok(files.iter().all(|it| is_id(it)) && has_only(&source, |it| matches!(it, "keys" | "locks"))?)
+    };
+    if is_repository(&source) || is_new()? {
+        return Ok(vec![(source, path.to_owned())]);
+    }
+    let mount = |it: &PathBuf| Some((it.clone(), path.join(it.file_name()?)));
+    Ok(inner.iter().filter_map(mount).collect())
+}
+
+/// Whether a directory has only the expected names. A system directory also needs at least one of them.
+fn has_only(directory: &Path, is_expected: impl Fn(&str) -> bool) -> io::Result<bool> {
+    let names = list_names(directory)?;
+    Ok(names.iter().all(|it| is_expected(it)) && !(names.is_empty() && is_system_directory(directory)))
+}
+
+/// Files are named by their SHA-256, and the subdirectories of `data` by its first byte.
+fn is_id(name: &str) -> bool {
+    matches!(name.len(), 2 | 64) && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn is_repository(path: &Path) -> bool {
+    path.join("config").is_file() && path.join("keys").is_dir()
+}
+
+fn is_system_directory(path: &Path) -> bool {
+    path.parent().is_none()
+        || SYSTEM_DIRECTORIES
+            .split(' ')
+            .any(|system| path.starts_with(system))
+}
+
+fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+fn list_names(directory: &Path) -> io::Result<Vec<String>> {
+    let entries = list(directory)?.into_iter();
+    let names = entries.filter_map(|it| Some(it.file_name()?.to_string_lossy().into_owned()));
+    Ok(names
+        .filter(|it| it != "lost+found" && !it.ends_with(PARTIAL_SUFFIX))
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn new_repository_behind_a_link_is_mounted_without_its_neighbours() {
+        let [location, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        fs::write(disk.path().join("private"), "").unwrap();
+        symlink(disk.path(), location.path().join("team")).unwrap();
+        let expected = [(disk.path().join("db"), location.path().join("team/db"))];
+        assert_eq!(resolve(location.path(), "team/db").unwrap(), expected);
+        fs::write(disk.path().join("db/config"), "").unwrap();
+        assert_eq!(resolve(location.path(), "team").unwrap(), expected);
+    }
+
+    #[test]
+    fn link_to_an_empty_system_directory_is_refused() {
+        let location = tempfile::tempdir().unwrap();
+        let system = tempfile::tempdir_in("/dev/shm").unwrap();
+        symlink(system.path(), location.path().join("team")).unwrap();
+        for key in ["team", "team/db"] {
+            assert!(
+                matches!(resolve(location.path(), key), Err(Error::Link { .. })),
+                "{key}"
+            );
+        }
+        assert!(list(system.path()).unwrap().is_empty());
+    }
+}
