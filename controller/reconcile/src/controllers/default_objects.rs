@@ -26,11 +26,12 @@ const LEVEL: u32 = 3;
 pub(crate) fn keys(state: &State) -> impl Iterator<Item = ObjectKey> {
     let namespaces = namespaces::system_namespaces(state.level()).iter();
     let namespaces = namespaces.map(|name| ObjectKey::new(Kind::Namespace, "", name));
-    namespaces.chain(objects(state).filter_map(ObjectKey::from_object))
+    namespaces.chain(objects(state, |_| true).filter_map(ObjectKey::from_object))
 }
 
-/// Returns the default objects that the cluster's schema level supports.
-fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
+/// Returns the selected default objects that the cluster's schema level supports. The selection comes first, because computing an
+/// object's level is expensive.
+fn objects(state: &State, select: impl Fn(&&Object) -> bool) -> impl Iterator<Item = &'static Object> {
     let objects = match state.supports(Feature::AggregatedRoles) {
         true => defaults::objects(),
         false => defaults::unaggregated_objects(),
@@ -38,6 +39,7 @@ fn objects(state: &State) -> impl Iterator<Item = &'static Object> {
     let level = state.level();
     objects
         .iter()
+        .filter(move |object| select(object))
         .filter(move |object| defaults::exists_at_level(&object::meta(object).name, level))
         .filter(move |object| !Feature::ImpliedStorageClass.is_in(level) || !is_implied_class(object))
         .filter(move |object| schema_level::for_object(object) <= level)
@@ -76,7 +78,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
             && meta.name == key.name()
             && meta.namespace == key.namespace()
     };
-    let wanted = objects(state).find(is_it);
+    let wanted = objects(state, is_it).next();
     match (there, wanted) {
         (None, Some(wanted)) => create_object(&mut result, state, wanted.clone(), defaults::LABEL.1),
         (Some(Record::Whole(there)), Some(wanted)) => add_missing_defaults(&mut result, state, there, wanted),
