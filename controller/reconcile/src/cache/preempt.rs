@@ -29,6 +29,7 @@ const PODS_MAX: usize = 50;
 
 /// Capacity that is reserved for a nominated pod.
 pub(super) struct Nomination {
+    pub(super) pod: ObjectKey,
     priority: i32,
     class: ClassKey,
     node: SmolStr,
@@ -65,6 +66,7 @@ impl Reconciler {
             let slot = self.nodes.get(&node)?;
             let could_go = slot.fits_when_empty(&pod.template, pod.pinned_node.as_deref());
             could_go.then(|| Nomination {
+                pod: key.clone(),
                 priority: pod.template.priority(),
                 class: ClassKey::for_pod(key, pod),
                 node,
@@ -124,8 +126,12 @@ impl Reconciler {
         let others = pods.iter().filter(|pod| !is_nominated(pod));
         for (pod_key, pod) in pods.iter().filter(is_nominated).chain(others).take(PODS_MAX) {
             let nominated = pod.nominated_node();
-            let is_waiting =
-                |node: &&SmolStr| search.is_some() && has_terminating_victims(state, node, template);
+            let is_waiting = |node: &&SmolStr| {
+                let slot = self.nodes.get(node);
+                search.is_some()
+                    && slot.is_some_and(|slot| slot.fits_when_empty(template, ask.pinned))
+                    && has_terminating_victims(state, node, template)
+            };
             let node = match nominated.as_ref().filter(is_waiting) {
                 Some(node) => node.clone(),
                 None => {
@@ -153,7 +159,7 @@ impl Reconciler {
             if let Some(search) = &mut search {
                 search.evaluate_node(&self.nodes, &bonds, &node, &cycle.victims);
             }
-            cycle.reserved_nodes.push(node);
+            cycle.reserved_nodes.insert(pod_key.clone(), node);
         }
     }
 }

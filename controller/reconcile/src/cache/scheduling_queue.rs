@@ -1,7 +1,7 @@
 //! The scheduler's queue of pod classes, and the turn that binds their pods. A class that fits no node is parked until the cluster changes.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::state::v1::Bind;
 use proto::state::v1::operation::Operation as Op;
@@ -184,14 +184,16 @@ impl Reconciler {
             unschedulable: 0,
             placed: Vec::new(),
             victims: BTreeSet::new(),
-            reserved_nodes: Vec::new(),
+            reserved_nodes: BTreeMap::new(),
         };
-        let holds = self.nominations(state);
+        let mut holds = self.nominations(state);
         let had_loads = self.loads.is_some();
         for (_, class) in due {
             self.reserve_nominations(&holds, &class, true);
             self.schedule_class(&mut cycle, class.clone());
             self.reserve_nominations(&holds, &class, false);
+            // `preempt` has reserved capacity for these pods until the end of the turn, so their nominations would count twice.
+            holds.retain(|hold| !cycle.reserved_nodes.contains_key(&hold.pod));
         }
         let SchedulingCycle {
             batches,
@@ -211,7 +213,7 @@ impl Reconciler {
         for key in retried.iter().filter(|key| !postponed.contains(*key)) {
             self.unscheduled.mark_attempted(key);
         }
-        for node in &held {
+        for node in held.values() {
             self.nodes.set_load(node, state.load_of(node));
         }
         // Undo the tentative per-node counts. `observe` counts the bindings once they are applied, so a rejected command needs no rollback.
@@ -434,8 +436,8 @@ pub(super) struct SchedulingCycle<'a> {
     placed: Vec<(ClassKey, Vec<SmolStr>)>,
     /// Preemption victims.
     pub(super) victims: BTreeSet<ObjectKey>,
-    /// Nodes with capacity reserved for a preemptor.
-    pub(super) reserved_nodes: Vec<SmolStr>,
+    /// The node on which this turn has reserved capacity for each preemptor.
+    pub(super) reserved_nodes: BTreeMap<ObjectKey, SmolStr>,
 }
 
 impl<'a> SchedulingCycle<'a> {

@@ -232,6 +232,55 @@ proptest! {
     }
 }
 
+/// One full node, on which pods of high priority wait for their victims while a DaemonSet's pod is pending.
+fn leader_with_waiting_preemptors() -> Leader {
+    let deploy = |name, replicas, shape| Incident::Deploy {
+        name,
+        replicas,
+        image: 0,
+        shape,
+    };
+    let mut leader = Leader::with_nodes(&NODES);
+    for incident in [
+        Incident::Converge,
+        Incident::Class { deleted: false },
+        Incident::DeleteNode(1),
+        Incident::DeleteNode(2),
+        Incident::DeleteNode(3),
+        Incident::LimitRange(Some(1)),
+        deploy(0, 5, 0),
+        Incident::Daemon { image: 0, shape: 1 },
+        Incident::Converge,
+        deploy(2, 6, 5),
+        Incident::Converge,
+    ] {
+        leader.apply_incident(&incident);
+    }
+    leader
+}
+
+fn count_nominated_pods(leader: &Leader) -> usize {
+    let pods = leader.state.entries(model::Kind::Pod, None, None);
+    pods.filter_map(|(_, record)| record.pod()?.nominated_node())
+        .count()
+}
+
+#[test]
+fn waiting_preemptor_reserves_its_capacity_once() {
+    let leader = leader_with_waiting_preemptors();
+    assert_ne!(count_nominated_pods(&leader), 0);
+    leader.assert_nothing_missed();
+}
+
+// As in kube-scheduler's `PodEligibleToPreemptOthers`, for a nominated node that is `UnschedulableAndUnresolvable`.
+#[test]
+fn preemptor_stops_waiting_for_a_cordoned_node() {
+    let mut leader = leader_with_waiting_preemptors();
+    leader.cordon("n1", true);
+    leader.converge();
+    assert_eq!(count_nominated_pods(&leader), 0);
+}
+
 #[test]
 fn irrelevant_status_report_triggers_no_reconcile() {
     let mut leader = Leader::with_nodes(&["n1"]);
