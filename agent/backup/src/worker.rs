@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use agent_process::frame::blocking as frame;
 use base::error_chain;
 use prost::Message;
+use rpc::v1::backup_job::Action;
 use rpc::v1::backup_job_output::Output;
 use rpc::v1::{BackupJobOutput, BackupJobResult, CallError};
 
@@ -74,8 +75,11 @@ fn confine(start: &mut Start, agent: &UnixStream) -> Result<Option<Directory>, E
     let handles: Vec<_> = opened.iter().flatten().map(|(_, handle)| handle).collect();
     frame::send_tag(agent, b'd', &handles).map_err(|_| Error::Cancelled)?;
     let directory = opened.transpose()?.map(|(directory, _)| directory);
+    let action = start.job.as_ref().and_then(|job| job.action.as_ref());
     let mounts = match directory.as_ref().zip(location) {
-        Some((directory, location)) => directory.mounts(&location.path)?,
+        Some((directory, location)) => {
+            directory.mounts(&location.path, matches!(action, Some(Action::Create(_))))?
+        }
         None => Vec::new(),
     };
     confinement::enter(start, &mounts).map_err(|error| Error::Confinement {

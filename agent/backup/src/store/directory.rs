@@ -14,6 +14,7 @@ use rustic_core::Id;
 use s3_client::Listing;
 
 use super::Medium;
+use super::links::{self, MountPaths};
 use crate::error::Error;
 
 /// The end of a temporary name. restic ignores names that are not IDs.
@@ -64,8 +65,17 @@ impl Directory {
     }
 
     /// Returns each directory of the node that a worker needs for the repository `key`, and its path in the worker.
-    pub(crate) fn mounts(&self, key: &str) -> Result<Vec<(PathBuf, PathBuf)>, Error> {
-        super::links::resolve(&self.path, key)
+    pub(crate) fn mounts(&self, key: &str, is_backup: bool) -> Result<Vec<MountPaths>, Error> {
+        for link in links::find(&self.path, key) {
+            let target = fs::canonicalize(&link)
+                .map_err(|error| Error::file("follow the symbolic link", &link, error))?;
+            if let Some(missing) =
+                find_missing_mount(&target, &read_table("/etc/fstab")?, &read_table(MOUNTS)?)
+            {
+                return Err(not_mounted(&missing));
+            }
+        }
+        links::resolve(&self.path, key, is_backup)
     }
 
     /// Fails if the disk was lazily unmounted before the worker mounted `source`, which would then be on the disk below.
@@ -92,8 +102,7 @@ impl Directory {
     /// Fails if the directory appears to be a bare mount point, or to lie below one.
     pub(super) fn check_mounted(&self, medium: Medium, had_backups: bool) -> Result<(), Error> {
         if let Some(target) = &self.missing_mount {
-            let cause = format!("/etc/fstab lists a file system at {}", target.display());
-            return Err(Error::NotMounted { cause });
+            return Err(not_mounted(target));
         }
         if medium != Medium::MountPoint && had_backups && self.list("")?.directories.is_empty() {
             let cause = format!("{} has none of the earlier backups", self.path.display());
@@ -178,6 +187,11 @@ impl Directory {
         }
         Ok(directory)
     }
+}
+
+fn not_mounted(target: &Path) -> Error {
+    let cause = format!("/etc/fstab lists a file system at {}", target.display());
+    Error::NotMounted { cause }
 }
 
 /// Returns the nearest mount point above `path` in `fstab`, unless `mounts` has it or a nearer one. Both have the format of fstab(5).

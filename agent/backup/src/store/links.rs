@@ -6,7 +6,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use super::directory::PARTIAL_SUFFIX;
 use crate::error::Error;
@@ -15,22 +15,69 @@ use crate::error::Error;
 const PARTS: [&str; 6] = ["config", "keys", "data", "index", "snapshots", "locks"];
 /// An empty directory looks like a new repository. Below these paths, a file in it could configure the node or reach a pod.
 const SYSTEM_DIRECTORIES: &str = "/boot /dev /etc /lib /proc /root /run /sys /usr /var/lib /var/spool";
+/// The worker's own mounts are below these paths (`crate::confinement`), and no link may hide them.
+const RESERVED: [&str; 4] = ["/.bulkhead", "/proc", "/etc", "/usr/share/zoneinfo"];
 
-/// Returns each directory of the node that the jobs for `key` need, and its path in the worker.
-pub(super) fn resolve(location: &Path, key: &str) -> Result<Vec<(PathBuf, PathBuf)>, Error> {
+/// A directory of the node, and its path in the worker.
+pub(crate) type MountPaths = (PathBuf, PathBuf);
+
+/// Returns the links on the way to the repository `key`, and among its parts.
+pub(super) fn find(location: &Path, key: &str) -> Vec<PathBuf> {
     let repository = location.join(key);
-    let mut parents = repository.ancestors().take_while(|path| *path != location);
-    let mut mounts = match parents.find(|path| path.is_symlink()) {
-        Some(link) => follow(link, |target| find_repositories(target, &repository))?,
-        None => vec![(location.to_owned(), location.to_owned())],
-    };
+    let parents = repository
+        .ancestors()
+        .take_while(|path| *path != location)
+        .map(Path::to_owned);
     let parts = PARTS.map(|name| repository.join(name));
-    for link in parts.iter().filter(|part| part.is_symlink()) {
-        mounts.extend(follow(link, |target| {
-            let mount = (target.to_owned(), repository.join(fs::read_link(link)?));
-            Ok(Vec::from_iter(has_only(target, is_id)?.then_some(mount)))
-        })?);
+    parents.chain(parts).filter(|path| path.is_symlink()).collect()
+}
+
+/// Returns the mounts that a job for `key` needs. A backup may create its repository's directory.
+pub(super) fn resolve(location: &Path, key: &str, is_backup: bool) -> Result<Vec<MountPaths>, Error> {
+    let repository = location.join(key);
+    let links = find(location, key).into_iter();
+    let (parents, parts): (Vec<_>, Vec<_>) = links.partition(|link| repository.starts_with(link));
+    let whole = vec![(location.to_owned(), location.to_owned())];
+    let mut mounts = match parents.first() {
+        Some(link) => follow(link, |target| match is_backup || repository.try_exists()? {
+            true => find_repositories(target, &repository),
+            false => Ok(whole),
+        })?,
+        None => whole,
+    };
+    for link in &parts {
+        mounts = follow(link, |target| add_part(mounts, link, target))?;
     }
+    Ok(mounts)
+}
+
+/// Adds the mount for a part of a repository that is a link. Returns no mounts if that is unsafe.
+fn add_part(mut mounts: Vec<MountPaths>, link: &Path, target: &Path) -> io::Result<Vec<MountPaths>> {
+    // Outside the mounts, the worker's root has no links, so `..` removes one component there.
+    let mut path = PathBuf::new();
+    for component in link.with_file_name(fs::read_link(link)?).components() {
+        match component {
+            Component::ParentDir => {
+                path.pop();
+            }
+            other => path.push(other),
+        }
+    }
+    for (source, mounted) in &mounts {
+        if let Ok(inner) = path.strip_prefix(mounted)
+            && fs::canonicalize(source)?.join(inner) == target
+        {
+            return Ok(mounts); // the link also works in the worker
+        }
+    }
+    // Inside another mount, the file server could redirect the mount point.
+    let overlaps = |other: &Path| other.starts_with(&path) || path.starts_with(other);
+    let is_taken =
+        mounts.iter().any(|(_, it)| overlaps(it)) || RESERVED.iter().any(|it| overlaps(Path::new(it)));
+    if is_taken || !has_only(target, is_id)? {
+        return Ok(Vec::new());
+    }
+    mounts.push((target.to_owned(), path));
     Ok(mounts)
 }
 
@@ -45,7 +92,7 @@ fn follow<T>(link: &Path, select: impl FnOnce(&Path) -> io::Result<Vec<T>>) -> R
 }
 
 /// Returns the repository at `path`, which may be new, or else the repositories in it. `path` passes through a link to `target`.
-fn find_repositories(target: &Path, path: &Path) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+fn find_repositories(target: &Path, path: &Path) -> io::Result<Vec<MountPaths>> {
     if !path.try_exists()? {
         if is_system_directory(target) && !list(target)?.iter().any(|it| is_repository(it)) {
             return Ok(Vec::new());
@@ -125,10 +172,27 @@ mod tests {
         let [location, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         fs::write(disk.path().join("private"), "").unwrap();
         symlink(disk.path(), location.path().join("team")).unwrap();
+        resolve(location.path(), "team/db", false).unwrap();
+        assert!(!disk.path().join("db").exists());
         let expected = [(disk.path().join("db"), location.path().join("team/db"))];
-        assert_eq!(resolve(location.path(), "team/db").unwrap(), expected);
+        assert_eq!(resolve(location.path(), "team/db", true).unwrap(), expected);
         fs::write(disk.path().join("db/config"), "").unwrap();
-        assert_eq!(resolve(location.path(), "team").unwrap(), expected);
+        assert_eq!(resolve(location.path(), "team", false).unwrap(), expected);
+    }
+
+    #[test]
+    fn relative_link_cannot_hide_the_volume_in_the_worker() {
+        let location = tempfile::tempdir().unwrap();
+        let deep = location.path().join("d/".repeat(20));
+        fs::create_dir_all(deep.join("db/keys")).unwrap();
+        fs::create_dir_all(location.path().join(".bulkhead/volume")).unwrap();
+        fs::write(deep.join("db/config"), "").unwrap();
+        symlink(&deep, location.path().join("team")).unwrap();
+        symlink("../".repeat(21) + ".bulkhead/volume", deep.join("db/locks")).unwrap();
+        assert!(matches!(
+            resolve(location.path(), "team/db", false),
+            Err(Error::Link { .. })
+        ));
     }
 
     #[test]
@@ -138,7 +202,7 @@ mod tests {
         symlink(system.path(), location.path().join("team")).unwrap();
         for key in ["team", "team/db"] {
             assert!(
-                matches!(resolve(location.path(), key), Err(Error::Link { .. })),
+                matches!(resolve(location.path(), key, true), Err(Error::Link { .. })),
                 "{key}"
             );
         }
