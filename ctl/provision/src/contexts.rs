@@ -66,7 +66,9 @@ impl Contexts {
             (None, _) => ContextState::Missing,
             (Some(context), Some(cluster)) if share_certificate(&context.ca, &cluster.ca) => {
                 let addresses = BTreeSet::from_iter(cluster.members.iter().map(|member| &member.address));
-                let has_moved = addresses != BTreeSet::from_iter(&context.endpoints);
+                // Endpoints that include no controller are the user's own, such as a tunnel or a load balancer.
+                let endpoints = BTreeSet::from_iter(&context.endpoints);
+                let has_moved = addresses != endpoints && !addresses.is_disjoint(&endpoints);
                 match has_moved || expires_soon(context) || matches!(change, KubeconfigChange::Write(..)) {
                     true => ContextState::Outdated,
                     false => ContextState::Current,
@@ -88,7 +90,9 @@ impl Contexts {
     pub(crate) fn write(&self, name: &str, issued: &str) -> Result<(), ProvisionError> {
         let issued = confidential::yaml::<Config>(format!("{issued}\n").as_bytes())
             .ok()
-            .and_then(|mut config| config.contexts.pop());
+            .and_then(|mut config| config.contexts.pop())
+            // With `tokenFile`, the clients would send a local file to the host.
+            .filter(|context| context.token_file.is_empty() && context.token.is_empty());
         let mut context = issued.ok_or_else(|| {
             ProvisionError::refused("`ctl auth issue` on the controller wrote no valid context")
         })?;
@@ -111,11 +115,12 @@ impl Contexts {
         if config.current.is_empty() && config.contexts.len() <= 2 {
             config.current = config.contexts[0].name.clone();
         }
-        config.write(&follow_symlinks(&self.config))?;
+        // The kubeconfig comes first, because its change depends on the previous context.
         if let KubeconfigChange::Write(path, kubeconfig) = self.change_kubeconfig(&context)? {
             let written = write_private(&follow_symlinks(path), &model::write::value_yaml(&kubeconfig));
             written.map_err(CtlError::io(format!("cannot write {}", path.display())))?;
         }
+        config.write(&follow_symlinks(&self.config))?;
         Ok(())
     }
 
@@ -144,14 +149,26 @@ impl Contexts {
         if owner.is_some() && ca(old) != ca(&own) {
             return Ok(KubeconfigChange::Conflict(path));
         }
+        let stored = Config::read(&self.config)?
+            .contexts
+            .into_iter()
+            .find(|it| it.name == name);
+        let previous = stored.as_ref().map(self.to_kubeconfig).transpose()?;
+        let is_generated = |entry: &Value| {
+            previous
+                .as_ref()
+                .is_none_or(|it| it["clusters"][0]["cluster"]["server"] == entry["cluster"]["server"])
+        };
         let mut new = old.clone();
         for list in KUBECONFIG_LISTS {
             let mut entries = old[list].as_array().cloned().unwrap_or_default();
             match (list, find(old, list)) {
                 (_, None) => entries.push(own[list][0].clone()),
-                ("users", Some(index)) => entries[index] = own[list][0].clone(),
-                // The user's additions, such as a proxy or a default namespace, are preserved.
-                ("clusters", Some(index)) => {
+                ("users", Some(index)) if entries[index]["user"]["client-key-data"].is_string() => {
+                    entries[index] = own[list][0].clone()
+                }
+                // The user's changes, such as another server, a login plugin or a default namespace, are preserved.
+                ("clusters", Some(index)) if is_generated(&entries[index]) => {
                     entries[index]["cluster"]["server"] = own[list][0]["cluster"]["server"].clone()
                 }
                 (_, Some(_)) => {}

@@ -93,6 +93,10 @@ impl Executor<'_> {
                 for name in &packages.names_by_host[&step.host] {
                     self.session.upload(name, &packages.contents[name]).await?;
                 }
+                // Installing from the tarball restarts the host's controller.
+                if self.facts.service(Role::Controller).is_active && self.check_controller().await.is_ok() {
+                    self.require_healthy_members().await?;
+                }
                 self.call(&["install", &Role::components(roles)]).await?;
                 self.write_record(init.clone()).await
             }
@@ -242,20 +246,7 @@ impl Executor<'_> {
     async fn restart(&self, role: Role, via: &Session) -> Result<(), ProvisionError> {
         let settings = self.render_settings(role).await?;
         if role == Role::Controller {
-            retry(async || {
-                match list_members(self.session)
-                    .await?
-                    .iter()
-                    .find(|member| !member.is_voting())
-                {
-                    Some(member) => Err(self.session.error(format!(
-                        "a restart could lose the quorum, because controller {} is not healthy",
-                        member.name
-                    ))),
-                    None => Ok(()),
-                }
-            })
-            .await?;
+            self.require_healthy_members().await?;
         }
         let attempt = async {
             self.call(&["restart", role.as_str(), &settings]).await?;
@@ -274,6 +265,23 @@ impl Executor<'_> {
             }
             result => result,
         }
+    }
+
+    async fn require_healthy_members(&self) -> Result<(), ProvisionError> {
+        retry(async || {
+            match list_members(self.session)
+                .await?
+                .iter()
+                .find(|member| !member.is_voting())
+            {
+                Some(member) => Err(self.session.error(format!(
+                    "a restart could lose the quorum, because controller {} is not healthy",
+                    member.name
+                ))),
+                None => Ok(()),
+            }
+        })
+        .await
     }
 
     async fn await_health(&self, role: Role, via: &Session) -> Result<(), ProvisionError> {

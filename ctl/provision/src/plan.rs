@@ -282,7 +282,14 @@ fn plan_without_quorum(facts: &Facts, machines: &[Machine<'_>]) -> Result<Plan, 
         .filter(is_stopped)
         .partition(|machine| machine.spec.has(Controller));
     // A leaving controller may be half retired, so it is started only if the quorum needs it.
-    let stopped: Vec<&Machine<'_>> = if staying.is_empty() { leaving } else { staying };
+    let mut stopped: Vec<&Machine<'_>> = if staying.is_empty() { leaving } else { staying };
+    if stopped.is_empty() {
+        // A wrong setting can make a running controller unreachable. Each plan restarts only one.
+        stopped.extend(machines.iter().find(|machine| {
+            machine.facts.identity(Controller).is_some()
+                && machine.restart(Controller, machine.index).is_some()
+        }));
+    }
     if stopped.is_empty() {
         let advice = "the hosts belong to a cluster, but no listed controller has a quorum; list all controllers and bring a majority \
             back, or follow docs/guides/disaster-recovery.md";

@@ -135,7 +135,10 @@ async fn verify_signature(key: &str, index: &[u8], signature: &[u8]) -> Result<(
     let verify = async || {
         let directory = tempfile::tempdir()?;
         let path = |name| directory.path().join(name);
-        fs::write(path("signers"), format!("release {key}\n"))?;
+        fs::write(
+            path("signers"),
+            String::from_iter(key.lines().map(|line| format!("release {line}\n"))),
+        )?;
         fs::write(path("signature"), signature)?;
         fs::write(path("index"), index)?;
         let mut command = tokio::process::Command::new("ssh-keygen");

@@ -183,11 +183,11 @@ impl Validator<'_> {
         }
         let key = raw.key_file.as_ref().and_then(|path| {
             let key = self.read_text(path, "release.keyFile")?;
-            if key.contains('\n') || !key.contains(" AAAA") {
+            if key.is_empty() || !key.lines().all(|line| line.contains(" AAAA")) {
                 self.reject(
                     path,
                     "release.keyFile",
-                    "expected a file with one OpenSSH public key",
+                    "expected a file with one OpenSSH public key on each line",
                 );
             }
             Some(key)

@@ -58,8 +58,8 @@ op_facts() {
 	elif [[ -e $data/log || -e $data/snapshots || -e $etc/controller/ca.key ]]; then
 		fact leftovers unexplained
 	fi
-	[[ ! -d $etc/backup ]] || fact backups ''
-	[[ $active != *" $backup_unit.timer "* ]] || file_fact backups "$etc/backup/fingerprint"
+	[[ ! -d $etc/cluster-apply-backup ]] || fact backups ''
+	[[ $active != *" $backup_unit.timer "* ]] || file_fact backups "$etc/cluster-apply-backup/fingerprint"
 }
 
 # --- Installation ---
@@ -135,7 +135,8 @@ op_check_agent() { # HOST PORT of its health endpoint
 # next run repeats an interrupted move.
 move_controller_aside() {
 	local aside path
-	printf -v aside 'removed-%(%Y%m%dT%H%M%S)T'
+	# Before it stopped, the controller could have created a symlink with a predictable name.
+	printf -v aside 'removed-%(%Y%m%dT%H%M%S)T-%s' -1 "$(</proc/sys/kernel/random/uuid)"
 	for path in "$etc"/controller/* "$data"/{log,snapshots,audit,member.json}; do
 		[[ -e $path && $path != */removed-* ]] || continue
 		mkdir -p "${path%/*}/$aside"
@@ -231,22 +232,22 @@ op_issue_context() { # USER
 
 op_schedule_backups() { # SCHEDULE SCRIPT KEY ENVIRONMENT FINGERPRINT
 	systemd-analyze calendar -- "$1" || fail 'backups.schedule is not a calendar event; see systemd.time(7)'
-	install -d -m 0700 "$etc/backup"
-	rm -f "$etc/backup/fingerprint"
-	replace_file "$etc/backup/run" 0600 "$2"
-	replace_file "$etc/backup/key" 0600 "$3"
-	replace_file "$etc/backup/env" 0600 "$4"
+	install -d -m 0700 "$etc/cluster-apply-backup"
+	rm -f "$etc/cluster-apply-backup/fingerprint"
+	replace_file "$etc/cluster-apply-backup/run" 0600 "$2"
+	replace_file "$etc/cluster-apply-backup/key" 0600 "$3"
+	replace_file "$etc/cluster-apply-backup/env" 0600 "$4"
 	replace_file "/etc/systemd/system/$backup_unit.service" 0644 "[Unit]
 Description=Bulkhead cluster backup
 After=bulkhead-controller.service
 ConditionPathExists=$data/member.json
 [Service]
 Type=oneshot
-EnvironmentFile=$etc/backup/env
+EnvironmentFile=$etc/cluster-apply-backup/env
 RuntimeDirectory=$backup_unit
 RuntimeDirectoryMode=0700
 UMask=0077
-ExecStart=/bin/sh $etc/backup/run
+ExecStart=/bin/sh $etc/cluster-apply-backup/run
 "
 	replace_file "/etc/systemd/system/$backup_unit.timer" 0644 "[Timer]
 OnCalendar=$1
@@ -257,12 +258,12 @@ WantedBy=timers.target
 	systemctl --quiet enable "$backup_unit.timer" # also reloads the units
 	systemctl restart "$backup_unit.timer"
 	systemctl --quiet start "$backup_unit.service" || fail_with_journal "$backup_unit" 'the first backup failed'
-	replace_file "$etc/backup/fingerprint" 0600 "$5"
+	replace_file "$etc/cluster-apply-backup/fingerprint" 0600 "$5"
 }
 
 op_unschedule_backups() {
 	stop_if_installed "$backup_unit.timer"
 	rm -f "/etc/systemd/system/$backup_unit".{service,timer}
 	systemctl daemon-reload
-	rm -r "$etc/backup"
+	rm -r "$etc/cluster-apply-backup"
 }

@@ -170,7 +170,11 @@ fn check_host(file: &ClusterFile, machine: Machine<'_>) -> Vec<String> {
 /// Refuses a release that differs from the programs of a service that has joined. An upgrade would be planned in this case.
 fn check_release(facts: &Facts, machine: Machine<'_>) -> Option<String> {
     let host = machine.facts;
-    let services = machine.spec.roles.keys().map(|role| host.service(*role));
+    // A leaving controller still replicates its data to the new ones.
+    let roles = Role::ALL
+        .into_iter()
+        .filter(|role| *role == Controller || machine.spec.has(*role));
+    let services = roles.map(|role| host.service(role));
     let versions = Vec::from_iter(
         services
             .filter(|service| service.identity.is_some())

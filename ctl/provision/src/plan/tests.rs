@@ -440,3 +440,15 @@ fn lost_machine_is_removed_without_a_drain() {
         ]
     );
 }
+
+#[test]
+fn corrected_setting_restarts_one_controller_of_a_cluster_without_a_quorum() {
+    let (unchanged, world) = converged();
+    let mut facts = world.observe(&unchanged);
+    facts.cluster = None;
+    assert!(plan(&unchanged, &facts).is_err());
+    assert_eq!(
+        describe(&cluster_file(&[BOTH; 3], 1), &facts),
+        ["h0: start the controller"]
+    );
+}

@@ -115,3 +115,27 @@ fn same_name_of_another_cluster_is_never_overwritten() {
             .contains("not a kubeconfig")
     );
 }
+
+#[test]
+fn own_server_and_login_in_the_kubeconfig_are_preserved() {
+    let home = tempfile::tempdir().unwrap();
+    let (contexts, cluster) = (contexts_in(home.path()), cluster());
+    contexts.write("prod", &issue(&cluster, 2000, "a")).unwrap();
+    let path = &contexts.kubeconfigs[0];
+    let mut edited: Value = serde_saphyr::from_slice(&fs::read(path).unwrap()).unwrap();
+    edited["clusters"][0]["cluster"]["server"] = "tunnel".into();
+    edited["users"][0]["user"] = json!({ "token": "mine" });
+    fs::write(path, edited.to_string()).unwrap();
+    contexts.write("prod", &issue(&cluster, 3000, "b")).unwrap();
+    assert_eq!(fs::read_to_string(path).unwrap(), edited.to_string());
+}
+
+#[test]
+fn host_cannot_name_a_file_of_the_workstation() {
+    let home = tempfile::tempdir().unwrap();
+    let contexts = contexts_in(home.path());
+    let issued = json!({ "contexts": [{ "name": "me", "ca": cluster().ca, "tokenFile": "/secret" }] });
+    assert!(serde_json::from_value::<Config>(issued.clone()).is_ok());
+    assert!(contexts.write("prod", &issued.to_string()).is_err());
+    assert!(!contexts.config.exists());
+}
