@@ -207,7 +207,7 @@ fn confined_worker_keeps_trusted_attributes_and_follows_links_only_to_repositori
     assert_eq!(sh("ls moved/data"), "config\n");
 
     sh("rm -r moved/data");
-    cluster.ctl_ok(&["delete", "backuprepository/local"]);
+    cluster.ctl_ok(&["delete", "backuprepository/local", "secret/backup-local"]);
     create_repository();
     cluster.ctl_ok(&["volume", "backup", "data"]);
     sh("RESTIC_PASSWORD=password restic --no-cache -r moved/data check");
