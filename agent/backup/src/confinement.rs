@@ -56,7 +56,7 @@ const RESTORE_CALLS: &[Rule] = &[
 ];
 
 /// Confines the process, and changes the paths in `start` to those in its new root.
-/// `directories` has the sources and targets of the repository's mounts, and is empty for S3.
+/// `directories` has the canonical sources and the targets of the repository's mounts, and is empty for S3.
 pub(crate) fn enter(start: &mut Start, directories: &[(PathBuf, PathBuf)]) -> Result<(), ConfineError> {
     let existing = |path| Path::new(path).exists().then(|| Mount::new(path, path, ReadOnly));
     let mut mounts: Vec<_> = JOB_FILES.into_iter().filter_map(existing).collect();
@@ -81,7 +81,11 @@ pub(crate) fn enter(start: &mut Start, directories: &[(PathBuf, PathBuf)]) -> Re
         // All other jobs write at least a lock.
         let is_listing = matches!(action, Some(Action::List(_)));
         let access = if is_listing { ReadOnly } else { ReadWrite };
-        mounts.extend(directories.iter().map(|(from, to)| Mount::new(from, to, access)));
+        mounts.extend(
+            directories
+                .iter()
+                .map(|(from, to)| Mount::new(from, to, access).canonical()),
+        );
         syscalls.push(DIRECTORY_CALLS);
         capabilities |= CAP_DAC_OVERRIDE; // the directory may belong to any user
     } else {

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use sys::cred::{self, CapSets};
 use sys::mount::{self, AttributeChange, FsContext};
+use sys::path::Resolve;
 
 use crate::syscalls::{self, Rule};
 
@@ -34,6 +35,7 @@ pub struct Mount<'a> {
     source: &'a Path,
     target: &'a Path,
     access: Access,
+    is_canonical: bool,
 }
 
 /// The access to a mount. Devices and programs on it are never usable.
@@ -115,12 +117,23 @@ impl<'a> Mount<'a> {
             source: source.as_ref(),
             target: target.as_ref(),
             access,
+            is_canonical: false,
         }
     }
 
+    /// Opens the source with [`open_canonical`], so that a new symbolic link cannot redirect the mount.
+    pub fn canonical(mut self) -> Self {
+        self.is_canonical = true;
+        self
+    }
+
     fn clone_source(&self) -> io::Result<OwnedFd> {
-        let source = CString::new(self.source.as_os_str().as_bytes())?;
-        let tree = mount::clone_tree(sys::path::cwd(), &source, true)?;
+        let tree = if self.is_canonical {
+            mount::clone_tree(open_canonical(self.source)?.as_fd(), c"", true)?
+        } else {
+            let source = CString::new(self.source.as_os_str().as_bytes())?;
+            mount::clone_tree(sys::path::cwd(), &source, true)?
+        };
         mount::set_attributes(tree.as_fd(), self.access.attributes(), true)?;
         Ok(tree)
     }
@@ -148,6 +161,12 @@ impl Access {
             propagation: libc::MS_PRIVATE,
         }
     }
+}
+
+/// Opens a directory. Fails with ELOOP if any component of its absolute path is a symbolic link.
+pub fn open_canonical(directory: &Path) -> io::Result<File> {
+    let (root, path) = (File::open("/")?, CString::new(directory.as_os_str().as_bytes())?);
+    sys::path::open(root.as_fd(), &path, libc::O_DIRECTORY, 0, Resolve::NoLinks).map(File::from)
 }
 
 /// Enters a mount namespace that has only an empty tmpfs, and returns that mount.

@@ -10,7 +10,7 @@ pub mod frame;
 mod supervision;
 pub mod syscalls;
 
-pub use confinement::{Access, Capabilities, ConfineError, Confinement, Mount};
+pub use confinement::{Access, Capabilities, ConfineError, Confinement, Mount, open_canonical};
 pub use supervision::{Helper, RestartTimer, control_listener, control_socket, disconnected, stop};
 
 #[cfg(test)]

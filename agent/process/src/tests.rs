@@ -136,6 +136,21 @@ fn process_with_another_thread_cannot_be_confined() {
 }
 
 #[test]
+fn canonical_mount_is_refused_after_a_parent_became_a_link() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir_all(directory.path().join("private/db")).unwrap();
+    std::os::unix::fs::symlink("private", directory.path().join("team")).unwrap();
+    let source = directory.path().join("team/db");
+    let confined = std::thread::spawn(move || {
+        let mounts = &[Mount::new(&source, "/db", Access::ReadWrite).canonical()];
+        Confinement { mounts, ..FILES_ONLY }.restrict_thread()
+    });
+    let error = confined.join().unwrap().unwrap_err();
+    let cause: &io::Error = std::error::Error::source(&error).unwrap().downcast_ref().unwrap();
+    assert_eq!(cause.raw_os_error(), Some(libc::ELOOP));
+}
+
+#[test]
 fn uid_0_sees_only_its_mounts_with_their_access() {
     if sys::cred::capget().unwrap().effective == 0 {
         return testkit::skip("uid_0_sees_only_its_mounts_with_their_access", "needs root");

@@ -66,16 +66,20 @@ impl Directory {
 
     /// Returns each directory of the node that a worker needs for the repository `key`, and its path in the worker.
     pub(crate) fn mounts(&self, key: &str, is_backup: bool) -> Result<Vec<MountPaths>, Error> {
+        self.check_link_targets(key, &read_table("/etc/fstab")?, &read_table(MOUNTS)?)?;
+        links::resolve(&self.path, key, is_backup)
+    }
+
+    /// Fails if a link leads to a disk that is not mounted.
+    fn check_link_targets(&self, key: &str, fstab: &str, mounts: &str) -> Result<(), Error> {
         for link in links::find(&self.path, key) {
             let target = fs::canonicalize(&link)
                 .map_err(|error| Error::file("follow the symbolic link", &link, error))?;
-            if let Some(missing) =
-                find_missing_mount(&target, &read_table("/etc/fstab")?, &read_table(MOUNTS)?)
-            {
+            if let Some(missing) = find_missing_mount(&target, fstab, mounts) {
                 return Err(not_mounted(&missing));
             }
         }
-        links::resolve(&self.path, key, is_backup)
+        Ok(())
     }
 
     /// Fails if the disk was lazily unmounted before the worker mounted `source`, which would then be on the disk below.
@@ -250,6 +254,18 @@ fn missing_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn link_to_an_unmounted_disk_is_refused() {
+        let [location, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        std::os::unix::fs::symlink(disk.path(), location.path().join("team")).unwrap();
+        let (directory, _) = Directory::open(location.path()).unwrap();
+        let entry = format!("/dev/b {} ext4", disk.path().display());
+        let unmounted = directory.check_link_targets("team/db", &entry, "");
+        assert!(matches!(unmounted, Err(Error::NotMounted { .. })));
+        directory.check_link_targets("team/db", &entry, &entry).unwrap();
+        directory.check_link_targets("other/db", &entry, "").unwrap();
+    }
 
     #[test]
     fn directory_below_an_unmounted_entry_of_fstab_is_detected() {

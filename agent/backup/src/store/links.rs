@@ -2,9 +2,13 @@
 //!
 //! An unresolved link would dangle in the worker, where the backups behind it would appear to be missing. A hostile file server can
 //! point a link to any directory of the node, though. So the worker gets only directories that contain nothing but backups.
+//!
+//! The server can also change a link at any time. So each link is resolved to a canonical path, which is checked and then opened without
+//! following links.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 
@@ -18,7 +22,7 @@ const SYSTEM_DIRECTORIES: &str = "/boot /dev /etc /lib /proc /root /run /sys /us
 /// The worker's own mounts are below these paths (`crate::confinement`), and no link may hide them.
 const RESERVED: [&str; 4] = ["/.bulkhead", "/proc", "/etc", "/usr/share/zoneinfo"];
 
-/// A directory of the node, and its path in the worker.
+/// The canonical path of a directory of the node, and its path in the worker.
 pub(crate) type MountPaths = (PathBuf, PathBuf);
 
 /// Returns the links on the way to the repository `key`, and among its parts.
@@ -37,10 +41,11 @@ pub(super) fn resolve(location: &Path, key: &str, is_backup: bool) -> Result<Vec
     let repository = location.join(key);
     let links = find(location, key).into_iter();
     let (parents, parts): (Vec<_>, Vec<_>) = links.partition(|link| repository.starts_with(link));
-    let whole = vec![(location.to_owned(), location.to_owned())];
+    let canonical = fs::canonicalize(location).map_err(|error| Error::file("open", location, error))?;
+    let whole = vec![(canonical, location.to_owned())];
     let mut mounts = match parents.first() {
         Some(link) => follow(link, |target| match is_backup || repository.try_exists()? {
-            true => find_repositories(target, &repository),
+            true => find_repositories(link, target, &repository),
             false => Ok(whole),
         })?,
         None => whole,
@@ -65,7 +70,7 @@ fn add_part(mut mounts: Vec<MountPaths>, link: &Path, target: &Path) -> io::Resu
     }
     for (source, mounted) in &mounts {
         if let Ok(inner) = path.strip_prefix(mounted)
-            && fs::canonicalize(source)?.join(inner) == target
+            && source.join(inner) == target
         {
             return Ok(mounts); // the link also works in the worker
         }
@@ -91,21 +96,17 @@ fn follow<T>(link: &Path, select: impl FnOnce(&Path) -> io::Result<Vec<T>>) -> R
     }
 }
 
-/// Returns the repository at `path`, which may be new, or else the repositories in it. `path` passes through a link to `target`.
-fn find_repositories(target: &Path, path: &Path) -> io::Result<Vec<MountPaths>> {
-    if !path.try_exists()? {
-        if is_system_directory(target) && !list(target)?.iter().any(|it| is_repository(it)) {
+/// Returns the repository at `path`, which may be new, or else the repositories in it. Its last link is `link`, which led to `target`.
+fn find_repositories(link: &Path, target: &Path, path: &Path) -> io::Result<Vec<MountPaths>> {
+    let relative = path.strip_prefix(link).map_err(io::Error::other)?;
+    let source = target.join(relative);
+    if !source.try_exists()? {
+        let is_system = is_system_directory(target) || is_system_directory(&source);
+        if is_system && !list(target)?.iter().any(|it| is_repository(it)) {
             return Ok(Vec::new());
         }
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(path.join("keys"))?;
-        for directory in path.ancestors().take(2) {
-            File::open(directory)?.sync_all()?;
-        }
+        create_directories(target.to_owned(), &relative.join("keys"))?;
     }
-    let source = fs::canonicalize(path)?;
     let mut inner = list(&source)?;
     inner.retain(|it| !it.is_symlink() && is_repository(it));
     // An interrupted first backup leaves only keys and locks.
@@ -125,6 +126,20 @@ fn find_repositories(target: &Path, path: &Path) -> io::Result<Vec<MountPaths>> 
     }
     let mount = |it: &PathBuf| Some((it.clone(), path.join(it.file_name()?)));
     Ok(inner.iter().filter_map(mount).collect())
+}
+
+/// Creates and syncs the missing directories of `relative` in `parent`, without following links.
+fn create_directories(mut parent: PathBuf, relative: &Path) -> io::Result<()> {
+    for name in relative {
+        let opened = agent_process::open_canonical(&parent)?;
+        let path = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd())).join(name);
+        match DirBuilder::new().mode(0o700).create(path) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => opened.sync_all()?,
+        }
+        parent.push(name);
+    }
+    Ok(())
 }
 
 /// Whether a directory has only the expected names. A system directory also needs at least one of them.
@@ -178,6 +193,22 @@ mod tests {
         assert_eq!(resolve(location.path(), "team/db", true).unwrap(), expected);
         fs::write(disk.path().join("db/config"), "").unwrap();
         assert_eq!(resolve(location.path(), "team", false).unwrap(), expected);
+    }
+
+    #[test]
+    fn link_that_changes_after_its_resolution_is_not_followed() {
+        let [location, disk, private] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let link = location.path().join("team");
+        symlink(private.path(), &link).unwrap();
+        // The link led to `disk` when it was resolved.
+        let mounts = find_repositories(&link, disk.path(), &link.join("db")).unwrap();
+        assert_eq!(mounts, [(disk.path().join("db"), link.join("db"))]);
+        // The target itself has become a link.
+        let target = disk.path().join("replaced");
+        symlink(private.path(), &target).unwrap();
+        let error = find_repositories(&link, &target, &link.join("db")).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::ELOOP));
+        assert!(list(private.path()).unwrap().is_empty());
     }
 
     #[test]
