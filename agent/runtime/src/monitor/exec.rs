@@ -57,6 +57,10 @@ impl Exec {
         watch: &mut Poller,
     ) -> Result<bool, FrameError> {
         if !client.has_capacity() {
+            // A flush can free capacity before `poll_exit` runs, which would then close a pipe that still has data.
+            if let Some((_, until)) = &mut self.ended {
+                *until = Instant::now() + DRAIN_TIMEOUT;
+            }
             self.set_reading(false, watch);
             return Ok(false);
         }

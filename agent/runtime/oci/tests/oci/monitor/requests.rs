@@ -448,6 +448,28 @@ fn malformed_input_closes_only_its_own_connection() {
     pod.shutdown();
 }
 
+/// A Unix socket accepts writes long before it reports EPOLLOUT, so this client frees capacity without waking the monitor.
+#[test]
+fn client_that_reads_slowly_after_the_exit_receives_all_output() {
+    let pod = Pod::start("trickle");
+    pod.client().start(pod.container("a", "sleep 1000")).unwrap();
+    // One of these sizes fills the socket and the monitor's buffer, and leaves the rest in the pipe.
+    for blocks in (24..40).step_by(3) {
+        let script = format!("dd if=/dev/zero bs=16k count={blocks} 2>/dev/null");
+        let request = exec_request("a", &["/bin/sh", "-c", &script], false, false, None);
+        let mut session = pod.client().stream(&request).unwrap();
+        let mut received = 0;
+        while let StreamFrame::Stdout(bytes) = session.receive().unwrap() {
+            received += bytes.len();
+            if received <= 5 << 14 {
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        }
+        assert_eq!(received, blocks << 14);
+    }
+    pod.shutdown();
+}
+
 #[test]
 fn daemon_holding_the_pipe_does_not_block_exec_exit() {
     let pod = Pod::start("daemon");
