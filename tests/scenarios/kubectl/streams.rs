@@ -3,6 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::process::Stdio;
+use std::time::Duration;
 
 use tests::tools::BackgroundProcess;
 use tests::{Tools, patient, timeout_flag, wait_for};
@@ -14,6 +15,7 @@ pub(crate) const CHECKS: &[Check] = &[
     ("logs of a job", check_job_logs),
     ("exec", check_exec),
     ("exec with unread output", check_exec_backpressure),
+    ("exec with a slow consumer", check_exec_slow_consumer),
     ("cp", check_cp),
     ("attach", check_attach),
     ("debug", check_debug),
@@ -81,6 +83,20 @@ fn check_exec_backpressure(tools: &Tools) {
     });
     drop(output);
     kubectl.wait().expect("kubectl exits when its output closes");
+}
+
+/// The command exits while most of its output is in socket buffers, and kubectl sends its first ping after 5 s.
+fn check_exec_slow_consumer(tools: &Tools) {
+    let mut command = tools.command("kubectl", "exec echo -- head -c 3000000 /dev/zero");
+    let mut kubectl = command.stdout(Stdio::piped()).spawn().expect("kubectl");
+    let mut output = kubectl.stdout.take().expect("a pipe");
+    output.read_exact(&mut [0]).expect("the first output");
+    std::thread::sleep(Duration::from_secs(6));
+    let rest = std::io::copy(&mut output, &mut std::io::sink()).expect("the output");
+    assert_eq!(
+        (1 + rest, kubectl.wait().expect("kubectl").code()),
+        (3_000_000, Some(0))
+    );
 }
 
 fn check_cp(tools: &Tools) {

@@ -1,7 +1,6 @@
 //! `exec` and `attach`. The client connects over a WebSocket, whose messages begin with a channel number, or over SPDY streams, as kubectl
 //! does before 1.30.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,8 +39,6 @@ const FIRST_PROTOCOL: &str = "channel.k8s.io";
 const INPUTS_MAX: usize = 16;
 /// Maximum size of one input message for the node.
 const INPUT_BYTES_MAX: usize = 32 << 10;
-/// The time that the client gets to close after the command exits. Closing the connection at once would lose the last output.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a SPDY client gets to open all its streams, the same as in the kubelet.
 const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -222,22 +219,23 @@ async fn relay(
     inputs: mpsc::Sender<ExecInput>,
     protocol: &str,
 ) {
-    let mut receiving = pin!(relay_input(incoming, input, &outgoing, inputs));
-    let status = tokio::select! {
-        () = &mut receiving => return, // the client disconnected; dropping the call terminates the command
-        status = relay_output(outputs, &outgoing, output_framing) => status,
+    let sending = async {
+        let Some(status) = relay_output(outputs, &outgoing, output_framing).await else {
+            return;
+        };
+        let report = match protocol {
+            FIRST_PROTOCOL => status["message"].as_str().unwrap_or_default().to_owned(),
+            _ => status.to_string(),
+        };
+        let is_sent = report.is_empty() || output_framing.send(&outgoing, ERROR, report.as_bytes()).await;
+        if is_sent && output_framing.close(&outgoing).await {
+            outgoing.finish().await;
+        }
     };
-    let Some(status) = status else { return };
-    let report = match protocol {
-        FIRST_PROTOCOL => status["message"].as_str().unwrap_or_default().to_owned(),
-        _ => status.to_string(),
-    };
-    let is_sent = report.is_empty() || output_framing.send(&outgoing, ERROR, report.as_bytes()).await;
-    if is_sent
-        && output_framing.close(&outgoing).await
-        && tokio::time::timeout(CLOSE_TIMEOUT, receiving).await.is_err()
-    {
-        tracing::debug!("a client did not close its exec");
+    // The input is polled until the end, because it holds the write lock while it replies to a ping.
+    tokio::select! {
+        () = relay_input(incoming, input, &outgoing, inputs) => {} // the client disconnected; dropping the call terminates the command
+        () = sending => {}
     }
 }
 
@@ -263,7 +261,7 @@ impl OutputFraming {
                 }
             }
         }
-        outgoing.close().await
+        true
     }
 }
 

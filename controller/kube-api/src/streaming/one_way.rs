@@ -1,9 +1,6 @@
 //! Sends a streamed response over a WebSocket: a container's log (Kubernetes, apimachinery/pkg/util/httpstream/wsstream/stream.go) or a
 //! watch (apiserver/pkg/endpoints/handlers/watch.go, `HandleWS`). Each frame of the response's body becomes one message.
 
-use std::pin::pin;
-use std::time::Duration;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::StreamExt;
@@ -14,12 +11,10 @@ use tonic::body::Body;
 
 use crate::failure::Failure;
 use crate::protobuf;
-use crate::streaming::upgrade::{Negotiated, Outgoing};
+use crate::streaming::upgrade::{CLOSE_TIMEOUT, Negotiated, Outgoing};
 
 const BASE64_PROTOCOL: &str = "base64.binary.k8s.io";
 const LOG_PROTOCOLS: [&str; 3] = ["binary.k8s.io", BASE64_PROTOCOL, ""];
-/// The time that the client gets to close after the end of the stream. Closing the connection at once would lose the last messages.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a frame of the body becomes a message.
 #[derive(Clone, Copy)]
@@ -81,20 +76,25 @@ fn upgrade(
         let Ok(upgraded) = upgraded.await else {
             return tracing::debug!("a client disconnected before its WebSocket opened");
         };
-        let (mut incoming, outgoing) = negotiated.split(upgraded);
-        let mut receiving = pin!(async move { while incoming.next().await.is_some() {} });
-        let has_client_closed = tokio::select! {
-            () = &mut receiving => true,
-            is_complete = send_body(body, &outgoing, framing) => if is_complete { false } else { return },
-        };
-        // RFC 6455, section 5.5.1: each side sends a close frame.
-        let closing = async {
-            if outgoing.close().await && !has_client_closed {
-                receiving.await;
+        let (incoming, outgoing) = negotiated.split(upgraded);
+        let mut is_complete = false;
+        let sending = async {
+            is_complete = send_body(body, &outgoing, framing).await;
+            if is_complete {
+                outgoing.finish().await;
             }
         };
-        if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
-            tracing::debug!("a client did not close its WebSocket");
+        tokio::select! {
+            () = incoming.discard() => {}
+            () = sending => return,
+        }
+        // RFC 6455, section 5.5.1: each side sends one close frame.
+        if !is_complete
+            && tokio::time::timeout(CLOSE_TIMEOUT, outgoing.close())
+                .await
+                .is_err()
+        {
+            tracing::debug!("a client did not read the close frame of its WebSocket");
         }
     });
     switching

@@ -290,7 +290,15 @@ impl PortForwarder {
                 },
             }
         }
-        self.outgoing.close().await;
+        let receiving = async {
+            if let (Some(_), incoming) = coming.await {
+                incoming.discard().await;
+            }
+        };
+        tokio::select! {
+            () = receiving => {}
+            () = self.outgoing.finish() => {}
+        }
     }
 
     async fn serve_spdy(mut self, mut incoming: Incoming) {

@@ -1,6 +1,7 @@
 //! Upgrades a request to a bidirectional stream: WebSocket, or SPDY as kubectl uses before 1.30 (commands) and 1.31 (port forwarding).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -19,6 +20,10 @@ const SPDY: &str = "SPDY/3.1";
 const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 /// The size of one read.
 const READ_BYTES: usize = 32 << 10;
+/// The time for the closing handshake, after which the server shuts down its side of the connection.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time that a client then has to read the socket's buffers, which hold several MiB.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 type Socket = TokioIo<Upgraded>;
 
@@ -105,7 +110,7 @@ impl Negotiated {
     pub(crate) fn split(&self, upgraded: Upgraded) -> (Incoming, Outgoing) {
         let (read, write) = tokio::io::split(TokioIo::new(upgraded));
         let outgoing = Outgoing {
-            write: Arc::new(Mutex::new(write)),
+            write: Arc::new(Mutex::new(Some(write))),
             is_websocket: self.is_websocket(),
         };
         let incoming = Incoming {
@@ -128,6 +133,11 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
+    /// Reads until the client disconnects.
+    pub(crate) async fn discard(mut self) {
+        while self.next().await.is_some() {}
+    }
+
     /// Returns the next WebSocket message, or the next bytes of a SPDY connection. None: the client disconnected.
     pub(crate) async fn next(&mut self) -> Option<Vec<u8>> {
         loop {
@@ -162,7 +172,8 @@ impl Incoming {
 /// The output to a client. Clones share the connection, and each writes whole messages or frames.
 #[derive(Clone)]
 pub(crate) struct Outgoing {
-    write: Arc<Mutex<WriteHalf<Socket>>>,
+    /// None after the shutdown.
+    write: Arc<Mutex<Option<WriteHalf<Socket>>>>,
     is_websocket: bool,
 }
 
@@ -185,8 +196,28 @@ impl Outgoing {
         !self.is_websocket || self.write(&websocket::encode_close()).await
     }
 
+    /// Ends the output, and waits while the client reads it. The caller reads the input concurrently, and cancels this at its end.
+    ///
+    /// kubectl sends a ping every 5 s. A closed socket would answer with a reset, and discard the unsent output (RFC 9112, section 9.6).
+    pub(crate) async fn finish(&self) {
+        if !self.close().await {
+            return;
+        }
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
+        let write = self.write.lock().await.take();
+        if let Some(mut write) = write
+            && write.shutdown().await.is_ok()
+        {
+            tokio::time::sleep(LINGER_TIMEOUT).await;
+            tracing::debug!("a client did not close its stream");
+        }
+    }
+
     async fn write(&self, bytes: &[u8]) -> bool {
         let mut write = self.write.lock().await;
+        let Some(write) = write.as_mut() else {
+            return true; // only pongs follow the shutdown
+        };
         write.write_all(bytes).await.is_ok() && write.flush().await.is_ok()
     }
 }
