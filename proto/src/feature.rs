@@ -194,4 +194,8 @@ features! {
     AnyCreationOrder = 21,
     /// A cluster or backup that reaches this level directly from below [`Self::KubernetesVerbs`] marks its roles, which then keep their meaning.
     LegacyVerbs = 21,
+    /// From this level on, the conditions about faults of a node's host affect scheduling, and a report without them removes them.
+    NodeProblems = 21,
+    /// From this level on, a pod with a volume that cannot be idmapped may fall back to the host's user namespace.
+    HostUsersFallback = 21,
 }

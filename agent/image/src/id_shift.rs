@@ -1,6 +1,10 @@
 //! Copies of layers with shifted owners, for kernels and file systems without idmapped mounts.
 //!
 //! Each ID range has its own copy, which is created on first use and removed with the range.
+//!
+//! A copy normally has only metadata. Its files are sparse, and overlayfs reads their contents from the original layer directly below
+//! (Documentation/filesystems/overlayfs.rst, `metacopy`). That feature trusts the `trusted.overlay.*` attributes of all layers. An image
+//! cannot forge them, because unpacking drops them, and a container in a user namespace cannot set them.
 
 use std::fs;
 use std::io;
@@ -8,18 +12,58 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
 use rustix::io::Errno;
 
+use super::lower_layers::OPAQUE_XATTR;
 use super::{ImageError, Store};
 
 /// Maximum directory depth of the walk.
 const DEPTH_MAX: usize = 1_000;
 
+/// Marks a file whose contents are in a lower layer.
+const METACOPY_XATTR: &str = "trusted.overlay.metacopy";
+
+/// The parts of a layer's files that a copy has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CopyScope {
+    Everything,
+    Metadata,
+}
+
 impl Store {
     /// Returns a copy of a layer in which the IDs `0..count` are shifted to `start..start + count`.
     pub fn shifted_copy(&self, layer: &Path, start: u32, count: u32) -> Result<PathBuf, ImageError> {
-        let name = layer.file_name().unwrap_or_default();
+        self.copy_layer(layer, start, count, CopyScope::Everything)
+    }
+
+    /// Returns the layers, topmost first, each preceded by a copy of its metadata with shifted IDs. They need `metacopy=on`.
+    pub fn with_shifted_metadata(
+        &self,
+        layers: &[PathBuf],
+        start: u32,
+        count: u32,
+    ) -> Result<Vec<PathBuf>, ImageError> {
+        let mut stack = Vec::new();
+        for layer in layers {
+            stack.push(self.copy_layer(layer, start, count, CopyScope::Metadata)?);
+            stack.push(layer.clone());
+        }
+        Ok(stack)
+    }
+
+    fn copy_layer(
+        &self,
+        layer: &Path,
+        start: u32,
+        count: u32,
+        scope: CopyScope,
+    ) -> Result<PathBuf, ImageError> {
+        let is_metadata = scope == CopyScope::Metadata;
+        let mut name = layer.file_name().unwrap_or_default().to_owned();
+        if is_metadata {
+            name.push(".metadata");
+        }
         let range = self.dir.join("shifted").join(format!("{start}-{count}"));
         let target = range.join(name);
         if target.is_dir() {
@@ -30,6 +74,7 @@ impl Store {
         // cp(1) preserves hard links, extended attributes, sparse files and timestamps, and copies whiteouts as device nodes.
         let status = Command::new("cp")
             .args(["--archive", "--no-target-directory"])
+            .args(is_metadata.then_some("--attributes-only"))
             .arg(layer)
             .arg(&temporary)
             .status();
@@ -40,7 +85,10 @@ impl Store {
                 "cp failed with {status}"
             ))));
         }
-        shift_owners(&temporary, start, count, 0)?;
+        if let Err(error) = shift_owners(&temporary, layer, scope, start, count, 0) {
+            remove_tree(&temporary)?;
+            return Err(error);
+        }
         // A pod keeps its range of ids across a power cut, and would reuse a copy that lost content.
         fs::File::open(&temporary)
             .and_then(|copy| Ok(rustix::fs::syncfs(copy)?))
@@ -83,8 +131,33 @@ fn shifted_capabilities(path: &Path, root: u32) -> io::Result<Option<[u8; REVISI
     }
 }
 
-/// Shifts the owners of a tree. The tree is private to the store, so it cannot change during the walk.
-fn shift_owners(path: &Path, start: u32, count: u32, depth: usize) -> Result<(), ImageError> {
+/// Makes overlayfs take the contents of a copied file or directory from `original`.
+fn share_contents(copy: &Path, original: &Path) -> io::Result<()> {
+    let meta = fs::symlink_metadata(original)?;
+    if meta.is_dir() {
+        // An opaque copy would hide the original directory. The original still hides the layers below it.
+        match lremovexattr(copy, OPAQUE_XATTR.0) {
+            Ok(()) | Err(Errno::NODATA) => {}
+            Err(error) => return Err(error.into()),
+        }
+    } else if meta.is_file() && meta.len() > 0 {
+        let file = fs::File::options().write(true).open(copy)?;
+        file.set_len(meta.len())?;
+        file.set_modified(meta.modified()?)?;
+        lsetxattr(copy, METACOPY_XATTR, b"", XattrFlags::empty())?;
+    }
+    Ok(())
+}
+
+/// Shifts the owners of a copy of `original`. The tree is private to the store, so it cannot change during the walk.
+fn shift_owners(
+    path: &Path,
+    original: &Path,
+    scope: CopyScope,
+    start: u32,
+    count: u32,
+    depth: usize,
+) -> Result<(), ImageError> {
     let failed = || ImageError::io("shift the owner of", path);
     let meta = fs::symlink_metadata(path).map_err(failed())?;
     if depth > DEPTH_MAX {
@@ -99,7 +172,10 @@ fn shift_owners(path: &Path, start: u32, count: u32, depth: usize) -> Result<(),
     // Skip a hard link to a file that has already been shifted: its IDs are in the target range.
     let (uid, gid) = (shifted(meta.uid()), shifted(meta.gid()));
     if (uid, gid) != (meta.uid(), meta.gid()) {
-        let capabilities = shifted_capabilities(path, start).map_err(failed())?;
+        let capabilities = shifted_capabilities(original, start).map_err(failed())?;
+        if scope == CopyScope::Metadata {
+            share_contents(path, original).map_err(failed())?;
+        }
         lchown(path, Some(uid), Some(gid)).map_err(failed())?;
         // Restore the setuid and setgid bits and the capabilities, which chown(2) clears.
         if meta.is_file() {
@@ -112,12 +188,9 @@ fn shift_owners(path: &Path, start: u32, count: u32, depth: usize) -> Result<(),
     }
     if meta.is_dir() {
         for entry in fs::read_dir(path).map_err(ImageError::io("list", path))? {
-            shift_owners(
-                &entry.map_err(ImageError::io("list", path))?.path(),
-                start,
-                count,
-                depth + 1,
-            )?;
+            let name = entry.map_err(ImageError::io("list", path))?.file_name();
+            let (path, original) = (path.join(&name), original.join(&name));
+            shift_owners(&path, &original, scope, start, count, depth + 1)?;
         }
     }
     Ok(())

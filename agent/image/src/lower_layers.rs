@@ -12,7 +12,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 /// The name and value of the extended attribute that marks an opaque directory, which hides the same directory in lower layers.
-const OPAQUE_XATTR: (&str, &[u8]) = ("trusted.overlay.opaque", b"y");
+pub(super) const OPAQUE_XATTR: (&str, &[u8]) = ("trusted.overlay.opaque", b"y");
 /// Set with an empty value, this attribute makes overlayfs check a directory for whiteouts. Without it, a directory that exists
 /// in only one layer lists its whiteouts as dangling entries (fs/overlayfs/inode.c, `ovl_get_inode`, "non-merge dir that may have
 /// whiteouts").

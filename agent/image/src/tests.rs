@@ -531,3 +531,48 @@ fn shifted_copy_has_namespaced_file_capabilities() {
     value[20..].copy_from_slice(&200_000u32.to_le_bytes());
     assert_eq!(shifted, value);
 }
+
+#[test]
+fn metadata_copies_mount_like_full_copies() {
+    let fixture = Fixture::new();
+    let run = |script: &str| {
+        let mut command = std::process::Command::new("unshare");
+        command.args(["--mount", "sh", "-ec", script]);
+        let output = command.current_dir(fixture.dir.path()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    run("mkdir -p top/opaque bottom/opaque bottom/kept root
+         for name in opaque/hidden kept/file replaced deleted; do echo old $name >bottom/$name; done
+         for name in opaque/shown replaced setuid; do echo new $name >top/$name; done
+         chown 7:8 top/setuid; chmod 4750 top/setuid; touch -d 2001-01-01 top/setuid top/empty
+         ln top/setuid top/hard; ln -s replaced top/soft; mknod top/deleted c 0 0");
+    let layers = ["top", "bottom"].map(|name| fixture.dir.path().join(name));
+    let (name, value) = lower_layers::OPAQUE_XATTR;
+    rustix::fs::lsetxattr(
+        layers[0].join("opaque"),
+        name,
+        value,
+        rustix::fs::XattrFlags::empty(),
+    )
+    .unwrap();
+    let describe = |lowers: &[PathBuf]| {
+        let lowers = std::env::join_paths(lowers).unwrap();
+        run(&format!(
+            "rm -rf upper work; mkdir upper work
+             mount -t overlay -o lowerdir={},upperdir=upper,workdir=work,metacopy=on,volatile test root; cd root
+             find . -mindepth 1 -printf '%p %M %U:%G %T@ ' ! -type d -printf '%s %n' , -printf '\\n' | sort; grep -r . | sort
+             echo more >>replaced; mv kept/file moved; chmod 600 hard; cat replaced moved hard",
+            lowers.display()
+        ))
+    };
+    let store = &fixture.store;
+    let shared = describe(&store.with_shifted_metadata(&layers, 200_000, 65_536).unwrap());
+    let full = layers.map(|layer| store.shifted_copy(&layer, 200_000, 65_536).unwrap());
+    assert_eq!(shared, describe(&full));
+    assert!(shared.contains("./setuid -rwsr-x--- 200007:200008"), "{shared}");
+    assert!(
+        !shared.contains("hidden") && !shared.contains("deleted"),
+        "{shared}"
+    );
+}

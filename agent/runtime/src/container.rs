@@ -11,6 +11,7 @@ mod devices;
 mod failure_context;
 mod filesystem;
 mod idmap;
+mod idmap_probe;
 mod launch;
 mod mount_options;
 mod mounts;
@@ -38,6 +39,7 @@ use nix::libc;
 
 pub use sys::tty::Size;
 
+pub use idmap_probe::IdmapProbe;
 pub use mount_options::mount_options;
 pub use mount_options::{MountOptions, parse as parse_options};
 pub use mounts::MOUNTS_MAX;

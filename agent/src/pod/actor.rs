@@ -104,7 +104,7 @@ pub(super) struct ContainerRuntimeState {
     pub(super) http_hooks: BTreeMap<HookKind, HttpHookTask>,
     /// A slow postStart hook has been reported.
     pub(super) slow_hook_reported: bool,
-    /// Idmapped mounts of its layers failed, so it uses copies with shifted owners.
+    /// The kernel rejected its idmapped layers or metadata copies, so it uses full copies with shifted owners.
     pub(super) needs_shifted_layers: bool,
 }
 
@@ -146,6 +146,8 @@ pub(super) struct Actor {
     /// The last contents that were written to the monitor's directory for ledger recovery.
     pub(super) checkpoint: Option<(Arc<Pod>, Checkpoint)>,
     pub(super) slot: Option<Slot>,
+    /// The pod runs in the host's user namespace only because a volume cannot be idmapped.
+    pub(super) has_fallen_back: bool,
     pub(super) sandbox: Option<Arc<SandboxSpec>>,
     pub(super) monitor: Monitor,
     /// This agent process has attached the pod's network.
@@ -205,6 +207,7 @@ impl Actor {
             saved: Vec::new(),
             checkpoint: None,
             slot: None,
+            has_fallen_back: false,
             sandbox: None,
             monitor: Monitor::Absent,
             attached: false,

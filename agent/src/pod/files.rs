@@ -153,9 +153,17 @@ impl Owner {
             .map_err(file_error("label", path))
     }
 
-    /// Labels an open file. This also works for an O_PATH descriptor, which fsetxattr(2) rejects.
+    /// Labels an open file. This also works for an O_PATH descriptor, which fsetxattr(2) rejects. A correct label is not rewritten.
     pub(super) fn set_label_on_fd(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
+        let Some(label) = &self.label else { return Ok(()) };
         let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
+        // The kernel may append a NUL byte. Reading fails if the label is missing or longer, and the file is then labelled.
+        let mut found = vec![0; label.len() + 1];
+        if rustix::fs::getxattr(&path, SELINUX, &mut found[..]).is_ok()
+            && found.strip_suffix(b"\0") == Some(label.as_bytes())
+        {
+            return Ok(());
+        }
         self.set_label_with(|label, flags| rustix::fs::setxattr(path, SELINUX, label, flags))
     }
 

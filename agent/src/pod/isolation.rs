@@ -66,13 +66,14 @@ impl Actor {
 
 /// Reads the isolation of every running container. The verdict becomes part of the pod's status.
 pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<InspectResponse, IsolationError> {
-    let (layout, sandbox, running, limited) = {
+    let (layout, sandbox, running, limited, fallback_cause) = {
         let seen = view.lock();
         (
             seen.layout.clone(),
             seen.sandbox.clone(),
             seen.running.clone(),
             seen.bandwidth_limits.clone(),
+            seen.fallback_cause.clone(),
         )
     };
     let Some(layout) = layout.filter(|_| !running.is_empty()) else {
@@ -106,6 +107,12 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
             if let Some((row, label)) = selinux.zip(container.unenforced_label) {
                 row.expected = label;
                 "none (this node has no SELinux)".clone_into(&mut row.observed);
+                row.isolated = false;
+            }
+            let users = rows.iter_mut().find(|row| row.layer == "user namespace");
+            if let Some((row, cause)) = users.zip(fallback_cause.as_ref()) {
+                "own".clone_into(&mut row.expected);
+                row.observed = format!("host ({cause})");
                 row.isolated = false;
             }
             containers.push(ContainerIsolation {

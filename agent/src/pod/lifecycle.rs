@@ -9,6 +9,7 @@ pub(crate) mod execute;
 pub(crate) mod fence;
 mod hold;
 pub(crate) mod hook;
+mod host_users;
 pub(crate) mod prepare;
 pub(crate) mod refresh;
 pub(crate) mod refusal;

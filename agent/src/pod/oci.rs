@@ -11,4 +11,4 @@ mod seccomp;
 pub(crate) mod security;
 pub(crate) mod selinux;
 mod service_links;
-mod sub_paths;
+pub(crate) mod sub_paths;

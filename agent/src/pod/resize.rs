@@ -73,7 +73,7 @@ impl Actor {
         pod
     }
 
-    /// Sets the pod again after the allocated size in its record has changed.
+    /// Sets the pod again after its slot, or the allocated size in its record, has changed.
     pub(super) fn reapply_allocated_size(&mut self) {
         if let Some(desired_pod) = self.resizing.desired_pod.clone() {
             self.set_pod(desired_pod);

@@ -3,6 +3,7 @@
 mod claim;
 mod dns;
 mod extreme_pods;
+mod idmap;
 mod mounts;
 mod shutdown;
 pub(crate) mod test_image;

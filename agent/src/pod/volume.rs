@@ -4,6 +4,7 @@ mod config;
 pub(super) mod driver;
 mod fs_group;
 mod host_path;
+pub(super) mod idmap;
 mod memory;
 pub(super) mod projected;
 mod propagation;
@@ -68,7 +69,7 @@ pub(super) enum VolumeError {
     Worker(#[from] tokio::task::JoinError),
     #[error(transparent)]
     Nfs(#[from] crate::nfs::NfsError),
-    #[error("NFS volumes require `hostUsers: true`, because the kernel cannot idmap NFS mounts")]
+    #[error("the kernel cannot idmap NFS mounts, and the pod already has a user namespace: recreate the pod")]
     NfsNeedsHostUsers,
     #[error("the pod has no volume `{name}`")]
     Unknown { name: String },
@@ -397,18 +398,12 @@ impl<'a> PodVolumes<'a> {
                     host_path::prepare(host)?;
                 }
                 source = PathBuf::from(&host.path);
-                if self.has_user_namespace {
-                    options.push("ridmap");
-                }
             }
             VolumeType::Persistent(driver) => {
                 let provided = driver.mount_source(self.paths, self.has_user_namespace)?;
                 source = provided.path;
                 read_only |= provided.read_only;
                 options.extend(["nodev", "nosuid"]);
-                if self.has_user_namespace {
-                    options.push("ridmap");
-                }
             }
             VolumeType::EmptyDir(_) | VolumeType::Config | VolumeType::Projected => options.push("nodev"),
         }
@@ -417,6 +412,13 @@ impl<'a> PodVolumes<'a> {
             let fd = self.open_sub_path(volume, &source, &mount.sub_path)?;
             source = sub_path::proc_fd_path(&fd);
             open_fds.push(fd);
+        }
+        if self.has_user_namespace && matches!(ownership, FileOwnership::Node | FileOwnership::Claim) {
+            let is_host_path = matches!(volume.source, Some(Source::HostPath(_)));
+            match is_host_path && idmap::is_mounted_unmapped(&source, read_only)? {
+                true => read_only = true,
+                false => options.push("ridmap"),
+            }
         }
         if read_only {
             options.extend(["ro", "rro"]);

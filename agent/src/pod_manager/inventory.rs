@@ -119,6 +119,7 @@ mod tests {
             cgroup_parent: "/bulkhead".into(),
             runtime: "bulkhead-runtime".into(),
             node_address: std::net::Ipv4Addr::LOCALHOST,
+            underlay: Default::default(),
             bridge: "bulkhead0".to_owned(),
             backend: crate::network::Backend::Vxlan,
             metrics_address: ([127, 0, 0, 1], 0).into(),

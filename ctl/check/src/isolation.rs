@@ -153,7 +153,7 @@ fn host_path_conflicts(path: &str, spec: &PodSpec) -> Vec<FieldMessage> {
             false => return None,
         };
         let message = format!(
-            "{} cannot be mounted in a user namespace{condition}, so the pod would not start: set hostUsers: true",
+            "{} cannot be idmapped{condition}, so the pod either loses its user namespace or reads the path as nobody: set hostUsers: true if it needs root's access",
             source.path
         );
         Some((format!("{path}.volumes[{index}].hostPath.path"), message))

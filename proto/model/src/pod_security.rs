@@ -4,6 +4,7 @@
 //! version that the API reports. Pods are evaluated after defaulting, so the checks see the settings that a node applies.
 
 mod baseline;
+pub mod host_users;
 mod restricted;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,26 @@
 //! Reads the effective limits of a cgroup.
 
+use nix::unistd::{SysconfVar, sysconf};
+
 use super::files::nested_key;
 use super::{Cgroup, CgroupError, Files};
+
+/// The size of a memory page in bytes. The kernel rounds memory limits down to whole pages.
+#[derive(Clone, Copy, Debug)]
+pub struct PageSize(u64);
+
+impl PageSize {
+    /// Returns the page size of the running kernel. On arm64, it is 4, 16 or 64 KiB.
+    pub fn detect() -> Self {
+        let bytes = sysconf(SysconfVar::PAGE_SIZE).ok().flatten();
+        Self(bytes.expect("Linux always reports its page size").unsigned_abs())
+    }
+
+    /// Whether two memory limits are equal after the kernel's rounding. `None` means no limit.
+    pub fn is_same_limit(self, one: Option<u64>, other: Option<u64>) -> bool {
+        one.map(|bytes| bytes / self.0) == other.map(|bytes| bytes / self.0)
+    }
+}
 
 /// Limits read from the kernel. A field is `None` if there is no limit or the file does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,4 +149,20 @@ fn parse_io_max(text: &str) -> Vec<IoThrottle> {
         }
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_limit_matches_its_rounded_value_for_every_page_size() {
+        for (bytes, rounded) in [(4_096, 99_999_744), (16_384, 99_991_552), (65_536, 99_942_400)] {
+            let matches = |seen| PageSize(bytes).is_same_limit(Some(100_000_000), seen);
+            assert!(matches(Some(rounded)), "{bytes}");
+            for other in [Some(rounded - bytes), Some(rounded + bytes), None] {
+                assert!(!matches(other), "{bytes}: {other:?}");
+            }
+        }
+    }
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use super::{Cgroup, CgroupError, Layout, read_if_supported};
 
-/// v1 writes "no limit" as the largest multiple of the page size.
-const V1_UNLIMITED: u64 = 0x7fff_ffff_ffff_f000;
+/// v1 writes "no limit" as the largest multiple of the page size. This is the lowest such value, for 64 KiB pages.
+const V1_UNLIMITED: u64 = 0x7fff_ffff_ffff_0000;
 
 /// The files of one cgroup.
 pub struct Files<'a> {

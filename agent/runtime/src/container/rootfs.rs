@@ -72,6 +72,9 @@ pub(crate) fn make_private(tree: BorrowedFd<'_>) -> io::Result<()> {
 /// Creates an overlay and also returns its layer trees ([`RootPlan::layers`](super::plan_types::RootPlan::layers)). The overlay is
 /// `volatile`; otherwise every container exit would sync the whole underlying disk. The owner of `upper` must therefore discard
 /// it after a power failure.
+///
+/// If the pod's IDs own the top layer, no layer is idmapped. Layers with other owners then provide only the contents of files, and the
+/// layer above each of them has its metadata (Documentation/filesystems/overlayfs.rst, `metacopy`).
 pub(crate) fn create_overlay(
     lowers: &[PathBuf],
     upper: &Path,
@@ -85,13 +88,14 @@ pub(crate) fn create_overlay(
             reason: format!("{} layers; there must be 1 to {LOWERS_MAX}", lowers.len()),
         });
     }
+    let mapping = LayerMapping::detect(lowers, users)?;
     let mut layers = Vec::with_capacity(lowers.len());
     for lower in lowers {
         let tree = mount::clone_tree(path::cwd(), &c_path(lower)?, false)
             .map_err(path_error("open the layer", lower))?;
         make_private(tree.as_fd()).map_err(path_error("open the layer", lower))?;
-        if let Some((users, range)) = users
-            && !is_owned_by_pod(lower, range)?
+        if let Some((users, _)) = users
+            && mapping == LayerMapping::Idmap
         {
             mount::idmap(tree.as_fd(), users, false).map_err(|source| StartError::IdmapLayer {
                 path: lower.clone(),
@@ -112,12 +116,48 @@ pub(crate) fn create_overlay(
     directory
         .set_permissions(fs::Permissions::from_mode(mode))
         .map_err(path_error("set the mode of", upper))?;
-    let attributes = 0;
-    let tree = match mount_overlay_by_fds(&layers, upper, work, label, attributes) {
-        Err(error) if is_unsupported_by_kernel(&error) => mount_overlay_by_paths(&layers, upper, work, label),
+    let tree = match mount_overlay_by_fds(&layers, upper, work, label, mapping) {
+        Err(error) if is_unsupported_by_kernel(&error) => {
+            mount_overlay_by_paths(&layers, upper, work, label, mapping)
+        }
         made => made,
     };
-    Ok((tree?, layers))
+    match tree {
+        // Before Linux 5.19, a layer can be idmapped, but overlayfs rejects it (fs/overlayfs/super.c, `ovl_mount_dir_noesc`).
+        Err(StartError::Host { source, .. })
+            if mapping != LayerMapping::None && source.raw_os_error() == Some(libc::EINVAL) =>
+        {
+            let path = lowers[0].clone();
+            Err(StartError::IdmapLayer { path, source })
+        }
+        tree => Ok((tree?, layers)),
+    }
+}
+
+/// The way in which the files of the layers get owners in the container's user namespace.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LayerMapping {
+    /// The layers already have the right owners.
+    None,
+    Idmap,
+    Metacopy,
+}
+
+impl LayerMapping {
+    fn detect(
+        lowers: &[PathBuf],
+        users: Option<(BorrowedFd<'_>, Option<IdRange>)>,
+    ) -> Result<Self, StartError> {
+        let Some((_, range)) = users else {
+            return Ok(Self::None);
+        };
+        for (index, lower) in lowers.iter().enumerate() {
+            if !is_owned_by_pod(lower, range)? {
+                return Ok(if index == 0 { Self::Idmap } else { Self::Metacopy });
+            }
+        }
+        Ok(Self::None)
+    }
 }
 
 /// Whether the layer is already owned by the pod's IDs. The agent creates such copies on file systems without idmapped mounts.
@@ -125,7 +165,7 @@ fn is_owned_by_pod(lower: &Path, range: Option<IdRange>) -> Result<bool, StartEr
     let owner = fs::metadata(lower)
         .map_err(path_error("open the layer", lower))?
         .uid();
-    Ok(range.is_some_and(|range| owner == range.start))
+    Ok(range.is_some_and(|range| owner.checked_sub(range.start).is_some_and(|id| id < range.count)))
 }
 
 /// Whether the error indicates an overlayfs without support for `lowerdir+` (before 6.5) or descriptors (before 6.13).
@@ -141,7 +181,7 @@ fn mount_overlay_by_fds(
     upper: &Path,
     work: &Path,
     label: Option<&str>,
-    attributes: u64,
+    mapping: LayerMapping,
 ) -> Result<OwnedFd, StartError> {
     let overlay = FsContext::open(c"overlay").map_err(host_error("mount the overlay"))?;
     let set = || -> io::Result<()> {
@@ -153,13 +193,16 @@ fn mount_overlay_by_fds(
         overlay.fd(c"upperdir", fs::File::open(upper)?.as_fd())?;
         overlay.fd(c"workdir", fs::File::open(work)?.as_fd())?;
         overlay.flag(c"volatile")?;
+        if mapping == LayerMapping::Metacopy {
+            overlay.string(c"metacopy", c"on")?;
+        }
         if let Some(label) = label {
             overlay.string(c"context", &CString::new(label)?)?;
         }
         Ok(())
     };
     set().map_err(host_error("mount the overlay"))?;
-    overlay.mount(attributes).map_err(host_error("mount the overlay"))
+    overlay.mount(0).map_err(host_error("mount the overlay"))
 }
 
 /// Fallback for older kernels: a child attaches the layers in its own mount namespace, mounts the overlay by path, and sends back
@@ -169,6 +212,7 @@ fn mount_overlay_by_paths(
     upper: &Path,
     work: &Path,
     label: Option<&str>,
+    mapping: LayerMapping,
 ) -> Result<OwnedFd, StartError> {
     let writable = [c_path(upper)?, c_path(work)?];
     let upper = fs::File::open(upper).map_err(path_error("open the upper layer", upper))?;
@@ -191,6 +235,9 @@ fn mount_overlay_by_paths(
         fd(upper.as_fd()),
         fd(work.as_fd())
     );
+    if mapping == LayerMapping::Metacopy {
+        options.push_str(",metacopy=on");
+    }
     if let Some(label) = label {
         options.push_str(&format!(",context=\"{label}\""));
     }
@@ -298,6 +345,11 @@ mod tests {
         fs::write(lowers[0].join("a"), "top").unwrap();
         fs::write(lowers[1].join("a"), "bottom").unwrap();
         fs::write(lowers[1].join("b"), "bottom").unwrap();
+        // The top layer has only the metadata of this file.
+        fs::write(lowers[1].join("c"), "shared").unwrap();
+        let metadata = fs::File::create(lowers[0].join("c")).unwrap();
+        metadata.set_len(6).unwrap();
+        path::set_xattr(metadata.as_fd(), c"trusted.overlay.metacopy", b"").unwrap();
         for way in ["descriptors", "paths"] {
             let (upper, work) = (
                 create_directory(temp.path(), &format!("{way}-u")),
@@ -308,8 +360,8 @@ mod tests {
                 .map(|lower| mount::clone_tree(path::cwd(), &c_path(lower).unwrap(), false).unwrap())
                 .collect();
             let tree = match way {
-                "descriptors" => mount_overlay_by_fds(&layers, &upper, &work, None, 0),
-                _ => mount_overlay_by_paths(&layers, &upper, &work, None),
+                "descriptors" => mount_overlay_by_fds(&layers, &upper, &work, None, LayerMapping::Metacopy),
+                _ => mount_overlay_by_paths(&layers, &upper, &work, None, LayerMapping::Metacopy),
             };
             if tree.as_ref().is_err_and(is_unsupported_by_kernel) && way == "descriptors" {
                 testkit::skip(
@@ -319,7 +371,7 @@ mod tests {
                 continue;
             }
             let tree = tree.unwrap();
-            for (name, content) in [(c"a", "top"), (c"b", "bottom")] {
+            for (name, content) in [(c"a", "top"), (c"b", "bottom"), (c"c", "shared")] {
                 let file = path::open(tree.as_fd(), name, libc::O_RDONLY, 0, Resolve::NoLinks).unwrap();
                 assert_eq!(
                     io::read_to_string(fs::File::from(file)).unwrap(),

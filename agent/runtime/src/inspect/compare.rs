@@ -6,7 +6,7 @@ use oci_spec::runtime::{LinuxBlockIo, LinuxNamespaceType, LinuxResources};
 
 use super::{MountLine, ObservedIsolation};
 use crate::capability;
-use crate::cgroup::{IoThrottle, shares_to_weight};
+use crate::cgroup::{IoThrottle, PageSize, shares_to_weight};
 use crate::spec::{ContainerSpec, NamespaceMode, OOM_GROUP_ANNOTATION, PidNamespaceMode, SandboxSpec};
 
 /// One layer of isolation.
@@ -236,13 +236,6 @@ fn normalize_limit(value: Option<i64>) -> Option<u64> {
         .filter(|value| *value != 0)
 }
 
-/// The kernel counts memory in pages.
-const PAGE_BYTES: u64 = 4096;
-
-fn bytes_to_pages(value: Option<u64>) -> Option<u64> {
-    value.map(|value| value / PAGE_BYTES)
-}
-
 fn compare_limits(resources: &LinuxResources, observed: &ObservedIsolation, rows: &mut Vec<LayerComparison>) {
     let seen = &observed.limits;
     let expected = observed.cgroup_expected.to_string_lossy().into_owned();
@@ -291,8 +284,9 @@ fn compare_limits(resources: &LinuxResources, observed: &ObservedIsolation, rows
     // v1 soft limits are deprecated (Documentation/admin-guide/cgroup-v1/memory.rst, section 7), and newer kernels accept the
     // value but ignore it. The runtime cannot change that, and a soft limit provides no isolation.
     let has_none = seen.oom_group.is_none() && seen.memory_low.is_none();
-    let is_left = low.is_none() || has_none || bytes_to_pages(low) == bytes_to_pages(seen.memory_low);
-    let same = bytes_to_pages(limit) == bytes_to_pages(seen.memory_max) && is_left;
+    let page = PageSize::detect();
+    let is_left = low.is_none() || has_none || page.is_same_limit(low, seen.memory_low);
+    let same = page.is_same_limit(limit, seen.memory_max) && is_left;
     rows.push(row(
         "memory",
         text(limit, low),

@@ -19,6 +19,16 @@ pub fn boottime_ms() -> u64 {
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
 }
 
+/// Whether an NTP client keeps the wall clock synchronized. Without one, the kernel raises the clock's maximum error to 16 s.
+/// `STA_UNSYNC` is not used, because clients also set it to keep the kernel from writing the hardware clock.
+pub fn is_wall_clock_synchronized() -> io::Result<bool> {
+    // SAFETY: timex is plain integers, for which zero is valid.
+    let mut state: libc::timex = unsafe { std::mem::zeroed() };
+    // SAFETY: `state` is valid for writes and outlives the call. With `modes` 0, adjtimex(2) changes nothing.
+    cvt_int(unsafe { libc::adjtimex(&raw mut state) })?;
+    Ok(state.maxerror < 16_000_000)
+}
+
 /// Builds a one-shot timer setting; `None` disarms the timer. A time in the past fires immediately (timer_settime(2),
 /// timerfd_settime(2)).
 fn one_shot(at_ms: Option<u64>) -> libc::itimerspec {

@@ -25,6 +25,7 @@ impl Actor {
     pub(crate) fn set_pod(&mut self, pod: Arc<Pod>) {
         self.refused = refusal::check(&pod);
         let pod = self.with_allocated_size(pod);
+        let pod = self.with_effective_host_users(pod);
         let spec = pod.spec.as_ref().filter(|_| self.refused.is_none());
         let init = spec.into_iter().flat_map(|spec| &spec.init_containers);
         let main = spec.into_iter().flat_map(|spec| &spec.containers);

@@ -5,7 +5,6 @@
 use std::fs;
 use std::sync::Arc;
 
-use proto::Message;
 use proto::v1::Pod;
 
 use crate::cluster::ClusterSettings;
@@ -39,7 +38,8 @@ impl Actor {
             .as_ref()
             .and_then(ClusterDns::from_settings);
         files::store_resolv_conf(paths, pod, names.as_ref())?;
-        fs::write(paths.pod(), pod.encode_to_vec()).map_err(files::file_error("write", &paths.pod()))?;
+        fs::write(paths.pod(), self.encode_without_fallback(pod))
+            .map_err(files::file_error("write", &paths.pod()))?;
         files::create_dir(&paths.data, 0o711)?;
         Ok(wanted)
     }

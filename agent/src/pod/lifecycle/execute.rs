@@ -125,9 +125,14 @@ impl Actor {
     }
 
     async fn allocate_slot(&mut self, then: Option<usize>) -> Result<(), StepError> {
+        if self.choose_user_namespace().await?.is_break() {
+            return Ok(());
+        }
+        let falls_back = self.record.unmappable_volume.is_some();
         let pod = self.pod()?;
         let pod_spec = pod.spec.clone().unwrap_or_default();
-        let want = sandbox_spec::slot_request(&pod_spec, selinux::is_enabled());
+        let mut want = sandbox_spec::slot_request(&pod_spec, selinux::is_enabled());
+        want.ids &= !falls_back;
         let (node, uid) = (Arc::clone(&self.node), self.uid.clone());
         let settled = *node.settled.borrow();
         let quarantined = match node.network().await {
@@ -151,6 +156,9 @@ impl Actor {
         let (slot, groundwork) = join(allot, meanwhile).await;
         let slot = slot?.map_err(step_error(FAILED_SANDBOX, "Failed to create pod sandbox"))?;
         (self.slot, self.early_files) = (Some(slot), groundwork);
+        if falls_back {
+            self.begin_fallback();
+        }
         Ok(())
     }
 
@@ -174,6 +182,7 @@ impl Actor {
         let starting = monitor::start(program, &self.paths.monitor, &cache, &sandbox, spare)
             .map_err(step_error(FAILED_SANDBOX, failed))?;
         self.set_sandbox(sandbox);
+        self.record.shares_layer_contents = !self.node.idmapped_mounts;
         // Init containers run again in each new sandbox.
         for (init, container) in self.containers().iter() {
             if *init {
@@ -200,7 +209,7 @@ impl Actor {
     }
 
     /// Stages the pod's persistent volumes, and waits until all are ready. Returns false if the desired pod changed meanwhile.
-    async fn stage_volumes(&mut self, pod: &Arc<Pod>) -> Result<bool, StepError> {
+    pub(super) async fn stage_volumes(&mut self, pod: &Arc<Pod>) -> Result<bool, StepError> {
         let mut is_ready = true;
         for (name, driver) in volume::drivers(pod) {
             let staged = driver.stage(&self.node, pod).await;

@@ -20,6 +20,10 @@ use crate::pod::state::record;
 use crate::pod::volume::{self, PrepareError};
 use agent_image::Image;
 
+/// The most layers of an image whose contents pods share without idmapped mounts. Metadata copies double the number of layers, and the
+/// options of mount(2) have space for about 200. An image with more layers is copied in full.
+const SHARED_LAYERS_MAX: usize = 90;
+
 /// The next run of a container.
 pub(crate) struct PreparedRun {
     /// The container's index in the plan.
@@ -84,6 +88,9 @@ impl Actor {
         number: u32,
     ) -> Result<Result<StartableRun, CreateError>, StepError> {
         let unmade = |reason, message| Ok(Err(CreateError { reason, message }));
+        if let Some(message) = self.check_fallback(container) {
+            return unmade("CreateContainerConfigError", message);
+        }
         let lowers = match self.lower_layers(container, image).await? {
             Ok(lowers) => lowers,
             Err(message) => return unmade("CreateContainerError", message),
@@ -133,7 +140,17 @@ impl Actor {
             return Ok(Ok(image.layers.clone()));
         };
         let (node, layers) = (Arc::clone(&self.node), image.layers.clone());
+        let shares = self.record.shares_layer_contents && !refused && layers.len() <= SHARED_LAYERS_MAX;
         blocking(move || {
+            if shares {
+                match node.images.with_shifted_metadata(&layers, ids.start, ids.count) {
+                    Ok(stack) => return Ok(stack),
+                    Err(error) => {
+                        let cause = error_chain(&error);
+                        tracing::warn!(cause, "failed to copy only the metadata of an image");
+                    }
+                }
+            }
             let shift = |layer: &PathBuf| node.images.shifted_copy(layer, ids.start, ids.count);
             let copies: Result<Vec<PathBuf>, _> = layers.iter().map(shift).collect();
             copies.map_err(|error| error_chain(&error))

@@ -77,6 +77,7 @@ impl TestNode {
             cgroup_parent: top.clone(),
             runtime,
             node_address: std::net::Ipv4Addr::new(192, 0, 2, 1),
+            underlay: Default::default(),
             bridge: "bhtest0".into(),
             backend: Backend::HostGateway,
             metrics_address: ([127, 0, 0, 1], 0).into(),
@@ -100,6 +101,7 @@ impl TestNode {
             cluster: facts.cluster_range,
             services: facts.service_range,
             node_address: settings.node_address,
+            underlay: Default::default(),
         });
         let network = Arc::new(network.await.unwrap());
         let store = Store::open(&settings.data_dir.join("images")).unwrap();

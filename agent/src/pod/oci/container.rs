@@ -184,7 +184,8 @@ impl RunBuilder<'_> {
         if let Some(cwd) = &cwd
             && !mounts.iter().any(|mount| cwd.starts_with(mount.destination()))
         {
-            create_working_dir(&self.lowers, &upper, cwd, &own)?;
+            // `lowers` may be copies whose owners are already shifted.
+            create_working_dir(&self.image.layers, &upper, cwd, &own)?;
         }
         let profiles = self.settings.data_dir.join("seccomp");
         let (filter, reporting) =

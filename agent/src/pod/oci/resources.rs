@@ -16,7 +16,7 @@ use oci_spec::runtime::{
     LinuxThrottleDeviceBuilder,
 };
 use proto::v1::{Container, Pod, PodSpec, Quantity, ResourceRequirements};
-use runtime::cgroup::{EffectiveLimits, shares_to_weight};
+use runtime::cgroup::{EffectiveLimits, PageSize, shares_to_weight};
 
 pub(crate) use self::oom_score::oom_score_adj;
 use super::security::SecurityError;
@@ -31,8 +31,6 @@ const SHARES_PER_CPU: i64 = 1_024;
 /// The range of shares that the kernel accepts.
 const SHARES_MIN: i64 = 2;
 const SHARES_MAX: i64 = 262_144;
-/// The kernel counts memory in pages.
-const PAGE_BYTES: i64 = 4_096;
 /// The default limit of processes and threads in a container. It stops a fork bomb and is far above the needs of ordinary programs.
 const PIDS_DEFAULT: u32 = 4_096;
 
@@ -215,7 +213,8 @@ pub(crate) fn read_back(
     let requirements = Requirements::from_container(container)?;
     let cpu = requirements.cpu();
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let pages = |bytes: Option<i64>| bytes.map(|bytes| bytes / PAGE_BYTES);
+    let is_same =
+        |seen, wanted: Option<i64>| PageSize::detect().is_same_limit(seen, wanted.map(i64::unsigned_abs));
     let millis = |millis: i64| Amount::from_millis(millis).to_decimal();
     let bytes = |bytes: u64| Amount::from_units(signed(bytes)).to_binary();
     let (has_shares, shares) = match seen.cpu_weight {
@@ -240,10 +239,9 @@ pub(crate) fn read_back(
     let limit = quota.map(|quota| millis(quota.saturating_mul(1_000) / period));
     correct(&mut has.limits, "cpu", cpu.quota() == quota, limit);
     // Newer kernels have no soft limit in cgroup v1. The request then only reserves capacity on the node.
-    let low = seen.memory_low.map(signed);
-    let is_kept = low.is_none() || pages(low) == pages(requirements.memory_request);
+    let is_kept = seen.memory_low.is_none() || is_same(seen.memory_low, requirements.memory_request);
     correct(&mut has.requests, "memory", is_kept, seen.memory_low.map(bytes));
-    let is_held = pages(seen.memory_max.map(signed)) == pages(requirements.memory_limit);
+    let is_held = is_same(seen.memory_max, requirements.memory_limit);
     correct(&mut has.limits, "memory", is_held, seen.memory_max.map(bytes));
     Ok(has)
 }

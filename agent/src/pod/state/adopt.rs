@@ -203,7 +203,7 @@ impl Actor {
 
     /// The address at which the pod's containers are reachable.
     pub(crate) fn address(&self) -> IpAddr {
-        let host = self.node.settings.node_address;
+        let host = self.node.settings.local_address();
         let spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
         match spec.is_some_and(|spec| spec.host_network) {
             true => host.into(),
@@ -377,7 +377,7 @@ impl Actor {
         }
     }
 
-    fn is_ephemeral(&self, name: &str) -> bool {
+    pub(crate) fn is_ephemeral(&self, name: &str) -> bool {
         let spec = self.pod.as_ref().and_then(|pod| pod.spec.as_ref());
         let mut all = spec.into_iter().flat_map(|spec| &spec.ephemeral_containers);
         all.any(|container| container.name == name)
@@ -557,6 +557,7 @@ impl Actor {
         seen.pod.clone_from(&self.pod);
         seen.containers = handles;
         seen.running = running;
+        seen.fallback_cause = self.fallback_cause();
         seen.bandwidth_limits = limited;
     }
 }

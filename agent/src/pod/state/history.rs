@@ -31,6 +31,8 @@ impl Actor {
         if let Some(record) = stored.or_else(|| from_status(self.pod.as_ref()?)) {
             self.record = record;
             self.reapply_allocated_size();
+        } else if self.slot.is_some() {
+            self.reapply_allocated_size(); // the slot determines the pod's user namespace
         }
         if self.record.seen_ms == 0 {
             self.record.seen_ms = now();

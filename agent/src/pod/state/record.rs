@@ -50,6 +50,12 @@ pub(crate) struct PodRecord {
     /// The pod's container IDs have 64 hexadecimal digits. Agents below schema level 18 reported another form.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) hashed_ids: bool,
+    /// The volume for which the pod was allowed to fall back to the host's user namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unmappable_volume: Option<String>,
+    /// The pod's copies of layers have only metadata. A monitor that an earlier release started cannot mount those.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) shares_layer_contents: bool,
     /// The wall-clock and monotonic times of the last pass.
     #[serde(skip)]
     pub(crate) looked: Option<(i64, Instant)>,

@@ -68,7 +68,7 @@ impl Actor {
         let (old_pod, old_checkpoint) = self.checkpoint.take().unzip();
         let write = || -> io::Result<()> {
             if pod.spec.is_some() && old_pod.is_none_or(|old| !Arc::ptr_eq(&old, &pod)) {
-                replace(&self.paths.pod(), &pod.encode_to_vec())?;
+                replace(&self.paths.pod(), &self.encode_without_fallback(&pod))?;
             }
             if old_checkpoint.as_ref() != Some(&checkpoint) {
                 replace(

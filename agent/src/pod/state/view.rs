@@ -76,6 +76,8 @@ pub(crate) struct ViewState {
     pub(crate) running: Vec<RunningContainer>,
     /// Its bandwidth limits, if it has its own network.
     pub(crate) bandwidth_limits: Option<BandwidthLimits>,
+    /// Why the pod has fallen back to the host's user namespace.
+    pub(crate) fallback_cause: Option<String>,
     pub(crate) verdict: Option<IsolationVerdict>,
     /// The message of a requested node-pressure eviction.
     pub(crate) eviction: Option<String>,

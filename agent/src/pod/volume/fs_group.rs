@@ -18,8 +18,10 @@ const DEPTH_MAX: usize = 200;
 const FILE_BITS: u32 = 0o660;
 const DIRECTORY_BITS: u32 = 0o2770;
 
-/// Assigns a whole volume to a group, and labels it if SELinux is enabled. Ownership and modes that are already correct are not
-/// rewritten. With `trusts_root` (`OnRootMismatch`), a correct root directory skips the whole volume.
+/// Assigns a whole volume to a group, and labels it if SELinux is enabled. Groups, modes and labels that are already correct are
+/// not rewritten. With `trusts_root` (`OnRootMismatch`), a correct root directory leaves all groups and modes unchanged.
+///
+/// The root's label proves nothing about the other files, because a new file gets the SELinux categories of the pod that creates it.
 pub(super) fn set_ownership(
     data: &Path,
     group: Option<u32>,
@@ -32,16 +34,30 @@ pub(super) fn set_ownership(
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let top = rustix::fs::open(data, flags, Mode::empty())?;
     let found = fstat(&top)?;
-    if trusts_root
-        && owner.label.is_none()
-        && group == Some(found.st_gid)
-        && found.st_mode & DIRECTORY_BITS == DIRECTORY_BITS
-    {
+    let is_assigned = group == Some(found.st_gid) && found.st_mode & DIRECTORY_BITS == DIRECTORY_BITS;
+    let group = group.filter(|_| !(trusts_root && is_assigned));
+    if group.is_none() && owner.label.is_none() {
         return Ok(());
     }
     // Change the root last, so that an interrupted walk is repeated.
-    walk(&top, group, owner, 0)?;
-    set_file_ownership(top.as_fd(), group, owner).map(drop)
+    let apply = || {
+        walk(&top, group, owner, 0)?;
+        set_file_ownership(top.as_fd(), group, owner).map(drop)
+    };
+    match apply() {
+        // NFS with `root_squash` and many FUSE file systems refuse to change a group. The volume may be usable anyway.
+        Err(error)
+            if group.is_some()
+                && matches!(
+                    error.raw_os_error(),
+                    Some(libc::EPERM | libc::ENOSYS | libc::EOPNOTSUPP)
+                ) =>
+        {
+            tracing::warn!(%error, "failed to apply the pod's fsGroup to {}", data.display());
+            set_ownership(data, None, owner, trusts_root)
+        }
+        result => result,
+    }
 }
 
 /// Walks by descriptor only, because other pods may replace entries with symbolic links meanwhile.
@@ -73,10 +89,8 @@ fn walk(directory: &OwnedFd, group: Option<u32>, owner: &Owner, depth: usize) ->
 fn set_file_ownership(file: BorrowedFd<'_>, group: Option<u32>, owner: &Owner) -> io::Result<FileType> {
     let found = fstat(file)?;
     let kind = FileType::from_raw_mode(found.st_mode);
-    if kind == FileType::Symlink {
-        return Ok(kind); // symbolic links have no permissions of their own
-    }
-    if let Some(group) = group {
+    // A symbolic link has a label, but no permissions of its own.
+    if let Some(group) = group.filter(|_| kind != FileType::Symlink) {
         if found.st_gid != group {
             chownat(file, "", None, Some(Gid::from_raw(group)), AtFlags::EMPTY_PATH)?;
         }
@@ -102,6 +116,54 @@ mod tests {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
     use super::*;
+
+    #[test]
+    fn refused_change_of_the_group_does_not_block_the_pod() {
+        let top = tempfile::tempdir().unwrap();
+        let file = fs::File::create(top.path().join("file")).unwrap();
+        let flags = rustix::fs::ioctl_getflags(&file).unwrap();
+        rustix::fs::ioctl_setflags(&file, flags | rustix::fs::IFlags::IMMUTABLE).unwrap();
+        let result = set_ownership(top.path(), Some(2000), &Owner { root: 0, label: None }, false);
+        rustix::fs::ioctl_setflags(&file, flags).unwrap();
+        result.unwrap();
+        assert_ne!(file.metadata().unwrap().gid(), 2000);
+    }
+
+    #[test]
+    fn only_files_with_another_label_are_relabelled() {
+        let top = tempfile::tempdir().unwrap();
+        let file = top.path().join("data/file");
+        fs::create_dir(top.path().join("data")).unwrap();
+        fs::write(&file, "").unwrap();
+        let owner = |level| Owner {
+            root: 0,
+            label: Some(format!("system_u:object_r:container_file_t:{level}")),
+        };
+        let label = |top: &Path| set_ownership(&top.join("data"), None, &owner("s0"), true);
+        // Any write through this mount fails.
+        let tree = sys::mount::clone_tree(fs::File::open(top.path()).unwrap().as_fd(), c"", false).unwrap();
+        let change = sys::mount::AttributeChange {
+            set: sys::mount::MOUNT_ATTR_RDONLY,
+            ..Default::default()
+        };
+        sys::mount::set_attributes(tree.as_fd(), change, false).unwrap();
+        let read_only = crate::pod::volume::sub_path::proc_fd_path(&tree);
+
+        let link = top.path().join("data/link");
+        std::os::unix::fs::symlink("/missing", &link).unwrap();
+        label(top.path()).unwrap();
+        let mut found = [0; 64];
+        rustix::fs::lgetxattr(&link, "security.selinux", &mut found).unwrap();
+        assert!(found.starts_with(b"system_u:object_r:container_file_t:s0\0"));
+        label(&read_only).unwrap();
+        owner("s0:c1,c2").set_label(&file).unwrap();
+        assert_eq!(
+            label(&read_only).unwrap_err().kind(),
+            io::ErrorKind::ReadOnlyFilesystem
+        );
+        label(top.path()).unwrap();
+        label(&read_only).unwrap();
+    }
 
     #[test]
     fn fs_group_is_recursive_and_on_root_mismatch_checks_only_the_root() {

@@ -293,6 +293,7 @@ fn config_mounts_are_read_only_and_host_paths_are_idmapped() {
         cgroup_parent: "/x".into(),
         runtime: "/x".into(),
         node_address: std::net::Ipv4Addr::LOCALHOST,
+        underlay: Default::default(),
         bridge: "b".into(),
         backend: crate::network::Backend::Vxlan,
         metrics_address: ([127, 0, 0, 1], 0).into(),

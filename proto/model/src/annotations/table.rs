@@ -88,7 +88,10 @@ const TABLE: &[Group] = &[
     Group {
         place: Place::Kinds(&[Kind::Namespace]),
         gate: Gate::None,
-        keys: &[(pod_security::DEFAULT_LEVEL, validate_security_level)],
+        keys: &[
+            (pod_security::DEFAULT_LEVEL, validate_security_level),
+            (pod_security::host_users::FALLBACK, validate_bool),
+        ],
     },
     Group {
         place: Place::Kinds(&[Kind::IngressClass]),

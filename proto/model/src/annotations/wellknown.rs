@@ -223,7 +223,7 @@ pub const TABLE: &[WellKnownKey] = &[
         "pod-security.bulkhead.io/*",
         Unsupported(
             &[],
-            "unknown annotation: the namespace kube-system can have pod-security.bulkhead.io/default-level",
+            "unknown annotation: the namespace kube-system can have pod-security.bulkhead.io/default-level, and any namespace can have pod-security.bulkhead.io/host-users-fallback",
         ),
     ),
     row(

@@ -8,6 +8,7 @@ use super::spellings::{self, omitted_value, pod_spec, pod_spec_mut, pod_spelling
 use super::{implied, kubernetes_defaults, reparse, shape, to_json_without_aliases};
 use crate::apply::equality;
 use crate::encoding::wire::{Fields, Value};
+use crate::pod_security::host_users::is_explicit_false;
 use crate::schema::{self, Cardinality, MessageInfo};
 use crate::{Kind, default, object, write};
 
@@ -142,6 +143,14 @@ impl Spellings {
                 let no_ops = take_no_ops(&mut written);
                 taken = Self::compute(Some(&written.encode_to_vec()), no_ops, object);
             }
+        }
+        // A policy may have required `hostUsers: false` at creation. An update must not remove it, because the pod could then fall back to
+        // the host's user namespace.
+        if object::kind(live) == Kind::Pod
+            && let Some(explicit) = pod_spellings(live).iter().find(|it| is_explicit_false(it))
+        {
+            taken.of_pod_spec.insert(0, explicit.clone());
+            spellings::sort(&mut taken.of_pod_spec);
         }
         // A pod inherits spellings that it does not show. Dropping them would start a new generation.
         if taken.of_pod_spec != pod_spellings(live) && object::kind(live) == Kind::Pod {

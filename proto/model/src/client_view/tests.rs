@@ -188,6 +188,16 @@ fn pod_has_the_defaults_that_a_template_lacks() {
 }
 
 #[test]
+fn update_cannot_remove_host_users_false_from_a_pod() {
+    let spec = json!({ "hostUsers": false, "containers": [{ "name": "main", "image": "web:1" }] });
+    let pod = create(&json!({ "kind": "Pod", "metadata": { "name": "web" }, "spec": spec }));
+    for write in [kubectl_patch, ctl_patch] {
+        let after = write(&pod, &json!({ "spec": { "hostUsers": null } }));
+        assert_eq!(shown(&after, "/spec/hostUsers"), false);
+    }
+}
+
+#[test]
 fn implied_and_no_op_values_read_back_if_they_were_written() {
     let stored = create(&explicit());
     assert_contains(&to_json(&stored), &explicit(), "");

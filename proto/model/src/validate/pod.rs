@@ -39,6 +39,12 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     if !spec.held_requests.is_empty() {
         errors.add(format!("{path}.heldRequests"), "is set by the cluster: remove it");
     }
+    if spec.allows_host_users || !spec.host_users_denial.is_empty() {
+        errors.add(
+            path,
+            "allowsHostUsers and hostUsersDenial are set by the cluster: remove them",
+        );
+    }
     if !spec.node_name.is_empty() {
         errors.check(
             format!("{path}.nodeName"),

@@ -177,3 +177,12 @@ fn cgroup_that_is_removed_while_it_is_read_is_omitted() {
         None
     );
 }
+
+#[test]
+fn unlimited_v1_memory_is_recognized_for_every_page_size() {
+    for page in [4_i64 << 10, 16 << 10, 64 << 10] {
+        let text = (i64::MAX / page * page).to_string();
+        let files = [&[("memory/memory.limit_in_bytes", text.as_str())], V1].concat();
+        assert_eq!(parse(Version::V1, &files).unwrap().limits.memory, None, "{page}");
+    }
+}

@@ -23,6 +23,7 @@ impl Fixture {
             cgroup_parent: "/bulkhead".into(),
             runtime: "/bin/false".into(),
             node_address: std::net::Ipv4Addr::new(192, 0, 2, 1),
+            underlay: Default::default(),
             bridge: "b".into(),
             backend: crate::network::Backend::Vxlan,
             metrics_address: ([127, 0, 0, 1], 0).into(),
