@@ -31,6 +31,7 @@ pub mod network;
 mod network_reconciler;
 pub mod nfs;
 mod node;
+pub mod node_conditions;
 mod node_status;
 pub mod pod;
 mod pod_manager;
@@ -42,6 +43,8 @@ mod shutdown;
 mod subsystems;
 mod usage;
 pub mod volumes;
+
+pub use host::checks;
 
 #[cfg(test)]
 mod tests;

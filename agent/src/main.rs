@@ -1,19 +1,22 @@
 //! `bulkhead-agent`: makes this machine a node of a cluster, and runs its pods.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use agent::auth::join::{JoinOptions, join, parse_label};
-use agent::network::Backend;
+use agent::checks::{Finding, Severity, check_host};
+use agent::network::{Backend, MTU_MIN, Underlay};
 use agent::pressure::Thresholds;
 use agent::run::{RunOptions, run};
 use agent::settings::Settings;
 use anyhow::Context;
-use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
-use daemon::log::LogReloader;
+use clap::error::ContextKind;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use daemon::log::{LogReloader, find_setting};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Threads for blocking disk work: pulls, imports and the ledger. Further work is queued.
@@ -39,6 +42,8 @@ enum AgentCommand {
     Join(JoinArgs),
     /// Run the agent
     Run(RunArgs),
+    /// Check that this machine can run pods with the settings in agent.env; exits with 1 if it finds an error
+    Doctor(DoctorArgs),
     /// Run the ingress proxy (started by the agent)
     #[command(hide = true)]
     Ingress {
@@ -113,6 +118,21 @@ struct JoinArgs {
 }
 
 #[derive(Args)]
+struct DoctorArgs {
+    #[command(flatten)]
+    directories: Directories,
+    /// Output format
+    #[arg(short, long, env = "BULKHEAD_OUTPUT", value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Format {
+    Text,
+    Json,
+}
+
+#[derive(Args)]
 struct RunArgs {
     #[command(flatten)]
     directories: Directories,
@@ -128,9 +148,12 @@ struct RunArgs {
     /// Parent cgroup of all pods, in every hierarchy
     #[arg(long, env = "BULKHEAD_CGROUP_PARENT", default_value = "/bulkhead", value_parser = parse_cgroup)]
     cgroup_parent: PathBuf,
-    /// IPv4 address at which other nodes reach this node [default: the source address of connections to the controllers]
+    /// IPv4 address at which other nodes reach this node; behind NAT, its public address [default: the source address of connections to the controllers]
     #[arg(long, env = "BULKHEAD_NODE_ADDRESS", value_parser = parse_address)]
     node_address: Option<MaybeAddress>,
+    /// MTU of the network between the nodes, if it is lower than the interface's; pods get this MTU minus the tunnel's headers [default: the interface's MTU]
+    #[arg(long, env = "BULKHEAD_MTU", value_name = "BYTES", value_parser = clap::value_parser!(u16).range(i64::from(MTU_MIN)..))]
+    mtu: Option<u16>,
     /// Path of bulkhead-runtime [default: in the directory of this program]
     #[arg(long, env = "BULKHEAD_RUNTIME")]
     runtime: Option<PathBuf>,
@@ -290,6 +313,13 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
                 None => daemon::machine::hostname()
                     .context("failed to read the machine's host name; give --name")?,
             };
+            // A fault does not prevent the join: it can be fixed later, and the node reports it until then.
+            for mut finding in check_for_service(&args.directories).await {
+                if finding.severity == Severity::Error {
+                    finding.severity = Severity::Warning;
+                }
+                eprintln!("{finding}");
+            }
             let request = JoinOptions {
                 servers: args
                     .server
@@ -318,6 +348,7 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
             daemon::settings::warn_about_unknown(&Cli::command());
             run_agent(args, log).await
         }
+        AgentCommand::Doctor(args) => doctor(args).await,
         AgentCommand::Ingress { .. } => agent_ingress::serve().await.context("failed to serve Ingresses"),
         AgentCommand::Dns { directory } => agent::network::dns::serve(&directory)
             .await
@@ -341,7 +372,78 @@ async fn execute(subcommand: AgentCommand, log: LogReloader) -> anyhow::Result<(
     }
 }
 
-async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
+async fn doctor(args: DoctorArgs) -> anyhow::Result<()> {
+    let findings = check_for_service(&args.directories).await;
+    match args.output {
+        Format::Json => println!("{}", serde_json::to_string(&findings)?),
+        Format::Text if findings.is_empty() => println!("this host passed all checks"),
+        Format::Text => findings.iter().for_each(|finding| println!("{finding}")),
+    }
+    let has_error = findings.iter().any(|finding| finding.severity == Severity::Error);
+    anyhow::ensure!(!has_error, "this host did not pass the checks");
+    Ok(())
+}
+
+/// Checks the host with the settings that the systemd service would use.
+async fn check_for_service(directories: &Directories) -> Vec<Finding> {
+    let path = directories.config_dir.join("agent.env");
+    let options = match std::fs::read_to_string(&path) {
+        Ok(text) => service_options(directories, &text),
+        // `check_host` reports that it needs root.
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+            service_options(directories, "")
+        }
+        Err(error) => Err(anyhow::Error::new(error).context("failed to read the settings")),
+    };
+    match options {
+        Ok(options) => check_host(options.settings, options.kubelet_port).await,
+        Err(cause) => {
+            let fix = format!(
+                "correct {}; `bulkhead-agent run --help` lists the settings",
+                path.display()
+            );
+            vec![Finding::new(
+                Severity::Error,
+                "InvalidSetting",
+                format!("{cause:#}"),
+                fix,
+            )]
+        }
+    }
+}
+
+/// Returns the options of `run` with the variables of an EnvironmentFile. This process's own flags and variables take precedence.
+fn service_options(directories: &Directories, file: &str) -> anyhow::Result<RunOptions> {
+    let command = RunArgs::augment_args(clap::Command::new("run").no_binary_name(true));
+    let flags = Vec::from_iter(command.get_arguments().filter_map(|argument| {
+        let variable = argument
+            .get_env()
+            .filter(|name| std::env::var_os(name).is_none())?;
+        let (flag, value) = (argument.get_long()?, find_setting(file, variable.to_str()?)?);
+        argument
+            .get_action()
+            .takes_values()
+            .then(|| format!("--{flag}={value}"))
+    }));
+    // The message omits the value, because findings are copied into support bundles.
+    let matches = command.try_get_matches_from(flags).map_err(|error| {
+        let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
+        anyhow::anyhow!(
+            "the value for {} is invalid",
+            flag.as_deref().unwrap_or("a setting")
+        )
+    })?;
+    let mut args = RunArgs::from_arg_matches(&matches)?;
+    if directories.data_dir != Path::new(DATA_DIR) {
+        args.directories.data_dir.clone_from(&directories.data_dir);
+    }
+    if directories.config_dir != Path::new(CONFIG_DIR) {
+        args.directories.config_dir.clone_from(&directories.config_dir);
+    }
+    run_options(args)
+}
+
+fn run_options(args: RunArgs) -> anyhow::Result<RunOptions> {
     let runtime = match args.runtime {
         Some(path) => path,
         None => {
@@ -359,6 +461,10 @@ async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
         cgroup_parent: args.cgroup_parent,
         runtime,
         node_address: address.unwrap_or(Ipv4Addr::UNSPECIFIED),
+        underlay: Underlay {
+            local_address: None,
+            mtu: args.mtu,
+        },
         bridge: args.bridge,
         backend: match args.backend {
             BackendArg::Vxlan => Backend::Vxlan,
@@ -371,6 +477,15 @@ async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
             .eviction_hard
             .with_transition_period(Duration::from_secs(args.pressure_seconds.into())),
     };
+    Ok(RunOptions {
+        settings,
+        address_given: address.is_some(),
+        kubelet_port: args.kubelet_port,
+    })
+}
+
+async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
+    let options = run_options(args)?;
     let mut terminate = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("failed to listen for SIGINT")?;
     let stop = async move {
@@ -378,11 +493,6 @@ async fn run_agent(args: RunArgs, log: LogReloader) -> anyhow::Result<()> {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-    };
-    let options = RunOptions {
-        settings,
-        address_given: address.is_some(),
-        kubelet_port: args.kubelet_port,
     };
     tokio::select! {
         done = run(options, stop) => Ok(done?),

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use crate::host::thresholds::Pressure;
 use crate::ingress::SharedTraffic;
 use crate::network::encryption::PodTransport;
+use crate::node_conditions::NodeConditions;
 use crate::pod::NodeContext;
 use crate::usage::UsageRecorder;
 
@@ -15,6 +16,8 @@ use crate::usage::UsageRecorder;
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) context: Arc<NodeContext>,
+    /// The conditions about faults of the host and the network.
+    pub(crate) conditions: NodeConditions,
     /// The condition `IngressUnavailable`, once it has been set.
     pub(crate) ingress_condition: watch::Sender<Option<Condition>>,
     /// The transport of pod traffic to other nodes.
@@ -35,6 +38,7 @@ impl Node {
     pub(crate) fn new(context: Arc<NodeContext>, pressure: Pressure) -> Self {
         Self {
             context,
+            conditions: NodeConditions::default(),
             ingress_condition: watch::Sender::new(None),
             pod_transport: watch::Sender::default(),
             pressure: watch::Sender::new(pressure),

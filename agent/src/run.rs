@@ -28,7 +28,7 @@ use crate::cluster::ClusterSettings;
 use crate::events::Events;
 use crate::health::{Health, log_notify_failure, notify};
 use crate::host::durable;
-use crate::host::{address, idmap};
+use crate::host::{address, checks, idmap};
 use crate::items::ItemTable;
 use crate::kubelet::Collector;
 use crate::kubelet::port::KubeletPort;
@@ -143,6 +143,8 @@ async fn run_until(mut options: RunOptions, stop: Boxed<()>) -> Result<(), RunEr
     if !options.address_given {
         settings.node_address =
             address::detect_source_address(&identity.endpoints).ok_or(RunError::Address)?;
+    } else {
+        settings.underlay.local_address = address::detect_translation(settings.node_address);
     }
     prepare_paths(settings)?;
     let stores = open_stores(settings, &identity.cluster_id)?;
@@ -281,6 +283,10 @@ async fn restore_node(
         peers: peers_receiver,
         network: network_sender,
         policy_inputs: guarding,
+        conditions: shared.conditions.clone(),
+        transport: shared.pod_transport.subscribe(),
+        link: link.clone(),
+        lease: node.lease.clone(),
     };
     let targets = UpdateTargets {
         ledger: node.ledger.clone(),
@@ -351,6 +357,12 @@ async fn serve(
     let (link, objects) = (restored.targets.link.clone(), restored.targets.objects.clone());
     let (shared, targets) = (restored.shared, restored.targets);
     let (node, pods) = (&shared.context, targets.pods.clone());
+    let _host_checks = checks::monitor::start(
+        node.settings.clone(),
+        node.layout.clone(),
+        shared.conditions.clone(),
+    )
+    .await;
     let (reached_sender, reached) = watch::channel(0);
     let peers = targets.peers.subscribe();
     let health = Arc::new(Health::default());
@@ -372,12 +384,15 @@ async fn serve(
         health: health.clone(),
         traffic: shared.traffic.clone(),
     };
-    let before = node.settings.node_address;
+    let before = node.settings.local_address();
     notify("READY=1");
     tokio::select! {
         biased;
         () = shutdown::wait_for_stop(stop, pods.clone()) => {}
         now = address::wait_for_change(&link, before), if !options.address_given => {
+            return Err(RunError::AddressChanged { before, now });
+        }
+        now = address::wait_for_translation_change(node.settings.node_address, before), if options.address_given => {
             return Err(RunError::AddressChanged { before, now });
         }
         () = wait_until_ledger_needs_reopening(node.clone(), pods.clone()) => return Err(RunError::LedgerUnwritable),

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Backoff, error_chain};
+use model::status::node_problems;
 use proto::Feature;
 use proto::v1::NodeStatus;
 use rpc::tls::ConnectedAddress;
@@ -263,6 +264,7 @@ impl Session {
         let reply_timeout = Duration::from_millis(beat * REPLY_TIMEOUT_QUARTERS / 4);
         let mut reported = (reported, Instant::now());
         let mut travel = self.node.pod_transport.subscribe();
+        let mut conditions = self.node.conditions.subscribe();
         let mut pressure = self.node.pressure.subscribe();
         let mut kubelet_port = self.node.kubelet_port.subscribe();
         let mut announcements = self.node.announcements.subscribe();
@@ -345,13 +347,15 @@ impl Session {
                 () = self.node.context.volumes.wait_for_change() => status_checks.reset_immediately(),
                 // Other nodes are waiting for this node's WireGuard keys.
                 Ok(()) = travel.changed() => status_checks.reset_immediately(),
+                Ok(()) = conditions.changed() => status_checks.reset_immediately(),
                 Ok(()) = pressure.changed() => status_checks.reset_immediately(),
                 Ok(()) = kubelet_port.changed() => status_checks.reset_immediately(),
                 Ok(()) = announcements.changed() => status_checks.reset_immediately(),
                 _ = pod_reports.tick() => self.pods.report_active(),
                 Ok(()) = usage.changed(), if accepts_usage => usage_due = usage.borrow_and_update().clone(),
                 _ = status_checks.tick() => {
-                    let status = self.node_status().await;
+                    let mut status = self.node_status().await;
+                    node_problems::add_resolved(&mut status.conditions, member_level, |_| true);
                     if reported.0.as_ref() != Some(&status) || reported.1.elapsed() >= NODE_REPORT_INTERVAL {
                         reported = (Some(status.clone()), Instant::now());
                         node_due = Some(status);
@@ -380,6 +384,11 @@ impl Session {
             .conditions
             .extend(self.node.ingress_condition.borrow().clone());
         self.node.pod_transport.borrow().add_to_status(&mut status);
+        for condition in self.node.conditions.current() {
+            if status.conditions.iter().all(|it| it.r#type != condition.r#type) {
+                status.conditions.push(condition);
+            }
+        }
         status
     }
 

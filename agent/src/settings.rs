@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use crate::host::thresholds::Thresholds;
-use crate::network::Backend;
+use crate::network::{Backend, Underlay};
 
 /// The agent's directories, addresses and limits.
 #[derive(Clone, Debug)]
@@ -26,6 +26,8 @@ pub struct Settings {
     pub runtime: PathBuf,
     /// Address by which other nodes reach this one.
     pub node_address: Ipv4Addr,
+    /// The machine's own address behind NAT, and the configured MTU.
+    pub underlay: Underlay,
     /// Name of the bridge.
     pub bridge: String,
     /// How packets travel between nodes.
@@ -41,6 +43,11 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the address at which this machine reaches itself. Behind NAT, it differs from `node_address`.
+    pub fn local_address(&self) -> Ipv4Addr {
+        self.underlay.local_address.unwrap_or(self.node_address)
+    }
+
     /// Directory of a pod's monitor.
     pub fn monitor_dir(&self, uid: &str) -> PathBuf {
         self.monitors_dir().join(uid)

@@ -17,6 +17,7 @@ pub(crate) mod debug;
 pub(crate) mod delete;
 pub(crate) mod describe;
 pub(crate) mod diff;
+pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod edit;
 pub(crate) mod events;

@@ -16,7 +16,7 @@ const GROUPS: &[(&str, &str)] = &[
     ),
     (
         "Troubleshooting and debugging commands",
-        "ui why describe logs events exec attach debug port-forward cp inspect seccomp top",
+        "ui why doctor describe logs events exec attach debug port-forward cp inspect seccomp top",
     ),
     (
         "Cluster management commands",

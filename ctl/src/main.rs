@@ -145,6 +145,8 @@ commands! {
     Events(commands::events::EventsArgs),
     /// Diagnose why an object is not ready, and suggest a fix
     Why(commands::why::WhyArgs),
+    /// Check this machine and the cluster for faults, and suggest fixes
+    Doctor(commands::doctor::DoctorArgs),
     /// Open the web console
     Ui(commands::ui::UiArgs),
     /// Mark nodes as unschedulable
@@ -231,6 +233,8 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         // These subcommands need no configuration, and package builds run them without HOME.
         CtlCommand::ApiResources(_) | CtlCommand::Completion(_) | CtlCommand::Manual(_) => PathBuf::new(),
         CtlCommand::Check(_) => PathBuf::new(),
+        // Without HOME, as in cloud-init, the host can still be checked.
+        CtlCommand::Doctor(_) => config::path(global.config.as_deref()).unwrap_or_default(),
         CtlCommand::Explain(ref args) if args.is_builtin_kind() => PathBuf::new(),
         _ => config::path(global.config.as_deref())?,
     };
@@ -274,6 +278,7 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Wait(args) => commands::wait::run(args, &open()?, out).await,
         CtlCommand::Events(args) => commands::events::run(args, &open()?, out).await,
         CtlCommand::Why(args) => commands::why::run(args, &open()?, out).await,
+        CtlCommand::Doctor(args) => commands::doctor::run(args, used, global.context.as_deref(), out).await,
         CtlCommand::Ui(args) => commands::ui::run(args, open()?, global.namespace.as_deref(), out).await,
         CtlCommand::Cordon(args) => commands::cordon::cordon(args, &open()?, out).await,
         CtlCommand::Uncordon(args) => commands::cordon::uncordon(args, &open()?, out).await,

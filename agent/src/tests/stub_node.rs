@@ -35,6 +35,7 @@ fn settings(top: &Path) -> Settings {
         cgroup_parent: format!("/bulkhead-test-light-{}", std::process::id()).into(),
         runtime: "/bin/false".into(),
         node_address: std::net::Ipv4Addr::LOCALHOST,
+        underlay: Default::default(),
         bridge: "bhtest0".to_owned(),
         backend: Backend::HostGateway,
         metrics_address: ([127, 0, 0, 1], 0).into(),

@@ -1,5 +1,6 @@
 //! Diagnoses a node from its conditions.
 
+use model::status::node_problems::{HOST_DEGRADED, is_problem};
 use proto::v1::Node;
 
 use crate::{Cause, Diagnoser, Severity, cause, condition, non_empty_or};
@@ -40,8 +41,10 @@ impl Diagnoser<'_> {
                         .hint("bring nodes back, or delete those that will not come back with `ctl delete node/NAME`"),
                 ),
                 ("Ready" | "ReplacementPaused", _) => {}
-                // As in Kubernetes, these conditions are true when there is a problem.
-                (name, "True") if name.ends_with("Pressure") || name.ends_with("Unavailable") => {
+                (HOST_DEGRADED, "True") => {
+                    causes.push(cause(Severity::Info, &subject, HOST_DEGRADED, condition.message.clone()));
+                }
+                (name, _) if is_problem(condition) => {
                     causes.push(cause(Severity::Error, &subject, name, condition.message.clone()));
                 }
                 _ => {}

@@ -1,6 +1,7 @@
 //! Diagnoses a pod during scheduling, container startup and termination.
 
 use model::pod_spec::{resize, sidecar};
+use model::status::node_problems;
 use model::{Kind, object};
 use proto::v1::{Condition, ContainerStateWaiting, ContainerStatus, Event, Node, Pod, PodStatus};
 use reconcile::scheduler;
@@ -220,6 +221,11 @@ impl Diagnoser<'_> {
                 let mut causes =
                     object::of::<Node>(&node).map_or_else(Vec::new, |node| self.diagnose_node(node));
                 causes.retain(|cause| cause.reason != "Cordoned"); // a cordon does not affect running pods
+                // The other faults of a host concern only some pods, whose own status reports the failure.
+                causes.retain(|cause| {
+                    cause.reason == node_problems::RUNTIME_UNAVAILABLE
+                        || !node_problems::ALL.contains(&cause.reason.as_str())
+                });
                 causes
             }
         }

@@ -35,9 +35,9 @@ use proto::state::v1::Key;
 use raft::Node;
 use rpc::v1::node_server::{Node as NodeApi, NodeServer};
 use rpc::v1::{
-    AgentMessage, AudienceToken, CarryDown, CarryUp, ControllerMessage, PodTokenRequest, PodTokenResponse,
-    RenewRequest, RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
-    ServingCertificateResponse,
+    AgentMessage, AudienceToken, CarryDown, CarryUp, ControllerMessage, NodeNames, PodTokenRequest,
+    PodTokenResponse, RenewRequest, RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse,
+    ServingCertificateRequest, ServingCertificateResponse,
 };
 use state::node_view::Items;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -204,6 +204,27 @@ grpc_service!(
             let name = node_name(&request)?;
             let state = read_state(&self.desk.node).await?;
             kubelet::review_scrape(&state, &self.authorities, &name, request.get_ref()).map(Response::new)
+        }
+
+        async fn ready_peers(&self, request: Request<NodeNames>) -> Result<Response<NodeNames>, Status> {
+            /// An agent probes only a few peers.
+            const NAMES_MAX: usize = 16;
+            node_name(&request)?;
+            let mut names = request.into_inner().names;
+            if names.len() > NAMES_MAX {
+                return Err(Status::invalid_argument(format!(
+                    "a request has at most {NAMES_MAX} names"
+                )));
+            }
+            let state = read_state(&self.desk.node).await?;
+            names.retain(|name| {
+                let status = state.node(name).and_then(|node| node.status.as_ref());
+                let has = |kind| {
+                    status.is_some_and(|status| state::fields::conditions::is_true(&status.conditions, kind))
+                };
+                has("Ready") && !has("NetworkUnavailable")
+            });
+            Ok(Response::new(NodeNames { names }))
         }
 
         async fn pod_token(

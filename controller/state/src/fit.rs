@@ -8,6 +8,7 @@
 
 pub mod affinity;
 mod constraints;
+mod host_faults;
 mod labels;
 mod node_conditions;
 mod node_info;

@@ -240,10 +240,14 @@ fn share_certificate(one: &str, other: &str) -> bool {
     certificates(one).any(|first| certificates(other).any(|second| first.contents == second.contents))
 }
 
-fn expires_soon(context: &Context) -> bool {
-    let expiry = certificates(&context.cert)
+/// Returns the expiry of the first certificate in a PEM text, in seconds since 1970.
+pub fn certificate_expiry(text: &str) -> Option<i64> {
+    certificates(text)
         .next()
-        .and_then(|pem| Some(pem.parse_x509().ok()?.validity().not_after.timestamp()));
-    expiry
+        .and_then(|pem| Some(pem.parse_x509().ok()?.validity().not_after.timestamp()))
+}
+
+fn expires_soon(context: &Context) -> bool {
+    certificate_expiry(&context.cert)
         .is_some_and(|expiry| expiry - x509_parser::time::ASN1Time::now().timestamp() < RENEWAL_DAYS * 86_400)
 }

@@ -26,7 +26,8 @@ struct Packages {
 }
 
 impl Provisioner {
-    /// Runs the steps, and stops after the first stage with a failure. `report` receives a line when a step starts and when it finishes.
+    /// Runs the steps, and stops after the first stage with a failure. `report` receives a line when a step starts and when it finishes,
+    /// and the warnings of a join.
     pub async fn execute(&self, proposal: &Proposal, report: &dyn Fn(String)) -> Result<(), ProvisionError> {
         let packages = self.fetch_packages(proposal, report).await?;
         let run = async |step: &Step| {
@@ -36,6 +37,7 @@ impl Provisioner {
                 host: &self.file.hosts[step.host],
                 facts: &proposal.facts.hosts[step.host],
                 name: &step.subject,
+                report,
             };
             report(format!("{step} ..."));
             let start = Instant::now();
@@ -83,6 +85,7 @@ struct Executor<'a> {
     host: &'a Host,
     facts: &'a HostFacts,
     name: &'a str,
+    report: &'a dyn Fn(String),
 }
 
 impl Executor<'_> {
@@ -238,7 +241,11 @@ impl Executor<'_> {
         .await?;
         let mut words = vec![operation, &token, "--server", &server.address];
         words.extend(flags.iter().map(String::as_str));
-        self.call_api(&words).await?;
+        for warning in call_with_retries(self.session, &words).await?.lines() {
+            if warning.starts_with("warning: ") || warning.starts_with("  -> ") {
+                (self.report)(format!("{}: {warning}", self.name));
+            }
+        }
         self.await_health(role, via).await
     }
 

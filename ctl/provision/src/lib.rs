@@ -19,7 +19,7 @@ mod tests;
 
 use futures_util::{StreamExt, stream};
 
-pub use contexts::Contexts;
+pub use contexts::{Contexts, certificate_expiry};
 pub use error::ProvisionError;
 pub use file::ClusterFile;
 pub use plan::{Plan, Step};

@@ -117,7 +117,7 @@ impl LogReloader {
 }
 
 /// Returns the value of the last `NAME=VALUE` line in an EnvironmentFile, without surrounding quotes (systemd.exec(5)).
-fn find_setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+pub fn find_setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let value = text
         .split(['\n', '\r'])
         .filter_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix('='))

@@ -9,6 +9,7 @@
 pub mod conditions;
 mod metadata;
 mod node;
+pub mod node_problems;
 mod pod;
 #[cfg(test)]
 mod tests;

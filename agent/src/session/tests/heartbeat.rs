@@ -7,8 +7,8 @@ use proto::v1::{NodeSystemInfo, ObjectMeta, Pod};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rpc::v1::node_server::{Node as Api, NodeServer};
 use rpc::v1::{
-    CarryDown, CarryUp, Desired, HeartbeatReply, Open, PodTokenRequest, PodTokenResponse, RenewRequest,
-    RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
+    CarryDown, CarryUp, Desired, HeartbeatReply, NodeNames, Open, PodTokenRequest, PodTokenResponse,
+    RenewRequest, RenewResponse, ReviewScrapeRequest, ReviewScrapeResponse, ServingCertificateRequest,
     ServingCertificateResponse,
 };
 use testkit::TIMEOUT;
@@ -126,6 +126,10 @@ impl Api for MockController {
         _: Request<ReviewScrapeRequest>,
     ) -> Result<Response<ReviewScrapeResponse>, Status> {
         Err(Status::unimplemented("no metrics port"))
+    }
+
+    async fn ready_peers(&self, _: Request<NodeNames>) -> Result<Response<NodeNames>, Status> {
+        Err(Status::unimplemented("no peers"))
     }
 }
 

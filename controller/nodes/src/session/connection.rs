@@ -11,6 +11,7 @@ use host::clock::{self, unix_now};
 use identity::authorities::Authorities;
 use identity::principal::Authenticated;
 use model::object;
+use model::status::node_problems;
 use proto::Feature;
 use proto::v1::{Node as NodeObject, NodeStatus};
 use rpc::v1::agent_message::Message as Up;
@@ -94,6 +95,8 @@ struct Session {
     endpoints: Vec<String>,
     /// The cluster's level when the node status was last forwarded, and the agent's complete status, including fields above that level.
     node_status: (u32, NodeStatus),
+    /// The condition types of the last forwarded status, which this member may not have applied yet. Unused from `Feature::NodeProblems` on.
+    forwarded_conditions: Vec<String>,
     inbound: Streaming<AgentMessage>,
     inbox: Inbox,
     peers: watch::Receiver<Arc<Peers>>,
@@ -183,6 +186,7 @@ async fn open_session(
         pending_diffs: VecDeque::new(),
         endpoints: welcome.endpoints.clone(),
         node_status: (0, node.unwrap_or_default()),
+        forwarded_conditions: Vec::new(),
         replies: VecDeque::from([Down::Welcome(welcome)]),
         opens: VecDeque::new(),
         renewal: None,
@@ -441,7 +445,17 @@ impl Session {
 
     fn forward_status(&mut self, level: u32) {
         self.node_status.0 = level;
-        let status = reports::node_status(self.node_status.1.clone(), &self.agent, level);
+        let mut status = self.node_status.1.clone();
+        if !Feature::NodeProblems.is_in(level) {
+            let stored = self.context.node.local_state().get(&node_key(&self.name));
+            let stored = stored.as_ref().map_or(&[][..], object::conditions);
+            node_problems::add_resolved(&mut status.conditions, level, |name| {
+                stored.iter().any(|it| it.r#type == name)
+                    || self.forwarded_conditions.iter().any(|it| it == name)
+            });
+            self.forwarded_conditions = status.conditions.iter().map(|it| it.r#type.clone()).collect();
+        }
+        let status = reports::node_status(status, &self.agent, level);
         self.context.reports.submit_node(&self.name, status);
     }
 

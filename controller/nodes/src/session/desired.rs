@@ -1,5 +1,6 @@
 //! Computes the diff between what an agent has received and the desired state of its node. Pure.
 
+mod host_users;
 mod pods;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -194,6 +194,73 @@ fn pressure_is_ignored_below_its_schema_level() {
     }
 }
 
+#[test]
+fn host_fault_keeps_away_only_the_pods_that_would_fail() {
+    for (condition, expected) in [
+        ("RuntimeUnavailable", ["", "", ""]),
+        ("MemoryCgroupUnavailable", ["n1", "", "n1"]),
+        ("UserNamespacesUnavailable", ["", "", "n1"]),
+        ("SeccompUnavailable", ["", "", "n1"]),
+        ("VethUnavailable", ["", "", "n1"]),
+        ("HostDegraded", ["n1"; 3]),
+        ("NetworkDegraded", ["n1"; 3]),
+    ] {
+        let mut leader = Leader::with_nodes(&["n1"]);
+        leader.report_node("n1", "0", &[condition]);
+        leader.put_pod(pod_requesting("plain", &[]));
+        leader.put_pod(pod_requesting("memory", &[("memory", "1Mi")]));
+        let mut privileged = pod_requesting("privileged", &[]);
+        let spec = privileged.spec.as_mut().unwrap();
+        (spec.host_network, spec.host_users) = (true, Some(true));
+        spec.containers[0]
+            .security_context
+            .get_or_insert_default()
+            .privileged = Some(true);
+        leader.put_pod(privileged);
+        let nodes = |state: &State| ["plain", "memory", "privileged"].map(|pod| node_of(state, pod));
+        assert_eq!(nodes(&leader.state), expected, "{condition}");
+        leader.report_node("n1", "0", &[]);
+        assert_eq!(nodes(&leader.state), ["n1"; 3], "{condition}");
+    }
+}
+
+#[test]
+fn host_fault_is_a_foreign_condition_below_its_schema_level() {
+    const FAULT: &str = "RuntimeUnavailable";
+    for (level, binds, after_omission, after_resolution) in [
+        (15, true, None, None),
+        (20, true, Some(true), Some(false)),
+        (21, false, None, None),
+    ] {
+        let mut state = cluster();
+        raise_level(&mut state, level);
+        assert_applied(&state.apply(&join(0, "n1")));
+        assert_applied(&state.apply(&node_report("n1", level, (GPU, "0"), &[FAULT])));
+        make_ready(&mut state, "n1");
+        run(&mut state, 1, vec![put(from(pod("a")))]);
+        let outcome = state.apply(&transaction(2, vec![bind("a", "n1")]));
+        assert_eq!(outcome.is_applied(), binds, "at level {level}");
+
+        let mut stored_after = |report: proto::state::v1::Command| {
+            assert_applied(&state.apply(&report));
+            let node = state.get(&object::make_key(model::Kind::Node, "", "n1")).unwrap();
+            let stored = object::conditions(&node).iter().find(|it| it.r#type == FAULT);
+            stored.map(|it| it.status == "True")
+        };
+        assert_eq!(
+            stored_after(node_report("n1", level, (GPU, "0"), &[])),
+            after_omission
+        );
+        let mut resolved = node_report("n1", level, (GPU, "0"), &[]);
+        let Some(Body::Status(batch)) = &mut resolved.kind else {
+            panic!("no status");
+        };
+        let reported = &mut batch.nodes[0].status.as_mut().unwrap().conditions;
+        model::status::node_problems::add_resolved(reported, level, |_| true);
+        assert_eq!(stored_after(resolved), after_resolution);
+    }
+}
+
 /// Creates a node with two CPUs, and on it a pod `a` with this CPU request.
 fn with_pod(cpu: &str) -> Leader {
     let mut leader = Leader::with_nodes(&["n1"]);

@@ -21,6 +21,7 @@ use crate::store::State;
 use crate::{LEADER_NODE_CONDITIONS, OBJECT_BYTES_MAX, STATUS_BYTES_MAX};
 use model::kinds::job::GIVEN_UP;
 use model::status::conditions::{foreign, is_built_in};
+use model::status::node_problems;
 use model::{Kind, object};
 
 /// The valid pod phases.
@@ -92,8 +93,10 @@ impl State {
         if !self.supports(Feature::WritableStatus) {
             return;
         }
+        let agent_owns_problems = kind == Kind::Node && self.supports(Feature::NodeProblems);
         for condition in foreign(kind, old) {
-            if conditions::get(new, &condition.r#type).is_none() {
+            let is_agents = agent_owns_problems && node_problems::ALL.contains(&condition.r#type.as_str());
+            if !is_agents && conditions::get(new, &condition.r#type).is_none() {
                 new.push(condition.clone());
             }
         }

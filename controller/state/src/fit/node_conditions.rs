@@ -21,7 +21,7 @@ impl NodeInfo {
     pub fn has_same_conditions(&self, other: &NodeInfo) -> bool {
         let conditions =
             |node: &NodeInfo| (node.ready, node.network_unavailable, node.pressure, node.cordoned);
-        conditions(self) == conditions(other)
+        conditions(self) == conditions(other) && self.host_faults == other.host_faults
     }
 }
 
@@ -29,6 +29,11 @@ impl NodeInfo {
 fn check_availability(node: &NodeInfo, template: &Template) -> Option<FilterFailure> {
     if !node.ready {
         return Some(FilterFailure::NotReady);
+    }
+    if !node.host_faults.is_none()
+        && let Some(failure) = node.host_faults.check(template)
+    {
+        return Some(failure);
     }
     // A host-network pod does not need the pod network.
     let has_own = || template.spec().is_none_or(|spec| !spec.host_network);

@@ -8,6 +8,7 @@ use model::{Kind, object};
 use proto::Feature;
 use proto::v1::{ContainerImage, Node, Object, ObjectMeta, Quantity, Taint};
 
+use super::host_faults::HostFaults;
 use super::labels::PackedLabels;
 use super::pressure::Pressure;
 use super::reason::FilterFailure;
@@ -37,6 +38,7 @@ pub struct NodeInfo {
     pub(super) network_unavailable: bool,
     /// Its pressure conditions.
     pub(super) pressure: Pressure,
+    pub(super) host_faults: HostFaults,
     /// Whether the node has any taint. Most nodes have none, and this flag saves reading the Node.
     is_tainted: bool,
     /// Schema level of its agent.
@@ -88,6 +90,9 @@ impl NodeInfo {
         if !state.supports(Feature::Pressure) {
             slot.pressure = Pressure::default();
         }
+        if !state.supports(Feature::NodeProblems) {
+            slot.host_faults = HostFaults::default();
+        }
         slot.ports_by_address = state.supports(Feature::PortsByAddress);
         slot.set_load(state.load_of(name).clone());
         Some(slot)
@@ -112,6 +117,7 @@ impl NodeInfo {
             pressure: status.map_or_else(Pressure::default, |status| {
                 Pressure::from_conditions(&status.conditions)
             }),
+            host_faults: HostFaults::from_conditions(object::conditions(object)),
             level: schema_level::agent_level(node),
             cpu: parse_entry(has, "cpu", cpu).unwrap_or(0),
             memory: parse_entry(has, "memory", bytes).unwrap_or(0),
@@ -273,7 +279,11 @@ impl NodeInfo {
     /// Whether new volumes may be provisioned on the node: it is schedulable, and its agent supports volumes.
     #[inline]
     pub fn accepts_volumes(&self) -> bool {
-        self.ready && !self.cordoned && !self.network_unavailable && Feature::Volumes.is_in(self.level)
+        self.ready
+            && !self.cordoned
+            && !self.network_unavailable
+            && !self.host_faults.affect_all_pods()
+            && Feature::Volumes.is_in(self.level)
     }
 
     /// Whether the pod may run here and fits. `pinned`: the only node that it may use.
@@ -328,6 +338,7 @@ impl NodeInfo {
         let open = (self.ready && !before.ready)
             || (before.cordoned && !self.cordoned)
             || (before.network_unavailable && !self.network_unavailable)
+            || (!before.host_faults.is_none() && self.host_faults != before.host_faults)
             || (!before.pressure.is_none() && self.pressure != before.pressure);
         let other = self.level > before.level || self.ports_by_address != before.ports_by_address;
         let is_other_node = !Arc::ptr_eq(&self.node, &before.node);

@@ -51,6 +51,8 @@ pub enum FilterFailure {
     AgentTooOld,
     /// The node's pod network is unavailable.
     NetworkUnavailable,
+    /// The node has this condition, because its host lacks a feature that the pod needs.
+    HostFault(&'static str),
     /// The node is not ready.
     NotReady,
 }
@@ -105,7 +107,9 @@ pub fn describe_failure(misfit: &FilterFailure, slots: &[&NodeInfo], template: &
                 });
             format!("lack {name} (need {need}, most free {most})")
         }
-        FilterFailure::Pressure(condition) => format!("with {condition} (`ctl why node/NAME`)"),
+        FilterFailure::Pressure(condition) | FilterFailure::HostFault(condition) => {
+            format!("with {condition} (`ctl why node/NAME`)")
+        }
         FilterFailure::Pods => "full of pods".to_owned(),
     }
 }

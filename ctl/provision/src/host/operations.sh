@@ -137,7 +137,7 @@ move_controller_aside() {
 	local aside path
 	# Before it stopped, the controller could have created a symlink with a predictable name.
 	printf -v aside 'removed-%(%Y%m%dT%H%M%S)T-%s' -1 "$(</proc/sys/kernel/random/uuid)"
-	for path in "$etc"/controller/* "$data"/{log,snapshots,audit,member.json}; do
+	for path in "$etc"/controller/* "$data"/{log,snapshots,audit,hold-schema-level,member.json}; do
 		[[ -e $path && $path != */removed-* ]] || continue
 		mkdir -p "${path%/*}/$aside"
 		mv "$path" "${path%/*}/$aside/"
@@ -173,7 +173,9 @@ op_join_agent() { # TOKEN FLAG...
 		rm "$etc/node.json"
 		sync "$etc"
 	fi
-	BULKHEAD_TOKEN=$1 bulkhead-agent join "${@:2}"
+	# The session discards the standard error of a successful operation, which has the findings of the host checks.
+	BULKHEAD_TOKEN=$1 bulkhead-agent join "${@:2}" 2>"$work/join" || fail "$(<"$work/join")"
+	cat "$work/join"
 }
 
 stop_if_installed() { [[ $(systemctl show -P LoadState "$1") != loaded ]] || systemctl --quiet disable --now "$1"; }

@@ -79,7 +79,7 @@ pub fn foreign(kind: Kind, conditions: &[Condition]) -> impl Iterator<Item = &Co
 fn is_protected(kind: Kind, name: &str) -> bool {
     match kind {
         Kind::Pod => PROTECTED_POD.contains(&name),
-        Kind::Node => NODE.contains(&name),
+        Kind::Node => NODE.contains(&name) || super::node_problems::ALL.contains(&name),
         Kind::Namespace => ENCRYPTION.contains(&name),
         Kind::CustomResourceDefinition => [ESTABLISHED, NAMES_ACCEPTED].contains(&name),
         Kind::Ingress => name == SERVED,

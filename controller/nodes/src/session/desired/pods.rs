@@ -83,7 +83,7 @@ impl SentPods {
                 pod.spec
                     .iter_mut()
                     .for_each(model::pod_spec::pod_resources::resolve_for_node);
-                let pod = state.resolve_runtime_handler(pod);
+                let pod = state.resolve_runtime_handler(super::host_users::resolve_fallback(state, pod));
                 outdated.push((
                     service_account::resolve_automount(state, state.resolve_volumes(pod)),
                     leaving,
