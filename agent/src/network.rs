@@ -24,6 +24,7 @@ mod node;
 mod plan;
 mod pod;
 pub mod policy;
+pub mod probe;
 mod repair;
 pub(crate) mod resolv_conf;
 pub mod services;
@@ -40,6 +41,7 @@ use tokio::sync::{Mutex, watch};
 
 pub(crate) use connect::connect_on_host;
 pub use firewall::{HostPort, Protocol};
+pub(crate) use node::VXLAN_PORT;
 pub use repair::RepairReport;
 
 use crate::items::ClusterItems;
@@ -47,6 +49,9 @@ use encryption::{EncryptionMode, PodTransport, WireguardKeys};
 use firewall::Firewall;
 use pod::AttachedPod;
 use policy::{Identity, LocalPod, PolicyEnforcer};
+
+/// The lowest configurable MTU: the datagram size that every IPv4 host accepts (RFC 791, section 3.1).
+pub const MTU_MIN: u16 = 576;
 
 /// The address ranges of the node and the cluster, and the transport between nodes.
 #[derive(Clone, Debug)]
@@ -63,6 +68,24 @@ pub struct NetworkConfig {
     pub services: Option<Ipv4Net>,
     /// Address by which other nodes reach this one.
     pub node_address: Ipv4Addr,
+    /// The network between the nodes.
+    pub underlay: Underlay,
+}
+
+impl NetworkConfig {
+    /// Returns the destination that packets for `node_address` have when they arrive.
+    fn local_address(&self) -> Ipv4Addr {
+        self.underlay.local_address.unwrap_or(self.node_address)
+    }
+}
+
+/// The properties of the network between the nodes that the node's interface does not show.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Underlay {
+    /// The machine's own address, if NAT translates the node's address to it.
+    pub local_address: Option<Ipv4Addr>,
+    /// The largest packet that reaches other nodes. The interface's MTU applies if it is lower.
+    pub mtu: Option<u16>,
 }
 
 /// How packets travel between nodes.
@@ -173,8 +196,8 @@ impl NetworkError {
 #[derive(Debug)]
 pub struct Network {
     config: NetworkConfig,
-    /// MTU of the interface that has the node's address.
-    underlay_mtu: u32,
+    /// Index of the interface that has the node's local address.
+    interface: u32,
     /// The kernel has WireGuard.
     has_wireguard: bool,
     state: Mutex<State>,
@@ -186,7 +209,9 @@ pub struct Network {
 /// The desired state, and the known state of the kernel.
 #[derive(Debug)]
 struct State {
-    /// The attached pods, by uid.
+    /// The last known MTU of `Network::interface`.
+    interface_mtu: u32,
+    /// The attached pods, by uid, and the probe.
     pods: BTreeMap<String, AttachedPod>,
     firewall: Firewall,
     /// `None` until the other nodes are known; existing routes are kept until then.
@@ -209,8 +234,26 @@ impl Network {
         mode: EncryptionMode,
     ) -> Result<Self, NetworkError> {
         let handle = link::connect()?;
-        let underlay = node::underlay_mtu(&handle, config.node_address).await?;
+        let address = match config.backend {
+            Backend::Vxlan => config.local_address(),
+            // Other nodes use the node's address as a next hop, which does not work through NAT.
+            Backend::HostGateway => config.node_address,
+        };
+        let interface = node::find_interface(&handle, address).await?;
+        let interface_mtu = link::read_mtu(&handle, interface).await?;
+        let interface_mtu = interface_mtu.ok_or(NetworkError::NoSuchAddress { address })?;
+        if config
+            .underlay
+            .mtu
+            .is_some_and(|mtu| u32::from(mtu) > interface_mtu)
+        {
+            tracing::warn!(
+                interface_mtu,
+                "--mtu exceeds the interface's MTU, which applies instead"
+            );
+        }
         let state = State {
+            interface_mtu,
             pods: BTreeMap::new(),
             firewall: Firewall::open().await?,
             peers: None,
@@ -220,7 +263,7 @@ impl Network {
         };
         let network = Self {
             config,
-            underlay_mtu: underlay,
+            interface,
             has_wireguard: encryption::has_wireguard(),
             state: Mutex::new(state),
             enforcer: PolicyEnforcer::open().map_err(NetworkError::io("open a netfilter socket"))?,
@@ -234,10 +277,16 @@ impl Network {
         Ok(network)
     }
 
+    /// MTU of the network between the nodes.
+    fn underlay_mtu(&self, state: &State) -> u32 {
+        let configured = self.config.underlay.mtu.map_or(u32::MAX, u32::from);
+        configured.min(state.interface_mtu)
+    }
+
     /// MTU of pods and bridge.
     fn mtu(&self, state: &State) -> u32 {
         node::pod_mtu(
-            self.underlay_mtu,
+            self.underlay_mtu(state),
             self.config.backend,
             state.encryption.config().is_some(),
         )
@@ -325,7 +374,13 @@ impl Network {
     /// removing the pod's network namespace removes all leftovers.
     pub async fn attach(&self, pod: &PodNet) -> Result<(), NetworkError> {
         let mut state = self.state.lock().await;
-        if let Some((port, uid)) = state.firewall.ports.conflict(&pod.uid, &pod.ports) {
+        let mut ports = pod.ports.clone();
+        for port in &mut ports {
+            if port.host_ip == Some(self.config.node_address) {
+                port.host_ip = Some(self.config.local_address());
+            }
+        }
+        if let Some((port, uid)) = state.firewall.ports.conflict(&pod.uid, &ports) {
             return Err(NetworkError::PortTaken {
                 port: port.host_port,
                 protocol: port.protocol,
@@ -343,23 +398,37 @@ impl Network {
             .enforcer
             .add_pod(&self.config, &pod.uid, pod.address, &pod.identity);
         self.add_fail_closed_rules(&handle, known.await?).await?;
-        let plugged = pod::ensure_veth(&handle, &self.config, self.mtu(&state), &pod.uid, &attached).await?;
-        let port = pod::host_veth_name(&pod.uid);
-        for entry in pod::entries(&self.config.bridge, &port, pod.address) {
-            let index = match entry.link() == Some(&port) {
-                true => plugged.port,
-                false => plugged.bridge,
-            };
-            kernel::add_entry(&handle, &entry, index).await?;
-        }
-        state.pods.insert(pod.uid.clone(), attached);
+        let plugged = self
+            .connect_to_bridge(&handle, &mut state, &pod.uid, attached)
+            .await?;
         let before = match plugged.is_new {
             true => Bandwidth::default(),
             false => bandwidth::read(&handle, &[&pod.uid]).await?.swap_remove(0),
         };
         bandwidth::apply(&handle, &pod.uid, before, pod.bandwidth).await?;
-        state.firewall.ports.assign(&pod.uid, pod.address, &pod.ports);
+        state.firewall.ports.assign(&pod.uid, pod.address, &ports);
         state.firewall.write(&self.config).await
+    }
+
+    /// Gives a network namespace its veth pair and routes, and records it for repairs.
+    async fn connect_to_bridge(
+        &self,
+        handle: &rtnetlink::Handle,
+        state: &mut State,
+        uid: &str,
+        attached: AttachedPod,
+    ) -> Result<pod::VethIndices, NetworkError> {
+        let plugged = pod::ensure_veth(handle, &self.config, self.mtu(state), uid, &attached).await?;
+        let port = pod::host_veth_name(uid);
+        for entry in pod::entries(&self.config.bridge, &port, attached.address) {
+            let index = match entry.link() == Some(&port) {
+                true => plugged.port,
+                false => plugged.bridge,
+            };
+            kernel::add_entry(handle, &entry, index).await?;
+        }
+        state.pods.insert(uid.to_owned(), attached);
+        Ok(plugged)
     }
 
     /// Removes the objects that outlive the pod's network namespace: host ports, routes and the egress limiter.
@@ -461,6 +530,11 @@ impl Network {
 /// First address of a range.
 pub fn gateway(range: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(range.network().to_bits() | 1)
+}
+
+/// The probe's address: the last one of a range, which no release assigns to a pod.
+fn probe_address(range: Ipv4Net) -> Ipv4Addr {
+    range.broadcast()
 }
 
 /// Returns the DNS address on every node: the tenth address of the Service range, which manifests commonly hard-code.

@@ -1,4 +1,6 @@
-//! Opens the node's network once its range is known, and keeps the routes to the other nodes up to date.
+//! Opens the node's network once its range is known, and keeps the routes to the other nodes up to date. `health` reports its faults.
+
+mod health;
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -8,13 +10,16 @@ use base::{Backoff, error_chain};
 use rpc::v1::Peer as PeerMessage;
 use tokio::sync::watch;
 
+use crate::auth::controller_link::ControllerLink;
 use crate::cluster::ClusterSettings;
 use crate::items::ClusterItems;
-use crate::network::encryption::EncryptionMode;
+use crate::network::encryption::{EncryptionMode, PodTransport};
 use crate::network::policy::LocalPod;
 use crate::network::{Network, NetworkConfig, NetworkError, Peer};
+use crate::node_conditions::NodeConditions;
 use crate::pod_manager::PodManager;
 use crate::settings::Settings;
+use health::{Prober, SetupState};
 
 /// Pause between two checks of the kernel. Foreign changes must be repaired within ten seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -31,6 +36,11 @@ pub(crate) struct NetworkReconciler {
     pub(crate) peers: watch::Receiver<Vec<PeerMessage>>,
     pub(crate) network: watch::Sender<Option<Arc<Network>>>,
     pub(crate) policy_inputs: PolicyInputs,
+    pub(crate) conditions: NodeConditions,
+    pub(crate) transport: watch::Receiver<PodTransport>,
+    pub(crate) link: Arc<ControllerLink>,
+    /// The expiry of the node's lease, in milliseconds since boot.
+    pub(crate) lease: watch::Receiver<u64>,
 }
 
 /// The inputs that `open` needs to enforce NetworkPolicies before any pod is attached.
@@ -43,8 +53,31 @@ pub(crate) struct PolicyInputs {
 
 impl NetworkReconciler {
     /// Follows the cluster's ranges and nodes until the task is dropped.
-    pub(crate) async fn run(mut self, open: Option<ClusterSettings>) {
-        let mut open = open;
+    pub(crate) async fn run(self, open: Option<ClusterSettings>) {
+        let setup = watch::Sender::new(SetupState::Working);
+        let prober = Prober {
+            node: self.policy_inputs.node.clone(),
+            link: self.link.clone(),
+            lease: self.lease.clone(),
+            cluster_settings: self.cluster_settings.clone(),
+            peers: self.peers.clone(),
+            finding: watch::Sender::new(None),
+        };
+        let probing = prober.run(self.network.subscribe());
+        let publishing = health::publish(
+            self.conditions.clone(),
+            setup.subscribe(),
+            self.transport.clone(),
+            prober.finding.subscribe(),
+        );
+        tokio::select! {
+            () = self.reconcile(open, &setup) => {}
+            () = probing => {}
+            () = publishing => {}
+        }
+    }
+
+    async fn reconcile(mut self, mut open: Option<ClusterSettings>, setup: &watch::Sender<SetupState>) {
         let mut settles_at = Instant::now() + REATTACH_PERIOD;
         let mut received: Option<Vec<PeerMessage>> = None;
         let (mut failures, mut configured_mode) = (0, None);
@@ -64,11 +97,19 @@ impl NetworkReconciler {
                 }
                 Some(facts) => self.open(facts, &now).await,
             };
-            let cause = done.err().map(|error| error_chain(&error));
+            let cause = done.as_ref().err().map(error_chain);
             failures = match &cause {
                 None => 0,
                 Some(_) => failures + 1,
             };
+            let state = match &done {
+                Ok(()) => SetupState::Working,
+                Err(error) if self.network.borrow().is_none() => SetupState::setup_failed(error),
+                Err(error) => SetupState::repair_failed(error, failures),
+            };
+            if *setup.borrow() != state {
+                setup.send_replace(state);
+            }
             if let Some(cause) = cause.as_ref().filter(|_| configured_mode != cause) {
                 tracing::warn!(cause, "failed to reconcile the node's network; trying again");
             }
@@ -149,6 +190,7 @@ pub(crate) async fn open(
         cluster: facts.cluster_range,
         services: facts.service_range,
         node_address: settings.node_address,
+        underlay: settings.underlay,
     };
     let received = policy_inputs.items.clone();
     let configured_mode = EncryptionMode::from_cluster_items(&received.borrow(), &policy_inputs.node);

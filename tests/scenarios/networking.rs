@@ -2,6 +2,7 @@
 
 mod forward_proxy;
 pub(crate) mod gateway;
+mod host_faults;
 pub(crate) mod ingress;
 mod load_balancers;
 mod network_policies;

@@ -44,7 +44,7 @@ pub(super) async fn dial(
     let port = parse_port(port)?;
     let uid = pod.metadata.as_ref().map_or("", |meta| &meta.uid);
     let address = match pod.spec.as_ref().is_some_and(|spec| spec.host_network) {
-        true => Some(node.address()),
+        true => Some(node.settings.local_address()),
         false => match node.network().await {
             Some(network) => network.attached_address(uid).await,
             None => None,
@@ -80,7 +80,9 @@ async fn forward(mut stream: TcpStream, up: &ToClient, down: &mut FromClient) ->
 async fn connect(node: &NodeContext, pod: &Pod, port: u16) -> Result<TcpStream, Status> {
     let refused = |error: NetworkError| Status::unavailable(error_chain(&error));
     if pod.spec.as_ref().is_some_and(|spec| spec.host_network) {
-        return connect_on_host(node.address(), port).await.map_err(refused);
+        return connect_on_host(node.settings.local_address(), port)
+            .await
+            .map_err(refused);
     }
     let uid = pod.metadata.as_ref().map_or("", |meta| &meta.uid);
     let connected = match node.network().await {

@@ -41,6 +41,8 @@ use sockets::SocketStore;
 use zone::ZoneConfig;
 
 pub use daemon::serve;
+pub(crate) use listen::Transport;
+pub(crate) use port_owner::find_holders;
 
 /// The port of DNS.
 const PORT: u16 = 53;
@@ -57,7 +59,7 @@ pub(crate) fn adopt_systemd_sockets() {
 /// Returns the processes that listen on a TCP port at all addresses of the node.
 pub(crate) fn tcp_port_owners(port: u16) -> Vec<String> {
     let address = (std::net::Ipv4Addr::UNSPECIFIED, port).into();
-    port_owner::owner_processes(address, listen::Transport::Tcp)
+    port_owner::owner_processes(address, Transport::Tcp)
         .into_iter()
         .collect()
 }

@@ -7,7 +7,7 @@
 //! Private keys are generated here. They exist in the kernel and in this process, which needs them to restore a removed interface.
 //! They are never written to disk, so a machine has new keys after each boot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,16 +17,18 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ipnet::Ipv4Net;
 use model::annotations::encryption::{DEFAULT_PORTS, NAMESPACE, PORT_ANNOTATION};
-use proto::v1::{Condition, NodeStatus};
+use proto::v1::NodeStatus;
 use tokio::sync::watch;
 
 use super::Network;
 use super::wireguard::{Device, DeviceChange, Peer, PrivateKey, PublicKey, Wireguard};
-use super::{Backend, NetworkError};
+use super::{Backend, NetworkConfig, NetworkError};
 use crate::items::ClusterItems;
 
 /// What WireGuard adds to a packet: outer IPv4 and UDP headers, its own header of 16 bytes, and an authentication tag of 16.
 pub(super) const OVERHEAD: u32 = 60;
+/// The keepalive interval behind NAT. It is below the 30 seconds after which Linux forgets an idle UDP flow.
+const KEEPALIVE_SECONDS: u16 = 25;
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -71,7 +73,7 @@ pub struct EncryptionConfig {
 
 impl EncryptionConfig {
     /// Returns the UDP port of the interface with this index, which is the same on all nodes.
-    fn listen_port(&self, index: usize) -> u16 {
+    pub(super) fn listen_port(&self, index: usize) -> u16 {
         let ports = self.port.map(|first| [first, first.saturating_add(1)]);
         ports.unwrap_or(DEFAULT_PORTS)[index]
     }
@@ -161,7 +163,12 @@ impl WireguardKeys {
     }
 
     /// Writes the keys and peers of a bridge's existing interfaces. Returns the number of changes.
-    pub(super) fn write(&mut self, bridge: &str, config: &EncryptionConfig) -> Result<usize, NetworkError> {
+    pub(super) fn write(
+        &mut self,
+        node: &NetworkConfig,
+        config: &EncryptionConfig,
+    ) -> Result<usize, NetworkError> {
+        let bridge = node.bridge.as_str();
         let failed = |name: &str| NetworkError::io(format!("set up the encryption of {name}"));
         let wireguard = Wireguard::open().map_err(failed(bridge))?;
         let wireguard = wireguard.ok_or(NetworkError::NoWireguard)?;
@@ -184,7 +191,11 @@ impl WireguardKeys {
                 &wanted,
                 &known.desired_peers,
             );
-            change.starts_handshake = config.sends_encrypted && index == config.active_interface;
+            let is_sending = config.sends_encrypted && index == config.active_interface;
+            change.starts_handshake = is_sending;
+            // The idle interface sends no keepalives, because any traffic would mark its key as spent.
+            let needs_keepalive = |peer: &Peer| is_sending && is_behind_nat(node, *peer.endpoint.ip());
+            change.keepalives = diff_keepalives(&found, &change, &wanted, needs_keepalive);
             if !change.is_empty() {
                 changes += 1;
                 wireguard.apply(name, &change).map_err(|error| match error.kind() {
@@ -242,8 +253,13 @@ fn diff_device(
     let is_current = |(key, peer): &(&PublicKey, &Peer)| {
         let there = found.peers.get(*key).filter(|_| !is_new);
         there.is_some_and(|there| {
-            // A peer that has roamed keeps the endpoint that the kernel learned.
-            let is_reached = there.endpoint == Some(peer.endpoint.into()) || before.get(*key) == Some(peer);
+            // A peer that has roamed keeps the endpoint that the kernel learned. A restarted agent does not know the endpoint
+            // that was last written, so it keeps an endpoint that works.
+            let has_roamed = match before.get(*key) {
+                Some(written) => written == *peer,
+                None => there.has_session && found.port == port,
+            };
+            let is_reached = there.endpoint == Some(peer.endpoint.into()) || has_roamed;
             is_reached && there.ranges == [peer.range]
         })
     };
@@ -257,8 +273,33 @@ fn diff_device(
         port: Some(port).filter(|port| found.port != *port),
         removed_peers: gone.copied().collect(),
         added_peers: new.map(|(key, peer)| (*key, *peer)).collect(),
-        starts_handshake: false,
+        ..DeviceChange::default()
     }
+}
+
+/// Whether NAT probably translates this node's packets to `peer`, which then reaches this node only while the gateway keeps the mapping.
+fn is_behind_nat(node: &NetworkConfig, peer: Ipv4Addr) -> bool {
+    node.underlay.local_address.is_some() || node.node_address.is_private() && !peer.is_private()
+}
+
+/// Returns the keepalive intervals to set after `change`, which may reset the intervals of the peers that it adds.
+fn diff_keepalives(
+    found: &Device,
+    change: &DeviceChange,
+    wanted: &BTreeMap<PublicKey, Peer>,
+    needs_keepalive: impl Fn(&Peer) -> bool,
+) -> Vec<(PublicKey, u16)> {
+    let added: BTreeSet<&PublicKey> = change.added_peers.iter().map(|(key, _)| key).collect();
+    let updates = wanted.iter().filter_map(|(key, peer)| {
+        let seconds = if needs_keepalive(peer) {
+            KEEPALIVE_SECONDS
+        } else {
+            0
+        };
+        let current = found.peers.get(key).map_or(0, |there| there.keepalive_seconds);
+        (seconds != current || seconds > 0 && added.contains(key)).then_some((*key, seconds))
+    });
+    updates.collect()
 }
 
 /// The transport of pod traffic between nodes, for the node's status.
@@ -267,7 +308,7 @@ pub struct PodTransport {
     keys: Vec<String>,
     name: &'static str,
     /// The cluster requires encryption and this kernel has no WireGuard, so pods cannot reach other nodes.
-    is_cut_off: bool,
+    pub(crate) is_cut_off: bool,
 }
 
 impl PodTransport {
@@ -303,18 +344,6 @@ impl PodTransport {
         let info = status.node_info.get_or_insert_default();
         info.wireguard_keys.clone_from(&self.keys);
         self.name.clone_into(&mut info.pod_traffic);
-        if self.is_cut_off {
-            // Kubernetes' own name for a node whose pods have no network.
-            status.conditions.push(Condition {
-                r#type: "NetworkUnavailable".to_owned(),
-                status: "True".to_owned(),
-                reason: "NoWireGuard".to_owned(),
-                message: "the cluster encrypts pod traffic, but this node's kernel has no WireGuard: install a kernel \
-                          that has the module `wireguard`, and restart the agent"
-                    .to_owned(),
-                ..Condition::default()
-            });
-        }
     }
 }
 

@@ -177,7 +177,7 @@ impl Firewall {
         self.is_intact = is_intact;
         let mut frontends = change.frontends();
         frontends.retain(|frontend| frontend.protocol != Protocol::Tcp);
-        let is_stale = |flow: &Flow| self.ports.is_stale(config.node_address, flow);
+        let is_stale = |flow: &Flow| self.ports.is_stale(config.local_address(), flow);
         self.netfilter
             .delete_stale_flows(&frontends, is_stale)
             .map_err(failed())

@@ -216,7 +216,7 @@ fn parse_neighbour(message: &NeighbourMessage, ours: &BTreeMap<u32, &str>) -> Op
     if message.header.family == AddressFamily::Bridge {
         // The bridge's forwarding database also lists the bridge's own addresses. Only entries for a tunnel or a pod's port are the
         // agent's.
-        let is_entry = to.is_some() || link.starts_with(pod::HOST_PREFIX);
+        let is_entry = to.is_some() || link.starts_with(pod::HOST_PREFIX) || link == pod::PROBE;
         return is_entry.then_some(Entry::Fdb { link, mac, node: to });
     }
     let address = to.filter(|_| message.header.state == NeighbourState::Permanent)?;

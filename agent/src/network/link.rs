@@ -110,6 +110,15 @@ pub(super) fn mtu(link: &LinkMessage) -> Option<u32> {
     })
 }
 
+/// Returns the MTU of the interface with this index, if it exists.
+pub(super) async fn read_mtu(handle: &Handle, index: u32) -> Result<Option<u32>, NetworkError> {
+    match handle.link().get().match_index(index).execute().try_next().await {
+        Ok(found) => Ok(found.as_ref().and_then(mtu)),
+        Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ENODEV => Ok(None),
+        Err(error) => Err(NetworkError::netlink("read an interface's MTU")(error)),
+    }
+}
+
 /// Removes an interface. A missing interface is not an error.
 pub(super) async fn remove(handle: &Handle, name: &str) -> Result<(), NetworkError> {
     let Some(link) = find(handle, name).await? else {

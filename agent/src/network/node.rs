@@ -10,14 +10,14 @@ use rtnetlink::Handle;
 
 use super::encryption::{EncryptionConfig, OVERHEAD, wireguard_interfaces};
 use super::plan::{DesiredNetwork, Entry, FailClosedRule, Link, LinkKind, NextHop, mac};
-use super::{Backend, NetworkConfig, NetworkError, Peer, gateway, link, name_server, pod};
+use super::{Backend, NetworkConfig, NetworkError, Peer, gateway, name_server, pod};
 
 /// What VXLAN adds to a packet: outer IPv4, UDP and VXLAN headers and the inner Ethernet header (RFC 7348, section 5).
 const VXLAN_OVERHEAD: u32 = 50;
 /// The VXLAN network identifier, which is the same on all nodes.
 pub(super) const VXLAN_ID: u32 = 4244;
 /// IANA's port for VXLAN.
-pub(super) const VXLAN_PORT: u16 = 4789;
+pub(crate) const VXLAN_PORT: u16 = 4789;
 
 /// Returns the name of a bridge's VXLAN interface.
 pub(super) fn tunnel_name(bridge: &str) -> String {
@@ -115,7 +115,7 @@ pub(super) fn desired_state<'a>(
             let address = config.range.network();
             let kind = LinkKind::Tunnel {
                 mac: mac(address),
-                local: Some(config.node_address),
+                local: Some(config.local_address()),
             };
             desired.links.insert(tunnel.clone(), link(kind));
             desired.entries.insert(Entry::Address {
@@ -226,7 +226,7 @@ fn entries_for_peer(peer: &Peer, backend: Backend, tunnel: &str) -> Vec<Entry> {
     }
 }
 
-/// Returns the MTU of pods from the MTU of the interface that has the node's address.
+/// Returns the MTU of pods from the MTU of the network between the nodes.
 pub(super) fn pod_mtu(underlay: u32, backend: Backend, is_encrypted: bool) -> u32 {
     underlay.saturating_sub(match backend {
         _ if is_encrypted => OVERHEAD,
@@ -235,7 +235,8 @@ pub(super) fn pod_mtu(underlay: u32, backend: Backend, is_encrypted: bool) -> u3
     })
 }
 
-pub(super) async fn underlay_mtu(handle: &Handle, address: Ipv4Addr) -> Result<u32, NetworkError> {
+/// Returns the index of the interface that has this address.
+pub(super) async fn find_interface(handle: &Handle, address: Ipv4Addr) -> Result<u32, NetworkError> {
     let what = "list the node's addresses";
     let found: Vec<_> = handle
         .address()
@@ -246,17 +247,8 @@ pub(super) async fn underlay_mtu(handle: &Handle, address: Ipv4Addr) -> Result<u
         .map_err(NetworkError::netlink(what))?;
     let own = |attribute: &AddressAttribute| matches!(attribute, AddressAttribute::Local(IpAddr::V4(local)) if *local == address);
     let with_it = found.iter().find(|message| message.attributes.iter().any(own));
-    let index = with_it
+    Ok(with_it
         .ok_or(NetworkError::NoSuchAddress { address })?
         .header
-        .index;
-    let mut links = handle.link().get().match_index(index).execute();
-    let found = links
-        .try_next()
-        .await
-        .map_err(NetworkError::netlink("read an interface"))?;
-    found
-        .as_ref()
-        .and_then(link::mtu)
-        .ok_or(NetworkError::NoSuchAddress { address })
+        .index)
 }

@@ -13,10 +13,15 @@ use super::{Bandwidth, NetworkConfig, NetworkError, gateway, kernel, link, uid_h
 
 /// Prefix of the names of the node's ends of veth pairs.
 pub(super) const HOST_PREFIX: &str = "bh-";
+/// The probe's key among the attached pods, and the name of the node's end of its veth pair.
+pub(super) const PROBE: &str = "bulkhead-probe";
 
 /// Returns the name of the node's end of a pod's veth pair.
 pub(super) fn host_veth_name(uid: &str) -> String {
-    format!("{HOST_PREFIX}{}", uid_hash(uid))
+    match uid {
+        PROBE => PROBE.to_owned(),
+        _ => format!("{HOST_PREFIX}{}", uid_hash(uid)),
+    }
 }
 
 /// Returns the node's neighbour, forwarding and route entries for a pod.
@@ -300,7 +305,7 @@ pub(super) async fn in_netns<T: Send + 'static>(
 }
 
 /// Runs `work` on a new thread. A pooled thread would stay in the pod's namespace.
-async fn on_thread<T: Send + 'static>(
+pub(super) async fn on_thread<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, NetworkError> {

@@ -39,7 +39,12 @@ impl Network {
             let pods = pods.into_iter().collect();
             let unplugged = pod::find_broken_pods(&self.config, pods).await?;
             let mut state = self.state.lock().await;
-            self.reconcile(&link::connect()?, &mut state, &unplugged).await
+            let handle = link::connect()?;
+            // DHCP or an administrator can change the MTU after the agent has started.
+            if let Some(mtu) = link::read_mtu(&handle, self.interface).await? {
+                state.interface_mtu = mtu;
+            }
+            self.reconcile(&handle, &mut state, &unplugged).await
         };
         done.await.unwrap_or_else(|error| RepairReport {
             errors: vec![error],
@@ -168,7 +173,7 @@ impl Network {
     /// Writes the keys and peers of the WireGuard interfaces.
     fn reconcile_wireguard(&self, state: &mut State, steps: &mut usize) -> Result<(), NetworkError> {
         if let Some(encryption) = state.encryption.config().filter(|_| self.has_wireguard) {
-            *steps += state.keys.write(&self.config.bridge, encryption)?;
+            *steps += state.keys.write(&self.config, encryption)?;
         }
         Ok(())
     }

@@ -62,9 +62,11 @@ impl FrontendChange {
 /// The desired Services and the kernel's copy of them.
 #[derive(Debug)]
 struct ServicePlanner {
-    /// This node's name and address.
+    /// This node's name and local address.
     node: String,
     address: Ipv4Addr,
+    /// The address by which other nodes reach this node. It differs from `address` behind NAT.
+    public_address: Ipv4Addr,
     /// Addresses of all pods.
     pods: Ipv4Net,
     views: Views,
@@ -86,7 +88,8 @@ impl ServicePlanner {
     fn new(node: &str, config: &NetworkConfig) -> Self {
         Self {
             node: node.to_owned(),
-            address: config.node_address,
+            address: config.local_address(),
+            public_address: config.node_address,
             pods: config.cluster,
             views: Views::new(),
             zones: Arc::default(),
@@ -304,7 +307,13 @@ impl Endpoints {
             let port = u16::try_from(*endpoint.ports.get(place.port)?)
                 .ok()
                 .filter(|port| *port > 0)?;
-            Some(SocketAddrV4::new(endpoint.address.parse().ok()?, port))
+            let address: Ipv4Addr = endpoint.address.parse().ok()?;
+            // A `hostNetwork` pod has the public address, and not every NAT gateway sends packets back to their sender.
+            let is_own = address == table.public_address && endpoint.node == table.node;
+            Some(SocketAddrV4::new(
+                if is_own { table.address } else { address },
+                port,
+            ))
         };
         let near = || -> BTreeSet<SocketAddrV4> {
             let near = view

@@ -24,6 +24,8 @@ use nix::sys::socket::{
 const MESSAGE_PEERS: usize = 200;
 /// Largest response datagram of the kernel.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// A session expires this long after its handshake (drivers/net/wireguard/messages.h, REJECT_AFTER_TIME).
+const SESSION_SECONDS: u64 = 180;
 
 /// A public key.
 pub(super) type PublicKey = [u8; 32];
@@ -66,6 +68,10 @@ pub(super) struct ObservedPeer {
     pub(super) ranges: Vec<Ipv4Net>,
     /// Traffic was sent or received.
     pub(super) is_used: bool,
+    /// The last handshake is recent, so the endpoint works.
+    pub(super) has_session: bool,
+    /// 0 without keepalives.
+    pub(super) keepalive_seconds: u16,
 }
 
 /// The desired state of a peer.
@@ -84,6 +90,8 @@ pub(super) struct DeviceChange {
     pub(super) port: Option<u16>,
     pub(super) removed_peers: Vec<PublicKey>,
     pub(super) added_peers: Vec<(PublicKey, Peer)>,
+    /// New keepalive intervals in seconds. They are set last, and leave the peers' endpoints unchanged.
+    pub(super) keepalives: Vec<(PublicKey, u16)>,
     /// Start a handshake with new peers at once. The node that receives the other node's key last then connects without waiting for
     /// WireGuard's retry.
     pub(super) starts_handshake: bool,
@@ -95,6 +103,7 @@ impl DeviceChange {
             && self.port.is_none()
             && self.removed_peers.is_empty()
             && self.added_peers.is_empty()
+            && self.keepalives.is_empty()
     }
 
     /// Returns the netlink messages in order.
@@ -110,7 +119,11 @@ impl DeviceChange {
             .added_peers
             .iter()
             .map(|(key, peer)| peer_addition(*key, peer, self.starts_handshake));
-        let peers: Vec<_> = gone.chain(new).collect();
+        let keepalives = self
+            .keepalives
+            .iter()
+            .map(|(key, seconds)| vec![keepalive_update(*key, *seconds)]);
+        let peers: Vec<_> = gone.chain(new).chain(keepalives).collect();
         let mut messages = vec![head];
         for peers in peers.chunks(MESSAGE_PEERS) {
             let peers = WireguardAttribute::Peers(peers.iter().flatten().cloned().collect());
@@ -148,12 +161,15 @@ fn peer_addition(key: PublicKey, peer: &Peer, starts_handshake: bool) -> Vec<Wir
     }
     // Setting a keepalive interval sends an empty packet; resetting it to 0 stops further ones.
     attributes.push(WireguardPeerAttribute::PersistentKeepalive(1));
-    let quiet = vec![
+    vec![WireguardPeer(attributes), keepalive_update(key, 0)]
+}
+
+fn keepalive_update(key: PublicKey, seconds: u16) -> WireguardPeer {
+    WireguardPeer(vec![
         WireguardPeerAttribute::PublicKey(key),
         WireguardPeerAttribute::Flags(WireguardPeerFlags::UpdateOnly),
-        WireguardPeerAttribute::PersistentKeepalive(0),
-    ];
-    vec![WireguardPeer(attributes), WireguardPeer(quiet)]
+        WireguardPeerAttribute::PersistentKeepalive(seconds),
+    ])
 }
 
 /// A netlink client for WireGuard in the network namespace in which it was opened.
@@ -249,6 +265,11 @@ fn parse_peer(peers: &mut BTreeMap<PublicKey, ObservedPeer>, attributes: &[Wireg
     for attribute in attributes {
         match attribute {
             WireguardPeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(*endpoint),
+            WireguardPeerAttribute::PersistentKeepalive(seconds) => peer.keepalive_seconds = *seconds,
+            WireguardPeerAttribute::LastHandshake(time) => {
+                peer.has_session =
+                    jiff::Timestamp::now().as_second().abs_diff(time.seconds) < SESSION_SECONDS;
+            }
             WireguardPeerAttribute::RxBytes(bytes) | WireguardPeerAttribute::TxBytes(bytes) => {
                 peer.is_used |= *bytes > 0;
             }
@@ -349,6 +370,8 @@ mod tests {
             secret: Some(secret),
             port: Some(51820),
             added_peers: (1..=250).map(peer).collect(),
+            keepalives: vec![([7; 32], 25)],
+            starts_handshake: true,
             ..DeviceChange::default()
         };
         let messages = round_trip(&change);
@@ -360,6 +383,7 @@ mod tests {
             let found = &device.peers[key];
             assert_eq!(found.endpoint, Some(peer.endpoint.into()));
             assert_eq!(found.ranges, [peer.range]);
+            assert_eq!(found.keepalive_seconds, if *key == [7; 32] { 25 } else { 0 });
         }
     }
 

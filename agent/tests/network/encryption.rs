@@ -18,7 +18,10 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let (link, nodes) = two_nodes(Backend::Vxlan);
+        Self::with_nodes(two_nodes(Backend::Vxlan))
+    }
+
+    fn with_nodes((link, nodes): (Netns, [Node; 2])) -> Self {
         link.sh("nft -f - <<'RULES'
 table netdev wire {
   counter clear { }
@@ -246,4 +249,47 @@ fn deleted_wireguard_interfaces_and_routes_are_restored() {
     }
     assert!(cluster.pods_are_connected());
     assert_eq!(cluster.packet_count("clear"), clear);
+}
+
+#[test]
+fn node_behind_nat_sends_keepalives_and_its_restarted_peer_keeps_the_learned_endpoint() {
+    if !can_encrypt("node_behind_nat_sends_keepalives_and_its_restarted_peer_keeps_the_learned_endpoint") {
+        return;
+    }
+    // No machine has the public address, so only the endpoint that the first node learns works.
+    let (link, mut nodes) = two_nodes(Backend::Vxlan);
+    let hidden = &mut nodes[1].config;
+    hidden.underlay.local_address = Some(hidden.node_address);
+    hidden.node_address = Ipv4Addr::new(192, 0, 2, 102);
+    let mut cluster = Cluster::with_nodes((link, nodes));
+    for (sends, closed) in [(false, false), (false, false), (true, false), (true, true)] {
+        cluster.configure_both(sends, closed);
+    }
+    wait_until("a handshake", || cluster.pods_are_connected());
+    let [one, two] = &cluster.nodes;
+    for (node, interface, expected) in [(one, 1, "off"), (two, 1, "25"), (two, 2, "off")] {
+        let shown = node
+            .netns
+            .sh(&format!("wg show bulkhead0-w{interface} persistent-keepalive"));
+        assert_eq!(shown.split_whitespace().last(), Some(expected));
+    }
+    assert_eq!(probe::check_path(one, &cluster.networks[0], two), None);
+    assert_eq!(probe::check_path(two, &cluster.networks[1], one), None);
+
+    let mode = EncryptionMode::Encrypted(EncryptionConfig {
+        sends_encrypted: true,
+        drops_plaintext: true,
+        nodes: vec![RemoteNode {
+            address: two.config.node_address,
+            range: two.config.range,
+            keys: cluster.keys[1].clone(),
+        }],
+        ..EncryptionConfig::default()
+    });
+    let config = one.config.clone();
+    one.netns
+        .block_on(move || Network::open_with_encryption(config, mode))
+        .expect("open");
+    let endpoints = one.netns.sh("wg show bulkhead0-w1 endpoints");
+    assert!(endpoints.contains("192.0.2.2:51820"), "{endpoints}");
 }

@@ -103,6 +103,7 @@ pub(crate) fn two_nodes(backend: Backend) -> (Netns, [Node; 2]) {
             cluster: "10.244.0.0/16".parse().unwrap(),
             services: Some("10.96.0.0/16".parse().unwrap()),
             node_address: Ipv4Addr::new(192, 0, 2, number),
+            underlay: Default::default(),
         };
         Node { netns, config }
     };

@@ -26,6 +26,7 @@ mod forward;
 mod item_task;
 mod lab;
 mod policy;
+mod probe;
 mod repair;
 mod sctp;
 mod services;

@@ -268,7 +268,7 @@ fn host(words: &[&str]) -> String {
 
 /// Runs a command in a node's network namespace.
 #[track_caller]
-fn on_node(cluster: &Cluster, node: &str, words: &[&str]) -> String {
+pub(super) fn on_node(cluster: &Cluster, node: &str, words: &[&str]) -> String {
     let namespace = format!(
         "--net={}/netns/{node}",
         tests::leaks::directories(&cluster.name)[0]

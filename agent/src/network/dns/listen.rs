@@ -19,7 +19,7 @@ const BACKLOG: i32 = 1_024;
 
 /// The transport of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Transport {
+pub(crate) enum Transport {
     Udp,
     Tcp,
 }

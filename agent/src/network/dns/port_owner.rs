@@ -26,6 +26,12 @@ pub(super) fn owner_processes(address: SocketAddr, transport: Transport) -> BTre
     processes_with_sockets(&socket_inodes(address, transport)).collect()
 }
 
+/// Like [`owner_processes`], but returns `None` if the port is free. The socket of a kernel tunnel has no process.
+pub(crate) fn find_holders(address: SocketAddr, transport: Transport) -> Option<BTreeSet<String>> {
+    let sockets = socket_inodes(address, transport);
+    (!sockets.is_empty()).then(|| processes_with_sockets(&sockets).collect())
+}
+
 /// Returns the inodes of the sockets that are bound to the port at this address or at the wildcard address.
 fn socket_inodes(address: SocketAddr, transport: Transport) -> BTreeSet<String> {
     let files = match transport {

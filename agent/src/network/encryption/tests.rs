@@ -1,9 +1,9 @@
 //! Tests of WireGuard changes, of the routes in each encryption mode, and of the reported status.
 
+use super::super::Peer as OtherNode;
 use super::super::node::{RemoteNodes, desired_state};
 use super::super::plan::{Entry, NextHop};
 use super::super::wireguard::ObservedPeer;
-use super::super::{NetworkConfig, Peer as OtherNode};
 use super::*;
 
 fn remote_node(number: u8) -> RemoteNode {
@@ -29,7 +29,7 @@ fn configured_device(secret: PrivateKey, peers: &BTreeMap<PublicKey, Peer>) -> D
     let found = |peer: &Peer| ObservedPeer {
         endpoint: Some(peer.endpoint.into()),
         ranges: vec![peer.range],
-        is_used: false,
+        ..ObservedPeer::default()
     };
     Device {
         secret: Some(secret),
@@ -113,16 +113,67 @@ fn roamed_endpoint_is_kept_until_the_node_address_changes() {
     assert_eq!(change.added_peers[0].1.endpoint.to_string(), "192.0.2.77:51820");
 }
 
-/// Returns the routes to other nodes as text, and the interfaces other than the bridge.
-fn routes_and_links(mode: &EncryptionMode, is_able: bool, backend: Backend) -> (Vec<String>, Vec<String>) {
-    let config = NetworkConfig {
+#[test]
+fn restarted_agent_keeps_a_learned_endpoint_only_if_it_works() {
+    let secret = PrivateKey::random().unwrap();
+    let wanted = desired_peers(&encryption_config(true, true), 0);
+    let mut there = configured_device(secret, &wanted);
+    for (key, peer) in &mut there.peers {
+        peer.endpoint = Some("198.51.100.7:4000".parse().unwrap());
+        peer.has_session = *key == [7; 32];
+    }
+    let rewritten = |port| diff_device(&there, secret, port, &wanted, &BTreeMap::new()).added_peers;
+    assert_eq!(rewritten(DEFAULT_PORTS[0]), [([8; 32], wanted[&[8; 32]])]);
+    assert_eq!(rewritten(51900).len(), 2);
+}
+
+#[test]
+fn keepalives_are_set_once_and_again_for_a_rewritten_peer() {
+    let wanted = desired_peers(&encryption_config(true, true), 0);
+    let mut there = configured_device(PrivateKey::random().unwrap(), &wanted);
+    there.peers.get_mut(&[7; 32]).unwrap().keepalive_seconds = KEEPALIVE_SECONDS;
+    let mut change = DeviceChange::default();
+    assert_eq!(
+        diff_keepalives(&there, &change, &wanted, |_| true),
+        [([8; 32], KEEPALIVE_SECONDS)]
+    );
+    assert_eq!(
+        diff_keepalives(&there, &change, &wanted, |_| false),
+        [([7; 32], 0)]
+    );
+    change.added_peers = wanted.clone().into_iter().collect();
+    assert_eq!(diff_keepalives(&there, &change, &wanted, |_| true).len(), 2);
+}
+
+#[test]
+fn nat_is_assumed_for_a_translated_address_and_from_a_private_to_a_public_one() {
+    let (private, public) = (Ipv4Addr::new(10, 0, 0, 7), Ipv4Addr::new(192, 0, 2, 7));
+    for (address, local, expected) in [
+        (public, None, [false, false]),
+        (private, None, [false, true]),
+        (public, Some(private), [true, true]),
+    ] {
+        let mut node = network_config(Backend::Vxlan);
+        (node.node_address, node.underlay.local_address) = (address, local);
+        assert_eq!([private, public].map(|peer| is_behind_nat(&node, peer)), expected);
+    }
+}
+
+fn network_config(backend: Backend) -> NetworkConfig {
+    NetworkConfig {
         bridge: "bulkhead0".to_owned(),
         backend,
         range: "10.244.1.0/24".parse().unwrap(),
         cluster: "10.244.0.0/16".parse().unwrap(),
         services: None,
         node_address: Ipv4Addr::new(192, 0, 2, 1),
-    };
+        underlay: Default::default(),
+    }
+}
+
+/// Returns the routes to other nodes as text, and the interfaces other than the bridge.
+fn routes_and_links(mode: &EncryptionMode, is_able: bool, backend: Backend) -> (Vec<String>, Vec<String>) {
+    let config = network_config(backend);
     let peers = [7, 8].map(remote_node).map(|far| OtherNode {
         address: far.address,
         range: far.range,
@@ -187,24 +238,14 @@ fn routes_follow_the_encryption_mode_and_fail_closed() {
 fn node_status_reports_the_transport_and_missing_wireguard() {
     let travel = |mode: &EncryptionMode, has_wireguard| {
         let mut status = NodeStatus::default();
-        PodTransport::new(mode, &WireguardKeys::default(), Backend::Vxlan, has_wireguard)
-            .add_to_status(&mut status);
-        let reasons = status.conditions.iter().map(|condition| condition.reason.clone());
-        (
-            status.node_info.clone().unwrap().pod_traffic,
-            reasons.collect::<Vec<_>>(),
-        )
+        let transport = PodTransport::new(mode, &WireguardKeys::default(), Backend::Vxlan, has_wireguard);
+        transport.add_to_status(&mut status);
+        (status.node_info.unwrap().pod_traffic, transport.is_cut_off)
     };
     let closed = EncryptionMode::Encrypted(encryption_config(true, true));
-    assert_eq!(
-        travel(&EncryptionMode::Plain, false),
-        ("VXLAN".to_owned(), vec![])
-    );
-    assert_eq!(travel(&closed, true), ("WireGuard".to_owned(), vec![]));
-    assert_eq!(
-        travel(&closed, false),
-        (String::new(), vec!["NoWireGuard".to_owned()])
-    );
+    assert_eq!(travel(&EncryptionMode::Plain, false), ("VXLAN".to_owned(), false));
+    assert_eq!(travel(&closed, true), ("WireGuard".to_owned(), false));
+    assert_eq!(travel(&closed, false), (String::new(), true));
 }
 
 #[test]

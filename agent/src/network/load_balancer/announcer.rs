@@ -311,7 +311,7 @@ impl Announcer {
             let former = on_subnet
                 .map(|slot| slot.interface.index)
                 .or_else(|| outage.as_ref()?.former);
-            let interface = addresses.interface_for(address, self.config.node_address, &links, former);
+            let interface = addresses.interface_for(address, self.config.local_address(), &links, former);
             let interface = match interface.and_then(|interface| open_socket(&mut self.sockets, interface)) {
                 Ok(interface) => interface,
                 Err(message) => {
@@ -353,7 +353,7 @@ impl Announcer {
             outages.retain(|address, outage| {
                 outage.is_assigned = false;
                 let interface =
-                    addresses.interface_for(*address, self.config.node_address, &links, outage.former);
+                    addresses.interface_for(*address, self.config.local_address(), &links, outage.former);
                 let interface = interface.and_then(|interface| open_socket(&mut self.sockets, interface));
                 interface.is_err() && allocated.contains(&outage.report.address)
             });

@@ -1,11 +1,14 @@
-//! Lists the rules of a table, and removes chains and sets, by netlink.
+//! Lists the rules of a table and the tables of other programs, and removes chains and sets, by netlink.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use super::{BATCH_BEGIN, BATCH_END, DUMP, MessageBuffer, NFTABLES, Netfilter, REQUEST, Table, attribute};
+use super::{
+    BATCH_BEGIN, BATCH_END, DUMP, MessageBuffer, NFTABLES, Netfilter, REQUEST, TABLES, Table, attribute,
+};
 
 /// Message types (linux/netfilter/nf_tables.h).
+const GET_CHAIN: u16 = NFTABLES | 4;
 const DELETE_CHAIN: u16 = NFTABLES | 5;
 const GET_RULE: u16 = NFTABLES | 7;
 const DELETE_RULE: u16 = NFTABLES | 8;
@@ -16,9 +19,30 @@ const TABLE: u16 = 1;
 const RULE_CHAIN: u16 = 2;
 const RULE_USERDATA: u16 = 7;
 const CHAIN_NAME: u16 = 3;
+const CHAIN_HOOK: u16 = 4;
+const HOOK_NUMBER: u16 = 1;
 const SET_NAME: u16 = 2;
 
 impl Netfilter {
+    /// Returns the tables of other programs that see IPv4 packets at a hook, such as `NF_INET_FORWARD`. Each is `FAMILY NAME`.
+    pub(in crate::network) fn foreign_tables(&mut self, hook: i32) -> io::Result<BTreeSet<String>> {
+        let mut tables = BTreeSet::new();
+        for (family, keyword) in [(1, "inet"), (2, "ip")] {
+            let mut request = MessageBuffer::default();
+            request.message(GET_CHAIN, DUMP, family, |_| {});
+            tables.extend(self.dump(&request, |message, found| {
+                let number = attribute(message, CHAIN_HOOK).and_then(|nested| attribute(nested, HOOK_NUMBER));
+                if number == Some(hook.to_be_bytes().as_slice())
+                    && let Some(name) = attribute(message, TABLE).map(decode_string)
+                    && !TABLES.iter().any(|own| own.name == name)
+                {
+                    found.push(format!("{keyword} {name}"));
+                }
+            })?);
+        }
+        Ok(tables)
+    }
+
     /// Returns the comment of every rule, by chain. A rule without a comment has an empty one.
     pub(in crate::network) fn rule_comments(
         &mut self,

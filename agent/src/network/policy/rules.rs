@@ -16,8 +16,8 @@ use super::{
     SOURCE_VERIFIED_MARK, Set,
 };
 use crate::network::nft::{ANTI_SPOOF_TABLE, Data, POLICY_TABLE, Table};
-use crate::network::pod::HOST_PREFIX;
-use crate::network::{NetworkConfig, Protocol};
+use crate::network::pod::{HOST_PREFIX, PROBE};
+use crate::network::{NetworkConfig, Protocol, probe_address};
 
 /// The client of a connection, and its server after DNAT.
 const CLIENT_ADDRESS: &str = "ct original ip saddr";
@@ -304,7 +304,13 @@ pub(super) fn remove_script<'a>(
 
 /// Returns the transaction that replaces both tables, so that no packet sees them incomplete.
 pub(super) fn replace_tables_script(config: &NetworkConfig, desired: &DesiredTables) -> String {
-    let NetworkConfig { bridge, range, .. } = config;
+    let NetworkConfig {
+        bridge,
+        range,
+        cluster,
+        ..
+    } = config;
+    let (probe, host_bits) = (probe_address(*range), range.hostmask());
     let maps = [("ingress", &desired.ingress), ("egress", &desired.egress)];
     let maps = maps.map(|(name, elements)| declare_set("map", name, "ipv4_addr : verdict", elements));
     let itself = declare_set("set", "itself", "ipv4_addr . ipv4_addr", &desired.hairpin);
@@ -313,22 +319,28 @@ pub(super) fn replace_tables_script(config: &NetworkConfig, desired: &DesiredTab
     // Notes on the rules below:
     // - Before Linux 6.17 a map lookup can miss an element that another CPU is replacing, so `from` and `to` run each lookup twice.
     // - `to` rejects a connection to a deleted pod at once, as happens without policies.
-    // - `judge` lets an ICMP error pass, because it belongs to its connection and has no ports.
+    // - No policy selects the probe, and only the probes of other nodes can reach it. It has rules instead of set elements, because the
+    //   next agent would inherit an element as a pod.
+    // - `judge` lets an ICMP error pass, because it belongs to its connection and has no ports. The probe receives errors only from nodes,
+    //   so that a pod cannot forge a fault.
     // - Policies do not apply to the node's own traffic. Other packets are checked after DNAT and before routing.
     // - `pass` both checks and marks a packet, so a packet that is in flight while the rules are removed has no mark.
     let policy = format!(
         "{}{itself}{declared}  chain from {{
     {CLIENT_ADDRESS} vmap @egress
     {CLIENT_ADDRESS} vmap @egress
+    {CLIENT_ADDRESS} {probe} return
     drop
   }}
   chain to {{
     {SERVER_ADDRESS} vmap @ingress
     {SERVER_ADDRESS} vmap @ingress
+    meta l4proto icmp {SERVER_ADDRESS} {probe} {CLIENT_ADDRESS} {cluster} {CLIENT_ADDRESS} & {host_bits} == {host_bits} return
     reject with icmp type host-unreachable
   }}
   chain judge {{
     ct state invalid drop
+    ct state related ip daddr {probe} ip saddr {cluster} ip saddr & {host_bits} > 0.0.0.1 drop
     ct state related meta l4proto icmp return
     {CLIENT_ADDRESS} . {SERVER_ADDRESS} @itself return
     {CLIENT_ADDRESS} {range} jump from
@@ -352,6 +364,7 @@ pub(super) fn replace_tables_script(config: &NetworkConfig, desired: &DesiredTab
     let own = format!(
         "{own}  chain prerouting {{
     type filter hook prerouting priority -300;
+    iifname \"{PROBE}\" ip saddr {probe} meta mark set meta mark | {SOURCE_VERIFIED_MARK} accept
     iifname != \"{HOST_PREFIX}*\" accept
     ether type ip iifname . ip saddr @own meta mark set meta mark | {SOURCE_VERIFIED_MARK} accept
     ether type arp iifname . arp saddr ip @own accept

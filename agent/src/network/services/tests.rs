@@ -17,6 +17,7 @@ fn table() -> ServicePlanner {
         cluster: "10.244.0.0/16".parse().unwrap(),
         services: Some("10.96.0.0/16".parse().unwrap()),
         node_address: Ipv4Addr::new(192, 0, 2, 1),
+        underlay: Default::default(),
     };
     ServicePlanner::new(NODE, &config)
 }
