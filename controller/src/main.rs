@@ -17,7 +17,7 @@ use controller::storage_keys;
 use daemon::log::LogReloader;
 use daemon::owner::run_as_owner;
 use identity::renewal;
-use raft::{ELECTION_MS, heartbeat_ms};
+use raft::{ELECTION_MS, SNAPSHOT_ENTRIES, heartbeat_ms};
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -155,6 +155,10 @@ struct Run {
     /// Minimum Raft election timeout in milliseconds; followers wait twice this long for a silent leader
     #[arg(long, env = "BULKHEAD_ELECTION_MS", default_value_t = ELECTION_MS)]
     election_ms: u64,
+    /// Log entries between snapshots; tests lower it
+    #[arg(long, env = "BULKHEAD_SNAPSHOT_ENTRIES", default_value_t = SNAPSHOT_ENTRIES, hide = true,
+        value_parser = clap::value_parser!(u64).range(1..=SNAPSHOT_ENTRIES))]
+    snapshot_entries: u64,
     /// For how many days after its expiry a node's certificate can still be renewed; 0 disables that
     #[arg(long, env = "BULKHEAD_RENEW_EXPIRED_DAYS", default_value_t = renewal::WINDOW_DAYS, value_name = "DAYS",
         value_parser = clap::value_parser!(u64).range(..=renewal::WINDOW_DAYS_MAX))]
@@ -457,6 +461,7 @@ async fn run_member(options: Run, log: LogReloader) -> anyhow::Result<()> {
         serve_kube_api: options.kube_api,
         heartbeat: Duration::from_millis(heartbeat),
         election: (election, 2 * election),
+        snapshot_entries: options.snapshot_entries,
         renewal_window: renewal::window(options.renew_expired_days),
         paths: places,
     };

@@ -68,6 +68,8 @@ pub struct RunOptions {
     pub heartbeat: Duration,
     /// Raft's election timeouts, shortest and longest.
     pub election: (Duration, Duration),
+    /// The number of log entries between snapshots.
+    pub snapshot_entries: u64,
     /// How long after its expiry a node's certificate can still be renewed.
     pub renewal_window: Duration,
 }
@@ -227,6 +229,8 @@ async fn start_consensus(
     let config = NodeConfig {
         heartbeat: options.heartbeat,
         election: options.election,
+        snapshot_entries: options.snapshot_entries,
+        hold_file: Some(options.paths.hold_file()),
         ..NodeConfig::new(identity.id, member.keys.clone())
     };
     let failed = |cause: &dyn std::error::Error| StartError::Consensus(cause.to_string());
@@ -500,6 +504,7 @@ mod tests {
             serve_kube_api: false,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
+            snapshot_entries: raft::SNAPSHOT_ENTRIES,
             renewal_window: Duration::ZERO,
         };
         let lost = run(options, std::future::pending()).await;

@@ -216,6 +216,11 @@ impl MemberPaths {
         self.data.join("member.json")
     }
 
+    /// The file with which an operator holds the cluster's schema level during an upgrade (docs/guides/upgrade.md).
+    pub(crate) fn hold_file(&self) -> PathBuf {
+        self.data.join("hold-schema-level")
+    }
+
     /// Where `init` leaves the first administrator's configuration.
     pub fn admin_file(&self) -> PathBuf {
         self.config.join("admin.yaml")

@@ -3,6 +3,7 @@
 mod interface;
 mod node_state;
 mod ownership;
+mod rollback;
 mod volume_operations;
 
 use std::collections::BTreeMap;

@@ -146,7 +146,7 @@ impl Cluster {
         run(self.command_from(ctl, &args).envs(settings.iter().copied()))
     }
 
-    /// Upgrades one process: stops it with SIGTERM and restarts it from the binaries in `programs`.
+    /// Upgrades or downgrades one process: stops it with SIGTERM and restarts it from the binaries in `programs`.
     #[track_caller]
     pub fn upgrade(&self, name: &str, programs: &Path) {
         self.stop(name);
@@ -154,17 +154,13 @@ impl Cluster {
         let note = PathBuf::from(&leaks::directories(&self.name)[0]).join("cluster.json");
         let text = std::fs::read_to_string(&note).expect("cluster.json");
         let mut noted: Value = serde_json::from_str(&text).expect("JSON");
-        let (old, new) = (
-            self.programs.display().to_string(),
-            programs.display().to_string(),
-        );
         let mut processes = noted["processes"].as_array_mut().into_iter().flatten();
         let process = processes.find(|process| process["name"] == name);
         let command = process.and_then(|process| process["command"].as_array_mut());
         for word in command.expect("the process") {
-            let path = word.as_str().and_then(|word| word.strip_prefix(&old));
-            if let Some(path) = path {
-                *word = format!("{new}{path}").into();
+            let file = word.as_str().and_then(|word| word.rsplit_once('/'));
+            if let Some((_, file @ ("bulkhead-controller" | "bulkhead-agent" | "bulkhead-runtime"))) = file {
+                *word = programs.join(file).display().to_string().into();
             }
         }
         std::fs::write(&note, noted.to_string()).expect("cluster.json");

@@ -221,7 +221,7 @@ fn check_schema_level(state: &State, one: &AdmittedItem) -> Option<Refusal> {
     let (needed, level) = (schema_level::for_object(&one.object), state.level());
     (needed > level).then(|| {
         let message = format!(
-            "needs schema level {needed}, but the cluster is at level {level}: upgrade the controllers with a lower level in `ctl cluster members`"
+            "needs schema level {needed}, but the cluster is at level {level}: finish the upgrade; `ctl cluster members` shows the controllers that are older or hold the level"
         );
         refusal(one.item, "", Reason::Invalid, message)
     })

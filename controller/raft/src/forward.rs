@@ -70,7 +70,7 @@ pub enum ProposeError {
     },
     /// Not every member can apply it; nothing was written.
     #[error(
-        "it needs schema level {needed}, but some controllers support only {known}: upgrade the controllers that `ctl cluster members` shows with a lower level"
+        "it needs schema level {needed}, but the cluster is at level {known}: finish the upgrade; `ctl cluster members` shows the controllers that are older or hold the level"
     )]
     Level {
         /// The level of the command.

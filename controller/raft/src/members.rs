@@ -94,12 +94,13 @@ impl<D: Dir> Node<D> {
         common.unwrap_or_default()
     }
 
-    /// Returns the highest schema level that all members support, or `None` if a member does not respond.
+    /// Returns the highest schema level that all members support, or `None` if a member does not respond or holds the level.
     pub async fn common_level(&self) -> Option<u32> {
         let members = self.members();
         let queries = members.iter().map(|member| self.progress_of(member.id));
         let levels = join_all(queries).await.into_iter();
         let levels: Option<Vec<u32>> = levels
+            .map(|progress| progress.filter(|progress| !progress.holds_schema_level))
             .map(|progress| Some(progress?.schema_level.max(SCHEMA_LEVEL_MIN)))
             .collect();
         levels?.into_iter().min()

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::marker::PhantomData;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
@@ -30,8 +31,10 @@ use crate::state_machine::{AppliedState, StateChange, StateChannels, StateMachin
 use crate::store::{Dir, Disk, NearlyFull, SpaceTracker};
 use crate::timer::{self, ELECTION_MS, HEARTBEAT_MS, LeaderContact};
 use crate::types::{LogId, Member, Proposal, Types, seeded};
-use crate::{LATENCY_BUCKETS, disk};
+use crate::{LATENCY_BUCKETS, disk, hold};
 
+/// The default number of log entries between snapshots.
+pub const SNAPSHOT_ENTRIES: u64 = 20_000;
 /// The leader's timeout for a proposal. After it the outcome is unknown, and the proposer retries.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// KiB of proposals in flight at the leader. Further proposals wait, and are rejected after a timeout.
@@ -65,6 +68,8 @@ pub struct NodeConfig {
     pub write_by: WriteMode,
     /// The highest schema level that this member supports. Only mixed-version tests lower it.
     pub schema_level: u32,
+    /// While this file exists, the cluster's schema level does not rise.
+    pub hold_file: Option<PathBuf>,
 }
 
 impl NodeConfig {
@@ -78,11 +83,12 @@ impl NodeConfig {
                 Duration::from_millis(ELECTION_MS),
                 Duration::from_millis(2 * ELECTION_MS),
             ),
-            snapshot_entries: 20_000,
+            snapshot_entries: SNAPSHOT_ENTRIES,
             keep_entries: 10_000,
             segment_bytes: SEGMENT_BYTES,
             write_by: WriteMode::Thread,
             schema_level: SCHEMA_LEVEL,
+            hold_file: None,
         }
     }
 
@@ -200,6 +206,7 @@ pub(crate) struct Inner<D: Dir> {
     pub(crate) id: MemberId,
     write_by: WriteMode,
     schema_level: u32,
+    hold_file: Option<PathBuf>,
     pub(crate) raft: Raft<Types, StateMachine<D>>,
     pub(crate) snapshots: Snapshots<D>,
     pub(crate) published: StateChannels,
@@ -282,6 +289,7 @@ impl<D: Dir> Node<D> {
             id: config.id,
             write_by,
             schema_level: config.schema_level,
+            hold_file: config.hold_file,
             raft,
             snapshots,
             published,
@@ -396,6 +404,7 @@ impl<D: Dir> Node<D> {
             nearly_full: self.nearly_full().is_some(),
             wall_clock_ms: host::clock::wall_ms(),
             schema_level: self.inner.schema_level,
+            holds_schema_level: self.inner.hold_file.as_deref().is_some_and(hold::is_set),
         }
     }
 

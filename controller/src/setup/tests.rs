@@ -99,6 +99,7 @@ impl Controller {
             serve_kube_api: true,
             heartbeat: Duration::from_millis(100),
             election: (Duration::from_millis(300), Duration::from_millis(600)),
+            snapshot_entries: raft::SNAPSHOT_ENTRIES,
             renewal_window: Duration::ZERO,
         }
     }

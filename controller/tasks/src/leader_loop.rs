@@ -262,7 +262,7 @@ impl LeaderLoop {
         leases
     }
 
-    /// Raises the cluster's schema level once every member supports a higher one.
+    /// Raises the cluster's schema level once every member supports a higher one, and no member holds it.
     async fn raise_level(&self) {
         let used = self.term.node.local_state().level();
         if used >= self.term.node.schema_level() {

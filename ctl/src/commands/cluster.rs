@@ -7,7 +7,7 @@ mod check_upgrade;
 use std::path::Path;
 
 use clap::Subcommand;
-use rpc::v1::{MembersRequest, RemoveMemberRequest};
+use rpc::v1::{MembersRequest, MembersResponse, RemoveMemberRequest};
 
 use super::backup;
 use crate::cluster::Cluster;
@@ -92,6 +92,7 @@ async fn list_members(cluster: &Cluster, out: &mut Output) -> Result<(), CtlErro
         })
         .await
         .map_err(|status| cluster.convert_status(status))?;
+    let note = describe_schema_level(&response);
     let members = response.members;
     let newest = members
         .iter()
@@ -135,5 +136,25 @@ async fn list_members(cluster: &Cluster, out: &mut Output) -> Result<(), CtlErro
             .to_owned(),
         ]);
     }
-    out.table(&table)
+    out.table(&table)?;
+    if let Some(note) = note {
+        out.note(note);
+    }
+    Ok(())
+}
+
+/// Describes a hold on the schema level, or an unfinished upgrade.
+fn describe_schema_level(response: &MembersResponse) -> Option<String> {
+    let (level, members) = (response.schema_level, &response.members);
+    let holders = members.iter().filter(|member| member.holds_schema_level);
+    let holders = Vec::from_iter(holders.map(|member| member.name.as_str())).join(", ");
+    if !holders.is_empty() {
+        return Some(format!(
+            "schema level {level} is held by {holders}; to finalize an upgrade, remove hold-schema-level from each data directory"
+        ));
+    }
+    // A controller below level 21 reports no holds, not even those of other members.
+    members.iter().any(|member| member.schema_level > level).then(|| {
+        format!("the cluster is at schema level {level} until all controllers report a higher level and none holds it")
+    })
 }

@@ -11,7 +11,7 @@ use proto::v1::Object;
 use state::schema_level;
 use tests::{Cluster, machine, patient, wait_for};
 
-use super::{Ctl, MINUTE, agent_level, pids_by_pod, released_binaries};
+use super::{Ctl, MINUTE, agent_level, pids_by_pod, released_binaries, rollback};
 
 /// The schema level of the first release with the Kubernetes API and Ingresses.
 const FIRST_LEVEL: u32 = 15;
@@ -65,6 +65,21 @@ fn responses_and_traffic_are_the_same_after_an_upgrade() {
         new,
         &["service/web", "statefulset/idle", "cronjob/idle", "pod/finished"],
     );
+
+    if level >= rollback::FIRST_LEVEL {
+        rollback::hold(&cluster, "controller-1");
+        for ctl in [new, old] {
+            cluster.upgrade("controller-1", ctl.programs);
+            rollback::replace_agent(&cluster, "node-1", ctl.programs);
+            // 0cba33a4 cannot apply a ControllerRevision twice, even without an upgrade.
+            if ctl.programs == new.programs {
+                new.apply(&manifest);
+            }
+            assert_unchanged(&served, || traffic::record(level));
+            assert_unchanged(&stored, || clients.record_objects(level));
+        }
+        rollback::release(&cluster, "controller-1");
+    }
 
     cluster.upgrade("controller-1", &current);
     migrations::wait_for_newest_level(&cluster);

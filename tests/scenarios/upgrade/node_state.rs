@@ -1,16 +1,17 @@
 //! An upgrade preserves the state that nodes hold outside pods: volumes, Service and policy rules, DNS and the ingress controller.
 
 use std::process::Command;
+use std::time::Duration;
 
 use tests::cluster::{run, string_at};
-use tests::{Cluster, machine, wait_for};
+use tests::{Cluster, Output, machine, patient, wait_for};
 
 use super::{Ctl, MINUTE, agent_level, pids_by_pod, released_binaries};
 
 /// The first schema level that has every kind in [`APPLICATION`].
 const APPLICATION_LEVEL: u64 = 11;
 
-const APPLICATION: &str = "\
+pub(super) const APPLICATION: &str = "\
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: store}
@@ -66,27 +67,24 @@ spec:
   containers: [{name: main, image: 'hello:1', command: [sleep, '3600']}]
 ";
 
+/// Requests the volume's content from the ingress controller at a node's address.
+pub(super) fn fetch_through_ingress(address: &str) -> Output {
+    let seconds = patient(Duration::from_secs(5)).as_secs().to_string();
+    run(Command::new("curl")
+        .args(["-sS", "--noproxy", "*", "--max-time", &seconds])
+        .args(["-H", "Host: store.test", address]))
+}
+
 /// Reads the volume's content through DNS and the Service, and through the ingress controller of each node.
 #[track_caller]
-fn assert_serves(cluster: &Cluster) {
+pub(super) fn assert_serves(cluster: &Cluster) {
     wait_for("the page through the Service", MINUTE, || {
         let script = "timeout 5 wget -q -O - http://store.default.svc.cluster.local/";
         (cluster.ctl(&["exec", "client", "--", "sh", "-c", script]).stdout == "stored\n").then_some(())
     });
     for node in ["10.89.0.11", "10.89.0.12"] {
         wait_for("the page through the Ingress", MINUTE, || {
-            let mut curl = Command::new("curl");
-            curl.args([
-                "-s",
-                "--noproxy",
-                "*",
-                "--max-time",
-                "5",
-                "-H",
-                "Host: store.test",
-                node,
-            ]);
-            (run(&mut curl).stdout == "stored\n").then_some(())
+            (fetch_through_ingress(node).stdout == "stored\n").then_some(())
         });
     }
     let [finished] = &cluster.list("pods", "app=done")[..] else {

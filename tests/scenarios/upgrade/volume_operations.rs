@@ -5,7 +5,7 @@ use tests::cluster::string_at;
 use tests::{Cluster, machine, wait_for};
 
 use super::interface::migrations::{exec, wait_for_newest_level};
-use super::{Ctl, MINUTE, agent_level, released_binaries};
+use super::{Ctl, MINUTE, agent_level, released_binaries, rollback};
 
 const RESTORE: &[&str] = &["volume", "restore", "data-db-0", "--overwrite"];
 const DATABASE: &str = "\
@@ -60,6 +60,16 @@ fn volumes_are_backed_up_moved_and_restored_across_versions() {
     ]);
     back_up_and_move(new, "first", "node-1");
     assert_restores(new, &[], "first");
+
+    // After a rollback, the release restores a snapshot that the current programs wrote.
+    rollback::hold(&cluster, "controller-1");
+    cluster.upgrade("controller-1", &current);
+    new.ok(&["volume", "move", "data-db-0", "--to", "node-2"]);
+    assert_restores(new, &[], "first");
+    back_up_and_move(new, "held", "node-1");
+    cluster.upgrade("controller-1", &released);
+    assert_restores(old, &[], "held");
+    rollback::release(&cluster, "controller-1");
 
     cluster.upgrade("controller-1", &current);
     wait_for_newest_level(&cluster);

@@ -84,7 +84,7 @@ impl Service {
         let state = self.state().await?;
         if start.schema_level > state.level() {
             return Err(Status::failed_precondition(format!(
-                "the backup needs schema level {}, but the cluster is at level {}: upgrade the controllers first",
+                "the backup needs schema level {}, but the cluster is at level {}: finish the upgrade; `ctl cluster members` shows the controllers that are older or hold the level",
                 start.schema_level,
                 state.level()
             )));

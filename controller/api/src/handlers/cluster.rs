@@ -159,7 +159,17 @@ impl Service {
         }
     }
 
-    /// Unless forced, it refuses if too few of the remaining voters respond to form a quorum.
+    /// Whether no other responding member keeps an upgrade from being finalized.
+    async fn is_last_holder(&self, id: MemberId) -> bool {
+        if self.node.local_state().level() == self.node.schema_level() {
+            return false;
+        }
+        let members = self.do_members().await.members;
+        let holders = members.iter().filter(|member| member.holds_schema_level);
+        holders.map(|member| member.id).eq([id])
+    }
+
+    /// Unless forced, it refuses if too few of the remaining voters respond to form a quorum, or if the removal would finalize an upgrade.
     pub(crate) async fn do_remove_member(
         &self,
         request: &RemoveMemberRequest,
@@ -182,6 +192,12 @@ impl Service {
                      quorum. Bring another controller back first, or use --force"
                 )));
             }
+        }
+        if !request.force && self.is_last_holder(found.id).await {
+            return Err(Status::failed_precondition(format!(
+                "only {name} holds the schema level, so its removal would finalize the upgrade. Create hold-schema-level in \
+                 another controller's data directory first, or use --force"
+            )));
         }
         match self.node.remove(found.id).await {
             Ok(()) => Ok(RemoveMemberResponse {}),
@@ -216,6 +232,7 @@ fn describe_member(member: MemberInfo, leader: Option<MemberId>, progress: Optio
         term: progress.term,
         nearly_full: progress.nearly_full,
         schema_level,
+        holds_schema_level: progress.holds_schema_level,
     }
 }
 

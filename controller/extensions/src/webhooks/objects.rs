@@ -89,7 +89,7 @@ fn apply_mutation(
     }
     if schema_level::for_object(&mutated) > level {
         return Err(format!(
-            "it needs a schema level above {level}: upgrade all controllers"
+            "it needs a schema level above {level}: finish the upgrade; `ctl cluster members` shows the controllers that are older or hold the level"
         ));
     }
     match live.and_then(|live| validate::update(live, &mutated).into_iter().next()) {

@@ -104,6 +104,7 @@ impl Cluster {
             heartbeat: Duration::from_millis(250),
             election: (Duration::from_millis(700), Duration::from_millis(1400)),
             schema_level: self.levels.get(&id).copied().unwrap_or(state::SCHEMA_LEVEL),
+            hold_file: Some(self.tmp.path().join(format!("hold-{id}"))),
             ..NodeConfig::new(id, self.keys[id as usize].clone())
         }
     }

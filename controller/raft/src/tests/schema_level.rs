@@ -109,3 +109,18 @@ async fn common_level_is_the_minimum_and_unknown_while_a_member_is_down() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_member_holds_the_level_until_its_file_is_removed() {
+    let mut cluster = Cluster::new(1000);
+    let running = cluster.start_three().await;
+    let leader = &running[0].node;
+    for id in 1..=3 {
+        let file = cluster.config(id).hold_file.unwrap();
+        std::fs::write(&file, "").unwrap();
+        assert_eq!(leader.common_level().await, None, "member {id} holds the level");
+        std::fs::remove_file(&file).unwrap();
+        let level = eventually("the release of the hold", async || leader.common_level().await).await;
+        assert_eq!(level, SCHEMA_LEVEL);
+    }
+}

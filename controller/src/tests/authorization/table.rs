@@ -410,6 +410,7 @@ pub(super) fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCaller
         ("Node", "PodToken", Vec::new(), AllowedCallers::Nodes),
         ("Node", "ServingCertificate", Vec::new(), AllowedCallers::Nodes),
         ("Node", "ReviewScrape", Vec::new(), AllowedCallers::Nodes),
+        ("Node", "ReadyPeers", Vec::new(), AllowedCallers::Nodes),
         ("Raft", "Append", Vec::new(), AllowedCallers::Members),
         ("Raft", "Vote", Vec::new(), AllowedCallers::Members),
         ("Raft", "PreVote", Vec::new(), AllowedCallers::Members),
