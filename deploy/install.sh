@@ -15,6 +15,7 @@ usage() {
 		  --key PUBLIC_KEY_FILE  trusted OpenSSH public keys, one on each line
 		  --unsigned             verify only the checksums, and not their signature
 		  --components LIST      components to install (default: controller,agent,ctl)
+		  --allow-downgrade      replace a later version, to roll back an upgrade that is not finalized
 		  --list                 only print the files that this machine needs; verifies nothing and needs no root
 		  --single-node          also create a cluster with this machine as its controller and node
 
@@ -35,6 +36,7 @@ TARBALL_LIST=/usr/local/share/bulkhead/installed # written by deploy/install
 # Unlike dpkg, rpm and deploy/install do not record an unfinished installation. The file UNFINISHED.FORMAT.COMPONENT does.
 UNFINISHED=/var/lib/bulkhead-unfinished
 MEMBER_FILE=/var/lib/bulkhead/controller/member.json
+HOLD_FILE=/var/lib/bulkhead/controller/hold-schema-level
 ADMIN_FILE=/etc/bulkhead/controller/admin.yaml
 NODE_FILE=/etc/bulkhead/node.json
 
@@ -50,7 +52,7 @@ is_older() { # X.Y.Z X.Y.Z
 }
 
 parse_arguments() {
-	from='' key='' unsigned='' list='' single_node='' requested=controller,agent,ctl components=''
+	from='' key='' unsigned='' allow_downgrade='' list='' single_node='' requested=controller,agent,ctl components=''
 	while [ $# -gt 0 ]; do
 		case $1 in --from | --key | --components) [ -n "${2:-}" ] || usage_error "$1 needs a value" ;; esac
 		case $1 in
@@ -58,6 +60,7 @@ parse_arguments() {
 		--key) key=$2; shift ;;
 		--components) requested=$2; shift ;;
 		--unsigned) unsigned=yes ;;
+		--allow-downgrade) allow_downgrade=yes ;;
 		--list) list=yes ;;
 		--single-node) single_node=yes ;;
 		-h | --help) usage; exit ;;
@@ -256,6 +259,13 @@ query_component() { # COMPONENT
 	fi
 }
 
+check_downgrade() { # COMPONENT
+	refusal="cannot downgrade bulkhead-$1 from $installed_version to $version, which may not read the newer data"
+	[ -n "$allow_downgrade" ] || fail "$refusal; to roll back an upgrade that is not finalized, pass --allow-downgrade"
+	[ "$1" != controller ] || [ ! -e "$MEMBER_FILE" ] || [ -e "$HOLD_FILE" ] ||
+		fail "$refusal: the schema level is not held here, so it may have risen; if $version supports the cluster's level, create $HOLD_FILE"
+}
+
 # Sets `outdated` to the components to install.
 select_components() {
 	outdated='' current=''
@@ -263,9 +273,7 @@ select_components() {
 		query_component "$component"
 		# deploy/install replaces the whole installation, so a tarball also covers the installed components that were not requested.
 		contains "$component" "$components" || { [ "$format" = tarball ] && [ -n "$status" ]; } || continue
-		if [ -n "$installed_version" ] && is_older "$version" "$installed_version"; then
-			fail "cannot downgrade bulkhead-$component from $installed_version to $version, which may not read the newer data; use $installed_version or later"
-		fi
+		if [ -n "$installed_version" ] && is_older "$version" "$installed_version"; then check_downgrade "$component"; fi
 		if [ "$status $installed_version" = "installed $version" ]; then current="$current $component"; else outdated="$outdated $component"; fi
 	done
 	[ "$format" != tarball ] || [ -z "$outdated" ] || outdated=$outdated$current
@@ -335,7 +343,7 @@ mark_finished() { # DIRECTORY of the installed files
 
 # shellcheck disable=SC2086 # `files` is a list of validated names
 install_rpm() {
-	if ! cause=$(rpm --upgrade --replacepkgs --test $files 2>&1); then
+	if ! cause=$(rpm --upgrade --replacepkgs ${allow_downgrade:+--oldpackage} --test $files 2>&1); then
 		printf '%s\n' "$cause" | sed -n 's/^[[:space:]]*\(.*\) is needed by bulkhead-.*/\1/p' | sort -u >dependencies
 		[ -s dependencies ] || fail "rpm rejects the packages: $cause"
 		missing=''
@@ -345,7 +353,7 @@ install_rpm() {
 			fail "missing dependencies: $missing; install them from your distribution, and run install.sh again"
 	fi
 	mark_unfinished
-	run_package_manager rpm --upgrade --replacepkgs $files || fail 'rpm failed; fix the error above, and run install.sh again'
+	run_package_manager rpm --upgrade --replacepkgs ${allow_downgrade:+--oldpackage} $files || fail 'rpm failed; fix the error above, and run install.sh again'
 	# rpm treats a failed %post script as a warning.
 	case $output in *'scriptlet failed'*) fail "a package script failed; fix its error, and run install.sh again: $output" ;; esac
 	mark_finished /usr
