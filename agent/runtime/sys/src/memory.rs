@@ -1,14 +1,13 @@
 //! Releases memory that a process does not currently use.
 
 use std::io;
+use std::ops::Range;
 
 use crate::cvt_int;
 
 /// Largest allocation that is cached for reuse; larger ones return to the kernel when freed. This is glibc's initial threshold,
 /// which glibc would otherwise raise, up to 32 MiB, whenever a larger allocation is freed.
 const CACHED_BYTES_MAX: libc::c_int = 128 << 10;
-/// The page size of x86-64.
-const PAGE_BYTES: usize = 4096;
 /// Amount of stack below the caller to release. It exceeds the depth of decoding a specification and is far below any stack
 /// limit.
 const STACK_BYTES: usize = 128 << 10;
@@ -36,6 +35,17 @@ pub fn tune_allocator() -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the kernel's page size. On arm64, it is 4, 16 or 64 KiB, depending on the kernel's configuration.
+fn page_bytes() -> usize {
+    // SAFETY: the argument is an integer.
+    unsafe { libc::getauxval(libc::AT_PAGESZ) as usize }
+}
+
+/// Returns the pages that lie entirely within `area`. madvise(2) rounds a length up, and would discard data beyond the area.
+fn whole_pages(area: Range<usize>, page_bytes: usize) -> Range<usize> {
+    area.start.next_multiple_of(page_bytes)..area.end / page_bytes * page_bytes
 }
 
 /// A read-only mapping of the executable, in whole pages.
@@ -68,9 +78,10 @@ fn readonly_segments() -> [Segment; SEGMENTS_MAX] {
     let unwritten = headers
         .iter()
         .filter(|header| header.p_type == libc::PT_LOAD && header.p_flags & libc::PF_W == 0);
+    let page_bytes = page_bytes();
     for (segment, header) in segments.iter_mut().zip(unwritten) {
-        let start = (base + header.p_vaddr as usize) / PAGE_BYTES * PAGE_BYTES;
-        let end = (base + header.p_vaddr as usize + header.p_memsz as usize).next_multiple_of(PAGE_BYTES);
+        let start = (base + header.p_vaddr as usize) / page_bytes * page_bytes;
+        let end = (base + header.p_vaddr as usize + header.p_memsz as usize).next_multiple_of(page_bytes);
         *segment = Segment {
             start,
             bytes: end - start,
@@ -115,15 +126,10 @@ pub(crate) fn release_heap_and_stack() {
 #[inline(never)]
 fn release_stack() {
     let mut below = std::mem::MaybeUninit::<[u8; STACK_BYTES]>::uninit();
-    let start = below.as_mut_ptr().addr().next_multiple_of(PAGE_BYTES);
+    let start = below.as_mut_ptr().expose_provenance();
+    let pages = whole_pages(start..start + STACK_BYTES, page_bytes());
     // SAFETY: the range consists of whole pages of `below`, which holds no data. On failure, the pages just stay resident.
-    unsafe {
-        libc::madvise(
-            start as *mut libc::c_void,
-            STACK_BYTES - PAGE_BYTES,
-            libc::MADV_DONTNEED,
-        )
-    };
+    unsafe { libc::madvise(pages.start as *mut libc::c_void, pages.len(), libc::MADV_DONTNEED) };
 }
 
 /// Calls epoll_wait(2) after dropping the program's constants and code from memory, except for these instructions. Both syscalls
@@ -197,6 +203,19 @@ mod tests {
         let after = code_mapping_kib("Rss:");
         assert!(after < before, "{before} KiB, then {after} KiB");
         assert_eq!(sorted.join(" "), "\"b\" \"a\"");
+    }
+
+    #[test]
+    fn released_stack_pages_stay_within_the_frame_for_every_page_size() {
+        for page in [4 << 10, 16 << 10, 64 << 10] {
+            for start in (page..2 * page).step_by(16) {
+                let end = start + super::STACK_BYTES;
+                let pages = super::whole_pages(start..end, page);
+                assert!(start <= pages.start && pages.end <= end, "{pages:?} from {start}");
+                assert_eq!((pages.start % page, pages.end % page), (0, 0));
+                assert!(pages.len() >= super::STACK_BYTES - page);
+            }
+        }
     }
 
     #[test]
