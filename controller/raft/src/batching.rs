@@ -263,7 +263,12 @@ async fn until_leader_changes<D: Dir, T>(
     let mut leadership = node.leadership();
     tokio::select! {
         biased;
-        tried = call => tried,
+        tried = call => {
+            if matches!(tried, Attempt::Unknown(_)) {
+                node.inner.reachability.record_failed_call();
+            }
+            tried
+        }
         Ok(now) = leadership.wait_for(|now| now.leader.is_some_and(|now| now != leader)) => {
             Attempt::Unknown(format!("member {} leads now", now.leader.unwrap_or_default()))
         }

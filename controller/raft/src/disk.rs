@@ -1,15 +1,19 @@
 //! Monitors a member's disk, compacts its log, and transfers leadership when the disk is nearly full.
+//!
+//! The leader queries the other voters for their disks. `reachability` uses the same responses, so that idle members wake no more often.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::error_chain;
-use futures_util::future::join_all;
 use identity::MemberId;
 use openraft::async_runtime::watch::WatchReceiver;
+use rpc::v1::ProgressReply;
 use tokio::time::Instant;
 
+use crate::forward::reachability;
 use crate::log;
+use crate::members::MemberInfo;
 use crate::node::{Inner, Node};
 use crate::store::{Dir, SpaceTracker};
 use crate::types::LogId;
@@ -50,7 +54,11 @@ pub(crate) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
         let node = Node { inner };
         let leads = node.leadership().borrow().is_me;
         let full = match leads {
-            true => check_voter_disks(&node).await,
+            true => {
+                let voters = node.query_voters().await;
+                reachability::transfer_if_unreachable(&node, &voters).await;
+                check_voter_disks(&node, &voters).await
+            }
             false => None,
         };
         last_healthy = (is_done && full.is_none()).then(|| (end, Instant::now()));
@@ -97,13 +105,15 @@ async fn compact_log<D: Dir>(inner: &Inner<D>, asked: &mut Option<(u64, Option<L
 }
 
 /// Transfers leadership to a voter with free space if this member has none. Returns the error for writes if a majority has none.
-async fn check_voter_disks<D: Dir>(node: &Node<D>) -> Option<String> {
-    let voters: Vec<_> = node.members().into_iter().filter(|info| info.voter).collect();
-    let asked = voters.iter().map(|voter| async move {
-        let progress = node.progress_of(voter.id).await;
-        (voter, progress.map(|there| there.nearly_full))
-    });
-    let results = join_all(asked).await;
+async fn check_voter_disks<D: Dir>(
+    node: &Node<D>,
+    voters: &[(MemberInfo, Option<ProgressReply>)],
+) -> Option<String> {
+    let results = Vec::from_iter(
+        voters
+            .iter()
+            .map(|(voter, progress)| (voter, progress.as_ref().map(|it| it.nearly_full))),
+    );
     let full: Vec<&str> = results
         .iter()
         .filter(|(_, full)| *full == Some(true))

@@ -1,6 +1,8 @@
 //! Calls that the leader must execute: proposals, linearizable reads and membership changes. Any member forwards them, and retries until a
 //! deadline while leadership changes.
 
+pub(crate) mod reachability;
+
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

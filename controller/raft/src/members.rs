@@ -9,6 +9,7 @@ use futures_util::{Stream, StreamExt, stream};
 use identity::MemberId;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
+use rpc::v1::ProgressReply;
 use state::SCHEMA_LEVEL_MIN;
 
 use crate::node::{LeaderError, LeaderResult, Node, map_write_error, with_leader_timeout};
@@ -92,6 +93,16 @@ impl<D: Dir> Node<D> {
             .flat_map(|known| known.membership().get_joint_config());
         let common = configurations.cloned().reduce(|common, next| &common & &next);
         common.unwrap_or_default()
+    }
+
+    /// Returns all voters, each with its progress if it responds.
+    pub(crate) async fn query_voters(&self) -> Vec<(MemberInfo, Option<ProgressReply>)> {
+        let voters = self.members().into_iter().filter(|info| info.voter);
+        join_all(voters.map(|voter| async move {
+            let progress = self.progress_of(voter.id).await;
+            (voter, progress)
+        }))
+        .await
     }
 
     /// Returns the highest schema level that all members support, or `None` if a member does not respond or holds the level.

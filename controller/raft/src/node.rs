@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, broadcast, watch};
 
 use crate::batching::Batcher;
 use crate::forward::COMMAND_BYTES_MAX;
+use crate::forward::reachability::{self, LeaderReachability};
 use crate::log::{LogError, LogStore, SEGMENT_BYTES, WriteMode};
 use crate::network::Network;
 use crate::peers::{Channel, Lane, Peers};
@@ -213,6 +214,7 @@ pub(crate) struct Inner<D: Dir> {
     pub(crate) peers: Peers,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) contact: Arc<LeaderContact>,
+    pub(crate) reachability: LeaderReachability,
     /// Counts searches for the leader, so that each starts with a different member.
     pub(crate) rounds: AtomicUsize,
     proposals: Semaphore,
@@ -296,6 +298,7 @@ impl<D: Dir> Node<D> {
             peers,
             leadership,
             contact: Arc::default(),
+            reachability: LeaderReachability::default(),
             rounds: AtomicUsize::new(0),
             proposals: Semaphore::new(PROPOSALS_KIB_MAX as usize),
             batcher: gather,
@@ -306,6 +309,7 @@ impl<D: Dir> Node<D> {
         });
         gathered.spawn_workers(&Arc::downgrade(&inner));
         tokio::spawn(disk::watch(Arc::downgrade(&inner)));
+        reachability::spawn_prober(&inner);
         let (heartbeat, lease) = (config.heartbeat, config.election.1);
         let member = Arc::downgrade(&inner);
         let raft = move || member.upgrade().map(|inner| inner.raft.clone());
@@ -405,6 +409,7 @@ impl<D: Dir> Node<D> {
             wall_clock_ms: host::clock::wall_ms(),
             schema_level: self.inner.schema_level,
             holds_schema_level: self.inner.hold_file.as_deref().is_some_and(hold::is_set),
+            leader_unreachable: self.inner.reachability.is_unreachable(metrics.current_term),
         }
     }
 
