@@ -5,7 +5,7 @@
 # shellcheck disable=SC2120 # the arguments are optional
 need() {
 	local package release missing=()
-	for package in mmdebstrap busybox-static cpio e2fsprogs kmod openssh-client nftables iproute2 jq "$@"; do
+	for package in mmdebstrap busybox-static cpio e2fsprogs kmod openssh-client nftables iproute2 jq xz-utils "$@"; do
 		dpkg-query -W -f='${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
 	done
 	((${#missing[@]} == 0)) || apt_install "${missing[@]}"
@@ -15,6 +15,12 @@ need() {
 		release=$(apt-cache policy qemu-system-x86 | awk '$1 == "Candidate:" { print $2 }')
 		apt_install --allow-downgrades "qemu-system-x86=$release" "qemu-utils=$release"
 	fi
+}
+
+# need_arm64: installs the emulators that build and run an arm64 guest.
+need_arm64() {
+	need # selects the version of QEMU
+	need qemu-system-arm qemu-user-static
 }
 
 apt_install() {
