@@ -7,6 +7,7 @@ import { buildUrl, matchRoute } from '../assets/lib/router.js';
 import { formatSelector, matchesSelector } from '../assets/lib/selector.js';
 import { buildTopology } from '../assets/pages/network/topology.js';
 import { findProblems } from '../assets/pages/overview/find-problems.js';
+import { encodeKey } from '../assets/pod/keys.js';
 import { splitLines } from '../assets/yaml/highlight.js';
 
 const item = (name, fields = {}) => ({ namespace: 'shop', name, health: 'ok', status: '', owner: '', ...fields });
@@ -98,4 +99,12 @@ test('block scalars and very long lines are not highlighted', () => {
     splitLines(lines.join('\n')).map(({ plain }) => plain),
     [false, true, false, true],
   );
+});
+
+test('Option types a character on a Mac, and Alt sends Escape elsewhere', () => {
+  /** @type {any} */
+  const event = { key: '|', altKey: true, ctrlKey: false, shiftKey: false, getModifierState: () => false };
+  assert.equal(encodeKey(event, false, true), undefined);
+  assert.equal(encodeKey(event, false, false), '\x1b|');
+  assert.equal(encodeKey({ ...event, key: 'Backspace' }, false, true), '\x1b\x7f');
 });

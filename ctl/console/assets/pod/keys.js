@@ -28,8 +28,9 @@ const NUMBER_KEYS = new Map(
  * also covers dead keys and input methods.
  * @param {KeyboardEvent} event
  * @param {boolean} applicationCursor
+ * @param {boolean} isMac
  */
-export function encodeKey(event, applicationCursor) {
+export function encodeKey(event, applicationCursor, isMac) {
   const { key, ctrlKey, altKey, shiftKey } = event;
   // Shift+Tab leaves the terminal. Shift+Insert and Ctrl+Shift+V paste.
   const isReserved = shiftKey && (key === 'Tab' || key === 'Insert' || (ctrlKey && /^[a-z]$/i.test(key)));
@@ -45,5 +46,6 @@ export function encodeKey(event, applicationCursor) {
   const prefix = altKey ? ESCAPE : '';
   if (PLAIN_KEYS.has(key)) return prefix + PLAIN_KEYS.get(key);
   if (ctrlKey && /^[ @-_a-z]$/.test(key)) return prefix + String.fromCharCode(key.charCodeAt(0) & 0x1f);
-  return altKey && !ctrlKey && /^[!-~]$/.test(key) ? prefix + key : undefined;
+  // On a Mac, Option selects a character, as AltGr does: Option+7 is `|` in the German layout.
+  return altKey && !isMac && !ctrlKey && /^[!-~]$/.test(key) ? prefix + key : undefined;
 }

@@ -1,6 +1,7 @@
 // Draws the rows of a terminal that `ctl ui` emulates, and collects the user's input.
 
 import { classes, h } from '../lib/dom.js';
+import { isMac } from '../lib/platform.js';
 import { encodeKey } from './keys.js';
 
 /** @import { Screen, Span, TerminalInput } from '../api-types.js' */
@@ -101,7 +102,7 @@ export class ScreenView {
     const isCopy = (event.ctrlKey || event.metaKey) && event.key.toLowerCase() === 'c' && !getSelection()?.isCollapsed;
     if (!this.#send || isCopy || ['Control', 'Meta', 'Shift', 'Alt'].includes(event.key)) return;
     const pages = event.shiftKey && { PageUp: 1, PageDown: -1 }[event.key];
-    const keys = encodeKey(event, this.#modes.applicationCursor);
+    const keys = encodeKey(event, this.#modes.applicationCursor, isMac());
     if (pages) this.#send({ scroll: pages * (this.size().rows - 1) });
     else if (keys) this.#send({ keys });
     if (pages || keys) event.preventDefault();

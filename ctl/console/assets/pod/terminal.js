@@ -5,6 +5,7 @@ import { h } from '../lib/dom.js';
 import { countOf } from '../lib/format.js';
 import { Live, region } from '../lib/live.js';
 import { denial } from '../lib/permissions.js';
+import { isMac } from '../lib/platform.js';
 import { childController } from '../lib/router.js';
 import { status } from '../ui/badge.js';
 import { button } from '../ui/controls.js';
@@ -112,7 +113,12 @@ export function terminalTab(subject, signal) {
         { role: 'status' },
         region([session], signal, () => session.value && describeSession(session.value)),
       ),
-      h('span', null, 'Ctrl+Shift+V pastes · Shift+PageUp scrolls · Shift+Tab leaves the terminal'),
+      h(
+        'span',
+        null,
+        isMac() ? '⌘V' : 'Ctrl+Shift+V',
+        ' pastes · Shift+PageUp scrolls · Shift+Tab leaves the terminal',
+      ),
     ),
   );
 }

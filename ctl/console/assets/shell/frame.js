@@ -4,6 +4,7 @@ import { findResource } from '../lib/catalog.js';
 import { h } from '../lib/dom.js';
 import { bind, Live, region } from '../lib/live.js';
 import { selectedNamespace } from '../lib/namespace.js';
+import { isMac } from '../lib/platform.js';
 import { listUrl } from '../lib/urls.js';
 import { button } from '../ui/controls.js';
 import { icon } from '../ui/icons.js';
@@ -84,7 +85,7 @@ function topBar(menuOpen) {
       },
       icon('search'),
       h('span', null, 'Search'),
-      h('kbd', null, navigator.userAgent.includes('Mac') ? '⌘ K' : 'Ctrl K'),
+      h('kbd', null, isMac() ? '⌘ K' : 'Ctrl K'),
     ),
     connectionIndicator(),
     h(
