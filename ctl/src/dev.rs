@@ -15,78 +15,10 @@ mod up;
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
-
 use self::layout::{ClusterRecord, Layout};
+use crate::commands::dev::{DevArgs, DevCommand, StatusArgs, UpArgs};
 use crate::error::CtlError;
 use crate::output::{Output, Table};
-
-#[derive(clap::Args)]
-pub(crate) struct DevArgs {
-    #[command(subcommand)]
-    verb: DevCommand,
-}
-
-#[derive(Subcommand)]
-enum DevCommand {
-    /// Start a cluster on this machine and make it the current context
-    Up(UpArgs),
-    /// Stop the cluster and delete its data, logs, network and context
-    Down(ClusterName),
-    /// List the cluster's controller and agent processes
-    Status(StatusArgs),
-}
-
-/// Selects one of the development clusters on this machine.
-#[derive(clap::Args, Clone)]
-struct ClusterName {
-    /// Name of the cluster; also names its context, bridge, cgroup and directories
-    #[arg(long, default_value = "dev", value_name = "NAME")]
-    name: String,
-}
-
-#[derive(clap::Args)]
-struct UpArgs {
-    #[command(flatten)]
-    which: ClusterName,
-    /// Number of controllers: 1, 3 or 5
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = parse_controllers)]
-    controllers: u32,
-    /// Number of nodes
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
-    nodes: u32,
-    /// The /24 subnet of controllers and nodes, unique for each cluster on this machine. Controllers use its first address
-    #[arg(long, default_value = addresses::DEFAULT_SUBNET, value_name = "ADDRESS")]
-    subnet: std::net::Ipv4Addr,
-    /// Directory of the Bulkhead binaries [default: the directory of ctl]
-    #[arg(long, value_name = "DIR")]
-    bin_dir: Option<PathBuf>,
-    /// Extra argument for each agent; may be repeated
-    #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true)]
-    agent_arg: Vec<String>,
-    /// Extra argument for each `bulkhead-controller run`; may be repeated
-    #[arg(long, value_name = "ARGUMENT", allow_hyphen_values = true)]
-    controller_arg: Vec<String>,
-    /// Seconds to wait for the cluster to become ready
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    timeout: u64,
-}
-
-#[derive(clap::Args)]
-struct StatusArgs {
-    #[command(flatten)]
-    which: ClusterName,
-    /// Output format; without it, a table
-    #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
-    output: Option<String>,
-}
-
-fn parse_controllers(text: &str) -> Result<u32, String> {
-    match text.parse() {
-        Ok(count @ (1 | 3 | 5)) => Ok(count),
-        _ => Err("a cluster has 1, 3 or 5 controllers".to_owned()),
-    }
-}
 
 /// Runs `ctl dev`.
 pub(crate) async fn run(args: DevArgs, config: PathBuf, out: &mut Output) -> Result<(), CtlError> {

@@ -10,9 +10,11 @@ mod commands;
 mod create_options;
 mod custom_resources;
 mod defaults;
+#[cfg(target_os = "linux")]
 mod dev;
 mod help;
 mod manifest_files;
+mod open_files;
 mod output;
 mod pods;
 mod progress;
@@ -176,7 +178,7 @@ commands! {
     /// Manage the contexts in the client configuration
     Config(commands::config::ConfigArgs),
     /// Run a development cluster on this machine
-    Dev(dev::DevArgs),
+    Dev(commands::dev::DevArgs),
     /// List the built-in resource types and their short names
     ApiResources(commands::api_resources::ApiResourcesArgs),
     /// Show the documentation of a kind or field
@@ -213,6 +215,11 @@ fn main() -> ExitCode {
     let mut output = Output::new();
     output.scope = arguments.global.scope();
     settings::warn_about_unknown(&mut output);
+    if let Err(error) = open_files::raise_limit() {
+        output.note(format_args!(
+            "warning: failed to raise the limit of open files: {error}"
+        ));
+    }
     let result = runtime.block_on(run(arguments, &mut output));
     // A blocked read of standard input must not delay the exit.
     runtime.shutdown_background();
@@ -293,7 +300,12 @@ async fn run(arguments: Cli, out: &mut Output) -> Result<(), CtlError> {
         CtlCommand::Cluster(args) => commands::cluster::run(args, &path, open, out).await,
         CtlCommand::Volume(args) => commands::volume::run(args, &open()?, out).await,
         CtlCommand::Config(args) => commands::config::run(args, &path, used, out),
+        #[cfg(target_os = "linux")]
         CtlCommand::Dev(args) => dev::run(args, path, out).await,
+        #[cfg(not(target_os = "linux"))]
+        CtlCommand::Dev(_) => Err(CtlError::rejected(
+            "`ctl dev` needs Linux; run it in a Linux virtual machine, or create a cluster on Linux hosts with `ctl cluster apply`",
+        )),
         CtlCommand::ApiResources(args) => commands::api_resources::run(&args, out),
         CtlCommand::Explain(args) => commands::explain::run(&args, open, out).await,
         CtlCommand::Completion(args) => commands::completion::run(&args),

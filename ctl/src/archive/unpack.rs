@@ -1,15 +1,15 @@
 //! Unpacks an archive into one local directory.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, fchmod, futimens, linkat, mkdirat, openat, symlinkat,
-    unlinkat,
+    AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, futimens, linkat, mkdirat, openat, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use tar::{Archive, EntryType};
@@ -20,6 +20,11 @@ const HOLE_BYTES: usize = 4096;
 const BUFFER_BYTES: usize = 16 * HOLE_BYTES;
 /// The maximum directory depth. Only a malicious archive nests deeper.
 const DEPTH_MAX: usize = 256;
+/// Directories are opened only to resolve names in them. With `O_PATH`, which only Linux has, that needs no read permission.
+#[cfg(target_os = "linux")]
+const DIRECTORY_ACCESS: OFlags = OFlags::PATH;
+#[cfg(not(target_os = "linux"))]
+const DIRECTORY_ACCESS: OFlags = OFlags::RDONLY;
 
 /// The destination of an archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +50,7 @@ pub(crate) fn unpack(
     top: Option<&str>,
     target: &Destination,
 ) -> io::Result<UnpackReport> {
-    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::PATH;
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC | DIRECTORY_ACCESS;
     let root = openat(CWD, &target.directory, flags, Mode::empty());
     let root = root.map_err(with_path(&target.directory))?;
     let mut archive = Archive::new(archive);
@@ -74,7 +79,8 @@ pub(crate) fn unpack(
                     .map_err(with_path(&entry_path))?;
                 let mut file = File::from(file);
                 write_sparse(&mut entry, &mut file).map_err(with_path(&entry_path))?;
-                fchmod(&file, Mode::from_raw_mode(mode)).map_err(with_path(&entry_path))?;
+                file.set_permissions(Permissions::from_mode(mode))
+                    .map_err(with_path(&entry_path))?;
                 set_time(&file, mtime).map_err(with_path(&entry_path))?;
             }
             EntryType::Symlink => {
@@ -169,7 +175,7 @@ fn open_or_create_directory(at: BorrowedFd, name: &OsStr) -> io::Result<OwnedFd>
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error.into()),
     }
-    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::PATH;
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC | DIRECTORY_ACCESS;
     Ok(openat(at, name, flags, Mode::empty())?)
 }
 

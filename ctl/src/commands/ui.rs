@@ -1,11 +1,11 @@
 //! `ctl ui`: serves the web console on loopback, and opens it in a browser.
 
-use std::process::Stdio;
+mod browser;
 
 use console::{Console, Notice};
 use rpc::v1::WhoAmIRequest;
-use tokio::process::Command;
 
+use self::browser::Launcher;
 use crate::cluster::Cluster;
 use crate::error::CtlError;
 use crate::output::Output;
@@ -50,17 +50,27 @@ pub(crate) async fn run(
         "Serving the console for {identity}. Press CTRL-C to stop. This link signs one browser in:"
     ));
     out.line(console.link())?;
-    if is_set("SSH_CONNECTION") {
+    if read_variable("SSH_CONNECTION").is_some() {
         let port = console.port();
         out.note(format_args!(
             "To use it from your own machine, forward the port first: ssh -N -L {port}:127.0.0.1:{port} HOST"
         ));
     }
-    if let Some(browser) = find_browser().filter(|_| !args.no_browser) {
-        let link = console
-            .launch_link()
-            .map_err(CtlError::io("failed to create a sign-in link"))?;
-        tokio::spawn(open_browser(browser, link));
+    if let Some(launcher) = Launcher::find(std::env::consts::OS, read_variable).filter(|_| !args.no_browser) {
+        let link = match launcher {
+            Launcher::Argument(_) => console
+                .launch_link()
+                .map_err(CtlError::io("failed to create a sign-in link"))?,
+            Launcher::AppleScript(_) => console.link(),
+        };
+        tokio::spawn(async move {
+            if let Err(cause) = launcher.open(&link).await {
+                let program = launcher.program();
+                Output::new().note(format_args!(
+                    "warning: `{program}` failed ({cause}); open the link yourself"
+                ));
+            }
+        });
     }
     match console.serve().await {}
 }
@@ -78,33 +88,7 @@ fn print_notice(notice: Notice) {
     }
 }
 
-fn is_set(variable: &str) -> bool {
-    std::env::var_os(variable).is_some_and(|value| !value.is_empty())
-}
-
-/// Returns the first program in `$BROWSER`, or else `xdg-open`. Without a display, that would start a text browser in this terminal.
-fn find_browser() -> Option<String> {
-    let list = std::env::var("BROWSER").unwrap_or_default();
-    let named = list.split(':').next().filter(|program| !program.is_empty());
-    let has_display = is_set("DISPLAY") || is_set("WAYLAND_DISPLAY");
-    named.or(has_display.then_some("xdg-open")).map(str::to_owned)
-}
-
-async fn open_browser(program: String, link: String) {
-    let mut command = Command::new(&program);
-    // In its own process group, the browser survives the CTRL-C that stops the console.
-    command
-        .arg(link)
-        .process_group(0)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    let cause = match command.status().await {
-        Ok(status) if status.success() => return,
-        Ok(status) => status.to_string(),
-        Err(error) => error.to_string(),
-    };
-    Output::new().note(format_args!(
-        "warning: `{program}` failed ({cause}); open the link yourself"
-    ));
+/// Returns an environment variable unless it is empty.
+fn read_variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }

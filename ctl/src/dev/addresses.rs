@@ -5,10 +5,9 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use super::layout::Layout;
+pub(super) use crate::commands::dev::DEFAULT_SUBNET;
 use crate::error::CtlError;
 
-/// The default of `--subnet`.
-pub(super) const DEFAULT_SUBNET: &str = "10.89.0.0";
 /// The prefix length of the subnet of controllers and nodes.
 pub(super) const SUBNET_PREFIX: u8 = 24;
 /// The prefix length of the cluster's pod CIDR.
