@@ -16,6 +16,7 @@ pub mod event;
 pub mod fields;
 pub mod fit;
 mod history;
+mod host_users;
 pub mod identity;
 mod index;
 pub mod invariant;
@@ -48,7 +49,7 @@ pub use select::{NameFilter, Scope, StoredObject};
 pub use snapshot::{CHUNK_BYTES_MAX, DecodeError};
 pub use store::{Revocations, State};
 
-pub use proto::{SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
+pub use proto::{LEASE_MS, LEASE_RANGE_MS, SCHEMA_LEVEL, SCHEMA_LEVEL_MIN};
 /// Largest object, of the same order as the limits of etcd and Kubernetes. A watch sends the whole object for each change.
 pub const OBJECT_BYTES_MAX: usize = model::validate::limits::OBJECT_BYTES_MAX;
 /// Most operations, and most preconditions, in one transaction. Applying it must take far less than an election timeout.
@@ -61,10 +62,6 @@ pub const REQUEST_ID_BYTES_MAX: usize = 128;
 pub const ACTOR_BYTES_MAX: usize = 256;
 /// How long a node's revocation is kept, in seconds: the lifetime of its certificate plus the longest renewal window.
 pub const NODE_REVOCATION_SECONDS: u32 = 365 * 24 * 60 * 60;
-/// Default lifetime of a node's lease after its last heartbeat, in milliseconds.
-pub const LEASE_MS: u32 = 6_000;
-/// Allowed lease lengths. A lease spans three heartbeats, and an agent sends at least one per minute.
-pub const LEASE_RANGE_MS: std::ops::RangeInclusive<u32> = 3_000..=180_000;
 /// Node conditions that the leader derives from leases. An agent's report does not change them.
 pub const LEADER_NODE_CONDITIONS: [&str; 2] = ["Ready", "ReplacementPaused"];
 /// The annotation with a ReplicaSet's revision and a Deployment's current revision. A manifest that omits it does not remove it.

@@ -7,7 +7,6 @@ use proto::v1::object::Object as Any;
 use proto::v1::{Container, Object, PodSpec};
 
 use super::{FieldWarning, is_workload, template_spec};
-use crate::key::ObjectKey;
 use crate::record::controller_ref;
 use crate::store::State;
 
@@ -44,7 +43,7 @@ fn pod_spec(applied: &Object) -> Option<(String, PodSpec)> {
 
 /// Warns that a pod loses its user namespace although its manifest requests neither that nor access to the host.
 fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpec) -> Option<FieldWarning> {
-    if spec.host_users != Some(true) || default::shares_host(spec) || has_written_host_users(state, applied) {
+    if spec.host_users != Some(true) || default::shares_host(spec) || state.has_written_host_users(applied) {
         return None;
     }
     if spec.spellings.iter().any(|spelling| spelling.path == "hostUsers") {
@@ -61,26 +60,6 @@ fn implied_host_users(state: &State, applied: &Object, path: &str, spec: &PodSpe
     };
     let message = format!("is true, so the pod runs without a user namespace: {cause}");
     Some((format!("{path}.hostUsers"), message))
-}
-
-/// Whether a client is known to have written `hostUsers`. The stored value may also be a default.
-fn has_written_host_users(state: &State, applied: &Object) -> bool {
-    let meta = object::meta(applied);
-    let managers = meta
-        .managed_fields
-        .iter()
-        .filter(|entry| entry.manager != "before-first-apply");
-    let owned = managers.filter_map(|entry| entry.fields_v1.as_ref().map(|fields| &fields.text));
-    let of_kubectl = meta
-        .annotations
-        .get("kubectl.kubernetes.io/last-applied-configuration");
-    if owned.chain(of_kubectl).any(|text| text.contains("hostUsers\"")) {
-        return true;
-    }
-    let last_applied = ObjectKey::from_object(applied).map(|key| state.last_applied(&key.to_proto()));
-    let manifests = last_applied.iter().flatten();
-    let mut written = manifests.filter_map(|(_, manifest)| pod_spec(manifest));
-    written.any(|(_, spec)| spec.host_users.is_some())
 }
 
 fn capability_warnings(path: &str, spec: &PodSpec, container: &Container) -> Vec<FieldWarning> {

@@ -90,7 +90,7 @@ pub(super) fn pod_spec_prefix(kind: Kind) -> &'static str {
 }
 
 /// Returns the spec of a pod, or of the pod template of another kind.
-pub(super) fn pod_spec(object: &Object) -> Option<&PodSpec> {
+pub fn pod_spec(object: &Object) -> Option<&PodSpec> {
     let template = match object.object.as_ref()? {
         Any::Pod(pod) => return pod.spec.as_ref(),
         Any::PodTemplate(it) => &it.template,

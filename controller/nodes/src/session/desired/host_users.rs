@@ -1,5 +1,6 @@
 //! Marks the pods that a node may run in the host's user namespace if a volume cannot be idmapped. Pure.
 
+use model::object;
 use model::pod_security::{SETTINGS_NAMESPACE, host_users};
 use proto::Feature;
 use proto::v1::{ObjectMeta, Pod, PodSpec};
@@ -36,12 +37,21 @@ fn find_denial(state: &State, meta: &ObjectMeta, spec: &PodSpec) -> Option<Strin
             ));
         }
     }
-    host_users::find_denial(state.pod_security(namespace).enforce, Some(meta), spec)
+    host_users::find_denial(state.pod_security(namespace).enforce, Some(meta), spec).or_else(|| {
+        let manifest = state.find_manifest_denying_host_users(&meta.uid)?;
+        Some(format!(
+            "the manifest of {} {} sets hostUsers: false; remove that field and recreate the pod, or use another volume",
+            object::kind(&manifest),
+            object::meta(&manifest).name
+        ))
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use model::object;
+    use model::{Kind, client_view, read};
+    use proto::state::v1::Apply;
+    use proto::state::v1::operation::Operation as Op;
     use testkit_state::{TestState, parse, put};
 
     use super::*;
@@ -71,6 +81,44 @@ mod tests {
         let level = Feature::HostUsersFallback.level();
         assert_eq!(resolve(level, BASELINE, ""), (true, String::new()));
         assert_eq!(resolve(level - 1, BASELINE, ""), (false, String::new()));
+    }
+
+    #[test]
+    fn host_users_that_an_early_release_applied_denies_the_fallback() {
+        const SPEC: &str =
+            "volumes: [{name: data, hostPath: {path: /data}}], containers: [{name: main, image: web}]";
+        for (field, is_allowed) in [("hostUsers: false,", false), ("", true)] {
+            let yaml = format!(
+                "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: web, namespace: default}}, spec: {{\
+                 selector: {{matchLabels: {{app: web}}}}, template: {{metadata: {{labels: {{app: web}}}}, spec: {{{field} {SPEC}}}}}}}}}"
+            );
+            let mut manifest = read::manifests("web.yaml", yaml.as_bytes())
+                .unwrap()
+                .remove(0)
+                .object;
+            let mut stored = parse(&yaml);
+            client_view::clear(&mut manifest);
+            client_view::clear(&mut stored);
+            let mut state = TestState::at_level(0, 15);
+            state.write(Op::Apply(Box::new(Apply {
+                object: Some(stored),
+                manager: "ctl".to_owned(),
+                said: Some(manifest),
+            })));
+            state.raise_level(proto::SCHEMA_LEVEL);
+            state.write(put(parse(&format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: web-1, namespace: default, ownerReferences: [{{\
+                 apiVersion: apps/v1, kind: DaemonSet, name: web, uid: uid-web, controller: true}}]}}, spec: {{{SPEC}}}}}"
+            ))));
+            let pod = object::into::<Pod>(state.object(Kind::Pod, "web-1")).unwrap();
+            let spec = resolve_fallback(&state, pod).spec.unwrap();
+            assert_eq!(spec.allows_host_users, is_allowed, "{}", spec.host_users_denial);
+            assert_eq!(
+                spec.host_users_denial
+                    .contains("DaemonSet web sets hostUsers: false"),
+                !is_allowed
+            );
+        }
     }
 
     #[test]
