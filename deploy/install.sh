@@ -14,8 +14,9 @@ usage() {
 		  --from URL|DIRECTORY   location of the release's SHA256SUMS and packages
 		  --key PUBLIC_KEY_FILE  trusted OpenSSH public keys, one on each line
 		  --unsigned             verify only the checksums, and not their signature
-		  --components LIST      components to install (default: controller,agent,ctl)
+		  --components LIST      components to install (default: controller,agent,ctl; on macOS: ctl)
 		  --allow-downgrade      replace a later version, to roll back an upgrade that is not finalized
+		  --reinstall            also replace the same version, which may be another build
 		  --list                 only print the files that this machine needs; verifies nothing and needs no root
 		  --single-node          also create a cluster with this machine as its controller and node
 
@@ -52,7 +53,8 @@ is_older() { # X.Y.Z X.Y.Z
 }
 
 parse_arguments() {
-	from='' key='' unsigned='' allow_downgrade='' list='' single_node='' requested=controller,agent,ctl components=''
+	from='' key='' unsigned='' allow_downgrade='' reinstall='' list='' single_node='' requested=controller,agent,ctl components=''
+	[ "${platform% *}" != Darwin ] || requested=ctl
 	while [ $# -gt 0 ]; do
 		case $1 in --from | --key | --components) [ -n "${2:-}" ] || usage_error "$1 needs a value" ;; esac
 		case $1 in
@@ -61,6 +63,7 @@ parse_arguments() {
 		--components) requested=$2; shift ;;
 		--unsigned) unsigned=yes ;;
 		--allow-downgrade) allow_downgrade=yes ;;
+		--reinstall) reinstall=yes ;;
 		--list) list=yes ;;
 		--single-node) single_node=yes ;;
 		-h | --help) usage; exit ;;
@@ -144,7 +147,7 @@ read_index() {
 		! contains "$name" "$names" || fail "$from/SHA256SUMS lists $name twice; recreate it with deploy/sign"
 		names="$names $name"
 	done <"$work/SHA256SUMS"
-	version=$(sed -nE "s/^.{66}bulkhead(-controller|-agent|-ctl)?[-_]($VERSION_PATTERN)[-_].*\.(deb|rpm|tar\.xz)\$/\2/p" "$work/SHA256SUMS" | sort -u)
+	version=$(sed -nE "s/^.{66}bulkhead(-controller|-agent|-ctl)?[-_]($VERSION_PATTERN)[-_].*\.(deb|rpm|tar\.[gx]z)\$/\2/p" "$work/SHA256SUMS" | sort -u)
 	case $version in
 	'') fail "$from/SHA256SUMS lists no Bulkhead package with a version X.Y.Z; check --from" ;;
 	*[!0-9.]*) fail "$from/SHA256SUMS lists several versions; keep each release in its own directory" ;;
@@ -154,7 +157,7 @@ read_index() {
 fetch_and_verify_files() {
 	for file in $files; do
 		fetch "$file" "$PACKAGE_KIB_MAX"
-		sum=$(sha256sum <"$work/$file")
+		sum=$(if has_program sha256sum; then sha256sum; else shasum -a 256; fi <"$work/$file")
 		grep -qxF -e "${sum%% *}  $file" -e "${sum%% *} *$file" "$work/SHA256SUMS" ||
 			fail "the checksum of $from/$file does not match SHA256SUMS; download the release again"
 	done
@@ -164,10 +167,15 @@ fetch_and_verify_files() {
 
 # Sets `machine`, `deb_machine`, and `native`, which is the distribution's package format.
 detect_platform() {
-	platform=$(uname -sm)
 	case $platform in
 	'Linux x86_64') machine=x86_64 deb_machine=amd64 ;;
 	'Linux aarch64') machine=aarch64 deb_machine=arm64 ;;
+	'Darwin arm64')
+		[ "$components" = ' ctl' ] || fail 'only ctl runs on macOS; omit --components and --single-node'
+		machine=aarch64 native=macos
+		return
+		;;
+	Darwin*) fail "there is no release for $platform; under Rosetta, use 'arch -arm64 sh', or else build ctl with 'cargo install --locked --path ctl'" ;;
 	*) fail "there is no release for $platform" ;;
 	esac
 	# The presence of dpkg or rpm proves nothing, because each family of distributions also offers the other's tool.
@@ -274,6 +282,7 @@ select_components() {
 		# deploy/install replaces the whole installation, so a tarball also covers the installed components that were not requested.
 		contains "$component" "$components" || { [ "$format" = tarball ] && [ -n "$status" ]; } || continue
 		if [ -n "$installed_version" ] && is_older "$version" "$installed_version"; then check_downgrade "$component"; fi
+		[ -z "$reinstall" ] || status=outdated
 		if [ "$status $installed_version" = "installed $version" ]; then current="$current $component"; else outdated="$outdated $component"; fi
 	done
 	[ "$format" != tarball ] || [ -z "$outdated" ] || outdated=$outdated$current
@@ -287,7 +296,7 @@ run_package_manager() { # COMMAND...
 	waited=0
 	until output=$("$@" 2>&1); do
 		case $output in
-		*'locked by another process'* | *'Could not get lock'* | *'transaction lock'*'temporarily unavailable'*) ;;
+		*' locked by '*' process'* | *'Could not get lock'* | *'transaction lock'*'temporarily unavailable'*) ;;
 		*) printf '%s\n' "$output" >&2; return 1 ;;
 		esac
 		[ "$waited" -lt "$LOCK_SECONDS" ] || fail "$1 is still locked after $LOCK_SECONDS s; run install.sh again later: $output"
@@ -396,6 +405,22 @@ install_components() {
 	[ -z "$dpkg_journal" ] || finish_dpkg
 }
 
+# The installation is one atomic rename, so it needs no lock and no record.
+install_on_macos() {
+	files=bulkhead-ctl-$version-macos-$machine.tar.gz
+	contains "$files" "$names" || fail "$from has no files for macOS; use a release that includes $files"
+	[ -z "$list" ] || { echo "$files"; return; }
+	fetch_and_verify_files
+	tar -xzf "$work/$files" -C "$work" || fail "cannot unpack $files in ${work%/*}; free some space, or set TMPDIR to another directory"
+	umask 022
+	new=/usr/local/bin/.ctl.$$
+	if ! { mkdir -p /usr/local/bin && install -m 0755 "$work/${files%.tar.gz}/bin/ctl" "$new" && mv -f "$new" /usr/local/bin/ctl; }; then
+		rm -f "$new"
+		fail 'cannot write /usr/local/bin/ctl; run as root, and check the free space'
+	fi
+	echo "Installed ctl $version in /usr/local/bin"
+}
+
 # --- A cluster of one machine ---
 
 check_single_node() {
@@ -438,6 +463,9 @@ create_single_node() {
 			fail 'cannot join the cluster; fix the error above, and run install.sh again'
 	fi
 	admin_ctl wait "node/$name" || fail "node $name is not Ready; see 'journalctl -u bulkhead-agent'"
+	fault=$(admin_ctl get "node/$name" -o 'jsonpath={range .status.conditions[?(@.type=="RuntimeUnavailable")]}{.status} {.message}{end}') ||
+		fail "cannot read the conditions of node $name; see 'journalctl -u bulkhead-controller'"
+	case $fault in True*) fail "node $name cannot run pods: ${fault#True }; fix the cause, and run install.sh again" ;; esac
 	echo "The cluster is ready. As root, run: ctl get nodes"
 }
 
@@ -454,16 +482,18 @@ lock_machine() {
 
 main() {
 	export LC_ALL=C DEBIAN_FRONTEND=noninteractive PATH="$PATH:/usr/sbin:/sbin"
+	platform=$(uname -sm)
 	parse_arguments "$@"
 	detect_platform
-	[ -n "$list" ] || lock_machine
-	work=$(mktemp -d "$(realpath -m "${TMPDIR:-/var/tmp}")/bulkhead-install.XXXXXX") ||
+	[ -n "$list" ] || [ "$native" = macos ] || lock_machine
+	work=$(CDPATH='' cd -- "${TMPDIR:-/var/tmp}" && mktemp -d "$PWD/bulkhead-install.XXXXXX") ||
 		fail 'cannot create a temporary directory; free some space, or set TMPDIR to another directory'
 	trap 'rm -rf "$work"' EXIT
 	trap 'fail "interrupted; run install.sh again to continue"' HUP INT TERM
 	fetch SHA256SUMS "$INDEX_KIB_MAX"
 	[ -n "$unsigned$list" ] || verify_signature
 	read_index
+	[ "$native" != macos ] || { install_on_macos; return; }
 	detect_installation
 	select_format
 	if [ -n "$list" ]; then
