@@ -18,6 +18,8 @@ pub enum ProvisionError {
     /// An operation failed on a host. Its session is still usable.
     #[error("{}", prefix_lines(.host, .message))]
     Operation { host: String, message: String },
+    #[error("the upgrade failed, and the cluster runs its previous release")]
+    RolledBack,
     /// An operation failed on the workstation.
     #[error(transparent)]
     Local(#[from] CtlError),
@@ -26,6 +28,13 @@ pub enum ProvisionError {
 }
 
 impl ProvisionError {
+    pub(crate) fn is_connection(&self) -> bool {
+        match self {
+            Self::Several(errors) => errors.iter().any(Self::is_connection),
+            error => matches!(error, Self::Connection { .. }),
+        }
+    }
+
     pub(crate) fn refused(message: impl Into<String>) -> Self {
         Self::Refused(vec![message.into()])
     }

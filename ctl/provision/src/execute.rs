@@ -1,55 +1,89 @@
 //! Executes a plan. The user may confirm it long after the observation, so disruptive steps check their preconditions again.
 
-use std::collections::BTreeMap;
+mod health;
+mod upgrade;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::error::{self, ProvisionError};
-use crate::facts::{HostFacts, Identity, Record};
+use crate::facts::{Facts, HostFacts, Identity, Record};
 use crate::file::{Host, InitSettings, Role};
 use crate::observe::{
-    BACKOFF, call_with_retries, list_members, list_nodes, list_packages, parse_json, retry,
+    call_with_retries, list_members, list_nodes, list_packages, observe, parse_json, retry,
 };
-use crate::plan::{Action, Step, check_volumes};
+use crate::plan::{self, Action, Sequel, Step, UpgradeAction, check_volumes};
 use crate::ssh::Session;
 use crate::{Proposal, Provisioner, env_file, in_parallel};
 
 const END_PODS_SCRIPT: &str = include_str!("../../../deploy/agent/end-pods");
-/// The time for a service to become healthy, which includes the transfer of a snapshot to a new controller.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-const DEFAULT_AGENT_HEALTH_ADDRESS: &str = "127.0.0.1:7481";
+/// A rollback needs one plan to regain a lost quorum, and one to finish. A third allows for a controller that crashes in between.
+const ROLLBACK_PLANS_MAX: usize = 3;
+
+/// The parameters of the checks between steps.
+#[derive(Default)]
+pub struct CheckOptions {
+    /// The time for a service to become healthy, which includes the transfer of a snapshot to a new controller.
+    pub health_timeout: Duration,
+    /// The time for which an upgraded service must run without a crash.
+    pub settle_time: Duration,
+    /// An upgrade continues despite the findings of the pre-upgrade check.
+    pub accepts_changes: bool,
+    /// An upgrade runs no test pods, and ignores the readiness of other pods.
+    pub skips_pods: bool,
+}
 
 /// The verified packages of a plan.
 #[derive(Default)]
 struct Packages {
-    names_by_host: BTreeMap<usize, Vec<String>>,
+    /// By host and list of components.
+    names: BTreeMap<(usize, String), Vec<String>>,
     contents: BTreeMap<String, Vec<u8>>,
 }
 
 impl Provisioner {
-    /// Runs the steps, and stops after the first stage with a failure. `report` receives a line when a step starts and when it finishes,
-    /// and the warnings of a join.
-    pub async fn execute(&self, proposal: &Proposal, report: &dyn Fn(String)) -> Result<(), ProvisionError> {
+    /// Runs the steps, and stops after the first stage with a failure. A failed upgrade is rolled back. `report` receives a line when a
+    /// step starts and when it finishes, and the steps' warnings.
+    pub async fn execute(
+        &self,
+        proposal: &Proposal,
+        options: &CheckOptions,
+        report: &dyn Fn(String),
+    ) -> Result<(), ProvisionError> {
         let packages = self.fetch_packages(proposal, report).await?;
-        let run = async |step: &Step| {
-            let executor = Executor {
-                provisioner: self,
-                session: &self.sessions[step.host],
-                host: &self.file.hosts[step.host],
-                facts: &proposal.facts.hosts[step.host],
-                name: &step.subject,
-                report,
-            };
-            report(format!("{step} ..."));
-            let start = Instant::now();
-            let result = executor.run(step, &packages).await;
-            let outcome = if result.is_ok() { "done" } else { "FAILED" };
-            report(format!("{step}: {outcome} after {} s", start.elapsed().as_secs()));
-            result
+        let run = Run {
+            provisioner: self,
+            packages,
+            options,
+            report,
         };
-        for stage in &proposal.plan.stages {
-            error::collect(in_parallel(stage.iter().map(&run)).await)?;
+        for (number, stage) in proposal.plan.stages.iter().enumerate() {
+            let Err(failure) = run.run_stage(stage, &proposal.facts).await else {
+                continue;
+            };
+            // A lost connection is no evidence against the release, and a rollback needs every host.
+            if number >= proposal.plan.reversible_stages || failure.is_connection() {
+                return Err(failure);
+            }
+            // The cause must be visible even if the rollback is interrupted.
+            failure
+                .to_string()
+                .lines()
+                .for_each(|line| report(line.to_owned()));
+            let outcome = match run.roll_back(stage, &proposal.facts).await {
+                Ok(()) => vec![failure, ProvisionError::RolledBack],
+                Err(error) => vec![
+                    failure,
+                    ProvisionError::refused("the rollback is not complete:"),
+                    error,
+                ],
+            };
+            return Err(ProvisionError::Several(outcome));
         }
-        Ok(())
+        match proposal.plan.sequel {
+            Sequel::RolledBack => Err(ProvisionError::RolledBack),
+            Sequel::Done | Sequel::Replan => Ok(()),
+        }
     }
 
     /// Runs before the first step, so that a damaged release changes no host.
@@ -60,10 +94,14 @@ impl Provisioner {
     ) -> Result<Packages, ProvisionError> {
         let mut packages = Packages::default();
         for step in proposal.plan.steps() {
-            let Action::Install { roles, .. } = &step.action else {
-                continue;
+            let components = match &step.action {
+                Action::Install { roles, .. } | Action::Upgrade(UpgradeAction::Replace(roles)) => {
+                    Role::components(roles)
+                }
+                Action::Upgrade(UpgradeAction::Check) => "ctl".to_owned(),
+                _ => continue,
             };
-            let names = list_packages(&self.sessions[step.host], roles).await?;
+            let names = list_packages(&self.sessions[step.host], &components).await?;
             for name in &names {
                 if !packages.contents.contains_key(name) {
                     report(format!("fetching and verifying {name}"));
@@ -72,15 +110,90 @@ impl Provisioner {
                         .insert(name.clone(), self.release.fetch(name).await?);
                 }
             }
-            packages.names_by_host.insert(step.host, names);
+            packages.names.insert((step.host, components), names);
         }
         Ok(packages)
+    }
+}
+
+/// The execution of one plan, and of its rollback.
+struct Run<'a> {
+    provisioner: &'a Provisioner,
+    packages: Packages,
+    options: &'a CheckOptions,
+    report: &'a dyn Fn(String),
+}
+
+impl Run<'_> {
+    async fn run_stage(&self, stage: &[Step], facts: &Facts) -> Result<(), ProvisionError> {
+        error::collect(in_parallel(stage.iter().map(|step| self.run_step(step, facts))).await).map(drop)
+    }
+
+    async fn run_step(&self, step: &Step, facts: &Facts) -> Result<(), ProvisionError> {
+        let Self {
+            provisioner,
+            options,
+            report,
+            ..
+        } = *self;
+        let executor = Executor {
+            provisioner,
+            options,
+            all_facts: facts,
+            index: step.host,
+            session: &provisioner.sessions[step.host],
+            host: &provisioner.file.hosts[step.host],
+            facts: &facts.hosts[step.host],
+            name: &step.subject,
+            report,
+        };
+        report(format!("{step} ..."));
+        let start = Instant::now();
+        let result = Box::pin(executor.run(step, &self.packages)).await;
+        let outcome = if result.is_ok() { "done" } else { "FAILED" };
+        report(format!("{step}: {outcome} after {} s", start.elapsed().as_secs()));
+        result
+    }
+
+    async fn roll_back(&self, failed: &[Step], facts: &Facts) -> Result<(), ProvisionError> {
+        let Provisioner {
+            file,
+            sessions,
+            release,
+            ..
+        } = self.provisioner;
+        for step in failed.iter().flat_map(plan::undo) {
+            // The plan below repeats the step, after it has restored any other controller that has failed.
+            if let Err(error) = self.run_step(&step, facts).await {
+                error
+                    .to_string()
+                    .lines()
+                    .for_each(|line| (self.report)(line.to_owned()));
+                break;
+            }
+        }
+        for _ in 0..ROLLBACK_PLANS_MAX {
+            let facts = observe(file, sessions, release).await?;
+            let plan = plan::plan_rollback(file, &facts).map_err(ProvisionError::Refused)?;
+            for stage in &plan.stages {
+                self.run_stage(stage, &facts).await?;
+            }
+            if plan.sequel != Sequel::Replan {
+                return Ok(());
+            }
+        }
+        Err(ProvisionError::refused(
+            "the controllers keep losing their quorum; see `journalctl -u bulkhead-controller`",
+        ))
     }
 }
 
 /// Runs one step on its host.
 struct Executor<'a> {
     provisioner: &'a Provisioner,
+    options: &'a CheckOptions,
+    all_facts: &'a Facts,
+    index: usize,
     session: &'a Session,
     host: &'a Host,
     facts: &'a HostFacts,
@@ -93,17 +206,15 @@ impl Executor<'_> {
         let Provisioner { file, sessions, .. } = self.provisioner;
         match &step.action {
             Action::Install { roles, init } => {
-                for name in &packages.names_by_host[&step.host] {
-                    self.session.upload(name, &packages.contents[name]).await?;
-                }
+                self.upload(packages, &Role::components(roles)).await?;
                 // Installing from the tarball restarts the host's controller.
                 if self.facts.service(Role::Controller).is_active && self.check_controller().await.is_ok() {
                     self.require_healthy_members().await?;
                 }
                 self.call(&["install", &Role::components(roles)]).await?;
-                self.write_record(init.clone()).await
+                self.write_record(init.clone(), &self.facts.packages).await
             }
-            Action::Adopt { init } => self.write_record(init.clone()).await,
+            Action::Adopt { init } => self.write_record(init.clone(), &self.facts.packages).await,
             Action::Initialize => self.initialize(&file.init).await,
             Action::Join { role, via } => self.join(*role, &sessions[*via]).await,
             Action::Start(role) => {
@@ -130,6 +241,15 @@ impl Executor<'_> {
             Action::Retire(Role::Controller) => self.call(&["retire_controller"]).await,
             Action::Retire(Role::Agent) => self.call(&["retire_agent", END_PODS_SCRIPT]).await,
             Action::ApplyObjects => self.call_api(&["apply_objects", &file.manifests]).await,
+            Action::DeleteObject(object) => {
+                self.call_api(&["ctl", "delete", object, "--ignore-not-found"])
+                    .await
+            }
+            Action::SetLease(lease_ms) => {
+                self.call_api(&["ctl", "cluster", "lease", &format!("{lease_ms}ms")])
+                    .await
+            }
+            Action::Upgrade(action) => self.run_upgrade(action, packages).await,
             Action::ScheduleBackups => {
                 let backups = file
                     .backups
@@ -165,11 +285,35 @@ impl Executor<'_> {
         call_with_retries(self.session, words).await.map(drop)
     }
 
-    async fn write_record(&self, init: Option<InitSettings>) -> Result<(), ProvisionError> {
+    /// Uploads the packages of these components, and returns their names.
+    async fn upload<'p>(
+        &self,
+        packages: &'p Packages,
+        components: &str,
+    ) -> Result<&'p [String], ProvisionError> {
+        let names = &packages.names[&(self.index, components.to_owned())];
+        for name in names {
+            self.session.upload(name, &packages.contents[name]).await?;
+        }
+        Ok(names)
+    }
+
+    /// The controller and the agent of one host can have joined under different names.
+    fn service_name(&self, role: Role) -> &str {
+        self.facts
+            .identity(role)
+            .map_or(self.name, |identity| &identity.name)
+    }
+
+    async fn write_record(
+        &self,
+        init: Option<InitSettings>,
+        packages: &BTreeSet<String>,
+    ) -> Result<(), ProvisionError> {
         let record = Record {
             name: self.provisioner.file.name.clone(),
             init,
-            packages: self.facts.packages.clone(),
+            packages: packages.clone(),
             programs: self.session.call(&["programs"]).await?,
         };
         self.call(&["record", &format!("{:#}\n", serde_json::json!(record))])
@@ -210,8 +354,13 @@ impl Executor<'_> {
             format!("--pod-cidr={}", init.pod_cidr),
             format!("--service-cidr={}", init.service_cidr),
             format!("--cluster-domain={}", init.cluster_domain),
-            format!("--lease-ms={}", init.lease_ms),
         ];
+        words.extend(
+            self.provisioner
+                .file
+                .lease_ms
+                .map(|lease_ms| format!("--lease-ms={lease_ms}")),
+        );
         words.extend(self.prepare(Role::Controller).await?);
         self.call(&Vec::from_iter(words.iter().map(String::as_str)))
             .await?;
@@ -272,79 +421,6 @@ impl Executor<'_> {
             }
             result => result,
         }
-    }
-
-    async fn require_healthy_members(&self) -> Result<(), ProvisionError> {
-        retry(async || {
-            match list_members(self.session)
-                .await?
-                .iter()
-                .find(|member| !member.is_voting())
-            {
-                Some(member) => Err(self.session.error(format!(
-                    "a restart could lose the quorum, because controller {} is not healthy",
-                    member.name
-                ))),
-                None => Ok(()),
-            }
-        })
-        .await
-    }
-
-    async fn await_health(&self, role: Role, via: &Session) -> Result<(), ProvisionError> {
-        let (start, mut retries) = (Instant::now(), 0);
-        loop {
-            let result = match role {
-                Role::Controller => self.check_controller().await,
-                Role::Agent => self.check_agent(via).await,
-            };
-            let Err(ProvisionError::Operation { message, .. }) = &result else {
-                return result;
-            };
-            if start.elapsed() > HEALTH_TIMEOUT {
-                return Err(self.session.error(format!(
-                    "{message}\nthe {role} is not healthy after {} s; check `journalctl -u bulkhead-{role}` and the firewall",
-                    HEALTH_TIMEOUT.as_secs()
-                )));
-            }
-            tokio::time::sleep(BACKOFF.delay(retries)).await;
-            retries += 1;
-        }
-    }
-
-    async fn check_controller(&self) -> Result<(), ProvisionError> {
-        match list_members(self.session)
-            .await?
-            .iter()
-            .any(|member| member.name == self.name && member.is_voting())
-        {
-            true => Ok(()),
-            false => Err(self.session.error("the controller is not a voting member")),
-        }
-    }
-
-    /// A node stays Ready until its lease expires, so the agent's own endpoint must confirm that the new process has a session.
-    async fn check_agent(&self, via: &Session) -> Result<(), ProvisionError> {
-        let text = env_file::render(
-            &self.facts.service(Role::Agent).env_file,
-            &self.host.roles[&Role::Agent],
-        );
-        let settings = env_file::effective_values(&text);
-        let address = settings
-            .get("BULKHEAD_METRICS_ADDRESS")
-            .map_or(DEFAULT_AGENT_HEALTH_ADDRESS, String::as_str);
-        let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        self.call(&["check_agent", host.trim_matches(['[', ']']), port])
-            .await?;
-        via.call(&[
-            "ctl",
-            "wait",
-            &format!("node/{}", self.name),
-            "--for=condition=Ready",
-            "--timeout=10s",
-        ])
-        .await
-        .map(drop)
     }
 
     /// The controller itself refuses a removal after which the responding voters would not be a quorum.

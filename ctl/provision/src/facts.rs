@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::file::{InitSettings, Role};
+use crate::journal::Journal;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Facts {
@@ -38,6 +39,13 @@ pub(crate) struct HostFacts {
     pub(crate) leftovers: Leftovers,
     /// The fingerprint of the backup timer. It is empty if the timer is incomplete or stopped.
     pub(crate) backups: Option<String>,
+    /// The output of `uname -m`.
+    pub(crate) machine: String,
+    /// The programs were installed from the tarball or by deploy/install.
+    pub(crate) has_tarball: bool,
+    /// The controller has `hold-schema-level`. Controllers below level 21 do not report this.
+    pub(crate) holds_level: bool,
+    pub(crate) journal: Option<Journal>,
 }
 
 impl HostFacts {
@@ -55,6 +63,13 @@ impl HostFacts {
             .filter_map(|service| service.identity.as_ref())
     }
 
+    pub(crate) fn joined_roles(&self) -> BTreeSet<Role> {
+        Role::ALL
+            .into_iter()
+            .filter(|role| self.identity(*role).is_some())
+            .collect()
+    }
+
     pub(crate) fn has_joined(&self) -> bool {
         self.identities().next().is_some()
     }
@@ -66,6 +81,8 @@ pub(crate) struct ServiceFacts {
     pub(crate) version: Option<String>,
     pub(crate) identity: Option<Identity>,
     pub(crate) is_active: bool,
+    /// The number of automatic restarts by systemd.
+    pub(crate) restarts: u32,
     pub(crate) env_file: String,
     /// An interrupted run changed the environment file, and did not restart the service.
     pub(crate) needs_restart: bool,
@@ -116,6 +133,10 @@ pub(crate) struct ClusterFacts {
     pub(crate) nodes: Vec<Node>,
     /// Applying the file's manifests would change an object.
     pub(crate) objects_differ: bool,
+    /// The objects that were applied from the cluster file, as KIND/NAME.
+    pub(crate) objects: BTreeSet<String>,
+    /// `None` if the file sets no lease, or a controller is too old to report it.
+    pub(crate) lease_ms: Option<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -124,6 +145,8 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) state: MemberState,
+    /// The highest schema level that it supports, or 0 if it is unreachable.
+    pub(crate) level: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,6 +18,8 @@ use crate::error::{ProvisionError, read_file};
 const FILE_BYTES_MAX: u64 = 256 << 10;
 /// Every host has an ssh process for the whole run, with up to four file descriptors of the usual 1,024.
 const HOSTS_MAX: usize = 200;
+/// Marks the objects of a cluster file. Its value is the cluster's name.
+pub(crate) const OWNER_LABEL: &str = "bulkhead.io/cluster-file";
 
 /// The desired state of a cluster.
 #[derive(Clone, Default)]
@@ -28,8 +30,12 @@ pub struct ClusterFile {
     /// At least one host is a controller.
     pub(crate) hosts: Vec<Host>,
     pub(crate) init: InitSettings,
+    /// `None` leaves the node lease unchanged.
+    pub(crate) lease_ms: Option<u32>,
     /// The AddressPools and AcmeIssuers, as YAML documents.
     pub(crate) manifests: String,
+    /// The same objects, as KIND/NAME.
+    pub(crate) objects: BTreeSet<String>,
     pub(crate) backups: Option<Backups>,
 }
 
@@ -45,6 +51,18 @@ pub(crate) struct ReleaseSource {
     pub(crate) location: Location,
     /// The signer's OpenSSH public key. `None` accepts an unsigned release.
     pub(crate) key: Option<String>,
+    pub(crate) upgrade: UpgradeMode,
+}
+
+/// The treatment of a cluster that runs another release than the file's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum UpgradeMode {
+    #[default]
+    Finalize,
+    /// Upgrades the programs, but keeps the schema level and the previous programs.
+    Hold,
+    /// Undoes an upgrade that is not finalized, and starts none.
+    Rollback,
 }
 
 #[derive(Clone)]
@@ -79,7 +97,7 @@ impl Host {
 /// Environment variables by name.
 pub(crate) type Settings = BTreeMap<String, String>;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Role {
     Controller,
     Agent,
@@ -120,7 +138,6 @@ pub(crate) struct InitSettings {
     #[serde(rename = "serviceCIDR")]
     pub(crate) service_cidr: String,
     pub(crate) cluster_domain: String,
-    pub(crate) lease_ms: u32,
 }
 
 impl Default for InitSettings {
@@ -129,7 +146,6 @@ impl Default for InitSettings {
             pod_cidr: "10.244.0.0/16".to_owned(),
             service_cidr: "10.96.0.0/16".to_owned(),
             cluster_domain: "cluster.local".to_owned(),
-            lease_ms: 6000,
         }
     }
 }

@@ -10,10 +10,12 @@ mod error;
 mod execute;
 mod facts;
 mod file;
+mod journal;
 mod observe;
 mod plan;
 mod release;
 mod ssh;
+mod test_pod;
 #[cfg(test)]
 mod tests;
 
@@ -21,8 +23,9 @@ use futures_util::{StreamExt, stream};
 
 pub use contexts::{Contexts, certificate_expiry};
 pub use error::ProvisionError;
+pub use execute::CheckOptions;
 pub use file::ClusterFile;
-pub use plan::{Plan, Step};
+pub use plan::{Plan, Sequel, Step};
 pub use ssh::SshOptions;
 
 use crate::facts::Facts;
@@ -74,7 +77,14 @@ impl Provisioner {
 
     /// Observes the hosts and the cluster, and returns the steps that would make them match the file.
     pub async fn plan(&self) -> Result<Proposal, ProvisionError> {
-        let facts = observe::observe(&self.file, &self.sessions, &self.release, &self.contexts).await?;
+        let mut facts = observe::observe(&self.file, &self.sessions, &self.release).await?;
+        // The file's objects may need the new release, and must not block a rollback.
+        if !plan::changes_release(&self.file, &facts)
+            && let Some(cluster) = &mut facts.cluster
+        {
+            observe::observe_configuration(&self.file, &self.sessions[cluster.observer], cluster).await?;
+        }
+        (facts.context, facts.warnings) = self.contexts.observe(&self.file.name, facts.cluster.as_ref())?;
         let plan = plan::plan(&self.file, &facts).map_err(ProvisionError::Refused)?;
         Ok(Proposal { plan, facts })
     }

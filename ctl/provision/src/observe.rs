@@ -7,15 +7,17 @@ use model::kinds::persistent_volume::HOSTNAME;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::contexts::Contexts;
 use crate::error::{self, ProvisionError};
 use crate::facts::{ClusterFacts, Facts, HostFacts, Leftovers, Member, MemberState, Node, ServiceFacts};
-use crate::file::{ClusterFile, Host, Role};
+use crate::file::{ClusterFile, Host, OWNER_LABEL, Role};
 use crate::in_parallel;
+use crate::journal::JOURNAL_PATH;
 use crate::release::Release;
 use crate::ssh::Session;
 
 const INSTALL_SCRIPT: &str = include_str!("../../../deploy/install.sh");
+/// The level of the first release with AddressPools and AcmeIssuers.
+const OBJECTS_LEVEL: u32 = 20;
 /// The attempts of an operation that uses the API. Each includes the retries of `ctl`, so together they outlast an election.
 pub(crate) const ATTEMPTS_MAX: u32 = 4;
 pub(crate) const BACKOFF: Backoff = Backoff::from_millis(500, 4000);
@@ -24,7 +26,6 @@ pub(crate) async fn observe(
     file: &ClusterFile,
     sessions: &[Session],
     release: &Release,
-    contexts: &Contexts,
 ) -> Result<Facts, ProvisionError> {
     let hosts = file
         .hosts
@@ -41,13 +42,49 @@ pub(crate) async fn observe(
         Ok(cluster) => facts.cluster = Some(cluster),
         Err(errors) => facts.cluster_errors = errors,
     }
-    if let Some(cluster) = facts.cluster.as_mut().filter(|_| !file.manifests.is_empty()) {
-        let differences =
-            call_with_retries(&sessions[cluster.observer], &["diff_objects", &file.manifests]).await?;
-        cluster.objects_differ = !differences.is_empty();
-    }
-    (facts.context, facts.warnings) = contexts.observe(&file.name, facts.cluster.as_ref())?;
     Ok(facts)
+}
+
+/// Adds the facts about the file's objects and the node lease.
+pub(crate) async fn observe_configuration(
+    file: &ClusterFile,
+    session: &Session,
+    cluster: &mut ClusterFacts,
+) -> Result<(), ProvisionError> {
+    let voters = cluster.members.iter().filter(|member| member.is_voting());
+    let level = voters.map(|member| member.level).min().unwrap_or_default();
+    if level >= OBJECTS_LEVEL {
+        let selector = format!("--selector={OWNER_LABEL}={}", file.name);
+        let output = call_with_retries(
+            session,
+            &["ctl", "get", "addresspools,acmeissuers", &selector, "-o", "json"],
+        )
+        .await?;
+        let list: Value = parse_json(session, "the list of pools and issuers", &output)?;
+        let name = |object: &Value| {
+            format!(
+                "{}/{}",
+                text(&object["kind"]).to_lowercase(),
+                text(&object["metadata"]["name"])
+            )
+        };
+        cluster.objects = items(&list["items"]).map(name).collect();
+    }
+    // The cluster may reject the objects until the obsolete ones are deleted.
+    if !file.manifests.is_empty() {
+        cluster.objects_differ = !cluster.objects.is_subset(&file.objects)
+            || !call_with_retries(session, &["diff_objects", &file.manifests])
+                .await?
+                .is_empty();
+    }
+    if file.lease_ms.is_some() && proto::Feature::LeaseChanges.is_in(level) {
+        let output = call_with_retries(session, &["ctl", "cluster", "lease"]).await?;
+        cluster.lease_ms =
+            Some(parse_lease(&output).ok_or_else(|| {
+                session.error(format!("unexpected output of `ctl cluster lease`: {output}"))
+            })?);
+    }
+    Ok(())
 }
 
 /// Repeats an idempotent operation that uses the API, unless the connection to the host fails.
@@ -67,12 +104,12 @@ pub(crate) async fn call_with_retries(session: &Session, words: &[&str]) -> Resu
     retry(async || session.call(words).await).await
 }
 
-/// Returns the names of the release's files that a host needs for these roles.
+/// Returns the names of the release's files that a host needs for these components.
 pub(crate) async fn list_packages(
     session: &Session,
-    roles: &BTreeSet<Role>,
+    components: &str,
 ) -> Result<Vec<String>, ProvisionError> {
-    let names = session.call(&["list_packages", &Role::components(roles)]).await?;
+    let names = session.call(&["list_packages", components]).await?;
     Ok(names.lines().map(str::to_owned).collect())
 }
 
@@ -119,8 +156,7 @@ pub(crate) async fn list_nodes(session: &Session) -> Result<Vec<Node>, Provision
         .filter(|item| item["kind"] == "Node")
         .map(|node| Node {
             name: text(&node["metadata"]["name"]).to_owned(),
-            is_ready: items(&node["status"]["conditions"])
-                .any(|it| it["type"] == "Ready" && it["status"] == "True"),
+            is_ready: is_ready(node),
             is_cordoned: node["spec"]["unschedulable"] == true,
             volumes: volumes
                 .remove(text(&node["metadata"]["name"]))
@@ -138,12 +174,20 @@ pub(crate) fn parse_json<T: DeserializeOwned>(
         .map_err(|cause| session.error(format!("{source} is damaged: {cause}")))
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn is_ready(object: &Value) -> bool {
+    items(&object["status"]["conditions"]).any(|it| it["type"] == "Ready" && it["status"] == "True")
+}
+
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn text(value: &Value) -> &str {
+pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+fn parse_lease(text: &str) -> Option<u32> {
+    u32::try_from(base::duration::parse_go(text)? / 1_000_000).ok()
 }
 
 fn parse_member(row: &str) -> Option<Member> {
@@ -159,6 +203,10 @@ fn parse_member(row: &str) -> Option<Member> {
             _ => return None,
         },
         address: cells.next()?.to_owned(),
+        level: cells
+            .nth(3)
+            .and_then(|cell| cell.parse().ok())
+            .unwrap_or_default(),
     })
 }
 
@@ -182,13 +230,16 @@ async fn observe_host(
                 .transpose()?,
             is_active: words("units").any(|unit| unit == format!("bulkhead-{role}.service")),
             env_file: get("env").map(|text| format!("{text}\n")).unwrap_or_default(),
+            restarts: get("restarts")
+                .and_then(|count| count.parse().ok())
+                .unwrap_or_default(),
             needs_restart: get("restart").is_some(),
         })
     };
     let mut packages = BTreeSet::new();
     if !host.roles.is_empty() {
         session.call(&["stage", INSTALL_SCRIPT, &release.index]).await?;
-        for name in list_packages(session, &host.roles.keys().copied().collect()).await? {
+        for name in list_packages(session, &Role::components(&host.roles.keys().copied().collect())).await? {
             packages.insert(release.checksum(&name)?.clone());
         }
     }
@@ -212,6 +263,12 @@ async fn observe_host(
             Some("interrupted") => Leftovers::Interrupted,
             Some(_) => Leftovers::Unexplained,
         },
+        machine: get("machine").unwrap_or_default().to_owned(),
+        has_tarball: get("tarball").is_some(),
+        holds_level: get("hold").is_some(),
+        journal: get("journal")
+            .map(|text| parse_json(session, JOURNAL_PATH, text))
+            .transpose()?,
         backups: get("backups").map(str::to_owned),
     })
 }
@@ -259,6 +316,6 @@ async fn observe_cluster(
         members,
         ca: session.call(&["ca"]).await?,
         nodes: list_nodes(session).await?,
-        objects_differ: false,
+        ..ClusterFacts::default()
     })
 }

@@ -1,19 +1,26 @@
 //! Maps a cluster file and the observed facts to steps, or to the reasons for refusing the change. Pure.
 
 mod checks;
+mod step;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 pub(crate) use checks::check_volumes;
+pub(crate) use step::Action;
+pub use step::Step;
+use upgrade::{Course, UpgradePlanner};
+pub(crate) use upgrade::{UpgradeAction, can_restart, undo};
 
 use crate::backups::Backups;
 use crate::env_file;
 use crate::facts::{ClusterFacts, ContextState, Facts, HostFacts, Leftovers, Member, MemberState};
 use crate::file::Role::{Agent, Controller};
-use crate::file::{ClusterFile, Host, InitSettings, Role};
+use crate::file::{ClusterFile, Host, InitSettings, Role, UpgradeMode};
+
+const FEW_CONTROLLERS: &str = "with fewer than three controllers, the API is unavailable while one restarts; at-most-once pods stop if that outlasts the node lease";
 
 /// The steps that make a cluster match its file.
 #[derive(Debug, Default)]
@@ -22,8 +29,22 @@ pub struct Plan {
     pub(crate) stages: Vec<Vec<Step>>,
     /// Conditions that the user should know about, and that the steps do not change.
     pub warnings: Vec<String>,
-    /// The steps only start controllers. The cluster can be observed afterwards, so another plan must follow.
-    pub is_partial: bool,
+    /// The situation after the last step.
+    pub sequel: Sequel,
+    /// A failure in this many leading stages rolls back the upgrade.
+    pub(crate) reversible_stages: usize,
+}
+
+/// The situation after a plan has run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Sequel {
+    /// The cluster matches the file.
+    #[default]
+    Done,
+    /// The steps only regain the quorum or change the release, so another plan must follow.
+    Replan,
+    /// The upgrade that the file asks for has failed. Another plan would repeat it.
+    RolledBack,
 }
 
 impl Plan {
@@ -41,95 +62,6 @@ impl Plan {
     }
 }
 
-/// One change to a machine or to the cluster.
-#[derive(Clone, Debug)]
-pub struct Step {
-    /// The index of the host that runs the step. For a change through the API, it is a healthy controller.
-    pub(crate) host: usize,
-    /// The name of the affected controller, node or cluster.
-    pub(crate) subject: String,
-    pub(crate) action: Action,
-}
-
-/// `via` is the index of a host with a healthy controller.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Install {
-        roles: BTreeSet<Role>,
-        init: Option<InitSettings>,
-    },
-    Adopt {
-        init: Option<InitSettings>,
-    },
-    Initialize,
-    Join {
-        role: Role,
-        via: usize,
-    },
-    /// Writes the settings of a service that is stopped or unhealthy, and starts it.
-    Start(Role),
-    Await {
-        role: Role,
-        via: usize,
-    },
-    Restart {
-        role: Role,
-        via: usize,
-        changed: Vec<String>,
-    },
-    /// Removes the learner that an interrupted join left behind.
-    CancelJoin,
-    RemoveMember,
-    Drain,
-    DeleteNode,
-    /// Stops a service that the cluster no longer lists, and discards its identity.
-    Retire(Role),
-    ApplyObjects,
-    ScheduleBackups,
-    UnscheduleBackups,
-    WriteContexts,
-}
-
-impl Step {
-    /// Whether the step takes a machine out of the cluster, which needs the user's explicit consent.
-    pub fn is_removal(&self) -> bool {
-        matches!(
-            self.action,
-            Action::RemoveMember | Action::Drain | Action::DeleteNode | Action::Retire(_)
-        )
-    }
-}
-
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: ", self.subject)?;
-        match &self.action {
-            Action::Install { roles, .. } => {
-                write!(f, "install {}", Role::components(roles).replace(',', ", "))
-            }
-            Action::Adopt { .. } => write!(f, "adopt the existing installation, and keep its programs"),
-            Action::Initialize => write!(f, "initialize a new cluster"),
-            Action::Join { role, .. } => write!(f, "join the {role}"),
-            Action::Start(role) => write!(f, "start the {role}"),
-            Action::Await { role, .. } => write!(f, "wait until the {role} is healthy"),
-            Action::Restart { role, changed, .. } if changed.is_empty() => write!(f, "restart the {role}"),
-            Action::Restart { role, changed, .. } => {
-                write!(f, "change {} and restart the {role}", changed.join(", "))
-            }
-            Action::CancelJoin => write!(f, "cancel the controller's interrupted join"),
-            Action::RemoveMember => write!(f, "remove the controller from the cluster"),
-            Action::Drain => write!(f, "drain the node, which deletes its emptyDir volumes"),
-            Action::DeleteNode => write!(f, "delete the node"),
-            Action::Retire(Controller) => write!(f, "stop the removed controller, and move its data aside"),
-            Action::Retire(Agent) => write!(f, "stop the agent and its remaining pods"),
-            Action::ApplyObjects => write!(f, "apply the address pools and ACME issuers"),
-            Action::ScheduleBackups => write!(f, "schedule cluster backups, and run the first one"),
-            Action::UnscheduleBackups => write!(f, "remove the timer for cluster backups"),
-            Action::WriteContexts => write!(f, "write the contexts of ctl and kubectl"),
-        }
-    }
-}
-
 /// A host of the file with its facts.
 #[derive(Clone, Copy)]
 struct Machine<'a> {
@@ -139,6 +71,11 @@ struct Machine<'a> {
 }
 
 impl<'a> Machine<'a> {
+    fn list(file: &'a ClusterFile, facts: &'a Facts) -> Vec<Self> {
+        let hosts = file.hosts.iter().zip(&facts.hosts).enumerate();
+        Vec::from_iter(hosts.map(|(index, (spec, facts))| Machine { index, spec, facts }))
+    }
+
     /// A service keeps the name under which it joined, even if the host name changes.
     fn name(self, role: Role) -> &'a str {
         let joined = self.facts.identity(role).or(self.facts.identities().next());
@@ -218,12 +155,74 @@ impl<'a> Machine<'a> {
 
 /// Returns the plan, or every reason to refuse the file.
 pub(crate) fn plan(file: &ClusterFile, facts: &Facts) -> Result<Plan, Vec<String>> {
-    let hosts = file.hosts.iter().zip(&facts.hosts).enumerate();
-    let machines = Vec::from_iter(hosts.map(|(index, (spec, facts))| Machine { index, spec, facts }));
+    let machines = Machine::list(file, facts);
     let refusals = checks::find_refusals(file, facts, &machines);
     if !refusals.is_empty() {
         return Err(refusals);
     }
+    let upgrade = UpgradePlanner::new(file, facts);
+    match upgrade.course() {
+        Course::Forward => upgrade.plan_forward(),
+        Course::Back => upgrade.plan_rollback(),
+        Course::Finalize => upgrade.plan_finalization(),
+        Course::Current => {
+            let mut plan = plan_changes(file, facts, &machines)?;
+            if file.release.upgrade == UpgradeMode::Rollback {
+                plan.warnings.push(format!(
+                    "there is no upgrade to roll back, so the cluster stays at version {}",
+                    facts.release_version
+                ));
+            }
+            Ok(plan)
+        }
+        Course::Paused => keep_programs(plan_changes(file, facts, &machines)?, file.release.upgrade),
+    }
+}
+
+/// Whether the plan for these facts upgrades, rolls back or finalizes. Such a plan makes none of the file's other changes.
+pub(crate) fn changes_release(file: &ClusterFile, facts: &Facts) -> bool {
+    !matches!(
+        UpgradePlanner::new(file, facts).course(),
+        Course::Current | Course::Paused
+    )
+}
+
+/// Returns the plan that follows a failure in one of the reversible stages.
+pub(crate) fn plan_rollback(file: &ClusterFile, facts: &Facts) -> Result<Plan, Vec<String>> {
+    let upgrade = UpgradePlanner::new(file, facts);
+    match upgrade.phase() {
+        Some(_) => upgrade.plan_rollback(),
+        None => Ok(Plan::default()),
+    }
+}
+
+/// Restricts a plan to the changes that need no programs from the release. A new machine would have no previous programs to return to.
+fn keep_programs(mut plan: Plan, mode: UpgradeMode) -> Result<Plan, Vec<String>> {
+    if plan.sequel == Sequel::Replan {
+        return Ok(plan);
+    }
+    let state = match mode {
+        UpgradeMode::Hold => {
+            "the upgrade is not finalized; set `release.upgrade` to `finalize` or `rollback`"
+        }
+        UpgradeMode::Finalize | UpgradeMode::Rollback => {
+            "the cluster does not run the file's release; change `release.from` or `release.upgrade`"
+        }
+    };
+    if let Some(step) = plan
+        .steps()
+        .find(|step| matches!(step.action, Action::Install { .. } | Action::Join { .. }))
+    {
+        return Err(vec![format!("cannot add {}, because {state}", step.subject)]);
+    }
+    for stage in &mut plan.stages {
+        stage.retain(|step| !matches!(step.action, Action::Adopt { .. }));
+    }
+    plan.warnings.push(state.to_owned());
+    Ok(plan)
+}
+
+fn plan_changes(file: &ClusterFile, facts: &Facts, machines: &[Machine<'_>]) -> Result<Plan, Vec<String>> {
     let first = *machines
         .iter()
         .find(|machine| machine.spec.has(Controller))
@@ -231,18 +230,19 @@ pub(crate) fn plan(file: &ClusterFile, facts: &Facts) -> Result<Plan, Vec<String
     let new_cluster = ClusterFacts {
         observer: first.index,
         objects_differ: !file.manifests.is_empty(),
+        lease_ms: file.lease_ms,
         ..ClusterFacts::default()
     };
     let (cluster, init) = match &facts.cluster {
         Some(cluster) => (cluster, checks::recorded_init(facts).cloned()),
         None if facts.hosts.iter().any(HostFacts::has_joined) => {
-            return plan_without_quorum(facts, &machines);
+            return plan_without_quorum(facts, machines);
         }
         None => (&new_cluster, Some(file.init.clone())),
     };
     let mut planner = Planner {
         file,
-        machines: &machines,
+        machines,
         cluster,
         first,
         plan: Plan::default(),
@@ -300,8 +300,9 @@ fn plan_without_quorum(facts: &Facts, machines: &[Machine<'_>]) -> Result<Plan, 
         .map(|machine| machine.step(Controller, Action::Start(Controller)));
     Ok(Plan {
         stages: vec![steps.collect()],
-        warnings: Vec::new(),
-        is_partial: true,
+        warnings: vec!["the cluster has no quorum".to_owned()],
+        sequel: Sequel::Replan,
+        reversible_stages: 0,
     })
 }
 
@@ -422,9 +423,7 @@ impl<'a> Planner<'a> {
             .into_iter()
             .filter(|member| member.is_voting());
         if count + leaving.count() < 3 && !restarts.is_empty() {
-            self.plan.warnings.push(
-                "with fewer than three controllers, the API is unavailable while one restarts".to_owned(),
-            );
+            self.plan.warnings.push(FEW_CONTROLLERS.to_owned());
         }
         // The leader restarts last, so that the leadership moves only once.
         restarts.sort_by_key(|(state, _)| *state == MemberState::Leader);
@@ -507,6 +506,29 @@ impl<'a> Planner<'a> {
         if changes_members || context != ContextState::Current {
             self.plan
                 .add_sequential([self.first.step_for(&self.file.name, Action::WriteContexts)]);
+        }
+        if let Some(lease_ms) = self
+            .file
+            .lease_ms
+            .filter(|_| self.file.lease_ms != self.cluster.lease_ms)
+        {
+            match self.cluster.lease_ms.is_some()
+                && !self.machines.iter().any(|machine| machine.facts.holds_level)
+            {
+                true => self
+                    .plan
+                    .add_sequential([self.first.step_for(&self.file.name, Action::SetLease(lease_ms))]),
+                false => self
+                    .plan
+                    .warnings
+                    .push("`leaseMs` takes effect only after a finalized upgrade".to_owned()),
+            }
+        }
+        // Deletions come first, because a renamed pool overlaps its predecessor.
+        for object in self.cluster.objects.difference(&self.file.objects) {
+            self.plan.add_sequential([self
+                .first
+                .step_for(&self.file.name, Action::DeleteObject(object.clone()))]);
         }
         if self.cluster.objects_differ {
             self.plan

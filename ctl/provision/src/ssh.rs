@@ -19,6 +19,7 @@ use crate::error::ProvisionError;
 
 const SCRIPT: &str = concat!(
     include_str!("host/operations.sh"),
+    include_str!("host/upgrade.sh"),
     include_str!("host/session.sh")
 );
 /// Prints [`READY`], and runs the script from standard input. It does not contain the marker, because sudo's errors quote the command.

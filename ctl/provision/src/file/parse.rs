@@ -2,30 +2,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use ipnet::Ipv4Net;
 use model::name::{validate_dns1123_label, validate_dns1123_subdomain};
 use model::read::ERRORS_MAX;
 use model::text::excerpt;
+use proto::LEASE_RANGE_MS;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use serde_saphyr::Spanned;
 
 use super::{
-    ClusterFile, FILE_BYTES_MAX, HOSTS_MAX, Host, InitSettings, Location, ReleaseSource, Role, Settings,
+    ClusterFile, FILE_BYTES_MAX, HOSTS_MAX, Host, InitSettings, Location, OWNER_LABEL, ReleaseSource, Role,
+    Settings, UpgradeMode,
 };
 use crate::backups::Backups;
 use crate::error::read_file;
 
-/// The range that the controller accepts.
-const LEASE_RANGE_MS: RangeInclusive<u32> = 3_000..=180_000;
 const DEFAULT_BACKUPS_KEPT: u32 = 14;
 /// Variables that cannot be service settings, without `BULKHEAD_`, and the reason.
-const RESERVED_SETTINGS: [(&[&str], &str); 3] = [
+const RESERVED_SETTINGS: [(&[&str], &str); 4] = [
+    (&["LEASE_MS"], "set `leaseMs` instead"),
     (
-        &["POD_CIDR", "SERVICE_CIDR", "CLUSTER_DOMAIN", "LEASE_MS"],
+        &["POD_CIDR", "SERVICE_CIDR", "CLUSTER_DOMAIN"],
         "set it under `init`",
     ),
     (
@@ -50,6 +50,7 @@ struct RawFile {
     hosts: Spanned<Vec<RawHost>>,
     #[serde(default)]
     init: RawInit,
+    lease_ms: Option<Spanned<u32>>,
     #[serde(default)]
     settings: RawSettings,
     #[serde(default)]
@@ -66,6 +67,7 @@ struct RawRelease {
     key_file: Option<Text>,
     #[serde(default)]
     unsigned: bool,
+    upgrade: Option<Text>,
 }
 
 #[derive(Deserialize)]
@@ -95,7 +97,6 @@ struct RawInit {
     #[serde(rename = "serviceCIDR")]
     service_cidr: Option<Text>,
     cluster_domain: Option<Text>,
-    lease_ms: Option<Spanned<u32>>,
 }
 
 #[derive(Deserialize)]
@@ -126,13 +127,25 @@ pub(super) fn parse(path: &Path, bytes: &[u8]) -> Result<ClusterFile, Vec<String
         errors: Vec::new(),
     };
     validator.accept(&raw.name, "name", validate_dns1123_label(&raw.name.value));
+    let kinds = [
+        ("addressPools", "AddressPool", &raw.address_pools),
+        ("acmeIssuers", "AcmeIssuer", &raw.acme_issuers),
+    ];
+    let objects = kinds.iter().flat_map(|(_, kind, specs)| {
+        specs
+            .keys()
+            .map(move |name| format!("{}/{name}", kind.to_lowercase()))
+    });
     let file = ClusterFile {
-        name: raw.name.value,
+        name: raw.name.value.clone(),
         release: validator.convert_release(&raw.release),
         hosts: validator.convert_hosts(&raw.hosts, &raw.settings),
         init: validator.convert_init(&raw.init),
-        manifests: validator.convert_objects("addressPools", "AddressPool", &raw.address_pools)
-            + &validator.convert_objects("acmeIssuers", "AcmeIssuer", &raw.acme_issuers),
+        lease_ms: raw.lease_ms.map(|lease| validator.convert_lease(&lease)),
+        manifests: kinds
+            .map(|(field, kind, specs)| validator.convert_objects(&raw.name.value, field, kind, specs))
+            .concat(),
+        objects: objects.collect(),
         backups: raw.backups.map(|backups| validator.convert_backups(backups)),
     };
     match validator.errors.is_empty() {
@@ -209,15 +222,28 @@ impl Validator<'_> {
                 Location::Url(from.trim_end_matches('/').to_owned())
             }
         };
-        ReleaseSource { location, key }
+        let upgrade = raw.upgrade.as_ref().and_then(|text| {
+            let mode = match text.value.as_str() {
+                "finalize" => Ok(UpgradeMode::Finalize),
+                "hold" => Ok(UpgradeMode::Hold),
+                "rollback" => Ok(UpgradeMode::Rollback),
+                _ => Err("expected `finalize`, `hold` or `rollback`"),
+            };
+            self.accept(text, "release.upgrade", mode)
+        });
+        ReleaseSource {
+            location,
+            key,
+            upgrade: upgrade.unwrap_or_default(),
+        }
     }
 
-    fn convert_hosts(&mut self, raw: &Spanned<Vec<RawHost>>, shared: &RawSettings) -> Vec<Host> {
+    fn convert_hosts(&mut self, raw: &Spanned<Vec<RawHost>>, raw_shared: &RawSettings) -> Vec<Host> {
         if raw.value.len() > HOSTS_MAX {
             self.reject(raw, "hosts", format_args!("the limit is {HOSTS_MAX} hosts"));
             return Vec::new();
         }
-        let shared = self.convert_settings("settings", shared);
+        let shared = self.convert_settings("settings", raw_shared);
         let (mut hosts, mut seen) = (Vec::new(), BTreeSet::new());
         for (index, host) in raw.value.iter().enumerate() {
             for (field, text) in [
@@ -238,6 +264,7 @@ impl Validator<'_> {
         if !hosts.iter().any(|host| host.has(Role::Controller)) {
             self.reject(raw, "hosts", "at least one host needs the role `controller`");
         }
+        self.reject_unused_settings("settings", raw_shared, &hosts);
         hosts
     }
 
@@ -285,7 +312,28 @@ impl Validator<'_> {
             }
             host.roles.insert(role, settings);
         }
+        self.reject_unused_settings(
+            &format!("{field}.settings"),
+            &raw.settings,
+            std::slice::from_ref(&host),
+        );
         host
+    }
+
+    fn reject_unused_settings(&mut self, field: &str, raw: &RawSettings, hosts: &[Host]) {
+        for (role, settings) in [(Role::Controller, &raw.controller), (Role::Agent, &raw.agent)] {
+            if let Some(text) = settings.values().next()
+                && !hosts.iter().any(|host| host.has(role))
+            {
+                self.reject(
+                    text,
+                    &format!("{field}.{role}"),
+                    format_args!(
+                        "has no effect without the role `{role}`; add the role, or delete the settings"
+                    ),
+                );
+            }
+        }
     }
 
     /// Returns the settings in the order of [`Role::ALL`].
@@ -341,25 +389,23 @@ impl Validator<'_> {
             );
             init.cluster_domain.clone_from(&domain.value);
         }
-        if let Some(lease) = &raw.lease_ms {
-            if !LEASE_RANGE_MS.contains(&lease.value) {
-                let (least, most) = LEASE_RANGE_MS.into_inner();
-                self.reject(
-                    lease,
-                    "init.leaseMs",
-                    format_args!("must be from {least} to {most}"),
-                );
-            }
-            init.lease_ms = lease.value;
-        }
         init
     }
 
+    fn convert_lease(&mut self, lease: &Spanned<u32>) -> u32 {
+        if !LEASE_RANGE_MS.contains(&lease.value) {
+            let (least, most) = LEASE_RANGE_MS.into_inner();
+            self.reject(lease, "leaseMs", format_args!("must be from {least} to {most}"));
+        }
+        lease.value
+    }
+
     /// Returns the manifests, after validating them as `ctl apply` does.
-    fn convert_objects(&mut self, field: &str, kind: &str, specs: &Specs) -> String {
+    fn convert_objects(&mut self, cluster: &str, field: &str, kind: &str, specs: &Specs) -> String {
         let mut manifests = String::new();
         for (name, spec) in specs {
-            let object = json!({ "apiVersion": "networking.bulkhead.io/v1", "kind": kind, "metadata": { "name": name }, "spec": spec });
+            let metadata = json!({ "name": name, "labels": { OWNER_LABEL: cluster } });
+            let object = json!({ "apiVersion": "networking.bulkhead.io/v1", "kind": kind, "metadata": metadata, "spec": spec });
             let manifest = format!("---\n{object}\n");
             for error in model::read::manifests("", manifest.as_bytes())
                 .err()

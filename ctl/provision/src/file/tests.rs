@@ -38,7 +38,12 @@ fn errors_have_a_position_and_quote_no_secret() {
             "init: {podCIDR: 10.0.0.0/8}",
             "5:17: init: the podCIDR 10.0.0.0/8 overlaps",
         ),
-        ("init: {leaseMs: 6}", "5:17: init.leaseMs: must be from 3000"),
+        ("leaseMs: 6", "5:10: leaseMs: must be from 3000"),
+        ("settings: {agent: {A: 1}}", "5:23: settings.agent: has no effect"),
+        (
+            "- {settings: {controller: {A: secret}}, ssh: b, roles: [agent]}",
+            "5:31: hosts[1].settings.controller: has no effect",
+        ),
         (
             "settings: {agent: {A: \"secret\\nB=1\"}}",
             "5:23: settings.agent.A: must not",
@@ -47,10 +52,7 @@ fn errors_have_a_position_and_quote_no_secret() {
             "settings: {agent: {A=secret: 1}}",
             "5:30: settings.agent.A: expected",
         ),
-        (
-            "settings: {controller: {BULKHEAD_LEASE_MS: 1}}",
-            "set it under `init`",
-        ),
+        ("settings: {controller: {BULKHEAD_LEASE_MS: 1}}", "set `leaseMs`"),
         (
             "addressPools: {lan: {addresses: [x]}}",
             "5:33: addressPools.lan.addresses",
@@ -91,6 +93,19 @@ fn controller_and_decision_on_the_signature_are_required() {
         "{error}"
     );
     assert!(parse("").is_err());
+}
+
+#[test]
+fn unknown_upgrade_mode_is_refused() {
+    let parse_mode = |mode| {
+        parse(&HEAD.replace("true", &format!("true, upgrade: {mode}"))).map(|file| file.release.upgrade)
+    };
+    assert_eq!(parse_mode("hold"), Ok(UpgradeMode::Hold));
+    assert!(
+        parse_mode("later")
+            .unwrap_err()
+            .contains("2:51: release.upgrade: expected")
+    );
 }
 
 #[test]
@@ -143,12 +158,7 @@ fn init_defaults_are_those_of_the_controller() {
         include_str!("../../../../docs/reference/bulkhead-controller.md"),
         InitSettings::default(),
     );
-    for value in [
-        init.pod_cidr,
-        init.service_cidr,
-        init.cluster_domain,
-        init.lease_ms.to_string(),
-    ] {
+    for value in [init.pod_cidr, init.service_cidr, init.cluster_domain] {
         assert!(page.contains(&format!("Default: `{value}`")), "{value}");
     }
 }

@@ -12,6 +12,10 @@ data=/var/lib/bulkhead/controller
 # This file exists during an init or a controller's join. It proves that data without member.json belongs to no running cluster.
 marker=$etc/controller.incomplete
 backup_unit=bulkhead-cluster-backup
+hold=$data/hold-schema-level
+upgrade=/var/lib/bulkhead/upgrade
+tarball_list=/usr/local/share/bulkhead/installed
+unpacked=/usr/local/lib/bulkhead-apply # /run and /var may be mounted noexec
 
 fail() { echo "$*" >&2; exit 1; }
 fact() { printf '%s=%s\036' "$1" "$2"; }
@@ -39,12 +43,17 @@ op_facts() {
 	active=" $(systemctl list-units --state=active --plain --no-legend --full 'bulkhead-*' {'k3s*','k0s*','rke2-*',kubelet}.service | cut -d ' ' -f 1 | xargs) "
 	fact units "$active"
 	fact hostname "${HOSTNAME,,}"
-	fact free "$(df -B1 --output=avail /usr /var/lib /var/cache)"
+	fact free "$(df -B1 --output=avail /usr /usr/local /var/lib /var/cache)"
 	fact programs "$(op_programs)"
 	file_fact record "$etc/cluster.json"
+	fact machine "$(uname -m)"
+	file_fact journal "$upgrade/journal.json"
+	[[ ! -e $hold ]] || fact hold ''
+	[[ ! -e $tarball_list ]] || fact tarball ''
 	for role in controller agent; do
 		# A program that is missing or was truncated by a power cut has no version.
 		if version=$("bulkhead-$role" --version 2>/dev/null); then fact "$role.version" "$version"; fi
+		fact "$role.restarts" "$(systemctl show -P NRestarts "bulkhead-$role")"
 		file_fact "$role.env" "$etc/$role.env"
 		file_fact "$role.restart" "$run/restart-$role"
 	done
@@ -77,10 +86,14 @@ op_upload() { # NAME BYTES
 	timeout 30m head -c "$2" >"$packages/$1" || fail "cannot write $packages/$1"
 }
 
-op_install() { # COMPONENTS
+op_install() { # COMPONENTS [FLAG...]
+	trap 'rm -rf "$packages" "$unpacked"' EXIT # a rollback may need the space
 	cp "$work/SHA256SUMS" "$packages/"
-	sh "$work/install.sh" --from "$packages" --unsigned --components "$1" >&2
-	rm -r "$packages"
+	if compgen -G "$packages/*.tar.xz" >/dev/null; then
+		mkdir -p "$unpacked"
+		export TMPDIR=$unpacked
+	fi
+	sh "$work/install.sh" --from "$packages" --unsigned --components "$@" >&2
 	sync -f /usr /etc /var/lib
 }
 
@@ -97,6 +110,8 @@ op_check_settings() { # ROLE NAME...
 	done
 }
 
+op_settings() { [[ ! -e $etc/$1.env ]] || cat "$etc/$1.env"; } # ROLE
+
 write_settings() { # ROLE CONTENT
 	local group=root
 	[[ $1 == agent ]] || group=bulkhead # the controller reads the file on a reload
@@ -105,6 +120,7 @@ write_settings() { # ROLE CONTENT
 }
 
 op_configure() { # ROLE SETTINGS: precedes an init or a join, which starts the service
+	op_discard # the host may have left a cluster during an upgrade
 	write_settings "$1" "$2"
 	rm -f "$run/restart-$1"
 }
@@ -194,15 +210,19 @@ op_retire_agent() { # END-PODS
 
 # --- The API. Only the first controller has an admin.yaml, which may have expired, so each session issues its own certificate. ---
 
+issue_admin() {
+	[[ -e $work/admin.yaml ]] || bulkhead-controller issue-admin --name cluster-apply --output "$work/admin.yaml" >/dev/null
+}
+
 op_ctl() {
 	type -P ctl >/dev/null || fail 'ctl is not installed on this controller; install the package bulkhead-ctl'
-	[[ -e $work/admin.yaml ]] || bulkhead-controller issue-admin --name cluster-apply --output "$work/admin.yaml" >/dev/null
+	issue_admin
 	ctl --config "$work/admin.yaml" "$@"
 }
 
 op_members() {
 	# The list of members is served without a quorum, so a linearizable read must first prove that this controller is up to date.
-	op_ctl token list >/dev/null
+	op_ctl token list >/dev/null || return
 	op_ctl cluster members
 }
 

@@ -16,8 +16,8 @@ problem=$(install -d -m 0700 "$run" 2>&1 && type flock 2>&1) || refuse "$problem
 exec 9>>"$run/lock"
 # The short wait covers a run that has just exited.
 flock -w 2 9 || refuse "another \`ctl cluster apply\` has locked this host (PID $(<"$run/lock")), or the file lists the host twice; an interrupted run first finishes its current step"
-trap 'rm -rf "$work" "$packages"' EXIT
-problem=$({ echo $$ >"$run/lock" && rm -rf "$work" "$packages" && mkdir "$work"; } 2>&1) || refuse "cannot write to $run: $problem"
+trap 'rm -rf "$work" "$packages" "$unpacked"' EXIT
+problem=$({ echo $$ >"$run/lock" && rm -rf "$work" "$packages" "$unpacked" && mkdir "$work"; } 2>&1) || refuse "cannot write to $run: $problem"
 respond 0 '' ''
 
 count='' word=''

@@ -21,7 +21,6 @@ pub(super) fn find_refusals(file: &ClusterFile, facts: &Facts, machines: &[Machi
     let mut refusals = Vec::new();
     for &machine in machines {
         let mut problems = check_host(file, machine);
-        problems.extend(check_release(facts, machine));
         let names = Role::ALL
             .into_iter()
             .filter_map(|role| check_name(facts, machines, machine, role));
@@ -37,11 +36,14 @@ pub(super) fn find_refusals(file: &ClusterFile, facts: &Facts, machines: &[Machi
     let is_foreign = facts.context == ContextState::Foreign;
     if let Some(cluster) = &facts.cluster {
         refusals.extend(check_init(file, facts));
-        refusals.extend(
-            leaving_nodes(cluster, machines)
-                .into_iter()
-                .filter_map(check_volumes),
-        );
+        // A change of the release deletes no node, so the volumes of a lost machine must not block it.
+        if !super::changes_release(file, facts) {
+            refusals.extend(
+                leaving_nodes(cluster, machines)
+                    .into_iter()
+                    .filter_map(check_volumes),
+            );
+        }
         refusals.extend(is_foreign.then(|| {
             format!("your context {name} has another CA than the cluster on these hosts; {advice}")
         }));
@@ -88,6 +90,16 @@ pub(super) fn recorded_init(facts: &Facts) -> Option<&InitSettings> {
         .iter()
         .filter(|host| host.has_joined())
         .find_map(|host| host.record.as_ref()?.init.as_ref())
+}
+
+pub(super) fn check_space(host: &HostFacts) -> Option<String> {
+    (host.free_bytes < FREE_BYTES_MIN).then(|| {
+        format!(
+            "has only {} MiB free in /usr or /var; the installation needs {} MiB",
+            host.free_bytes >> 20,
+            FREE_BYTES_MIN >> 20
+        )
+    })
 }
 
 fn check_init(file: &ClusterFile, facts: &Facts) -> Option<String> {
@@ -141,12 +153,8 @@ fn check_host(file: &ClusterFile, machine: Machine<'_>) -> Vec<String> {
             facts.conflicting_units
         ));
     }
-    if facts.free_bytes < FREE_BYTES_MIN && !machine.roles_to_install().is_empty() {
-        problems.push(format!(
-            "has only {} MiB free in /usr or /var; the installation needs {} MiB",
-            facts.free_bytes >> 20,
-            FREE_BYTES_MIN >> 20
-        ));
+    if facts.journal.is_none() && !machine.roles_to_install().is_empty() {
+        problems.extend(check_space(facts));
     }
     if facts.leftovers == Leftovers::Unexplained {
         problems.push(
@@ -165,35 +173,6 @@ fn check_host(file: &ClusterFile, machine: Machine<'_>) -> Vec<String> {
         problems.push(format!("the controller advertises {}, not {address}; change its address by hand first (docs/guides/maintenance.md)", identity.address));
     }
     problems
-}
-
-/// Refuses a release that differs from the programs of a service that has joined. An upgrade would be planned in this case.
-fn check_release(facts: &Facts, machine: Machine<'_>) -> Option<String> {
-    let host = machine.facts;
-    // A leaving controller still replicates its data to the new ones.
-    let roles = Role::ALL
-        .into_iter()
-        .filter(|role| *role == Controller || machine.spec.has(*role));
-    let services = roles.map(|role| host.service(role));
-    let versions = Vec::from_iter(
-        services
-            .filter(|service| service.identity.is_some())
-            .filter_map(|service| service.version.as_ref()),
-    );
-    let is_other_build = host.record.as_ref().is_some_and(|record| {
-        record.programs == host.programs && !record.packages.is_subset(&facts.release_checksums)
-    });
-    let difference = match versions
-        .iter()
-        .find(|version| ***version != facts.release_version)
-    {
-        Some(version) => format!("version {version}, but the release is {}", facts.release_version),
-        None if is_other_build && !versions.is_empty() => "another build than the release's".to_owned(),
-        None => return None,
-    };
-    Some(format!(
-        "runs {difference}; this command cannot change the release, so upgrade by hand first (docs/guides/upgrade.md)"
-    ))
 }
 
 fn check_name(facts: &Facts, machines: &[Machine<'_>], machine: Machine<'_>, role: Role) -> Option<String> {

@@ -1,5 +1,7 @@
 //! Runs plans against a model of the hosts and the cluster, which asserts the safety of every step.
 
+mod upgrade;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -22,6 +24,10 @@ fn cluster_file(roles: &[&[Role]], setting: u8) -> ClusterFile {
         name: "prod".to_owned(),
         hosts: hosts.collect(),
         manifests: "x".repeat(setting.into()),
+        objects: (0..setting)
+            .map(|number| format!("addresspool/{number}"))
+            .collect(),
+        lease_ms: (setting > 0).then(|| u32::from(setting) * 10_000),
         backups: (setting > 1).then(Backups::default),
         ..ClusterFile::default()
     }
@@ -47,6 +53,8 @@ struct World {
     nodes: BTreeSet<String>,
     last_id: u64,
     manifests: String,
+    objects: BTreeSet<String>,
+    lease_ms: u32,
     context: Option<Vec<u64>>,
 }
 
@@ -116,7 +124,10 @@ impl World {
                 ca: String::new(),
                 members: members.collect(),
                 nodes: nodes.collect(),
-                objects_differ: !file.manifests.is_empty() && self.manifests != file.manifests,
+                objects_differ: !file.manifests.is_empty()
+                    && (self.manifests != file.manifests || self.objects != file.objects),
+                objects: self.objects.clone(),
+                lease_ms: Some(self.lease_ms),
             }),
             release_checksums: Role::ALL.iter().map(Role::to_string).collect(),
             context: match &self.context {
@@ -162,6 +173,7 @@ impl World {
             id,
             name: name.clone(),
             address: String::new(),
+            level: 20,
             state,
         };
         spend()?;
@@ -192,6 +204,7 @@ impl World {
                 host.leftovers = Leftovers::Interrupted;
                 spend()?;
                 self.last_id = 1;
+                self.lease_ms = file.lease_ms.unwrap_or_default();
                 self.members.push(member(1, MemberState::Follower));
                 (host.services[0].identity, host.leftovers) = (identity(1), Leftovers::None);
                 spend()?;
@@ -265,7 +278,13 @@ impl World {
                 spend()?;
                 host.services[*role as usize].identity = None;
             }
-            Action::ApplyObjects => self.manifests.clone_from(&file.manifests),
+            Action::ApplyObjects => {
+                self.manifests.clone_from(&file.manifests);
+                self.objects.extend(file.objects.clone());
+            }
+            Action::DeleteObject(object) => assert!(self.objects.remove(object) && step.is_removal()),
+            Action::SetLease(lease_ms) => self.lease_ms = *lease_ms,
+            Action::Upgrade(_) => panic!("{step}: the release has not changed"),
             Action::ScheduleBackups => host.backups = file.backups.as_ref().map(Backups::fingerprint),
             Action::UnscheduleBackups => host.backups = None,
             Action::WriteContexts => {
@@ -289,7 +308,7 @@ impl World {
                 );
                 outcome?;
             }
-            if !plan.is_partial {
+            if plan.sequel == Sequel::Done {
                 return Some(());
             }
         }
@@ -331,6 +350,8 @@ proptest! {
             let mut resumed = world.clone();
             resumed.apply(&file, usize::MAX);
             prop_assert_eq!(describe(&file, &resumed.observe(&file)), [""; 0]);
+            prop_assert_eq!(&resumed.objects, &file.objects);
+            prop_assert!(file.lease_ms.is_none_or(|lease_ms| lease_ms == resumed.lease_ms));
             let hosts_with = |role| Vec::from_iter((0..5).filter(|index| roles[*index].contains(&role)));
             prop_assert_eq!(resumed.serving(), hosts_with(Controller));
             prop_assert_eq!(resumed.members.len(), hosts_with(Controller).len());
@@ -343,7 +364,7 @@ proptest! {
 #[test]
 fn unsafe_changes_are_refused() {
     type Change = fn(&mut ClusterFile, &mut Facts);
-    let cases: [(&str, Change); 16] = [
+    let cases: [(&str, Change); 14] = [
         ("different clusters", |_, facts| {
             facts.hosts[1].services[1]
                 .identity
@@ -359,13 +380,11 @@ fn unsafe_changes_are_refused() {
         ("change its address by hand", |file, _| {
             file.hosts[1].address = Some([192, 0, 2, 9].into())
         }),
-        ("\"leaseMs\":6000", |file, _| file.init.lease_ms += 1),
+        ("\"cluster.local\"", |file, _| file.init.cluster_domain.push('x')),
         ("initialized by hand", |file, facts| {
-            file.init.lease_ms += 1;
+            file.init.cluster_domain.push('x');
             facts.hosts.iter_mut().for_each(|host| host.record = None);
         }),
-        ("the release is 2", |_, facts| facts.release_version.push('2')),
-        ("another build", |_, facts| facts.release_checksums.clear()),
         ("same name as h0", |_, facts| facts.hosts[1] = fresh_host(0)),
         ("another running machine", |_, facts| {
             facts.hosts[1] = fresh_host(1)

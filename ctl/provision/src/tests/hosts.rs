@@ -237,3 +237,33 @@ async fn settings_that_the_program_does_not_list_are_refused() {
     assert_fails(session.call(&words).await, &["has no setting BULKHEAD_BRIDG;"]);
     session.close().await;
 }
+
+#[tokio::test]
+async fn each_host_needs_the_files_of_its_own_architecture() {
+    let Some(lab) = Lab::start(&["a", "b"]).await else {
+        return;
+    };
+    lab.run("echo 'echo Linux x86_64' >a/usr/local/bin/uname; echo 'echo Linux aarch64' >b/usr/local/bin/uname; chmod +x ?/usr/local/bin/uname");
+    lab.run("sed -i 's/keyFile: signer.pub/unsigned: true/' cluster.yaml; rm release/*");
+    let add = |name| {
+        lab.run(&format!(
+            "cd release; echo {name} >bulkhead-{name}; sha256sum bulkhead-* >SHA256SUMS"
+        ))
+    };
+    add("1.2.3-x86_64.tar.xz");
+    add("ctl-1.2.3-macos-aarch64.tar.gz");
+    assert_fails(
+        lab.apply().await,
+        &["b: install.sh: ", "no files for this aarch64 machine"],
+    );
+    add("1.2.3-aarch64.tar.xz");
+    // The files are not archives, so each installation fails with the name of the file that it has received and verified.
+    lab.run("for h in a b; do for p in systemd-sysusers nft ip tc; do ln -s /bin/true $h/usr/local/bin/$p; done; done");
+    assert_fails(
+        lab.apply().await,
+        &[
+            "a: install.sh: cannot unpack bulkhead-1.2.3-x86_64",
+            "b: install.sh: cannot unpack bulkhead-1.2.3-aarch64",
+        ],
+    );
+}

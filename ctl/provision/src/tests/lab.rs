@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::ssh::Session;
-use crate::{ClusterFile, ProvisionError, Provisioner, SshOptions};
+use crate::{CheckOptions, ClusterFile, ProvisionError, Provisioner, SshOptions};
 
 /// The password of the user `ann`. The user `bob` needs none for sudo, and `eve` may not use sudo.
 pub(super) const PASSWORD: &str = "it's $secret";
@@ -130,7 +130,12 @@ impl Lab {
             super::contexts::contexts_in(self.directory.path()),
         );
         let provisioner = Provisioner::connect(file, contexts, &self.options(None)).await?;
-        let result = async { provisioner.execute(&provisioner.plan().await?, &drop).await }.await;
+        let result = async {
+            provisioner
+                .execute(&provisioner.plan().await?, &CheckOptions::default(), &drop)
+                .await
+        }
+        .await;
         provisioner.close().await;
         result
     }

@@ -3,8 +3,11 @@
 use std::cell::RefCell;
 use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use provision::{ClusterFile, Contexts, Plan, ProvisionError, Provisioner, SshOptions, Step};
+use provision::{
+    CheckOptions, ClusterFile, Contexts, Plan, ProvisionError, Provisioner, Sequel, SshOptions, Step,
+};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::commands::config::kubeconfig;
@@ -12,8 +15,8 @@ use crate::config::Config;
 use crate::error::CtlError;
 use crate::output::Output;
 
-/// Two plans may only start controllers: first the remaining ones, and then the leaving ones.
-const PLANS_MAX: usize = 3;
+/// Two plans may only start controllers. A rollback, an upgrade and the file's other changes can follow.
+const PLANS_MAX: usize = 5;
 /// The length limit of a password or a confirmation.
 const LINE_BYTES_MAX: u64 = 4096;
 
@@ -28,9 +31,21 @@ pub(super) struct ApplyArgs {
     /// Execute the plan without asking for confirmation
     #[arg(short, long)]
     yes: bool,
-    /// Let --yes also confirm the removal of controllers and nodes
+    /// Let --yes also confirm the removal of controllers, nodes, address pools and ACME issuers
     #[arg(long, requires = "yes")]
     allow_removal: bool,
+    /// Upgrade although the pre-upgrade check lists objects whose meaning changes
+    #[arg(long)]
+    accept_changes: bool,
+    /// Upgrade agents without running a test pod on each node, and without checking its pods and their network
+    #[arg(long)]
+    skip_pod_checks: bool,
+    /// How long each upgraded service must run without a crash before the upgrade continues
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::age::parse_duration)]
+    settle_time: u64,
+    /// How long to wait for each health check; an upgrade is rolled back after this time
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = crate::age::parse_duration)]
+    health_timeout: u64,
     /// Prompt for the sudo password of the hosts; without a terminal, read it from standard input
     #[arg(long)]
     ask_sudo_password: bool,
@@ -76,20 +91,29 @@ pub(super) async fn run(args: ApplyArgs, config: &Path, out: &mut Output) -> Res
 }
 
 async fn converge(provisioner: &Provisioner, args: &ApplyArgs, out: &mut Output) -> Result<(), CtlError> {
-    for _ in 0..PLANS_MAX {
+    let options = CheckOptions {
+        health_timeout: Duration::from_secs(args.health_timeout),
+        settle_time: Duration::from_secs(args.settle_time),
+        accepts_changes: args.accept_changes,
+        skips_pods: args.skip_pod_checks,
+    };
+    for number in 0..PLANS_MAX {
         let proposal = provisioner.plan().await.map_err(convert_error)?;
         let plan = &proposal.plan;
         for warning in &plan.warnings {
             out.note(format_args!("warning: {warning}"));
         }
         if plan.steps().next().is_none() {
-            return out.line("No changes: the cluster matches the file.");
+            return out.line(match number {
+                0 => "No changes: the cluster matches the file.",
+                _ => "The cluster matches the file.",
+            });
         }
         out.line("Plan:")?;
         plan.steps()
             .try_for_each(|step| out.line(format_args!("  {step}")))?;
-        if plan.is_partial {
-            out.line("The cluster has no quorum, so another plan follows these steps.")?;
+        if plan.sequel == Sequel::Replan {
+            out.line("If the file has other changes, another plan follows these steps.")?;
         }
         if args.dry_run {
             return Ok(());
@@ -97,14 +121,12 @@ async fn converge(provisioner: &Provisioner, args: &ApplyArgs, out: &mut Output)
         confirm(plan, args, out).await?;
         let shared = RefCell::new(&mut *out);
         let result = provisioner
-            .execute(&proposal, &|line| shared.borrow_mut().note(line))
+            .execute(&proposal, &options, &|line| shared.borrow_mut().note(line))
             .await;
         result.map_err(|error| {
-            CtlError::rejected(format!(
-                "{error}\nfix the cause, and run the command again to resume"
-            ))
+            CtlError::rejected(format!("{error}\nfix the cause, and run the command again"))
         })?;
-        if !plan.is_partial {
+        if plan.sequel == Sequel::Done {
             return out.line("The cluster matches the file.");
         }
     }
@@ -116,7 +138,7 @@ async fn converge(provisioner: &Provisioner, args: &ApplyArgs, out: &mut Output)
 async fn confirm(plan: &Plan, args: &ApplyArgs, out: &mut Output) -> Result<(), CtlError> {
     let (question, expected, flags, is_confirmed) = match plan.steps().any(Step::is_removal) {
         true => (
-            "This plan removes machines from the cluster.",
+            "This plan removes machines or objects from the cluster.",
             "remove",
             "--yes --allow-removal",
             args.allow_removal,
