@@ -348,7 +348,7 @@ pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: boo
         os_image: os_image(&read_or_empty("/etc/os-release")),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         operating_system: "linux".to_owned(),
-        architecture: architecture(std::env::consts::ARCH).to_owned(),
+        architecture: base::ARCHITECTURE.to_owned(),
         cgroup_mode: cgroup_mode.to_owned(),
         selinux: selinux.to_owned(),
         idmapped_mounts,
@@ -365,15 +365,6 @@ pub(crate) fn system_info(layout: &runtime::cgroup::Layout, idmapped_mounts: boo
 fn os_image(text: &str) -> String {
     let value = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     value.unwrap_or("Linux").trim_matches(['"', '\'']).to_owned()
-}
-
-/// Translates Rust's name of an architecture to the name that images and Kubernetes use.
-fn architecture(name: &str) -> &str {
-    match name {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 #[cfg(test)]

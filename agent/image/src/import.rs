@@ -16,7 +16,8 @@ use super::bounded::LimitedReader;
 use super::layer::{Compression, decompress, detect_compression};
 use super::layer_store::{ExpectedLayer, LayerStack, all_directory_names, check_layer_count};
 use super::lower_layers::LowerLayers;
-use super::manifest::{Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, Platform, compatible_entries};
+use super::manifest::{Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, compatible_entries};
+use super::platform::PlatformMatcher;
 use super::{
     ConfigDocument, Digest, Image, ImageError, ImageRecord, Store, normalize, now_ms, parse_document, unpack,
 };
@@ -47,6 +48,15 @@ pub enum ImportError {
     Missing {
         /// The missing file.
         part: String,
+    },
+    /// The archive lists the node's platform, but lacks its manifest.
+    #[error(
+        "the archive lacks the linux/{} image of {reference}; export all platforms, or select other nodes with --node",
+        base::ARCHITECTURE
+    )]
+    PlatformNotExported {
+        /// The image.
+        reference: String,
     },
     /// A file of the archive could not be added to the store.
     #[error(transparent)]
@@ -162,10 +172,11 @@ impl Store {
         reference: &str,
         entries: Vec<Descriptor>,
     ) -> Result<Image, ImportError> {
+        let mut matcher = PlatformMatcher::new(base::ARCHITECTURE);
         // The name resolves to the top-level entry's digest, as in a registry. A single entry is accepted without a platform.
         let (entries, only) = match entries.len() {
             1 => (entries, true),
-            _ => (compatible_entries(entries), false),
+            _ => (compatible_entries(entries, &mut matcher), false),
         };
         let mut left: Vec<_> = entries
             .into_iter()
@@ -176,20 +187,24 @@ impl Store {
             let Some((digest, entry, depth)) = left.pop() else {
                 break;
             };
+            // An export of one platform keeps the image's whole index, but omits the other manifests.
+            if depth > 0 && entry.platform.is_some() && !parts.files.contains_key(&blob_path(&entry.digest)) {
+                return Err(ImportError::PlatformNotExported {
+                    reference: reference.to_owned(),
+                });
+            }
             let bytes = parts.read_blob(&entry)?;
             match Manifest::parse(&bytes, &entry.media_type, || format!("manifest {}", entry.digest))? {
                 Manifest::Index(entries) if depth < INDEX_DEPTH_MAX => {
-                    let entries = compatible_entries(entries).into_iter().rev();
+                    let entries = compatible_entries(entries, &mut matcher).into_iter().rev();
                     left.extend(entries.map(|entry| (digest.clone(), entry, depth + 1)));
                 }
                 Manifest::Index(_) => {}
                 Manifest::Image(manifest) => {
                     let config = parts.read_blob(&manifest.config)?;
                     let has_platform = entry.platform.is_some() || (only && depth == 0);
-                    if !has_platform
-                        && !parse_document::<Platform>(&config, || format!("configuration of {reference}"))?
-                            .is_compatible()
-                    {
+                    let what = || format!("configuration of {reference}");
+                    if !has_platform && !matcher.accepts(&parse_document(&config, what)?) {
                         continue;
                     }
                     let layers: Vec<ArchiveFile> = manifest
@@ -209,7 +224,7 @@ impl Store {
                 }
             }
         }
-        Err(no_matching_platform(reference).into())
+        Err(matcher.into_error(reference).into())
     }
 
     fn import_docker(&self, parts: &ArchiveIndex, name: Option<&str>) -> Result<Vec<Image>, ImportError> {
@@ -262,6 +277,8 @@ impl Store {
         let size = archive.metadata().map_err(failed)?.len();
         let layer = self.add_layer(clone_and_rewind(archive).map_err(failed)?, size, None)?;
         let _hold = self.pin_layers(std::slice::from_ref(&layer.name));
+        // A root file system declares no platform, and nothing reads this one. It is fixed so that the image has the same digest on
+        // every node.
         let config = json!({
             "architecture": "amd64", "os": "linux",
             "config": { "Cmd": defaults.cmd, "Env": ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"] },
@@ -344,14 +361,6 @@ fn annotated_name(entry: &Descriptor) -> Option<String> {
         .find_map(|key| annotations.get(*key))
         .filter(|own| normalize_name(own).is_ok())
         .cloned()
-}
-
-/// Builds the error for an index that has no image for this platform.
-pub(super) fn no_matching_platform(reference: &str) -> ImageError {
-    ImageError::Invalid {
-        what: reference.to_owned(),
-        reason: "it has no image for linux/amd64".to_owned(),
-    }
 }
 
 fn normalize_name(name: &str) -> Result<String, ImportError> {

@@ -31,6 +31,7 @@ mod manifest;
 #[cfg(test)]
 mod mock_registry;
 mod pipeline;
+mod platform;
 mod progress;
 mod pull;
 mod read_ahead;

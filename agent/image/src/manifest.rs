@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::platform::{Platform, PlatformMatcher};
 use super::{Digest, ImageError, parse_document};
 
 /// Limits on the nesting depth of indexes, and on the number of manifests examined to find an image.
@@ -38,17 +39,6 @@ pub(super) struct Descriptor {
     /// Download URLs of a foreign layer, which the registry does not store (descriptor.md, `urls`).
     pub urls: Option<Vec<String>>,
     pub platform: Option<Platform>,
-}
-
-/// The platform of an index entry or an image configuration.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Platform {
-    architecture: String,
-    os: String,
-    variant: Option<String>,
-    #[serde(rename = "os.features")]
-    os_features: Option<Vec<String>>,
 }
 
 /// The union of the fields of all manifest formats.
@@ -126,43 +116,20 @@ fn is_index_type(media_type: &str) -> Option<bool> {
     }
 }
 
-/// Returns the index entries that can run on this machine, best first: amd64, then 386, then entries without a platform, for
-/// which the configuration decides. As in containerd (`images/image.go`, `Manifest`; `platforms.Only`), an entry for a newer CPU
-/// `variant` is never selected. Attestations have the platform `unknown/unknown`.
-pub(super) fn compatible_entries(index: Vec<Descriptor>) -> Vec<Descriptor> {
+/// Returns the index entries that can run on the node, best first. Entries without a platform come last; their configuration decides
+/// (containerd, `images/image.go`, `Manifest`).
+pub(super) fn compatible_entries(index: Vec<Descriptor>, matcher: &mut PlatformMatcher) -> Vec<Descriptor> {
     let mut fitting: Vec<(u32, Descriptor)> = index
         .into_iter()
         // image-index.md, `manifests`: a media type that is not known "MUST be ignored".
         .filter(|entry| entry.media_type.is_empty() || is_index_type(&entry.media_type).is_some())
         .filter_map(|entry| match &entry.platform {
-            Some(platform) => Some((platform.rank()?, entry)),
+            Some(platform) => Some((matcher.rank(platform)?, entry)),
             None => Some((u32::MAX, entry)),
         })
         .collect();
     fitting.sort_by_key(|(rank, _)| *rank);
     fitting.into_iter().map(|(_, entry)| entry).collect()
-}
-
-impl Platform {
-    /// Ranks the platform for this machine, lowest best. Returns `None` if it is incompatible (containerd's `platforms`,
-    /// `Normalize` and `Match`).
-    fn rank(&self) -> Option<u32> {
-        let variant = self.variant.as_deref().unwrap_or_default().to_ascii_lowercase();
-        let os = self.os.to_ascii_lowercase();
-        if !matches!(&*os, "linux" | "") || self.os_features.as_ref().is_some_and(|all| !all.is_empty()) {
-            return None;
-        }
-        match (&*self.architecture.to_ascii_lowercase(), &*variant) {
-            ("amd64" | "x86_64" | "x86-64", "" | "v1") => Some(0),
-            ("386", "") | ("i386", _) => Some(1),
-            _ => None,
-        }
-    }
-
-    /// Whether an image configuration is compatible with this machine. One without an architecture is accepted.
-    pub(super) fn is_compatible(&self) -> bool {
-        self.architecture.is_empty() || self.rank().is_some()
-    }
 }
 
 #[cfg(test)]
@@ -188,7 +155,7 @@ mod tests {
         let Ok(Manifest::Index(index)) = Manifest::parse(bytes.as_bytes(), INDEX, String::new) else {
             panic!("{bytes} is an index");
         };
-        let all = compatible_entries(index);
+        let all = compatible_entries(index, &mut PlatformMatcher::new("amd64"));
         all.iter()
             .map(|entry| entry.digest.hex().parse().unwrap())
             .collect()
@@ -234,7 +201,10 @@ mod tests {
         let entry = |media_type: &str| json!({"mediaType": media_type, "digest": digest(1)});
         let index = [entry("application/x"), entry(INDEX), entry("")];
         let index = index.map(|entry| serde_json::from_value(entry).unwrap());
-        assert_eq!(compatible_entries(index.into()).len(), 2);
+        assert_eq!(
+            compatible_entries(index.into(), &mut PlatformMatcher::new("amd64")).len(),
+            2
+        );
     }
 
     #[test]

@@ -164,8 +164,7 @@ impl Content {
     /// Adds an image with these layers and returns the descriptor of its manifest.
     pub(super) fn image(&mut self, layers: &[Vec<u8>]) -> Value {
         let diff_ids: Vec<Digest> = layers.iter().map(|layer| Digest::sha256(layer)).collect();
-        let config =
-            json!({"architecture": "amd64", "os": "linux", "config": {}, "rootfs": {"diff_ids": diff_ids}});
+        let config = json!({"architecture": base::ARCHITECTURE, "os": "linux", "config": {}, "rootfs": {"diff_ids": diff_ids}});
         let config = self.add("blobs", config.to_string().into_bytes());
         let layers: Vec<Value> = layers
             .iter()

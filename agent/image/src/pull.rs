@@ -14,11 +14,9 @@ use http::StatusCode;
 use outbound::{HttpClient, HttpError, Routing};
 use tokio::sync::OwnedMutexGuard;
 
-use super::import::no_matching_platform;
 use super::layer_store::{all_directory_names, check_layer_count};
-use super::manifest::{
-    self, Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, Platform, compatible_entries,
-};
+use super::manifest::{self, Descriptor, INDEX_DEPTH_MAX, MANIFESTS_MAX, Manifest, compatible_entries};
+use super::platform::PlatformMatcher;
 use super::reference::Reference;
 use super::registry::auth::Login;
 use super::registry::credentials::Credentials;
@@ -437,13 +435,12 @@ impl Pull<'_> {
         &self,
         entries: Vec<Descriptor>,
     ) -> Result<(Digest, manifest::Image, Vec<u8>), PullError> {
-        let below = |entries, depth| {
-            compatible_entries(entries)
-                .into_iter()
-                .rev()
-                .map(move |entry| (entry, depth))
+        let mut matcher = PlatformMatcher::new(base::ARCHITECTURE);
+        let below = |entries, depth, matcher: &mut PlatformMatcher| {
+            let entries = compatible_entries(entries, matcher).into_iter().rev();
+            entries.map(move |entry| (entry, depth))
         };
-        let mut left: Vec<_> = below(entries, 1).collect();
+        let mut left: Vec<_> = below(entries, 1, &mut matcher).collect();
         for _ in 0..MANIFESTS_MAX {
             let Some((entry, depth)) = left.pop() else {
                 break;
@@ -451,18 +448,19 @@ impl Pull<'_> {
             let (bytes, _) = self.fetch_manifest(&entry.digest.to_string()).await?;
             let what = || format!("manifest {}", entry.digest);
             match Manifest::parse(&bytes, &entry.media_type, what)? {
-                Manifest::Index(entries) if depth < INDEX_DEPTH_MAX => left.extend(below(entries, depth + 1)),
+                Manifest::Index(entries) if depth < INDEX_DEPTH_MAX => {
+                    left.extend(below(entries, depth + 1, &mut matcher));
+                }
                 Manifest::Index(_) => {}
                 Manifest::Image(image) => {
                     let config = self.fetch_config(&image.config).await?;
-                    if entry.platform.is_some() || parse_document::<Platform>(&config, what)?.is_compatible()
-                    {
+                    if entry.platform.is_some() || matcher.accepts(&parse_document(&config, what)?) {
                         return Ok((entry.digest, image, config));
                     }
                 }
             }
         }
-        Err(no_matching_platform(&self.reference.to_string()).into())
+        Err(matcher.into_error(&self.reference.to_string()).into())
     }
 
     /// Fetches a manifest. If `wanted` is a digest, verifies the manifest against it.

@@ -217,10 +217,9 @@ fn multi_platform_layout_imports_this_platforms_image() {
         entry["mediaType"] = "application/vnd.oci.image.manifest.v1+json".into();
         (entry, files)
     };
-    let platform =
-        |variant: &str| serde_json::json!({"os": "linux", "architecture": "amd64", "variant": variant});
+    let platform = |variant: &str| serde_json::json!({"os": "linux", "architecture": base::ARCHITECTURE, "variant": variant});
     let (newer, mut files) = entry("newer", platform("v3"));
-    let (own, more) = entry("own", platform("v1"));
+    let (own, more) = entry("own", platform(""));
     files.extend(more);
     let inner = serde_json::json!({"manifests": [newer, own]})
         .to_string()
@@ -244,6 +243,11 @@ fn multi_platform_layout_imports_this_platforms_image() {
             .remove(0);
         assert_eq!(image.digest, expected);
     }
+    let manifest = own["digest"].as_str().unwrap().replace(':', "/");
+    files.remove(&format!("blobs/{manifest}")).unwrap();
+    let all: Vec<(&str, &[u8])> = files.iter().map(|(path, bytes)| (&**path, &**bytes)).collect();
+    let error = Fixture::new().import(&build_tar(&all), Some("x")).unwrap_err();
+    assert!(error.to_string().contains("export all platforms"), "{error}");
 }
 
 #[test]

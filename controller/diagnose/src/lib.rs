@@ -20,6 +20,7 @@ mod network_policy;
 mod node;
 mod node_certificate;
 mod other_controllers;
+mod platform;
 mod pod;
 mod quota;
 mod rollout;

@@ -70,7 +70,8 @@ impl Diagnoser<'_> {
                     .map(|container| (container, false)),
             );
         for (container, init) in containers {
-            causes.extend(self.diagnose_container(&subject, container, init, ended));
+            let found = self.diagnose_container(&subject, container, init, ended);
+            causes.extend(found.map(|cause| self.add_platform_hint(cause, node)));
         }
         if status.phase == "Failed" && !causes.iter().any(|cause| cause.severity == Severity::Error) {
             let message = non_empty_or(&status.message, "the pod has failed and is not started again");

@@ -40,6 +40,10 @@ impl Cluster {
                 ("memory".to_owned(), quantity("1Gi")),
             ]
             .into(),
+            node_info: Some(proto::v1::NodeSystemInfo {
+                architecture: "arm64".to_owned(),
+                ..Default::default()
+            }),
             ..Default::default()
         };
         cluster.0.execute(node_report("n1", status));
@@ -237,6 +241,43 @@ fn a_missing_image_and_its_remedy_are_named() {
     let reasons = cluster.why(Kind::Pod, "absent");
     assert!(reasons[0].message.contains("127.0.0.1:1"), "{reasons:?}");
     assert!(reasons[0].hint.contains("ctl image import"), "{reasons:?}");
+}
+
+#[test]
+fn image_for_another_architecture_is_explained() {
+    let failed = ContainerState {
+        terminated: Some(ContainerStateTerminated {
+            exit_code: 128,
+            reason: "StartError".to_owned(),
+            message: "exec: \"/app\": exec format error".to_owned(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    for status in [
+        waiting(
+            "ImagePullBackOff",
+            "app: it has no image for linux/arm64, only for linux/amd64",
+        ),
+        ContainerStatus {
+            last_state: Some(failed.clone()),
+            ..waiting("CrashLoopBackOff", "")
+        },
+        ContainerStatus {
+            state: Some(failed),
+            ..Default::default()
+        },
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.running("app", status);
+        let reasons = cluster.why(Kind::Pod, "app");
+        for part in [
+            "node/n1 is linux/arm64",
+            "kubernetes.io/arch in spec.nodeSelector",
+        ] {
+            assert!(reasons[0].hint.contains(part), "{part}: {reasons:?}");
+        }
+    }
 }
 
 #[test]

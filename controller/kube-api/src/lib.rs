@@ -286,7 +286,8 @@ impl KubeEndpoint {
                 &json!({
                     "major": "1", "minor": MINOR, "gitVersion": VERSION, "gitCommit": "", "gitTreeState": "clean",
                     "emulationMajor": "1", "emulationMinor": MINOR, "minCompatibilityMajor": "1", "minCompatibilityMinor": "33",
-                    "buildDate": "1970-01-01T00:00:00Z", "goVersion": "", "compiler": "rustc", "platform": "linux/amd64",
+                    "buildDate": "1970-01-01T00:00:00Z", "goVersion": "", "compiler": "rustc",
+                    "platform": format!("linux/{}", base::ARCHITECTURE),
                 }),
             ),
             Route::Liveness => text(StatusCode::OK, "ok".to_owned()),

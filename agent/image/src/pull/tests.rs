@@ -93,7 +93,7 @@ async fn image_for_this_platform_is_pulled() {
     };
     let newer = image(
         "v3",
-        json!({"os": "linux", "architecture": "amd64", "variant": "v3"}),
+        json!({"os": "linux", "architecture": base::ARCHITECTURE, "variant": "v3"}),
     );
     let attestation = image("attestation", json!({"os": "unknown", "architecture": "unknown"}));
     let own = image("own", Value::Null);
@@ -115,7 +115,11 @@ async fn image_for_this_platform_is_pulled() {
     let image = node.pull(&server).await.unwrap();
     assert!(image.layers[0].join("own").is_file());
     let error = node.pull_error(&server).await;
-    assert!(error.contains("no image for linux/amd64"), "{error}");
+    let expected = format!(
+        "no image for linux/{0}, only for linux/{0}/v3",
+        base::ARCHITECTURE
+    );
+    assert!(error.ends_with(&expected), "{error}");
 }
 
 #[tokio::test]
