@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn cgroup_is_limited_to_its_request_and_zero_for_other_sizes() {
-        let [small, large] = SIZES;
+        let [small, large, ..] = SIZES;
         let held = |offered: &[(PageSize, u64)], bytes: i64| -> Vec<(String, i64)> {
             let all = limits(offered, |size| if size == small { bytes } else { 0 })
                 .into_iter()

@@ -20,19 +20,22 @@ pub struct PageSize {
     pub bytes: i64,
 }
 
-/// The page sizes of x86-64.
-pub const SIZES: [PageSize; 2] = [
-    PageSize {
-        resource: "hugepages-2Mi",
-        bytes: 2 << 20,
-    },
-    PageSize {
-        resource: "hugepages-1Gi",
-        bytes: 1 << 30,
-    },
+/// The page sizes of x86-64, followed by those that only arm64 has. The sizes of an arm64 node depend on its base page size (Linux,
+/// arch/arm64/hugetlbpage.rst).
+pub const SIZES: [PageSize; 6] = [
+    PageSize::new("hugepages-2Mi", 2 << 20),
+    PageSize::new("hugepages-1Gi", 1 << 30),
+    PageSize::new("hugepages-64Ki", 64 << 10),
+    PageSize::new("hugepages-32Mi", 32 << 20),
+    PageSize::new("hugepages-512Mi", 512 << 20),
+    PageSize::new("hugepages-16Gi", 16 << 30),
 ];
 
 impl PageSize {
+    const fn new(resource: &'static str, bytes: i64) -> Self {
+        Self { resource, bytes }
+    }
+
     /// Returns the page size of a resource, if it is a huge page resource.
     pub fn from_resource(resource: &str) -> Option<PageSize> {
         SIZES.into_iter().find(|size| size.resource == resource)

@@ -35,7 +35,7 @@ fn huge_page_requests_equal_limits_and_volumes_match_the_pod() {
         &format!("{RESOURCES}.requests[hugepages-2Mi]"),
         "cannot be overcommitted: must be the limit, 4Mi",
     );
-    let [small, large] = SIZES;
+    let [small, large, ..] = SIZES;
     let size = |limits: &str, medium: &str| {
         PageSize::from_medium(
             medium,
@@ -169,4 +169,20 @@ fn resize_changes_cpu_and_memory_but_removes_nothing() {
     );
     let sidecar = |cpu| first(", restartPolicy: Always", cpu);
     assert_eq!(resize::apply_resize(&sidecar(1), &sidecar(2)), Ok(sidecar(2)));
+}
+
+#[test]
+fn huge_page_sizes_of_arm64_require_level_21() {
+    for size in ["64Ki", "32Mi", "512Mi", "16Gi"] {
+        let limits = format!(", resources: {{limits: {{hugepages-{size}: {size}}}}}");
+        let required = model::encoding::level::required(&spec(&limits, ""), "bulkhead.v1.PodSpec");
+        assert_eq!(required, 21, "{size}");
+        let medium = format!("HugePages-{size}");
+        let spec = spec(
+            &limits,
+            &format!(", volumes: [{{name: v, emptyDir: {{medium: {medium}}}}}]"),
+        );
+        let page = PageSize::from_medium(&medium, &spec).unwrap().unwrap();
+        assert_eq!(page.pod_limit(&spec), page.bytes, "{size}");
+    }
 }
