@@ -58,7 +58,7 @@ pub fn seccomp(bytes: &[u8]) {
         .as_ref()
         .is_none_or(|list| list.is_empty() || list.iter().any(is_native));
     for number in 0..512 {
-        for arch in [filter::X86_64, filter::I386] {
+        for arch in [filter::NATIVE, filter::COMPAT] {
             let mut data = filter::Data {
                 number,
                 arch,
@@ -76,7 +76,12 @@ pub fn seccomp(bytes: &[u8]) {
 
 fn is_native(arch: &oci_spec::runtime::Arch) -> bool {
     use oci_spec::runtime::Arch;
-    matches!(arch, Arch::ScmpArchNative | Arch::ScmpArchX86_64)
+    matches!(
+        (arch, filter::NATIVE),
+        (Arch::ScmpArchNative, _)
+            | (Arch::ScmpArchX86_64, filter::X86_64)
+            | (Arch::ScmpArchAarch64, filter::AARCH64)
+    )
 }
 
 /// Checks the program's verdict for each system call that exactly one rule names without argument conditions.
@@ -96,7 +101,7 @@ fn answers(profile: &LinuxSeccomp, program: &[sys::seccomp::Instruction]) {
             };
             let data = filter::Data {
                 number,
-                arch: filter::X86_64,
+                arch: filter::NATIVE,
                 arguments: [3; 6],
             };
             let wanted = verdict(rule.action(), rule.errno_ret());

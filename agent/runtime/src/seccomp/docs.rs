@@ -12,7 +12,7 @@ Every container runs with this profile unless its security context disables it w
 
 The profile is an allow-list. A denied system call returns EPERM. An unlisted system call, such as one from a newer kernel,
 returns ENOSYS. If a container has a capability that a row names, the filter allows that system call; the other
-[isolation layers](../concepts/isolation.md) still apply. The rules cover the x86-64, x86 and x32 ABIs.
+[isolation layers](../concepts/isolation.md) still apply. The rules cover the x86-64, x86 and x32 ABIs on amd64, and the AArch64 and ARM ABIs on arm64.
 
 This page is generated from `agent/runtime/src/seccomp/syscalls.rs`, and a test checks that it is current.
 
@@ -74,6 +74,12 @@ pub fn render_docs() -> String {
             let needed = capability::names(1 << capability::number(capability));
             answer.push_str(&format!("{but} {}", needed.concat()));
         }
+    }
+    for name in super::profile::ARM_SYSCALLS {
+        rows.insert(
+            name,
+            ("allowed on arm64".to_owned(), "32-bit ARM programs need it"),
+        );
     }
     for (name, answer, why) in BY_ARGUMENT {
         rows.insert(name, (answer.to_owned(), why));

@@ -19,7 +19,11 @@ const BASELINE: [&str; 4] = [
     // Their use depends on the load. They are also too frequent to send to the monitor in audit mode.
     "brk clock_nanosleep futex madvise mmap mprotect mremap munmap nanosleep read",
     // A signal can interrupt the wait for the monitor, and a shell that receives SIGCHLD does not retry these calls.
-    "clone dup2 pipe2 vfork wait4",
+    if cfg!(target_arch = "aarch64") {
+        "clone dup2 dup3 pipe2 vfork wait4" // only 32-bit programs have dup2
+    } else {
+        "clone dup2 pipe2 vfork wait4"
+    },
 ];
 
 /// The treatment of a system call that the default profile allows and the list omits.

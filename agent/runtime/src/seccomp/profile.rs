@@ -34,7 +34,7 @@ const NAMESPACE_FLAGS: [u64; 7] = [
 
 /// ARM-specific system calls (arch/arm/include/uapi/asm/unistd.h). Every 32-bit program needs `set_tls` at startup, and JIT
 /// compilers need `cacheflush`. The last three are variants of generic system calls with a different argument order.
-const ARM_SYSCALLS: [&str; 6] = [
+pub(super) const ARM_SYSCALLS: [&str; 6] = [
     "set_tls",
     "cacheflush",
     "breakpoint",

@@ -214,5 +214,5 @@ fn run(program: &[Instruction], arch: u32, number: u32, arguments: Option<&[u64;
     }
 }
 
-#[cfg(all(test, target_arch = "x86_64"))]
+#[cfg(test)]
 mod tests;

@@ -151,6 +151,7 @@ pub(crate) fn drop_code_and_wait(
     let ret: isize;
     // SAFETY: madvise is safe as in `drop_pages`, and on failure the pages stay resident. The kernel writes at most
     // `events.len()` entries. A syscall clobbers rax, rcx and r11.
+    #[cfg(target_arch = "x86_64")]
     unsafe {
         std::arch::asm!(
             "syscall",
@@ -174,11 +175,39 @@ pub(crate) fn drop_code_and_wait(
             options(nostack),
         );
     }
+    // SAFETY: as above. arm64 has only epoll_pwait, which equals epoll_wait if its signal mask is null. A syscall clobbers only x0.
+    #[cfg(target_arch = "aarch64")]
+    unsafe {
+        std::arch::asm!(
+            "svc 0",
+            "mov x8, {epoll_pwait}",
+            "mov x0, {epoll}",
+            "mov x1, {events}",
+            "mov x2, {count}",
+            "svc 0",
+            epoll_pwait = const libc::SYS_epoll_pwait,
+            epoll = in(reg) epoll as isize,
+            events = in(reg) events.as_mut_ptr(),
+            count = in(reg) events.len(),
+            inout("x8") libc::SYS_madvise => _,
+            inout("x0") start => ret,
+            inout("x1") bytes => _,
+            inout("x2") libc::MADV_DONTNEED as isize => _,
+            // The timeout, the signal mask and its size; madvise ignores them.
+            in("x3") timeout_ms as isize,
+            in("x4") 0_usize,
+            in("x5") 0_usize,
+            options(nostack),
+        );
+    }
     usize::try_from(ret).map_err(|_| io::Error::from_raw_os_error(-ret as i32))
 }
 
 #[cfg(test)]
 mod tests {
+    /// Serializes the tests that drop the program's code, because one of them measures its resident size.
+    static CODE: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
     /// Returns the resident size of the executable's code mappings, in KiB.
     fn code_mapping_kib(key: &str) -> u64 {
         let own = std::fs::read_link("/proc/self/exe").unwrap();
@@ -196,6 +225,7 @@ mod tests {
 
     #[test]
     fn released_code_pages_fault_back_in() {
+        let _code = CODE.lock().unwrap();
         // Touches code in many pages.
         let sorted: Vec<String> = ["b", "a"].map(|text| format!("{text:?}")).into();
         let before = code_mapping_kib("Rss:");
@@ -216,6 +246,32 @@ mod tests {
                 assert!(pages.len() >= super::STACK_BYTES - page);
             }
         }
+    }
+
+    #[test]
+    fn wait_without_code_returns_timeouts_events_and_errors() {
+        use std::os::fd::AsRawFd;
+        use std::time::{Duration, Instant};
+
+        let _code = CODE.lock().unwrap();
+        // SAFETY: the argument is an integer.
+        let epoll = crate::into_owned_fd(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) }.into()).unwrap();
+        let (reader, writer) = std::io::pipe().unwrap();
+        let mut interest = libc::epoll_event { events: 0, u64: 7 };
+        let (epoll, reader) = (epoll.as_raw_fd(), reader.as_raw_fd());
+        // SAFETY: `interest` outlives the call.
+        let added = unsafe { libc::epoll_ctl(epoll, libc::EPOLL_CTL_ADD, reader, &raw mut interest) };
+        assert_eq!(added, 0);
+        let mut events = [libc::epoll_event { events: 0, u64: 0 }; 2];
+
+        let began = Instant::now();
+        assert_eq!(super::drop_code_and_wait(epoll, &mut events, 20).unwrap(), 0);
+        assert!(began.elapsed() >= Duration::from_millis(20));
+        drop(writer);
+        assert_eq!(super::drop_code_and_wait(epoll, &mut events, -1).unwrap(), 1);
+        assert_eq!({ events[0].u64 }, 7);
+        let error = super::drop_code_and_wait(-1, &mut events, 0).unwrap_err();
+        assert_eq!(error.raw_os_error(), Some(libc::EBADF));
     }
 
     #[test]

@@ -7,8 +7,14 @@ use agent_image::{RootfsDefaults, Store};
 const FILES: [&str; 4] = [
     "usr/bin/busybox",
     "usr/bin/getent",
+    #[cfg(target_arch = "x86_64")]
     "lib64/ld-linux-x86-64.so.2",
+    #[cfg(target_arch = "x86_64")]
     "lib/x86_64-linux-gnu/libc.so.6",
+    #[cfg(target_arch = "aarch64")]
+    "lib/ld-linux-aarch64.so.1",
+    #[cfg(target_arch = "aarch64")]
+    "lib/aarch64-linux-gnu/libc.so.6",
 ];
 
 /// Imports the image into a store as `hello:1`.

@@ -6,7 +6,7 @@ mod filter;
 
 use proptest::prelude::*;
 
-use self::filter::{Data, I386, X86_64};
+use self::filter::{COMPAT, Data, NATIVE};
 use super::*;
 use crate::capability;
 use crate::seccomp::{compile, default_profile};
@@ -72,7 +72,7 @@ fn optimized_default_profile_is_equivalent_and_4x_shorter() {
         assert_equivalent(
             &long,
             &short,
-            &[X86_64, I386, 0, X86_64 + 1, I386 - 1],
+            &[NATIVE, COMPAT, 0, NATIVE + 1, COMPAT - 1],
             &numbers,
             &arguments,
         );
@@ -124,6 +124,6 @@ proptest! {
         let calls = calls.flat_map(|(number, answer)| [one(IF_EQUAL, 1, number), one(RETURN, 0, *answer)]);
         let long: Vec<_> = [one(LOAD, 0, NUMBER)].into_iter().chain(calls).chain([one(RETURN, 0, 0)]).collect();
         let numbers: Vec<u32> = (0..302).chain([u32::MAX]).collect();
-        assert_equivalent(&long, &optimize(long.clone()), &[X86_64], &numbers, &[0]);
+        assert_equivalent(&long, &optimize(long.clone()), &[NATIVE], &numbers, &[0]);
     }
 }

@@ -2,16 +2,25 @@
 
 use std::collections::BTreeSet;
 
-use nix::libc::EPERM;
+use nix::libc::{EPERM, SYS_mkdirat, SYS_uname};
 use oci_spec::runtime::{LinuxSeccomp, LinuxSeccompAction};
 
 use super::*;
 use crate::capability;
 use crate::seccomp::{Unlisted, allowed_by_default, compile, default_profile, restricted_profile};
 
-const X86_64: u32 = 0xc000_003e;
-const I386: u32 = 0x4000_0003;
-const SECCOMP: u32 = 317;
+/// The calling conventions of this machine, the native one first: the AUDIT_ARCH value, the first number, and the number of seccomp(2).
+const ABIS: &[(u32, u32, u32)] = if cfg!(target_arch = "aarch64") {
+    &[(0xc000_00b7, 0, 277), (0x4000_0028, 0, 383)]
+} else {
+    &[
+        (0xc000_003e, 0, 317),
+        (0xc000_003e, X32_BIT, X32_BIT | 317),
+        (0x4000_0003, 0, 354),
+    ]
+};
+const NATIVE: u32 = ABIS[0].0;
+const SECCOMP: u32 = ABIS[0].2;
 
 fn default_filter() -> Vec<Instruction> {
     compile::compile(&default_profile(&capability::DEFAULT)).unwrap()
@@ -21,10 +30,11 @@ fn restricted_filter(listed: &BTreeSet<String>, unlisted: Unlisted) -> Vec<Instr
     compile::compile(&restricted_profile(&capability::DEFAULT, listed, unlisted)).unwrap()
 }
 
-/// Every system call of the three calling conventions, with first arguments that the default profile distinguishes.
+/// Every system call of each calling convention, with first arguments that the default profile distinguishes.
 fn all_calls() -> impl Iterator<Item = Notification> {
-    let tables = [(X86_64, 0), (X86_64, X32_BIT), (I386, 0)].into_iter();
-    let numbers = tables.flat_map(|(arch, first)| (first..first + 550).map(move |number| (arch, number)));
+    let numbers = ABIS
+        .iter()
+        .flat_map(|&(arch, first, _)| (first..first + 550).map(move |number| (arch, number)));
     numbers.flat_map(|(arch, number)| {
         [0, 2, 38, 0x1000_0000, 1 << 32].map(|first| Notification {
             id: 0,
@@ -96,7 +106,7 @@ fn allowed_calls_execute_no_more_instructions_than_before() {
             _ => path_length(program, call),
         };
     let is_compared =
-        |call: &Notification| call.arch == X86_64 && call.number < X32_BIT && call.number != SECCOMP;
+        |call: &Notification| call.arch == NATIVE && call.number < X32_BIT && call.number != SECCOMP;
     let mut filtered = BTreeSet::new();
     for call in all_calls()
         .filter(is_compared)
@@ -115,7 +125,7 @@ fn allowed_calls_execute_no_more_instructions_than_before() {
 #[test]
 fn second_listener_is_denied_in_every_calling_convention() {
     let filter = ReportingFilter::new(&default_filter(), Reporting::Denied).unwrap();
-    for (arch, number) in [(X86_64, SECCOMP), (X86_64, SECCOMP | X32_BIT), (I386, 354)] {
+    for &(arch, _, number) in ABIS {
         let call = |flags, program| Notification {
             id: 0,
             arch,
@@ -164,12 +174,12 @@ fn audit_mode_behaves_like_the_default_and_reports_unlisted_calls() {
     for call in all_calls() {
         assert_eq!(observed(&filter, &call), result(&plain, &call), "{call:?}");
     }
-    let (uname, mkdir) = (63, 83);
-    assert_eq!(run(&filter.0, X86_64, uname, None), Some(ALLOW));
-    assert_eq!(run(&filter.0, X86_64, mkdir, None), Some(NOTIFY));
+    let (uname, mkdir) = (SYS_uname as u32, SYS_mkdirat as u32);
+    assert_eq!(run(&filter.0, NATIVE, uname, None), Some(ALLOW));
+    assert_eq!(run(&filter.0, NATIVE, mkdir, None), Some(NOTIFY));
     let enforced = restricted_filter(&listed, Unlisted::Deny);
     assert_eq!(
-        run(&enforced, X86_64, mkdir, None),
+        run(&enforced, NATIVE, mkdir, None),
         Some(ERRNO | ENOSYS.cast_unsigned())
     );
 }

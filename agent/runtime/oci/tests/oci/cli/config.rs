@@ -27,9 +27,14 @@ fn hostname_scheduling_and_personality_are_applied() {
     });
     let out = bundle.run(0);
     let lines: Vec<&str> = out.lines().collect();
+    let machine = if cfg!(target_arch = "aarch64") {
+        "armv8l"
+    } else {
+        "i686"
+    };
     assert_eq!(
         lines,
-        ["host-x", "domain.x", "5 3", "best-effort: prio 6", "i686"]
+        ["host-x", "domain.x", "5 3", "best-effort: prio 6", machine]
     );
     for (field, value) in [
         ("scheduler", json!({ "policy": "SCHED_ISO" })),

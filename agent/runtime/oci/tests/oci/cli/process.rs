@@ -26,7 +26,7 @@ fn seccomp_profile_need_not_allow_the_runtime_syscalls() {
         bundle.edit_config(|config| {
             config["linux"]["seccomp"] = json!({
                 "defaultAction": "SCMP_ACT_ERRNO",
-                "architectures": ["SCMP_ARCH_X86_64"],
+                "architectures": ["SCMP_ARCH_X86_64", "SCMP_ARCH_AARCH64"],
                 "syscalls": [{ "names": names, "action": "SCMP_ACT_ALLOW" }],
             });
             config["process"]["noNewPrivileges"] = json!(no_new_privs);

@@ -12,7 +12,7 @@ use serde_json::json;
 use sys::seccomp::Instruction;
 use testkit::assert_faster_than;
 
-use crate::support::filter::{self, Data, I386, X86_64, number, run};
+use crate::support::filter::{self, AARCH64, COMPAT, Data, I386, NATIVE, X86_64, number, run};
 use crate::support::sandbox::SandboxFixture;
 
 const X32_BIT: u32 = 0x4000_0000;
@@ -24,7 +24,7 @@ fn evaluate_syscall(program: &[Instruction], name: &str, arguments: [u64; 6]) ->
         program,
         &Data {
             number: number(name)?,
-            arch: X86_64,
+            arch: NATIVE,
             arguments,
         },
     ))
@@ -110,8 +110,9 @@ fn loaded_filter_denies_dangerous_and_unknown_syscalls() {
     }
     // For every number and ABI, the filter allows or returns an errno, and never kills. Unknown newer syscalls get ENOSYS.
     let mut allowed = 0;
+    let x32 = (NATIVE == X86_64).then_some((X86_64, X32_BIT));
     for number in 0..=1023 {
-        for (arch, bit) in [(X86_64, 0), (X86_64, X32_BIT), (I386, 0)] {
+        for (arch, bit) in [(NATIVE, 0), (COMPAT, 0)].into_iter().chain(x32) {
             let verdict = run(
                 &program,
                 &Data {
@@ -130,30 +131,31 @@ fn loaded_filter_denies_dangerous_and_unknown_syscalls() {
             }
         }
     }
-    assert!(allowed > 600, "{allowed}");
+    assert!(allowed > if x32.is_some() { 600 } else { 500 }, "{allowed}");
     // Another architecture's numbers refer to different syscalls.
     let foreign = run(
         &program,
         &Data {
             number: 1,
-            arch: 0xc000_00b7,
+            arch: if NATIVE == X86_64 { AARCH64 } else { X86_64 },
             ..Data::default()
         },
     );
     assert_ne!(foreign, ALLOW);
-    // i386: mount 21, unshare 310, socketcall 102, stime 25, umount 22.
-    for number in [21, 310, 102, 25, 22] {
+    // On both i386 and ARM: mount 21, socketcall 102, stime 25, umount 22.
+    let unshare = if COMPAT == I386 { 310 } else { 337 };
+    for number in [21, unshare, 102, 25, 22] {
         assert_ne!(
             run(
                 &program,
                 &Data {
                     number,
-                    arch: I386,
+                    arch: COMPAT,
                     ..Data::default()
                 }
             ),
             ALLOW,
-            "i386 {number}"
+            "32-bit {number}"
         );
     }
 }
@@ -264,7 +266,7 @@ fn syscalls_newer_than_the_profile_return_enosys() {
     let compiled = |default: &str, named: &str| {
         let profile = json!({
             "defaultAction": default,
-            "architectures": ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
+            "architectures": ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32", "SCMP_ARCH_AARCH64"],
             "syscalls": [{"names": ["read", named, "no_such_call"], "action": "SCMP_ACT_ALLOW"}],
         });
         let (program, _) = prepare(&serde_json::from_value(profile).unwrap(), None).unwrap();
@@ -280,7 +282,7 @@ fn syscalls_newer_than_the_profile_return_enosys() {
         run(program, &data)
     };
     let program = compiled("SCMP_ACT_ERRNO", "openat2");
-    for arch in [X86_64, I386] {
+    for arch in [X86_64, I386, AARCH64] {
         for (number, verdict) in [
             (436, ERRNO | 1),
             (437, ALLOW),

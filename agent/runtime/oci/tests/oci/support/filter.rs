@@ -17,6 +17,15 @@ pub struct Data {
 
 pub const X86_64: u32 = 0xc000_003e;
 pub const I386: u32 = 0x4000_0003;
+pub const AARCH64: u32 = 0xc000_00b7;
+/// The architecture of this machine's programs.
+pub const NATIVE: u32 = if cfg!(target_arch = "aarch64") {
+    AARCH64
+} else {
+    X86_64
+};
+/// The 32-bit architecture that this machine can also run.
+pub const COMPAT: u32 = if NATIVE == AARCH64 { 0x4000_0028 } else { I386 };
 
 /// Bytes of struct seccomp_data.
 const DATA_BYTES: u32 = 64;
@@ -123,8 +132,8 @@ pub fn run(program: &[Instruction], data: &Data) -> u32 {
     }
 }
 
-/// Returns a syscall's number on x86-64.
+/// Returns a syscall's number on this machine.
 pub fn number(name: &str) -> Option<u32> {
-    let number = libseccomp::ScmpSyscall::from_name_by_arch(name, libseccomp::ScmpArch::X8664).ok()?;
+    let number = libseccomp::ScmpSyscall::from_name(name).ok()?;
     u32::try_from(number.as_raw_syscall()).ok()
 }
