@@ -169,11 +169,15 @@ fn is_owned_by_pod(lower: &Path, range: Option<IdRange>) -> Result<bool, StartEr
 }
 
 /// Whether the error indicates an overlayfs without support for `lowerdir+` (before 6.5) or descriptors (before 6.13).
+/// Kernels such as 6.12 return EBADF, because their fsconfig(2) rejects the `O_PATH` descriptor of a detached tree.
 fn is_unsupported_by_kernel(error: &StartError) -> bool {
     let StartError::Host { source, .. } = error else {
         return false;
     };
-    matches!(source.raw_os_error(), Some(libc::EOPNOTSUPP | libc::EINVAL))
+    matches!(
+        source.raw_os_error(),
+        Some(libc::EOPNOTSUPP | libc::EINVAL | libc::EBADF)
+    )
 }
 
 fn mount_overlay_by_fds(
