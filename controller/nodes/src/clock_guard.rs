@@ -11,9 +11,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use host::clock::{JUMP_MS_MAX, format_rfc3339, now_ms, set, wall_ms};
-use identity::MemberId;
 use raft::Node;
 use tokio::time::Instant;
 
@@ -23,8 +21,6 @@ use crate::session::Sessions;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the members are queried otherwise.
 const QUERY_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest round trip of a clock query. A slower response is too imprecise as a reading of a member's clock.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 /// A jump that no other machine can confirm or refute is accepted after this time. If the old time was the wrong one, certificates
 /// that it makes invalid may be the reason why no other machine is connected.
 const UNCONFIRMED_JUMP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +55,12 @@ pub(crate) async fn guard(node: Node, sessions: Sessions) {
     let mut was_ignored = false;
     loop {
         if !agree(wall_ms(), now_ms()) || next_query <= Instant::now() {
-            let (voters, members) = query_voters(&node).await;
+            // The query takes at most a second, which bounds the error of a reading.
+            let mut others = node.query_voters().await;
+            others.retain(|(voter, _)| voter.id != node.id());
+            let voters = others.len() + 1; // this member counts even as a learner
+            let replies = others.into_iter().filter_map(|(_, progress)| progress);
+            let members = Vec::from_iter(replies.filter_map(|reply| Reading::new(reply.wall_clock_ms)));
             if 2 * (members.len() + 1) > voters {
                 next_query = Instant::now() + QUERY_INTERVAL;
             }
@@ -86,23 +87,6 @@ pub(crate) async fn guard(node: Node, sessions: Sessions) {
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
-}
-
-/// Returns the number of voters, counting this member as one, and the clocks of the others that respond.
-async fn query_voters(node: &Node) -> (usize, Vec<Reading>) {
-    let voters = node.members().into_iter().filter(|member| member.voter);
-    let others: Vec<MemberId> = voters
-        .map(|member| member.id)
-        .filter(|id| *id != node.id())
-        .collect();
-    let count = others.len() + 1;
-    let readings = join_all(others.into_iter().map(|id| query(node, id))).await;
-    (count, readings.into_iter().flatten().collect())
-}
-
-async fn query(node: &Node, id: MemberId) -> Option<Reading> {
-    let progress = tokio::time::timeout(ROUND_TRIP_MAX, node.progress_of(id)).await;
-    Reading::new(progress.ok()??.wall_clock_ms)
 }
 
 fn log_change(clocks: &Clocks, time: i64, was_ignored: bool) {

@@ -50,13 +50,13 @@ pub(crate) async fn watch<D: Dir>(member: Weak<Inner<D>>) {
         if last_healthy.is_some_and(|(then, at)| then == end && at.elapsed() < INTERVAL_IDLE) && has_room {
             continue;
         }
-        let is_done = compact_log(&inner, &mut asked).await;
+        let mut is_done = compact_log(&inner, &mut asked).await;
         let node = Node { inner };
         let leads = node.leadership().borrow().is_me;
         let full = match leads {
             true => {
                 let voters = node.query_voters().await;
-                reachability::transfer_if_unreachable(&node, &voters).await;
+                is_done &= !reachability::resign_if_unreachable(&node, &voters).await;
                 check_voter_disks(&node, &voters).await
             }
             false => None,

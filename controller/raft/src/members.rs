@@ -96,7 +96,7 @@ impl<D: Dir> Node<D> {
     }
 
     /// Returns all voters, each with its progress if it responds.
-    pub(crate) async fn query_voters(&self) -> Vec<(MemberInfo, Option<ProgressReply>)> {
+    pub async fn query_voters(&self) -> Vec<(MemberInfo, Option<ProgressReply>)> {
         let voters = self.members().into_iter().filter(|info| info.voter);
         join_all(voters.map(|voter| async move {
             let progress = self.progress_of(voter.id).await;

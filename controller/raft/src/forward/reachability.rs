@@ -3,6 +3,9 @@
 //! The leader opens the connections for replication, so Raft keeps such a leader, although no follower can forward a call to it. A follower
 //! therefore probes the leader after a failed call, and reports the result in its progress. The leader transfers its leadership once a
 //! majority reports that it is unreachable. A minority could not elect a successor without reaching the leader.
+//!
+//! openraft sends no heartbeats after a transfer, and the successor cannot connect, so the former leader never receives the new term through
+//! Raft. It stops reporting itself as the leader once the progress of a majority has a later term.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -20,18 +23,24 @@ use crate::store::Dir;
 const FAILED_PROBES_MIN: u32 = 3;
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
 
-/// A follower's knowledge of whether it can reach its leader.
+/// A member's knowledge of whether the leader is reachable.
 #[derive(Debug, Default)]
 pub(crate) struct LeaderReachability {
     failed_calls: watch::Sender<()>,
     /// The term whose leader is unreachable, or 0.
     unreachable_term: AtomicU64,
+    /// A term that this member has led, and that a majority has left.
+    superseded_term: watch::Sender<Option<u64>>,
 }
 
 impl LeaderReachability {
     /// Starts probing the leader, because a forwarded call has failed.
     pub(crate) fn record_failed_call(&self) {
         self.failed_calls.send_replace(());
+    }
+
+    pub(crate) fn superseded_term(&self) -> watch::Receiver<Option<u64>> {
+        self.superseded_term.subscribe()
     }
 
     pub(crate) fn is_unreachable(&self, term: u64) -> bool {
@@ -79,13 +88,20 @@ async fn probe_leader<D: Dir>(member: &Weak<Inner<D>>) {
     }
 }
 
-/// On the leader, transfers the leadership if a majority of the voters cannot reach it.
-pub(crate) async fn transfer_if_unreachable<D: Dir>(
+/// On the leader, transfers the leadership if a majority of the voters cannot reach it, and detects a completed transfer. Returns whether
+/// the voters must be queried again soon.
+pub(crate) async fn resign_if_unreachable<D: Dir>(
     node: &Node<D>,
     voters: &[(MemberInfo, Option<ProgressReply>)],
-) {
-    let Some(to) = node.led_term().and_then(|term| choose_successor(voters, term)) else {
-        return;
+) -> bool {
+    let Some(term) = node.led_term() else { return false };
+    let replies = voters.iter().filter_map(|(_, progress)| progress.as_ref());
+    let in_later_term = replies.filter(|progress| progress.term > term).count();
+    if in_later_term * 2 > voters.len() {
+        node.inner.reachability.superseded_term.send_replace(Some(term));
+    }
+    let Some(to) = choose_successor(voters, term) else {
+        return in_later_term > 0;
     };
     match node.transfer_leadership(to).await {
         Ok(()) => tracing::warn!(
@@ -94,6 +110,7 @@ pub(crate) async fn transfer_if_unreachable<D: Dir>(
         ),
         Err(cause) => tracing::warn!(to, error = %cause, "failed to transfer leadership"),
     }
+    true
 }
 
 /// If a majority cannot reach the leader of `term`, returns its member with the longest log.
@@ -187,5 +204,6 @@ mod tests {
         }
         assert_applied(second.propose(token_command("after")).await.unwrap());
         assert!(!second.progress().leader_unreachable && !third.progress().leader_unreachable);
+        testkit::eventually_true("the former leader to resign", || leader.led_term().is_none()).await;
     }
 }

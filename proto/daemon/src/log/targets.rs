@@ -88,6 +88,8 @@ const ALIASES: &[(&str, &str)] = &[
     ("outbound::tls", "agent::image::registries"),
     ("raft::batching", "controller::raft::gather"),
     ("raft::log::segments", "controller::raft::log::core"),
+    ("raft::node::leadership", "controller::raft::node"),
+    ("raft::node::start", "controller::raft::node"),
     ("raft::state_machine", "controller::raft::machine"),
     ("raft::term", "controller::drive"),
     ("api::*", "controller::api::"),
