@@ -7,29 +7,27 @@
 //! The session has its own thread (`run`) and never waits for pods or the ledger (`updates`), because a late heartbeat would cost the
 //! node its pods. A heartbeat asserts that the agent is responsive, so none is sent while the agent is stalled (`health`).
 
+mod connection;
+mod heartbeats;
 mod updates;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Backoff, error_chain};
-use model::status::node_problems;
-use proto::Feature;
 use proto::v1::NodeStatus;
 use rpc::tls::ConnectedAddress;
 use rpc::v1::node_client::NodeClient;
-use rpc::v1::{
-    AgentMessage, ControllerMessage, EventReports, Heartbeat, Hello, PodReports, Welcome, agent_message,
-    controller_message,
-};
+use rpc::v1::{AgentMessage, ControllerMessage, Hello, Welcome, agent_message, controller_message};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use self::connection::Connection;
+use self::heartbeats::Heartbeats;
 pub(crate) use self::updates::UpdateTargets;
-use self::updates::{Update, UpdateKind, UpdateQueue};
+use self::updates::{Update, UpdateQueue};
 use crate::auth::controller_link::{ControllerLink, random};
 use crate::auth::join::causes;
 use crate::calls::CallHandler;
@@ -46,24 +44,6 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(15);
 const BACKOFF: Backoff = Backoff::from_millis(100, 5_000);
 /// Length of the send queue. Reports are merged while it is full, so a longer queue would only hold older data.
 const OUTGOING_MAX: usize = 4;
-/// Most events per message.
-const EVENTS_MAX: usize = 64;
-/// How often the node's status is checked, and how often it is reported without a change (as by the kubelet).
-const NODE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-const NODE_REPORT_INTERVAL: Duration = Duration::from_secs(300);
-/// How often pods are reported without a change; the first time after a quarter of this interval. An earlier session's report may
-/// have been delayed at a partitioned controller and applied after newer reports.
-const POD_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// After a refused heartbeat, the next one follows after the heartbeat interval divided by this number.
-const REFUSED_RETRY_DIVISOR: u64 = 4;
-/// The time limit for a reply to a heartbeat, in quarters of the heartbeat interval. A controller that stays silent for longer is down or
-/// hung; one that only lacks a leader still replies in time. The agent then reconnects, so that another controller receives a heartbeat
-/// before the lease expires.
-const REPLY_TIMEOUT_QUARTERS: u64 = 5;
-/// Most unanswered heartbeats whose send time is recorded. A session without responses closes long before that.
-const SENT_MAX: usize = 256;
-/// The heartbeat intervals that a controller may request.
-const HEARTBEAT_MS: std::ops::RangeInclusive<u64> = 50..=60_000;
 
 /// Why a session ended.
 #[derive(Debug, thiserror::Error)]
@@ -128,6 +108,8 @@ pub(crate) struct Session {
     reached: watch::Receiver<u64>,
     /// The revision that all nodes have applied.
     settled: watch::Sender<u64>,
+    /// The heartbeat interval at the last granted lease.
+    granted_interval: Duration,
 }
 
 /// A session that a controller has accepted.
@@ -159,6 +141,7 @@ impl Session {
             status_builder: statuses,
             health,
             updates: UpdateQueue::new(targets),
+            granted_interval: Duration::MAX,
         }
     }
 
@@ -234,20 +217,9 @@ impl Session {
     async fn run_once(&mut self, first: usize, settled: &mut bool) -> Result<CloseReason, SessionError> {
         let mut identity = self.link.watch_identity();
         let certificate = identity.borrow_and_update().certificate.clone();
-        let OpenSession {
-            reached,
-            outgoing,
-            mut inbound,
-            welcome,
-            reported_status: reported,
-        } = self.open(first).await?;
-        let beat = u64::from(welcome.heartbeat_ms).clamp(*HEARTBEAT_MS.start(), *HEARTBEAT_MS.end());
-        let mut sent = PendingHeartbeats::new(welcome.lease_ms);
-        let lease = Duration::from_millis(u64::from(welcome.lease_ms).max(2 * beat));
-        let member_level = welcome.schema_level;
-        let accepts_reached = Feature::NodeItems.is_in(welcome.schema_level);
-        let accepts_usage = Feature::UsageReports.is_in(welcome.schema_level);
-        self.updates.push(Update::Welcome(welcome));
+        let open = self.open(first).await?;
+        let (heartbeats, member_level) = (Heartbeats::new(&open.welcome), open.welcome.schema_level);
+        self.updates.push(Update::Welcome(open.welcome));
         self.health.record_connect();
         tracing::info!("in session with a controller");
         if let Err(error) = self.link.confirm_join() {
@@ -255,118 +227,18 @@ impl Session {
         }
         self.pods.report_all();
 
-        let mut beats = delayed_interval(Duration::ZERO, Duration::from_millis(beat));
-        let mut status_checks = delayed_interval(Duration::ZERO, NODE_CHECK_INTERVAL);
-        let mut pod_reports = delayed_interval(POD_REPORT_INTERVAL / 4, POD_REPORT_INTERVAL);
-        let mut granted = Instant::now();
-        // The send time of the oldest heartbeat since the controller's last message.
-        let mut unanswered_since: Option<Instant> = None;
-        let reply_timeout = Duration::from_millis(beat * REPLY_TIMEOUT_QUARTERS / 4);
-        let mut reported = (reported, Instant::now());
-        let mut travel = self.node.pod_transport.subscribe();
-        let mut conditions = self.node.conditions.subscribe();
-        let mut pressure = self.node.pressure.subscribe();
-        let mut kubelet_port = self.node.kubelet_port.subscribe();
-        let mut announcements = self.node.announcements.subscribe();
-        let mut usage = self.node.usage.latest.subscribe();
-        let mut sequence = 0;
-        let mut beat_due = false;
-        let mut node_due: Option<NodeStatus> = None;
-        let mut events_due = true;
-        let mut reached_due = accepts_reached;
-        let mut usage_due = usage.borrow().clone().filter(|_| accepts_usage);
-        loop {
-            let reports_due = self.pods.has_reports();
-            let status_or_usage_due = node_due.is_some() || usage_due.is_some();
-            let something = beat_due || reached_due || reports_due || events_due || status_or_usage_due;
-            tokio::select! {
-                biased;
-                received = next_message(&mut inbound), if self.updates.has_capacity() => match received.inspect(|_| unanswered_since = None)? {
-                    controller_message::Message::Heartbeat(reply) => {
-                        if reply.renew {
-                            self.link.request_renewal(&certificate);
-                        }
-                        let until_ms = sent.acknowledge(reply.sequence);
-                        if reply.granted {
-                            granted = Instant::now();
-                            self.health.record_lease();
-                            until_ms.into_iter().for_each(|until| self.updates.push(Update::Lease(until)));
-                        } else {
-                            // There is no leader, or the node must first be marked ready. Both are transient.
-                            beats.reset_after(Duration::from_millis(beat / REFUSED_RETRY_DIVISOR));
-                        }
-                    }
-                    controller_message::Message::Desired(desired) => self.updates.push(Update::Desired(desired)),
-                    controller_message::Message::Open(open) => {
-                        self.calls.open(self.link.clone(), reached.address(), member_level, open);
-                    }
-                    controller_message::Message::Welcome(welcome) => self.updates.push(Update::Welcome(welcome)),
-                    controller_message::Message::Settled(settled) => {
-                        self.settled.send_if_modified(|known| {
-                            let news = settled.revision > *known;
-                            *known = settled.revision.max(*known);
-                            news
-                        });
-                    }
-                },
-                // Only successfully applied desired state resets the reconnect backoff. Otherwise a failing ledger would cause reconnects
-                // without a pause.
-                done = self.updates.apply_next() => *settled |= done? == UpdateKind::Desired,
-                _ = beats.tick() => {
-                    self.check_may_heartbeat(granted, lease)?;
-                    beat_due = true;
-                }
-                permit = outgoing.reserve(), if something => {
-                    let permit = permit.map_err(|_| SessionError::Closed)?;
-                    let payload = if std::mem::take(&mut beat_due) {
-                        sequence += 1;
-                        sent.record(sequence, sys::time::boottime_ms());
-                        unanswered_since = unanswered_since.or_else(|| Some(Instant::now()));
-                        let wall_clock_ms = jiff::Timestamp::now().as_millisecond();
-                        Some(agent_message::Message::Heartbeat(Heartbeat { sequence, wall_clock_ms }))
-                    } else if std::mem::take(&mut reached_due) {
-                        let revision = *self.reached.borrow_and_update();
-                        Some(agent_message::Message::Reached(rpc::v1::Reached { revision }))
-                    } else {
-                        let news = self.next_report(reports_due, &mut node_due, &mut events_due);
-                        news.or_else(|| usage_due.take().map(agent_message::Message::Usage))
-                    };
-                    if let Some(payload) = payload {
-                        permit.send(message(payload));
-                    }
-                }
-                // The timeout applies only while the agent is reading messages.
-                () = tokio::time::sleep_until(unanswered_since.unwrap_or(granted) + reply_timeout),
-                    if unanswered_since.is_some() && self.updates.has_capacity() =>
-                {
-                    return Err(SessionError::HeartbeatTimeout);
-                }
-                Ok(()) = self.reached.changed(), if accepts_reached => reached_due = true,
-                () = self.pods.wait_for_reports() => {}
-                () = self.node.context.events.wait_until_due() => events_due = true,
-                () = self.node.context.volumes.wait_for_change() => status_checks.reset_immediately(),
-                // Other nodes are waiting for this node's WireGuard keys.
-                Ok(()) = travel.changed() => status_checks.reset_immediately(),
-                Ok(()) = conditions.changed() => status_checks.reset_immediately(),
-                Ok(()) = pressure.changed() => status_checks.reset_immediately(),
-                Ok(()) = kubelet_port.changed() => status_checks.reset_immediately(),
-                Ok(()) = announcements.changed() => status_checks.reset_immediately(),
-                _ = pod_reports.tick() => self.pods.report_active(),
-                Ok(()) = usage.changed(), if accepts_usage => usage_due = usage.borrow_and_update().clone(),
-                _ = status_checks.tick() => {
-                    let mut status = self.node_status().await;
-                    node_problems::add_resolved(&mut status.conditions, member_level, |_| true);
-                    if reported.0.as_ref() != Some(&status) || reported.1.elapsed() >= NODE_REPORT_INTERVAL {
-                        reported = (Some(status.clone()), Instant::now());
-                        node_due = Some(status);
-                    }
-                }
-                Ok(()) = identity.changed() => {
-                    if identity.borrow_and_update().certificate != certificate {
-                        return Ok(CloseReason::Renewed);
-                    }
-                }
-            }
+        let connection = Connection {
+            session: self,
+            controller: open.reached,
+            member_level,
+            certificate: &certificate,
+            heartbeats,
+            reported: (open.reported_status, Instant::now()),
+        };
+        tokio::select! {
+            biased;
+            Err(error) = connection.run(open.outgoing, open.inbound, settled) => Err(error),
+            Ok(_) = identity.wait_for(|identity| identity.certificate != certificate) => Ok(CloseReason::Renewed),
         }
     }
 
@@ -392,36 +264,6 @@ impl Session {
         status
     }
 
-    /// Fails if no lease was granted for a whole lease period, or if the agent is stalled.
-    fn check_may_heartbeat(&self, granted: Instant, lease: Duration) -> Result<(), SessionError> {
-        if granted.elapsed() > lease {
-            return Err(SessionError::NoLease(lease));
-        }
-        match self.health.is_responsive() && !self.updates.is_stuck() {
-            true => Ok(()),
-            false => Err(SessionError::Stalled),
-        }
-    }
-
-    /// Returns the next report to send, other than a heartbeat.
-    fn next_report(
-        &self,
-        reports_due: bool,
-        node_due: &mut Option<NodeStatus>,
-        events_due: &mut bool,
-    ) -> Option<agent_message::Message> {
-        if reports_due {
-            let pods = self.pods.take_reports();
-            return (!pods.is_empty()).then_some(agent_message::Message::Pods(PodReports { pods }));
-        }
-        if let Some(status) = node_due.take() {
-            return Some(agent_message::Message::Node(status));
-        }
-        let events = self.node.context.events.take(EVENTS_MAX);
-        *events_due = !events.is_empty();
-        (!events.is_empty()).then_some(agent_message::Message::Events(EventReports { events }))
-    }
-
     async fn build_hello(&mut self) -> Result<Hello, SessionError> {
         Ok(Hello {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -432,38 +274,6 @@ impl Session {
             address: self.node.context.settings.node_address.to_string(),
             items_revision: self.updates.items_revision(),
         })
-    }
-}
-
-/// The send times of a session's unanswered heartbeats. A lease counts from the send time, because the leader can only have
-/// received the heartbeat later.
-struct PendingHeartbeats {
-    lease_ms: u64,
-    /// The send times in milliseconds since boot, by the heartbeat's sequence number.
-    at: BTreeMap<u64, u64>,
-}
-
-impl PendingHeartbeats {
-    fn new(lease_ms: u32) -> Self {
-        Self {
-            lease_ms: lease_ms.into(),
-            at: BTreeMap::new(),
-        }
-    }
-
-    fn record(&mut self, sequence: u64, now_ms: u64) {
-        self.at.insert(sequence, now_ms);
-        if self.at.len() > SENT_MAX {
-            self.at.pop_first();
-        }
-    }
-
-    /// Returns the expiry of the lease that this heartbeat requested, or `None` if it was never sent. Earlier heartbeats count as
-    /// answered too.
-    fn acknowledge(&mut self, sequence: u64) -> Option<u64> {
-        let sent = self.at.remove(&sequence);
-        self.at.retain(|other, _| *other > sequence);
-        sent.map(|at| at.saturating_add(self.lease_ms))
     }
 }
 
@@ -512,23 +322,6 @@ mod tests {
     mod heartbeat;
 
     use super::*;
-
-    #[test]
-    fn lease_counts_from_the_send_time_of_its_heartbeat() {
-        let mut sent = PendingHeartbeats::new(6000);
-        for (sequence, at) in [(1, 100), (2, 2100), (3, 4100)] {
-            sent.record(sequence, at);
-        }
-        assert_eq!(sent.acknowledge(2), Some(8100));
-        assert_eq!(sent.acknowledge(2), None, "once");
-        assert_eq!(sent.acknowledge(1), None, "it was answered with the second");
-        assert_eq!(sent.acknowledge(4), None, "never sent");
-        for sequence in 5..1000 {
-            sent.record(sequence, sequence);
-        }
-        assert!(sent.at.len() <= SENT_MAX);
-        assert_eq!(sent.acknowledge(999), Some(6999));
-    }
 
     #[test]
     fn invalid_cluster_settings_are_rejected_with_their_value() {

@@ -8,7 +8,8 @@
 //! - `client`, `deployments`, `workloads`, `constraints`, `webhooks` and `membership` generate load.
 //! - `history` records the run, and `check` and `workload_checks` verify it.
 //! - `rollouts` is a scenario of its own for rollbacks and canaries.
-//! - `leader_tasks` is another, for CA rotation, API access objects, ACME, volume operations and aggregation.
+//! - `scenario::lease_changes` changes the node lease, and `scenario::held_level` rolls back an upgrade that holds the schema level.
+//! - `leader_tasks` is a scenario for CA rotation, API access objects, ACME, volume operations and aggregation.
 //!
 //! `retry_check` checks in every scenario that rejected steps back off and do not delay other objects.
 //!
@@ -50,13 +51,11 @@ use identity::ca::Authority;
 use tokio::runtime::{Builder, RngSeed};
 use tokio::task::Id;
 
-use self::scenario::ScenarioReport;
+use self::scenario::{Scenario, ScenarioReport};
 use crate::simulated_host;
 
 /// The total number of seeds, unless `BULKHEAD_SEEDS` overrides it.
 const SEEDS: u64 = 200;
-/// The node lease of the simulated clusters.
-const LEASE: Duration = Duration::from_millis(state::LEASE_MS as u64);
 
 thread_local! {
     /// The host of each task. A spawned task inherits its parent's host.
@@ -135,6 +134,27 @@ fn env_number(name: &str) -> Option<u64> {
         text.parse()
             .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
     )
+}
+
+/// Runs a special scenario once for every `divisor` seeds of the general one, or only for the seed in `BULKHEAD_SEED`.
+fn check_seeds(divisor: u64, run: impl AsyncFn(&mut Scenario) -> Result<(), String>) {
+    let runs = env_number("BULKHEAD_SEEDS").unwrap_or(SEEDS).div_ceil(divisor);
+    let mut failed = Vec::new();
+    for seed in env_number("BULKHEAD_SEED").map_or(0..runs, |seed| seed..seed + 1) {
+        let report = run_and_catch_panics(seed, async {
+            let mut scenario = Scenario::new(seed, authority());
+            if let Err(cause) = run(&mut scenario).await {
+                scenario.world.history.record_violation(cause);
+            }
+            scenario.into_report()
+        });
+        if std::env::var_os("BULKHEAD_TRACE").is_some() {
+            eprint!("{}", report.trace);
+        }
+        let violations = report.violations.iter();
+        failed.extend(violations.map(|it| format!("BULKHEAD_SEED={seed}: {it}")));
+    }
+    assert!(failed.is_empty(), "{failed:#?}");
 }
 
 /// Runs every fourth seed, starting at `part`, or only the seed in `BULKHEAD_SEED`.

@@ -198,4 +198,6 @@ features! {
     NodeProblems = 21,
     /// From this level on, a pod with a volume that cannot be idmapped may fall back to the host's user namespace.
     HostUsersFallback = 21,
+    /// From this level on, the node lease can change, and an agent reads its duration from each heartbeat reply.
+    LeaseChanges = 21,
 }

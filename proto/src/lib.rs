@@ -24,6 +24,13 @@ pub const SCHEMA_LEVEL: u32 = 21;
 /// are incompatible with this version.
 pub const SCHEMA_LEVEL_MIN: u32 = 3;
 
+/// Default lifetime of a node's lease after its last heartbeat, in milliseconds.
+pub const LEASE_MS: u32 = 6_000;
+/// Allowed lease lengths. An agent sends at least one heartbeat per minute.
+pub const LEASE_RANGE_MS: std::ops::RangeInclusive<u32> = 3_000..=180_000;
+/// The heartbeats that an agent sends during one lease, so that one lost heartbeat is harmless.
+pub const HEARTBEATS_PER_LEASE: u32 = 3;
+
 /// The timestamp type of objects and commands.
 pub use prost_types::Timestamp;
 

@@ -242,7 +242,7 @@ impl Leader {
             service_cidr: "172.16.0.0/16".to_owned(),
             cluster_domain: "cluster.local".to_owned(),
             node_prefix: 24,
-            lease_ms: 0,
+            ..ClusterSettings::default()
         }));
         leader.apply(Body::RaiseLevel(RaiseLevel {
             level: state::SCHEMA_LEVEL,

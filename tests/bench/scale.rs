@@ -47,7 +47,7 @@ fn main() {
             service_cidr: "172.16.0.0/16".to_owned(),
             cluster_domain: "cluster.local".to_owned(),
             node_prefix: 24,
-            lease_ms: 0,
+            ..ClusterSettings::default()
         }),
     );
     // At lower schema levels, binding does not check the node's capacity.

@@ -30,6 +30,7 @@ pub(crate) mod evict;
 mod history;
 mod images;
 mod last_applied;
+mod node_lease;
 mod pod_calls;
 mod proxy;
 pub(crate) mod read;
@@ -212,6 +213,10 @@ api_calls! {
     RemoveMember: remove_member(RemoveMemberRequest) -> RemoveMemberResponse {
         writes: access::for_bulkhead_resource("delete", "members", &request.name),
         run: api.do_remove_member(&request).await,
+    }
+    SetNodeLease: set_node_lease(SetNodeLeaseRequest) -> SetNodeLeaseResponse {
+        writes: access::all_permissions(), // the lease decides when the pods of all namespaces are fenced and replaced
+        run: api.do_set_node_lease(request.lease_ms, &call.author("cluster lease")).await,
     }
     Backup: backup(BackupRequest) -> Stream<BackupPart> as BackupStream {
         writes: access::all_permissions(), // a backup exposes all Secrets

@@ -281,6 +281,8 @@ mod tests {
 
     use super::*;
 
+    const LEASE: Duration = Duration::from_millis(state::LEASE_MS as u64);
+
     fn report(revision: u64, nodes: &[&str]) -> NodesReached {
         NodesReached {
             revision,
@@ -322,7 +324,7 @@ mod tests {
         let (barrier, leases) = (Barrier::default(), Leases::default());
         leases.start_term();
         leases.snapshot(&State::new(), 0);
-        leases.renew(["n1", "n2", "n3"].map(str::to_owned).into());
+        leases.renew(["n1", "n2", "n3"].map(str::to_owned).into(), LEASE);
         let settled = barrier.settled();
         let first = Member::new(&barrier, &leases);
         let second = Member::new(&barrier, &leases);
@@ -348,7 +350,7 @@ mod tests {
         let (barrier, leases) = (Barrier::default(), Leases::default());
         leases.start_term();
         leases.snapshot(&State::new(), 0);
-        leases.renew(["n1", "n2"].map(str::to_owned).into());
+        leases.renew(["n1", "n2"].map(str::to_owned).into(), LEASE);
         let mut settled = barrier.settled();
         let (first, second) = (Member::new(&barrier, &leases), Member::new(&barrier, &leases));
         first.send_report(report(3, &["n1"])).await;
@@ -359,9 +361,8 @@ mod tests {
         let began = Instant::now();
         settled.changed().await.unwrap();
         assert_eq!(*settled.borrow(), 6);
-        let lease = Duration::from_millis(state::LEASE_MS.into());
-        assert!(began.elapsed() + Duration::from_millis(10) >= lease);
-        assert!(began.elapsed() <= lease + RETRY_INTERVAL);
+        assert!(began.elapsed() + Duration::from_millis(10) >= LEASE);
+        assert!(began.elapsed() <= LEASE + RETRY_INTERVAL);
     }
 
     #[tokio::test(start_paused = true)]
@@ -382,8 +383,7 @@ mod tests {
         assert_eq!(*settled.borrow(), 0, "the leader does not know its nodes yet");
         leases.snapshot(&state, 0);
         settled.changed().await.unwrap();
-        let lease = Duration::from_millis(state::LEASE_MS.into());
-        assert!((lease..=lease + RETRY_INTERVAL).contains(&began.elapsed()));
+        assert!((LEASE..=LEASE + RETRY_INTERVAL).contains(&began.elapsed()));
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,130 +3,37 @@
 //! An agent's heartbeat arrives at the member that holds its session. `Renewals` batches that member's heartbeats into one call to the
 //! leader, which records them in [`Leases`].
 
-use std::collections::{BTreeMap, BTreeSet};
+mod table;
+
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use proto::HEARTBEATS_PER_LEASE;
 use raft::Node;
-use reconcile::{Lease, NodeLiveness};
+use reconcile::NodeLiveness;
 use rpc::v1::relay_client::RelayClient;
 use rpc::v1::{RenewLeasesRequest, RenewLeasesResponse};
-use state::{LEASE_MS, State};
+use state::State;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
+
+use self::table::LeaseTable;
 
 /// How long a node counts as alive after its last heartbeat.
 pub(crate) fn lease_duration(state: &State) -> Duration {
     Duration::from_millis(state.lease_ms().into())
 }
 
-/// The heartbeat interval: a third of the lease, so that one lost heartbeat is harmless. It is also the timeout of a renewal and of the
-/// leader's quorum check, because the next heartbeat supersedes a slower one.
+/// The heartbeat interval. It is also the timeout of a renewal and of the leader's quorum check, because the next heartbeat supersedes a
+/// slower one.
 pub(crate) fn heartbeat_interval(state: &State) -> Duration {
-    lease_duration(state) / 3
+    lease_duration(state) / HEARTBEATS_PER_LEASE
 }
 
 /// The capacity of a member's renewal queue: one per possible session. Further renewals are not granted.
 const RENEWALS_MAX: usize = 16_384;
 /// The most node names in one call to the leader.
 const BATCH_MAX: usize = 4096;
-
-/// A node's last heartbeat in this leader's term.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LastHeartbeat {
-    /// No heartbeat since this instant. The node may be alive and hold a lease from the previous leader.
-    NoneSince(Instant),
-    /// The time of the last heartbeat.
-    At(Instant),
-}
-
-impl LastHeartbeat {
-    fn expiry(self, lease: Duration) -> Instant {
-        match self {
-            Self::NoneSince(at) | Self::At(at) => at + lease,
-        }
-    }
-}
-
-/// The leader's record of heartbeats. The caller supplies the time.
-#[derive(Debug)]
-struct LeaseTable {
-    /// When this member became the leader.
-    began: Instant,
-    /// Whether a snapshot was taken in this term. Nodes that appear after the first snapshot have joined since.
-    was_queried: bool,
-    /// The lease duration of the last snapshot, which decides when nodes are lost. The default before the first snapshot.
-    lease_duration: Duration,
-    nodes: BTreeMap<String, LastHeartbeat>,
-    /// The nodes that were not lost at the first snapshot. They may still hold a lease from the previous leader.
-    inherited: BTreeSet<String>,
-}
-
-impl LeaseTable {
-    fn new(began: Instant) -> Self {
-        Self {
-            began,
-            was_queried: false,
-            lease_duration: Duration::from_millis(LEASE_MS.into()),
-            nodes: BTreeMap::new(),
-            inherited: BTreeSet::new(),
-        }
-    }
-
-    /// Records heartbeats. Returns whether any node has become live.
-    fn renew(&mut self, nodes: Vec<String>, now: Instant) -> bool {
-        let mut became_live = false;
-        for node in nodes {
-            let before = self.nodes.insert(node, LastHeartbeat::At(now));
-            became_live |= !matches!(before, Some(LastHeartbeat::At(at)) if now < at + self.lease_duration);
-        }
-        became_live
-    }
-
-    /// Returns the leases of `nodes` and forgets all other nodes. A node without a heartbeat in this term is omitted until it has had a
-    /// full lease to send one.
-    fn snapshot<'a>(
-        &mut self,
-        lease: Duration,
-        nodes: impl Iterator<Item = &'a str>,
-        now: Instant,
-        now_ms: i64,
-    ) -> NodeLiveness {
-        self.lease_duration = lease;
-        let mut current = BTreeMap::new();
-        let mut world = NodeLiveness::default();
-        let unheard = LastHeartbeat::NoneSince(if self.was_queried { now } else { self.began });
-        self.was_queried = true;
-        for name in nodes {
-            let last_heartbeat = *self.nodes.get(name).unwrap_or(&unheard);
-            current.insert(name.to_owned(), last_heartbeat);
-            let end = last_heartbeat.expiry(lease);
-            let lease = match last_heartbeat {
-                LastHeartbeat::At(_) if now < end => Lease::Live,
-                LastHeartbeat::NoneSince(_) if now < end => continue,
-                LastHeartbeat::At(_) | LastHeartbeat::NoneSince(_) => {
-                    let past_ms = i64::try_from((now - end).as_millis()).unwrap_or(i64::MAX);
-                    Lease::Lost {
-                        since: now_ms.saturating_sub(past_ms),
-                        past_ms,
-                    }
-                }
-            };
-            world.leases.insert(name.to_owned(), lease);
-        }
-        self.nodes = current;
-        world
-    }
-
-    /// Returns when the next lease expires.
-    fn next_expiry(&self, now: Instant) -> Option<Instant> {
-        let ends = self
-            .nodes
-            .values()
-            .map(|last_heartbeat| last_heartbeat.expiry(self.lease_duration));
-        ends.filter(|end| *end > now).min()
-    }
-}
 
 /// The leader's leases; empty on a follower. Clones share state.
 #[derive(Clone, Default)]
@@ -157,9 +64,9 @@ impl Leases {
     }
 
     /// Records heartbeats of these nodes. Returns false on a follower. This does not grant the leases yet: see [`renew_as_leader`].
-    pub(crate) fn renew(&self, nodes: Vec<String>) -> bool {
+    pub(crate) fn renew(&self, nodes: Vec<String>, lease: Duration) -> bool {
         let became_live = match self.leading().as_mut() {
-            Some(table) => table.renew(nodes, Instant::now()),
+            Some(table) => table.renew(nodes, lease, Instant::now()),
             None => return false,
         };
         if became_live {
@@ -168,7 +75,8 @@ impl Leases {
         true
     }
 
-    /// Returns the leases of the nodes in `state`, for the reconciler. Empty on a follower.
+    /// Returns the leases of the nodes in `state`, for the reconciler. Empty on a follower. `state` must include all entries of earlier
+    /// terms.
     pub fn snapshot(&self, state: &State, now_ms: i64) -> NodeLiveness {
         let mut leading = self.leading();
         let Some(table) = leading.as_mut() else {
@@ -179,21 +87,18 @@ impl Leases {
             let alive = nodes().filter(|name| state.is_node_alive(name));
             table.inherited = alive.map(str::to_owned).collect();
         }
-        table.snapshot(lease_duration(state), nodes(), Instant::now(), now_ms)
+        let longest = Duration::from_millis(state.longest_lease_ms().into());
+        table.snapshot(longest, nodes(), Instant::now(), now_ms)
     }
 
     /// Whether the predicate is true for every node that may hold a lease from this leader or the previous one. False on a follower, and
     /// before the term's first snapshot, when those nodes are unknown.
-    pub(crate) fn all_live_nodes(&self, mut holds: impl FnMut(&str) -> bool) -> bool {
+    pub(crate) fn all_live_nodes(&self, holds: impl FnMut(&str) -> bool) -> bool {
         let now = Instant::now();
         let leading = self.leading();
-        leading.as_ref().is_some_and(|table| {
-            let mut live = table.nodes.iter().filter(|(node, last)| {
-                let had_lease = matches!(last, LastHeartbeat::At(_)) || table.inherited.contains(*node);
-                had_lease && now < last.expiry(table.lease_duration)
-            });
-            table.was_queried && live.all(|(node, _)| holds(node))
-        })
+        leading
+            .as_ref()
+            .is_some_and(|table| table.was_queried && table.holders(now).all(holds))
     }
 
     /// Returns when the next lease expires, unless it is renewed.
@@ -210,7 +115,7 @@ impl Leases {
 /// A heartbeat that waits to be forwarded to the leader.
 pub(crate) struct Renewal {
     node: String,
-    answer: oneshot::Sender<bool>,
+    answer: oneshot::Sender<Option<Duration>>,
 }
 
 /// The queue into which sessions put their heartbeats.
@@ -226,8 +131,8 @@ impl Renewals {
         (Self { queue }, renewals)
     }
 
-    /// Queues a renewal. The receiver yields whether the leader granted it; a closed channel means that it did not.
-    pub(crate) fn renew(&self, node: &str) -> oneshot::Receiver<bool> {
+    /// Queues a renewal. The receiver yields the duration of the granted lease; `None` or a closed channel means that none was granted.
+    pub(crate) fn renew(&self, node: &str) -> oneshot::Receiver<Option<Duration>> {
         let (answer, granted) = oneshot::channel();
         let renewal = Renewal {
             node: node.to_owned(),
@@ -250,14 +155,19 @@ pub(crate) async fn forward(mut renewals: mpsc::Receiver<Renewal>, node: Node, l
         let mut names: Vec<String> = batch.iter().map(|renewal| renewal.node.clone()).collect();
         names.sort_unstable();
         names.dedup();
-        let state = match renew_at_leader(&node, &leases, names).await {
-            Some(renewed) => state_after_renewal(&node, renewed).await,
-            None => None,
+        // A failed leader does not respond, and after a change of the lease the timeout can exceed the leases that agents hold.
+        let mut leadership = node.leadership();
+        let leader = leadership.borrow().leader;
+        let grant = tokio::select! {
+            biased;
+            grant = request_grant(&node, &leases, names) => grant,
+            Ok(_) = leadership.wait_for(|now| now.leader.is_some() && now.leader != leader) => None,
         };
         for renewal in batch.drain(..) {
-            let granted = state
-                .as_ref()
-                .is_some_and(|state| state.is_node_alive(&renewal.node));
+            let granted = grant.as_ref().and_then(|(state, lease)| {
+                let is_alive = state.is_node_alive(&renewal.node);
+                is_alive.then_some(*lease)
+            });
             if renewal.answer.send(granted).is_err() {
                 tracing::trace!(node = renewal.node, "the session has ended meanwhile");
             }
@@ -265,22 +175,37 @@ pub(crate) async fn forward(mut renewals: mpsc::Receiver<Renewal>, node: Node, l
     }
 }
 
+/// Renews leases at the leader. Returns the state after the renewal, and the duration that may be granted.
+///
+/// The lease may change during the renewal. A grant must exceed neither the duration that this leader has recorded, nor the committed
+/// duration, on which later leaders rely.
+async fn request_grant(node: &Node, leases: &Leases, names: Vec<String>) -> Option<(State, Duration)> {
+    let renewed = renew_at_leader(node, leases, names).await?;
+    let state = state_after_renewal(node, &renewed).await?;
+    let lease_ms = state.lease_ms().min(renewed.lease_ms.unwrap_or(u32::MAX));
+    Some((state, Duration::from_millis(lease_ms.into())))
+}
+
 /// Proof that leases were renewed by a leader that a quorum confirmed afterwards.
 pub(crate) struct Renewed {
     /// The log index that covers everything committed before the renewal. `None` from a leader of an older version.
     pub(crate) read_index: Option<u64>,
+    /// The duration that the leader has recorded. `None` from a leader of an older version, whose lease never changes.
+    pub(crate) lease_ms: Option<u32>,
 }
 
 /// Renews leases as the leader, then runs one ReadIndex round. That round proves that there is no newer leader (which would count one lease
 /// from its election), and yields the commit index. Returns `None` if this member is not the leader or cannot confirm it in time. No lease
 /// is granted then, and the recorded heartbeats only delay expiry.
 pub(crate) async fn renew_as_leader(node: &Node, leases: &Leases, names: Vec<String>) -> Option<Renewed> {
-    if !leases.renew(names) {
+    let lease_ms = node.applied().borrow().state.lease_ms();
+    if !leases.renew(names, Duration::from_millis(lease_ms.into())) {
         return None;
     }
     let behind = node.confirm_leadership().await?;
     Some(Renewed {
         read_index: Some(behind),
+        lease_ms: Some(lease_ms),
     })
 }
 
@@ -289,7 +214,7 @@ pub(crate) async fn renew_as_leader(node: &Node, leases: &Leases, names: Vec<Str
 /// A node that is marked lost in this state gets no lease until it is marked ready, because its at-most-once pods may be moving to another
 /// node. A deleted node gets none either. The session sends this state to the agent before the grant, because the local state is never
 /// older.
-async fn state_after_renewal(node: &Node, renewed: Renewed) -> Option<State> {
+async fn state_after_renewal(node: &Node, renewed: &Renewed) -> Option<State> {
     let known = async {
         match renewed.read_index {
             Some(index) => node.read_at_index(index).await,
@@ -330,15 +255,24 @@ async fn renew_at_leader(node: &Node, leases: &Leases, names: Vec<String>) -> Op
     let call = client.renew_leases(RenewLeasesRequest { nodes: names });
     match tokio::time::timeout(in_time, call).await {
         Ok(Ok(answer)) => {
-            let RenewLeasesResponse { granted, behind } = answer.into_inner();
-            granted.then_some(Renewed { read_index: behind })
+            let RenewLeasesResponse {
+                granted,
+                behind,
+                lease_ms,
+            } = answer.into_inner();
+            granted.then_some(Renewed {
+                read_index: behind,
+                lease_ms: (lease_ms != 0).then_some(lease_ms),
+            })
         }
         Ok(Err(status)) => {
             tracing::info!(leader, %status, "the leader did not renew leases");
+            node.probe_leader();
             None
         }
         Err(_) => {
             tracing::info!(leader, "the leader did not answer heartbeats in time");
+            node.probe_leader();
             None
         }
     }
@@ -346,104 +280,22 @@ async fn renew_at_leader(node: &Node, leases: &Leases, names: Vec<String>) -> Op
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    use reconcile::Lease;
 
     use super::*;
 
-    const NOW_MS: i64 = 1_700_000_000_000;
     const LEASE: Duration = Duration::from_secs(6);
-
-    /// A leader's table with a manual clock.
-    struct Leader {
-        table: LeaseTable,
-        now: Instant,
-    }
-
-    impl Leader {
-        fn new() -> Self {
-            let now = Instant::now();
-            Self {
-                table: LeaseTable::new(now),
-                now,
-            }
-        }
-
-        fn renew(&mut self, node: &str) -> bool {
-            self.table.renew(vec![node.to_owned()], self.now)
-        }
-
-        fn snapshot(&mut self, nodes: &[&str]) -> BTreeMap<String, Lease> {
-            self.table
-                .snapshot(LEASE, nodes.iter().copied(), self.now, NOW_MS)
-                .leases
-        }
-
-        fn advance(&mut self, millis: u64) {
-            self.now += Duration::from_millis(millis);
-        }
-    }
-
-    const BOTH: &[&str] = &["n1", "n2"];
-
-    #[test]
-    fn new_leader_waits_full_lease_before_marking_node_lost() {
-        let mut leader = Leader::new();
-        leader.advance(5999);
-        leader.renew("n1");
-        assert_eq!(leader.snapshot(BOTH), [("n1".to_owned(), Lease::Live)].into());
-        leader.advance(1);
-        let lost = Lease::Lost {
-            since: NOW_MS,
-            past_ms: 0,
-        };
-        let expected = [("n1".to_owned(), Lease::Live), ("n2".to_owned(), lost)];
-        assert_eq!(leader.snapshot(BOTH), expected.into());
-    }
-
-    #[test]
-    fn lease_expires_without_heartbeats_and_the_next_one_renews_it() {
-        let mut leader = Leader::new();
-        assert!(leader.renew("n1"));
-        leader.advance(2000);
-        assert!(!leader.renew("n1"), "it was live before");
-        assert_eq!(leader.table.next_expiry(leader.now), Some(leader.now + LEASE));
-        leader.advance(6500);
-        let lost = Lease::Lost {
-            since: NOW_MS - 500,
-            past_ms: 500,
-        };
-        assert_eq!(leader.snapshot(BOTH)["n1"], lost);
-        assert_eq!(leader.snapshot(&["n1"]).len(), 1);
-        assert_eq!(leader.table.next_expiry(leader.now), None);
-        assert!(leader.renew("n1"));
-        assert_eq!(leader.snapshot(BOTH)["n1"], Lease::Live);
-    }
-
-    #[test]
-    fn new_node_gets_a_full_lease_for_its_first_heartbeat() {
-        let mut leader = Leader::new();
-        leader.renew("n1");
-        assert_eq!(leader.snapshot(&["n1"]).len(), 1);
-        for _ in 0..5 {
-            leader.advance(2000);
-            leader.renew("n1");
-        }
-        assert!(!leader.snapshot(BOTH).contains_key("n2"));
-        leader.advance(5999);
-        assert!(!leader.snapshot(BOTH).contains_key("n2"));
-        leader.advance(1);
-        assert!(matches!(leader.snapshot(BOTH)["n2"], Lease::Lost { .. }));
-        assert!(!leader.snapshot(&["n1"]).contains_key("n2"), "it was deleted");
-    }
 
     #[tokio::test]
     async fn follower_renews_no_lease() {
         let leases = Leases::default();
-        let renew = || leases.renew(vec!["n1".to_owned()]);
+        let renew = || leases.renew(vec!["n1".to_owned()], LEASE);
         let world = || match leases.leading().as_mut() {
             Some(table) => {
                 table
-                    .snapshot(LEASE, ["n1"].into_iter(), Instant::now(), NOW_MS)
+                    .snapshot(LEASE, ["n1"].into_iter(), Instant::now(), 0)
                     .leases
             }
             None => BTreeMap::new(),
@@ -462,30 +314,5 @@ mod tests {
             BTreeMap::new(),
             "a new term knows nothing of the old one"
         );
-    }
-
-    proptest! {
-        #[test]
-        fn a_node_is_lost_exactly_when_it_was_silent_for_a_lease(beats in prop::collection::vec(0_u64..9000, 0..12)) {
-            let began = Instant::now();
-            let mut table = LeaseTable::new(began);
-            let mut now = began;
-            let mut last = None;
-            for pause in beats {
-                now += Duration::from_millis(pause);
-                let since = last.unwrap_or(began);
-                let lease = table.snapshot(LEASE, ["n1"].into_iter(), now, NOW_MS).leases.get("n1").copied();
-                match lease {
-                    None => prop_assert!(last.is_none() && now < began + LEASE),
-                    Some(Lease::Live) => prop_assert!(last.is_some() && now < since + LEASE),
-                    Some(Lease::Lost { past_ms, .. }) => {
-                        let past = Duration::from_millis(u64::try_from(past_ms).unwrap());
-                        prop_assert_eq!(since + LEASE + past, now);
-                    }
-                }
-                prop_assert_eq!(table.renew(vec!["n1".to_owned()], now), lease != Some(Lease::Live));
-                last = Some(now);
-            }
-        }
     }
 }

@@ -91,6 +91,7 @@ grpc_service!(
             let renewed = leases::renew_as_leader(&self.node, &self.leases, request.into_inner().nodes).await;
             Ok(Response::new(RenewLeasesResponse {
                 granted: renewed.is_some(),
+                lease_ms: renewed.as_ref().and_then(|renewed| renewed.lease_ms).unwrap_or(0),
                 behind: renewed.and_then(|renewed| renewed.read_index),
             }))
         }

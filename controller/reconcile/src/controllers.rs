@@ -21,7 +21,7 @@ mod default_objects;
 mod deployment;
 mod disruption_budget;
 mod encryption;
-mod fencing;
+pub(crate) mod fencing;
 mod garbage_collector;
 mod gateway;
 mod ingress;
@@ -238,6 +238,8 @@ pub enum Lease {
         since: i64,
         /// Milliseconds since then, by the monotonic clock.
         past_ms: i64,
+        /// How many milliseconds later the lease may have ended on the node, whose clock may be slower.
+        drift_ms: i64,
     },
 }
 

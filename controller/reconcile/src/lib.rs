@@ -16,4 +16,5 @@ pub use cache::deletion_admission::{Deleter, DeletionRequest};
 pub use cache::object_admission::{ObjectAdmissionOutcome, ObjectAdmissionRequest};
 pub use cache::pod_admission::{PodAdmissionOutcome, PodAdmissionRequest};
 pub use cache::{Batch, NodeLiveness, Reconciler, TERMINATED_POD_GC_THRESHOLD};
+pub use controllers::fencing::CLOCK_DRIFT_DIVISOR;
 pub use controllers::{Lease, offer_encryption};

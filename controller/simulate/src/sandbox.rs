@@ -270,6 +270,7 @@ fn liveness(state: &State, lost: &BTreeMap<String, i64>, now: i64) -> NodeLivene
         Some(&since) => Lease::Lost {
             since,
             past_ms: now.saturating_sub(since).max(0),
+            drift_ms: (state.longest_lease_ms() / reconcile::CLOCK_DRIFT_DIVISOR).into(),
         },
     };
     let leases = NodeLiveness::tracked_nodes(state).map(|name| (name.to_owned(), lease(name)));

@@ -42,6 +42,7 @@ async fn create_cluster(paths: &MemberPaths, new: &NewCluster) -> Result<PathBuf
         node_prefix: NODE_PREFIX,
         // The default is stored as 0, so that older controllers can read the settings.
         lease_ms: if new.lease_ms == LEASE_MS { 0 } else { new.lease_ms },
+        ..ClusterSettings::default()
     };
     state::kinds::services::validate_service_cidr(&settings)
         .map_err(|cause| SetupError::Settings(cause.into()))?;

@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use identity::principal::Identity;
 use proto::v1::{BoundVolume, Condition, NodeStatus, NodeVolume, Pod, PodStatus, Quantity};
+use proto::{Feature, HEARTBEATS_PER_LEASE};
 use rpc::v1::agent_message::Message as Up;
 use rpc::v1::controller_message::Message as Down;
 use rpc::v1::node_client::NodeClient;
-use rpc::v1::{AgentMessage, Desired, Heartbeat, HeldPod, Hello, PodReport, PodReports, Reached};
+use rpc::v1::{
+    AgentMessage, ControllerMessage, Desired, Heartbeat, HeldPod, Hello, PodReport, PodReports, Reached,
+};
 use state::SCHEMA_LEVEL;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
@@ -26,10 +29,8 @@ use crate::simulated_host::Random;
 
 /// CPUs per node; few, so that some pods stay pending.
 pub(super) const CPUS: &str = "3";
-/// The heartbeat interval that the controllers expect.
-const HEARTBEAT: Duration = Duration::from_secs(2);
-/// The agent switches to another member after this time without a reply.
-const SILENT_MAX: Duration = Duration::from_secs(7);
+/// The agent switches to another member if it receives no reply for a lease plus this time.
+const SILENT_MARGIN: Duration = Duration::from_secs(1);
 /// The number of heartbeats between full status reports. A real agent sends them too, though less often. They repair the status when a
 /// report from an earlier session, delayed at a partitioned member, is applied last (found by seed 58).
 const FULL_REPORT_HEARTBEATS: u64 = 8;
@@ -38,6 +39,9 @@ const REMOVED_MAX: Duration = Duration::from_secs(2);
 /// The polling interval for at-most-once pods.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(300);
 const CONNECT_MAX: Duration = Duration::from_secs(3);
+const WELCOME_MAX: Duration = Duration::from_secs(7);
+/// The longest sleep of an agent whose pods have no pending transition.
+const IDLE_MAX: Duration = Duration::from_secs(7);
 const QUEUE: usize = 64;
 
 #[derive(Clone, Debug)]
@@ -92,6 +96,8 @@ impl Ledger {
 pub(super) struct SimulatedNode {
     pub(super) name: String,
     pub(super) host: Host,
+    /// The schema level of the agent, from its next start.
+    pub(super) level: u32,
     ledger: Arc<Mutex<Ledger>>,
     clock: Clock,
     agent: Option<JoinHandle<()>>,
@@ -102,6 +108,7 @@ impl SimulatedNode {
         Self {
             name: format!("n{number}"),
             host: AGENTS + number,
+            level: SCHEMA_LEVEL,
             ledger: Arc::default(),
             // Up to 10 % of drift, the most that the kernel allows (adjtimex(2)).
             clock: Clock {
@@ -116,6 +123,7 @@ impl SimulatedNode {
             world: world.clone(),
             name: self.name.clone(),
             host: self.host,
+            level: self.level,
             life: world.network.start_host(self.host),
             ledger: self.ledger.clone(),
             clock: self.clock,
@@ -153,6 +161,7 @@ struct Agent {
     world: World,
     name: String,
     host: Host,
+    level: u32,
     life: u64,
     ledger: Arc<Mutex<Ledger>>,
     clock: Clock,
@@ -193,8 +202,15 @@ impl Agent {
             Ok(Err(status)) => return status.to_string(),
             Err(_) => return "it does not answer".to_owned(),
         };
+        let Ok(Ok(Some(ControllerMessage {
+            message: Some(Down::Welcome(welcome)),
+        }))) = tokio::time::timeout(WELCOME_MAX, down.message()).await
+        else {
+            return "it sends no Welcome".to_owned();
+        };
         let mut last_reply = Instant::now();
-        let mut beats = tokio::time::interval(HEARTBEAT);
+        let mut lease = Duration::from_millis(welcome.lease_ms.into());
+        let mut beats = tokio::time::interval(lease / HEARTBEATS_PER_LEASE);
         let mut sequence = 0;
         let mut sent = BTreeMap::new(); // heartbeats without an answer
         let mut all = true;
@@ -227,10 +243,16 @@ impl Agent {
                         Some(Down::Desired(desired)) => self.apply_desired(desired),
                         Some(Down::Heartbeat(reply)) => {
                             last_reply = Instant::now();
+                            let current = Duration::from_millis(reply.lease_ms.into());
+                            if Feature::LeaseChanges.is_in(self.level) && current != lease {
+                                lease = current;
+                                beats = tokio::time::interval(lease / HEARTBEATS_PER_LEASE);
+                                beats.reset();
+                            }
                             let at = sent.remove(&reply.sequence).filter(|_| reply.granted);
                             if let Some(at) = at {
-                                self.world.history.record_grant(&self.name, at);
-                                self.renew(at);
+                                self.world.history.record_grant(&self.name, at, lease);
+                                self.renew(at, lease);
                             }
                         }
                         Some(Down::Welcome(_)) => last_reply = Instant::now(),
@@ -250,7 +272,7 @@ impl Agent {
                     }
                 }
                 () = tokio::time::sleep_until(next) => {}
-                () = tokio::time::sleep_until(last_reply + SILENT_MAX) => return "it is silent".to_owned(),
+                () = tokio::time::sleep_until(last_reply + lease + SILENT_MARGIN) => return "it is silent".to_owned(),
             }
         }
     }
@@ -264,7 +286,7 @@ impl Agent {
         });
         Hello {
             version: "simulated".to_owned(),
-            schema_level: SCHEMA_LEVEL,
+            schema_level: self.level,
             revision: ledger.revision,
             pods: pod_state.collect(),
             node: Some(node_status(volumes)),
@@ -274,11 +296,11 @@ impl Agent {
     }
 
     /// Passes a granted lease to the monitors of the at-most-once pods.
-    fn renew(&self, sent: Instant) {
+    fn renew(&self, sent: Instant, lease: Duration) {
         for (uid, pod_state) in &self.ledger().pods {
             if let Some(deployment) = &pod_state.fenced {
                 let (monitors, name) = (&self.world.monitors, &self.name);
-                monitors.renew(name, uid, deployment, self.clock, sent);
+                monitors.renew(name, uid, deployment, self.clock, sent, lease);
             }
         }
     }
@@ -360,7 +382,7 @@ impl Agent {
                 Phase::Running if pod_state.fenced.is_some() => Some(Instant::now() + RECHECK_INTERVAL),
                 Phase::Running | Phase::Ended | Phase::Gone => None,
             });
-        steps.min().unwrap_or(Instant::now() + SILENT_MAX)
+        steps.min().unwrap_or(Instant::now() + IDLE_MAX)
     }
 
     /// Returns the phase that the fence imposes on an at-most-once pod, overriding its normal transition.

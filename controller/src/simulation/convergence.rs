@@ -81,6 +81,12 @@ impl Scenario {
         Ok(state)
     }
 
+    /// Like [`Self::heal_and_converge`], without clients.
+    pub(super) async fn converge(&mut self) -> Result<State, String> {
+        self.heal_and_converge(Vec::new(), Vec::new(), &watch::Sender::new(None))
+            .await
+    }
+
     /// Returns the state if all members agree on it and it has converged; otherwise a description of the difference.
     fn converged_state(&self) -> Result<State, String> {
         let mut states = Vec::new();

@@ -20,7 +20,7 @@ use super::history::{CallOutcome, version};
 const DEPLOYMENTS: [&str; 3] = ["web", "db", "queue"];
 const REPLICAS_MAX: u64 = 6;
 /// The Deployment with an at-most-once pod.
-const AT_MOST_ONCE_DEPLOYMENT: &str = "only";
+pub(super) const AT_MOST_ONCE_DEPLOYMENT: &str = "only";
 
 impl Client {
     /// Runs Deployments: applies and scales them, and changes their templates.
@@ -113,7 +113,7 @@ impl Client {
         }
     }
 
-    async fn deploy(&mut self, name: &str, replicas: i32) -> bool {
+    pub(super) async fn deploy(&mut self, name: &str, replicas: i32) -> bool {
         let image = format!("image:{}", self.random.below(3));
         let item = ApplyItem {
             object: Some(deployment(name, replicas, &image)),

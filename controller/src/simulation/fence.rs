@@ -9,7 +9,6 @@ use model::annotations::at_most_once;
 use proto::v1::Pod;
 use tokio::time::Instant;
 
-use super::LEASE;
 use super::history::History;
 
 /// Grace period of these pods, in seconds.
@@ -86,7 +85,15 @@ impl Monitors {
     }
 
     /// Records a granted lease for the heartbeat that was sent at `sent`.
-    pub(super) fn renew(&self, node: &str, uid: &str, deployment: &str, clock: Clock, sent: Instant) {
+    pub(super) fn renew(
+        &self,
+        node: &str,
+        uid: &str,
+        deployment: &str,
+        clock: Clock,
+        sent: Instant,
+        lease: Duration,
+    ) {
         let mut all = self.lock();
         let new = || Monitor {
             deployment: deployment.to_owned(),
@@ -96,7 +103,7 @@ impl Monitors {
             ends: None,
         };
         let monitor = all.entry((node.to_owned(), uid.to_owned())).or_insert_with(new);
-        monitor.renew(sent + clock.to_real_time(LEASE), Instant::now());
+        monitor.renew(sent + clock.to_real_time(lease), Instant::now());
     }
 
     /// Starts a pod's container if its lease is valid. Records a violation if another pod of its Deployment is running.

@@ -14,7 +14,6 @@ use raft::{Node, StateChange};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
-use super::LEASE;
 use super::network::{Host, Network};
 
 /// The longest delay between the leader's decision that a node is lost and its application. Heartbeats granted in between came too late to
@@ -88,7 +87,7 @@ struct Inner {
     runs: BTreeMap<String, String>,
     /// The leader of each term.
     leaders: BTreeMap<u64, MemberId>,
-    /// For each node, the send and reply times of its granted heartbeats.
+    /// For each node, the expiry and the reply time of each granted lease.
     granted: BTreeMap<String, Vec<(Instant, Instant)>>,
     /// Nodes that are marked lost, and since when.
     lost: BTreeMap<String, Instant>,
@@ -108,11 +107,11 @@ impl Inner {
             self.lost.insert(name.clone(), now);
             let granted = self.granted.get(&name).into_iter().flatten();
             // A delayed heartbeat may have been granted after the decision.
-            let late = granted.filter(|(sent, told)| *sent + LEASE > now && *told + DECISION_DELAY_MAX < now);
-            if let Some((sent, _)) = late.max() {
-                let ago = now - *sent;
+            let late = granted.filter(|(expiry, told)| *expiry > now && *told + DECISION_DELAY_MAX < now);
+            if let Some((expiry, _)) = late.max() {
+                let left = *expiry - now;
                 self.violations.push(format!(
-                    "node {name} is marked lost, and a heartbeat that it sent {ago:?} ago was granted"
+                    "node {name} is marked lost, and its lease is valid for another {left:?}"
                 ));
             }
         }
@@ -186,7 +185,7 @@ impl History {
 
     /// Records the grant of a heartbeat that was sent at `sent`. A lost node must be marked ready before a grant. Otherwise it could start
     /// an at-most-once pod while a decision to replace that pod can still take effect.
-    pub(super) fn record_grant(&self, node: &str, sent: Instant) {
+    pub(super) fn record_grant(&self, node: &str, sent: Instant, lease: Duration) {
         let told = Instant::now();
         let mut inner = self.lock();
         if inner.lost.get(node).is_some_and(|since| *since < sent) {
@@ -197,7 +196,7 @@ impl History {
             .granted
             .entry(node.to_owned())
             .or_default()
-            .push((sent, told));
+            .push((sent + lease, told));
     }
 
     /// Returns the nodes that hold a lease now.
@@ -206,7 +205,7 @@ impl History {
         let live = inner
             .granted
             .iter()
-            .filter(|(_, grants)| grants.iter().any(|(sent, _)| *sent + LEASE > now));
+            .filter(|(_, grants)| grants.iter().any(|(expiry, _)| *expiry > now));
         live.map(|(node, _)| node.clone()).collect()
     }
 

@@ -23,7 +23,6 @@ use rpc::v1::{ApplyItem, ApplyRequest, DeleteRequest, RotateCaRequest};
 use state::State;
 use state::key::ObjectKey;
 use state::rotation::{FINISHED, ISSUING};
-use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -159,11 +158,6 @@ impl Scenario {
         aggregated_api::check_condition(state)?;
         aggregated_api::check_published_cas(state, authorities)?;
         api_access::check_objects(state, authorities)
-    }
-
-    async fn converge(&mut self) -> Result<State, String> {
-        self.heal_and_converge(Vec::new(), Vec::new(), &watch::Sender::new(None))
-            .await
     }
 
     /// Advances the time by one step, and returns the newest state if there is a leader.

@@ -1,6 +1,6 @@
 //! A simulated controller machine, which runs the real controller on a simulated disk and network.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -109,6 +109,8 @@ pub(super) struct Machine {
     process: Option<Process>,
     /// The newest schema level that the installed version knows.
     pub(super) level: u32,
+    /// The real file that holds the schema level while it exists.
+    pub(super) hold_file: Option<PathBuf>,
 }
 
 struct Process {
@@ -124,6 +126,7 @@ impl Machine {
         Self {
             id,
             level,
+            hold_file: None,
             authorities: Authorities::single(authority),
             keys: Keys::new(Path::new("storage.keys"), vec![Key::generate()]),
             log: SimDir::new(Fault::None, random.next()),
@@ -174,6 +177,7 @@ impl Machine {
             segment_bytes: 64 << 10,
             write_by: WriteMode::Task,
             schema_level: self.level,
+            hold_file: self.hold_file.clone(),
             ..NodeConfig::new(self.id, self.keys.clone())
         };
         let disks = (Disk::from(self.log.clone()), Disk::from(self.snapshots.clone()));

@@ -1,7 +1,10 @@
 //! One simulated scenario. A cluster is bootstrapped, suffers the seed's faults under client load, and must converge. It must converge
 //! again after one long fault.
 
+mod held_level;
+mod lease_changes;
 mod predictions;
+mod unreachable_leader;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -225,7 +228,7 @@ impl Scenario {
                 service_cidr: "10.96.0.0/16".to_owned(),
                 cluster_domain: "cluster.local".to_owned(),
                 node_prefix: 24,
-                lease_ms: 0,
+                ..ClusterSettings::default()
             };
             write(&first, Body::Settings(settings)).await?;
             for name in names {

@@ -258,7 +258,7 @@ async fn start_cluster(members: MemberId, write_by: WriteMode) -> (Arc<Authority
             service_cidr: "10.96.0.0/16".to_owned(),
             cluster_domain: "cluster.local".to_owned(),
             node_prefix: 24,
-            lease_ms: 0,
+            ..ClusterSettings::default()
         }))
         .await;
     for name in ["n1", "n2"] {

@@ -9,6 +9,7 @@ mod generation;
 mod job;
 mod join_token;
 mod node;
+mod node_lease;
 mod preempt;
 mod put;
 mod quota;
@@ -42,7 +43,7 @@ use crate::kinds::pod_cidr::NodeCidrs;
 use crate::rbac::legacy_verbs;
 use crate::record::{CompactStatus, PodRecord, Record};
 use crate::store::State;
-use crate::{ACTOR_BYTES_MAX, LEASE_RANGE_MS, SCHEMA_LEVEL, identity};
+use crate::{ACTOR_BYTES_MAX, SCHEMA_LEVEL, identity};
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
@@ -270,6 +271,8 @@ impl ApplyContext {
             Some(Body::Restore(restore)) => self.restore(restore),
             Some(Body::Revocation(revocation)) => self.revoke(revocation),
             Some(Body::CaStep(step)) => self.apply_ca_step(step),
+            Some(Body::SetLease(lease_ms)) => self.set_lease(*lease_ms),
+            Some(Body::ForgetPreviousLease(generation)) => self.forget_previous_lease(*generation),
             Some(Body::RaiseLevel(raise)) => {
                 // Successive leaders may both propose this; the level never decreases.
                 let before = self.state.level();
@@ -298,7 +301,7 @@ impl ApplyContext {
         }
     }
 
-    /// Stores the immutable cluster settings and creates the default namespaces.
+    /// Stores the cluster settings and creates the default namespaces.
     fn init_settings(&mut self, settings: &ClusterSettings) -> Result<(), Rejection> {
         if let Some(there) = self.state.settings() {
             return match there == settings {
@@ -312,13 +315,8 @@ impl ApplyContext {
         if let Err(message) = NodeCidrs::from_settings(settings) {
             return reject(RejectionReason::Invalid, message);
         }
-        if settings.lease_ms != 0 && !LEASE_RANGE_MS.contains(&settings.lease_ms) {
-            let (shortest, longest) = (LEASE_RANGE_MS.start(), LEASE_RANGE_MS.end());
-            let message = format!(
-                "a lease of {} ms is not between {shortest} and {longest} ms",
-                settings.lease_ms
-            );
-            return reject(RejectionReason::Invalid, message);
+        if settings.lease_ms != 0 {
+            node_lease::check_range(settings.lease_ms)?;
         }
         self.state.settings = Some(Arc::new(settings.clone()));
         for name in namespaces::system_namespaces(self.state.level()) {

@@ -90,18 +90,23 @@ impl State {
         self.revision
     }
 
-    /// Returns the immutable cluster settings; `None` before the cluster is initialized.
+    /// Returns the cluster settings; `None` before the cluster is initialized.
     pub fn settings(&self) -> Option<&ClusterSettings> {
         self.settings.as_deref()
     }
 
-    /// Returns the length of a node's lease in milliseconds. It is fixed at cluster creation, because controllers with different values
-    /// could run an at-most-once pod twice.
+    /// Returns the length of a newly granted node lease, in milliseconds.
     pub fn lease_ms(&self) -> u32 {
         match self.settings().map_or(0, |settings| settings.lease_ms) {
             0 => LEASE_MS,
             length => length,
         }
+    }
+
+    /// Returns the length of the longest lease that a node may still hold, in milliseconds.
+    pub fn longest_lease_ms(&self) -> u32 {
+        let previous = self.settings().map_or(0, |settings| settings.previous_lease_ms);
+        self.lease_ms().max(previous)
     }
 
     /// Returns the object under a key; `None` also for an unknown kind.

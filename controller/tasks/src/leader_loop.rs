@@ -5,6 +5,7 @@
 
 mod change_tracker;
 mod pod_admitter;
+mod previous_lease;
 
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 
 use self::change_tracker::ChangeTracker;
 use self::pod_admitter::PodAdmitter;
+use self::previous_lease::PreviousLease;
 
 /// Longest sleep while a step waits for a time, because the clock may be set meanwhile.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -34,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 const PROPOSALS_MAX: usize = 32;
 /// Pause after a command with an unknown outcome.
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
-/// How often the members' schema levels are queried while the cluster's level is below this member's.
+/// How often the members' schema levels are queried while the cluster's level is below this member's, and a shortened lease is checked.
 const LEVEL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum age of the lease snapshot while any lease is expired. The pods of lost nodes are replaced on the basis of that snapshot, so it
 /// must be recent.
@@ -133,10 +135,12 @@ impl LeaderLoop {
         };
         let (mut levels_asked, mut checked) = (None, Instant::now());
         let mut settled = self.settled.clone();
+        let mut previous_lease = PreviousLease::default();
         loop {
             if levels_asked.is_none_or(|queried_at: Instant| queried_at.elapsed() >= LEVEL_INTERVAL) {
                 levels_asked = Some(Instant::now());
                 self.raise_level().await;
+                previous_lease.forget_if_expired(&self.term).await;
                 if loop_state.tracker.reconciler.level() != Some(self.term.node.local_state().level()) {
                     loop_state.tracker.invalidate(); // the steps depend on the schema level
                 }

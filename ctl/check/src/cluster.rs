@@ -66,7 +66,7 @@ impl OfflineCluster {
             service_cidr: service_cidr.to_owned(),
             cluster_domain: "cluster.local".to_owned(),
             node_prefix: 24,
-            lease_ms: 0,
+            ..ClusterSettings::default()
         };
         validate_service_cidr(&settings).map_err(ClusterError::ServiceCidr)?;
         let mut state = State::new();

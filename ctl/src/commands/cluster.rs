@@ -3,6 +3,7 @@
 
 mod apply;
 mod check_upgrade;
+mod lease;
 
 use std::path::Path;
 
@@ -28,6 +29,8 @@ enum ClusterCommand {
     Members,
     /// Remove a running or failed controller from the cluster; its name can then be reused
     Remove(RemoveArgs),
+    /// Show or change the node lease: how long a node counts as alive after its last heartbeat
+    Lease(lease::LeaseArgs),
     /// Write the cluster's replicated state to an encrypted file, and with --volumes back up all claims
     Backup(backup::BackupArgs),
     /// Check the integrity of a backup and summarize it; only --volumes contacts a cluster
@@ -58,6 +61,7 @@ pub(crate) async fn run(
         ClusterCommand::Apply(args) => apply::run(args, config, out).await,
         ClusterCommand::Members => list_members(&open()?, out).await,
         ClusterCommand::Remove(args) => remove(args, &open()?, out).await,
+        ClusterCommand::Lease(args) => lease::run(args, &open()?, out).await,
         ClusterCommand::Backup(args) => backup::backup(args, &open()?, out).await,
         ClusterCommand::Verify(args) => backup::verify(args, open, out).await,
         ClusterCommand::Restore(args) => backup::restore(args, &open()?, out).await,

@@ -198,6 +198,51 @@ fn at_most_once_pod_is_fenced_before_its_replacement_starts() {
 }
 
 #[test]
+fn at_most_once_pod_does_not_overlap_when_the_lease_is_shortened() {
+    if !can_run(
+        "at_most_once_pod_does_not_overlap_when_the_lease_is_shortened",
+        &["ip", "nft"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 2);
+    let set_lease = |lease| cluster.ctl_ok(&["cluster", "lease", lease]);
+    let show_lease = || cluster.ctl(&["cluster", "lease"]);
+    assert_eq!(set_lease("24s"), "node lease set to 24s\n");
+    // A restarted agent holds no lease, so the pod certainly starts with the long one.
+    cluster.kill("node-1");
+    cluster.kill("node-2");
+    cluster.bring_up();
+    let shared = HeartbeatFile::new(&cluster);
+    cluster.apply(&deployment(&shared.0));
+
+    let node = assert_fenced_then_replaced(&cluster, &shared, "the node holds the long lease", |node| {
+        set_link_state(&cluster, node, "down");
+        set_lease("9s");
+        set_lease("6s");
+        let shown = show_lease();
+        assert!(
+            shown.stdout == "6s\n" && shown.stderr.contains("previous lease of 24s"),
+            "{shown:?}"
+        );
+    });
+    set_link_state(&cluster, &node, "up");
+    wait_for_ready_nodes(&cluster);
+    wait_for("the previous lease to expire", TIMEOUT, || {
+        show_lease().stderr.is_empty().then_some(())
+    });
+    assert_fenced_then_replaced(&cluster, &shared, "the other node has the short lease", |node| {
+        cluster.kill(node)
+    });
+    cluster.bring_up();
+
+    let command = cluster.process("controller-1").command;
+    let data = command.iter().skip_while(|word| *word != "--data-dir").nth(1);
+    let audit = fs::read_to_string(format!("{}/audit/audit.log", data.expect("a data directory")));
+    assert!(audit.expect("the audit log").contains("\"SetNodeLease\""));
+}
+
+#[test]
 fn fenced_bare_pod_restarts_in_place_when_the_lease_is_renewed() {
     if !can_run(
         "fenced_bare_pod_restarts_in_place_when_the_lease_is_renewed",

@@ -151,11 +151,15 @@ impl Service {
             let progress = self.node.progress_of(member.id).await;
             describe_member(member, leader, progress)
         });
-        let settings = self.node.local_state().settings().cloned();
+        let members = join_all(queries).await;
+        let state = self.node.local_state();
+        let settings = state.settings().cloned().unwrap_or_default();
         MembersResponse {
-            members: join_all(queries).await,
-            cluster_id: settings.map(|settings| settings.cluster_id).unwrap_or_default(),
-            schema_level: self.node.local_state().level(),
+            members,
+            cluster_id: settings.cluster_id,
+            schema_level: state.level(),
+            lease_ms: state.lease_ms(),
+            previous_lease_ms: settings.previous_lease_ms,
         }
     }
 
@@ -233,6 +237,7 @@ fn describe_member(member: MemberInfo, leader: Option<MemberId>, progress: Optio
         nearly_full: progress.nearly_full,
         schema_level,
         holds_schema_level: progress.holds_schema_level,
+        wall_clock_ms: progress.wall_clock_ms,
     }
 }
 

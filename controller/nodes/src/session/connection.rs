@@ -81,13 +81,22 @@ pub(super) async fn serve(
     }
 }
 
+/// A granted heartbeat. The agent receives the grant only after all earlier decisions.
+#[derive(Clone, Copy)]
+struct Grant {
+    sequence: u64,
+    lease: Duration,
+    /// Whether the desired state was compared since the grant.
+    is_compared: bool,
+}
+
 struct Session {
     context: SessionContext,
     name: String,
     /// The Node at the start of the session.
     object: NodeObject,
     agent: reports::AgentInfo,
-    /// The cluster's lease duration.
+    /// The lease duration that the agent uses. An agent without `Feature::LeaseChanges` keeps that of the session's first Welcome.
     lease: Duration,
     authenticated: Arc<Authenticated>,
     authorities: Authorities,
@@ -113,11 +122,9 @@ struct Session {
     replies: VecDeque<Down>,
     opens: VecDeque<Open>,
     /// The heartbeat that waits for the leader. `waiting` is the newest heartbeat that arrived since.
-    renewal: Option<(u64, oneshot::Receiver<bool>)>,
+    renewal: Option<(u64, oneshot::Receiver<Option<Duration>>)>,
     waiting: Option<u64>,
-    /// A granted heartbeat, and whether the desired state was compared since the grant. The agent receives the grant only after all earlier
-    /// decisions.
-    granted: Option<(u64, bool)>,
+    granted: Option<Grant>,
     granted_at: Instant,
     /// The time of the last keepalive reply, or of the start of the lease renewal.
     alive_at: Instant,
@@ -217,9 +224,12 @@ async fn open_session(
     Ok(session)
 }
 
+fn millis(duration: Duration) -> u32 {
+    u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
+}
+
 fn welcome(context: &SessionContext, state: &State, object: &NodeObject) -> Welcome {
     let settings = state.settings().cloned().unwrap_or_default();
-    let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
     Welcome {
         heartbeat_ms: millis(leases::heartbeat_interval(state)),
         lease_ms: millis(leases::lease_duration(state)),
@@ -249,7 +259,7 @@ impl Session {
             let renewing = self.renewal.is_some();
             let renewal = async {
                 match &mut self.renewal {
-                    Some((_, granted)) => granted.await.unwrap_or(false),
+                    Some((_, granted)) => granted.await.unwrap_or(None),
                     None => std::future::pending().await,
                 }
             };
@@ -318,6 +328,8 @@ impl Session {
             sequence,
             granted,
             renew,
+            lease_ms: millis(self.lease),
+            time_ms: clock::now_ms(),
         };
         self.replies.push_back(Down::Heartbeat(reply));
     }
@@ -325,14 +337,18 @@ impl Session {
     /// Queues a lease grant after the diffs with all earlier decisions of the leader. A grant lets the agent start at-most-once pods, and
     /// those must not include a pod that was replaced.
     fn queue_grant(&mut self) {
-        while let Some((sequence, compared)) = self.granted
+        while let Some(grant) = self.granted
             && self.pending_diffs.is_empty()
         {
-            if compared {
+            if grant.is_compared {
                 self.granted = None;
-                self.reply(sequence, true);
+                self.lease = grant.lease;
+                self.reply(grant.sequence, true);
             } else {
-                self.granted = Some((sequence, true));
+                self.granted = Some(Grant {
+                    is_compared: true,
+                    ..grant
+                });
                 self.queue_diff(false);
             }
         }
@@ -492,17 +508,39 @@ impl Session {
         self.renewal = Some((sequence, self.context.renewals.renew(&self.name)));
     }
 
+    /// Adapts the session to the cluster's lease, and returns the duration that the agent will use for a granted lease.
+    fn follow_lease_change(&mut self, granted: Option<Duration>) -> Result<Option<Duration>, Status> {
+        let current = leases::lease_duration(&self.context.node.applied().borrow().state);
+        if Feature::LeaseChanges.is_in(self.agent.schema_level) {
+            // A lost node needs the shorter heartbeat interval before its first grant, or it would be lost again at each heartbeat.
+            self.lease = self.lease.min(current);
+            return Ok(granted);
+        }
+        // An older agent may keep a shorter lease, but only a new session replaces a longer one.
+        if self.lease > current {
+            return Err(Status::unavailable("the node lease was shortened"));
+        }
+        Ok(granted.filter(|lease| *lease >= self.lease).map(|_| self.lease))
+    }
+
     /// Handles the leader's reply, and forwards the heartbeats that arrived meanwhile as one.
-    fn handle_renewal(&mut self, granted: bool) -> Result<(), Status> {
+    fn handle_renewal(&mut self, granted: Option<Duration>) -> Result<(), Status> {
+        let granted = self.follow_lease_change(granted)?;
         if let Some((sequence, _)) = self.renewal.take() {
-            match self.granted {
+            match granted {
                 // A grant that is about to be sent is not delayed by later changes.
-                Some((_, true)) if granted => {}
-                _ if granted => self.granted = Some((sequence, false)),
-                _ => self.reply(sequence, false),
+                Some(_) if self.granted.is_some_and(|grant| grant.is_compared) => {}
+                Some(lease) => {
+                    self.granted = Some(Grant {
+                        sequence,
+                        lease,
+                        is_compared: false,
+                    })
+                }
+                None => self.reply(sequence, false),
             }
         }
-        if granted {
+        if granted.is_some() {
             self.granted_at = Instant::now();
         } else if self.granted_at.elapsed() > UNGRANTED_LEASES_MAX * self.lease {
             return Err(Status::unavailable("this controller does not reach the leader"));

@@ -12,15 +12,15 @@ use state::record::PodRecord;
 const KILL_MARGIN_MS: i64 = 2_500;
 /// The clocks of a node and a leader drift apart by less than a quarter of the elapsed time. The kernel limits rate adjustments to 10 %
 /// (adjtimex(2): `tick` from 9,000 to 11,000), and 11 / 9 is less than 5 / 4.
-const CLOCK_DRIFT_DIVISOR: i64 = 4;
+pub const CLOCK_DRIFT_DIVISOR: u32 = 4;
 /// The agent's default grace period.
 const GRACE_SECONDS: i32 = model::default::GRACE_SECONDS;
 
-/// Returns how many milliseconds after its node's lease has expired a pod has certainly stopped. It uses the immutable grace period of the
+/// Returns how many milliseconds after the lease has expired on its node a pod has certainly stopped. It uses the immutable grace period of the
 /// spec, which is the only one that monitors know.
-pub(super) fn fence_delay_ms(pod: &PodRecord, lease_ms: u32) -> i64 {
+pub(super) fn fence_delay_ms(pod: &PodRecord) -> i64 {
     let spec = pod.template.spec();
     let grace = spec.and_then(|spec| spec.termination_grace_period_seconds);
     let grace_ms = i64::from(grace.unwrap_or(GRACE_SECONDS).max(0)) * 1_000;
-    grace_ms + (grace_ms + i64::from(lease_ms)) / CLOCK_DRIFT_DIVISOR + KILL_MARGIN_MS
+    grace_ms + grace_ms / i64::from(CLOCK_DRIFT_DIVISOR) + KILL_MARGIN_MS
 }

@@ -44,7 +44,9 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         // The Node is deleted, so no agent will confirm that its pods have stopped. At-most-once pods are removed after their fence, and
         // until then no machine can join under this name.
         let past_ms = match lease {
-            Some(Lease::Lost { past_ms, .. }) => *past_ms,
+            Some(Lease::Lost {
+                past_ms, drift_ms, ..
+            }) => past_ms - drift_ms,
             Some(Lease::Live) | None => 0,
         };
         let (stopped, rest) = partition_fenced(view, &mut result, name, past_ms);
@@ -59,11 +61,16 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     if *lease == Lease::Live {
         evict_by_taints(&mut result, view, name, node);
     }
-    if let Lease::Lost { past_ms, since } = *lease {
+    if let Lease::Lost {
+        past_ms,
+        since,
+        drift_ms,
+    } = *lease
+    {
         let since = lost_since(node).unwrap_or(since);
         // An at-most-once pod is removed only while the node is marked lost. The node is marked ready before it gets a new lease, so a
         // late removal fails its precondition.
-        let past_ms = if is_lost(node) { past_ms } else { 0 };
+        let past_ms = if is_lost(node) { past_ms - drift_ms } else { 0 };
         let (stopped, rest) = partition_fenced(view, &mut result, name, past_ms);
         for (key, pod) in rest {
             handle_pod_on_lost_node(&mut result, view, key, pod, since);
@@ -87,19 +94,18 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
 
 type Pods<'a> = Vec<(&'a ObjectKey, &'a PodRecord)>;
 
-/// Splits the pods of a node whose lease expired `past_ms` ago into at-most-once pods that have certainly stopped, and the rest.
+/// Splits the pods of a node whose lease expired at least `past_ms` ago into at-most-once pods that have certainly stopped, and the rest.
 fn partition_fenced<'a>(
     view: &ReconcileContext<'a>,
     result: &mut ReconcileResult,
     node: &str,
     past_ms: i64,
 ) -> (Pods<'a>, Pods<'a>) {
-    let lease_ms = view.state.lease_ms();
     let pods = view.state.pod_records_on(node);
     let pods = pods.map(|(key, pod)| (key, pod.as_ref()));
     pods.filter(|(_, pod)| !pod.awaits_finalizers())
         .partition(|(_, pod)| {
-            let left = fencing::fence_delay_ms(pod, lease_ms) - past_ms;
+            let left = fencing::fence_delay_ms(pod) - past_ms;
             if pod.may_run_fenced() && left > 0 {
                 result.requeue(Some(view.now.saturating_add(left)));
             }

@@ -97,6 +97,7 @@ impl Leader {
             Some(since) => Lease::Lost {
                 since: *since,
                 past_ms: self.now - since,
+                drift_ms: 1500,
             },
             None => Lease::Live,
         };

@@ -117,6 +117,7 @@ fn gradual_losses_are_no_mass_loss_for_a_new_leader() {
         _ => Lease::Lost {
             since: cluster.now,
             past_ms: 0,
+            drift_ms: 0,
         },
     };
     let leases = ["n1", "n2", "n3", "n4"].map(|node| (node.to_owned(), lease(node)));

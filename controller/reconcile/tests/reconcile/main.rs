@@ -35,6 +35,7 @@ mod lost_nodes;
 mod managed_rollout;
 mod namespace_deletion;
 mod namespaces;
+mod node_lease;
 mod pod_admission;
 mod pod_security;
 mod priority;

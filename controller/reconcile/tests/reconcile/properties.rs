@@ -201,6 +201,7 @@ pub(crate) fn any_command() -> impl Strategy<Value = Command> {
         }),
         1 => any_name().prop_map(|name| join(0, &name).kind.unwrap()),
         1 => Just(Body::Settings(settings())),
+        1 => prop_oneof![(0..200_000_u32).prop_map(Body::SetLease), (0..3_u64).prop_map(Body::ForgetPreviousLease)],
         1 => (0..=state::SCHEMA_LEVEL).prop_map(|level| Body::RaiseLevel(RaiseLevel { level })),
         1 => (0..4_u8, 0..2_u8, 0..4_u64).prop_map(|(step, ca, member)| {
             let (begin, ca, holder) = (ca_begin(ca, member, 1 - ca), ca_id(ca), ca_holder(ca, member));
@@ -288,7 +289,7 @@ proptest! {
         for command in &commands {
             state.apply(command);
         }
-        let lease = if lost { Lease::Lost { since: 0, past_ms: 1 << 40 } } else { Lease::Live };
+        let lease = if lost { Lease::Lost { since: 0, past_ms: 1 << 40, drift_ms: 0 } } else { Lease::Live };
         let leases = ["n1", "a", "b"].map(|name| (name.to_owned(), lease));
         let world = NodeLiveness {
             leases: leases.into(),

@@ -108,6 +108,7 @@ impl Cluster {
             Some(last) if last + length <= self.now => Lease::Lost {
                 since: last + length,
                 past_ms: self.now - last - length,
+                drift_ms: length / 4,
             },
             _ => Lease::Live,
         };

@@ -349,6 +349,7 @@ pub(super) fn table() -> Vec<(&'static str, &'static str, Vec<u8>, AllowedCaller
         ("Api", "ListRevocations", Vec::new(), AllowedCallers::Admins),
         ("Api", "RenewCertificate", Vec::new(), AllowedCallers::Users),
         ("Api", "RotateCa", Vec::new(), AllowedCallers::Admins),
+        ("Api", "SetNodeLease", Vec::new(), AllowedCallers::Admins),
         ("Api", "Members", Vec::new(), AllowedCallers::Admins),
         (
             "Api",

@@ -107,7 +107,7 @@ pub fn settings() -> ClusterSettings {
         service_cidr: "10.96.0.0/16".to_owned(),
         cluster_domain: "cluster.local".to_owned(),
         node_prefix: 24,
-        lease_ms: 0,
+        ..ClusterSettings::default()
     }
 }
 
