@@ -165,6 +165,7 @@ fn faulty_node_keeps_its_pods_and_gets_new_ones_after_the_fix() {
     ];
     cluster.wait_for_diagnosis("node/node-1", &parts);
     assert_output(&cluster.ctl(&["doctor", "--only", "cluster"]), 1, &parts);
+    cluster.wait_for_output(&["get", "nodes"], &[" Ready,RuntimeUnavailable "]);
     cluster.apply(&pod("new", "", "", SLEEP));
     cluster.wait_for_diagnosis("pod/new", &["with RuntimeUnavailable"]);
     assert_eq!(string_at(&cluster.get("pod/new"), "/spec/nodeName"), "");

@@ -7,7 +7,11 @@ use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, WorkloadFields,
     cell, wide_cell,
 };
+use crate::status::node_problems;
 use crate::validate::{Errors, taint};
+
+/// The largest difference between two machines' clocks that is not reported. It gives a warning well before tokens fail, at 60 seconds.
+pub const CLOCK_SKEW_MS_MAX: i64 = 10_000;
 
 impl KindRules for Node {
     const INFO: KindInfo = KindInfo {
@@ -79,18 +83,59 @@ impl KindRules for Node {
 
 rules::status_with_conditions!(NodeStatus);
 
-/// Returns Ready, NotReady or Unknown, with a suffix if the node is unschedulable.
+/// Returns Ready, NotReady or Unknown, followed by each reason for which the node refuses pods. As in kubectl, commas separate the words.
 pub fn status_text(node: &Node) -> String {
     let status = node.status.as_ref();
-    let mut conditions = status.into_iter().flat_map(|status| &status.conditions);
-    let ready = conditions.find(|condition| condition.r#type == "Ready");
+    let conditions = status.into_iter().flat_map(|status| &status.conditions);
+    let ready = conditions.clone().find(|condition| condition.r#type == "Ready");
     let word = match ready.map(|condition| condition.status.as_str()) {
         Some("True") => "Ready",
         Some("False") => "NotReady",
         _ => "Unknown",
     };
-    match node.spec.as_ref().is_some_and(|spec| spec.unschedulable) {
-        true => format!("{word},SchedulingDisabled"),
-        false => word.to_owned(),
+    let mut words = vec![word];
+    if node.spec.as_ref().is_some_and(|spec| spec.unschedulable) {
+        words.push("SchedulingDisabled");
+    }
+    // The other conditions of a node that is not Ready are outdated.
+    let current = conditions.filter(|condition| word == "Ready" && condition.status == "True");
+    words.extend(current.map(|condition| condition.r#type.as_str()).filter(|name| {
+        *name == "NetworkUnavailable" || name.ends_with("Unavailable") && node_problems::ALL.contains(name)
+    }));
+    words.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::Condition;
+
+    use super::*;
+
+    #[test]
+    fn status_lists_the_conditions_that_keep_pods_away() {
+        for (conditions, unschedulable, expected) in [
+            (
+                "Ready HostDegraded OtherUnavailable !VethUnavailable",
+                false,
+                "Ready",
+            ),
+            ("RuntimeUnavailable Ready", false, "Ready,RuntimeUnavailable"),
+            (
+                "Ready NetworkUnavailable",
+                true,
+                "Ready,SchedulingDisabled,NetworkUnavailable",
+            ),
+            ("!Ready RuntimeUnavailable", false, "NotReady"),
+        ] {
+            let condition = |name: &str| Condition {
+                r#type: name.trim_start_matches('!').to_owned(),
+                status: if name.starts_with('!') { "False" } else { "True" }.to_owned(),
+                ..Condition::default()
+            };
+            let mut node = Node::default();
+            node.spec.get_or_insert_default().unschedulable = unschedulable;
+            node.status.get_or_insert_default().conditions = conditions.split(' ').map(condition).collect();
+            assert_eq!(status_text(&node), expected);
+        }
     }
 }
