@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use agent::auth::join::{JoinOptions, join, parse_label};
 use agent::checks::{Finding, Severity, check_host};
-use agent::network::{Backend, MTU_MIN, Underlay};
+use agent::network::{Backend, MTU_MIN, Nat, Underlay};
 use agent::pressure::Thresholds;
 use agent::run::{RunOptions, run};
 use agent::settings::Settings;
@@ -151,6 +151,9 @@ struct RunArgs {
     /// IPv4 address at which other nodes reach this node; behind NAT, its public address [default: the source address of connections to the controllers]
     #[arg(long, env = "BULKHEAD_NODE_ADDRESS", value_parser = parse_address)]
     node_address: Option<MaybeAddress>,
+    /// Assume NAT between this node and all others: accept a --node-address that no interface has, and send WireGuard keepalives [default: assume NAT only between private and public addresses]
+    #[arg(long, env = "BULKHEAD_BEHIND_NAT", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    behind_nat: Option<bool>,
     /// MTU of the network between the nodes, if it is lower than the interface's; pods get this MTU minus the tunnel's headers [default: the interface's MTU]
     #[arg(long, env = "BULKHEAD_MTU", value_name = "BYTES", value_parser = clap::value_parser!(u16).range(i64::from(MTU_MIN)..))]
     mtu: Option<u16>,
@@ -464,6 +467,10 @@ fn run_options(args: RunArgs) -> anyhow::Result<RunOptions> {
         underlay: Underlay {
             local_address: None,
             mtu: args.mtu,
+            nat: match args.behind_nat {
+                Some(true) => Nat::Declared,
+                Some(false) | None => Nat::Inferred,
+            },
         },
         bridge: args.bridge,
         backend: match args.backend {

@@ -14,6 +14,7 @@ pub mod dns;
 pub mod encryption;
 mod firewall;
 mod frontend;
+pub(crate) mod host_firewall;
 mod host_ports;
 mod iptables;
 mod kernel;
@@ -86,6 +87,18 @@ pub struct Underlay {
     pub local_address: Option<Ipv4Addr>,
     /// The largest packet that reaches other nodes. The interface's MTU applies if it is lower.
     pub mtu: Option<u16>,
+    /// How the agent knows whether the node is behind NAT.
+    pub nat: Nat,
+}
+
+/// How the agent knows whether its node is behind NAT.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Nat {
+    /// NAT is assumed between a private and a public address.
+    #[default]
+    Inferred,
+    /// The administrator has declared that the node is behind NAT.
+    Declared,
 }
 
 /// How packets travel between nodes.
@@ -163,7 +176,9 @@ pub enum NetworkError {
     #[error("this kernel has no WireGuard")]
     NoWireguard,
     /// No interface has the node's address.
-    #[error("no interface of this node has the address {address}; give the right one with --node-address")]
+    #[error(
+        "no interface of this node has the address {address}; give the right one with --node-address. If NAT translates that address and the nodes use a tunnel, set BULKHEAD_BEHIND_NAT=true in /etc/bulkhead/agent.env"
+    )]
     NoSuchAddress {
         /// The configured address.
         address: Ipv4Addr,
@@ -525,6 +540,11 @@ impl Network {
     pub fn gateway(&self) -> Ipv4Addr {
         gateway(self.config.range)
     }
+}
+
+/// Whether an address is not routed on the internet. Carrier-grade NAT and Tailscale use 100.64.0.0/10 (RFC 6598).
+pub(crate) fn is_private(address: Ipv4Addr) -> bool {
+    address.is_private() || address.is_link_local() || matches!(address.octets(), [100, 64..128, ..])
 }
 
 /// First address of a range.

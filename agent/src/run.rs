@@ -144,7 +144,8 @@ async fn run_until(mut options: RunOptions, stop: Boxed<()>) -> Result<(), RunEr
         settings.node_address =
             address::detect_source_address(&identity.endpoints).ok_or(RunError::Address)?;
     } else {
-        settings.underlay.local_address = address::detect_translation(settings.node_address);
+        settings.underlay.local_address =
+            address::detect_translation(settings.node_address, settings.underlay.nat);
     }
     prepare_paths(settings)?;
     let stores = open_stores(settings, &identity.cluster_id)?;
@@ -360,6 +361,7 @@ async fn serve(
     let _host_checks = checks::monitor::start(
         node.settings.clone(),
         node.layout.clone(),
+        link.clock_skew.clone(),
         shared.conditions.clone(),
     )
     .await;
@@ -392,7 +394,7 @@ async fn serve(
         now = address::wait_for_change(&link, before), if !options.address_given => {
             return Err(RunError::AddressChanged { before, now });
         }
-        now = address::wait_for_translation_change(node.settings.node_address, before), if options.address_given => {
+        now = address::wait_for_translation_change(node.settings.node_address, before, node.settings.underlay.nat), if options.address_given => {
             return Err(RunError::AddressChanged { before, now });
         }
         () = wait_until_ledger_needs_reopening(node.clone(), pods.clone()) => return Err(RunError::LedgerUnwritable),

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use crate::auth::identity::{Identity, IdentityError};
+use crate::host::clock_skew::ClockSkew;
 
 /// Holds the node's identity and creates channels to controllers with it. The process has one instance, in an `Arc`.
 #[derive(Debug)]
@@ -20,6 +21,7 @@ pub(crate) struct ControllerLink {
     to_renew: watch::Sender<String>,
     /// Serializes updates, so that none is lost.
     update_lock: Mutex<()>,
+    pub(crate) clock_skew: ClockSkew,
 }
 
 impl ControllerLink {
@@ -30,6 +32,7 @@ impl ControllerLink {
             identity: watch::Sender::new(identity),
             to_renew: watch::Sender::new(String::new()),
             update_lock: Mutex::new(()),
+            clock_skew: ClockSkew::default(),
         })
     }
 

@@ -51,7 +51,9 @@ pub enum JoinError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// No controller responded.
-    #[error("{reason}; is a controller running there?")]
+    #[error(
+        "{reason}; is a controller running there? If so, `ctl doctor` on that machine checks its firewall"
+    )]
     Unreachable {
         /// Each address with its reason.
         reason: String,

@@ -9,6 +9,7 @@ use rpc::tls::CONNECT_TIMEOUT;
 use tokio::net::TcpStream;
 
 use crate::auth::controller_link::ControllerLink;
+use crate::network::{Nat, is_private};
 
 /// How often the agent checks that the machine still has the address. DHCP may assign another one with a new lease.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,8 +61,8 @@ pub(crate) async fn wait_for_change(link: &ControllerLink, address: Ipv4Addr) ->
 }
 
 /// Returns the machine's own address if `public` is on none of its interfaces, has a route, and may be a translated address.
-pub(crate) fn detect_translation(public: Ipv4Addr) -> Option<Ipv4Addr> {
-    let local = local_address_for(public).filter(|local| *local != public)?;
+pub(crate) fn detect_translation(public: Ipv4Addr, nat: Nat) -> Option<Ipv4Addr> {
+    let local = local_address_for(public, nat).filter(|local| *local != public)?;
     tracing::warn!(
         %public,
         %local,
@@ -72,9 +73,9 @@ pub(crate) fn detect_translation(public: Ipv4Addr) -> Option<Ipv4Addr> {
 
 /// Resolves with a new local address for the configured address `public`. That is `public` itself if its interface
 /// came up after the agent. A node that has had `public` on an interface never switches to NAT while the agent runs.
-pub(crate) async fn wait_for_translation_change(public: Ipv4Addr, local: Ipv4Addr) -> Ipv4Addr {
+pub(crate) async fn wait_for_translation_change(public: Ipv4Addr, local: Ipv4Addr, nat: Nat) -> Ipv4Addr {
     loop {
-        match local_address_for(public) {
+        match local_address_for(public, nat) {
             Some(now) if now == public && local == public => return std::future::pending().await,
             Some(now) if now != local && (now == public || !is_local(local)) => return now,
             _ => tokio::time::sleep(CHECK_INTERVAL).await,
@@ -83,21 +84,17 @@ pub(crate) async fn wait_for_translation_change(public: Ipv4Addr, local: Ipv4Add
 }
 
 /// The route to a translated address leads to the gateway that translates it, so the route's source is the address behind it.
-fn local_address_for(public: Ipv4Addr) -> Option<Ipv4Addr> {
+fn local_address_for(public: Ipv4Addr, nat: Nat) -> Option<Ipv4Addr> {
     match is_local(public) {
         true => Some(public),
         false => detect_source_address(&[format!("{public}:{DISCARD_PORT}")])
-            .filter(|local| may_be_translated(public, *local)),
+            .filter(|local| nat == Nat::Declared || may_be_translated(public, *local)),
     }
 }
 
 /// NAT is assumed only from a public to a private address. A missing private address is usually that of a VPN that is down, and the
 /// node's ports and unencrypted tunnels must not move to another network then.
 fn may_be_translated(configured: Ipv4Addr, local: Ipv4Addr) -> bool {
-    // 100.64.0.0/10 is the shared address space (RFC 6598), which Tailscale uses.
-    let is_private = |address: Ipv4Addr| {
-        address.is_private() || address.is_link_local() || matches!(address.octets(), [100, 64..128, ..])
-    };
     !is_private(configured) && is_private(local)
 }
 

@@ -7,6 +7,7 @@
 //! kernel, and never after a timeout or a shortage of resources. A condition keeps away only the pods that need the missing feature.
 
 mod facts;
+mod firewall;
 mod judge;
 pub(crate) mod monitor;
 mod observe;

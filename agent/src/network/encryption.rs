@@ -22,13 +22,16 @@ use tokio::sync::watch;
 
 use super::Network;
 use super::wireguard::{Device, DeviceChange, Peer, PrivateKey, PublicKey, Wireguard};
-use super::{Backend, NetworkConfig, NetworkError};
+use super::{Backend, Nat, NetworkConfig, NetworkError, is_private};
 use crate::items::ClusterItems;
 
 /// What WireGuard adds to a packet: outer IPv4 and UDP headers, its own header of 16 bytes, and an authentication tag of 16.
 pub(super) const OVERHEAD: u32 = 60;
 /// The keepalive interval behind NAT. It is below the 30 seconds after which Linux forgets an idle UDP flow.
 const KEEPALIVE_SECONDS: u16 = 25;
+/// A node with a translated address sends keepalives only up to this number of peers. Each peer costs a handshake every two minutes,
+/// and the gateway of such a node normally forwards its ports, which makes keepalives unnecessary.
+const OPTIONAL_KEEPALIVE_PEERS_MAX: usize = 100;
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -194,7 +197,8 @@ impl WireguardKeys {
             let is_sending = config.sends_encrypted && index == config.active_interface;
             change.starts_handshake = is_sending;
             // The idle interface sends no keepalives, because any traffic would mark its key as spent.
-            let needs_keepalive = |peer: &Peer| is_sending && is_behind_nat(node, *peer.endpoint.ip());
+            let needs_keepalive =
+                |peer: &Peer| is_sending && depends_on_mapping(node, *peer.endpoint.ip(), wanted.len());
             change.keepalives = diff_keepalives(&found, &change, &wanted, needs_keepalive);
             if !change.is_empty() {
                 changes += 1;
@@ -277,9 +281,13 @@ fn diff_device(
     }
 }
 
-/// Whether NAT probably translates this node's packets to `peer`, which then reaches this node only while the gateway keeps the mapping.
-fn is_behind_nat(node: &NetworkConfig, peer: Ipv4Addr) -> bool {
-    node.underlay.local_address.is_some() || node.node_address.is_private() && !peer.is_private()
+/// Whether `peer` may reach this node only while a NAT gateway keeps the mapping of this node's packets.
+fn depends_on_mapping(node: &NetworkConfig, peer: Ipv4Addr, peer_count: usize) -> bool {
+    match (node.underlay.nat, node.underlay.local_address) {
+        (Nat::Declared, _) => true,
+        (Nat::Inferred, Some(_)) => peer_count <= OPTIONAL_KEEPALIVE_PEERS_MAX,
+        (Nat::Inferred, None) => is_private(node.node_address) && !is_private(peer),
+    }
 }
 
 /// Returns the keepalive intervals to set after `change`, which may reset the intervals of the peers that it adds.

@@ -14,7 +14,7 @@ use super::firewall::run_command;
 pub(super) const FORWARDED_MARK: u32 = 0x0400_0000;
 
 /// Returns the agent's rules, each with its chain, as `iptables -S` prints them.
-fn rules(bridge: &str) -> [String; 6] {
+fn rules(bridge: &str) -> [String; 7] {
     [
         format!("FORWARD -i {bridge} -j ACCEPT"),
         format!("FORWARD -o {bridge} -j ACCEPT"),
@@ -23,6 +23,10 @@ fn rules(bridge: &str) -> [String; 6] {
         // TCP responses belong to established connections, which such chains accept.
         format!("OUTPUT -o {bridge} -p udp -m udp --sport 53 -j ACCEPT"),
         format!("FORWARD -m mark --mark {FORWARDED_MARK:#x}/{FORWARDED_MARK:#x} -j ACCEPT"),
+        // The Service `kubernetes` can lead to this machine's controller (k3s-io/k3s#1280). Other ports stay closed to Services.
+        format!(
+            "INPUT -i {bridge} -p tcp -m multiport --dports 6443,7443 -m conntrack --ctstate DNAT -j ACCEPT"
+        ),
     ]
 }
 
@@ -95,7 +99,7 @@ mod tests {
         assert_eq!(added("-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"), 0);
         assert_eq!(added("-P FORWARD DROP\n"), 3);
         assert_eq!(added("-P FORWARD ACCEPT\n-A FORWARD -j REJECT\n"), 3);
-        assert_eq!(added("-P INPUT DROP\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"), 2);
+        assert_eq!(added("-P INPUT DROP\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"), 3);
         assert_eq!(added("-P OUTPUT DROP\n"), 1);
         let one = "-P FORWARD DROP\n-A FORWARD -i bulkhead0 -j ACCEPT\n-A FORWARD -m mark --mark 0x4000000/0x4000000 -j ACCEPT\n";
         assert_eq!(

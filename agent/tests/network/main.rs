@@ -359,6 +359,17 @@ fn pod_traffic_passes_an_iptables_drop_policy() {
         4,
         "the policy, a rule each way and one for the mark: {rules}"
     );
+
+    // A translated connection, as to a Service, reaches only the API.
+    one.netns
+        .sh("iptables -w -t nat -A PREROUTING -d 10.244.1.99 -j DNAT --to-destination 10.244.1.1");
+    one.netns
+        .sh("iptables -w -A INPUT -p tcp -j REJECT --reject-with tcp-reset");
+    for (port, is_open) in [(6443, true), (5432, false)] {
+        start_address_echo(&one.netns, port);
+        let response = tcp_request(&a, SocketAddrV4::new(Ipv4Addr::new(10, 244, 1, 99), port));
+        assert_eq!(response.is_ok(), is_open, "port {port}");
+    }
 }
 
 #[test]

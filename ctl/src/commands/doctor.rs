@@ -3,6 +3,7 @@
 //! The host checks are part of `bulkhead-agent`, so that they match the installed agent and `ctl` needs no Linux interfaces.
 
 mod bundle;
+mod clocks;
 mod cluster;
 mod finding;
 mod host;
@@ -51,6 +52,11 @@ pub(crate) async fn run(
     let (mut checked, mut findings) = (Vec::new(), Vec::new());
     match (args.only, host::find_agent()) {
         (Some(Part::Cluster), _) | (None, None) => {}
+        (Some(Part::Host), None) if !cfg!(target_os = "linux") => {
+            return Err(CtlError::Usage(
+                "host checks need Linux; run this command on a node".to_owned(),
+            ));
+        }
         (Some(Part::Host), None) => {
             return Err(CtlError::Usage(
                 "cannot check this host: bulkhead-agent is neither beside ctl nor in PATH".to_owned(),

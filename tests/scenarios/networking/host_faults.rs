@@ -148,8 +148,12 @@ fn node_behind_nat_works_and_a_wrong_address_is_reported() {
         DEGRADED,
         &["PeerUnreachable", "correct --node-address"],
     );
-    let fix = format!("ufw allow proto udp from {public}");
-    expect_condition(&cluster, "node-1", DEGRADED, &["node node-2", &fix]);
+    expect_condition(
+        &cluster,
+        "node-1",
+        DEGRADED,
+        &["node node-2", public, "ufw allow proto udp"],
+    );
 
     // The address appears on an interface. The agent exits so that systemd restarts it.
     let agent = cluster.process("node-2").pid;
@@ -192,7 +196,7 @@ fn firewalls_and_a_failed_setup_are_reported_until_they_are_fixed() {
     let default_zone =
         "ct state established,related accept; ct status dnat accept; reject with icmpx admin-prohibited";
     add_chain(&cluster, "node-3", "forward", 10, default_zone);
-    let fix = "--zone=trusted --add-source=10.244.0.0/16";
+    let fix = "accept packets from 10.244.0.0/16";
     expect_condition(
         &cluster,
         "node-3",

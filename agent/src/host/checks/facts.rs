@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use crate::host::clock_skew::Direction;
+
 /// The observed state of a host. Each default means that the host is fine, or that the check did not run.
 #[derive(Debug, Default)]
 pub(super) struct Facts {
@@ -15,6 +17,7 @@ pub(super) struct Facts {
     /// The eviction thresholds that the disk has crossed.
     pub(super) disk_pressure: Option<String>,
     pub(super) unusable_runtime: Option<PathBuf>,
+    pub(super) apparmor: Option<super::Finding>,
     pub(super) lacks_nft: bool,
     pub(super) lacks_tc: bool,
     pub(super) lacks_nameserver: bool,
@@ -23,11 +26,26 @@ pub(super) struct Facts {
     pub(super) runtime_modified: i64,
     pub(super) certificate_begins: i64,
     pub(super) is_clock_unsynchronized: bool,
+    pub(super) clock_skew: Option<Direction>,
     pub(super) identity_error: Option<String>,
     pub(super) bound_ports: Vec<BoundPort>,
     /// Whether the agent has created its bridge, and so may own the kernel's tunnel sockets.
     pub(super) has_bridge: bool,
-    pub(super) is_ufw_enabled: bool,
+    pub(super) firewall: FirewallFacts,
+}
+
+/// The host's firewalls, and the settings that determine the rules that they need.
+#[derive(Debug, Default)]
+pub(super) struct FirewallFacts {
+    pub(super) bridge: String,
+    pub(super) kubelet_port: u16,
+    pub(super) has_controller: bool,
+    /// The content of `user.rules`, if ufw is enabled.
+    pub(super) ufw_rules: Option<String>,
+    /// The listing of firewalld's nftables table, if it exists.
+    pub(super) firewalld_table: Option<String>,
+    /// The output of `iptables -S INPUT`.
+    pub(super) iptables_input: String,
     /// The output of `nft list chains`.
     pub(super) chains: String,
 }

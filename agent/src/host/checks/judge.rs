@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use model::kinds::node::CLOCK_SKEW_MS_MAX;
 use model::status::node_problems::{
     MEMORY_CGROUP_UNAVAILABLE, RUNTIME_UNAVAILABLE, SECCOMP_UNAVAILABLE, USER_NAMESPACES_UNAVAILABLE,
     VETH_UNAVAILABLE,
@@ -10,6 +11,8 @@ use model::status::node_problems::{
 use super::Finding;
 use super::Severity::{Error, Skipped, Warning};
 use super::facts::{BoundPort, Facts, KernelFeature, Outcome, PortPurpose};
+use super::firewall::judge_firewall;
+use crate::host::clock_skew::Direction;
 
 /// How far the runtime's modification time may lie in the future. The build machine's clock or time zone may have been wrong.
 const FUTURE_SECONDS_MAX: i64 = 86_400;
@@ -33,7 +36,8 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
             .iter()
             .filter_map(|port| judge_port(port, facts)),
     );
-    findings.extend(judge_firewall(facts));
+    findings.extend(judge_firewall(&facts.firewall));
+    findings.extend(facts.apparmor.clone());
     findings.sort_by_key(|finding| finding.severity);
     findings
 }
@@ -197,6 +201,22 @@ fn judge_installation(facts: &Facts) -> Vec<Finding> {
 }
 
 fn judge_clock(facts: &Facts) -> Option<Finding> {
+    if let Some(direction) = facts.clock_skew {
+        let direction = match direction {
+            Direction::Ahead => "ahead of",
+            Direction::Behind => "behind",
+        };
+        let cause = format!(
+            "the clock is more than {} s {direction} the controller's clock",
+            CLOCK_SKEW_MS_MAX / 1_000
+        );
+        return Some(Finding::new(
+            Warning,
+            "ClockSkew",
+            cause,
+            format!("on both machines, {ENABLE_NTP}"),
+        ));
+    }
     let (severity, reason, cause) = if facts.now < facts.certificate_begins {
         (
             Error,
@@ -255,31 +275,6 @@ fn judge_port(bound: &BoundPort, facts: &Facts) -> Option<Finding> {
         cause,
         format!("stop {holder}, or {alternative}"),
     ))
-}
-
-/// An active firewall is only a warning, because its rules may allow the cluster's traffic.
-fn judge_firewall(facts: &Facts) -> Option<Finding> {
-    let drops_input = |line: &str| line.contains("hook input") && line.contains("policy drop");
-    let (firewall, command) = if facts.chains.contains("table inet firewalld") {
-        (
-            "firewalld",
-            "firewall-cmd --permanent --zone=trusted --add-source=NODE_ADDRESS && firewall-cmd --reload",
-        )
-    } else if facts.is_ufw_enabled {
-        ("ufw", "ufw allow from NODE_ADDRESS")
-    } else if facts.chains.lines().any(drops_input) {
-        (
-            "an nftables input chain with `policy drop`",
-            "nft insert rule FAMILY TABLE CHAIN ip saddr NODE_ADDRESS accept",
-        )
-    } else {
-        return None;
-    };
-    let cause = format!("{firewall} is active, and may drop the traffic of other nodes");
-    let fix = format!(
-        "unless the ports in docs/reference/configuration.md are open, run `{command}` for each node"
-    );
-    Some(Finding::new(Warning, "FirewallActive", cause, fix))
 }
 
 #[cfg(test)]

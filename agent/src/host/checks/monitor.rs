@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 
 use super::facts::Trials;
 use super::{Finding, Severity, judge, observe};
+use crate::host::clock_skew::ClockSkew;
 use crate::node_conditions::{NodeConditions, Problem};
 use crate::settings::Settings;
 
@@ -22,10 +23,16 @@ const FIRST_CHECK_WAIT: Duration = Duration::from_millis(1_500);
 
 /// Starts the checks, which run until the result is dropped. It waits briefly for the first check, so that the first status of a faulty
 /// node does not attract pods.
-pub(crate) async fn start(settings: Settings, layout: Layout, conditions: NodeConditions) -> JoinSet<()> {
+pub(crate) async fn start(
+    settings: Settings,
+    layout: Layout,
+    clock_skew: ClockSkew,
+    conditions: NodeConditions,
+) -> JoinSet<()> {
     let (first_check, finished) = oneshot::channel();
     let mut task = JoinSet::new();
-    task.spawn(run(settings, layout, conditions, first_check));
+    task.spawn(crate::apparmor::keep_loaded(settings.config_dir.clone()));
+    task.spawn(run(settings, layout, clock_skew, conditions, first_check));
     if tokio::time::timeout(FIRST_CHECK_WAIT, finished).await.is_err() {
         tracing::info!("the host checks continue in the background");
     }
@@ -36,6 +43,7 @@ pub(crate) async fn start(settings: Settings, layout: Layout, conditions: NodeCo
 async fn run(
     settings: Settings,
     layout: Layout,
+    clock_skew: ClockSkew,
     conditions: NodeConditions,
     first_check: oneshot::Sender<()>,
 ) {
@@ -54,7 +62,8 @@ async fn run(
             facts
         };
         match tokio::task::spawn_blocking(observation).await {
-            Ok(facts) => {
+            Ok(mut facts) => {
+                facts.clock_skew = clock_skew.direction();
                 let findings = judge::judge(&facts);
                 if reported.as_ref() != Some(&findings) {
                     report(&findings, &conditions);

@@ -9,10 +9,11 @@ use std::{env, fs, io};
 use runtime::cgroup::{CgroupError, Layout};
 use rustix::fs::StatVfsMountFlags;
 
-use super::facts::{BoundPort, Facts, KernelFeature, Outcome, PortPurpose, Trials};
+use super::facts::{BoundPort, Facts, FirewallFacts, KernelFeature, Outcome, PortPurpose, Trials};
 use super::trials;
 use crate::auth::identity::{Identity, IdentityError};
 use crate::network::dns::{Transport, find_holders};
+use crate::network::host_firewall::FIREWALLD_TABLE;
 use crate::network::resolv_conf::ResolvConf;
 use crate::network::{Backend, VXLAN_PORT};
 use crate::settings::Settings;
@@ -45,6 +46,7 @@ pub(super) fn periodic_facts(settings: &Settings, layout: &Layout) -> Facts {
         read_only_directories: written.into_iter().filter_map(read_only).collect(),
         noexec_directory: with_flag(settings.data_dir.clone(), StatVfsMountFlags::NOEXEC),
         unusable_runtime: (!may_be_executable(&settings.runtime)).then(|| settings.runtime.clone()),
+        apparmor: crate::apparmor::host_finding(),
         lacks_nft: find_program("nft").is_none(),
         lacks_tc: find_program("tc").is_none(),
         lacks_nameserver: match fs::read_to_string("/etc/resolv.conf") {
@@ -77,10 +79,6 @@ pub(super) fn all_facts(settings: &Settings, kubelet_port: u16) -> Facts {
         facts
             .trials
             .insert(KernelFeature::Nftables, trials::nftables(&nft));
-        match Command::new(nft).args(["list", "chains"]).output() {
-            Ok(output) => facts.chains = String::from_utf8_lossy(&output.stdout).into_owned(),
-            Err(error) => tracing::warn!(%error, "failed to list the firewall's chains"),
-        }
     }
     match Identity::load(&settings.config_dir) {
         Ok(identity) => facts.certificate_begins = identity.validity().map_or(0, |validity| validity.begin),
@@ -100,9 +98,31 @@ pub(super) fn all_facts(settings: &Settings, kubelet_port: u16) -> Facts {
         is_clock_unsynchronized: matches!(sys::time::is_wall_clock_synchronized(), Ok(false)),
         bound_ports: bound_ports(settings, kubelet_port),
         has_bridge: nix::net::if_::if_nametoindex(settings.bridge.as_str()).is_ok(),
-        is_ufw_enabled: fs::read_to_string("/etc/ufw/ufw.conf")
-            .is_ok_and(|text| text.lines().any(|line| line == "ENABLED=yes")),
+        firewall: firewall_facts(settings, kubelet_port),
         ..facts
+    }
+}
+
+fn firewall_facts(settings: &Settings, kubelet_port: u16) -> FirewallFacts {
+    let run = |program: &str, arguments: &[&str]| {
+        let output = Command::new(find_program(program)?).args(arguments).output();
+        let output =
+            output.inspect_err(|error| tracing::warn!(%error, "failed to list the firewall's rules"));
+        let output = output.ok().filter(|output| output.status.success())?;
+        Some(String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    let is_ufw_enabled = fs::read_to_string("/etc/ufw/ufw.conf")
+        .is_ok_and(|text| text.lines().any(|line| line == "ENABLED=yes"));
+    FirewallFacts {
+        bridge: settings.bridge.clone(),
+        kubelet_port,
+        has_controller: find_program("bulkhead-controller").is_some(),
+        ufw_rules: fs::read_to_string("/etc/ufw/user.rules")
+            .ok()
+            .filter(|_| is_ufw_enabled),
+        firewalld_table: run("nft", &["--terse", "list", "table", FIREWALLD_TABLE]),
+        iptables_input: run("iptables", &["-w", "1", "-S", "INPUT"]).unwrap_or_default(),
+        chains: run("nft", &["list", "chains"]).unwrap_or_default(),
     }
 }
 

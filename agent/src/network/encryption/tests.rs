@@ -151,12 +151,26 @@ fn nat_is_assumed_for_a_translated_address_and_from_a_private_to_a_public_one() 
     for (address, local, expected) in [
         (public, None, [false, false]),
         (private, None, [false, true]),
+        (Ipv4Addr::new(100, 64, 0, 7), None, [false, true]),
         (public, Some(private), [true, true]),
     ] {
         let mut node = network_config(Backend::Vxlan);
         (node.node_address, node.underlay.local_address) = (address, local);
-        assert_eq!([private, public].map(|peer| is_behind_nat(&node, peer)), expected);
+        assert_eq!(
+            [private, public].map(|peer| depends_on_mapping(&node, peer, 1)),
+            expected
+        );
     }
+}
+
+#[test]
+fn translated_node_of_a_large_cluster_sends_keepalives_only_if_nat_is_declared() {
+    let (mut node, peer) = (network_config(Backend::Vxlan), Ipv4Addr::new(192, 0, 2, 7));
+    node.underlay.local_address = Some(Ipv4Addr::new(10, 0, 0, 7));
+    assert!(depends_on_mapping(&node, peer, OPTIONAL_KEEPALIVE_PEERS_MAX));
+    assert!(!depends_on_mapping(&node, peer, OPTIONAL_KEEPALIVE_PEERS_MAX + 1));
+    node.underlay.nat = Nat::Declared;
+    assert!(depends_on_mapping(&node, peer, OPTIONAL_KEEPALIVE_PEERS_MAX + 1));
 }
 
 fn network_config(backend: Backend) -> NetworkConfig {

@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 use rpc::v1::Peer;
 
 use super::echo::Outcome;
-use crate::network::{MTU_MIN, NetworkConfig, gateway};
+use crate::network::host_firewall::{FIREWALLD_TABLE, FirewallManager, POD_ZONE, pod_zone_command};
+use crate::network::{MTU_MIN, NetworkConfig, Protocol, VXLAN_PORT, gateway};
 use crate::node_conditions::Problem;
 
 /// The number of nftables tables that a message names.
@@ -75,7 +76,8 @@ impl Surroundings {
             PathFault::PeerFirewall => (
                 "PeerForwardingBlocked",
                 format!(
-                    "pods reach node {name}, but not its pods: its firewall probably blocks forwarded packets. On {name}, {accept}"
+                    "pods reach node {name}, but not its pods: its firewall probably blocks forwarded packets. On {name}, accept packets from {}; `bulkhead-agent doctor` there prints the commands for firewalld",
+                    self.config.cluster
                 ),
             ),
             PathFault::Unreachable => ("PeerUnreachable", self.describe_unreachable(peer)),
@@ -102,16 +104,20 @@ impl Surroundings {
 
     fn accept_pods_advice(&self) -> String {
         let cluster = self.config.cluster;
+        let mut advice = format!("accept packets from {cluster}, including ICMP");
+        if self.input_tables.contains(FIREWALLD_TABLE) {
+            advice += &format!(": `{}`", pod_zone_command(&self.config.bridge));
+            if self.ports.is_empty() {
+                advice += &format!(
+                    ", then `firewall-cmd --permanent --zone={POD_ZONE} --add-source={cluster} && firewall-cmd --reload`"
+                );
+            }
+        }
         // Without a tunnel, Ingress and node port traffic reaches a pod from the address of another node.
-        let nodes = if self.ports.is_empty() {
-            ". Do the same for the addresses of the nodes"
-        } else {
-            ""
-        };
-        format!(
-            "accept packets from {cluster}, including ICMP. With firewalld: \
-             `firewall-cmd --permanent --zone=trusted --add-source={cluster} && firewall-cmd --reload`{nodes}"
-        )
+        if self.ports.is_empty() {
+            advice += ". Also forward packets from the addresses of the nodes";
+        }
+        advice
     }
 
     fn describe_unreachable(&self, Peer { name, address, .. }: &Peer) -> String {
@@ -126,14 +132,26 @@ impl Surroundings {
             return message
                 + "Plain routes need a shared layer 2 network that carries pod addresses; otherwise set BULKHEAD_BACKEND=vxlan on all nodes";
         }
-        let ports = Vec::from_iter(self.ports.iter().map(u16::to_string));
-        let (list, range, tables) = (ports.join(","), ports.join("-"), name_tables(&self.input_tables));
-        // The rules name their source, because VXLAN has no authentication.
+        let (source, nat) = match (self.ports == [VXLAN_PORT], address.parse()) {
+            (_, Err(_)) => return message + "Correct its --node-address",
+            // VXLAN has no authentication, so its rule names the source. WireGuard's source can be any NAT gateway.
+            (true, Ok(address)) => (Some(address), "Behind NAT, each node needs"),
+            (false, Ok(_)) => (
+                None,
+                "If one node is behind NAT, set BULKHEAD_BEHIND_NAT=true there. If both are, one needs",
+            ),
+        };
+        let manager = match self.input_tables.contains(FIREWALLD_TABLE) {
+            true => FirewallManager::Firewalld,
+            false => FirewallManager::Ufw,
+        };
+        let command = manager.open_command(Protocol::Udp, &self.ports, source);
+        let list = Vec::from_iter(self.ports.iter().map(u16::to_string)).join(",");
+        let tables = name_tables(&self.input_tables);
         format!(
-            "{message}Check that {address} is correct, and open UDP port {list} between the nodes, also in a cloud's firewall. In this node's \
-             firewall{tables}: `ufw allow proto udp from {address} to any port {list}`, or `firewall-cmd --permanent \
-             --add-rich-rule='rule family=ipv4 source address={address} port port={range} protocol=udp accept' && firewall-cmd --reload`. \
-             On {name}, do the same for {own}"
+            "{message}Check that {address} is correct, and open UDP port {list} between the nodes, also in a cloud's firewall. If this node's \
+             firewall{tables} is {manager}, run `{command}`. On {name}, do the same for {own}. \
+             {nat} port forwarding, and its public address in BULKHEAD_NODE_ADDRESS"
         )
     }
 

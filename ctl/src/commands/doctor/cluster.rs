@@ -1,8 +1,6 @@
 //! Checks the context's certificates, the controllers and the nodes. A check that the user may not run is skipped.
-//!
-//! The API does not report the clocks of other machines. A large skew fails the TLS handshake, whose error names the clocks.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use model::status::conditions::is_built_in;
 use model::status::node_problems::{self, HOST_DEGRADED, is_problem};
@@ -11,6 +9,7 @@ use proto::v1::{Node, Object};
 use rpc::v1::{MembersRequest, MembersResponse, VersionRequest, VersionResponse};
 use tonic::{Code, Status};
 
+use super::clocks::judge_clocks;
 use super::finding::Finding;
 use super::finding::Severity::{Error, Skipped, Warning};
 use crate::age;
@@ -69,8 +68,16 @@ pub(super) async fn check(context: &Context, findings: &mut Vec<Finding>) -> Opt
     let members = cluster.call(MembersRequest {}, async |mut api, request| {
         api.members(request).await
     });
+    let started = Instant::now();
     let members = fetch(&cluster, "controllers", members, findings).await;
-    findings.extend(members.iter().flat_map(judge_members));
+    if let Some(response) = &members {
+        findings.extend(judge_members(response));
+        findings.extend(judge_clocks(
+            &response.members,
+            age::now() * 1_000,
+            started.elapsed(),
+        ));
+    }
     if members.as_ref().is_none_or(has_quorum) {
         let query = Query {
             kind: "Node".to_owned(),
