@@ -22,6 +22,8 @@ pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 pub const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 /// The label that holds a namespace's name, so that selectors can match it.
 pub const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+/// The prefix of the deprecated annotations that select an AppArmor profile. A container's name follows it.
+pub const APP_ARMOR_PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
 /// The bandwidth limits of a whole pod.
 pub const BANDWIDTH: [&str; 2] = [
     "kubernetes.io/ingress-bandwidth",
@@ -121,7 +123,7 @@ pub const TABLE: &[WellKnownKey] = &[
         Annotation,
         POD,
         "container.apparmor.security.beta.kubernetes.io/*",
-        // No node has a default AppArmor profile, so both values equal the default.
+        // The agent applies these two values. An older agent would ignore `localhost/NAME`, and run the container unconfined.
         Unsupported(
             &["runtime/default", "unconfined"],
             "not supported yet: write securityContext.appArmorProfile, which replaced it",

@@ -3,9 +3,11 @@
 mod summary;
 mod update;
 
+use std::collections::BTreeSet;
+
 use proto::v1::{Condition, Pod, PodStatus};
 
-use crate::annotations::{at_most_once, isolation};
+use crate::annotations::{at_most_once, isolation, wellknown};
 use crate::pod_spec::sidecar;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
@@ -77,7 +79,13 @@ impl KindRules for Pod {
             (is_at_most_once(before) != is_at_most_once(self)).then_some(at_most_once::ANNOTATION),
             (pids_limit(before) != pids_limit(self)).then_some(isolation::PIDS_LIMIT),
         ];
-        for annotation in changed.into_iter().flatten() {
+        // Pod Security does not evaluate an update of the metadata, so a new AppArmor annotation would bypass it.
+        let [old, new] = [before, self].map(|pod| {
+            let all = pod.metadata.iter().flat_map(|meta| &meta.annotations);
+            BTreeSet::from_iter(all.filter(|(key, _)| key.starts_with(wellknown::APP_ARMOR_PREFIX)))
+        });
+        let profiles = BTreeSet::from_iter(old.symmetric_difference(&new).map(|(key, _)| key.as_str()));
+        for annotation in changed.into_iter().flatten().chain(profiles) {
             errors.add_forbidden(
                 format!("metadata.annotations[{annotation}]"),
                 "cannot change in a pod: delete the pod and create it again",

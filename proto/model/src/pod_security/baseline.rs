@@ -9,6 +9,7 @@ use proto::v1::{
 use super::{
     EvaluatedPod, Failure, describe_setters, format_names, format_names_with_verb, plural, quoted, restricted,
 };
+use crate::annotations::wellknown::APP_ARMOR_PREFIX;
 
 /// Capabilities that a container may add.
 const CAPABILITIES: [&str; 13] = [
@@ -49,7 +50,6 @@ const SYSCTLS: [(&str, u32); 12] = [
     ("net.ipv4.tcp_rmem", 32),
     ("net.ipv4.tcp_wmem", 32),
 ];
-const APP_ARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 const UNCONFINED: &str = "Unconfined";
 
 /// Runs the checks in Kubernetes' order, which is the order of the message.
@@ -85,7 +85,7 @@ fn app_armor(pod: &EvaluatedPod<'_>) -> Option<Failure> {
     let annotations = pod.meta.into_iter().flat_map(|meta| &meta.annotations);
     let annotations = annotations.filter(|(key, value)| {
         let is_confined = value.is_empty() || *value == "runtime/default" || value.starts_with("localhost/");
-        key.starts_with(APP_ARMOR_ANNOTATION) && !is_confined
+        key.starts_with(APP_ARMOR_PREFIX) && !is_confined
     });
     let annotations = Vec::from_iter(annotations.map(|(key, value)| format!("{key}={value:?}")));
     if !annotations.is_empty() {

@@ -139,7 +139,7 @@ const INVALID_POD_SPECS: &[(&str, &str, &str)] = &[
     (
         "volumes: [{name: v, emptyDir: {medium: memory}}]",
         "volumes[0].emptyDir.medium",
-        "must be Memory, HugePages, HugePages-2Mi or HugePages-1Gi, is `memory`; did you mean `Memory`?",
+        "must be Memory, HugePages, HugePages-2Mi, HugePages-1Gi, HugePages-64Ki, HugePages-32Mi, HugePages-512Mi or HugePages-16Gi, is `memory`; did you mean `Memory`?",
     ),
     (
         "volumes: [{name: v, configMap: {name: m, defaultMode: 644}}]",
@@ -430,5 +430,28 @@ fn pod_security_labels_are_validated() {
             model::read::manifests("f.yaml", labelled(label).as_bytes()).is_ok(),
             "{label}"
         );
+    }
+}
+
+#[test]
+fn apparmor_annotation_cannot_be_added_changed_or_removed() {
+    let key = "container.apparmor.security.beta.kubernetes.io/c";
+    let pods = [
+        String::new(),
+        format!("{key}: unconfined"),
+        format!("{key}: runtime/default"),
+    ]
+    .map(|annotation| {
+        let text = pod("", "").replace("name: p", &format!("name: p, annotations: {{{annotation}}}"));
+        model::read::manifests("f.yaml", text.as_bytes())
+            .unwrap()
+            .remove(0)
+            .object
+    });
+    for old in &pods {
+        for new in &pods {
+            let errors = model::validate::update(old, new);
+            assert_eq!(errors.len(), usize::from(old != new), "{errors:?}");
+        }
     }
 }
