@@ -17,6 +17,7 @@ use sys::path::Resolve;
 
 pub use compare::{LayerComparison, compare};
 
+use crate::apparmor;
 use crate::cgroup::{Cgroup, CgroupError, EffectiveLimits};
 use crate::spec::ContainerSpec;
 
@@ -89,7 +90,9 @@ pub struct ObservedIsolation {
     pub permitted: u64,
     /// The bounding set, as a bit mask.
     pub bounding: u64,
-    /// The security module's label; none where there is no module.
+    /// The AppArmor label; `None` if AppArmor is disabled.
+    pub apparmor: Option<apparmor::Label>,
+    /// The label of another security module, usually SELinux; `None` if there is no such module.
     pub label: Option<String>,
     /// The specification's SELinux label in the kernel's canonical form; `None` if the kernel rejects it.
     pub canonical_spec_label: Option<String>,
@@ -139,7 +142,13 @@ pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observ
             .and_then(|text| u64::from_str_radix(text, 16).ok())
             .unwrap_or(0)
     };
+    let apparmor = apparmor::is_enabled()
+        .then(|| apparmor::Label::read(pid))
+        .transpose();
+    let apparmor = apparmor.map_err(|source| read_error(pid, file("attr/apparmor/current"), source))?;
     let label = match fs::read_to_string(file("attr/current")) {
+        // The security modules share this file.
+        Ok(_) if apparmor.is_some() && !crate::container::selinux_enabled() => None,
         Ok(label) => Some(label.trim_end_matches(['\0', '\n']).to_owned()),
         // EINVAL: no security module is active.
         Err(_) => None,
@@ -154,6 +163,7 @@ pub fn observe(pid: i32, cgroup: &Cgroup, spec: &ContainerSpec) -> Result<Observ
         effective: mask("CapEff"),
         permitted: mask("CapPrm"),
         bounding: mask("CapBnd"),
+        apparmor,
         label,
         canonical_spec_label: spec
             .config

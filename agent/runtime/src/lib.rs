@@ -14,6 +14,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod apparmor;
 pub mod binary;
 pub mod capability;
 pub mod cgroup;

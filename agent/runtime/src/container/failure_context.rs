@@ -24,6 +24,8 @@ pub(super) struct FailureContext {
     readonly: Vec<String>,
     sysctls: Vec<String>,
     limits: Vec<u32>,
+    /// For each security label, the AppArmor profile that it names.
+    profiles: Vec<Option<String>>,
     searches_path: bool,
 }
 
@@ -51,6 +53,12 @@ impl FailureContext {
                 .map(|(name, _)| name.to_string_lossy().into_owned())
                 .collect(),
             limits: plan.process.limits.iter().map(|limit| limit.resource).collect(),
+            profiles: plan
+                .process
+                .labels
+                .iter()
+                .map(|(_, value)| Some(value.to_str().ok()?.strip_prefix("exec ")?.to_owned()))
+                .collect(),
             searches_path: !names.program.contains('/'),
         }
     }
@@ -120,7 +128,10 @@ impl FailureContext {
             Step::ReadonlyRoot => "make the root file system read-only".to_owned(),
             Step::RootPropagation => "set the propagation of the root file system".to_owned(),
             Step::Stdio => "connect the standard streams".to_owned(),
-            Step::Label => "set the security label".to_owned(),
+            Step::Label => match self.profiles.get(index) {
+ Some(Some(profile)) => format!("apply the AppArmor profile {profile} (is it loaded?)"),
+ _ => "set the security label".to_owned(),
+},
             Step::Limit => {
                 let resource = self.limits.get(index).copied().unwrap_or_default();
                 format!("set the resource limit {}", process_plan::rlimit_name(resource))

@@ -20,7 +20,7 @@ use super::seccomp_agent::SeccompAgent;
 use super::{Options, StartError, Stdio, above_stdio, host_error, scheduling};
 use crate::cgroup::Cgroup;
 use crate::seccomp;
-use crate::{binary, capability};
+use crate::{apparmor, binary, capability};
 
 pub(super) fn invalid(field: impl Into<String>, reason: impl Into<String>) -> StartError {
     StartError::Invalid {
@@ -32,10 +32,6 @@ pub(super) fn invalid(field: impl Into<String>, reason: impl Into<String>) -> St
 /// Whether SELinux is enabled on this host.
 pub fn selinux_enabled() -> bool {
     Path::new("/sys/fs/selinux/enforce").exists()
-}
-
-fn apparmor_enabled() -> bool {
-    fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"))
 }
 
 pub(super) fn c_string(field: &str, value: &str) -> Result<CString, StartError> {
@@ -446,10 +442,10 @@ fn security_labels(process: &Process) -> Result<Vec<(CString, CString)>, StartEr
         .as_deref()
         .filter(|name| !name.is_empty())
     {
-        if apparmor_enabled() {
+        if apparmor::is_enabled() {
             let value = c_string("process.apparmorProfile", &format!("exec {profile}"))?;
             labels.push((c"thread-self/attr/apparmor/exec".to_owned(), value));
-        } else if profile != "unconfined" {
+        } else if profile != apparmor::UNCONFINED {
             return Err(invalid(
                 "process.apparmorProfile",
                 "AppArmor is not enabled on this host",

@@ -5,6 +5,7 @@ use std::path::Path;
 use oci_spec::runtime::{LinuxBlockIo, LinuxNamespaceType, LinuxResources};
 
 use super::{MountLine, ObservedIsolation};
+use crate::apparmor::UNCONFINED;
 use crate::capability;
 use crate::cgroup::{IoThrottle, PageSize, shares_to_weight};
 use crate::spec::{ContainerSpec, NamespaceMode, OOM_GROUP_ANNOTATION, PidNamespaceMode, SandboxSpec};
@@ -45,6 +46,7 @@ pub fn compare(
     let mut rows = compare_namespaces(spec, sandbox, observed);
     rows.push(compare_uid_map(spec, sandbox, observed));
     compare_privileges(spec, observed, &mut rows);
+    rows.push(compare_apparmor(spec, observed));
     let empty = LinuxResources::default();
     let resources = spec
         .config
@@ -223,6 +225,20 @@ fn compare_privileges(spec: &ContainerSpec, observed: &ObservedIsolation, rows: 
             || label == seen
             || (seen.is_some() && observed.canonical_spec_label.as_deref() == seen),
     ));
+}
+
+fn compare_apparmor(spec: &ContainerSpec, observed: &ObservedIsolation) -> LayerComparison {
+    let process = spec.config.process().as_ref();
+    let profile = process
+        .and_then(|process| process.apparmor_profile().as_deref())
+        .filter(|name| !name.is_empty() && *name != UNCONFINED);
+    let label = observed.apparmor.as_ref();
+    row(
+        "apparmor",
+        profile.unwrap_or("none"),
+        label.map_or("none".to_owned(), ToString::to_string),
+        profile.is_none_or(|profile| label.is_some_and(|label| label.enforces(profile))),
+    )
 }
 
 fn format_limit(value: Option<u64>) -> String {

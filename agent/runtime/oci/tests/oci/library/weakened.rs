@@ -263,6 +263,14 @@ fn writable_root_is_reported() {
 }
 
 #[test]
+fn missing_apparmor_profile_is_reported() {
+    let mut weak = WeakenedContainer::new(|_, _| {});
+    process(&mut weak.expected.1).set_apparmor_profile(Some("bulkhead-default".into()));
+    assert_eq!(weak.reported_layers(), BTreeSet::from(["apparmor"]));
+    weak.tear_down();
+}
+
+#[test]
 fn missing_selinux_label_is_reported() {
     let mut weak = WeakenedContainer::new(|_, _| {});
     // With SELinux enforcing, the process has a different label; otherwise it has none.
