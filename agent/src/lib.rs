@@ -11,6 +11,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod apparmor;
 pub mod auth;
 pub mod backups;
 mod calls;

@@ -4,8 +4,10 @@
 //! and of the agent. The findings about a running container are computed on request. Nothing is polled, logged or sent to Raft.
 //!
 //! `syscalls` and `limits` interpret the monitor's counters. `output` interprets a program's error messages, but only those that the
-//! container's `confinement` confirms. `selinux` reads the node's audit records.
+//! container's `confinement` confirms. `selinux` and `apparmor` interpret the node's `audit_log`.
 
+mod apparmor;
+mod audit_log;
 mod confinement;
 mod file_capabilities;
 mod finding;
@@ -33,6 +35,7 @@ use super::lifecycle::termination_message;
 use super::monitor::{Client, MonitorError};
 use super::state::record::{PodRecord, Termination};
 use super::state::view::{ContainerHandle, RunningContainer, View};
+use apparmor::AccessErrors;
 use confinement::Confinement;
 use finding::Finding;
 
@@ -52,6 +55,9 @@ pub(crate) struct RunDiagnosis {
     findings: Vec<Finding>,
     /// The SELinux label of a failed run. Its denials are read on request, because auditd writes them with a delay.
     selinux_label: Option<String>,
+    /// The errors of a failed run with an AppArmor profile. Its denials are also read on request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    access_errors: Option<AccessErrors>,
 }
 
 /// A run of a container, and the sources of evidence about it.
@@ -94,8 +100,11 @@ struct PastRun {
 impl RunInputs {
     /// Diagnoses a run that has exited. Returns `None` if there is nothing to store. Blocks.
     pub(crate) fn diagnose_exited(&self, has_failed: bool) -> Option<Box<RunDiagnosis>> {
+        let (findings, access_errors) =
+            self.findings(Confinement::from_spec(&self.spec, self.sandbox.as_deref()));
         let diagnosis = RunDiagnosis {
-            findings: self.findings(Confinement::from_spec(&self.spec, self.sandbox.as_deref())),
+            findings,
+            access_errors: access_errors.filter(|_| has_failed),
             selinux_label: selinux::label(&self.spec).filter(|_| has_failed),
         };
         (diagnosis != RunDiagnosis::default()).then(|| Box::new(diagnosis))
@@ -107,15 +116,16 @@ impl RunInputs {
             tracing::debug!(pid, %error, "failed to read a container's confinement; it may have exited");
             Confinement::from_spec(&self.spec, self.sandbox.as_deref())
         });
-        let mut findings = self.findings(confinement);
+        let (mut findings, access_errors) = self.findings(confinement);
+        findings.extend(access_errors.and_then(|errors| errors.finding(started_ms..=i64::MAX)));
         let label = selinux::label(&self.spec);
         findings.extend(label.and_then(|label| selinux::finding(&label, started_ms..=i64::MAX)));
         findings
     }
 
-    fn findings(&self, confinement: Confinement) -> Vec<Finding> {
+    fn findings(&self, confinement: Confinement) -> (Vec<Finding>, Option<AccessErrors>) {
         let Some(container) = find_container(&self.pod, &self.container) else {
-            return Vec::new();
+            return (Vec::new(), None);
         };
         let texts = [
             self.log.as_deref().and_then(read_output),
@@ -132,7 +142,7 @@ impl RunInputs {
         let mut findings = output::findings(&facts);
         findings.extend(limits::findings(&facts));
         findings.extend(syscalls::findings(&facts));
-        findings
+        (findings, AccessErrors::collect(&facts))
     }
 }
 
@@ -284,7 +294,9 @@ fn all_findings(
         let RunDiagnosis {
             mut findings,
             selinux_label,
+            access_errors,
         } = past.diagnosis;
+        findings.extend(access_errors.and_then(|errors| errors.finding(past.started_ms..=past.finished_ms)));
         findings.extend(
             selinux_label.and_then(|label| selinux::finding(&label, past.started_ms..=past.finished_ms)),
         );

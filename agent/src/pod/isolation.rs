@@ -9,7 +9,7 @@ use runtime::inspect::{self, InspectError, LayerComparison};
 
 use super::actor::{Actor, WAIT_MS_MAX};
 use super::context::NodeContext;
-use super::oci::{rlimits, selinux};
+use super::oci::{apparmor, rlimits, selinux};
 use super::state::view::{BandwidthLimits, IsolationVerdict, RunningContainer, View};
 use crate::network::{Bandwidth, NetworkError};
 
@@ -103,6 +103,7 @@ pub(super) async fn inspect(node: &NodeContext, view: &Arc<View>) -> Result<Insp
                 rlimits::mark_ineffective(&mut rows, container.pid);
             }
             note_missing_features(&mut rows, selinux::is_enabled());
+            apparmor::explain_row(&mut rows, &container.spec.config);
             let selinux = rows.iter_mut().find(|row| row.layer == "selinux");
             if let Some((row, label)) = selinux.zip(container.unenforced_label) {
                 row.expected = label;

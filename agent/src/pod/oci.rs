@@ -1,5 +1,6 @@
 //! Converts a pod and its containers to the runtime's specifications.
 
+pub(crate) mod apparmor;
 pub(crate) mod container;
 pub(crate) mod downward;
 pub(crate) mod env;

@@ -13,7 +13,7 @@ use super::finding::{Finding, Remedy, container_entry};
 use super::{RunFacts, file_capabilities};
 
 /// Longer lines are not error messages, and would make the stored findings large.
-const LINE_BYTES_MAX: usize = 512;
+pub(super) const LINE_BYTES_MAX: usize = 512;
 /// The most lines with an error that are examined, newest first. Each can cause a search of the image's layers.
 const ERROR_LINES_MAX: usize = 16;
 
@@ -88,7 +88,7 @@ pub(super) fn findings(facts: &RunFacts<'_>) -> Vec<Finding> {
 }
 
 /// Splits a message into words without their quotes and punctuation.
-fn words(text: &str) -> impl DoubleEndedIterator<Item = &str> {
+pub(super) fn words(text: &str) -> impl DoubleEndedIterator<Item = &str> {
     let is_separator = |one: char| one.is_whitespace() || "\"'`\u{2018}\u{2019}:,()[]=".contains(one);
     text.split(is_separator).filter(|word| !word.is_empty())
 }

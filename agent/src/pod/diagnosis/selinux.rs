@@ -1,27 +1,14 @@
 //! Findings from the node's AVC records. A record's label identifies the pod, unless several pods set the same `seLinuxOptions.level`.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::RangeInclusive;
-use std::os::unix::fs::OpenOptionsExt;
 
 use runtime::spec::ContainerSpec;
 
+use super::audit_log::{self, TIME_TOLERANCE_MS, decode_name};
 use super::finding::{Finding, Remedy, counted};
 
-/// auditd's log. Without auditd, the kernel writes the records to its own log.
-const AUDIT_LOG: &str = "/var/log/audit/audit.log";
-const KERNEL_LOG: &str = "/dev/kmsg";
-/// The bytes that are read from the end of auditd's log: several thousand records.
-const AUDIT_LOG_BYTES_MAX: u64 = 2 << 20;
-/// The most reads of the kernel's log, each of one record. Its default buffer holds fewer.
-const KERNEL_RECORDS_MAX: usize = 20_000;
-/// The kernel's `CONSOLE_EXT_LOG_MAX`. A read into a smaller buffer fails.
-const KERNEL_RECORD_BYTES_MAX: usize = 8 << 10;
 /// The most distinct denials that are shown.
 const EVIDENCE_MAX: usize = 5;
-/// Audit records use the kernel's coarse clock, and a run's start time is taken after its exec.
-const TIME_TOLERANCE_MS: i64 = 1_000;
 /// The classes of objects that a volume can contain.
 const FILE_CLASSES: [&str; 5] = ["dir", "file", "lnk_file", "sock_file", "fifo_file"];
 
@@ -48,15 +35,7 @@ pub(super) fn label(spec: &ContainerSpec) -> Option<String> {
 
 /// Reads the denials of processes with this label. Blocks.
 pub(super) fn finding(label: &str, period_ms: RangeInclusive<i64>) -> Option<Finding> {
-    let mut denials = Vec::new();
-    for (log, text) in [(AUDIT_LOG, read_audit_log()), (KERNEL_LOG, read_kernel_log())] {
-        match text {
-            Ok(text) => denials.extend(text.lines().filter_map(parse_denial)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(log, %error, "failed to read SELinux denials"),
-        }
-    }
-    summarize(denials, label, period_ms)
+    summarize(audit_log::read_records(parse_denial), label, period_ms)
 }
 
 fn summarize(mut denials: Vec<Denial>, label: &str, period_ms: RangeInclusive<i64>) -> Option<Finding> {
@@ -144,31 +123,18 @@ fn split_label(label: &str) -> (&str, Vec<&str>) {
     }
 }
 
-/// Parses a record as security/selinux/avc.c writes it. The kernel hex-encodes a name that contains a space or a quote
-/// (kernel/audit.c, `audit_log_n_untrustedstring`), so a container cannot forge a field.
+/// Parses a record as security/selinux/avc.c writes it.
 fn parse_denial(line: &str) -> Option<Denial> {
     let (head, rest) = line.split_once("): avc:  denied  { ")?;
-    // auditd writes `type=AVC msg=audit(`, and the kernel `audit: type=1400 audit(`. Other types can contain text from user space.
-    let (kind, id) = head.rsplit_once("audit(")?;
-    if !kind.ends_with("type=AVC msg=") && !kind.ends_with("audit: type=1400 ") {
-        return None;
-    }
-    let (seconds, millis) = id.split_once(':')?.0.split_once('.')?;
+    let (id, time_ms) = audit_log::parse_header(head)?;
     let (permissions, fields) = rest.split_once(" } for ")?;
-    let field = |name: &str| {
-        let mut words = fields.split_whitespace();
-        words.find_map(|word| word.strip_prefix(name)?.strip_prefix('='))
-    };
+    let field = |name| audit_log::field(fields, name);
     if field("permissive") == Some("1") {
         return None;
     }
     Some(Denial {
         id: id.to_owned(),
-        time_ms: seconds
-            .parse::<i64>()
-            .ok()?
-            .checked_mul(1_000)?
-            .checked_add(millis.parse().ok()?)?,
+        time_ms,
         permissions: permissions.to_owned(),
         program: decode_name(field("comm")?),
         object: field("path").or_else(|| field("name")).map(decode_name),
@@ -176,42 +142,6 @@ fn parse_denial(line: &str) -> Option<Denial> {
         target: field("tcontext")?.to_owned(),
         class: field("tclass")?.to_owned(),
     })
-}
-
-fn decode_name(value: &str) -> String {
-    match hex::decode(value) {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(_) => value.trim_matches('"').to_owned(),
-    }
-}
-
-fn read_audit_log() -> io::Result<String> {
-    let mut file = File::open(AUDIT_LOG)?;
-    file.seek(SeekFrom::Start(
-        file.metadata()?.len().saturating_sub(AUDIT_LOG_BYTES_MAX),
-    ))?;
-    let mut bytes = Vec::new();
-    file.take(AUDIT_LOG_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
-}
-
-fn read_kernel_log() -> io::Result<String> {
-    let mut log = OpenOptions::new()
-        .read(true)
-        .custom_flags(libc::O_NONBLOCK)
-        .open(KERNEL_LOG)?;
-    let (mut text, mut record) = (String::new(), vec![0; KERNEL_RECORD_BYTES_MAX]);
-    for _ in 0..KERNEL_RECORDS_MAX {
-        match log.read(&mut record) {
-            Ok(0) => break,
-            Ok(count) => text.push_str(&String::from_utf8_lossy(&record[..count])),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-            // Records were overwritten during the scan. The next read continues with the oldest remaining one.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(text)
 }
 
 #[cfg(test)]

@@ -172,6 +172,7 @@ impl Actor {
         let slot = self.slot.unwrap_or_default();
         let services = self.node.items.borrow().clone();
         let domain = hostname_dns::domain(node.cluster.borrow().as_ref());
+        let default_profile = crate::apparmor::ensure_loaded(&node.settings.config_dir).await;
         let target = self.target_pid(&container);
         blocking(move || {
             let build = RunBuilder {
@@ -189,6 +190,7 @@ impl Actor {
                 number,
                 paths: &paths,
                 target,
+                default_profile,
             };
             let built = build.build()?;
             Ok(StartableRun {

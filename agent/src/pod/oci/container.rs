@@ -10,6 +10,7 @@ use oci_spec::runtime::{
     LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType, LinuxNamespaceType, Mount, Root, Spec, User,
 };
 use proto::v1::{Container, Pod, PodSpec};
+use runtime::apparmor::Label;
 use runtime::seccomp::Reporting;
 use runtime::spec::{
     ContainerSpec, LogSpec, NESTING_ANNOTATION, OOM_GROUP_ANNOTATION, Rootfs, SECCOMP_REPORTING_ANNOTATION,
@@ -17,6 +18,7 @@ use runtime::spec::{
 };
 use runtime::{capability, defaults, signal, transient};
 
+use super::apparmor::ProfileInputs;
 use super::env::{self, EnvError, EnvSources};
 use super::hostname_dns::PodHostname;
 use super::resources::{self, ResourceError};
@@ -27,6 +29,7 @@ use super::security::{self, Ids, SeccompFilter, SecurityError};
 use super::selinux::{self, Labels};
 use super::service_links::ServiceLinks;
 use super::sub_paths;
+use crate::apparmor::ProfileError;
 use crate::configs::Configs;
 use crate::items::ClusterItems;
 use crate::ledger::Slot;
@@ -93,6 +96,8 @@ pub(crate) struct RunBuilder<'a> {
     pub(crate) paths: &'a Paths,
     /// The first process of the container whose PID namespace this one joins.
     pub(crate) target: Option<i32>,
+    /// Whether the node has the default AppArmor profile.
+    pub(crate) default_profile: Result<(), ProfileError>,
 }
 
 /// A run ready to be started.
@@ -190,6 +195,7 @@ impl RunBuilder<'_> {
         let profiles = self.settings.data_dir.join("seccomp");
         let (filter, reporting) =
             seccomp::choose(self.pod, pod_spec, self.container, self.configs, &profiles)?;
+        let apparmor = self.apparmor_inputs(pod_spec, &filter).choose()?;
         let default_seccomp = filter == SeccompFilter::Default;
         let mut config = defaults::spec_with_seccomp(filter.into_profile());
         let mut lines = environment.lines();
@@ -204,6 +210,7 @@ impl RunBuilder<'_> {
             mounts,
         )));
         config.set_annotations(Some(self.annotations(&config, &volumes, reporting)));
+        apparmor.apply(&mut config);
         let stop_signal = self.stop_signal();
         let spec = ContainerSpec {
             id: id.clone(),
@@ -229,6 +236,18 @@ impl RunBuilder<'_> {
             skipped_env_keys: environment.skipped,
             omitted_services: links.omitted,
         })
+    }
+
+    fn apparmor_inputs<'a>(&'a self, spec: &'a PodSpec, seccomp: &'a SeccompFilter) -> ProfileInputs<'a> {
+        ProfileInputs {
+            pod: self.pod,
+            spec,
+            container: self.container,
+            seccomp,
+            // There is no label without AppArmor, or if the target has exited.
+            target: self.target.and_then(|pid| Label::read(pid).ok()),
+            default_profile: &self.default_profile,
+        }
     }
 
     /// The container's stop signal, or else the image's.
@@ -321,8 +340,6 @@ impl RunBuilder<'_> {
                 memory_bytes()?,
                 own_oom_score_adj()?,
             )));
-        let app_armor = security::app_armor(pod_spec, self.container, security::app_armor_enabled())?;
-        process.set_apparmor_profile(app_armor);
         config.set_process(Some(process));
         if context.and_then(|context| context.read_only_root_filesystem) == Some(true) {
             let mut root = Root::default();

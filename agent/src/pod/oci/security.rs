@@ -1,4 +1,4 @@
-//! A container's user, capabilities, seccomp filter and AppArmor profile.
+//! A container's user, capabilities and seccomp filter.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -45,6 +45,10 @@ pub(crate) enum SecurityError {
     Capability { name: String },
     #[error("this node has no AppArmor")]
     NoAppArmor,
+    #[error(
+        "the AppArmor profile `{name}` is not loaded on this node: load it with `apparmor_parser -r FILE`"
+    )]
+    AppArmorProfileNotLoaded { name: String },
     #[error(
         "this node's SELinux policy does not know `{label}`; deploy/selinux has a policy for distributions without one \
          for containers"
@@ -211,35 +215,6 @@ pub(crate) fn seccomp(
         }
         _ => Ok(SeccompFilter::Default),
     }
-}
-
-/// Returns the AppArmor profile's name, or `None` for no confinement. `enabled` is whether the kernel has AppArmor.
-pub(crate) fn app_armor(
-    spec: &PodSpec,
-    container: &Container,
-    enabled: bool,
-) -> Result<Option<String>, SecurityError> {
-    let own = container
-        .security_context
-        .as_ref()
-        .and_then(|context| context.app_armor_profile.as_ref());
-    let pod = spec
-        .security_context
-        .as_ref()
-        .and_then(|context| context.app_armor_profile.as_ref());
-    match own.or(pod) {
-        Some(profile) if profile.r#type == "Localhost" => match enabled {
-            true => Ok(Some(profile.localhost_profile.clone())),
-            false => Err(SecurityError::NoAppArmor),
-        },
-        // Bulkhead loads no profile of its own. It isolates with the user namespace, seccomp and SELinux.
-        _ => Ok(None),
-    }
-}
-
-/// Whether the kernel has AppArmor on.
-pub(crate) fn app_armor_enabled() -> bool {
-    std::fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|text| text.starts_with(b"Y"))
 }
 
 #[cfg(test)]

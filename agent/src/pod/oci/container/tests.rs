@@ -68,6 +68,7 @@ impl Fixture {
         };
         RunBuilder {
             target: None,
+            default_profile: Ok(()),
             settings: &self.settings,
             node_name: "n1",
             domain: "cluster.local",
