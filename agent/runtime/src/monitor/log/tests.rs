@@ -189,10 +189,15 @@ fn bytes_in(directory: &Path) -> u64 {
 fn inode_exhaustion_drops_the_oldest_lines() {
     use std::os::fd::AsRawFd;
     let disk = sys::mount::FsContext::open(c"tmpfs").unwrap();
-    // The root directory uses one inode.
-    disk.string(c"nr_inodes", c"3").unwrap();
+    disk.string(c"nr_inodes", c"8").unwrap();
     let disk = disk.mount(0).unwrap();
     let directory = PathBuf::from(format!("/proc/self/fd/{}", disk.as_raw_fd()));
+    // Leaves space for exactly two files. Newer kernels also count SELinux labels against the limit.
+    let fillers = (0..8).map(|number| directory.join(format!("filler-{number}")));
+    let fillers = Vec::from_iter(fillers.take_while(|path| fs::write(path, "").is_ok()));
+    for path in &fillers[..2] {
+        fs::remove_file(path).unwrap();
+    }
     let mut log = writer(&directory, FILE_BYTES_MIN, 5);
     write_numbered_lines(&mut log, 100);
     assert!(bytes_in(&directory) <= 2 * (FILE_BYTES_MIN + NOTICE_BYTES_MAX));
