@@ -178,7 +178,7 @@ fn to_shown(mut object: Object, aliases: Aliases) -> Object {
 }
 
 fn document(shown: &Object, aliases: Aliases) -> Document<'_> {
-    let of_pod = spellings::pod_spec(shown).map_or(&[][..], |spec| &spec.spellings);
+    let of_pod = pod_spec(shown).map_or(&[][..], |spec| &spec.spellings);
     Document::new(shown, Audience::Clients(aliases)).with_spellings(&object::meta(shown).spellings, of_pod)
 }
 

@@ -95,7 +95,7 @@ fn ctl_patch(live: &Object, patch: &Value) -> Object {
 }
 
 fn effective(object: &Object) -> &PodSpec {
-    spellings::pod_spec(object).unwrap()
+    pod_spec(object).unwrap()
 }
 
 fn template(object: &Object) -> PodTemplateSpec {
