@@ -332,7 +332,15 @@ impl ContainerRecord {
         }
         let pidfd = match sys::process::pidfd_open(self.pid) {
             Ok(pidfd) => pidfd,
-            Err(error) if error.raw_os_error() == Some(nix::libc::ESRCH) => return Ok(None),
+            // Depending on the kernel, EINVAL or ENOENT means that the ID now names only a session, a process group or a thread.
+            Err(error)
+                if matches!(
+                    error.raw_os_error(),
+                    Some(nix::libc::ESRCH | nix::libc::EINVAL | nix::libc::ENOENT)
+                ) =>
+            {
+                return Ok(None);
+            }
             Err(source) => {
                 return Err(OciError::Step {
                     action: "open a pidfd for the container's process",
