@@ -60,6 +60,8 @@ fn observed_isolation_matches_the_spec_and_drift_is_reported() {
         "devices": [{"allow": false, "access": "rwm"}],
     });
     let cgroup = fixture.cgroup("web", resources.clone());
+    // In cgroup v2, a reservation takes effect only if the ancestors have it too.
+    cgroup.update_ancestor_memory_low().unwrap();
     let mut spec = fixture.container("web", "exec sleep 1000");
     spec.config
         .linux_mut()

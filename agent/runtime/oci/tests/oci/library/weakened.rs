@@ -72,6 +72,8 @@ impl WeakenedContainer {
             },
         )
         .unwrap();
+        // In cgroup v2, a reservation takes effect only if the ancestors have it too.
+        cgroup.update_ancestor_memory_low().unwrap();
         let running = container::start(
             &spec,
             Some(&sandbox),
