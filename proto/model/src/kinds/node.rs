@@ -83,7 +83,9 @@ impl KindRules for Node {
 
 rules::status_with_conditions!(NodeStatus);
 
-/// Returns Ready, NotReady or Unknown, followed by each reason for which the node refuses pods. As in kubectl, commas separate the words.
+/// Returns Ready, NotReady or Unknown, followed by each reason for which the node refuses all pods. As in kubectl, commas separate the words.
+///
+/// A node that can run some pods is only `Ready`, because scripts compare this text.
 pub fn status_text(node: &Node) -> String {
     let status = node.status.as_ref();
     let conditions = status.into_iter().flat_map(|status| &status.conditions);
@@ -99,9 +101,10 @@ pub fn status_text(node: &Node) -> String {
     }
     // The other conditions of a node that is not Ready are outdated.
     let current = conditions.filter(|condition| word == "Ready" && condition.status == "True");
-    words.extend(current.map(|condition| condition.r#type.as_str()).filter(|name| {
-        *name == "NetworkUnavailable" || name.ends_with("Unavailable") && node_problems::ALL.contains(name)
-    }));
+    let names = current.map(|condition| condition.r#type.as_str());
+    words.extend(
+        names.filter(|name| ["NetworkUnavailable", node_problems::RUNTIME_UNAVAILABLE].contains(name)),
+    );
     words.join(",")
 }
 
@@ -112,10 +115,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_lists_the_conditions_that_keep_pods_away() {
+    fn status_lists_the_conditions_that_keep_all_pods_away() {
         for (conditions, unschedulable, expected) in [
             (
-                "Ready HostDegraded OtherUnavailable !VethUnavailable",
+                "Ready HostDegraded MemoryCgroupUnavailable !RuntimeUnavailable",
                 false,
                 "Ready",
             ),
