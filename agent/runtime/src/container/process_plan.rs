@@ -165,38 +165,14 @@ pub(crate) fn plan_process(
     let strings = |field: &str, list: &[String]| -> Result<Vec<CString>, StartError> {
         list.iter().map(|value| c_string(field, value)).collect()
     };
-    let home = home.map(|home| format!("HOME={home}"));
-    let environment = process.env().as_deref().unwrap_or_default();
-    let environment = environment.iter().chain(&home).map(String::as_str);
-    let environment = dedup_environment(environment).map(|entry| c_string("process.env", entry));
-    let environment = environment.collect::<Result<Vec<_>, _>>()?;
+    let environment = plan_environment(process, home)?;
     let user = process.user();
     let (capabilities, unbound, ambient) = plan_capabilities(
         process.capabilities().as_ref(),
         user_namespace != UserNamespaceKind::Host,
     )?;
     let (raise, limits) = plan_rlimits(process)?;
-    let stdio = match stdio {
-        Stdio::Fds([input, output, error]) => {
-            let above = |fd| above_stdio(fd).map_err(host_error("duplicate the standard streams"));
-            StdioPlan::Fds([above(input)?, above(output)?, above(error)?])
-        }
-        Stdio::Terminal {
-            socket,
-            size,
-            bare_newlines,
-        } => StdioPlan::Terminal {
-            bare_newlines,
-            socket: above_stdio(socket).map_err(host_error("duplicate the console socket"))?,
-            size: size.or_else(|| {
-                let size = process.console_size()?;
-                Some(sys::tty::Size {
-                    columns: u16::try_from(size.width()).unwrap_or(u16::MAX),
-                    rows: u16::try_from(size.height()).unwrap_or(u16::MAX),
-                })
-            }),
-        },
-    };
+    let stdio = plan_stdio(process, stdio)?;
     let seccomp = match profile {
         Some(profile) => Some(seccomp::prepare(profile, options.seccomp_cache)?),
         None if options.default_seccomp => Some(seccomp::prepare_default(
@@ -265,6 +241,39 @@ pub(crate) fn plan_process(
             new_keyring: !options.keep_keyring,
             key_label: selinux_label(process)?,
             release: None,
+        },
+    })
+}
+
+fn plan_environment(process: &Process, home: Option<String>) -> Result<Vec<CString>, StartError> {
+    let home = home.map(|home| format!("HOME={home}"));
+    let environment = process.env().as_deref().unwrap_or_default();
+    let environment = environment.iter().chain(&home).map(String::as_str);
+    dedup_environment(environment)
+        .map(|entry| c_string("process.env", entry))
+        .collect()
+}
+
+fn plan_stdio(process: &Process, stdio: Stdio) -> Result<StdioPlan, StartError> {
+    Ok(match stdio {
+        Stdio::Fds([input, output, error]) => {
+            let above = |fd| above_stdio(fd).map_err(host_error("duplicate the standard streams"));
+            StdioPlan::Fds([above(input)?, above(output)?, above(error)?])
+        }
+        Stdio::Terminal {
+            socket,
+            size,
+            bare_newlines,
+        } => StdioPlan::Terminal {
+            bare_newlines,
+            socket: above_stdio(socket).map_err(host_error("duplicate the console socket"))?,
+            size: size.or_else(|| {
+                let size = process.console_size()?;
+                Some(sys::tty::Size {
+                    columns: u16::try_from(size.width()).unwrap_or(u16::MAX),
+                    rows: u16::try_from(size.height()).unwrap_or(u16::MAX),
+                })
+            }),
         },
     })
 }

@@ -1,14 +1,14 @@
 //! Builds the runtime's specification for one run of a container.
 
+mod file_system;
+mod node_facts;
+
 use std::collections::HashMap;
 use std::fs;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
-use oci_spec::runtime::{
-    LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType, LinuxNamespaceType, Mount, Root, Spec, User,
-};
+use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceType, LinuxNamespaceType, Root, Spec, User};
 use proto::v1::{Container, Pod, PodSpec};
 use runtime::apparmor::Label;
 use runtime::seccomp::Reporting;
@@ -16,8 +16,10 @@ use runtime::spec::{
     ContainerSpec, LogSpec, NESTING_ANNOTATION, OOM_GROUP_ANNOTATION, Rootfs, SECCOMP_REPORTING_ANNOTATION,
     WRITABLE_ANNOTATION,
 };
-use runtime::{capability, defaults, signal, transient};
+use runtime::{capability, defaults, signal};
 
+use self::file_system::{create_overlay_dirs, create_working_dir, merge_mounts, shared_files};
+use self::node_facts::{memory_bytes, node_devices, own_oom_score_adj, own_open_files_limit};
 use super::apparmor::ProfileInputs;
 use super::env::{self, EnvError, EnvSources};
 use super::hostname_dns::PodHostname;
@@ -37,7 +39,7 @@ use crate::node_status::ResourceAmounts;
 use crate::pod::files::{self, FileError, Owner, Paths};
 use crate::pod::lifecycle::fence;
 use crate::pod::state::record;
-use crate::pod::volume::{self, PodVolumes, VolumeError};
+use crate::pod::volume::{PodVolumes, VolumeError};
 use crate::settings::Settings;
 use agent_image::Image;
 
@@ -45,8 +47,6 @@ use agent_image::Image;
 const LOG_BYTES_MAX: u64 = 10 << 20;
 /// The number of log files kept per run, including the current one.
 const LOG_FILES_MAX: u32 = 5;
-/// The maximum number of node devices that a privileged container receives, which bounds its mount table.
-const DEVICES_MAX: usize = 4_096;
 /// The stop signal, unless the image sets one.
 const SIGTERM: i32 = libc::SIGTERM;
 
@@ -417,19 +417,6 @@ pub(crate) fn without_args_and_env(spec: &ContainerSpec) -> ContainerSpec {
     spec
 }
 
-/// Creates the upper and work directories of a run's overlay.
-fn create_overlay_dirs(directory: &Path, owner: &Owner) -> Result<(PathBuf, PathBuf), BuildError> {
-    // Remove the remains of a failed attempt, because overlayfs needs both directories empty.
-    files::remove_tree(directory)?;
-    let (upper, work) = (directory.join("upper"), directory.join("work"));
-    files::create_dir(directory, 0o711)?;
-    files::create_dir(&upper, 0o755)?;
-    files::create_dir(&work, 0o700)?;
-    owner.set_label(&upper)?;
-    owner.set_label(&work)?;
-    Ok((upper, work))
-}
-
 /// Sets the SELinux labels, if any, in the OCI configuration.
 fn set_selinux_labels(config: &mut Spec, labels: Option<Labels>) {
     let Some(labels) = labels else { return };
@@ -441,167 +428,11 @@ fn set_selinux_labels(config: &mut Spec, labels: Option<Labels>) {
     config.set_linux(Some(linux));
 }
 
-/// The mounts of /etc/hosts, hostname, resolv.conf and the termination message file. A manifest's own mounts override them.
-fn shared_files(paths: &Paths, container: &Container, message: &Path) -> Vec<Mount> {
-    let options = ["bind", "rprivate"];
-    let context = container.security_context.as_ref();
-    // containerd's two files follow the root (`linuxContainerMounts`). /etc/hosts is the kubelet's mount, which is always writable.
-    let like_root: &[&str] = match context.and_then(|it| it.read_only_root_filesystem) {
-        Some(true) => &["bind", "rprivate", "ro"],
-        _ => &options,
-    };
-    let mut mounts: Vec<Mount> = [
-        ("hosts", &options[..]),
-        ("hostname", like_root),
-        ("resolv.conf", like_root),
-    ]
-    .map(|(name, options)| volume::bind(&format!("/etc/{name}"), &paths.etc(name), options))
-    .into();
-    if !container.termination_message_path.is_empty() {
-        mounts.push(volume::bind(
-            &container.termination_message_path,
-            message,
-            &options,
-        ));
-    }
-    mounts
-}
-
-/// Merges the mounts and sorts them by depth. For equal destinations, the later mount wins.
-fn merge_mounts(defaults: Vec<Mount>, own: Vec<Mount>) -> Vec<Mount> {
-    let mut all: Vec<Mount> = Vec::new();
-    for mount in defaults.into_iter().chain(own) {
-        // Paths are compared by their components.
-        all.retain(|other| other.destination() != mount.destination());
-        all.push(mount);
-    }
-    all.sort_by_cached_key(|mount| mount.destination().components().count());
-    all
-}
-
-/// Creates the working directory if the image lacks it, as other runtimes do. A path through anything but plain directories is left to
-/// the runtime, which resolves it inside the container's root.
-fn create_working_dir(lowers: &[PathBuf], upper: &Path, cwd: &Path, owner: &Owner) -> Result<(), FileError> {
-    let mut path = PathBuf::new();
-    let mut missing = Vec::new();
-    for part in cwd.components() {
-        match part {
-            Component::RootDir | Component::CurDir => continue,
-            Component::Normal(name) => path.push(name),
-            Component::ParentDir | Component::Prefix(_) => return Ok(()),
-        }
-        let found = lowers
-            .iter()
-            .find_map(|lower| fs::symlink_metadata(lower.join(&path)).ok());
-        match found {
-            Some(meta) if !meta.is_dir() => return Ok(()),
-            Some(meta) if missing.iter().all(|(_, known)| *known) => {
-                missing.push((path.clone(), true));
-                let place = upper.join(&path);
-                fs::create_dir(&place).map_err(files::file_error("create", &place))?;
-                owner.assign(&place, meta.uid(), meta.gid())?;
-                let mode = fs::Permissions::from_mode(meta.mode() & 0o7777);
-                fs::set_permissions(&place, mode).map_err(files::file_error("set the mode of", &place))?;
-            }
-            _ => {
-                missing.push((path.clone(), false));
-                let place = upper.join(&path);
-                files::create_dir(&place, 0o755)?;
-                owner.assign(&place, 0, 0)?;
-            }
-        }
-    }
-    if missing.iter().all(|(_, known)| *known) {
-        // The directory exists in the image, so remove the copies from the writable layer.
-        if let Some(Component::Normal(first)) = cwd.components().nth(1) {
-            files::remove_tree(&upper.join(first))?;
-        }
-    }
-    Ok(())
-}
-
-/// Device nodes of the node, for privileged containers.
-fn node_devices() -> Result<Vec<LinuxDevice>, FileError> {
-    let mut found = Vec::new();
-    walk_devices(Path::new("/dev"), 0, &mut found)?;
-    Ok(found)
-}
-
-fn walk_devices(directory: &Path, depth: u32, found: &mut Vec<LinuxDevice>) -> Result<(), FileError> {
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if transient::is_transient(&error) => {
-            return Err(files::file_error("list", directory)(error));
-        }
-        // A directory that has vanished or is unreadable has no devices to pass on.
-        Err(_) => return Ok(()),
-    };
-    for entry in entries.flatten() {
-        let path = entry.path();
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let own = defaults::DEVICES.iter().any(|(default, _, _)| *default == name);
-        let made = ["pts", "shm", "mqueue", "fd", "ptmx", "console"].contains(&name.as_str());
-        if found.len() >= DEVICES_MAX || (depth == 0 && (own || made)) {
-            continue;
-        }
-        let Ok(meta) = fs::symlink_metadata(&path) else {
-            continue;
-        };
-        let kind = meta.file_type();
-        if kind.is_dir() && depth < 4 {
-            walk_devices(&path, depth + 1, found)?;
-        }
-        let typ = match (kind.is_char_device(), kind.is_block_device()) {
-            (true, _) => LinuxDeviceType::C,
-            (_, true) => LinuxDeviceType::B,
-            _ => continue,
-        };
-        let mut device = LinuxDevice::default();
-        device
-            .set_path(path)
-            .set_typ(typ)
-            .set_major(libc::major(meta.rdev()).into())
-            .set_minor(libc::minor(meta.rdev()).into())
-            .set_file_mode(Some(meta.mode() & 0o7777))
-            .set_uid(Some(meta.uid()))
-            .set_gid(Some(meta.gid()));
-        found.push(device);
-    }
-    Ok(())
-}
-
 /// Parses an image's stop signal, such as SIGQUIT, QUIT, SIGRTMIN+3 or 3.
 fn stop_signal(name: Option<&str>) -> i32 {
     name.and_then(signal::parse)
         .filter(|number| *number > 0)
         .unwrap_or(SIGTERM)
-}
-
-fn memory_bytes() -> Result<i64, FileError> {
-    let text = read_proc_file("/proc/meminfo")?;
-    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kibibytes = total.and_then(|rest| rest.split_whitespace().next()?.parse::<i64>().ok());
-    Ok(kibibytes.unwrap_or(0).saturating_mul(1024))
-}
-
-/// The agent's own hard limit of open files. A higher limit needs a capability that the monitor may lack.
-fn own_open_files_limit() -> u64 {
-    let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
-    most.unwrap_or(u64::MAX)
-}
-
-fn own_oom_score_adj() -> Result<i32, FileError> {
-    Ok(read_proc_file("/proc/self/oom_score_adj")?
-        .trim()
-        .parse()
-        .unwrap_or(0))
-}
-
-/// Reads a small file of the kernel. A missing file is empty.
-fn read_proc_file(path: &str) -> Result<String, FileError> {
-    let text =
-        transient::read_if_available(path.as_ref()).map_err(files::file_error("read", path.as_ref()))?;
-    Ok(String::from_utf8_lossy(&text.unwrap_or_default()).into_owned())
 }
 
 #[cfg(test)]

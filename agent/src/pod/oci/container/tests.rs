@@ -1,5 +1,7 @@
 //! Tests the runtime specification of a container's run.
 
+use std::os::unix::fs::PermissionsExt;
+
 use super::*;
 use agent_image::ImageConfig;
 use proto::v1::{ObjectMeta, SecurityContext, VolumeMount};
