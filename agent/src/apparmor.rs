@@ -19,6 +19,8 @@ use crate::host::durable;
 
 /// The profile's name. Running containers refer to it across upgrades.
 pub(crate) const DEFAULT_PROFILE: &str = "bulkhead-default";
+/// The default profile without its restriction of ptrace, for a container whose PID namespace has other containers of its pod.
+pub(crate) const SHARED_PID_PROFILE: &str = "bulkhead-shared-pid";
 const PROFILE_TEXT: &str = include_str!("apparmor/bulkhead-default");
 const PROFILE_DIR: &str = "/etc/apparmor.d";
 const LOADED_PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
@@ -115,19 +117,20 @@ pub(crate) fn host_finding() -> Option<Finding> {
     Some(Finding::new(Severity::Warning, reason, cause, fix))
 }
 
-/// Whether the kernel has a profile of this name.
-pub(crate) fn is_loaded(name: &str) -> io::Result<bool> {
+/// Whether the kernel has all these profiles.
+pub(crate) fn are_loaded(names: &[&str]) -> io::Result<bool> {
     let list = fs::read(LOADED_PROFILES)?;
-    Ok(String::from_utf8_lossy(&list)
-        .lines()
-        .any(|line| Label::parse(line).name == name))
+    let list = String::from_utf8_lossy(&list);
+    Ok(names
+        .iter()
+        .all(|name| list.lines().any(|line| Label::parse(line).name == *name)))
 }
 
 fn last_error() -> Option<ProfileError> {
     LAST_ERROR.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Returns whether the default profile is loaded. Fails if the host lacks a prerequisite for loading or applying it.
+/// Returns whether both profiles are loaded. Fails if the host lacks a prerequisite for loading or applying them.
 fn check_host() -> Result<bool, ProfileError> {
     let no_access = |cause| ProfileError::NoAccess { cause };
     let own =
@@ -136,7 +139,7 @@ fn check_host() -> Result<bool, ProfileError> {
     if !own.is_unconfined() {
         return Err(no_access(format!("it is confined by {own}")));
     }
-    match is_loaded(DEFAULT_PROFILE) {
+    match are_loaded(&[DEFAULT_PROFILE, SHARED_PID_PROFILE]) {
         Ok(false) if !Path::new(PARSER).exists() => Err(ProfileError::NoParser),
         Ok(is_present) => Ok(is_present),
         Err(error) => Err(no_access(format!("{LOADED_PROFILES}: {error}"))),
@@ -160,12 +163,18 @@ async fn load(is_installed: bool) -> Result<(), ProfileError> {
     Ok(())
 }
 
-/// AppArmor 2 has no ABI files.
+/// Returns the default profile, followed by its copy for shared PID namespaces. AppArmor 2 has no ABI files.
 fn profile_text(has_abi: bool) -> String {
-    let lines = PROFILE_TEXT.split_inclusive('\n');
-    lines
-        .filter(|line| has_abi || !line.starts_with("abi "))
-        .collect()
+    let lines = || PROFILE_TEXT.split_inclusive('\n');
+    let default = String::from_iter(lines().filter(|line| has_abi || !line.starts_with("abi ")));
+    let is_shared_rule = |line: &&str| {
+        !["#", "abi ", "ptrace "]
+            .iter()
+            .any(|start| line.trim_start().starts_with(start))
+    };
+    let shared =
+        String::from_iter(lines().filter(is_shared_rule)).replacen(DEFAULT_PROFILE, SHARED_PID_PROFILE, 1);
+    default + &shared.replacen("{\n", "{\n  ptrace,\n", 1)
 }
 
 fn save(text: &str) -> io::Result<()> {
@@ -232,6 +241,24 @@ mod tests {
     #[test]
     fn abi_is_pinned_only_if_the_host_has_its_file() {
         assert!(profile_text(true).contains("\nabi <abi/3.0>,\n"));
-        assert_eq!(profile_text(false), PROFILE_TEXT.replace("abi <abi/3.0>,\n", ""));
+        assert_eq!(
+            profile_text(false),
+            profile_text(true).replace("abi <abi/3.0>,\n", "")
+        );
+    }
+
+    #[test]
+    fn profile_for_shared_pid_namespaces_keeps_all_denials() {
+        let text = profile_text(true);
+        let (default, shared) = text.split_once("\nprofile bulkhead-shared-pid flags=").unwrap();
+        let rules = |text: &str, start: &str| {
+            Vec::from_iter(
+                text.lines()
+                    .filter(|line| line.starts_with(start))
+                    .map(str::to_owned),
+            )
+        };
+        assert_eq!(rules(default, "  audit deny"), rules(shared, "  audit deny"));
+        assert_eq!(rules(shared, "  ptrace"), ["  ptrace,"]);
     }
 }

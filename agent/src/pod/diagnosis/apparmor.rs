@@ -11,7 +11,7 @@ use super::RunFacts;
 use super::audit_log::{self, TIME_TOLERANCE_MS, decode_name};
 use super::finding::{Finding, Remedy};
 use super::output::{LINE_BYTES_MAX, words};
-use crate::apparmor::DEFAULT_PROFILE;
+use crate::apparmor::{DEFAULT_PROFILE, SHARED_PID_PROFILE};
 
 /// The most error messages that are stored for a run, newest first.
 const LINES_MAX: usize = 4;
@@ -78,7 +78,7 @@ impl AccessErrors {
                     .rfind(|denial| paths.contains(&denial.path.trim_end_matches('/')))?,
             ))
         })?;
-        let remedy = match profile == DEFAULT_PROFILE {
+        let remedy = match profile == DEFAULT_PROFILE || profile == SHARED_PID_PROFILE {
             true => Remedy {
                 fix: "use a Localhost profile that allows the operation, or run the container unconfined"
                     .to_owned(),

@@ -10,7 +10,7 @@ use runtime::apparmor::Label;
 
 use super::sandbox_spec;
 use super::security::{self, SeccompFilter, SecurityError};
-use crate::apparmor::{self, DEFAULT_PROFILE, ProfileError};
+use crate::apparmor::{self, DEFAULT_PROFILE, ProfileError, SHARED_PID_PROFILE};
 
 /// The OCI annotations that store the reasons of [`Choice::Exempt`] and [`Choice::Missing`] for later agents.
 const EXEMPT_ANNOTATION: &str = "io.bulkhead.apparmor-exempt";
@@ -68,6 +68,9 @@ impl ProfileInputs<'_> {
                 "{reason}; to enforce the profile, select it with the type Localhost"
             )),
             (Some(reason), ..) => Choice::Exempt(reason.to_owned()),
+            (None, Ok(()), _) if self.may_see_other_profiles() => {
+                Choice::Profile(SHARED_PID_PROFILE.to_owned())
+            }
             (None, Ok(()), _) => Choice::Profile(DEFAULT_PROFILE.to_owned()),
             // Such a host does not use AppArmor, although its kernel has it. The node reports that once for all pods.
             (None, Err(error @ (ProfileError::NoParser | ProfileError::NoAccess { .. })), Request::Unset) => {
@@ -117,20 +120,17 @@ impl ProfileInputs<'_> {
     /// depends on the node's administrator.
     fn exemption(&self) -> Result<Option<&'static str>, SecurityError> {
         let capabilities = security::capabilities(self.container)?;
-        let target = self.target.as_ref();
-        let may_see_other_profiles = sandbox_spec::shares_process_namespace(self.spec)
-            || target.is_some_and(|label| !label.enforces(DEFAULT_PROFILE));
         let settings = [
             (capabilities.contains(&Capability::SysAdmin), "SYS_ADMIN"),
             // A process can mount without capabilities in a user namespace that it creates.
             (allows_mount(self.seccomp), "seccomp allows mount"),
             (self.spec.host_pid, "hostPID"),
             (
-                may_see_other_profiles && capabilities.contains(&Capability::SysPtrace),
+                self.may_see_other_profiles() && capabilities.contains(&Capability::SysPtrace),
                 "SYS_PTRACE in a shared PID namespace",
             ),
             (
-                target.is_some_and(Label::is_unconfined),
+                self.target.as_ref().is_some_and(Label::is_unconfined),
                 "its target is unconfined",
             ),
             (self.mounts_kernel_files(), "hostPath at /proc or /sys"),
@@ -138,6 +138,15 @@ impl ProfileInputs<'_> {
         Ok(settings
             .into_iter()
             .find_map(|(is_set, name)| is_set.then_some(name)))
+    }
+
+    /// The spec does not reveal the profile of another container, which is unconfined if an older agent has started it.
+    fn may_see_other_profiles(&self) -> bool {
+        sandbox_spec::shares_process_namespace(self.spec)
+            || self
+                .target
+                .as_ref()
+                .is_some_and(|label| !label.enforces(DEFAULT_PROFILE))
     }
 
     /// The source must be a kernel file system too, because a tenant can mount the directory of a claim at any path.
@@ -202,7 +211,7 @@ fn localhost(name: &str) -> Result<Choice, SecurityError> {
     // The kernel's list has no stacks, and writes namespaces differently.
     let is_plain = !name.contains([':', '&']);
     let name = name.to_owned();
-    if is_plain && matches!(apparmor::is_loaded(&name), Ok(false)) {
+    if is_plain && matches!(apparmor::are_loaded(&[&name]), Ok(false)) {
         return Err(SecurityError::AppArmorProfileNotLoaded { name });
     }
     Ok(Choice::Profile(name))

@@ -143,10 +143,22 @@ fn debugger_of_a_container_with_the_default_profile_gets_it_too() {
 }
 
 #[test]
+fn container_that_shares_a_pid_namespace_can_inspect_other_profiles_and_stays_confined() {
+    let changes: [fn(&mut Case); 2] = [
+        |case| case.spec.share_process_namespace = Some(true),
+        |case| case.target = Some("custom (enforce)"),
+    ];
+    for change in changes {
+        let mut case = Case::new();
+        change(&mut case);
+        assert_eq!(case.choose().unwrap(), Choice::Profile(SHARED_PID_PROFILE.into()));
+    }
+}
+
+#[test]
 fn baseline_pod_cannot_exempt_itself() {
     let mut case = Case::new();
     case.mount("/srv/claim", "/sys/fs/cgroup");
-    case.target = Some("custom (enforce)");
     for unlisted in [Unlisted::Log, Unlisted::Deny] {
         let learned = restricted_profile(&capability::DEFAULT, &["mount".to_owned()].into(), unlisted);
         case.seccomp = SeccompFilter::Localhost(learned);
