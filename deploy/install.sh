@@ -229,6 +229,8 @@ select_format() {
 	if [ -z "$installed_format" ]; then
 		glibc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || glibc=0.0 # another C library
 		! is_older "${glibc#* }.0" "$PACKAGES_GLIBC" || format=tarball
+		# Raspberry Pi OS can have 32-bit libraries under a 64-bit kernel, and CoreOS has a read-only /usr.
+		if [ "$(getconf LONG_BIT 2>/dev/null)" = 32 ] || [ -e /run/ostree-booted ]; then format=tarball; fi
 	fi
 	name_files "$components"
 	[ -n "$absent" ] || return 0
@@ -334,8 +336,14 @@ install_deb_dependencies() {
 
 install_deb() {
 	install_deb_dependencies
+	# dpkg clears the mark of `apt-mark hold` when it installs a package.
+	dpkg --get-selections | sed -n '/^bulkhead-.*[[:space:]]hold$/p' >holds
+	failure=''
 	# shellcheck disable=SC2086 # a list of validated names
-	run_package_manager dpkg --install $files || fail 'dpkg failed; fix the error above, and run install.sh again'
+	run_package_manager dpkg --install $files || failure='dpkg failed; fix the error above, and run install.sh again'
+	[ ! -s holds ] || run_package_manager sh -c 'dpkg --set-selections <holds' ||
+		failure=${failure:-"the packages are installed, but no longer held; repeat 'apt-mark hold'"}
+	[ -z "$failure" ] || fail "$failure"
 }
 
 mark_unfinished() {

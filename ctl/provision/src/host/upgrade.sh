@@ -3,8 +3,12 @@
 
 # --- Preparation ---
 
+# A minimal installation of RHEL has no tar.
+require_tar() { type -P tar >/dev/null || fail 'an upgrade needs tar; install it from your distribution'; }
+
 op_check_upgrade() { # PACKAGE: prints the findings of the ctl in this uploaded package
 	local status=0
+	require_tar
 	mkdir -p "$unpacked"
 	case $1 in
 	*.deb) dpkg-deb --extract "$packages/$1" "$unpacked" ;;
@@ -101,6 +105,7 @@ save_deb() { # COMPONENT DIRECTORY: rebuilds the package from dpkg's database an
 
 op_save() { # COMPONENTS
 	local saved=$upgrade/$1 components component program format files=''
+	require_tar
 	IFS=, read -ra components <<<"$1"
 	for format in tarball deb rpm; do
 		# A format that is not in use has no database or no package.
@@ -124,12 +129,19 @@ op_save() { # COMPONENTS
 	sync -f "$saved"
 }
 
-restore_debs() { # PACKAGE...
+run_dpkg() { # INPUT ARGUMENT...: waits while another process has dpkg's lock
 	local deadline=$((SECONDS + 600)) output
-	until output=$(dpkg --install "$@" 2>&1); do
+	until output=$(dpkg "${@:2}" <<<"$1" 2>&1); do
 		[[ $output == *' locked by '*' process'* && $SECONDS -lt $deadline ]] || fail "$output"
 		sleep 1
 	done
+}
+
+restore_debs() { # PACKAGE...
+	local holds
+	holds=$(dpkg --get-selections | sed -n '/^bulkhead-.*[[:space:]]hold$/p') # an installation clears them
+	run_dpkg '' --install "$@"
+	[[ -z $holds ]] || run_dpkg "$holds" --set-selections
 }
 
 restore_files() { # FORMAT ARCHIVE COMPONENT...
