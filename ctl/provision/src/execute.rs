@@ -31,6 +31,8 @@ pub struct CheckOptions {
     pub accepts_changes: bool,
     /// An upgrade runs no test pods, and ignores the readiness of other pods.
     pub skips_pods: bool,
+    /// An upgrade ignores the readiness of the pods in these namespaces, so that one tenant cannot keep it from succeeding.
+    pub ignored_namespaces: Vec<String>,
 }
 
 /// The verified packages of a plan.

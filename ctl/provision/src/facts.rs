@@ -1,6 +1,7 @@
 //! The observed state of the hosts, the cluster and the workstation, which is the planner's input.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,12 @@ pub(crate) struct Facts {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HostFacts {
     pub(crate) hostname: String,
+    /// The address that ssh connects to, if it is known.
+    pub(crate) ssh_address: Option<Ipv4Addr>,
+    /// The source address of the default route.
+    pub(crate) route_address: Option<Ipv4Addr>,
+    /// The host's clock is at least this many seconds ahead of the workstation's, or behind it if negative.
+    pub(crate) clock_offset: i64,
     /// The running units of Kubernetes distributions, which use the same ports.
     pub(crate) conflicting_units: String,
     /// The least free space of the file systems that an installation writes to.

@@ -1,6 +1,7 @@
 //! Collects the facts about the hosts, and about the cluster through one of its controllers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::UNIX_EPOCH;
 
 use base::Backoff;
 use model::kinds::persistent_volume::HOSTNAME;
@@ -215,7 +216,8 @@ async fn observe_host(
     session: &Session,
     release: &Release,
 ) -> Result<HostFacts, ProvisionError> {
-    let output = session.call(&["facts"]).await?;
+    let now = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+    let (before, output, after) = (now(), session.call(&["facts"]).await?, now());
     let values = BTreeMap::from_iter(output.split('\x1e').filter_map(|fact| fact.split_once('=')));
     let get = |key: &str| values.get(key).copied();
     let words = |key| get(key).unwrap_or_default().split_whitespace();
@@ -244,7 +246,14 @@ async fn observe_host(
         }
     }
     let free_bytes = words("free").filter_map(|word| word.parse().ok()).min();
+    let clock = get("clock").and_then(|text| text.parse().ok()).unwrap_or(after);
     Ok(HostFacts {
+        ssh_address: session.address,
+        route_address: words("route")
+            .skip_while(|word| *word != "src")
+            .nth(1)
+            .and_then(|word| word.parse().ok()),
+        clock_offset: clock.saturating_sub(clock.clamp(before.min(after), after)),
         hostname: get("hostname").unwrap_or_default().to_owned(),
         conflicting_units: Vec::from_iter(words("units").filter(|unit| !unit.starts_with("bulkhead-")))
             .join(", "),

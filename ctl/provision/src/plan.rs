@@ -248,6 +248,10 @@ fn plan_changes(file: &ClusterFile, facts: &Facts, machines: &[Machine<'_>]) -> 
         plan: Plan::default(),
     };
     planner.plan.warnings.clone_from(&facts.warnings);
+    planner
+        .plan
+        .warnings
+        .extend(machines.iter().copied().flat_map(checks::find_warnings));
     // Adding a component from the tarball restarts the host's controller, so these installations are treated like restarts.
     let (disruptive, harmless): (Vec<_>, _) = planner.installations(init).into_iter().partition(|step| {
         matches!(step.action, Action::Install { .. })
@@ -524,7 +528,7 @@ impl<'a> Planner<'a> {
                     .push("`leaseMs` takes effect only after a finalized upgrade".to_owned()),
             }
         }
-        // Deletions come first, because a renamed pool overlaps its predecessor.
+        // Deletions come first, because a renamed pool overlaps its predecessor. The cluster refuses to delete a pool that is in use.
         for object in self.cluster.objects.difference(&self.file.objects) {
             self.plan.add_sequential([self
                 .first

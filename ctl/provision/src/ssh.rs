@@ -3,6 +3,7 @@
 //! The remote command is a constant. All values travel on standard input, so no shell parses them and no process list shows them.
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ const PASSWORD_PROMPT: &str = "bulkhead-password:";
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Covers the slowest operations: an upload, an installation, a drain and a backup.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The time to find the address of a connected host.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for ssh to exit after its connection has closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A host releases its lock after six missed heartbeats.
@@ -54,6 +57,8 @@ pub struct SshOptions {
 /// A connection that holds the host's lock. It runs one operation at a time.
 pub(crate) struct Session {
     host: String,
+    /// The address that ssh connects to. `None` behind a jump host or a proxy, and for IPv6.
+    pub(crate) address: Option<Ipv4Addr>,
     connection: Arc<Mutex<Connection>>,
     heartbeat: JoinSet<()>,
 }
@@ -108,6 +113,9 @@ impl Session {
         heartbeat.spawn(send_heartbeats(connection.clone()));
         let session = Self {
             host: host.to_owned(),
+            address: timeout(LOOKUP_TIMEOUT, resolve(host, options))
+                .await
+                .unwrap_or_default(),
             connection,
             heartbeat,
         };
@@ -172,10 +180,7 @@ impl Connection {
         let remote = format!(
             r#"sh -c 'exec 2>&1; export LC_ALL=C; [ "$(id -u)" = 0 ] || exec sudo {sudo} bash --norc -c "$1"; exec bash --norc -c "$1"' sh '{LOADER}'"#
         );
-        let mut command = Command::new("ssh");
-        if let Some(config) = &options.config {
-            command.arg("-F").arg(config);
-        }
+        let mut command = ssh_command(options);
         command
             .args(flags)
             .args(["-T", "-oRemoteCommand=none", "-oClearAllForwardings=yes"]);
@@ -190,7 +195,6 @@ impl Connection {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .kill_on_drop(true)
             .spawn()?;
         let mut stderr = JoinSet::new();
         stderr.spawn(read_tail(child.stderr.take().expect("stderr is piped")));
@@ -269,6 +273,35 @@ impl Connection {
             _ => format!("{messages}\n{cause}"),
         }
     }
+}
+
+fn ssh_command(options: &SshOptions) -> Command {
+    let mut command = Command::new("ssh");
+    if let Some(config) = &options.config {
+        command.arg("-F").arg(config);
+    }
+    command.kill_on_drop(true);
+    command
+}
+
+/// Resolves a destination with the user's configuration, which `ssh -G` prints. Only a warning needs the result, so failures are ignored.
+async fn resolve(host: &str, options: &SshOptions) -> Option<Ipv4Addr> {
+    let output = ssh_command(options)
+        .args(["-G", "--", host])
+        .stdin(Stdio::null())
+        .output()
+        .await
+        .ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let setting = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
+    if setting("proxyjump ").or(setting("proxycommand ")).is_some() {
+        return None;
+    }
+    let mut addresses = tokio::net::lookup_host((setting("hostname ")?, 0)).await.ok()?;
+    addresses.find_map(|address| match address.ip() {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    })
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {

@@ -17,6 +17,9 @@ use crate::{env_file, test_pod};
 const DEFAULT_AGENT_HEALTH_ADDRESS: &str = "127.0.0.1:7481";
 const SKIP_ADVICE: &str = "if the release is not the cause, pass --skip-pod-checks";
 
+/// Pairs of a namespace and a name.
+type PodNames = BTreeSet<(String, String)>;
+
 impl Executor<'_> {
     /// Repeats a check until it passes. `watched` is a service with its tolerated number of restarts; one more fails at once.
     pub(super) async fn poll<T>(
@@ -155,18 +158,18 @@ impl Executor<'_> {
     }
 
     /// Waits until these pods are ready again, unless they have completed or were deleted.
-    pub(super) async fn await_pods(&self, pods: &BTreeSet<String>) -> Result<(), ProvisionError> {
-        let check = async || match self.list_pods(false).await?.intersection(pods).next() {
-            Some(pod) => Err(self
-                .session
-                .error(format!("pod {pod} is no longer ready; {SKIP_ADVICE}"))),
+    pub(super) async fn await_pods(&self, pods: &PodNames) -> Result<(), ProvisionError> {
+        let check = async || {
+            match self.list_pods(false).await?.intersection(pods).next() {
+            Some((namespace, name)) => Err(self.session.error(format!("pod {namespace}/{name} is no longer ready; if the release is not the cause, pass --ignore-namespace={namespace}"))),
             None => Ok(()),
+        }
         };
         self.poll("the node's pods", Some((Role::Agent, 0)), check).await
     }
 
-    /// Returns the node's long-running pods with this readiness, as NAMESPACE/NAME.
-    pub(super) async fn list_pods(&self, readiness: bool) -> Result<BTreeSet<String>, ProvisionError> {
+    /// Returns the node's long-running pods with this readiness.
+    pub(super) async fn list_pods(&self, readiness: bool) -> Result<PodNames, ProvisionError> {
         if self.options.skips_pods {
             return Ok(BTreeSet::new());
         }
@@ -179,20 +182,7 @@ impl Executor<'_> {
             .call(&["ctl", "get", "pods", "-A", &selector, "-o", "json"])
             .await?;
         let list: Value = parse_json(self.api(), "the list of pods", &output)?;
-        let pods = items(&list["items"]).filter(|pod| {
-            is_ready(pod) == readiness
-                && pod["metadata"]["deletionTimestamp"].is_null()
-                && !matches!(text(&pod["spec"]["restartPolicy"]), "Never" | "OnFailure")
-        });
-        Ok(pods
-            .map(|pod| {
-                format!(
-                    "{}/{}",
-                    text(&pod["metadata"]["namespace"]),
-                    text(&pod["metadata"]["name"])
-                )
-            })
-            .collect())
+        Ok(select_pods(&list, readiness, &self.options.ignored_namespaces))
     }
 
     pub(super) async fn require_healthy_members(&self) -> Result<(), ProvisionError> {
@@ -266,5 +256,34 @@ impl Executor<'_> {
         self.all_facts.cluster.as_ref().map_or(self.session, |cluster| {
             &self.provisioner.sessions[cluster.observer]
         })
+    }
+}
+
+fn select_pods(list: &Value, readiness: bool, ignored_namespaces: &[String]) -> PodNames {
+    let pods = items(&list["items"]).filter(|pod| {
+        is_ready(pod) == readiness
+            && pod["metadata"]["deletionTimestamp"].is_null()
+            && !matches!(text(&pod["spec"]["restartPolicy"]), "Never" | "OnFailure")
+    });
+    let field = |pod: &Value, key: &str| text(&pod["metadata"][key]).to_owned();
+    pods.map(|pod| (field(pod, "namespace"), field(pod, "name")))
+        .filter(|(namespace, _)| !ignored_namespaces.contains(namespace))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_terminating_pods_and_ignored_namespaces_do_not_fail_an_upgrade() {
+        let list = serde_json::json!({ "items": [
+            { "metadata": { "namespace": "a", "name": "web" } },
+            { "metadata": { "namespace": "a", "name": "job" }, "spec": { "restartPolicy": "Never" } },
+            { "metadata": { "namespace": "a", "name": "old", "deletionTimestamp": "2026-01-01T00:00:00Z" } },
+            { "metadata": { "namespace": "b", "name": "web" } },
+        ]});
+        let unready = select_pods(&list, false, &["b".to_owned()]);
+        assert_eq!(Vec::from_iter(unready), [("a".to_owned(), "web".to_owned())]);
     }
 }

@@ -22,7 +22,11 @@ use crate::error::read_file;
 
 const DEFAULT_BACKUPS_KEPT: u32 = 14;
 /// Variables that cannot be service settings, without `BULKHEAD_`, and the reason.
-const RESERVED_SETTINGS: [(&[&str], &str); 4] = [
+const RESERVED_SETTINGS: [(&[&str], &str); 5] = [
+    (
+        &["LABEL"],
+        "label the node with `ctl label node/NAME KEY=VALUE` instead",
+    ),
     (&["LEASE_MS"], "set `leaseMs` instead"),
     (
         &["POD_CIDR", "SERVICE_CIDR", "CLUSTER_DOMAIN"],

@@ -53,6 +53,7 @@ fn errors_have_a_position_and_quote_no_secret() {
             "5:30: settings.agent.A: expected",
         ),
         ("settings: {controller: {BULKHEAD_LEASE_MS: 1}}", "set `leaseMs`"),
+        ("settings: {agent: {BULKHEAD_LABEL: a=b}}", "`ctl label node/NAME"),
         (
             "addressPools: {lan: {addresses: [x]}}",
             "5:33: addressPools.lan.addresses",

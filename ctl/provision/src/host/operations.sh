@@ -39,11 +39,15 @@ op_programs() {
 }
 
 op_facts() {
-	local role version active
+	local role version active paths=(/usr/local /var/lib /var/cache)
 	active=" $(systemctl list-units --state=active --plain --no-legend --full 'bulkhead-*' {'k3s*','k0s*','rke2-*',kubelet}.service | cut -d ' ' -f 1 | xargs) "
 	fact units "$active"
 	fact hostname "${HOSTNAME,,}"
-	fact free "$(df -B1 --output=avail /usr /usr/local /var/lib /var/cache)"
+	[[ ! -w /usr ]] || paths+=(/usr) # a read-only /usr reports no free space
+	fact free "$(df -B1 --output=avail "${paths[@]}")"
+	fact clock "$(printf '%(%s)T' -1)"
+	# This is empty without a default route, or before iproute2 is installed. The lookup sends no packet.
+	fact route "$(ip -4 route get 198.51.100.1 2>/dev/null)"
 	fact programs "$(op_programs)"
 	file_fact record "$etc/cluster.json"
 	fact machine "$(uname -m)"

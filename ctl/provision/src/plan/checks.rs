@@ -1,4 +1,4 @@
-//! The reasons to refuse a cluster file before anything is changed.
+//! The reasons to refuse a cluster file, or to warn about its hosts, before anything is changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,8 @@ use crate::file::{ClusterFile, InitSettings, Role};
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Volumes that an error lists by name.
 const LISTED_VOLUMES_MAX: usize = 10;
+/// A greater difference between clocks causes a warning, because new certificates and tokens may appear invalid.
+const CLOCK_TOLERANCE_SECONDS: u64 = 60;
 
 pub(super) fn find_refusals(file: &ClusterFile, facts: &Facts, machines: &[Machine<'_>]) -> Vec<String> {
     if let Some(refusal) = check_one_cluster(machines) {
@@ -54,6 +56,35 @@ pub(super) fn find_refusals(file: &ClusterFile, facts: &Facts, machines: &[Machi
         ));
     }
     refusals
+}
+
+/// Returns the probable mistakes on a host that is about to join. They are not refusals, because they depend on the workstation's view.
+pub(super) fn find_warnings(machine: Machine<'_>) -> Vec<String> {
+    let (spec, facts, mut warnings) = (machine.spec, machine.facts, Vec::new());
+    let (ssh, joins) = (&spec.ssh, |role: Role| {
+        spec.has(role) && facts.identity(role).is_none()
+    });
+    let seconds = facts.clock_offset.unsigned_abs();
+    if Role::ALL.into_iter().any(joins) && seconds > CLOCK_TOLERANCE_SECONDS {
+        let direction = if facts.clock_offset > 0 {
+            "ahead of"
+        } else {
+            "behind"
+        };
+        warnings.push(format!(
+            "{ssh}: its clock is {seconds} s {direction} this machine's, so certificates may be rejected; run `timedatectl set-ntp true`"
+        ));
+    }
+    if let (None, Some(dialed), Some(own)) = (spec.address, facts.ssh_address, facts.route_address)
+        && joins(Controller)
+        && dialed != own
+        && !dialed.is_loopback()
+    {
+        warnings.push(format!(
+            "{ssh}: its own address is {own}; unless this machine and the other hosts can reach that address, first set `address: {dialed}`"
+        ));
+    }
+    warnings
 }
 
 /// Refuses the removal of a node that has the data of volumes.

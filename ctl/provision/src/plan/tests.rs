@@ -471,3 +471,21 @@ fn corrected_setting_restarts_one_controller_of_a_cluster_without_a_quorum() {
         ["h0: start the controller"]
     );
 }
+
+#[test]
+fn translated_address_and_wrong_clock_cause_warnings_only_before_the_join() {
+    let warnings = |file: &ClusterFile, world: &World| {
+        let mut facts = world.observe(file);
+        facts.hosts[0].ssh_address = Some([203, 0, 113, 1].into());
+        facts.hosts[0].route_address = Some([10, 0, 0, 1].into());
+        facts.hosts[1].clock_offset = -600;
+        plan(file, &facts).unwrap().warnings
+    };
+    let (mut file, joined) = converged();
+    let found = warnings(&file, &World::new(3));
+    assert!(found[0].contains("`address: 203.0.113.1`"), "{found:?}");
+    assert!(found[1].starts_with("h1: its clock is 600 s behind"), "{found:?}");
+    assert_eq!(warnings(&file, &joined), [""; 0]);
+    file.hosts[0].address = Some([10, 0, 0, 1].into());
+    assert_eq!(warnings(&file, &World::new(3)), found[1..]);
+}

@@ -26,6 +26,7 @@ async fn values_arrive_literally_through_a_jump_host_and_a_noisy_login() {
     };
     lab.run("echo ProxyJump jump >>ssh_config; mkdir a/etc/ssh; echo 'echo Welcome' >a/etc/ssh/sshrc");
     let session = lab.open("a", None).await.unwrap();
+    assert_eq!(session.address, None);
     let value = " -n $(echo a) `echo b`; '\"\\ * %s é\r\n\n";
     session.call(&["record", value]).await.unwrap();
     assert_eq!(
@@ -61,6 +62,7 @@ async fn sudo_works_with_and_without_a_password() {
         ("bob@a", None),
     ] {
         let session = lab.open(host, password).await.unwrap();
+        assert_eq!(session.address, Some([127, 0, 0, 1].into()));
         session
             .upload("bytes", &Vec::from_iter(0..=255).repeat(1000))
             .await

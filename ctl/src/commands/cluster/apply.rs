@@ -40,6 +40,9 @@ pub(super) struct ApplyArgs {
     /// Upgrade agents without running a test pod on each node, and without checking its pods and their network
     #[arg(long)]
     skip_pod_checks: bool,
+    /// Continue an upgrade although pods in this namespace lose their readiness; can be repeated
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',')]
+    ignore_namespace: Vec<String>,
     /// How long each upgraded service must run without a crash before the upgrade continues
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::age::parse_duration)]
     settle_time: u64,
@@ -96,6 +99,7 @@ async fn converge(provisioner: &Provisioner, args: &ApplyArgs, out: &mut Output)
         settle_time: Duration::from_secs(args.settle_time),
         accepts_changes: args.accept_changes,
         skips_pods: args.skip_pod_checks,
+        ignored_namespaces: args.ignore_namespace.clone(),
     };
     for number in 0..PLANS_MAX {
         let proposal = provisioner.plan().await.map_err(convert_error)?;
