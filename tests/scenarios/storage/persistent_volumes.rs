@@ -122,6 +122,25 @@ fn stateful_set_data_persists_until_its_claim_is_deleted() {
 }
 
 #[test]
+fn pod_whose_volume_vanished_in_a_reboot_waits_for_the_volume() {
+    if !can_run(
+        "pod_whose_volume_vanished_in_a_reboot_waits_for_the_volume",
+        &["ip", "nft"],
+    ) {
+        return;
+    }
+    let cluster = Cluster::up(1, 1);
+    cluster.apply(&STATEFUL_SET.replace("replicas: 2", "replicas: 1"));
+    cluster.wait_all_ready("app=db", 1, TIMEOUT);
+    let directory = claim_directory(&cluster, "data-db-0");
+    cluster.kill_node("node-1");
+    std::fs::remove_dir_all(directory.parent().expect("the volume")).expect("its removal");
+    cluster.bring_up();
+    let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.message}";
+    cluster.wait_for_output(&["get", "pod/db-0", "-o", waiting], &["was the disk replaced?"]);
+}
+
+#[test]
 fn restoring_an_old_backup_neither_recreates_nor_deletes_volumes() {
     let test = "restoring_an_old_backup_neither_recreates_nor_deletes_volumes";
     if !can_run(test, &["ip", "nft"]) {
