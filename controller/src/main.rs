@@ -17,6 +17,7 @@ use controller::storage_keys;
 use daemon::log::LogReloader;
 use daemon::owner::run_as_owner;
 use identity::renewal;
+use model::kinds::address_pool::AddressRange;
 use raft::{ELECTION_MS, SNAPSHOT_ENTRIES, heartbeat_ms};
 use state::LEASE_MS;
 use tokio::signal::unix::{SignalKind, signal};
@@ -297,6 +298,7 @@ async fn run_command(verb: Verb, log: LogReloader) -> anyhow::Result<()> {
                 cluster_domain,
                 lease_ms,
             };
+            warn_about_overlaps(&new);
             let paths = directories.into_paths();
             recreate_directories(&paths)?;
             let admin = run_as_owner(&paths.config, init(&paths, &new)).await??;
@@ -353,6 +355,23 @@ async fn run_command(verb: Verb, log: LogReloader) -> anyhow::Result<()> {
         }
         Verb::Manual { directory } => daemon::man_pages::write(Cli::command(), &directory)
             .with_context(|| format!("failed to write to {}", directory.display())),
+    }
+}
+
+/// This is not an error, because a cluster works until it allocates one of the addresses that machines have.
+fn warn_about_overlaps(new: &NewCluster) {
+    for (flag, cidr) in [
+        ("--pod-cidr", &new.pod_cidr),
+        ("--service-cidr", &new.service_cidr),
+    ] {
+        if let (Ok(SocketAddr::V4(own)), Ok(range)) = (new.address.parse(), AddressRange::parse(cidr))
+            && range.contains(*own.ip())
+        {
+            eprintln!(
+                "warning: {flag} {cidr} contains this machine's address, so nodes can take the addresses of other machines; \
+                 before a node joins, recreate the cluster with an unused network"
+            );
+        }
     }
 }
 

@@ -17,7 +17,7 @@ pub enum CtlError {
     Usage(String),
     /// No cluster is configured.
     #[error(
-        "no cluster is configured in {config}; start one with `ctl dev up`, or copy admin.yaml from a controller's config directory to that path"
+        "no cluster is configured in {config}; start one with `ctl dev up`, or copy admin.yaml from a controller's config directory to that path; `bulkhead-controller issue-admin` creates a new one"
     )]
     NoCluster {
         /// The path of the configuration file.

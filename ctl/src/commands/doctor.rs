@@ -22,7 +22,7 @@ pub(crate) struct DoctorArgs {
     /// Check only one part [default: the host if bulkhead-agent is installed, and the cluster if one is configured]
     #[arg(long, value_enum, value_name = "PART")]
     only: Option<Part>,
-    /// Also write the findings and the status of objects to a new tar archive, which contains no secrets
+    /// Also write the findings and the status of objects to a new tar archive, which contains no secrets; -n limits it to one namespace
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
     /// Output format

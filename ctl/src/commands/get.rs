@@ -210,7 +210,7 @@ async fn list_kinds(
             .await;
     }
     if objects.is_empty() && matches!(args.output, None | Some(OutputFormat::Wide)) {
-        let place = if namespace.is_empty() {
+        let place = if namespace.is_empty() || !kinds.iter().any(|kind| kind.namespaced()) {
             String::new()
         } else {
             format!(" in namespace {namespace}")

@@ -67,6 +67,18 @@ const FAULTS: &[(&str, &str)] = &[
         "warning FirewallActive",
     ),
     (
+        "nft 'table inet own { chain forward { type filter hook forward priority 0; policy drop; }; }'",
+        "warning FirewallActive",
+    ),
+    (
+        "nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }'",
+        "",
+    ),
+    (
+        "mount -t tmpfs -o size=1m small /var/lib; mkdir -p /var/lib/bulkhead/controller",
+        "error DiskFull",
+    ),
+    (
         "ip link add other up type vxlan id 9 dstport 4789",
         "warning PortInUse",
     ),
@@ -132,6 +144,14 @@ fn doctor_names_each_host_fault_and_no_other() {
         )
     });
     assert_output(&output, 1, &[") uses port 53,", ") uses port 80,"]);
+    let output = check_host("PATH=$BIN:$PATH", || {
+        [53, 6443].map(|port| TcpListener::bind(("0.0.0.0", port)).expect("a port"))
+    });
+    assert_output(
+        &output,
+        1,
+        &[") uses port 53,", "port 6443, which the controller"],
+    );
 
     let paste_fix = r#"mount -o remount,noexec data; eval "$("$BIN/bulkhead-agent" doctor | grep -o 'mount -o remount,exec[^`]*')""#;
     assert_eq!(summarize(&check_host(paste_fix, || ())), "");
@@ -282,6 +302,12 @@ fn bundle_has_no_secrets_and_needs_no_permission_or_controller() {
         ],
     );
     assert_output(&unpack("ann.tar"), 0, &[r#""subject": "Pod""#]);
+    cluster.ctl_ok(&["create", "rolebinding", "ann", "--clusterrole=view", "--user=ann"]);
+    cluster.ctl_as(
+        "ann.yaml",
+        &["doctor", "--only=cluster", "-n", "default", "--bundle=own.tar"],
+    );
+    assert_output(&unpack("own.tar"), 0, &[r#""exitCode":7"#]);
 
     cluster.kill("controller-1");
     assert_output(

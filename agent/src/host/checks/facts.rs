@@ -16,6 +16,8 @@ pub(super) struct Facts {
     pub(super) noexec_directory: Option<PathBuf>,
     /// The eviction thresholds that the disk has crossed.
     pub(super) disk_pressure: Option<String>,
+    /// The data directory of this machine's controller, if its disk is almost full.
+    pub(super) full_controller_directory: Option<PathBuf>,
     pub(super) unusable_runtime: Option<PathBuf>,
     pub(super) apparmor: Option<super::Finding>,
     pub(super) lacks_nft: bool,
@@ -72,7 +74,7 @@ pub(super) enum Outcome {
     Inconclusive(String),
 }
 
-/// A port that the agent needs, and that a socket is bound to.
+/// A port that the agent or the controller needs, and that a socket is bound to.
 #[derive(Debug)]
 pub(super) struct BoundPort {
     pub(super) port: u16,
@@ -83,6 +85,7 @@ pub(super) struct BoundPort {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PortPurpose {
+    Controller,
     Health,
     Kubelet,
     Dns,

@@ -13,7 +13,7 @@ use crate::network::host_firewall::{FirewallManager, POD_ZONE, pod_zone_command}
 
 const REASON: &str = "FirewallActive";
 /// The default ports of the Kubernetes API, the gRPC API and Raft.
-const CONTROLLER_PORTS: [u16; 3] = [6443, 7443, 7444];
+pub(super) const CONTROLLER_PORTS: [u16; 3] = [6443, 7443, 7444];
 
 pub(super) fn judge_firewall(facts: &FirewallFacts) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -35,7 +35,29 @@ pub(super) fn judge_firewall(facts: &FirewallFacts) -> Vec<Finding> {
         let fix = "accept the ports in docs/reference/configuration.md in that chain";
         findings.push(Finding::new(Warning, REASON, cause, fix));
     }
+    findings.extend(judge_forwarding(facts));
     findings
+}
+
+/// The tables of iptables are omitted, because the agent adds its own rules there.
+fn judge_forwarding(facts: &FirewallFacts) -> impl Iterator<Item = Finding> {
+    facts.chains.split("table ").filter_map(|table| {
+        let (name, chains) = table.split_once(" {")?;
+        let drops = |chain: &str| {
+            chain.contains("hook forward")
+                && chain.contains("policy drop")
+                && !(name == "ip filter" && chain.starts_with("FORWARD "))
+        };
+        let has_ipv4 = name.starts_with("ip ") || name.starts_with("inet ");
+        (has_ipv4 && chains.split("chain ").any(drops)).then(|| {
+            let cause = format!("a forward chain of the table {name} has `policy drop`, and may block pods");
+            let fix = format!(
+                "accept packets from and to {} and the pod CIDR in that chain",
+                facts.bridge
+            );
+            Finding::new(Warning, REASON, cause, fix)
+        })
+    })
 }
 
 fn judge_firewalld(table: &str, facts: &FirewallFacts) -> Vec<Finding> {

@@ -39,6 +39,7 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     findings.extend(judge_firewall(&facts.firewall));
     findings.extend(facts.apparmor.clone());
     findings.sort_by_key(|finding| finding.severity);
+    findings.dedup(); // a DNS server has the same port for UDP and TCP
     findings
 }
 
@@ -100,6 +101,13 @@ fn judge_directories(facts: &Facts) -> Vec<Finding> {
         );
         let fix = "free some space, or lower the thresholds in BULKHEAD_EVICTION_HARD";
         findings.push(Finding::new(Error, "DiskFull", cause, fix));
+    }
+    if let Some(path) = &facts.full_controller_directory {
+        let cause = format!(
+            "the disk of {} is almost full, so the controller may stop",
+            path.display()
+        );
+        findings.push(Finding::new(Error, "DiskFull", cause, "free some space"));
     }
     findings
 }
@@ -242,10 +250,14 @@ fn judge_clock(facts: &Facts) -> Option<Finding> {
 }
 
 fn judge_port(bound: &BoundPort, facts: &Facts) -> Option<Finding> {
-    // The agent's helper processes have the name `exe`, because they execute /proc/self/exe.
-    let is_agent = |holder: &String| holder.starts_with("bulkhead-agent (") || holder.starts_with("exe (");
+    // The agent's helper processes have the name `exe`, because they execute /proc/self/exe. The kernel truncates longer names.
+    let (service, names): (_, &[&str]) = match bound.purpose == PortPurpose::Controller {
+        true => ("controller", &["bulkhead-contro ("]),
+        false => ("agent", &["bulkhead-agent (", "exe ("]),
+    };
+    let is_own = |holder: &String| names.iter().any(|name| holder.starts_with(name));
     let is_tunnel = matches!(bound.purpose, PortPurpose::Vxlan | PortPurpose::Wireguard);
-    if bound.holders.iter().any(is_agent) {
+    if bound.holders.iter().any(is_own) {
         return None;
     }
     let holder = match bound.holders.first() {
@@ -254,6 +266,7 @@ fn judge_port(bound: &BoundPort, facts: &Facts) -> Option<Finding> {
         None => return None, // the agent's own tunnel, or a closed connection
     };
     let (severity, purpose, alternative) = match bound.purpose {
+        PortPurpose::Controller => (Warning, "its APIs and Raft", "give it another port"),
         PortPurpose::Health => (Error, "its health checks", "set BULKHEAD_METRICS_ADDRESS"),
         PortPurpose::Dns => (Error, "the pods' DNS", "make it listen only on its own addresses"),
         PortPurpose::Kubelet => (Warning, "the kubelet's metrics", "set BULKHEAD_KUBELET_PORT"),
@@ -266,15 +279,14 @@ fn judge_port(bound: &BoundPort, facts: &Facts) -> Option<Finding> {
         ),
     };
     let cause = format!(
-        "{holder} uses port {}, which the agent needs for {purpose}",
+        "{holder} uses port {}, which the {service} needs for {purpose}",
         bound.port
     );
-    Some(Finding::new(
-        severity,
-        "PortInUse",
-        cause,
-        format!("stop {holder}, or {alternative}"),
-    ))
+    let fix = match bound.holders.is_empty() {
+        true => format!("find it with `ip -details link` and delete it, or {alternative}"),
+        false => format!("stop {holder}, or {alternative}"),
+    };
+    Some(Finding::new(severity, "PortInUse", cause, fix))
 }
 
 #[cfg(test)]
@@ -287,6 +299,7 @@ mod tests {
             (PortPurpose::Ingress, Some("nginx (7)"), true, true),
             (PortPurpose::Ingress, Some("exe (7)"), true, false),
             (PortPurpose::Health, Some("bulkhead-agent (7)"), false, false),
+            (PortPurpose::Controller, Some("bulkhead-contro (7)"), false, false),
             (PortPurpose::Health, None, false, false),
             (PortPurpose::Wireguard, None, true, false),
             (PortPurpose::Wireguard, None, false, true),

@@ -10,6 +10,7 @@ use runtime::cgroup::{CgroupError, Layout};
 use rustix::fs::StatVfsMountFlags;
 
 use super::facts::{BoundPort, Facts, FirewallFacts, KernelFeature, Outcome, PortPurpose, Trials};
+use super::firewall::CONTROLLER_PORTS;
 use super::trials;
 use crate::auth::identity::{Identity, IdentityError};
 use crate::network::dns::{Transport, find_holders};
@@ -22,6 +23,10 @@ use crate::settings::Settings;
 pub(super) const SCRATCH: &str = ".host-check";
 /// The directories that the PATH of a systemd service has, and that the PATH of a shell may lack.
 const SERVICE_PATH: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
+const CONTROLLER: &str = "bulkhead-controller";
+const CONTROLLER_DIR: &str = "/var/lib/bulkhead/controller";
+/// With less free space, a controller may be unable to write its next snapshot.
+const CONTROLLER_FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// Returns the facts that the running agent checks periodically, except the trials.
 pub(super) fn periodic_facts(settings: &Settings, layout: &Layout) -> Facts {
@@ -95,6 +100,9 @@ pub(super) fn all_facts(settings: &Settings, kubelet_port: u16) -> Facts {
     };
     Facts {
         disk_pressure: crate::pressure::initial_pressure(&on_existing_disk).disk,
+        full_controller_directory: rustix::fs::statvfs(CONTROLLER_DIR)
+            .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < CONTROLLER_FREE_BYTES_MIN)
+            .then(|| CONTROLLER_DIR.into()),
         is_clock_unsynchronized: matches!(sys::time::is_wall_clock_synchronized(), Ok(false)),
         bound_ports: bound_ports(settings, kubelet_port),
         has_bridge: nix::net::if_::if_nametoindex(settings.bridge.as_str()).is_ok(),
@@ -116,7 +124,7 @@ fn firewall_facts(settings: &Settings, kubelet_port: u16) -> FirewallFacts {
     FirewallFacts {
         bridge: settings.bridge.clone(),
         kubelet_port,
-        has_controller: find_program("bulkhead-controller").is_some(),
+        has_controller: find_program(CONTROLLER).is_some(),
         ufw_rules: fs::read_to_string("/etc/ufw/user.rules")
             .ok()
             .filter(|_| is_ufw_enabled),
@@ -184,7 +192,11 @@ fn bound_ports(settings: &Settings, kubelet_port: u16) -> Vec<BoundPort> {
             PortPurpose::Kubelet,
         ),
         (any(53), Transport::Udp, PortPurpose::Dns),
+        (any(53), Transport::Tcp, PortPurpose::Dns),
     ];
+    if find_program(CONTROLLER).is_some() {
+        needed.extend(CONTROLLER_PORTS.map(|port| (any(port), Transport::Tcp, PortPurpose::Controller)));
+    }
     needed.extend(model::kinds::ingress::PORTS.map(|port| (any(port), Transport::Tcp, PortPurpose::Ingress)));
     let wireguard = model::annotations::encryption::DEFAULT_PORTS;
     needed.extend(wireguard.map(|port| (any(port), Transport::Udp, PortPurpose::Wireguard)));

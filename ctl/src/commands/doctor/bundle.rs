@@ -123,7 +123,12 @@ pub(super) async fn write(
             json!({"name": it.name, "role": it.role, "term": it.term, "applied": it.applied_index, "level": it.schema_level})
         }));
         for &(kind, fields) in KINDS {
-            lists.push((kind, list(&reached.cluster, kind, fields, &mut omissions).await));
+            let is_namespaced = model::Kind::from_name(kind).is_some_and(|kind| kind.namespaced());
+            let namespace = out.scope.namespace.as_deref().filter(|_| is_namespaced);
+            lists.push((
+                kind,
+                list(&reached.cluster, kind, namespace, fields, &mut omissions).await,
+            ));
             if omissions.iter().any(|it| it.severity == Severity::Error) {
                 break; // each further kind would wait for the same failure
             }
@@ -169,11 +174,18 @@ pub(super) async fn write(
     Ok(())
 }
 
-async fn list(cluster: &Cluster, kind: &str, fields: &[&str], omissions: &mut Vec<Finding>) -> JsonLines {
+async fn list(
+    cluster: &Cluster,
+    kind: &str,
+    namespace: Option<&str>,
+    fields: &[&str],
+    omissions: &mut Vec<Finding>,
+) -> JsonLines {
     let (fields, mut lines) = ([COMMON_FIELDS, fields].concat(), JsonLines::default());
     // A stale read also works without a quorum.
     let mut request = ListRequest {
         kind: kind.to_owned(),
+        namespace: namespace.unwrap_or_default().to_owned(),
         stale: true,
         limit: PAGE_SIZE,
         ..ListRequest::default()

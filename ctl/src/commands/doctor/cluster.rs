@@ -1,7 +1,10 @@
 //! Checks the context's certificates, the controllers and the nodes. A check that the user may not run is skipped.
 
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
+use model::kinds::address_pool::AddressRange;
 use model::status::conditions::is_built_in;
 use model::status::node_problems::{self, HOST_DEGRADED, is_problem};
 use model::{Kind, object};
@@ -40,7 +43,7 @@ pub(super) async fn check(context: &Context, findings: &mut Vec<Finding>) -> Opt
         (
             "certificate",
             &context.cert,
-            "request a new one with `ctl auth issue NAME`",
+            "run `ctl auth renew` before it expires; afterwards, an administrator must issue a new one",
         ),
         ("CA", &context.ca, "rotate the CA (docs/guides/hardening.md)"),
     ] {
@@ -103,6 +106,9 @@ pub(super) async fn check(context: &Context, findings: &mut Vec<Finding>) -> Opt
                     .iter()
                     .flat_map(|node| judge_node(node, &version, now)),
             );
+            findings.extend(judge_addresses(&Vec::from_iter(
+                nodes.items.iter().filter_map(object::of::<Node>),
+            )));
         }
     } else {
         findings.push(Finding::new(
@@ -271,6 +277,26 @@ fn judge_node(node: &Object, controller: &VersionResponse, now: i64) -> Vec<Find
     findings
 }
 
+/// Finds the nodes whose pod range contains the address of a machine.
+fn judge_addresses(nodes: &[&Node]) -> Vec<Finding> {
+    let addresses = nodes
+        .iter()
+        .flat_map(|node| &node.status)
+        .flat_map(|status| &status.addresses);
+    let addresses: BTreeSet<Ipv4Addr> = addresses.filter_map(|it| it.address.parse().ok()).collect();
+    let findings = nodes.iter().filter_map(|node| {
+        let (name, cidr) = (&node.metadata.as_ref()?.name, &node.spec.as_ref()?.pod_cidr);
+        let range = AddressRange::parse(cidr).ok()?;
+        let address = addresses.range(range.first..=range.last).next()?;
+        let cause = format!("its pod CIDR {cidr} contains the node address {address}");
+        let finding = Finding::new(Error, &format!("node/{name}"), "NetworksOverlap", cause);
+        Some(finding.with_fix(
+            "move the machines to another network, or recreate the cluster with an unused pod CIDR",
+        ))
+    });
+    findings.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use proto::v1::{Condition, NodeStatus, NodeSystemInfo};
@@ -285,6 +311,23 @@ mod tests {
                 .map(|it| format!("{:?} {}", it.severity, it.reason)),
         )
         .join(", ")
+    }
+
+    #[test]
+    fn node_address_in_a_pod_cidr_is_an_error() {
+        for (address, expected) in [("10.244.0.5", "Error NetworksOverlap"), ("10.245.0.5", "")] {
+            let mut node = Node::default();
+            node.metadata.get_or_insert_default().name = "a".to_owned();
+            node.spec.get_or_insert_default().pod_cidr = "10.244.0.0/24".to_owned();
+            node.status
+                .get_or_insert_default()
+                .addresses
+                .push(proto::v1::NodeAddress {
+                    r#type: "InternalIP".to_owned(),
+                    address: address.to_owned(),
+                });
+            assert_eq!(summarize(judge_addresses(&[&node])), expected);
+        }
     }
 
     #[test]
