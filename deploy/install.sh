@@ -392,7 +392,8 @@ install_tarball() {
 	TMPDIR=$work BIN=$tree/bin COMPONENTS=$outdated bash "$tree/deploy/install" ||
 		fail 'deploy/install failed; fix the error above, and run install.sh again'
 	for component in $outdated; do
-		[ "$component" = ctl ] || [ ! -d /run/systemd/system ] || systemctl try-restart "bulkhead-$component.service"
+		[ "$component" = ctl ] || [ ! -d /run/systemd/system ] || systemctl try-restart "bulkhead-$component.service" ||
+			fail "the new $component does not start; see 'journalctl -u bulkhead-$component'"
 	done
 	mark_finished /usr/local
 }

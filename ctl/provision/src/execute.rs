@@ -10,7 +10,7 @@ use crate::error::{self, ProvisionError};
 use crate::facts::{Facts, HostFacts, Identity, Record};
 use crate::file::{Host, InitSettings, Role};
 use crate::observe::{
-    call_with_retries, list_members, list_nodes, list_packages, observe, parse_json, retry,
+    call_with_retries, check_settings, list_members, list_nodes, list_packages, observe, parse_json, retry,
 };
 use crate::plan::{self, Action, Sequel, Step, UpgradeAction, check_volumes};
 use crate::ssh::Session;
@@ -328,13 +328,7 @@ impl Executor<'_> {
         let Some(settings) = self.host.roles.get(&role) else {
             return Ok(old.clone());
         };
-        if !settings.is_empty() {
-            let names = settings.keys().map(String::as_str);
-            self.call(&Vec::from_iter(
-                ["check_settings", role.as_str()].into_iter().chain(names),
-            ))
-            .await?;
-        }
+        check_settings(self.session, role, settings).await?;
         Ok(env_file::render(old, settings))
     }
 

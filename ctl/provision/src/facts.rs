@@ -1,6 +1,6 @@
 //! The observed state of the hosts, the cluster and the workstation, which is the planner's input.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,9 @@ pub(crate) struct HostFacts {
     pub(crate) ssh_address: Option<Ipv4Addr>,
     /// The source address of the default route.
     pub(crate) route_address: Option<Ipv4Addr>,
+    pub(crate) gateway: Option<Ipv4Addr>,
+    /// The programs that listen on TCP ports.
+    pub(crate) listeners: BTreeMap<u16, String>,
     /// The host's clock is at least this many seconds ahead of the workstation's, or behind it if negative.
     pub(crate) clock_offset: i64,
     /// The running units of Kubernetes distributions, which use the same ports.
@@ -175,6 +178,8 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) is_ready: bool,
     pub(crate) is_cordoned: bool,
+    /// The types of the conditions that report a fault.
+    pub(crate) problems: Vec<String>,
     /// The PersistentVolumes whose data is on this node.
     pub(crate) volumes: Vec<String>,
 }

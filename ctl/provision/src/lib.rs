@@ -78,11 +78,12 @@ impl Provisioner {
     /// Observes the hosts and the cluster, and returns the steps that would make them match the file.
     pub async fn plan(&self) -> Result<Proposal, ProvisionError> {
         let mut facts = observe::observe(&self.file, &self.sessions, &self.release).await?;
-        // The file's objects may need the new release, and must not block a rollback.
-        if !plan::changes_release(&self.file, &facts)
-            && let Some(cluster) = &mut facts.cluster
-        {
-            observe::observe_configuration(&self.file, &self.sessions[cluster.observer], cluster).await?;
+        // The file's objects and settings may need the new release, and must not block a rollback.
+        if !plan::changes_release(&self.file, &facts) {
+            observe::check_values(&self.file, &self.sessions, &facts).await?;
+            if let Some(cluster) = &mut facts.cluster {
+                observe::observe_configuration(&self.file, &self.sessions[cluster.observer], cluster).await?;
+            }
         }
         (facts.context, facts.warnings) = self.contexts.observe(&self.file.name, facts.cluster.as_ref())?;
         let plan = plan::plan(&self.file, &facts).map_err(ProvisionError::Refused)?;

@@ -5,12 +5,14 @@ use std::time::UNIX_EPOCH;
 
 use base::Backoff;
 use model::kinds::persistent_volume::HOSTNAME;
+use model::status::node_problems::is_problem;
+use proto::v1::Condition;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::error::{self, ProvisionError};
 use crate::facts::{ClusterFacts, Facts, HostFacts, Leftovers, Member, MemberState, Node, ServiceFacts};
-use crate::file::{ClusterFile, Host, OWNER_LABEL, Role};
+use crate::file::{ClusterFile, Host, OWNER_LABEL, Role, Settings};
 use crate::in_parallel;
 use crate::journal::JOURNAL_PATH;
 use crate::release::Release;
@@ -88,6 +90,50 @@ pub(crate) async fn observe_configuration(
     Ok(())
 }
 
+/// Checks the values of the file that only a host can judge, so that they fail before any change.
+pub(crate) async fn check_values(
+    file: &ClusterFile,
+    sessions: &[Session],
+    facts: &Facts,
+) -> Result<(), ProvisionError> {
+    let check = async |index: usize| {
+        let (host, session, facts) = (&file.hosts[index], &sessions[index], &facts.hosts[index]);
+        for (role, settings) in &host.roles {
+            if facts.service(*role).is_active {
+                check_settings(session, *role, settings).await?;
+            }
+        }
+        if !host.has(Role::Controller) {
+            return Ok(());
+        }
+        if let (Some(address), None) = (host.address, facts.identity(Role::Controller)) {
+            session.call(&["check_address", &address.to_string()]).await?;
+        }
+        if let Some(backups) = &file.backups {
+            session.call(&["check_schedule", &backups.schedule]).await?;
+        }
+        Ok(())
+    };
+    error::collect(in_parallel((0..sessions.len()).map(&check)).await).map(drop)
+}
+
+/// Fails unless the installed program knows all these settings.
+pub(crate) async fn check_settings(
+    session: &Session,
+    role: Role,
+    settings: &Settings,
+) -> Result<(), ProvisionError> {
+    if !settings.is_empty() {
+        let names = settings.keys().map(String::as_str);
+        session
+            .call(&Vec::from_iter(
+                ["check_settings", role.as_str()].into_iter().chain(names),
+            ))
+            .await?;
+    }
+    Ok(())
+}
+
 /// Repeats an idempotent operation that uses the API, unless the connection to the host fails.
 pub(crate) async fn retry<T>(
     operation: impl AsyncFn() -> Result<T, ProvisionError>,
@@ -159,6 +205,9 @@ pub(crate) async fn list_nodes(session: &Session) -> Result<Vec<Node>, Provision
             name: text(&node["metadata"]["name"]).to_owned(),
             is_ready: is_ready(node),
             is_cordoned: node["spec"]["unschedulable"] == true,
+            problems: items(&node["status"]["conditions"])
+                .filter_map(problem_type)
+                .collect(),
             volumes: volumes
                 .remove(text(&node["metadata"]["name"]))
                 .unwrap_or_default(),
@@ -185,6 +234,22 @@ pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
 
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+fn problem_type(condition: &Value) -> Option<String> {
+    let condition = Condition {
+        r#type: text(&condition["type"]).to_owned(),
+        status: text(&condition["status"]).to_owned(),
+        ..Condition::default()
+    };
+    is_problem(&condition).then_some(condition.r#type)
+}
+
+/// Parses a line of `ss`, such as `LISTEN 0 9 *:80 *:* users:(("nginx",pid=7,fd=3))`.
+fn parse_listener(line: &str) -> Option<(u16, String)> {
+    let (_, port) = line.split_whitespace().nth(3)?.rsplit_once(':')?;
+    let program = line.split('"').nth(1).unwrap_or("another program");
+    Some((port.parse().ok()?, program.escape_debug().to_string()))
 }
 
 fn parse_lease(text: &str) -> Option<u32> {
@@ -246,13 +311,23 @@ async fn observe_host(
         }
     }
     let free_bytes = words("free").filter_map(|word| word.parse().ok()).min();
+    let route = |key: &str| {
+        words("route")
+            .skip_while(|word| *word != key)
+            .nth(1)?
+            .parse()
+            .ok()
+    };
     let clock = get("clock").and_then(|text| text.parse().ok()).unwrap_or(after);
     Ok(HostFacts {
         ssh_address: session.address,
-        route_address: words("route")
-            .skip_while(|word| *word != "src")
-            .nth(1)
-            .and_then(|word| word.parse().ok()),
+        route_address: route("src"),
+        gateway: route("via"),
+        listeners: get("listeners")
+            .unwrap_or_default()
+            .lines()
+            .filter_map(parse_listener)
+            .collect(),
         clock_offset: clock.saturating_sub(clock.clamp(before.min(after), after)),
         hostname: get("hostname").unwrap_or_default().to_owned(),
         conflicting_units: Vec::from_iter(words("units").filter(|unit| !unit.starts_with("bulkhead-")))

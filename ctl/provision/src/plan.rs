@@ -1,6 +1,7 @@
 //! Maps a cluster file and the observed facts to steps, or to the reasons for refusing the change. Pure.
 
 mod checks;
+mod preflight;
 mod step;
 #[cfg(test)]
 mod tests;
@@ -248,10 +249,11 @@ fn plan_changes(file: &ClusterFile, facts: &Facts, machines: &[Machine<'_>]) -> 
         plan: Plan::default(),
     };
     planner.plan.warnings.clone_from(&facts.warnings);
-    planner
-        .plan
-        .warnings
-        .extend(machines.iter().copied().flat_map(checks::find_warnings));
+    planner.plan.warnings.extend(
+        machines
+            .iter()
+            .flat_map(|machine| preflight::find_warnings(facts, *machine)),
+    );
     // Adding a component from the tarball restarts the host's controller, so these installations are treated like restarts.
     let (disruptive, harmless): (Vec<_>, _) = planner.installations(init).into_iter().partition(|step| {
         matches!(step.action, Action::Install { .. })
@@ -444,6 +446,12 @@ impl<'a> Planner<'a> {
             if node.is_some_and(|node| node.is_cordoned) {
                 self.plan.warnings.push(format!(
                     "node {name} is cordoned; `ctl uncordon {name}` allows pods on it"
+                ));
+            }
+            if let Some(node) = node.filter(|node| node.is_ready && !node.problems.is_empty()) {
+                self.plan.warnings.push(format!(
+                    "node {name} reports {}; `ctl doctor` prints the fix",
+                    node.problems.join(", ")
                 ));
             }
             match node.filter(|_| service.identity.is_some()) {

@@ -95,14 +95,17 @@ impl Session {
         if let Err(cause) = within(LOGIN_TIMEOUT, login).await {
             let output = String::from_utf8_lossy(&output).replace(PASSWORD_PROMPT, "");
             let details = connection.abort(&cause).await;
-            let advice =
-                if output.contains("password is required") || output.contains("authentication is required") {
-                    "pass --ask-sudo-password, or log in as root".to_owned()
-                } else if output.contains("sudo") || cause.kind() == io::ErrorKind::PermissionDenied {
-                    "the user must be root, or be able to run sudo without a terminal".to_owned()
-                } else {
-                    format!("cannot log in; check that `ssh {host}` works")
-                };
+            let advice = if output.contains("password is required")
+                || output.contains("authentication is required")
+            {
+                "pass --ask-sudo-password, or log in as root".to_owned()
+            } else if output.contains("sudo") || cause.kind() == io::ErrorKind::PermissionDenied {
+                "the user must be root, or be able to run sudo without a terminal".to_owned()
+            } else {
+                format!(
+                    "cannot log in; check that `ssh {host}` works, or delete the entry of a machine that is permanently lost"
+                )
+            };
             return Err(ProvisionError::Connection {
                 host: host.to_owned(),
                 message: format!("{output}\n{details}\n{advice}"),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use ipnet::Ipv4Net;
@@ -296,7 +297,7 @@ impl Validator<'_> {
             address: raw
                 .address
                 .as_ref()
-                .and_then(|text| self.accept(text, &format!("{field}.address"), text.value.parse())),
+                .and_then(|text| self.accept(text, &format!("{field}.address"), parse_address(&text.value))),
             roles: BTreeMap::new(),
         };
         let own = self.convert_settings(&format!("{field}.settings"), &raw.settings);
@@ -475,6 +476,15 @@ impl Validator<'_> {
             includes_volumes: raw.volumes,
         }
     }
+}
+
+fn parse_address(text: &str) -> Result<Ipv4Addr, &'static str> {
+    let is_usable =
+        |it: &Ipv4Addr| !(it.is_loopback() || it.is_unspecified() || it.is_multicast() || it.is_broadcast());
+    text.parse()
+        .ok()
+        .filter(is_usable)
+        .ok_or("expected an IPv4 address at which other machines reach this host")
 }
 
 /// Whether `text` is not empty, and has only ASCII letters, digits and `punctuation`.

@@ -46,8 +46,9 @@ op_facts() {
 	[[ ! -w /usr ]] || paths+=(/usr) # a read-only /usr reports no free space
 	fact free "$(df -B1 --output=avail "${paths[@]}")"
 	fact clock "$(printf '%(%s)T' -1)"
-	# This is empty without a default route, or before iproute2 is installed. The lookup sends no packet.
-	fact route "$(ip -4 route get 198.51.100.1 2>/dev/null)"
+	# The next two facts are empty before iproute2 is installed. `init` looks up the same route, which sends no packet.
+	fact route "$(ip -4 route get 192.0.2.1 2>/dev/null)"
+	fact listeners "$(ss -Hltnp '( sport >= 6443 and sport <= 7480 )' 2>/dev/null | tr -cd '[:print:]\n')"
 	fact programs "$(op_programs)"
 	file_fact record "$etc/cluster.json"
 	fact machine "$(uname -m)"
@@ -74,6 +75,15 @@ op_facts() {
 	[[ ! -d $etc/cluster-apply-backup ]] || fact backups ''
 	[[ $active != *" $backup_unit.timer "* ]] || file_fact backups "$etc/cluster-apply-backup/fingerprint"
 }
+
+op_check_address() { # ADDRESS of a new controller. A refused connection proves that packets arrive.
+	local output
+	# shellcheck disable=SC2016 # the inner shell expands it
+	output=$(timeout 15 bash -c ': <>"/dev/tcp/$1/7443"' bash "$1" 2>&1) || [[ $output == *'Connection refused'* ]] ||
+		fail "the host cannot reach its own \`address\`, $1; correct it, or forward port 7443 of a translated address and enable hairpin NAT"
+}
+
+op_check_schedule() { systemd-analyze calendar -- "$1" || fail 'backups.schedule is not a calendar event; see systemd.time(7)'; }
 
 # --- Installation ---
 
@@ -130,8 +140,9 @@ op_configure() { # ROLE SETTINGS: precedes an init or a join, which starts the s
 }
 
 fail_with_journal() { # UNIT MESSAGE
-	# --unit would add the messages of systemd, which logs a line for every pod.
-	journalctl "_SYSTEMD_UNIT=$1.service" --lines 8 --output cat --no-pager >&2
+	# --unit would add the messages of systemd, which logs a line for every pod. A fatal error is on standard error, without a priority.
+	local unit=_SYSTEMD_UNIT=$1.service
+	journalctl "$unit" _TRANSPORT=stdout + "$unit" PRIORITY={3,4} --since=-10min --lines 8 --output cat --no-pager | awk '!seen[$0]++' >&2
 	fail "$2; see \`journalctl -u $1\`"
 }
 
@@ -257,7 +268,6 @@ op_issue_context() { # USER
 # --- Backups ---
 
 op_schedule_backups() { # SCHEDULE SCRIPT KEY ENVIRONMENT FINGERPRINT
-	systemd-analyze calendar -- "$1" || fail 'backups.schedule is not a calendar event; see systemd.time(7)'
 	install -d -m 0700 "$etc/cluster-apply-backup"
 	rm -f "$etc/cluster-apply-backup/fingerprint"
 	replace_file "$etc/cluster-apply-backup/run" 0600 "$2"

@@ -1,10 +1,10 @@
-//! The reasons to refuse a cluster file, or to warn about its hosts, before anything is changed.
+//! The reasons to refuse a cluster file before anything is changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::name::validate_dns1123_subdomain;
 
-use super::Machine;
+use super::{Machine, preflight};
 use crate::facts::{ClusterFacts, ContextState, Facts, HostFacts, Leftovers, MemberState, Node};
 use crate::file::Role::{Agent, Controller};
 use crate::file::{ClusterFile, InitSettings, Role};
@@ -13,8 +13,6 @@ use crate::file::{ClusterFile, InitSettings, Role};
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Volumes that an error lists by name.
 const LISTED_VOLUMES_MAX: usize = 10;
-/// A greater difference between clocks causes a warning, because new certificates and tokens may appear invalid.
-const CLOCK_TOLERANCE_SECONDS: u64 = 60;
 
 pub(super) fn find_refusals(file: &ClusterFile, facts: &Facts, machines: &[Machine<'_>]) -> Vec<String> {
     if let Some(refusal) = check_one_cluster(machines) {
@@ -23,6 +21,7 @@ pub(super) fn find_refusals(file: &ClusterFile, facts: &Facts, machines: &[Machi
     let mut refusals = Vec::new();
     for &machine in machines {
         let mut problems = check_host(file, machine);
+        problems.extend(preflight::find_refusals(file, facts, machine));
         let names = Role::ALL
             .into_iter()
             .filter_map(|role| check_name(facts, machines, machine, role));
@@ -58,51 +57,29 @@ pub(super) fn find_refusals(file: &ClusterFile, facts: &Facts, machines: &[Machi
     refusals
 }
 
-/// Returns the probable mistakes on a host that is about to join. They are not refusals, because they depend on the workstation's view.
-pub(super) fn find_warnings(machine: Machine<'_>) -> Vec<String> {
-    let (spec, facts, mut warnings) = (machine.spec, machine.facts, Vec::new());
-    let (ssh, joins) = (&spec.ssh, |role: Role| {
-        spec.has(role) && facts.identity(role).is_none()
-    });
-    let seconds = facts.clock_offset.unsigned_abs();
-    if Role::ALL.into_iter().any(joins) && seconds > CLOCK_TOLERANCE_SECONDS {
-        let direction = if facts.clock_offset > 0 {
-            "ahead of"
-        } else {
-            "behind"
-        };
-        warnings.push(format!(
-            "{ssh}: its clock is {seconds} s {direction} this machine's, so certificates may be rejected; run `timedatectl set-ntp true`"
-        ));
-    }
-    if let (None, Some(dialed), Some(own)) = (spec.address, facts.ssh_address, facts.route_address)
-        && joins(Controller)
-        && dialed != own
-        && !dialed.is_loopback()
-    {
-        warnings.push(format!(
-            "{ssh}: its own address is {own}; unless this machine and the other hosts can reach that address, first set `address: {dialed}`"
-        ));
-    }
-    warnings
-}
-
 /// Refuses the removal of a node that has the data of volumes.
 pub(crate) fn check_volumes(node: &Node) -> Option<String> {
-    let (name, count) = (&node.name, node.volumes.len());
-    let listed = node.volumes[..count.min(LISTED_VOLUMES_MAX)].join(", ");
-    let more = if count > LISTED_VOLUMES_MAX {
-        " and more"
-    } else {
-        ""
-    };
+    let (name, listed) = (&node.name, list_volumes(node)?);
     let advice = match node.is_ready {
         true => "move each claim with `ctl volume move`, or delete it".to_owned(),
         false => format!(
             "bring the node back, or run `ctl delete node/{name}` and restore the claims from backups"
         ),
     };
-    (count > 0).then(|| format!("cannot remove node {name}, which has the data of {listed}{more}; {advice}"))
+    Some(format!(
+        "cannot remove node {name}, which has the data of {listed}; {advice}"
+    ))
+}
+
+/// Returns `None` for a node without volumes.
+pub(super) fn list_volumes(node: &Node) -> Option<String> {
+    let count = node.volumes.len();
+    let more = if count > LISTED_VOLUMES_MAX {
+        " and more"
+    } else {
+        ""
+    };
+    (count > 0).then(|| node.volumes[..count.min(LISTED_VOLUMES_MAX)].join(", ") + more)
 }
 
 pub(super) fn leaving_nodes<'a>(cluster: &'a ClusterFacts, machines: &[Machine<'_>]) -> Vec<&'a Node> {

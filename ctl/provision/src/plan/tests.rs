@@ -489,3 +489,19 @@ fn translated_address_and_wrong_clock_cause_warnings_only_before_the_join() {
     file.hosts[0].address = Some([10, 0, 0, 1].into());
     assert_eq!(warnings(&file, &World::new(3)), found[1..]);
 }
+
+#[test]
+fn plan_warns_about_faulty_nodes_and_the_volumes_of_a_reinstalled_host() {
+    let (file, mut world) = converged();
+    world.hosts[2] = fresh_host(2);
+    let mut facts = world.observe(&file);
+    let nodes = &mut facts.cluster.as_mut().unwrap().nodes;
+    nodes[0].problems.push("NetworkDegraded".to_owned());
+    nodes
+        .iter_mut()
+        .for_each(|node| node.volumes.push("pvc/db".to_owned()));
+    let warnings = plan(&file, &facts).unwrap().warnings;
+    assert_eq!(warnings.len(), 2, "{warnings:?}");
+    assert!(warnings[0].starts_with("h2: it replaces the node that had the data of pvc/db"));
+    assert!(warnings[1].starts_with("node h0 reports NetworkDegraded"));
+}

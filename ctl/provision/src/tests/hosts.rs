@@ -269,3 +269,42 @@ async fn each_host_needs_the_files_of_its_own_architecture() {
         ],
     );
 }
+
+#[tokio::test]
+async fn host_with_a_wrong_network_is_refused_before_any_change() {
+    let Some(lab) = Lab::start(&["a"]).await else {
+        return;
+    };
+    // The listener exits with sshd, which has the process ID of this script's parent.
+    let network = "ip link set lo up; ip link add eth0 up type bridge; ip address add 10.244.0.5/24 dev eth0
+        ip route add default via 10.244.0.1; ip route add unreachable 203.0.113.0/24
+        (busybox httpd -f -p 7444 & tail --pid $PPID -f /dev/null; kill $!) &
+        timeout 60 sh -c 'until ss -ltn | grep 7444; do sleep 0.05; done'";
+    fs::write(lab.path("a/etc/network"), network).unwrap();
+    lab.run("echo localhost >a/etc/hostname; sed -i 's/ssh: a,/& address: 10.244.0.5,/' cluster.yaml");
+    assert_fails(
+        lab.apply().await,
+        &[
+            "10.244.0.5 is in `init.podCIDR`",
+            "busybox uses port 7444",
+            "host name is localhost",
+        ],
+    );
+    for (address, expected) in [
+        ("203.0.113.1", "cannot reach its own `address`"),
+        ("127.0.0.1", "hosts[0].address: expected"),
+    ] {
+        lab.run(&format!(
+            "sed -i 's/address: [0-9.]*/address: {address}/' cluster.yaml"
+        ));
+        assert_fails(lab.apply().await, &[expected]);
+    }
+    lab.run("sed -i 's/address: [0-9.]*,//' cluster.yaml; echo 'init: {podCIDR: 10.1.0.0/16, serviceCIDR: 10.244.0.0/30}' >>cluster.yaml");
+    assert_fails(
+        lab.apply().await,
+        &["gateway 10.244.0.1 is in `init.serviceCIDR`"],
+    );
+    lab.run("openssl rand -hex 32 >key; echo 'backups: {schedule: banana, to: /srv, keyFile: key}' >>cluster.yaml");
+    assert_fails(lab.apply().await, &["not a calendar event"]);
+    lab.run("rmdir a/etc/bulkhead");
+}

@@ -39,6 +39,7 @@ const CREATE_HOST: &str = r#"
     printf '%s: files\n' passwd group shadow hosts >nsswitch.conf
     echo 2g >disk-size
     : >units
+    : >network
     printf '%s:x:%s:0::/:/bin/sh\n' root 0 sshd 60000 ann 60001 bob 60002 eve 60003 >passwd
     echo root:x:0: >group
     printf "%s:$(openssl passwd -6 "$3"):20000::::::\n" root ann bob eve >shadow

@@ -5,4 +5,7 @@ set -e
 hostname "$(cat etc/hostname)"
 for path in etc run usr/local var; do mount --no-mtab --no-canonicalize --bind "$path" "/$path"; done
 mount -t tmpfs -o "size=$(cat /etc/disk-size)" tmpfs /var/cache
-exec /usr/sbin/sshd -i -f /etc/sshd_config -E /var/sshd.log
+set -- /usr/sbin/sshd -i -f /etc/sshd_config -E /var/sshd.log
+# Only a jump host needs this machine's network. Other hosts have their own, which the script /etc/network configures.
+[ "$(hostname)" != jump ] || exec "$@"
+exec unshare --net sh -ec 'sh -e /etc/network </dev/null >/dev/null; exec "$@"' sh "$@"
