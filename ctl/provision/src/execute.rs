@@ -29,7 +29,7 @@ pub struct CheckOptions {
     pub settle_time: Duration,
     /// An upgrade continues despite the findings of the pre-upgrade check.
     pub accepts_changes: bool,
-    /// An upgrade runs no test pods, and ignores the readiness of other pods.
+    /// No test pod runs, and an upgrade ignores the readiness of other pods.
     pub skips_pods: bool,
     /// An upgrade ignores the readiness of the pods in these namespaces, so that one tenant cannot keep it from succeeding.
     pub ignored_namespaces: Vec<String>,
@@ -391,7 +391,7 @@ impl Executor<'_> {
                 (self.report)(format!("{}: {warning}", self.name));
             }
         }
-        self.await_health(role, via).await
+        self.await_function(role, via).await
     }
 
     /// Restores the previous settings if the service is not healthy with the new ones.
@@ -402,7 +402,7 @@ impl Executor<'_> {
         }
         let attempt = async {
             self.call(&["restart", role.as_str(), &settings]).await?;
-            self.await_health(role, via).await
+            self.await_function(role, via).await
         };
         match attempt.await {
             Err(failure @ ProvisionError::Operation { .. }) => {

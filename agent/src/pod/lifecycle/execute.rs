@@ -291,7 +291,7 @@ impl Actor {
         let Some(network) = self.node.network().await else {
             return Err(StepError::new(
                 "NetworkNotReady",
-                "network is not ready: no controller has assigned this node a pod CIDR yet",
+                "network is not ready: the node has no pod CIDR yet, or has the condition NetworkUnavailable",
             ));
         };
         let (Monitor::Up { state, .. }, Some(address)) =

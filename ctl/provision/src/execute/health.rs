@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Instant, UNIX_EPOCH};
 
-use model::status::node_problems::NETWORK_DEGRADED;
+use model::status::node_problems::{MEMORY_CGROUP_UNAVAILABLE, NETWORK_DEGRADED};
 use serde_json::Value;
 
 use super::Executor;
-use crate::error::{self, ProvisionError};
+use crate::error::ProvisionError;
 use crate::file::Role;
 use crate::observe::{BACKOFF, call_with_retries, is_ready, items, list_members, parse_json, retry, text};
 use crate::release::sha256;
@@ -55,6 +55,23 @@ impl Executor<'_> {
         .await
     }
 
+    /// Waits until a service has proven its settings. A node is Ready before its network is set up, so it must also run a pod, unless it
+    /// already could not.
+    pub(super) async fn await_function(&self, role: Role, via: &Session) -> Result<(), ProvisionError> {
+        self.await_health(role, via).await?;
+        if role == Role::Controller
+            || self.had_problem(|name| blocks_test_pod(name) || name.ends_with("Pressure"))
+        {
+            return Ok(());
+        }
+        match self.run_test_pod(via, u32::MAX).await {
+            Err(ProvisionError::Operation { message, .. }) => Err(self.session.error(format!(
+                "{message}\nrepair the node or its settings, or pass --skip-pod-checks"
+            ))),
+            result => result,
+        }
+    }
+
     /// Waits until the service is healthy after running for the settle time.
     pub(super) async fn await_stability(&self, role: Role, restarts: u32) -> Result<(), ProvisionError> {
         let (start, settle_time, mut retries) = (Instant::now(), self.options.settle_time, 0);
@@ -68,12 +85,12 @@ impl Executor<'_> {
             .await
     }
 
-    pub(super) async fn run_test_pod(&self, restarts: u32) -> Result<(), ProvisionError> {
+    pub(super) async fn run_test_pod(&self, api: &Session, restarts: u32) -> Result<(), ProvisionError> {
         if self.options.skips_pods {
             (self.report)(format!("{}: the test pod is skipped", self.name));
             return Ok(());
         }
-        let (api, node, machine) = (self.api(), self.service_name(Role::Agent), &self.facts.machine);
+        let (node, machine) = (self.service_name(Role::Agent), &self.facts.machine);
         let program = test_pod::program(machine)
             .ok_or_else(|| self.session.error(format!("there is no test pod for {machine}")))?;
         let program = String::from_iter(program.iter().map(|byte| format!("\\x{byte:02x}")));
@@ -106,7 +123,12 @@ impl Executor<'_> {
             match text(&pod["status"]["phase"]) {
                 "Succeeded" => Ok(Ok(())),
                 "Failed" => Ok(Err(describe(&pod["status"]))),
-                _ => Err(describe(&pod["status"])),
+                _ => match self.find_new_fault(api).await? {
+                    Some(fault) => Ok(Err(self
+                        .session
+                        .error(format!("the test pod is blocked: {fault}")))),
+                    None => Err(describe(&pod["status"])),
+                },
             }
         };
         let import = async || {
@@ -131,7 +153,8 @@ impl Executor<'_> {
             ],
         )
         .await;
-        error::collect(vec![result, deletion.map(drop)]).map(drop)
+        // After two failures, the next test pod's deletion also removes this one.
+        result.and(deletion.map(drop))
     }
 
     /// Waits while the agent's own probes report a fault of the pod network.
@@ -140,11 +163,7 @@ impl Executor<'_> {
             return Ok(());
         }
         let check = async || {
-            let output = self
-                .api()
-                .call(&["ctl", "get", "node", self.service_name(Role::Agent), "-o", "json"])
-                .await?;
-            let node: Value = parse_json(self.api(), "the node", &output)?;
+            let node = self.read_node(self.api()).await?;
             let fault = items(&node["status"]["conditions"])
                 .find(|it| it["type"] == NETWORK_DEGRADED && it["status"] == "True");
             fault.map_or(Ok(()), |fault| {
@@ -233,6 +252,32 @@ impl Executor<'_> {
         .map(drop)
     }
 
+    async fn read_node(&self, api: &Session) -> Result<Value, ProvisionError> {
+        let output = api
+            .call(&["ctl", "get", "node", self.service_name(Role::Agent), "-o", "json"])
+            .await?;
+        parse_json(api, "the node", &output)
+    }
+
+    /// Returns the message of a condition that blocks the test pod. A condition that preceded the plan may be outdated, and is ignored.
+    async fn find_new_fault(&self, api: &Session) -> Result<Option<String>, ProvisionError> {
+        let node = self.read_node(api).await?;
+        let fault = items(&node["status"]["conditions"]).find(|it| {
+            it["status"] == "True"
+                && blocks_test_pod(text(&it["type"]))
+                && !self.had_problem(|name| it["type"] == name)
+        });
+        Ok(fault.map(|fault| text(&fault["message"]).to_owned()))
+    }
+
+    /// Whether the node had a matching condition when the plan was made.
+    fn had_problem(&self, matches: impl Fn(&str) -> bool) -> bool {
+        let mut nodes = self.all_facts.cluster.iter().flat_map(|cluster| &cluster.nodes);
+        nodes.any(|node| {
+            node.name == self.service_name(Role::Agent) && node.problems.iter().any(|name| matches(name))
+        })
+    }
+
     async fn check_service(&self, role: Role, via: &Session) -> Result<(), ProvisionError> {
         match role {
             Role::Controller => self.check_controller().await,
@@ -252,11 +297,16 @@ impl Executor<'_> {
     }
 
     /// Returns the session for API calls. A plan without an observed cluster has steps only on controllers.
-    fn api(&self) -> &Session {
+    pub(super) fn api(&self) -> &Session {
         self.all_facts.cluster.as_ref().map_or(self.session, |cluster| {
             &self.provisioner.sessions[cluster.observer]
         })
     }
+}
+
+/// The test pod has no memory limit.
+fn blocks_test_pod(condition: &str) -> bool {
+    condition.ends_with("Unavailable") && condition != MEMORY_CGROUP_UNAVAILABLE
 }
 
 fn select_pods(list: &Value, readiness: bool, ignored_namespaces: &[String]) -> PodNames {

@@ -28,7 +28,7 @@ impl Executor<'_> {
                 );
                 Ok(())
             }
-            UpgradeAction::RunTestPod => self.run_test_pod(u32::MAX).await.map_err(|error| {
+            UpgradeAction::RunTestPod => self.run_test_pod(self.api(), u32::MAX).await.map_err(|error| {
                 let advice =
                     "the test pod fails before the upgrade; repair the node, or pass --skip-pod-checks";
                 ProvisionError::Several(vec![error, self.session.error(advice)])
@@ -132,7 +132,7 @@ impl Executor<'_> {
             self.await_stability(role, 0).await?;
         }
         if roles.contains(&Role::Agent) {
-            self.run_test_pod(0).await?;
+            self.run_test_pod(self.api(), 0).await?;
             self.await_pods(&ready_pods).await?;
         }
         self.write_programs(roles, Programs::New).await

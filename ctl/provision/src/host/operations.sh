@@ -93,7 +93,9 @@ op_stage() { # INSTALL.SH SHA256SUMS
 }
 
 # The workstation has verified the signature, and install.sh verifies the checksums again.
-op_list_packages() { sh "$work/install.sh" --from "$work" --unsigned --components "$1" --list; }
+op_list_packages() { # COMPONENTS
+	sh "$work/install.sh" --from "$work" --unsigned --components "$1" --list 2>"$work/list" || fail "$(sed "s|$work|the release|" "$work/list")"
+}
 
 op_upload() { # NAME BYTES
 	mkdir -p "$packages"
@@ -103,9 +105,10 @@ op_upload() { # NAME BYTES
 op_install() { # COMPONENTS [FLAG...]
 	trap 'rm -rf "$packages" "$unpacked"' EXIT # a rollback may need the space
 	cp "$work/SHA256SUMS" "$packages/"
+	export TMPDIR=$packages # the next session removes this directory, also after a power cut
 	if compgen -G "$packages/*.tar.xz" >/dev/null; then
 		mkdir -p "$unpacked"
-		export TMPDIR=$unpacked
+		TMPDIR=$unpacked
 	fi
 	sh "$work/install.sh" --from "$packages" --unsigned --components "$@" >&2
 	sync -f /usr /etc /var/lib

@@ -174,10 +174,17 @@ op_restore() { # COMPONENTS SELINUX-LOADER: prints a warning, if there is one
 }
 
 op_replace() { # COMPONENTS
-	local components
+	local components component
 	IFS=, read -ra components <<<"$1"
 	# The planner has compared the programs' versions. The package database can have a later one after a rollback.
-	op_install "$1" --reinstall --allow-downgrade
+	op_install "$1" --reinstall --allow-downgrade & # a condition around the call itself would disable errexit in it
+	if ! wait $!; then
+		for component in "${components[@]}"; do
+			[[ $component == ctl ]] || systemctl --quiet is-active "bulkhead-$component" ||
+				fail_with_journal "bulkhead-$component" "the new $component does not start"
+		done
+		return 1
+	fi
 	activate "${components[@]}"
 }
 
@@ -209,7 +216,7 @@ op_uptime() { # ROLE RESTARTS: prints the seconds since the service started. Fai
 	local -A unit
 	systemctl show -p NRestarts,ActiveState,ActiveEnterTimestampMonotonic "bulkhead-$1" >"$work/unit"
 	while IFS='=' read -r name value; do unit[$name]=$value; done <"$work/unit"
-	((unit[NRestarts] <= $2)) || fail_with_journal "bulkhead-$1" "the $1 has crashed"
+	((unit[NRestarts] <= $2)) || fail_with_journal "bulkhead-$1" "the $1 has crashed, or its watchdog has expired"
 	IFS=. read -r now _ </proc/uptime
 	now=$((now - unit[ActiveEnterTimestampMonotonic] / 1000000))
 	if [[ ${unit[ActiveState]} == active ]] && ((now > 0)); then echo "$now"; else echo 0; fi

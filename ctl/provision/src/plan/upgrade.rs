@@ -226,6 +226,11 @@ impl<'a> UpgradePlanner<'a> {
     }
 
     pub(super) fn plan_finalization(mut self) -> Result<Plan, Vec<String>> {
+        if !self.is_wanted() {
+            self.plan.warnings.push(
+                "the upgrade can no longer be rolled back, because its finalization has begun".to_owned(),
+            );
+        }
         self.recover()?;
         match self.facts.cluster {
             Some(_) => self.add_finalization(has_journal),

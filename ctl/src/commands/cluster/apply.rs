@@ -37,7 +37,7 @@ pub(super) struct ApplyArgs {
     /// Upgrade although the pre-upgrade check lists objects whose meaning changes
     #[arg(long)]
     accept_changes: bool,
-    /// Upgrade agents without running a test pod on each node, and without checking its pods and their network
+    /// Join, change and upgrade agents without running a test pod on each node, and without checking its pods and their network
     #[arg(long)]
     skip_pod_checks: bool,
     /// Continue an upgrade although pods in this namespace lose their readiness; can be repeated
