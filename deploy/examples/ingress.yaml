@@ -102,7 +102,7 @@ spec:
           args:
             - |
               mkdir -p /www/time
-              while date > /www/time/index.html; do sleep 1; done &
+              while date > /www/next && mv /www/next /www/time/index.html; do sleep 1; done &
               exec httpd -f -p 8080 -h /www
           ports:
             - name: http

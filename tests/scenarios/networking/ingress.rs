@@ -207,11 +207,13 @@ fn connection_survives_rollout_certificate_change_and_agent_restart() {
     let trusted = ["--cacert", &first.display().to_string()].map(str::to_owned);
     let trusted: Vec<&str> = trusted.iter().map(String::as_str).collect();
     for node in &nodes {
-        wait_for("an answer", MINUTE, || {
-            let (_, page) = curl(node, "https", "/", &trusted);
-            (page.starts_with("web-") && page.ends_with(" 200")).then_some(())
-        });
-        assert!(curl(node, "https", "/time/", &trusted).1.contains("UTC"));
+        // A node receives the endpoints of each Service separately, some time after its pods are ready.
+        for (path, content) in [("/", "web-"), ("/time/", "UTC")] {
+            wait_for(&format!("a response for {path}"), MINUTE, || {
+                let (_, page) = curl(node, "https", path, &trusted);
+                (page.contains(content) && page.ends_with(" 200")).then_some(())
+            });
+        }
         assert!(curl(node, "http", "/", &[]).1.ends_with(" 308"));
     }
 
