@@ -391,7 +391,7 @@ impl Executor<'_> {
                 (self.report)(format!("{}: {warning}", self.name));
             }
         }
-        self.await_function(role, via).await
+        self.verify_settings(role, via).await
     }
 
     /// Restores the previous settings if the service is not healthy with the new ones.
@@ -402,7 +402,7 @@ impl Executor<'_> {
         }
         let attempt = async {
             self.call(&["restart", role.as_str(), &settings]).await?;
-            self.await_function(role, via).await
+            self.verify_settings(role, via).await
         };
         match attempt.await {
             Err(failure @ ProvisionError::Operation { .. }) => {

@@ -33,6 +33,8 @@ pub(crate) struct HostFacts {
     pub(crate) gateway: Option<Ipv4Addr>,
     /// The programs that listen on TCP ports.
     pub(crate) listeners: BTreeMap<u16, String>,
+    /// The route, the gateway and the listeners are unknown.
+    pub(crate) lacks_iproute: bool,
     /// The host's clock is at least this many seconds ahead of the workstation's, or behind it if negative.
     pub(crate) clock_offset: i64,
     /// The running units of Kubernetes distributions, which use the same ports.

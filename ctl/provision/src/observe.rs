@@ -323,6 +323,7 @@ async fn observe_host(
         ssh_address: session.address,
         route_address: route("src"),
         gateway: route("via"),
+        lacks_iproute: get("no-iproute").is_some(),
         listeners: get("listeners")
             .unwrap_or_default()
             .lines()

@@ -55,9 +55,9 @@ impl Executor<'_> {
         .await
     }
 
-    /// Waits until a service has proven its settings. A node is Ready before its network is set up, so it must also run a pod, unless it
-    /// already could not.
-    pub(super) async fn await_function(&self, role: Role, via: &Session) -> Result<(), ProvisionError> {
+    /// Waits until a service works with its new settings. A node is Ready before its network is set up, so it must also run a pod,
+    /// unless it could not run one before the change.
+    pub(super) async fn verify_settings(&self, role: Role, via: &Session) -> Result<(), ProvisionError> {
         self.await_health(role, via).await?;
         if role == Role::Controller
             || self.had_problem(|name| blocks_test_pod(name) || name.ends_with("Pressure"))
@@ -153,7 +153,12 @@ impl Executor<'_> {
             ],
         )
         .await;
-        // After two failures, the next test pod's deletion also removes this one.
+        // The pod's own error takes precedence, because it decides whether the change is reverted.
+        if let (Err(_), Err(error)) = (&result, &deletion) {
+            (self.report)(format!(
+                "{error}; the test pod remains until this node runs another"
+            ));
+        }
         result.and(deletion.map(drop))
     }
 
@@ -179,10 +184,14 @@ impl Executor<'_> {
     /// Waits until these pods are ready again, unless they have completed or were deleted.
     pub(super) async fn await_pods(&self, pods: &PodNames) -> Result<(), ProvisionError> {
         let check = async || {
-            match self.list_pods(false).await?.intersection(pods).next() {
-            Some((namespace, name)) => Err(self.session.error(format!("pod {namespace}/{name} is no longer ready; if the release is not the cause, pass --ignore-namespace={namespace}"))),
-            None => Ok(()),
-        }
+            let unready = self.list_pods(false).await?;
+            let Some((namespace, name)) = unready.intersection(pods).next() else {
+                return Ok(());
+            };
+            let advice = format!("if the release is not the cause, pass --ignore-namespace={namespace}");
+            Err(self
+                .session
+                .error(format!("pod {namespace}/{name} is no longer ready; {advice}")))
         };
         self.poll("the node's pods", Some((Role::Agent, 0)), check).await
     }

@@ -46,7 +46,8 @@ op_facts() {
 	[[ ! -w /usr ]] || paths+=(/usr) # a read-only /usr reports no free space
 	fact free "$(df -B1 --output=avail "${paths[@]}")"
 	fact clock "$(printf '%(%s)T' -1)"
-	# The next two facts are empty before iproute2 is installed. `init` looks up the same route, which sends no packet.
+	command -v ip >/dev/null || fact no-iproute ''
+	# `init` looks up the same route, which sends no packet.
 	fact route "$(ip -4 route get 192.0.2.1 2>/dev/null)"
 	fact listeners "$(ss -Hltnp '( sport >= 6443 and sport <= 7480 )' 2>/dev/null | tr -cd '[:print:]\n')"
 	fact programs "$(op_programs)"

@@ -60,6 +60,9 @@ pub(super) fn find_warnings(facts: &Facts, machine: Machine<'_>) -> Vec<String> 
             "its clock is {seconds} s {direction} this machine's, so certificates may be rejected; run `timedatectl set-ntp true`"
         ));
     }
+    if host.lacks_iproute {
+        warnings.push("its routes and ports are not checked, because iproute2 is not installed".to_owned());
+    }
     if let (None, Some(dialed), Some(own)) = (spec.address, host.ssh_address, host.route_address)
         && dialed != own
         && !dialed.is_loopback()

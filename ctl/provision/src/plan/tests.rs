@@ -479,12 +479,14 @@ fn translated_address_and_wrong_clock_cause_warnings_only_before_the_join() {
         facts.hosts[0].ssh_address = Some([203, 0, 113, 1].into());
         facts.hosts[0].route_address = Some([10, 0, 0, 1].into());
         facts.hosts[1].clock_offset = -600;
+        facts.hosts[2].lacks_iproute = true;
         plan(file, &facts).unwrap().warnings
     };
     let (mut file, joined) = converged();
     let found = warnings(&file, &World::new(3));
     assert!(found[0].contains("`address: 203.0.113.1`"), "{found:?}");
     assert!(found[1].starts_with("h1: its clock is 600 s behind"), "{found:?}");
+    assert!(found[2].starts_with("h2: its routes and ports"), "{found:?}");
     assert_eq!(warnings(&file, &joined), [""; 0]);
     file.hosts[0].address = Some([10, 0, 0, 1].into());
     assert_eq!(warnings(&file, &World::new(3)), found[1..]);
