@@ -345,6 +345,18 @@ impl Cluster {
         }
     }
 
+    /// Kills the monitor of a pod, so that the agent must create a new sandbox.
+    pub fn kill_monitor(&self, pod: &Value) {
+        let uid = string_at(pod, "/metadata/uid");
+        let monitor = kernel::processes().into_iter().find(|pid| {
+            let line = kernel::command_line(*pid);
+            line.first()
+                .is_some_and(|word| word.ends_with("bulkhead-runtime"))
+                && line.iter().any(|word| word.contains(&uid))
+        });
+        kill_and_wait(monitor.expect("a monitor that names its pod"));
+    }
+
     /// Waits for a Raft leader and returns its name.
     #[track_caller]
     pub fn leader(&self) -> String {

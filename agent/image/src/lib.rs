@@ -58,7 +58,7 @@ pub use progress::PullProgress;
 pub use pull::PullError;
 pub use reference::normalize;
 pub use registry::credentials::Credentials;
-pub use registry::settings::Registries;
+pub use registry::settings::{Registries, has_system_roots};
 pub use unpack::UnpackError;
 pub use unpack::remove as remove_entry;
 pub use user::{User, UserError};

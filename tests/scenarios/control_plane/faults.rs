@@ -271,16 +271,8 @@ fn killed_monitor_only_restarts_its_pod() {
     let cluster = Cluster::up(1, 1);
     cluster.apply_example("hello.yaml");
     let pods = cluster.wait_all_ready("app=hello", 2, Duration::from_secs(60));
-    let uid = string_at(&pods[0], "/metadata/uid");
-    let monitor = kernel::processes().into_iter().find(|pid| {
-        let line = kernel::command_line(*pid);
-        line.first()
-            .is_some_and(|word| word.ends_with("bulkhead-runtime"))
-            && line.iter().any(|word| word.contains(&uid))
-    });
-    let monitor = monitor.expect("a monitor that names its pod");
     let first = cluster.container_pids(&pods[0]);
-    kill(Pid::from_raw(monitor), Signal::SIGKILL).expect("kill");
+    cluster.kill_monitor(&pods[0]);
     wait_for("the orphaned container to exit", Duration::from_secs(20), || {
         first.iter().all(|pid| !kernel::is_running(*pid)).then_some(())
     });

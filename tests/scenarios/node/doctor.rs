@@ -61,6 +61,10 @@ const FAULTS: &[(&str, &str)] = &[
     ("mount --bind /dev/null $(command -v nft)", "error NftMissing"),
     ("mount --bind /dev/null $(command -v tc)", "warning TcMissing"),
     (": >resolv.conf", "warning NoNameserver"),
+    (
+        ": >roots.pem; export SSL_CERT_FILE=$PWD/roots.pem; unset SSL_CERT_DIR",
+        "warning RootCertificatesMissing",
+    ),
     ("touch -d '1 year' runtime", "warning ClockBehind"),
     (
         "nft 'table inet filter { chain input { type filter hook input priority 0; policy drop; }; }'",
@@ -108,7 +112,7 @@ fn check_host<T>(script: &str, listen: impl FnOnce() -> T + Send) -> Output {
     std::thread::scope(|scope| scope.spawn(check).join().expect("the check"))
 }
 
-/// Returns the sorted findings, except the one about NTP, which the test's machine may lack.
+/// Returns the sorted findings, except those about NTP, which the test's machine may lack, and about the test's tmpfs.
 fn summarize(output: &Output) -> String {
     let report: Value = serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     let findings = report["findings"].as_array().expect("findings").iter();
@@ -116,6 +120,7 @@ fn summarize(output: &Output) -> String {
         findings.map(|it| format!("{} {}", string_at(it, "/severity"), string_at(it, "/reason"))),
     );
     names.remove("warning ClockUnsynchronized");
+    names.remove("warning DirectoryInMemory");
     Vec::from_iter(names).join(", ")
 }
 
@@ -152,6 +157,8 @@ fn doctor_names_each_host_fault_and_no_other() {
         1,
         &[") uses port 53,", "port 6443, which the controller"],
     );
+
+    assert_output(&check_host("", || ()), 0, &["/data is on tmpfs"]);
 
     let paste_fix = r#"mount -o remount,noexec data; eval "$("$BIN/bulkhead-agent" doctor | grep -o 'mount -o remount,exec[^`]*')""#;
     assert_eq!(summarize(&check_host(paste_fix, || ())), "");
@@ -214,6 +221,17 @@ fn faulty_node_keeps_its_pods_and_gets_new_ones_after_the_fix() {
         !beside.stdout.contains("PortInUse") && !beside.stdout.contains("policy drop"),
         "{beside:?}"
     );
+
+    // A pod that cannot get a new sandbox reports that error instead of CrashLoopBackOff.
+    fs::remove_file(&runtime).expect("the runtime");
+    cluster.kill_monitor(&old);
+    let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.message}";
+    cluster.wait_for_output(
+        &["get", "pod/old", "-o", waiting],
+        &["Failed to create pod sandbox"],
+    );
+    install("bulkhead-runtime");
+    cluster.wait_ready("old");
 }
 
 const PLANTED_SECRETS: &str = "

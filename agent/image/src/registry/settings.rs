@@ -175,6 +175,11 @@ fn read_required(path: &Path) -> Result<String, PullError> {
     read_optional(path)?.ok_or_else(|| invalid_settings(path)("no such file".to_owned()))
 }
 
+/// Whether the host has any root certificate with which to verify a registry.
+pub fn has_system_roots() -> bool {
+    !read_system_certificates().is_empty()
+}
+
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PullError> {
     let text = read_required(path)?;
     let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(text.as_bytes())

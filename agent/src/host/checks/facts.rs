@@ -14,6 +14,8 @@ pub(super) struct Facts {
     pub(super) trials: Trials,
     pub(super) read_only_directories: BTreeSet<PathBuf>,
     pub(super) noexec_directory: Option<PathBuf>,
+    /// The data directories of the agent and the controller that are on tmpfs.
+    pub(super) volatile_directories: Vec<PathBuf>,
     /// The eviction thresholds that the disk has crossed.
     pub(super) disk_pressure: Option<String>,
     /// The data directory of this machine's controller, if its disk is almost full.
@@ -23,6 +25,7 @@ pub(super) struct Facts {
     pub(super) lacks_nft: bool,
     pub(super) lacks_tc: bool,
     pub(super) lacks_nameserver: bool,
+    pub(super) lacks_root_certificates: bool,
     /// The wall clock, in seconds since 1970 like the next two fields.
     pub(super) now: i64,
     pub(super) runtime_modified: i64,

@@ -94,6 +94,15 @@ fn judge_directories(facts: &Facts) -> Vec<Finding> {
         let fix = format!("{}, and update /etc/fstab", remount(path, "exec"));
         findings.push(Finding::new(Warning, "DirectoryNoExec", cause, fix));
     }
+    for path in &facts.volatile_directories {
+        let cause = format!("{} is on tmpfs, so a reboot deletes its data", path.display());
+        findings.push(Finding::new(
+            Warning,
+            "DirectoryInMemory",
+            cause,
+            "move it to a disk",
+        ));
+    }
     if let Some(pressure) = &facts.disk_pressure {
         let cause = format!(
             "the disk of {} is too full for new pods: {pressure}",
@@ -194,6 +203,15 @@ fn judge_installation(facts: &Facts) -> Vec<Finding> {
             "TcMissing",
             cause,
             "run `apt install iproute2` or `dnf install iproute-tc`",
+        ));
+    }
+    if facts.lacks_root_certificates {
+        let cause = "the host trusts no certificate authority, so pulls from public registries fail";
+        findings.push(Finding::new(
+            Warning,
+            "RootCertificatesMissing",
+            cause,
+            "install the package ca-certificates",
         ));
     }
     if facts.lacks_nameserver {

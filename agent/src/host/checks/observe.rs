@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use runtime::cgroup::{CgroupError, Layout};
 use rustix::fs::StatVfsMountFlags;
 
@@ -98,7 +99,11 @@ pub(super) fn all_facts(settings: &Settings, kubelet_port: u16) -> Facts {
         data_dir: existing_ancestor(&settings.data_dir),
         ..settings.clone()
     };
+    let data_directories = [on_existing_disk.data_dir.clone(), CONTROLLER_DIR.into()];
+    let is_on_tmpfs = |path: &PathBuf| statfs(path).is_ok_and(|disk| disk.filesystem_type() == TMPFS_MAGIC);
     Facts {
+        volatile_directories: data_directories.into_iter().filter(is_on_tmpfs).collect(),
+        lacks_root_certificates: !agent_image::has_system_roots(),
         disk_pressure: crate::pressure::initial_pressure(&on_existing_disk).disk,
         full_controller_directory: rustix::fs::statvfs(CONTROLLER_DIR)
             .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < CONTROLLER_FREE_BYTES_MIN)

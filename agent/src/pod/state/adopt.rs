@@ -20,7 +20,7 @@ use super::view::{BandwidthLimits, ContainerHandle, RunningContainer};
 use crate::host::durable;
 use crate::pod::actor::{Actor, CONTAINER_RETRY_MS, Monitor, Probes, StepError};
 use crate::pod::image::{self, ImageState};
-use crate::pod::lifecycle::execute::{FAILED_MOUNT, blocking, set_memory_protection};
+use crate::pod::lifecycle::execute::{blocking, set_memory_protection};
 use crate::pod::lifecycle::fence;
 use crate::pod::lifecycle::hook::{self, HookKind};
 use crate::pod::monitor::{self, MonitorError};
@@ -485,13 +485,11 @@ impl Actor {
         if !may_start {
             return waits(fence::FENCED, fence::WAITING_MESSAGE.to_owned(), None);
         }
-        // A volume that cannot be mounted delays the restart beyond any backoff, so its error is the reason.
-        let lacks_volumes = !self.volumes_ready
-            && self
-                .last_error
-                .as_ref()
-                .is_some_and(|error| error.reason == FAILED_MOUNT);
-        if matches!(seen.state, State::Finished { .. }) && record.backoff.delay_ms > 0 && !lacks_volumes {
+        // A failure to set up the pod delays the restart beyond any backoff, so its error is the reason.
+        let has_network = self.attached || self.slot.is_some_and(|slot| slot.address.is_none());
+        let is_set_up = matches!(self.monitor, Monitor::Up { .. }) && has_network && self.volumes_ready;
+        let has_setup_failed = !is_set_up && self.last_error.is_some();
+        if matches!(seen.state, State::Finished { .. }) && record.backoff.delay_ms > 0 && !has_setup_failed {
             let message = back_off_message(record.backoff.delay_ms, record.backoff.retry_at_ms);
             return waits("CrashLoopBackOff", message, Some(record.backoff.retry_at_ms));
         }
