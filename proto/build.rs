@@ -28,6 +28,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ".bulkhead.v1.DaemonSetStatus.rollout",
         ".bulkhead.v1.DeploymentStatus.rollout",
         ".bulkhead.v1.StatefulSetStatus.rollout",
+        // Every volume of every pod is as large as a claim template.
+        ".bulkhead.v1.PersistentVolumeClaimSpec.dataSource",
+        ".bulkhead.v1.PersistentVolumeClaimSpec.dataSourceRef",
         ".bulkhead.node.v1.Item.item.object",
         ".bulkhead.state.v1.Operation.operation.put",
         ".bulkhead.state.v1.Operation.operation.apply",

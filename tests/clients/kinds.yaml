@@ -290,3 +290,73 @@ apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicyBinding
 metadata: {name: idle}
 spec: {policyName: idle}
+---
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: {name: idle}
+spec: {}
+---
+apiVersion: storage.k8s.io/v1
+kind: CSINode
+metadata: {name: idle}
+spec: {drivers: [{name: idle, nodeID: idle}]}
+---
+apiVersion: storage.k8s.io/v1
+kind: VolumeAttachment
+metadata: {name: idle}
+spec: {attacher: idle, nodeName: idle, source: {persistentVolumeName: absent}}
+---
+apiVersion: storage.k8s.io/v1
+kind: CSIStorageCapacity
+metadata: {name: idle}
+storageClassName: idle
+---
+apiVersion: storage.k8s.io/v1
+kind: VolumeAttributesClass
+metadata: {name: idle}
+driverName: idle
+parameters: {iops: '500'}
+---
+apiVersion: resource.k8s.io/v1
+kind: DeviceClass
+metadata: {name: idle}
+spec: {selectors: [{cel: {expression: 'false'}}], config: [{opaque: {driver: example.com, parameters: {shared: true}}}]}
+---
+apiVersion: resource.k8s.io/v1
+kind: ResourceClaim
+metadata: {name: idle}
+spec: {devices: {requests: [{name: gpu, exactly: {deviceClassName: idle}}]}}
+---
+apiVersion: resource.k8s.io/v1
+kind: ResourceClaimTemplate
+metadata: {name: idle}
+spec: {spec: {devices: {requests: [{name: gpu, exactly: {deviceClassName: idle}}]}}}
+---
+apiVersion: resource.k8s.io/v1
+kind: ResourceSlice
+metadata: {name: idle}
+spec:
+  driver: example.com
+  allNodes: true
+  pool: {name: idle, resourceSliceCount: 1}
+  devices: [{name: gpu, attributes: {index: {int: 0}}, capacity: {memory: {value: 1Gi}}}]
+---
+apiVersion: flowcontrol.apiserver.k8s.io/v1
+kind: FlowSchema
+metadata: {name: idle}
+spec: {priorityLevelConfiguration: {name: idle}}
+---
+apiVersion: flowcontrol.apiserver.k8s.io/v1
+kind: PriorityLevelConfiguration
+metadata: {name: idle}
+spec: {type: Limited, limited: {limitResponse: {type: Reject}}}
+---
+apiVersion: networking.k8s.io/v1
+kind: ServiceCIDR
+metadata: {name: idle}
+spec: {cidrs: [192.0.2.0/24]}
+---
+apiVersion: networking.k8s.io/v1
+kind: IPAddress
+metadata: {name: 192.0.2.7}
+spec: {parentRef: {resource: services, namespace: default, name: idle}}

@@ -2,6 +2,7 @@
 
 mod carry_over;
 mod certificate_request;
+mod csi_claims;
 mod deadline;
 mod ephemeral_containers;
 mod finalize;
@@ -553,6 +554,7 @@ impl<'a> Admission<'a> {
             };
             let errors = errors
                 .into_iter()
+                .chain(csi_claims::check_update(self.state, live, object))
                 .chain(deadline::check_quota_scope(self.state, live, object));
             let document = || client_view::to_json(object);
             self.refusals

@@ -1,5 +1,6 @@
 //! Admission of applies: outcomes, validation, modes and preconditions.
 
+mod csi_claims;
 mod hosts;
 mod manifests;
 mod merge;

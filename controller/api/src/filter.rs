@@ -113,7 +113,7 @@ mod tests {
         let many = |term: &str, count: usize| vec![term; count].join(",");
         for (kind, labels, fields, reason) in [
             ("Pod", "a in (", "", "label selector"),
-            ("CSIDriver", "", "", "not supported"),
+            ("PodSecurityPolicy", "", "", "not supported"),
             (
                 "Pod",
                 many("a", LABEL_TERMS_MAX + 1).as_str(),

@@ -244,6 +244,7 @@ fn blocking_reason(pod: &Object, options: &Options) -> Option<String> {
         .any(|source| match source {
             Source::EmptyDir(_) => true,
             Source::HostPath(_)
+            | Source::Csi(_)
             | Source::Nfs(_)
             | Source::ConfigMap(_)
             | Source::Secret(_)

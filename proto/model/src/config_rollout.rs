@@ -473,6 +473,7 @@ fn visit_volume(source: &mut volume::Source, visit: &mut Visitor) {
         }
         volume::Source::EmptyDir(_)
         | volume::Source::HostPath(_)
+        | volume::Source::Csi(_)
         | volume::Source::Nfs(_)
         | volume::Source::DownwardApi(_)
         | volume::Source::PersistentVolumeClaim(_)

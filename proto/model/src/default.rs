@@ -121,6 +121,7 @@ pub fn default_pod_spec(spec: &mut PodSpec) {
             }
             volume::Source::EmptyDir(_)
             | volume::Source::HostPath(_)
+            | volume::Source::Csi(_)
             | volume::Source::Nfs(_)
             | volume::Source::PersistentVolumeClaim(_) => continue,
         };

@@ -11,6 +11,7 @@ mod metadata;
 mod node;
 pub mod node_problems;
 mod pod;
+mod storage;
 #[cfg(test)]
 mod tests;
 
@@ -119,9 +120,16 @@ fn protect_fields(errors: &mut Errors, new: &mut Object, live: &Object) {
         (Any::PersistentVolumeClaim(new), Any::PersistentVolumeClaim(old)) => {
             let (new, old) = statuses!(new, old);
             protect_claim(errors, new, &old);
+            storage::validate_expansion(errors, new);
+        }
+        (Any::VolumeAttachment(new), _) => {
+            storage::validate_attachment(errors, new.status.get_or_insert_default())
         }
         (Any::CustomResourceDefinition(new), Any::CustomResourceDefinition(old)) => {
             protect_definition(errors, new, old);
+        }
+        (Any::ResourceClaim(new), Any::ResourceClaim(old)) => {
+            crate::kinds::dynamic_resources::validate_status(errors, new.status.get_or_insert_default(), old);
         }
         (Any::PodDisruptionBudget(new), _) => {
             let count = new.status.get_or_insert_default().disrupted_pods.len();
@@ -177,7 +185,7 @@ fn protect_job(errors: &mut Errors, new: &mut JobStatus, old: &JobStatus) {
     }
 }
 
-/// The capacity is the size of the volume on its node, and a ResourceQuota limits it.
+/// The capacity is the size of the volume on its node, and a ResourceQuota limits it. Admission exempts the capacity of a CSI volume.
 fn protect_claim(
     errors: &mut Errors,
     new: &mut PersistentVolumeClaimStatus,

@@ -4,6 +4,7 @@
 
 mod cause;
 pub(crate) mod container;
+pub(crate) mod csi;
 mod dns;
 mod downward;
 mod lifecycle;
@@ -131,6 +132,35 @@ impl Errors {
             self.missing(path);
         }
         !text.is_empty()
+    }
+
+    /// Reports an error if `text` is empty or if `validate` rejects it.
+    pub(crate) fn check_required(
+        &mut self,
+        path: String,
+        text: &str,
+        validate: fn(&str) -> name::NameResult,
+    ) {
+        match text {
+            "" => self.missing(path),
+            text => self.check(path, validate(text)),
+        }
+    }
+
+    /// Reports an error unless exactly one of the named fields is set.
+    pub(crate) fn exactly_one(&mut self, path: &str, are_set: &[bool], names: &str) {
+        match are_set.iter().filter(|is_set| **is_set).count() {
+            0 => self.add_required(path, format!("needs one of the fields {names}")),
+            1 => {}
+            _ => self.add(path, format!("may have only one of the fields {names}")),
+        }
+    }
+
+    /// Reports the change of an immutable field.
+    pub(crate) fn immutable(&mut self, path: &str, has_changed: bool) {
+        if has_changed {
+            self.add(path, "field is immutable");
+        }
     }
 
     pub(crate) fn one_of(&mut self, path: String, text: &str, allowed: &[&str]) {

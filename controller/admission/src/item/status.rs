@@ -66,7 +66,8 @@ impl Admission<'_> {
         if !self.check_preconditions(item, &object, &live) {
             return None;
         }
-        match model::status::merge_write(&live, &object) {
+        let resized = super::csi_claims::with_reported_capacity(self.state, &live, &object);
+        match model::status::merge_write(resized.as_ref().unwrap_or(&live), &object) {
             Ok(object) => Some(AdmittedItem {
                 item,
                 object,

@@ -7,7 +7,8 @@ use proto::v1::{Object, ObjectMeta};
 use crate::REVISION_ANNOTATION;
 
 /// The kinds without a status whose registry strategy in Kubernetes counts generations.
-const KINDS: [Kind; 10] = [
+const KINDS: [Kind; 12] = [
+    Kind::DeviceClass,
     Kind::EndpointSlice,
     Kind::IngressClass,
     Kind::MutatingAdmissionPolicy,
@@ -16,6 +17,7 @@ const KINDS: [Kind; 10] = [
     Kind::NetworkPolicy,
     Kind::PodTemplate,
     Kind::PriorityClass,
+    Kind::ResourceSlice,
     Kind::ValidatingAdmissionPolicyBinding,
     Kind::ValidatingWebhookConfiguration,
 ];
@@ -41,7 +43,8 @@ pub(super) fn content_changed(new: &Object, old: &Object, level: u32) -> bool {
     {
         return true;
     }
-    is_counted(kind, level) && differs_outside_metadata(kind, new, old)
+    // As in Kubernetes, a CSIDriver has no generation until its spec changes.
+    (is_counted(kind, level) || kind == Kind::CsiDriver) && differs_outside_metadata(kind, new, old)
 }
 
 /// Whether a change of the metadata starts a new generation. Clients see the spellings as part of the spec. The annotations of a Deployment

@@ -5,9 +5,10 @@ use serde_json::{Map, Value};
 use super::{array, text};
 
 /// Resources that describe the running cluster. Every cluster creates its own.
-const RUNTIME_STATE: [&str; 9] = [
+const RUNTIME_STATE: [&str; 10] = [
     "certificatesigningrequests.certificates.k8s.io",
     "csinodes.storage.k8s.io",
+    "csistoragecapacities.storage.k8s.io",
     "events",
     "events.events.k8s.io",
     "ipaddresses.networking.k8s.io",

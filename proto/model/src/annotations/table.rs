@@ -10,7 +10,7 @@ use super::{at_most_once, backup, compatibility, encryption, isolation, load_bal
 use crate::kinds::ingress::{self, SHARE_HOSTS};
 use crate::kinds::ingress_class::settings;
 use crate::validate::Errors;
-use crate::{Kind, config_rollout, object, pod_security, schema};
+use crate::{Kind, config_rollout, csi, object, pod_security, schema};
 
 /// Unknown keys with this prefix are rejected, because a misspelled one would be ignored silently.
 const PREFIX: &str = "bulkhead.io/";
@@ -68,6 +68,11 @@ const TABLE: &[Group] = &[
         place: Place::Service,
         gate: Gate::Members(Feature::AddressPools),
         keys: &[(load_balancer::POOL, accept_any)],
+    },
+    Group {
+        place: Place::CsiDriver,
+        gate: Gate::None,
+        keys: &[(csi::DETACH_REVOKES_ACCESS_ANNOTATION, validate_bool)],
     },
     Group {
         place: Place::Cluster,
@@ -132,6 +137,8 @@ pub(super) enum Place {
     Workload,
     /// A Service. Custom resources accept the key too, because a Gateway passes it on to its Service.
     Service,
+    /// A CSIDriver.
+    CsiDriver,
     /// The namespace that configures all nodes.
     Cluster,
     /// Any object. Only controllers write the key.
@@ -208,6 +215,7 @@ impl Place {
             Place::Pod | Place::PodBackup => kind == Kind::Pod,
             Place::Workload => kind == Kind::ReplicaSet || kind.rolls_out(),
             Place::Service => kind == Kind::Service,
+            Place::CsiDriver => kind == Kind::CsiDriver,
             Place::Cluster => kind == Kind::Namespace,
             Place::Generated => false,
             Place::Kinds(kinds) => kinds.contains(&kind),
@@ -257,6 +265,8 @@ fn validate_entry(owner: Owner, meta: &ObjectMeta, key: &str, value: &str) -> Re
         (Place::Service, _) => {
             Err("has no effect here: write it into a Service, a Gateway or a GatewayClass".to_owned())
         }
+        (Place::CsiDriver, Object(Kind::CsiDriver)) => parse(value),
+        (Place::CsiDriver, _) => Err("has no effect here: write it into a CSIDriver".to_owned()),
         (Place::Cluster, Object(Kind::Namespace)) if meta.name == encryption::NAMESPACE => parse(value),
         (Place::Cluster, _) => Err(format!(
             "is for the whole cluster: write it into the namespace {}",

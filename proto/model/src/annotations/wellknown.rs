@@ -298,6 +298,7 @@ pub const TABLE: &[WellKnownKey] = &[
     row(Taint, NODE, taint::UNREACHABLE, HONORED),
     row(Taint, NODE, taint::UNSCHEDULABLE, HONORED),
     // Only users add these taints in Bulkhead.
+    row(Taint, NODE, crate::csi::OUT_OF_SERVICE_TAINT, HONORED),
     row(Taint, NODE, "node.kubernetes.io/*", Informational),
     row(Taint, NODE, "node.cloudprovider.kubernetes.io/*", Informational),
     row(Taint, NODE, "node-role.kubernetes.io/*", Informational),
@@ -408,13 +409,14 @@ pub const TABLE: &[WellKnownKey] = &[
         persistent_volume_claim::CLASS_ANNOTATION,
         HONORED,
     ),
+    row(Annotation, NODE, crate::csi::NODE_ID_ANNOTATION, HONORED),
     row(Annotation, Any, "pv.kubernetes.io/*", Informational),
     row(Annotation, Any, "volume.beta.kubernetes.io/*", Informational),
     row(Annotation, Any, "volume.kubernetes.io/*", Informational),
     // Unsupported kinds, and endpoints.
     row(
         Annotation,
-        UnsupportedKind("FlowSchema"),
+        Any,
         "apf.kubernetes.io/autoupdate-spec",
         Informational,
     ),
@@ -442,7 +444,7 @@ pub const TABLE: &[WellKnownKey] = &[
     ),
     row(
         Annotation,
-        UnsupportedKind("CSINode"),
+        AppliesTo::Kind(Kind::CsiNode),
         "storage.alpha.kubernetes.io/migrated-plugins",
         Informational,
     ),

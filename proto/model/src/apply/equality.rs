@@ -54,8 +54,12 @@ pub fn keep_live_spelling(new: &mut Object, live: &Object) {
     }
     match object::try_kind(new).filter(|kind| Some(*kind) == object::try_kind(live)) {
         // These kinds have quantities but no status, so `spec_equal` compares nothing.
-        Some(kind @ Kind::LimitRange) => keep_field_spelling(new, live, kind, "spec"),
+        Some(kind @ (Kind::LimitRange | Kind::ResourceSlice)) => keep_field_spelling(new, live, kind, "spec"),
         Some(kind @ Kind::RuntimeClass) => keep_field_spelling(new, live, kind, "overhead"),
+        Some(kind @ Kind::CsiStorageCapacity) => {
+            keep_field_spelling(new, live, kind, "capacity");
+            keep_field_spelling(new, live, kind, "maximumVolumeSize");
+        }
         Some(kind @ Kind::PodTemplate) => keep_field_spelling(new, live, kind, "template"),
         Some(kind) if !object::spec_equal(new, live) => keep_field_spelling(new, live, kind, "spec"),
         _ => {}

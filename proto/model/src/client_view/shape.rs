@@ -37,6 +37,7 @@ const JOB: Kinds = Only(&[Kind::Job]);
 /// The kinds whose conditions are of the type `metav1.Condition`.
 const META_CONDITIONS: &[Kind] = &[
     Kind::Service,
+    Kind::ServiceCidr,
     Kind::PodDisruptionBudget,
     Kind::ValidatingAdmissionPolicy,
 ];
@@ -51,8 +52,11 @@ const WITHOUT_GENERATION: &[Kind] = &[
     Kind::Node,
     Kind::PersistentVolume,
     Kind::PersistentVolumeClaim,
+    Kind::ResourceClaim,
     Kind::ResourceQuota,
     Kind::Service,
+    Kind::ServiceCidr,
+    Kind::VolumeAttachment,
 ];
 const NULL: Shape = Constant("null");
 
@@ -60,6 +64,9 @@ const NULL: Shape = Constant("null");
 #[rustfmt::skip]
 const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("APIServiceSpec", &["groupPriorityMinimum", "versionPriority"], Zero, All),
+    ("CSINodeDriver", &["topologyKeys"], NULL, All),
+    ("CSINodeSpec", &["drivers"], NULL, All),
+    ("AllocationResult", &["devices"], Zero, All),
     ("ClusterRole", &["rules"], NULL, All),
     ("Condition", &["type", "status"], Zero, All),
     ("Condition", &["reason", "message"], Zero, Only(META_CONDITIONS)),
@@ -80,6 +87,7 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("DeploymentStatus", &["config"], Hidden, All),
     ("DaemonSetStatus", &["rollout"], Hidden, All),
     ("DeploymentStatus", &["rollout"], Hidden, All),
+    ("DeviceCapacity", &["value"], Constant(r#""0""#), All),
     ("Endpoint", &["conditions"], Zero, All),
     ("EndpointPort", &["name"], Zero, Only(&[Kind::EndpointSlice])),
     ("Event", &["metadata", "involvedObject", "source", "reportingComponent", "reportingInstance"], Zero, All),
@@ -133,6 +141,9 @@ const RULES: &[(&str, &[&str], Shape, Kinds)] = &[
     ("StatefulSetStatus", &["rollout"], Hidden, All),
     ("Subject", &["kind", "name"], Zero, All),
     ("Sysctl", &["name", "value"], Zero, All),
+    ("TypedLocalObjectReference", &["apiGroup"], NULL, All),
+    ("TypedObjectReference", &["apiGroup"], NULL, All),
+    ("VolumeError", &["time"], NULL, All),
 ];
 
 /// Pointers in Go whose zero value the schema cannot tell from an unset field. A field with the option `unsaid` needs no entry.

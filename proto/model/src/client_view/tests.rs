@@ -462,7 +462,7 @@ fn only_unknown_fields_are_dropped_on_request() {
     let parsed = parse(Kind::Deployment, &typo, options).unwrap();
     assert_eq!(parsed.dropped, ["spec.template.spec.containers[0].imge"]);
     assert!(from_json(Kind::Deployment, &typo).is_err());
-    let device = with_container(json!({ "volumeDevices": [{ "name": "a", "devicePath": "/dev/a" }] }));
-    let refused = parse(Kind::Deployment, &device, options).unwrap_err();
+    let rules = with_container(json!({ "restartPolicyRules": [{ "action": "Restart" }] }));
+    let refused = parse(Kind::Deployment, &rules, options).unwrap_err();
     assert!(refused.to_string().contains("not supported"), "{refused}");
 }

@@ -1,16 +1,18 @@
-//! PersistentVolume: a directory that backs a PersistentVolumeClaim (Kubernetes, pkg/apis/core/validation,
+//! PersistentVolume: the storage that backs a PersistentVolumeClaim (Kubernetes, pkg/apis/core/validation,
 //! ValidatePersistentVolume).
 
 use proto::v1::persistent_volume_spec::Source;
 use proto::v1::{Condition, NodeSelector, PersistentVolume, PersistentVolumeSpec, PersistentVolumeStatus};
 
 use super::persistent_volume_claim::{
-    FILESYSTEM, format_access_modes, format_capacity, validate_modes, validate_size,
+    ATTRIBUTES_CLASS_REMOVED, FILESYSTEM, READ_WRITE_ONCE_POD, format_access_modes, format_capacity,
+    validate_access_modes, validate_size,
 };
+use crate::csi::BLOCK;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Scope, Status, cell,
 };
-use crate::validate::{Errors, limits, scheduling, volume};
+use crate::validate::{Errors, csi, limits, scheduling, volume};
 use crate::{default, name};
 
 /// The reclaim policy that keeps the data.
@@ -49,7 +51,7 @@ impl KindRules for PersistentVolume {
     fn validate(&self, errors: &mut Errors) {
         let Some(spec) = &self.spec else { return };
         validate_size(errors, "spec.capacity", &spec.capacity);
-        validate_modes(errors, "spec", &spec.access_modes, &spec.volume_mode);
+        validate_access_modes(errors, "spec", &spec.access_modes);
         if !spec.storage_class_name.is_empty() {
             errors.check(
                 "spec.storageClassName",
@@ -57,7 +59,8 @@ impl KindRules for PersistentVolume {
             );
         }
         match &spec.source {
-            None => errors.add_required("spec", "needs hostPath, local or nfs as its source"),
+            None => errors.add_required("spec", "needs csi, hostPath, local or nfs as its source"),
+            Some(Source::Csi(source)) => csi::validate_persistent_source(errors, "spec.csi", source),
             Some(Source::HostPath(host)) => volume::validate_host_path(errors, "spec.hostPath.path", host),
             Some(Source::Nfs(share)) => volume::validate_nfs(errors, "spec.nfs", share),
             Some(Source::Local(local)) => {
@@ -77,7 +80,12 @@ impl KindRules for PersistentVolume {
                 }
             }
         }
-        validate_mount_options(errors, spec);
+        if matches!(spec.source, Some(Source::Csi(_))) {
+            validate_csi_fields(errors, spec);
+        } else {
+            reject_csi_fields(errors, spec);
+            validate_mount_options(errors, spec);
+        }
         validate_affinity(errors, spec);
     }
 
@@ -86,8 +94,21 @@ impl KindRules for PersistentVolume {
             return;
         };
         let message = "cannot change: the data would not move; create another volume";
-        if new.source != old.source {
+        // As in Kubernetes, a volume that predates its driver's support for expansion can get the Secret later.
+        let mut source = new.source.clone();
+        if let (Some(Source::Csi(new)), Some(Source::Csi(old))) = (&mut source, &old.source)
+            && old.controller_expand_secret_ref.is_none()
+        {
+            new.controller_expand_secret_ref = None;
+        }
+        if source != old.source {
             errors.add_forbidden("spec", message);
+        }
+        if (new.volume_mode == BLOCK) != (old.volume_mode == BLOCK) {
+            errors.add("spec.volumeMode", "cannot change: create another volume");
+        }
+        if old.volume_attributes_class_name.is_some() && new.volume_attributes_class_name.is_none() {
+            errors.add_forbidden("spec.volumeAttributesClassName", ATTRIBUTES_CLASS_REMOVED);
         }
         if old.node_affinity.is_some() && new.node_affinity != old.node_affinity {
             errors.add_forbidden("spec.nodeAffinity", message);
@@ -113,11 +134,37 @@ impl KindRules for PersistentVolume {
             cell("STATUS", if is_terminating { "Terminating" } else { phase }),
             cell("CLAIM", claim),
             cell("STORAGECLASS", &spec.storage_class_name),
-            cell("VOLUMEATTRIBUTESCLASS", "<unset>"),
+            cell(
+                "VOLUMEATTRIBUTESCLASS",
+                spec.volume_attributes_class_name.as_deref().unwrap_or("<unset>"),
+            ),
             cell("REASON", ""),
             rules::age_cell(self, now),
             rules::wide_cell("NODE", node_name(self).unwrap_or_default()),
         ]
+    }
+}
+
+/// The mount options are not validated, because only the driver interprets them.
+fn validate_csi_fields(errors: &mut Errors, spec: &PersistentVolumeSpec) {
+    if let Some(class) = &spec.volume_attributes_class_name {
+        volume::validate_reference(errors, "spec.volumeAttributesClassName".to_owned(), class);
+    }
+    if spec.access_modes.len() > 1 && spec.access_modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD) {
+        let message = format!("{READ_WRITE_ONCE_POD} cannot be combined with other modes");
+        errors.add_forbidden("spec.accessModes", message);
+    }
+}
+
+fn reject_csi_fields(errors: &mut Errors, spec: &PersistentVolumeSpec) {
+    if spec.volume_mode == BLOCK {
+        errors.add(
+            "spec.volumeMode",
+            "Block is not supported without a csi source: write Filesystem",
+        );
+    }
+    if spec.volume_attributes_class_name.is_some() {
+        errors.add_required("spec.csi", "is required with volumeAttributesClassName");
     }
 }
 
@@ -126,7 +173,7 @@ fn validate_mount_options(errors: &mut Errors, spec: &PersistentVolumeSpec) {
     if !spec.mount_options.is_empty() && !matches!(spec.source, Some(Source::Nfs(_))) {
         errors.add_forbidden(
             list,
-            "is for nfs: other volumes are directories of the node, mounted already",
+            "is for nfs and csi: other volumes are directories of the node, mounted already",
         );
     }
     if limits::report_excess(

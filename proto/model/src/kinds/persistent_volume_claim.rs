@@ -1,6 +1,8 @@
 //! PersistentVolumeClaim: a request for storage that outlives pods (Kubernetes, pkg/apis/core/validation,
 //! ValidatePersistentVolumeClaim).
 
+mod data_source;
+
 use std::collections::BTreeMap;
 
 use proto::v1::{
@@ -8,6 +10,7 @@ use proto::v1::{
     Quantity,
 };
 
+use crate::csi::BLOCK;
 use crate::kinds::workload;
 use crate::rules::{
     self, BuiltinRole, Cell, CreatedBy, CreationOrder, KindInfo, KindRules, Progress, Scope, Status,
@@ -22,12 +25,17 @@ pub const STORAGE: &str = "storage";
 pub const BOUND: &str = "Bound";
 /// Kubernetes' annotation for the node that stores the claim's data.
 pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
+/// kube-scheduler treats a claim without this annotation as unbound (pkg/scheduler/framework/plugins/volumebinding, `isPVCFullyBound`).
+pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// The legacy annotation that preceded `storageClassName`.
 pub const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// The access mode that restricts the volume to a single pod.
 pub const READ_WRITE_ONCE_POD: &str = "ReadWriteOncePod";
-/// The only supported `volumeMode`. Raw block devices are not supported.
+/// The default `volumeMode`.
 pub(super) const FILESYSTEM: &str = "Filesystem";
+/// The error for an update that removes `volumeAttributesClassName`.
+pub(super) const ATTRIBUTES_CLASS_REMOVED: &str =
+    "cannot be removed after the driver has applied a class: select another class";
 /// The access modes and their abbreviations in tables.
 const MODES: [(&str, &str); 4] = [
     ("ReadWriteOnce", "RWO"),
@@ -56,6 +64,7 @@ impl KindRules for PersistentVolumeClaim {
     fn apply_defaults(&mut self) {
         if let Some(spec) = &mut self.spec {
             default_spec(self.metadata.as_ref(), spec);
+            data_source::mirror(spec);
         }
     }
 
@@ -69,8 +78,16 @@ impl KindRules for PersistentVolumeClaim {
         let (Some(new), Some(old)) = (&self.spec, &before.spec) else {
             return;
         };
+        // A provisioner may already have read these fields, even if the claim is not bound yet.
+        let message = "cannot change: create another claim";
+        if data_source::find(new) != data_source::find(old) {
+            errors.add_forbidden("spec.dataSource", message);
+        }
+        if (new.volume_mode == BLOCK) != (old.volume_mode == BLOCK) {
+            errors.add_forbidden("spec.volumeMode", message);
+        }
         if old.volume_name.is_empty() {
-            return; // an unbound claim has no data yet, so any change is allowed
+            return; // an unbound claim has no data yet, so its other fields may change
         }
         let message = "cannot change: make another claim and copy the data";
         if new.access_modes != old.access_modes {
@@ -83,7 +100,16 @@ impl KindRules for PersistentVolumeClaim {
         if !new.volume_name.is_empty() && new.volume_name != old.volume_name {
             errors.add_forbidden("spec.volumeName", message);
         }
-        validate_resize(errors, "spec", new, old);
+        let status = before.status.as_ref();
+        if new.volume_attributes_class_name().is_empty()
+            && !old.volume_attributes_class_name().is_empty()
+            && status.is_some_and(|status| status.current_volume_attributes_class_name.is_some())
+        {
+            errors.add_forbidden("spec.volumeAttributesClassName", ATTRIBUTES_CLASS_REMOVED);
+        }
+        if !status.is_some_and(|status| retries_expansion(new, status)) {
+            validate_resize(errors, "spec", new, old);
+        }
     }
 
     /// A claim is bound only after a pod that uses it is scheduled, so a client may be waiting for a pod that does not exist yet.
@@ -120,7 +146,10 @@ impl KindRules for PersistentVolumeClaim {
             cell("CAPACITY", format_capacity(&status.capacity)),
             cell("ACCESS MODES", format_access_modes(&status.access_modes)),
             cell("STORAGECLASS", spec.storage_class_name.unwrap_or_default()),
-            cell("VOLUMEATTRIBUTESCLASS", "<unset>"),
+            cell(
+                "VOLUMEATTRIBUTESCLASS",
+                spec.volume_attributes_class_name.as_deref().unwrap_or("<unset>"),
+            ),
             rules::age_cell(self, now),
         ]
     }
@@ -137,7 +166,8 @@ pub(crate) fn default_spec(meta: Option<&ObjectMeta>, spec: &mut PersistentVolum
 
 /// Validates the spec of a claim.
 pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PersistentVolumeClaimSpec) {
-    validate_modes(errors, path, &spec.access_modes, &spec.volume_mode);
+    validate_access_modes(errors, path, &spec.access_modes);
+    data_source::validate(errors, path, spec);
     if spec.access_modes.len() > 1 && spec.access_modes.iter().any(|mode| mode == READ_WRITE_ONCE_POD) {
         errors.add(
             format!("{path}.accessModes"),
@@ -153,6 +183,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PersistentVo
             spec.storage_class_name.as_deref().unwrap_or_default(),
         ),
         ("volumeName", &spec.volume_name),
+        ("volumeAttributesClassName", spec.volume_attributes_class_name()),
     ] {
         if !given.is_empty() {
             errors.check(format!("{path}.{field}"), name::validate_dns1123_subdomain(given));
@@ -163,8 +194,7 @@ pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PersistentVo
     }
 }
 
-/// Validates the access modes and the volume mode.
-pub(super) fn validate_modes(errors: &mut Errors, path: &str, modes: &[String], volume_mode: &str) {
+pub(super) fn validate_access_modes(errors: &mut Errors, path: &str, modes: &[String]) {
     if modes.is_empty() {
         errors.add_required(
             format!("{path}.accessModes"),
@@ -174,14 +204,6 @@ pub(super) fn validate_modes(errors: &mut Errors, path: &str, modes: &[String], 
     for (index, mode) in modes.iter().enumerate() {
         let known = MODES.map(|(mode, _)| mode);
         errors.one_of(format!("{path}.accessModes[{index}]"), mode, &known);
-    }
-    match volume_mode {
-        FILESYSTEM => {}
-        "Block" => errors.add(
-            format!("{path}.volumeMode"),
-            "Block is not supported yet: write Filesystem",
-        ),
-        mode => errors.one_of(format!("{path}.volumeMode"), mode, &[FILESYSTEM]),
     }
 }
 
@@ -202,6 +224,17 @@ pub(super) fn validate_size(errors: &mut Errors, path: &str, amounts: &BTreeMap<
             "is not allowed: only storage can be set",
         );
     }
+}
+
+/// Whether a request still exceeds the volume's size after a CSI driver has attempted an expansion. Such a request may be lower than the
+/// previous one, so that users can recover from a size that the driver rejects. Quota keeps counting `allocatedResources`.
+fn retries_expansion(spec: &PersistentVolumeClaimSpec, status: &PersistentVolumeClaimStatus) -> bool {
+    let capacity = status
+        .capacity
+        .get(STORAGE)
+        .and_then(|size| quantity::from_proto(size).ok());
+    status.allocated_resources.contains_key(STORAGE)
+        && capacity.is_some_and(|capacity| requested_bytes(spec) > Some(capacity.bytes()))
 }
 
 /// Rejects a smaller size, because a volume cannot shrink.

@@ -22,6 +22,8 @@ pub const PRIORITY_CLASS: &str = "PriorityClass";
 pub const CROSS_NAMESPACE: &str = "CrossNamespacePodAffinity";
 /// The string that follows the class name in a per-StorageClass resource name.
 const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
+/// The string that follows the class name in a per-DeviceClass resource name.
+const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 /// The kinds whose object count can be named by the plural, without `count/`.
 const LEGACY_COUNTED_KINDS: [Kind; 6] = [
     Kind::ConfigMap,
@@ -49,6 +51,8 @@ pub enum QuotaResource {
     Storage(Option<String>),
     /// The PersistentVolumeClaims of a StorageClass.
     Claims(String),
+    /// The devices of a DeviceClass that ResourceClaims request.
+    Devices(String),
     /// Services of type LoadBalancer.
     LoadBalancers,
     /// The node ports of Services.
@@ -112,6 +116,9 @@ impl QuotaResource {
         match (requested, limited) {
             (Some(name), _) => Ok(QuotaResource::Requests(name.to_owned())),
             (None, Some(name)) => Ok(QuotaResource::Limits(name.to_owned())),
+            (None, None) if let Some(class) = text.strip_suffix(DEVICE_CLASS_SUFFIX) => {
+                Ok(QuotaResource::Devices(class.to_owned()))
+            }
             (None, None) => Err(InvalidValue(format!(
                 "is not a quota resource{}",
                 suggest_name(text)

@@ -34,7 +34,7 @@ const BUILTIN_NAMES: [&str; 3] = ["local", IMPLIED_NAME, "standard"];
 pub const IMPLIED_NAME: &str = "local-path";
 
 /// Maximum number of parameters, as in Kubernetes (`maxProvisionerParameterLen`).
-const PARAMETERS_MAX: usize = 512;
+pub(super) const PARAMETERS_MAX: usize = 512;
 /// Maximum number of label values in `allowedTopologies`. Scheduling compares each node with all of them.
 const TOPOLOGY_VALUES_MAX: usize = 1024;
 
@@ -184,15 +184,6 @@ pub fn allows_node(class: &StorageClass, labels: &BTreeMap<String, String>) -> b
 /// Whether a program outside Bulkhead provisions the class's volumes.
 pub fn is_external(class: &StorageClass) -> bool {
     !class.provisioner.is_empty() && class.provisioner != NO_PROVISIONER && !provisions_volumes(class)
-}
-
-/// Whether the provisioner's name or parameters identify a CSI driver, such as `ebs.csi.aws.com`.
-pub fn is_csi(class: &StorageClass) -> bool {
-    class.provisioner.split(['.', '-', '/']).any(|word| word == "csi")
-        || class
-            .parameters
-            .keys()
-            .any(|name| name.starts_with("csi.storage.k8s.io/"))
 }
 
 /// Whether this is a default class.

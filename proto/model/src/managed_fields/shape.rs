@@ -47,7 +47,8 @@ const ALWAYS_PRESENT: [&str; 14] = [
 ];
 
 /// Like [`ALWAYS_PRESENT`], for names that are optional in other messages.
-const ALWAYS_PRESENT_IN: [(&str, &str); 12] = [
+const ALWAYS_PRESENT_IN: [(&str, &str); 19] = [
+    ("CSINodeSpec", "drivers"),
     ("ClusterRole", "rules"),
     ("EndpointSlice", "endpoints"),
     ("EndpointSlice", "ports"),
@@ -57,9 +58,15 @@ const ALWAYS_PRESENT_IN: [(&str, &str); 12] = [
     ("Event", "reportingComponent"),
     ("Event", "reportingInstance"),
     ("Event", "source"),
+    ("FlowSchemaSpec", "priorityLevelConfiguration"),
     ("PriorityClass", "value"),
+    ("ResourceClaimSpec", "devices"),
+    ("ResourcePool", "generation"),
+    ("ResourceSliceSpec", "pool"),
     ("Role", "rules"),
     ("StatefulSetSpec", "serviceName"),
+    ("VolumeAttachmentSpec", "source"),
+    ("VolumeAttachmentStatus", "attached"),
 ];
 
 /// The type of a value.

@@ -27,6 +27,7 @@ pub(crate) fn is_replaced(field: &FieldDescriptor) -> bool {
     matches!(
         field.full_name(),
         "bulkhead.v1.CertificateSigningRequestStatus.conditions"
+            | "bulkhead.v1.CSIDriverSpec.volumeLifecycleModes"
             | "bulkhead.v1.PodDisruptionBudgetSpec.selector"
             | "bulkhead.v1.ServiceAccount.imagePullSecrets"
             | "bulkhead.v1.ValidatingAdmissionPolicyStatus.conditions"

@@ -24,6 +24,7 @@ pub fn may_need_fallback(spec: &PodSpec) -> bool {
     spec.host_users != Some(true)
         && sources.any(|source| match source {
             Source::HostPath(_)
+            | Source::Csi(_)
             | Source::Nfs(_)
             | Source::PersistentVolumeClaim(_)
             | Source::Ephemeral(_) => true,

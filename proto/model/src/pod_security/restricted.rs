@@ -60,6 +60,7 @@ fn volumes(pod: &EvaluatedPod<'_>) -> Option<Failure> {
             Some(Source::Nfs(_)) => "nfs",
             Some(
                 Source::ConfigMap(_)
+                | Source::Csi(_)
                 | Source::DownwardApi(_)
                 | Source::EmptyDir(_)
                 | Source::Ephemeral(_)

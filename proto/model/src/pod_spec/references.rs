@@ -45,6 +45,8 @@ pub fn referenced_objects(pod: &Pod) -> BTreeSet<ObjectRef> {
             volume::Source::ConfigMap(map) => names.extend([(Kind::ConfigMap, &*map.name)]),
             volume::Source::Secret(secret) => names.extend([(Kind::Secret, &*secret.secret_name)]),
             volume::Source::Projected(volume) => names.extend(projected_references(volume)),
+            // The agent requests the Secret of a CSI volume separately, when it calls the driver.
+            volume::Source::Csi(_) => {}
             volume::Source::EmptyDir(_)
             | volume::Source::HostPath(_)
             | volume::Source::Nfs(_)

@@ -12,13 +12,11 @@ use crate::text::excerpt;
 pub(super) const NOT_SUPPORTED: &str = "not supported yet";
 
 /// Unsupported fields that are lists in Kubernetes, where an empty list has no effect. For any other field a list is an error.
-const LIST_FIELDS: [&str; 6] = [
+const LIST_FIELDS: [&str; 4] = [
     "claims",
     "finalizers",
-    "resourceClaims",
     "resourceClaimStatuses",
     "restartPolicyRules",
-    "volumeDevices",
 ];
 
 /// Unsupported fields that are mappings. Helm templates render an unset value as `resources: {}`.
@@ -179,7 +177,7 @@ fn find_misspellings_in(node: &Node, path: &str, fields: &[Field]) -> Vec<FieldP
     wrong.take(fields.len()).collect()
 }
 
-/// Whether the entry has no effect. Helm templates render `resourceClaims: []` and `resources: null`, Kubernetes writes its defaults, and
+/// Whether the entry has no effect. Helm templates render `restartPolicyRules: []` and `resources: null`, Kubernetes writes its defaults, and
 /// some fields are irrelevant to Bulkhead.
 fn is_no_op(entry: &Entry, place: &FieldContext) -> bool {
     let key = entry.key.as_str();

@@ -19,7 +19,7 @@ pub(super) fn merge(errors: &mut Errors, new: &mut Object, given: &ObjectMeta) {
     if !given.managed_fields.is_empty() {
         meta.managed_fields.clone_from(&given.managed_fields);
     }
-    if kind == Kind::CustomResourceDefinition {
+    if matches!(kind, Kind::CustomResourceDefinition | Kind::VolumeAttachment) {
         return;
     }
     match kind {

@@ -27,8 +27,18 @@ pub(super) fn protect(errors: &mut Errors, new: &mut NodeStatus, old: &NodeStatu
         &old.images,
         REPORTED_BY_AGENT,
     );
+    // Removing an entry would let the cluster detach a mounted volume.
+    keep(
+        errors,
+        "status.volumesInUse",
+        &mut new.volumes_in_use,
+        &old.volumes_in_use,
+        REPORTED_BY_AGENT,
+    );
+    new.volumes_attached.clone_from(&old.volumes_attached);
     new.volumes.clone_from(&old.volumes);
     new.kubelet_port = old.kubelet_port;
+    new.csi_reports = old.csi_reports;
     new.announcements.clone_from(&old.announcements);
     let given = new.node_info.take().unwrap_or_default();
     if given != NodeSystemInfo::default() && old.node_info.as_ref().map(summary) != Some(summary(&given)) {

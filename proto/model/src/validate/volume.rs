@@ -8,7 +8,7 @@ use proto::v1::{
     KeyToPath, NfsVolumeSource, PodSpec, ProjectedVolumeSource, VolumeMount, volume_projection,
 };
 
-use super::{Errors, downward, limits, validate_template_metadata};
+use super::{Errors, csi, downward, limits, validate_template_metadata};
 use crate::Kind;
 use crate::kinds::persistent_volume_claim;
 use crate::pod_spec::huge_pages::PageSize;
@@ -74,6 +74,9 @@ pub(super) fn validate_volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
             Some(Source::PersistentVolumeClaim(claim)) => {
                 let path = format!("{path}.persistentVolumeClaim");
                 validate_reference(errors, format!("{path}.claimName"), &claim.claim_name);
+                if claim.csi.is_some() {
+                    errors.add(format!("{path}.csi"), "is set only by the cluster: remove it");
+                }
                 if claim.volume.is_some() {
                     errors.add(format!("{path}.volume"), "is set only by the cluster: remove it");
                 }
@@ -82,6 +85,7 @@ pub(super) fn validate_volumes(errors: &mut Errors, path: &str, pod: &PodSpec) {
                 let path = format!("{path}.ephemeral.volumeClaimTemplate");
                 validate_ephemeral(errors, &path, source);
             }
+            Some(Source::Csi(source)) => csi::validate_inline_source(errors, &format!("{path}.csi"), source),
             // Defaulting turns a volume without a source into an `emptyDir`.
             None => {}
         }
@@ -162,8 +166,8 @@ pub(crate) fn validate_nfs(errors: &mut Errors, path: &str, share: &NfsVolumeSou
     }
 }
 
-/// Validates the name of a referenced ConfigMap, Secret or PersistentVolumeClaim.
-fn validate_reference(errors: &mut Errors, path: String, name: &str) {
+/// Validates the name of a referenced object, such as a ConfigMap.
+pub(crate) fn validate_reference(errors: &mut Errors, path: String, name: &str) {
     if errors.required(path.clone(), name) {
         errors.check(path, name::validate_dns1123_subdomain(name));
     }
@@ -308,6 +312,7 @@ pub(super) fn validate_mounts(errors: &mut Errors, path: &str, container: &Conta
     {
         return;
     }
+    validate_devices(errors, path, container, pod);
     let mut paths = BTreeSet::new();
     for (index, mount) in container.volume_mounts.iter().enumerate() {
         let path = format!("{path}.volumeMounts[{index}]");
@@ -360,6 +365,43 @@ pub(super) fn validate_mounts(errors: &mut Errors, path: &str, container: &Conta
             errors.add(format!("{path}.subPathExpr"), "cannot be combined with subPath");
         }
         validate_propagation(errors, &path, mount, container);
+    }
+}
+
+/// Validates raw block volumes (Kubernetes, ValidateVolumeDevices). The node checks the `volumeMode`, because a claim may not exist yet.
+fn validate_devices(errors: &mut Errors, path: &str, container: &Container, pod: &PodSpec) {
+    let (devices, mounts) = (&container.volume_devices, &container.volume_mounts);
+    if devices.is_empty() {
+        return;
+    }
+    let list = format!("{path}.volumeDevices");
+    if limits::report_excess(errors, &list, devices.len(), limits::MOUNTS_MAX, "devices") {
+        return;
+    }
+    let mut names = BTreeSet::from_iter(mounts.iter().map(|mount| &mount.name));
+    let mut paths = BTreeSet::from_iter(mounts.iter().map(|mount| &mount.mount_path));
+    let taken = "is used by another entry of volumeDevices or volumeMounts";
+    for (index, device) in devices.iter().enumerate() {
+        let field = format!("{list}[{index}].name");
+        let volume = pod.volumes.iter().find(|volume| volume.name == device.name);
+        match volume.map(|volume| &volume.source) {
+            None if device.name.is_empty() => errors.missing(field),
+            None => errors.add_as(
+                super::Cause::NotFound,
+                field,
+                format!("the pod has no volume `{}`", device.name),
+            ),
+            Some(_) if !names.insert(&device.name) => errors.add(field, taken),
+            Some(Some(Source::PersistentVolumeClaim(_) | Source::Ephemeral(_))) => {}
+            Some(_) => errors.add(field, "must be a persistentVolumeClaim or an ephemeral volume"),
+        }
+        let field = format!("{list}[{index}].devicePath");
+        validate_absolute_path(errors, &field, &device.device_path, "container");
+        if device.device_path.ends_with('/') {
+            errors.add(field, "must not end with a slash");
+        } else if !paths.insert(&device.device_path) {
+            errors.add(field, taken);
+        }
     }
 }
 

@@ -231,7 +231,7 @@ fn nested_misspellings_get_suggestions() {
 fn unsupported_kinds_can_be_skipped() {
     let text = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n---\n\
         {apiVersion: example.com/v1, kind: Widget, metadata: {name: w}}\n---\n\
-        {apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: v}}\n";
+        {apiVersion: policy/v1beta1, kind: PodSecurityPolicy, metadata: {name: v}}\n";
     let (known, left_out) =
         model::read::supported_manifests("f.yaml", text.as_bytes(), &Definitions::default()).unwrap();
     assert_eq!(known.len(), 1);

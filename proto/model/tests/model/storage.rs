@@ -66,19 +66,19 @@ fn invalid_or_unsupported_storage_is_rejected() {
             "must be above 0",
         ),
         (
-            &format!("{SIZE}, volumeMode: Block"),
-            "spec.volumeMode",
-            "Block is not supported yet",
-        ),
-        (
             &format!("{SIZE}, dataSource: {{kind: VolumeSnapshot, name: s}}"),
             "spec.dataSource",
-            "not supported yet",
+            "needs an apiGroup",
         ),
     ] {
         assert_single_error(&claim(more), path, message);
     }
-    assert_single_error(&volume(""), "spec", "needs hostPath, local or nfs");
+    assert_single_error(&volume(""), "spec", "needs csi, hostPath, local or nfs");
+    assert_single_error(
+        &volume(", hostPath: {path: /a}, volumeMode: Block"),
+        "spec.volumeMode",
+        "Block is not supported",
+    );
     assert_single_error(
         &volume(", local: {path: /mnt/1}"),
         "spec.nodeAffinity",

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use model::kinds::dynamic_resources::count_devices;
 use model::kinds::persistent_volume_claim::STORAGE;
 use model::kinds::resource_quota::{
     BEST_EFFORT, CROSS_NAMESPACE, NOT_BEST_EFFORT, NOT_TERMINATING, PRIORITY_CLASS, QuotaResource,
@@ -54,6 +55,9 @@ pub(super) fn for_record(measure: &QuotaResource, key: &ObjectKey, record: &Reco
         QuotaResource::Claims(class) => {
             one_if(claim(record).is_some_and(|claim| has_class(claim, Some(class))))
         }
+        QuotaResource::Devices(class) => record
+            .typed()
+            .map_or(0, |claim| ONE * count_devices(claim, class)),
         QuotaResource::LoadBalancers => {
             one_if(service_usage(record).is_some_and(|(kind, _)| kind == "LoadBalancer"))
         }
@@ -153,7 +157,11 @@ fn size(claim: &PersistentVolumeClaim) -> i128 {
     let none = BTreeMap::new();
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
     let requests = resources.map_or(&none, |resources| &resources.requests);
-    requests.get(STORAGE).map_or(0, to_thousandths)
+    // A user can lower the request while a CSI driver is expanding the volume to the allocated size.
+    let status = claim.status.as_ref();
+    let allocated = status.and_then(|status| status.allocated_resources.get(STORAGE));
+    let sizes = requests.get(STORAGE).into_iter().chain(allocated);
+    sizes.map(to_thousandths).max().unwrap_or(0)
 }
 
 /// Returns a Service's type and its number of node ports.

@@ -23,7 +23,7 @@ spec:
         image: example.com/api:1
         lifecycle:
           preStop: {exec: {command: [sleep, "5"]}}
-        volumeDevices: [{name: disk, devicePath: /dev/disk}] # refused
+        restartPolicyRules: [{action: Restart}] # refused
         env:
         - name: PASSWORD
           valueFrom:
