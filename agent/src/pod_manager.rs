@@ -210,23 +210,42 @@ impl PodManager {
     }
 
     /// Stops all containers for a machine shutdown, each with its grace period, and returns when none runs. The next boot restarts
-    /// them. `grace` first receives the longest grace period, in seconds.
+    /// them. `grace` first receives the longest possible duration, in seconds.
+    ///
+    /// Pods with CSI volumes stop first, because their last writes and their teardown need the pods of the drivers.
     pub(crate) async fn stop_for_shutdown(&self, since: Instant, grace: impl FnOnce(u64)) {
-        let handles: Vec<PodHandle> = {
-            let mut inner = self.lock();
-            inner.halted = Some(since);
-            let entries = inner.entries.values();
-            let all = entries.filter_map(|entry| entry.pod.as_ref()?.spec.as_ref());
-            grace(all.map(pod::grace_seconds).max().unwrap_or_default());
-            let entries = inner.entries.values();
-            let halted = entries.map(|entry| {
-                entry
-                    .desired
-                    .send_modify(|desired| desired.shutdown_since = Some(since));
-                entry.handle.clone()
-            });
-            halted.collect()
+        self.lock().halted = Some(since);
+        let periods = self
+            .desired()
+            .into_iter()
+            .filter_map(|pod| pod.spec.as_ref().map(pod::grace_seconds));
+        let longest = periods.max().unwrap_or_default();
+        let consumers = self.node.csi.pods();
+        if consumers.is_empty() {
+            grace(longest);
+            return self.halt(since, |_| true).await;
+        }
+        let limit = Duration::from_secs(longest) + crate::csi::SHUTDOWN_TIMEOUT;
+        grace(limit.as_secs() + longest);
+        let stopping = async {
+            self.halt(since, |uid| consumers.contains(uid)).await;
+            crate::csi::wait_for_teardown(&self.node.csi, &self.node.csi_link).await;
         };
+        // A pod that hangs on its volume must not cost the other pods their grace periods.
+        if tokio::time::timeout(limit, stopping).await.is_err() {
+            tracing::warn!("the pods with CSI volumes did not stop in time");
+        }
+        self.halt(Instant::now(), |_| true).await;
+    }
+
+    async fn halt(&self, since: Instant, is_selected: impl Fn(&String) -> bool) {
+        let mut handles = Vec::new();
+        for (_, entry) in self.lock().entries.iter().filter(|(uid, _)| is_selected(uid)) {
+            entry
+                .desired
+                .send_modify(|desired| desired.shutdown_since = desired.shutdown_since.or(Some(since)));
+            handles.push(entry.handle.clone());
+        }
         for handle in handles {
             handle.join().await;
         }

@@ -99,13 +99,16 @@ impl Collector {
     /// Returns the usage history of a pod, and the current usage of its volumes.
     pub(crate) async fn usage_history(&self, uid: &str) -> UsageHistoryResponse {
         let subject = self.source.pods.pod(uid).and_then(|pod| self.subject(&pod));
-        let volumes = subject.map(|subject| subject.volumes).unwrap_or_default();
+        let (volumes, mut measured) = subject
+            .map(|subject| (subject.volumes, subject.stats.volumes))
+            .unwrap_or_default();
         if !volumes.is_empty() {
             self.disks
                 .refresh(volumes.iter().map(|volume| volume.directory.clone()).collect())
                 .await;
         }
-        let volumes = self.volume_stats(volumes).into_iter().map(|volume| VolumeUsage {
+        measured.extend(self.volume_stats(volumes));
+        let volumes = measured.into_iter().map(|volume| VolumeUsage {
             name: volume.name,
             claim: match volume.kind {
                 VolumeKind::Claim(claim) => claim,
@@ -154,6 +157,7 @@ impl Collector {
                 cgroup_path: settings.pod_cgroup(uid).display().to_string(),
                 containers,
                 probes: handle.probe_counts(),
+                volumes: measurements::csi_volume_stats(&self.node.context.csi, pod),
                 ..PodStats::default()
             },
             container_directories,
@@ -198,7 +202,7 @@ impl Collector {
         for (container, [root, logs]) in pod.containers.iter_mut().zip(&subject.container_directories) {
             (container.root, container.logs) = (self.disks.get(root), self.disks.get(logs));
         }
-        pod.volumes = self.volume_stats(subject.volumes);
+        pod.volumes.extend(self.volume_stats(subject.volumes));
         pod
     }
 

@@ -160,6 +160,8 @@ pub(super) struct Actor {
     pub(super) early_files: Option<EarlyFiles>,
     pub(super) volumes_ready: bool,
     pub(super) refresh: VolumeRefresh,
+    /// Set while a step waits for CSI volumes: the time from which the wait is reported.
+    pub(super) csi_deadline: Option<tokio::time::Instant>,
     pub(super) has_files: bool,
     pub(super) last_error: Option<StepError>,
     pub(super) backoff: Backoff,
@@ -216,6 +218,7 @@ impl Actor {
             early_files: None,
             volumes_ready: false,
             refresh: VolumeRefresh::default(),
+            csi_deadline: None,
             has_files: false,
             last_error: None,
             backoff: Backoff::default(),

@@ -232,6 +232,8 @@ mod tests {
             monitor: temp.join("run"),
             data: temp.to_owned(),
             claims: temp.join("volumes"),
+            kubelet: agent_plugin::KubeletDir::new(temp.join("kubelet")),
+            uid: "u1".to_owned(),
         }
     }
 

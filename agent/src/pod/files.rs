@@ -8,6 +8,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use agent_plugin::KubeletDir;
 use nix::mount::MsFlags;
 use proto::v1::Pod;
 use runtime::transient;
@@ -38,6 +39,9 @@ pub(super) struct Paths {
     pub(super) data: PathBuf,
     /// The volumes of claims, which outlive the pod.
     pub(super) claims: PathBuf,
+    /// The directory in which CSI drivers publish volumes, under the pod's UID.
+    pub(super) kubelet: KubeletDir,
+    pub(super) uid: String,
 }
 
 impl Paths {
@@ -46,6 +50,8 @@ impl Paths {
             monitor: settings.monitor_dir(uid),
             data: settings.pod_dir(uid),
             claims: settings.volumes_dir(),
+            kubelet: settings.kubelet_dir.clone(),
+            uid: uid.to_owned(),
         }
     }
 
@@ -407,6 +413,8 @@ mod tests {
             monitor: temp.join("run/u1"),
             data: temp.join("data/u1"),
             claims: temp.join("volumes"),
+            kubelet: KubeletDir::new(temp.join("kubelet")),
+            uid: "u1".to_owned(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Executes the steps of a pod's plan: starting, hooks, stopping and eviction.
 
 pub(crate) mod backoff;
+mod csi;
 mod desired;
 mod diagnose;
 pub(crate) mod early_files;

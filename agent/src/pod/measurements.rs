@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use agent_metrics::stats::{ProbeCount, VolumeKind};
-use proto::v1::{PodSpec, Quantity, Volume};
+use agent_csi::VolumeManager;
+use agent_metrics::stats::{FileSystem, ProbeCount, VolumeKind, VolumeStats};
+use proto::v1::{Pod, PodSpec, Quantity, Volume};
 
 use super::PodHandle;
 use super::files::Paths;
 use super::volume::VolumeType;
+use super::volume::driver::csi::{CsiSource, used_volumes};
 use crate::settings::Settings;
 
 /// How often each probe of a pod had each result. Clones share the counts.
@@ -92,6 +94,32 @@ pub(crate) fn measured_volumes(settings: &Settings, uid: &str, spec: &PodSpec) -
         })
     };
     spec.volumes.iter().filter_map(measured).collect()
+}
+
+/// Returns the usage that CSI drivers last reported for the pod's claims. The agent never walks those volumes.
+pub(crate) fn csi_volume_stats(csi: &VolumeManager, pod: &Pod) -> Vec<VolumeStats> {
+    let measured = used_volumes(pod).into_iter().filter_map(|volume| {
+        let CsiSource::Claim(claim, _) = volume.source else {
+            return None;
+        };
+        let usage = csi.usage(crate::desired::uid(pod), volume.target_name())?;
+        let count = |value: i64| value.max(0).unsigned_abs();
+        Some(VolumeStats {
+            name: volume.name.to_owned(),
+            kind: VolumeKind::Claim(claim.claim_name.clone()),
+            usage: FileSystem {
+                time: jiff::Timestamp::try_from(usage.time).ok()?.as_second(),
+                device: String::new(),
+                capacity: count(usage.bytes.total),
+                available: count(usage.bytes.available),
+                used: count(usage.bytes.used),
+                inodes: count(usage.inodes.total),
+                inodes_free: count(usage.inodes.available),
+                inodes_used: count(usage.inodes.used),
+            },
+        })
+    });
+    measured.collect()
 }
 
 fn bytes(quantity: &Quantity) -> Option<i64> {

@@ -22,6 +22,7 @@ use proto::v1::volume::Source;
 use proto::v1::{Container, EmptyDirVolumeSource, HostPathVolumeSource, Pod, PodSpec, Volume, VolumeMount};
 
 use self::driver::VolumeDriver;
+use self::driver::csi::{CsiSource, CsiVolume};
 use self::driver::local::LocalVolume;
 use self::driver::nfs::NfsVolume;
 use super::files::{self, FileError, Owner, Paths};
@@ -71,6 +72,16 @@ pub(super) enum VolumeError {
     Nfs(#[from] crate::nfs::NfsError),
     #[error("the kernel cannot idmap NFS mounts, and the pod already has a user namespace: recreate the pod")]
     NfsNeedsHostUsers,
+    #[error(
+        "CephFS is not used with idmapped mounts, and the pod already has a user namespace: recreate the pod"
+    )]
+    CephNeedsHostUsers,
+    #[error(transparent)]
+    Csi(#[from] agent_csi::CsiError),
+    #[error("volume {name} has volumeMode Block, but is specified in volumeMounts")]
+    NotFilesystem { name: String },
+    #[error("volume {name} has volumeMode Filesystem, but is specified in volumeDevices")]
+    NotBlock { name: String },
     #[error("the pod has no volume `{name}`")]
     Unknown { name: String },
     #[error("medium: {0}")]
@@ -95,6 +106,7 @@ pub(super) enum VolumeType<'a> {
 impl<'a> VolumeType<'a> {
     pub(super) fn new(volume: &'a Volume) -> Self {
         let name = &volume.name;
+        let csi = |source| Self::Persistent(Box::new(CsiVolume { name, source }));
         match &volume.source {
             Some(Source::HostPath(host)) => Self::HostPath(host),
             Some(Source::EmptyDir(source)) => Self::EmptyDir(source.clone()),
@@ -102,11 +114,15 @@ impl<'a> VolumeType<'a> {
             Some(Source::ConfigMap(_) | Source::Secret(_)) => Self::Config,
             Some(Source::DownwardApi(_) | Source::Projected(_)) => Self::Projected,
             Some(Source::Nfs(export)) => Self::Persistent(Box::new(NfsVolume { name, export })),
-            Some(Source::PersistentVolumeClaim(source)) => Self::Persistent(Box::new(LocalVolume {
-                claim: &source.claim_name,
-                bound: source.volume.as_ref(),
-                read_only: source.read_only,
-            })),
+            Some(Source::Csi(inline)) => csi(CsiSource::Inline(inline)),
+            Some(Source::PersistentVolumeClaim(source)) => match &source.csi {
+                Some(bound) => csi(CsiSource::Claim(source, bound)),
+                None => Self::Persistent(Box::new(LocalVolume {
+                    claim: &source.claim_name,
+                    bound: source.volume.as_ref(),
+                    read_only: source.read_only,
+                })),
+            },
             // A controller normally replaces an ephemeral volume with its claim.
             Some(Source::Ephemeral(_)) => Self::Persistent(Box::new(LocalVolume {
                 claim: name,
@@ -272,7 +288,7 @@ impl<'a> PodVolumes<'a> {
 
     fn prepare_source(&self, volume: &Volume, account: &token::TokenResult) -> Result<(), VolumeError> {
         match VolumeType::new(volume) {
-            VolumeType::HostPath(host) => host_path::prepare(host),
+            VolumeType::HostPath(host) => host_path::prepare(&self.paths.kubelet, host),
             VolumeType::Config => self.prepare_files(volume, account),
             VolumeType::Projected => self.prepare_projected(volume, account),
             VolumeType::Persistent(driver) => self.prepare_claim(&*driver),
@@ -395,9 +411,13 @@ impl<'a> PodVolumes<'a> {
             VolumeType::HostPath(host) => {
                 if host.r#type.is_empty() || !self.is_used(volume) {
                     // Check at every start, as container engines do. The setup did not enforce the type of an unused volume.
-                    host_path::prepare(host)?;
+                    host_path::prepare(&self.paths.kubelet, host)?;
                 }
-                source = PathBuf::from(&host.path);
+                source = self.paths.kubelet.to_host(&host.path);
+                let propagates = matches!(&*mount.mount_propagation, "HostToContainer" | "Bidirectional");
+                if propagates && source.starts_with(self.paths.kubelet.path()) {
+                    agent_csi::make_shared(self.paths.kubelet.path())?;
+                }
             }
             VolumeType::Persistent(driver) => {
                 let provided = driver.mount_source(self.paths, self.has_user_namespace)?;
@@ -428,6 +448,9 @@ impl<'a> PodVolumes<'a> {
 
     fn open_sub_path(&self, volume: &Volume, root: &Path, path: &str) -> Result<OwnedFd, VolumeError> {
         let opened = match FileOwnership::for_volume(volume) {
+            FileOwnership::Node if CsiVolume::new(volume).is_some() => {
+                sub_path::reject_escape(root, path).and_then(|()| sub_path::open(root, path, true, None))
+            }
             FileOwnership::Node => sub_path::open(root, path, true, None),
             FileOwnership::Claim => sub_path::open(root, path, true, Some(&self.owner_of_claims()?)),
             FileOwnership::Pod => sub_path::open(root, path, true, Some(self.owner)),

@@ -24,6 +24,7 @@ impl Actor {
         if self.adopt_with_retries().await.is_break() {
             return;
         }
+        self.update_csi_requests();
         let mut steps = 0;
         loop {
             self.process_events().await;
@@ -54,6 +55,7 @@ impl Actor {
             self.save_state(&observed).await;
             // Exit even if saving failed on a full disk: the shutdown must not wait.
             if self.desired.borrow().shutdown_since.is_some() && observed.sandbox == Sandbox::Absent {
+                self.node.csi.release(&self.uid);
                 return;
             }
             let until = self.inspect(wait, now_ms);
@@ -136,6 +138,10 @@ impl Actor {
                 Err(_) => return ControlFlow::Break(()),
             },
             () = self.view.wake.notified() => {}
+            _ = self.node.csi.wait_for(&self.uid, |_| false), if self.csi_deadline.is_some() => {
+                self.csi_deadline = None;
+                self.retry_soon();
+            }
             Some(arrival) = self.pull_results.1.recv() => self.on_pull_result(arrival),
             Ok(()) = cluster.changed() => self.retry_soon(),
             Ok(()) = network.changed() => {

@@ -78,6 +78,7 @@ impl Actor {
                 self.refresh.expands_claims |= has_grown;
             }
             self.start_token_renewal(&pod);
+            self.update_csi_requests();
             // The pod's properties that the network depends on.
             let known = |pod: &Pod| (sandbox_spec::bandwidth(pod), Identity::from_pod(pod));
             if before.is_some_and(|before| known(&before) != known(&pod)) {

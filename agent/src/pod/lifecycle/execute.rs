@@ -218,7 +218,7 @@ impl Actor {
             self.expand_volume(name, &*driver).await;
         }
         if is_ready {
-            return Ok(true);
+            return self.publish_csi_volumes(pod).await;
         }
         // The controller sends the pod again once it has recorded the volume.
         match tokio::time::timeout(VOLUME_RECORD_TIMEOUT, self.desired.changed()).await {
@@ -252,6 +252,9 @@ impl Actor {
             .containers
             .values()
             .all(|container| container.current.is_none());
+        if fresh {
+            self.set_csi_ownership(&pod).await?;
+        }
         let node = Arc::clone(&self.node);
         let done = blocking(move || -> Result<Vec<String>, StepError> {
             let default = Default::default();
@@ -404,12 +407,14 @@ impl Actor {
     }
 
     pub(crate) async fn remove_files(&mut self) -> Result<(), StepError> {
+        if !self.release_csi_volumes().await? {
+            return Ok(());
+        }
         self.early_files = None;
         let paths = self.paths.clone();
         let removed = blocking(move || files::remove_all(&paths)).await?;
         removed.map_err(step_error(FAILED_KILL, "failed to remove the pod's files"))?;
         self.has_files = false;
-        self.volumes_ready = false;
         Ok(())
     }
 

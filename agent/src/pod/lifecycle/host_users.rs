@@ -22,6 +22,7 @@ use crate::pod::actor::{Actor, StepError};
 use crate::pod::oci::env::EnvSources;
 use crate::pod::oci::sandbox_spec::has_user_namespace;
 use crate::pod::oci::sub_paths::expand_sub_paths;
+use crate::pod::volume::driver::csi;
 use crate::pod::volume::idmap;
 
 impl Actor {
@@ -39,7 +40,10 @@ impl Actor {
         else {
             return Ok(ControlFlow::Continue(()));
         };
-        if let Ok(None) = self.find_unmappable_volume(&pod).await {
+        // The file system of a CSI volume is unknown until the volume is published.
+        if csi::used_volumes(&pod).is_empty()
+            && let Ok(None) = self.find_unmappable_volume(&pod).await
+        {
             return Ok(ControlFlow::Continue(()));
         }
         // The pod's files mark its claims as used, so that a staged image stays mounted.

@@ -180,6 +180,8 @@ fn token_is_private_to_the_pods_user_and_fs_group() {
             let temp = tempfile::tempdir().unwrap();
             let [monitor, data, claims] = ["run", "data", "claims"].map(|name| temp.path().join(name));
             let paths = Paths {
+                kubelet: agent_plugin::KubeletDir::new(data.with_file_name("kubelet")),
+                uid: "u1".to_owned(),
                 monitor,
                 data,
                 claims,

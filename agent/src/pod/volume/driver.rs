@@ -5,7 +5,10 @@
 //!
 //! There is no call for teardown. A driver mounts below the pod's directory, where `files::remove_all` unmounts everything before it
 //! deletes a file. That also works for a pod whose spec is lost.
+//!
+//! CSI volumes use only `mount_source`. `lifecycle::csi` publishes and releases them.
 
+pub(in crate::pod) mod csi;
 pub(super) mod local;
 pub(super) mod nfs;
 

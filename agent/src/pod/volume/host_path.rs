@@ -3,8 +3,9 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
+use agent_plugin::KubeletDir;
 use proto::v1::HostPathVolumeSource;
 
 use super::VolumeError;
@@ -12,8 +13,8 @@ use crate::host::files::{create_missing_dirs, file_error};
 
 /// Checks that the path matches its type, and creates it if the type requests that (Kubernetes, "hostPath volume types"). Without a type
 /// nothing is checked, and a missing path is created as a directory, as container engines do.
-pub(super) fn prepare(source: &HostPathVolumeSource) -> Result<(), VolumeError> {
-    let path = Path::new(&source.path);
+pub(super) fn prepare(kubelet: &KubeletDir, source: &HostPathVolumeSource) -> Result<(), VolumeError> {
+    let path = &kubelet.to_host(&source.path);
     let failed = |action, error| VolumeError::HostPath(file_error(action, path)(error));
     match source.r#type.as_str() {
         "DirectoryOrCreate" | "" if !path.exists() => {

@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use proto::v1::{PodSpec, Volume, VolumeMount};
 use runtime::transient::is_transient;
@@ -85,11 +85,11 @@ impl<'a> VolumeUse<'a> {
 fn is_usable(volume: &Volume, uses: &BTreeSet<VolumeUse<'_>>, paths: &Paths) -> Result<bool, VolumeError> {
     let (root, is_host_path) = match VolumeType::new(volume) {
         VolumeType::HostPath(host) => {
-            host_path::prepare(host)?;
-            (PathBuf::from(&host.path), true)
+            host_path::prepare(&paths.kubelet, host)?;
+            (paths.kubelet.to_host(&host.path), true)
         }
         VolumeType::Persistent(driver) => match driver.mount_source(paths, true) {
-            Err(VolumeError::NfsNeedsHostUsers) => return Ok(false),
+            Err(VolumeError::NfsNeedsHostUsers | VolumeError::CephNeedsHostUsers) => return Ok(false),
             source => (source?.path, false),
         },
         VolumeType::EmptyDir(_) | VolumeType::Config | VolumeType::Projected => return Ok(true),

@@ -55,6 +55,16 @@ pub(super) fn open(
     Ok(here)
 }
 
+/// Fails if a symbolic link in the path leads out of the volume, as the kubelet does. `open` would resolve it inside the volume.
+pub(super) fn reject_escape(volume: &Path, sub_path: &str) -> io::Result<()> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let root = rustix::fs::open(volume, flags, Mode::empty())?;
+    match openat2(root, sub_path, flags, Mode::empty(), ResolveFlags::BENEATH) {
+        Err(Errno::XDEV) => Err(io::Error::other("a symbolic link leads out of the volume")),
+        _ => Ok(()),
+    }
+}
+
 /// Gives a new directory the mode and group of the volume's root.
 fn inherit_from_root(root: BorrowedFd<'_>, made: BorrowedFd<'_>, give: Option<&Owner>) -> io::Result<()> {
     let top = fstat(root)?;

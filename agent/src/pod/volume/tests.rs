@@ -195,10 +195,14 @@ fn optional_secret_volume_is_unchanged_until_the_first_sync() {
 fn host_path_is_checked_against_its_type() {
     let temp = tempfile::tempdir().unwrap();
     let check = |name: &str, kind: &str| {
-        host_path::prepare(&HostPathVolumeSource {
-            path: temp.path().join(name).display().to_string(),
-            r#type: kind.into(),
-        })
+        let kubelet = agent_plugin::KubeletDir::new("/nonexistent".into());
+        host_path::prepare(
+            &kubelet,
+            &HostPathVolumeSource {
+                path: temp.path().join(name).display().to_string(),
+                r#type: kind.into(),
+            },
+        )
     };
     check("made/deep", "DirectoryOrCreate").unwrap();
     check("file", "FileOrCreate").unwrap();
@@ -290,6 +294,8 @@ fn config_mounts_are_read_only_and_host_paths_are_idmapped() {
         run_dir: temp.path().into(),
         log_dir: temp.path().into(),
         kubelet_log_dir: None,
+        cdi_dirs: Vec::new(),
+        kubelet_dir: agent_plugin::KubeletDir::new("/nonexistent".into()),
         cgroup_parent: "/x".into(),
         runtime: "/x".into(),
         node_address: std::net::Ipv4Addr::LOCALHOST,
@@ -356,4 +362,20 @@ fn every_update_gives_the_data_link_a_new_target() {
         fs::read_link(temp.path().join("..data")).unwrap()
     });
     assert_eq!(std::collections::BTreeSet::from(targets).len(), 3);
+}
+
+#[test]
+fn only_links_that_leave_the_volume_are_escapes() {
+    let temp = tempfile::tempdir().unwrap();
+    for (name, target, escapes) in [
+        ("up", "..", true),
+        ("absolute", "/bin", true),
+        ("inside", ".", false),
+    ] {
+        std::os::unix::fs::symlink(target, temp.path().join(name)).unwrap();
+        assert_eq!(
+            sub_path::reject_escape(temp.path(), &format!("{name}/new")).is_err(),
+            escapes
+        );
+    }
 }
