@@ -3,9 +3,7 @@
 # Resources and discovery
 - manual: These resources do not exist
   cases:
-  - {path: '\.(groups|items)\[(flowcontrol\.apiserver|resource)\.k8s\.io\]$', bulkhead: '^absent$'}
-  - path: '\.resources\[(bindings|componentstatuses|csi\w+|ipaddresses|servicecidrs|volumeattachments|volumeattributesclasses)(/status)?\]$'
-    bulkhead: '^absent$'
+  - {path: '\.resources\[(bindings|componentstatuses)\]$', bulkhead: '^absent$'}
 - manual: The kubelet's API, except for its [metrics]
   cases:
   - {path: '\.resources\[nodes(/proxy|\]\.subresources\[proxy)\]\.verbs$', bulkhead: '^\["get"\]$'}
@@ -24,9 +22,6 @@
   - {path: '\.resources\[namespaces\]\.verbs$', apart_from: '"deletecollection",'}
 
 # Unsupported features
-- manual: CSI drivers
-  cases:
-  - {path: '^\.code$', bulkhead: '^422 .*\.csi: .*not supported'}
 - manual: IPv6 or dual-stack pods and Services
   cases:
   - {path: '^\.causes$', request: IPv6}
@@ -65,6 +60,9 @@
 - manual: A list with `resourceVersionMatch=Exact` and an earlier `resourceVersion`
   cases:
   - {path: '^\.code$', request: Exact, bulkhead: '^410', kubernetes: '^200'}
+- manual: A `dataSource` that lacks its `apiGroup`
+  cases:
+  - {path: '^\.code$', bulkhead: '^422 .*needs an apiGroup', kubernetes: '^201'}
 - manual: A dry run with a `nodePort` outside the range
   cases:
   - {path: '^\.code$', request: dryRun, bulkhead: '^422 .*nodePort: Invalid value: 80', kubernetes: '^201'}
@@ -84,6 +82,7 @@
   - {path: '^\.causes\[spec\]\.reason$', bulkhead: '"message":"Required value"'}
   - {path: '^\.causes$', bulkhead: '"field":"[^"]*(containers\[0\]\.name|\.value|clusterIP|binaryData\[a\]|\.type)"'}
   - {path: '^\.causes$', kubernetes: 'spec\.persistentvolumesource'}
+  - {path: '^\.causes$', kubernetes: '"field":"(spec\.attachedRequired|volumeMode)"'}
 - manual: one mistake can produce more or fewer entries in `details.causes`
   cases:
   - {path: '^\.causes\.further$'}
@@ -121,6 +120,7 @@
   cases:
   - {path: '\.columnDefinitions\[[^\]]*\]$', bulkhead: '"priority":1', kubernetes: '^absent$'}
   - {path: '\.cells\.(Age|Node|Reason|Renewed)$', kubernetes: '^absent$'}
+  - {path: '\.cells\.(Storageclassname|Capacity)$', request: /csistoragecapacities, kubernetes: '^absent$'}
 
 - manual: tables always have the version `meta.k8s.io/v1`
   cases:
@@ -136,6 +136,14 @@
 - manual: PersistentVolumeClaims, PersistentVolumes and CRDs have no protection finalizer
   cases:
   - {path: '\.metadata\.finalizers$', bulkhead: '^absent$', kubernetes: '^\["(kubernetes\.io/pvc?-protection|customresourcecleanup[^"]*)"\]$'}
+- manual: VolumeAttributesClasses have no deletion protection
+  cases:
+  - {path: '\.metadata\.finalizers$', bulkhead: '^absent$', kubernetes: '^\["kubernetes\.io/vac-protection"\]$'}
+  - {path: '\.metadata\.deletion\w+$', request: 'DELETE \S*/volumeattributesclasses', bulkhead: '^absent$', diverges: true}
+- manual: Some fields have different field managers than in Kubernetes
+  cases:
+  # The creator of a claim also owns the one of these two fields that it did not write.
+  - {path: '\.fieldsV1\.f:spec\.f:dataSource(Ref)?$', kubernetes: '^absent$'}
 - manual: Pods get no default tolerations
   cases:
   - {path: '\.spec\.tolerations(\[\d\])?$', bulkhead: '^absent$', kubernetes: '^\[?\{"key":"node\.kubernetes\.io/(not-ready|unreachable)"'}

@@ -5,6 +5,7 @@
 mod check;
 mod compare;
 mod exchange;
+mod kube_scheduler;
 mod least_privilege;
 mod random;
 mod report;

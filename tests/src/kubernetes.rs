@@ -9,7 +9,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use rpc::tls::CONTROLLER_NAME;
 use serde_json::json;
 
-use crate::rest::{KubeClient, PORT_OFFSET};
+use crate::rest::{KubeClient, PORT_OFFSET, kubernetes_address};
 use crate::tools::{download_directory, install_conda_packages};
 use crate::{Access, Cluster, wait_for};
 
@@ -26,7 +26,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of lines of each log that are printed after a failure.
 const LOG_LINES: usize = 15;
 
-/// kube-apiserver with one etcd member, on the loopback interface of a cluster's network namespace. Dropping it kills the processes.
+/// Programs of Kubernetes' control plane, in a cluster's network namespace. Dropping it kills the processes.
 pub struct Kubernetes {
     directory: PathBuf,
     access: Access,
@@ -85,6 +85,44 @@ impl Kubernetes {
             reply.is_ok_and(|reply| reply.code == 200).then_some(())
         });
         kubernetes
+    }
+
+    /// Starts only kube-scheduler, with leader election. It binds Bulkhead's pods with this `schedulerName`, and authenticates with `token`.
+    pub fn second_scheduler(cluster: &Cluster, name: &str, token: &str) -> Self {
+        let (directory, access) = (
+            cluster.directory().join("kube-scheduler"),
+            Access::for_admin(cluster),
+        );
+        let server = kubernetes_address(&access, 0).expect("a controller");
+        let configuration = json!({
+            "apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
+            "clientConnection": { "kubeconfig": "kubeconfig" },
+            "leaderElection": { "leaderElect": true },
+            "profiles": [{ "schedulerName": name }],
+        });
+        fs::create_dir(&directory).expect("a directory");
+        for (file, content) in [
+            ("ca.crt", access.ca.clone()),
+            (
+                "kubeconfig",
+                format_kubeconfig(&server.to_string(), &json!({ "token": token })),
+            ),
+            ("configuration", configuration.to_string()),
+        ] {
+            fs::write(directory.join(file), content).expect(file);
+        }
+        let mut kubernetes = Self {
+            directory,
+            access,
+            processes: Vec::new(),
+        };
+        kubernetes.spawn("kube-scheduler", &["--config=configuration", "--secure-port=0"]);
+        kubernetes
+    }
+
+    /// Returns the output of a program.
+    pub fn read_log(&self, program: &str) -> String {
+        fs::read_to_string(self.directory.join(format!("{program}.log"))).expect("a log file")
     }
 
     /// Starts kube-controller-manager and kube-scheduler, and waits until the `default` ServiceAccount exists.
@@ -181,14 +219,8 @@ fn write_credentials(directory: &std::path::Path) -> anyhow::Result<Access> {
     };
     let (server_cert, server_key) = issue(CONTROLLER_NAME, "servers")?;
     let (cert, key) = issue("admin", "system:masters")?;
-    let kubeconfig = json!({
-        "apiVersion": "v1", "kind": "Config", "current-context": "own",
-        "contexts": [{ "name": "own", "context": { "cluster": "own", "user": "admin" } }],
-        "users": [{ "name": "admin", "user": { "client-certificate": "admin.crt", "client-key": "admin.key" } }],
-        "clusters": [{ "name": "own", "cluster": {
-            "server": format!("https://127.0.0.1:{API_PORT}"), "tls-server-name": CONTROLLER_NAME, "certificate-authority": "ca.crt",
-        } }],
-    });
+    let user = json!({ "client-certificate": "admin.crt", "client-key": "admin.key" });
+    let kubeconfig = format_kubeconfig(&format!("127.0.0.1:{API_PORT}"), &user);
     let (ca, token_key) = (authority.pem(), KeyPair::generate()?);
     for (name, content) in [
         ("ca.crt", &ca),
@@ -198,7 +230,7 @@ fn write_credentials(directory: &std::path::Path) -> anyhow::Result<Access> {
         ("admin.key", &key),
         ("token.key", &token_key.serialize_pem()),
         ("token.pub", &token_key.public_key_pem()),
-        ("kubeconfig", &kubeconfig.to_string()),
+        ("kubeconfig", &kubeconfig),
     ] {
         fs::write(directory.join(name), content)?;
     }
@@ -209,4 +241,17 @@ fn write_credentials(directory: &std::path::Path) -> anyhow::Result<Access> {
         cert,
         key,
     })
+}
+
+/// Returns a kubeconfig that trusts the file `ca.crt` beside it.
+fn format_kubeconfig(address: &str, user: &serde_json::Value) -> String {
+    let kubeconfig = json!({
+        "apiVersion": "v1", "kind": "Config", "current-context": "own",
+        "contexts": [{ "name": "own", "context": { "cluster": "own", "user": "own" } }],
+        "users": [{ "name": "own", "user": user }],
+        "clusters": [{ "name": "own", "cluster": {
+            "server": format!("https://{address}"), "tls-server-name": CONTROLLER_NAME, "certificate-authority": "ca.crt",
+        } }],
+    });
+    kubeconfig.to_string()
 }

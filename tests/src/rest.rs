@@ -38,7 +38,7 @@ pub async fn connect_tls(access: &Access) -> anyhow::Result<TlsStream<TcpStream>
 }
 
 /// Returns the address of a member's Kubernetes API.
-fn kubernetes_address(access: &Access, member: usize) -> anyhow::Result<SocketAddr> {
+pub(crate) fn kubernetes_address(access: &Access, member: usize) -> anyhow::Result<SocketAddr> {
     let api: SocketAddr = access.endpoints.get(member).context("no such member")?.parse()?;
     Ok(SocketAddr::new(api.ip(), api.port() - PORT_OFFSET))
 }

@@ -3,8 +3,10 @@
 //! The rules read the state after the request, so a namespace or an IngressClass in the same request counts.
 
 use model::annotations::encryption;
+use model::kinds::dynamic_resources::{ADMIN_ACCESS_LABEL, admin_access_path};
 use model::kinds::service::{LOAD_BALANCER, uses_built_in_balancer};
 use model::pod_security::{ENFORCE, Level, Policy, SETTINGS_NAMESPACE, Standard};
+use model::validate::{Cause, FieldError};
 use model::{Kind, config_rollout, object};
 use proto::Feature;
 use proto::v1::object::Object as Any;
@@ -57,6 +59,7 @@ pub(super) fn check_policies(
                 review.check_tunnel_ports(one, service);
                 review.check_kubelet_port(one, service);
             }
+            Some(Any::ResourceClaim(_) | Any::ResourceClaimTemplate(_)) => review.check_admin_access(one),
             _ => review.check_workload(one),
         }
     }
@@ -81,6 +84,22 @@ struct PolicyCheck<'a> {
 }
 
 impl PolicyCheck<'_> {
+    /// Only a labelled namespace may request devices that other claims use. The spec is immutable, so updates need no check.
+    fn check_admin_access(&mut self, one: &AdmittedItem) {
+        let Some(path) = admin_access_path(&one.object).filter(|_| one.live.is_none()) else {
+            return;
+        };
+        let namespace = self.after.namespace(&object::meta(&one.object).namespace);
+        let label = namespace.and_then(|it| it.metadata.as_ref()?.labels.get(ADMIN_ACCESS_LABEL));
+        if label.is_none_or(|value| value != "true") {
+            let message = format!("requires the label {ADMIN_ACCESS_LABEL}=true on the namespace");
+            self.refusals.push(invalid(
+                one.item,
+                FieldError::with_cause(Cause::Forbidden, path, message),
+            ));
+        }
+    }
+
     fn check_pod(&mut self, one: &AdmittedItem, spec: Option<&PodSpec>) {
         let Some(spec) = spec else { return };
         let live = one.live.as_ref().and_then(object::of::<proto::v1::Pod>);

@@ -1,6 +1,7 @@
 //! Diagnoses objects that wait for a controller outside Bulkhead: a scheduler, a load balancer, or the owner of a scheduling gate.
 
 use model::kinds::service::has_system_class;
+use model::pod_spec::resource_claims::{UNSUPPORTED_MESSAGE, UNSUPPORTED_REASON};
 use model::pod_spec::scheduler::external_scheduler;
 use proto::v1::{Pod, Service};
 
@@ -10,6 +11,11 @@ impl Diagnoser<'_> {
     /// Explains why the built-in scheduler leaves an unbound pod pending.
     pub(crate) fn waits_for_other_scheduler(&self, subject: &str, pod: &Pod) -> Option<Cause> {
         let (meta, spec) = (pod.metadata.as_ref()?, pod.spec.as_ref()?);
+        if !spec.resource_claims.is_empty() {
+            let hint =
+                "remove resourceClaims, and request the device from a device plugin in resources.limits";
+            return Some(cause(Severity::Error, subject, UNSUPPORTED_REASON, UNSUPPORTED_MESSAGE).hint(hint));
+        }
         if !spec.scheduling_gates.is_empty() {
             let gates: Vec<&str> = spec
                 .scheduling_gates

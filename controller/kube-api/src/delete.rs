@@ -27,12 +27,20 @@ const DELETED_IN_TWO_STEPS: [Kind; 5] = [
     Kind::CustomResourceDefinition,
 ];
 /// The other kinds with `ReturnDeletedObject` (Kubernetes, pkg/registry/*/*/storage/storage.go).
-const RETURNED_WHEN_DELETED: [Kind; 5] = [
+const RETURNED_WHEN_DELETED: [Kind; 13] = [
+    Kind::CsiDriver,
+    Kind::CsiNode,
+    Kind::DeviceClass,
     Kind::PodTemplate,
+    Kind::ResourceClaim,
+    Kind::ResourceClaimTemplate,
+    Kind::ResourceQuota,
+    Kind::ResourceSlice,
     Kind::Service,
     Kind::ServiceAccount,
-    Kind::ResourceQuota,
     Kind::StorageClass,
+    Kind::VolumeAttachment,
+    Kind::VolumeAttributesClass,
 ];
 /// The time for which a deleted namespace keeps its content. `kubectl delete -f` deletes a manifest's Namespace first, and reports the
 /// other objects as errors if they are already removed. Kubernetes waits 5 seconds.

@@ -82,9 +82,8 @@ pub(crate) fn cells(object: &Object, now: i64) -> Value {
             ("integer" | "count", Ok(number)) => number.into(),
             _ if matches!(text.as_str(), "" | "-" | NONE | NO_CONTROLLER) => column.placeholder.into(),
             // Unlike the other boolean columns, `Suspend` has the strings `True` and `False`.
-            _ if matches!(column.name.as_str(), "Global-Default" | "AllowVolumeExpansion") => {
-                Value::from(text == "true")
-            }
+            ("boolean", _) if column.name != "Suspend" => Value::from(text == "true"),
+            _ if column.name == "AllowVolumeExpansion" => Value::from(text == "true"),
             _ => text.into(),
         }
     });
@@ -155,8 +154,17 @@ fn kubernetes_only_cell(object: &Object, column: &str, now: i64) -> String {
             let roles = meta.labels.keys().filter_map(|label| label.strip_prefix(ROLE));
             roles.collect::<Vec<_>>().join(",")
         }
+        // Kubernetes shows this value for a FlowSchema without the condition Dangling.
+        (_, "MissingPL") => "?".to_owned(),
         (_, "Container-Runtime") => RUNTIME.to_owned(),
-        (_, "VolumeMode") => "Filesystem".to_owned(),
+        (Some(Any::PersistentVolume(volume)), "VolumeMode") => {
+            let spec = volume.spec.as_ref();
+            spec.map(|spec| spec.volume_mode.clone()).unwrap_or_default()
+        }
+        (Some(Any::PersistentVolumeClaim(claim)), "VolumeMode") => {
+            let spec = claim.spec.as_ref();
+            spec.map(|spec| spec.volume_mode.clone()).unwrap_or_default()
+        }
         (Some(Any::ServiceAccount(account)), "Secrets") => account.secrets.len().to_string(),
         (Some(Any::Job(job)), "Selector") => {
             let Some(selector) = job.spec.as_ref().and_then(|spec| spec.selector.as_ref()) else {

@@ -12,7 +12,7 @@ use model::encoding::level;
 use model::kinds::horizontal_pod_autoscaler::scales_custom_resource;
 use model::kinds::ingress::pattern::has_patterns;
 use model::kinds::pod_disruption_budget::has_no_bounds;
-use model::kinds::resource_quota::counted_crds;
+use model::kinds::resource_quota::{QuotaResource, counted_crds, usage_lines};
 use model::kinds::service::has_system_class;
 use model::{Kind, crd};
 use proto::Feature;
@@ -54,6 +54,9 @@ pub fn for_object(object: &Object) -> u32 {
 fn content_feature(object: &Object) -> Option<Feature> {
     Some(match object.object.as_ref()? {
         Any::ResourceQuota(quota) if counted_crds(quota).next().is_some() => Feature::AnyCreationOrder,
+        Any::ResourceQuota(it) if usage_lines(it).any(|line| counts_claims(line.name)) => {
+            Feature::InactiveKinds
+        }
         Any::Secret(secret) if secret.r#type == model::kinds::secret::TOKEN_TYPE => Feature::SignedTokens,
         Any::Service(it) if it.spec.as_ref().is_some_and(has_system_class) => Feature::AddressPools,
         Any::Service(it) if it.metadata.as_ref().is_some_and(names_api_service) => Feature::ApiAccessObjects,
@@ -66,6 +69,14 @@ fn content_feature(object: &Object) -> Option<Feature> {
         Any::ReplicaSet(_) | Any::ControllerRevision(_) => Feature::OtherControllers,
         _ => return None,
     })
+}
+
+/// Whether a quota's resource counts ResourceClaims, their templates or their devices.
+fn counts_claims(resource: &str) -> bool {
+    match QuotaResource::parse(resource) {
+        Ok(QuotaResource::Objects(kind)) => kind.about().inactive_reason.is_some(),
+        other => matches!(other, Ok(QuotaResource::Devices(_))),
+    }
 }
 
 fn highest_level(features: impl Iterator<Item = Feature>) -> u32 {

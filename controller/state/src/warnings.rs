@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use model::default::SERVICE_ACCOUNT;
-use model::pod_spec::token_volume;
+use model::pod_spec::{resource_claims, token_volume};
 use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::{Object, PodSpec, PolicyRule, RoleRef, Subject, TemplateContent};
@@ -247,6 +247,12 @@ impl WarningContext<'_> {
         let warnings = [
             self.missing_token(namespace, path, spec),
             self.missing_priority_class(path, spec),
+            (!spec.resource_claims.is_empty()).then(|| {
+                (
+                    format!("{path}.resourceClaims"),
+                    resource_claims::UNSUPPORTED_MESSAGE.to_owned(),
+                )
+            }),
             runtime_class::pod_warning(self.state, path, spec),
         ];
         warnings.into_iter().flatten().collect()

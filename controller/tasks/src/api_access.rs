@@ -1,5 +1,5 @@
-//! The leader's loop for the objects through which clients reach, trust and authenticate to the API: the `kubernetes` Service, the
-//! `kube-root-ca.crt` ConfigMaps, token Secrets and CertificateSigningRequests.
+//! The leader's loop for the objects through which clients reach, trust and authenticate to the API: the `kubernetes` Service and
+//! ServiceCIDR, the `kube-root-ca.crt` ConfigMaps, token Secrets and CertificateSigningRequests.
 //!
 //! These objects depend on the CAs and on the members' addresses, which the replicated state lacks, so the pure reconcilers cannot write
 //! them. Each submodule has a `plan` function that returns the next write for one object. The loop calls it after a relevant change,
@@ -8,6 +8,7 @@
 mod certificate_request;
 mod root_ca;
 mod service;
+mod service_cidr;
 mod token_secret;
 
 use std::collections::BTreeMap;
@@ -58,6 +59,7 @@ struct Inputs {
     /// The port on which pods reach the members.
     api_port: Option<u16>,
     revocations: Revocations,
+    schema_level: u32,
 }
 
 /// The state of the loop in one term.
@@ -106,6 +108,7 @@ impl Reconciler {
             | Kind::Secret
             | Kind::ServiceAccount
             | Kind::Service
+            | Kind::ServiceCidr
             | Kind::CertificateSigningRequest),
         ) = change.kind()
         else {
@@ -123,6 +126,7 @@ impl Reconciler {
             Kind::ConfigMap if meta.name != ROOT_CA_CONFIG_MAP => {}
             Kind::Secret if !token_secret::is_token_secret(change.object()) => {}
             Kind::Service if !is_api_service(&key) => {}
+            Kind::ServiceCidr if key != service_cidr::key() => {}
             _ => self.queue.extend([key]),
         }
     }
@@ -134,6 +138,7 @@ impl Reconciler {
             issuing_ca: authorities::id(&authorities.issuing(state.ca_rotation())),
             api_port: session::controllers(node).first().map(|address| address.port()),
             revocations: state.revocations().clone(),
+            schema_level: state.level(),
         };
         if self.inputs.as_ref() == Some(&inputs) {
             return;
@@ -141,7 +146,7 @@ impl Reconciler {
         self.inputs = Some(inputs);
         let namespaces = state.entries(Kind::Namespace, None, None);
         let requests = state.entries(Kind::CertificateSigningRequest, None, None);
-        self.queue.extend([service::key()]);
+        self.queue.extend([service::key(), service_cidr::key()]);
         self.queue
             .extend(namespaces.map(|(key, _)| root_ca::key(key.name())));
         self.queue.extend(token_secret::keys(state, None));
@@ -184,6 +189,7 @@ impl Reconciler {
                 Kind::ConfigMap => root_ca::plan(state, &key, &inputs.root_ca),
                 Kind::Secret => token_secret::plan(state, &key, authorities, now),
                 Kind::Service => service::plan(state, inputs.api_port),
+                Kind::ServiceCidr => service_cidr::plan(state, now),
                 _ => certificate_request::plan(state, &key, authorities, now),
             };
             match plan {

@@ -277,8 +277,8 @@ mod tests {
     #[test]
     fn unsupported_kubernetes_kinds_are_recognized() {
         assert_eq!(
-            Kind::parse("flowschema").unwrap_err().to_string(),
-            "kind FlowSchema is not supported yet"
+            Kind::parse("clustertrustbundle").unwrap_err().to_string(),
+            "kind ClusterTrustBundle is not supported yet"
         );
         for (api_version, kind) in [
             ("coordination.k8s.io/v1alpha2", "LeaseCandidate"),

@@ -8,6 +8,7 @@ pub mod image;
 pub mod pod_resources;
 pub mod references;
 pub mod resize;
+pub mod resource_claims;
 pub mod scheduler;
 pub mod seccomp;
 pub mod sidecar;

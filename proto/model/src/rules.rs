@@ -37,6 +37,31 @@ pub struct KindInfo {
     pub inactive_reason: Option<&'static str>,
 }
 
+impl KindInfo {
+    /// Describes a cluster-scoped kind that administrators write and that has no effect, for the given reason.
+    pub(crate) const fn inactive(
+        api_version: &'static str,
+        plural: &'static str,
+        reason: &'static str,
+    ) -> Self {
+        Self {
+            api_version,
+            plural,
+            short_names: &[],
+            categories: &[],
+            scope: Scope::Cluster,
+            validate_name: crate::name::validate_dns1123_subdomain,
+            created_by: CreatedBy::Users,
+            pruned: true,
+            read_by: BuiltinRole::ClusterAdmin,
+            written_by: BuiltinRole::ClusterAdmin,
+            stored: true,
+            rank: CreationOrder::Referenced,
+            inactive_reason: Some(reason),
+        }
+    }
+}
+
 /// The scope of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {

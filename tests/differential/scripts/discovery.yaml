@@ -24,9 +24,11 @@
   - {send: GET /apis/coordination.k8s.io/v1}
   - {send: GET /apis/discovery.k8s.io/v1}
   - {send: GET /apis/events.k8s.io/v1}
+  - {send: GET /apis/flowcontrol.apiserver.k8s.io/v1}
   - {send: GET /apis/networking.k8s.io/v1}
   - {send: GET /apis/node.k8s.io/v1}
   - {send: GET /apis/policy/v1}
   - {send: GET /apis/rbac.authorization.k8s.io/v1}
+  - {send: GET /apis/resource.k8s.io/v1}
   - {send: GET /apis/scheduling.k8s.io/v1}
   - {send: GET /apis/storage.k8s.io/v1}

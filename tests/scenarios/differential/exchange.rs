@@ -80,10 +80,12 @@ impl Servers {
 
     pub(super) fn run(&self, sequence: &Sequence, rules: &Rules, after: AfterDifference) -> Outcome {
         let namespace = self.create_namespace();
+        let number: u32 = namespace.trim_start_matches("seq").parse().expect("a number");
+        let address = format!("2001:db8::1:{number:x}");
         let mut clients = [&self.bulkhead, &self.kubernetes].map(|api| Client {
             api,
             rules,
-            variables: [("$ns", namespace.clone())].into(),
+            variables: [("$ns", namespace.clone()), ("$address", address.clone())].into(),
             first_object: Value::Null,
         });
         let mut outcome = Outcome::default();
@@ -132,8 +134,8 @@ impl Servers {
 struct Client<'a> {
     api: &'a KubeClient,
     rules: &'a Rules,
-    /// `$ns`, and values from this server's latest responses: `$uid` and `$version` of an object, `$firstVersion` of the first object,
-    /// `$listVersion` and `$continue` of a list.
+    /// The sequence's own `$ns` and IP `$address`, and values from this server's latest responses: `$uid` and `$version` of an object,
+    /// `$firstVersion` of the first object, `$listVersion` and `$continue` of a list.
     variables: BTreeMap<&'static str, String>,
     /// The object with `$firstVersion`.
     first_object: Value,

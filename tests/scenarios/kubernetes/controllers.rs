@@ -3,6 +3,7 @@
 
 mod charts;
 mod external;
+mod inactive;
 mod status;
 mod workloads;
 
@@ -39,6 +40,11 @@ fn external_controllers_take_part() {
 #[test]
 fn manifests_of_charts_behave_as_in_kubernetes() {
     run_checks("manifests_of_charts_behave_as_in_kubernetes", 1, charts::CHECKS);
+}
+
+#[test]
+fn inactive_kinds_are_stored_and_run_no_pod() {
+    run_checks("inactive_kinds_are_stored_and_run_no_pod", 1, inactive::CHECKS);
 }
 
 /// Runs all checks in one cluster, and reports the failures together.

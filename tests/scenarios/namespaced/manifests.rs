@@ -40,8 +40,8 @@ fn invalid_manifests_are_rejected_with_line_and_column() {
         ),
         (
             "not supported",
-            "apiVersion: v1\nkind: FlowSchema\nmetadata:\n  name: web\n".to_owned(),
-            &["bad.yaml:", "FlowSchema"],
+            "apiVersion: v1\nkind: LeaseCandidate\nmetadata:\n  name: web\n".to_owned(),
+            &["bad.yaml:", "LeaseCandidate"],
         ),
         (
             "kubernetes' own field",

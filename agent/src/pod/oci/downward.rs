@@ -155,6 +155,7 @@ mod tests {
             resources: Some(ResourceRequirements {
                 limits: amounts("1500m", "100Mi"),
                 requests: amounts("250m", "1"),
+                ..ResourceRequirements::default()
             }),
             ..Container::default()
         };

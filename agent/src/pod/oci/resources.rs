@@ -412,6 +412,7 @@ mod tests {
             resources: Some(ResourceRequirements {
                 limits: map(limits),
                 requests: map(requests),
+                ..ResourceRequirements::default()
             }),
             ..Container::default()
         }

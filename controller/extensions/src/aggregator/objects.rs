@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use leader::Write;
 use model::kinds::api_service::{self, AUTHENTICATION_CONFIG_MAP, AVAILABLE, SYSTEM_NAMESPACE};
 use model::{Kind, object};
+use proto::Feature;
 use proto::state::v1::Transaction;
 use proto::v1::{ApiService, ApiServiceSpec, Condition, ConfigMap, Object, ObjectMeta};
 use state::key::ObjectKey;
@@ -29,8 +30,11 @@ pub(super) struct ClientAuthorities {
 /// Returns the transactions that create or repair the built-in objects.
 pub(super) fn plan(state: &State, authorities: &ClientAuthorities) -> Vec<Transaction> {
     let mut transactions = Vec::new();
+    // An older member would count the APIService of a newer group as a user's object, and refuse to restore a backup.
+    let newer = [Kind::FlowSchema.group(), Kind::ResourceClaim.group()];
     let wanted = api_service::built_in_versions()
         .into_iter()
+        .filter(|(group, _)| state.supports(Feature::InactiveKinds) || !newer.contains(group))
         .map(local_api_service);
     let missing = wanted.filter(|api| !state.contains(&object::key(api)));
     let missing = Transaction::from_iter(missing.flat_map(|api| {

@@ -31,10 +31,14 @@ const SHARED: [(&str, &[&str]); 4] = [
 
 /// The fields whose type has another name in Kubernetes: the containing type, the field, and that name. It may include the package.
 #[rustfmt::skip]
-const RENAMED_TYPES: [(&str, &str, &str); 19] = [
+const RENAMED_TYPES: [(&str, &str, &str); 32] = [
     ("APIServiceSpec", "service", "ServiceReference"),
+    ("AllocationResult", "nodeSelector", "io.k8s.api.core.v1.NodeSelector"),
+    ("CSIDriverSpec", "tokenRequests", "TokenRequest"),
     ("ControllerRevision", "data", "io.k8s.apimachinery.pkg.runtime.RawExtension"),
     ("CustomResourceValidation", "openAPIV3Schema", "JSONSchemaProps"),
+    ("FlowSchema", "status", "FlowSchemaStatus"),
+    ("FlowSchemaSpec", "priorityLevelConfiguration", "PriorityLevelConfigurationReference"),
     ("IngressLoadBalancerIngress", "ports", "IngressPortStatus"),
     ("IngressLoadBalancerStatus", "ingress", "IngressLoadBalancerIngress"),
     ("IngressStatus", "loadBalancer", "IngressLoadBalancerStatus"),
@@ -45,12 +49,21 @@ const RENAMED_TYPES: [(&str, &str, &str); 19] = [
     ("MetricStatus", "containerResource", "ContainerResourceMetricStatus"),
     ("MetricStatus", "external", "ExternalMetricStatus"),
     ("MetricStatus", "pods", "PodsMetricStatus"),
+    ("OpaqueDeviceConfiguration", "parameters", "io.k8s.apimachinery.pkg.runtime.RawExtension"),
     ("PersistentVolumeClaimSpec", "resources", "VolumeResourceRequirements"),
     ("PodDisruptionBudgetStatus", "conditions", "io.k8s.apimachinery.pkg.apis.meta.v1.Condition"),
     ("PodSpec", "ephemeralContainers", "EphemeralContainer"),
+    ("PolicyRulesWithSubjects", "subjects", "Subject"),
+    ("PriorityLevelConfiguration", "status", "PriorityLevelConfigurationStatus"),
     ("ReplicationController", "status", "ReplicationControllerStatus"),
+    ("ResourceRequirements", "claims", "ResourceClaim"),
+    ("ResourceSliceSpec", "nodeSelector", "io.k8s.api.core.v1.NodeSelector"),
+    ("ServiceCIDRStatus", "conditions", "io.k8s.apimachinery.pkg.apis.meta.v1.Condition"),
     ("ServiceStatus", "conditions", "io.k8s.apimachinery.pkg.apis.meta.v1.Condition"),
+    ("Subject", "group", "GroupSubject"),
+    ("Subject", "user", "UserSubject"),
     ("ValidatingAdmissionPolicyStatus", "conditions", "io.k8s.apimachinery.pkg.apis.meta.v1.Condition"),
+    ("VolumeAttachmentSource", "inlineVolumeSpec", "io.k8s.api.core.v1.PersistentVolumeSpec"),
 ];
 
 /// The fields that have another name in one API version, or that it lacks: the end of the definition's name, the field, and that name.
@@ -86,8 +99,9 @@ const ADDED_FIELDS: [(&str, &[&str], &str); 8] = [
 
 /// Fields with mutually exclusive members. With this patch strategy, `kubectl apply` removes the members that the manifest lacks, including
 /// defaults.
-const RETAIN_KEYS_FIELDS: [(&str, &str, &str); 2] = [
+const RETAIN_KEYS_FIELDS: [(&str, &str, &str); 3] = [
     ("DeploymentSpec", "strategy", "retainKeys"),
+    ("PodSpec", "resourceClaims", "merge,retainKeys"),
     ("PodSpec", "volumes", "merge,retainKeys"),
 ];
 

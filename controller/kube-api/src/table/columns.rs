@@ -18,6 +18,11 @@ pub(super) fn kubernetes_columns(kind: Kind) -> Option<&'static str> {
         Kind::CronJob => {
             "Name,Schedule,Timezone,Suspend:boolean,Active:integer,Last Schedule,Age,Containers*,Images*,Selector*"
         }
+        Kind::CsiDriver => {
+            "Name,AttachRequired:boolean,PodInfoOnMount:boolean,StorageCapacity:boolean,TokenRequests,RequiresRepublish:boolean,Modes,Age"
+        }
+        Kind::CsiNode => "Name,Drivers:integer,Age",
+        Kind::CsiStorageCapacity => "Name,Created At:date",
         Kind::DaemonSet => {
             "Name,Desired:integer,Current:integer,Ready:integer,Up-to-date:integer,Available:integer,Node Selector,Age,Containers*,Images*,Selector*"
         }
@@ -26,7 +31,9 @@ pub(super) fn kubernetes_columns(kind: Kind) -> Option<&'static str> {
         Kind::Event => {
             "Last Seen,Type,Reason,Object,Subobject*,Source*,Message,First Seen*,Count:count*,Name*"
         }
+        Kind::FlowSchema => "Name,PriorityLevel,MatchingPrecedence:count,DistinguisherMethod,Age,MissingPL",
         Kind::HorizontalPodAutoscaler => "Name,Reference,Targets,MinPods,MaxPods:count,Replicas:count,Age",
+        Kind::IpAddress => "Name,ParentRef",
         Kind::Job => "Name,Status,Completions,Duration,Age,Containers*,Images*,Selector*",
         Kind::MutatingAdmissionPolicy => "Name,Mutations:integer,ParamKind,Age",
         Kind::MutatingAdmissionPolicyBinding | Kind::ValidatingAdmissionPolicyBinding => {
@@ -47,13 +54,19 @@ pub(super) fn kubernetes_columns(kind: Kind) -> Option<&'static str> {
         Kind::Pod => "Name,Ready,Status,Restarts,Age,IP*,Node*,Nominated Node*,Readiness Gates*",
         Kind::PodDisruptionBudget => "Name,Min Available,Max Unavailable,Allowed Disruptions:integer,Age",
         Kind::PriorityClass => "Name,Value:integer,Global-Default:boolean,Age,PreemptionPolicy",
+        Kind::PriorityLevelConfiguration => {
+            "Name,Type,NominalConcurrencyShares:count,Queues:count,HandSize:count,QueueLengthLimit:count,Age"
+        }
         Kind::ReplicaSet | Kind::ReplicationController => {
             "Name,Desired:integer,Current:integer,Ready:integer,Age,Containers*,Images*,Selector*"
         }
         Kind::Secret => "Name,Type,Data:count,Age",
         Kind::ServiceAccount => "Name,Secrets:count,Age",
+        Kind::ServiceCidr => "Name,CIDRs,Age",
         Kind::StorageClass => "Name,Provisioner,ReclaimPolicy,VolumeBindingMode,AllowVolumeExpansion,Age",
         Kind::ValidatingAdmissionPolicy => "Name,Validations:integer,ParamKind,Age",
+        Kind::VolumeAttachment => "Name,Attacher,PV,Node,Attached:boolean,Age",
+        Kind::VolumeAttributesClass => "Name,DriverName,Age",
         _ => return None,
     })
 }

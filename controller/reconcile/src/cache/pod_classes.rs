@@ -237,7 +237,9 @@ pub(crate) fn needs_scheduling(pod: &PodRecord) -> bool {
 /// Whether the built-in scheduler binds the pods of a template now. No other scheduler could know the node to which a pod is pinned.
 pub(crate) fn uses_built_in_scheduler(template: &Template, is_pinned: bool) -> bool {
     template.spec().is_none_or(|spec| {
-        spec.scheduling_gates.is_empty() && (is_pinned || external_scheduler(spec).is_none())
+        spec.scheduling_gates.is_empty()
+            && spec.resource_claims.is_empty()
+            && (is_pinned || external_scheduler(spec).is_none())
     })
 }
 

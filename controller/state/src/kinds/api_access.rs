@@ -3,6 +3,7 @@
 //!
 //! Nodes route the Service from the cluster's settings and members. The stored object is only for clients to read.
 
+use model::kinds::service_cidr;
 use model::pod_spec::token_volume::ROOT_CA_CONFIG_MAP;
 use model::{Kind, default};
 use proto::Feature;
@@ -40,5 +41,6 @@ pub(crate) fn exists_in_new_cluster(level: u32, key: &ObjectKey) -> bool {
     let is_root_ca = key.kind == Kind::ConfigMap
         && key.name() == ROOT_CA_CONFIG_MAP
         && system_namespaces(level).contains(&key.namespace());
-    Feature::ApiAccessObjects.is_in(level) && (is_root_ca || is_api_service(key))
+    let is_service_cidr = key.kind == Kind::ServiceCidr && key.name() == service_cidr::DEFAULT_NAME;
+    Feature::ApiAccessObjects.is_in(level) && (is_root_ca || is_service_cidr || is_api_service(key))
 }

@@ -71,7 +71,7 @@ pub struct Version {
 
 impl Version {
     /// With `is_loose`, accepts a `v` prefix, missing components and leading zeros.
-    fn parse(text: &str, is_loose: bool) -> Option<Self> {
+    pub fn parse(text: &str, is_loose: bool) -> Option<Self> {
         let text = text.strip_prefix('v').filter(|_| is_loose).unwrap_or(text);
         let (text, build) = text
             .split_once('+')

@@ -314,8 +314,8 @@ mod tests {
                 "Deployment.spec.replicas has no fields: it is of type integer",
             ),
             (
-                "spec.template.spec.resourceClaims",
-                "Deployment.spec.template.spec.resourceClaims: not supported yet",
+                "spec.template.spec.schedulingGroup",
+                "Deployment.spec.template.spec.schedulingGroup: not supported yet",
             ),
         ] {
             assert_eq!(find(Kind::Deployment, path).unwrap_err().0, message);

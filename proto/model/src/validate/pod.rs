@@ -35,6 +35,7 @@ pub(crate) fn validate_template(errors: &mut Errors, path: &str, template: &PodT
 pub(crate) fn validate_spec(errors: &mut Errors, path: &str, spec: &PodSpec) {
     dns::validate_hostname_and_dns(errors, path, spec);
     crate::pod_spec::scheduler::validate(errors, path, spec);
+    crate::pod_spec::resource_claims::validate(errors, path, spec);
     crate::pod_spec::pod_resources::validate(errors, path, spec);
     if !spec.held_requests.is_empty() {
         errors.add(format!("{path}.heldRequests"), "is set by the cluster: remove it");

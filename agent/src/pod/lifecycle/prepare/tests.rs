@@ -137,6 +137,7 @@ fn resize_during_a_hold_starts_once_with_the_new_size() {
             pod.spec.as_mut().unwrap().containers[0].resources = Some(ResourceRequirements {
                 requests: amounts(),
                 limits: amounts(),
+                ..ResourceRequirements::default()
             });
             pod
         };

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use model::annotations::at_most_once;
+use model::pod_spec::resource_claims::{UNSUPPORTED_MESSAGE, UNSUPPORTED_REASON};
 use model::{Kind, default};
 use proto::Feature;
 use proto::state::v1::{CreatePods, NewPod};
@@ -232,16 +233,24 @@ impl ApplyContext {
 /// Returns the status of a new pod.
 pub(in crate::apply) fn initial_status(spec: &PodSpec) -> CompactStatus {
     // The reason and message are Kubernetes' (pkg/registry/core/pod/strategy.go, `applySchedulingGatedCondition`).
-    let gated = (!spec.scheduling_gates.is_empty()).then(|| Condition {
+    let gated = (
+        "SchedulingGated",
+        "Scheduling is blocked due to non-empty scheduling gates",
+    );
+    let obstacle = match spec.resource_claims.is_empty() {
+        true => (!spec.scheduling_gates.is_empty()).then_some(gated),
+        false => Some((UNSUPPORTED_REASON, UNSUPPORTED_MESSAGE)),
+    };
+    let scheduled = obstacle.map(|(reason, message)| Condition {
         r#type: "PodScheduled".to_owned(),
         status: "False".to_owned(),
-        reason: "SchedulingGated".to_owned(),
-        message: "Scheduling is blocked due to non-empty scheduling gates".to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
         ..Condition::default()
     });
     CompactStatus::new(&PodStatus {
         phase: "Pending".to_owned(),
-        conditions: gated.into_iter().collect(),
+        conditions: scheduled.into_iter().collect(),
         qos_class: qos::compute_qos_class(spec).to_owned(),
         ..Default::default()
     })

@@ -96,6 +96,20 @@ const CLUSTER_ROLES: &[(&str, &[Rule])] = &[
             ("policy", "poddisruptionbudgets", READ, ""),
             ("authentication.k8s.io", "tokenreviews", "create", ""),
             ("authorization.k8s.io", "subjectaccessreviews", "create", ""),
+            ("core", "pods/finalizers", "update", ""),
+            (
+                "storage.k8s.io",
+                "csidrivers csinodes csistoragecapacities volumeattachments",
+                READ,
+                "",
+            ),
+            ("resource.k8s.io", "deviceclasses resourceslices", READ, ""),
+            (
+                "resource.k8s.io",
+                "resourceclaims resourceclaims/status",
+                "get list patch update watch",
+                "",
+            ),
         ],
     ),
     (
