@@ -6,6 +6,7 @@ mod autoscaler;
 mod certificate;
 mod config_rollout;
 mod cron_job;
+mod csi;
 mod deletion;
 mod disruption_budget;
 mod gateway;
@@ -154,6 +155,7 @@ impl Diagnoser<'_> {
             Some(Any::AcmeCertificate(it)) => vec![self.diagnose_automatic_certificate(it)],
             Some(Any::PersistentVolumeClaim(claim)) => self.diagnose_claim(claim),
             Some(Any::PersistentVolume(volume)) => self.diagnose_volume(volume),
+            Some(Any::VolumeAttachment(it)) => self.diagnose_attachment(&object::display(object), it),
             Some(Any::PodDisruptionBudget(budget)) => self.diagnose_disruption_budget(budget),
             Some(Any::ResourceQuota(quota)) => self.diagnose_quota(quota),
             Some(Any::HorizontalPodAutoscaler(autoscaler)) => self.diagnose_autoscaler(autoscaler),

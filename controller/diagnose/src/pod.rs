@@ -36,8 +36,10 @@ impl Diagnoser<'_> {
             causes.extend(self.node_problems(node));
             causes.extend(
                 self.diagnose_volumes_on_lost_node(pod)
+                    .or_else(|| self.diagnose_failover(&subject, pod))
                     .or_else(|| self.diagnose_stateful_pod_on_lost_node(pod)),
             );
+            causes.extend(self.pending_attachments(&subject, pod));
         }
         if let Some(isolated) = condition(&status.conditions, "Isolated").filter(|it| it.status == "False") {
             causes.push(
@@ -353,6 +355,12 @@ fn pod_name(subject: &str) -> &str {
 fn scheduling_hint(message: &str, node: &str) -> String {
     if message.starts_with("lack memory") || message.starts_with("lack cpu") {
         "lower resources.requests, remove other pods, or add a node".to_owned()
+    } else if message.starts_with("without the CSI driver") || message.starts_with("with an earlier mount") {
+        format!("check that the driver's node plugin is running on {node}")
+    } else if message.starts_with("lack CSIStorageCapacity") {
+        "`ctl get csistoragecapacities -A` shows the capacity that the driver reports".to_owned()
+    } else if message.starts_with("at the max volume count") {
+        "remove other pods with volumes of this driver, or add a node".to_owned()
     } else if message.starts_with("cordoned") {
         format!("`ctl uncordon {node}` makes it schedulable again")
     } else if message.starts_with("not ready") {

@@ -36,6 +36,9 @@ impl Diagnoser<'_> {
         if let Some(why) = self.state.hold_reason(claim) {
             return vec![cause(Severity::Error, &subject, "AwaitsData", why)];
         }
+        if let Some(causes) = self.diagnose_csi_claim(&subject, claim) {
+            return causes;
+        }
         if claim.status.as_ref().is_some_and(|status| status.phase == BOUND) {
             let volume = claim.spec.as_ref().map_or("", |spec| &spec.volume_name);
             return match self.volume_named(volume) {
@@ -134,6 +137,9 @@ impl Diagnoser<'_> {
         let claim = format!("pvc/{} in {}", owner.name, owner.namespace);
         if let Some(staged) = StagedVolume::from_volume(volume) {
             return vec![self.replacement(&subject, &staged)];
+        }
+        if let Some(causes) = self.diagnose_csi_volume(&subject, volume) {
+            return causes;
         }
         match (meta.deletion_timestamp.is_some(), phase) {
             (true, _) if meta.name.starts_with(RETIRED_PREFIX) => {

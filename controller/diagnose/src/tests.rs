@@ -17,6 +17,7 @@ use testkit_state::{TestState, node_report};
 
 use super::*;
 
+mod csi_volumes;
 mod deletions;
 mod workloads;
 

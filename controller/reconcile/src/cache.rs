@@ -196,6 +196,9 @@ impl Reconciler {
             .filter(|(name, lease)| is_live(old.get(*name)) != is_live(Some(*lease)));
         for name in gone.chain(other.map(|(name, _)| name)) {
             self.triggers.keys.insert(ObjectKey::new(Kind::Node, "", name));
+            if is_live(new.get(name)) == Some(false) {
+                self.triggers.csi.record_node(name);
+            }
         }
         self.leases = liveness.leases;
         self.is_any_lost = self.leases.values().any(|lease| *lease != Lease::Live);

@@ -13,6 +13,7 @@
 
 mod address_pool;
 mod admission_policy;
+mod attach_detach;
 mod config_rollout;
 mod crd;
 mod cron_job;
@@ -114,6 +115,10 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     Controller {
         kinds: &[Kind::PersistentVolumeClaim, Kind::PersistentVolume],
         reconcile: storage::reconcile,
+    },
+    Controller {
+        kinds: &[Kind::PersistentVolume],
+        reconcile: attach_detach::reconcile,
     },
     Controller {
         kinds: &[Kind::Deployment],

@@ -7,6 +7,7 @@
 //! The filters for single nodes are in [`state::fit`]; [`explain`] reports why no node fits a pod.
 
 mod claims;
+mod csi;
 mod host_port;
 mod image_locality;
 mod inter_pod;
@@ -17,6 +18,7 @@ mod reason;
 pub mod relocation;
 
 pub(crate) use claims::{VolumeReservations, has_exclusive_claim, select_node_for_claims};
+pub use csi::has_csi_driver;
 pub(crate) use host_port::{host_port_rejection, reject_pod};
 pub(crate) use inter_pod::{InterPodConstraints, affects_constraints};
 pub(crate) use node_index::NodeIndex;
@@ -84,6 +86,29 @@ pub(crate) fn explain_with_claims<'a>(
         let nodes = Vec::new();
         Some(vec![NodeReason { nodes, message }])
     };
+    if let Some(filtered) = reach.as_ref().ok().and_then(|reach| reach.filtered.as_ref()) {
+        let requested = template.spec().map_or("", |spec| spec.node_name.as_str());
+        let named = pinned.unwrap_or(requested);
+        let allowed = nodes.filter(|(name, _)| filtered.allowed.contains(*name));
+        let mut reasons = RejectedNodes::collect(allowed, template, constraints, pinned)?.messages();
+        reasons.extend(filtered.rejected.iter().map(|(message, nodes)| {
+            NodeReason {
+                nodes: nodes
+                    .iter()
+                    .filter(|name| named.is_empty() || *name == named)
+                    .cloned()
+                    .collect(),
+                message: message.clone(),
+            }
+        }));
+        reasons.retain(|reason| !reason.nodes.is_empty());
+        return match reasons.is_empty() {
+            true => alone(format!(
+                "the pod's volumes are not available on node {named}, which it requests"
+            )),
+            false => Some(reasons),
+        };
+    }
     let only = match reach {
         Err(why) => return alone(why.clone()),
         Ok(ClaimPlacement {

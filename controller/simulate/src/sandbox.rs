@@ -1,5 +1,7 @@
 //! A copy of the cluster in simulated time: the state, the leader's loop, the leases, and agents whose pods always start.
 
+mod csi;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
@@ -36,6 +38,10 @@ pub(crate) struct Sandbox<'a> {
     lost: BTreeMap<String, i64>,
     /// The pods whose agents have a report to send, by the time of that report.
     reports: BTreeSet<(i64, ObjectKey)>,
+    /// The nodes whose `volumesInUse` may be outdated.
+    nodes_with_changed_claims: BTreeSet<String>,
+    /// The pods that cannot start until a volume is attached.
+    unattached_pods: BTreeSet<ObjectKey>,
     steps: usize,
     is_cancelled: &'a dyn Fn() -> bool,
 }
@@ -59,6 +65,8 @@ impl<'a> Sandbox<'a> {
             reconciler: Reconciler::from_settled_state(state, liveness(state, &lost, now), now),
             lost,
             reports: terminating.map(|key| (now + STOP_MS, key.clone())).collect(),
+            nodes_with_changed_claims: BTreeSet::new(),
+            unattached_pods: BTreeSet::new(),
             steps: 0,
             is_cancelled,
         }
@@ -130,6 +138,7 @@ impl<'a> Sandbox<'a> {
             self.now = self.now.max(due);
             self.send_reports()?;
             self.run_turn()?;
+            self.run_csi_drivers()?;
         }
     }
 
@@ -221,6 +230,13 @@ impl<'a> Sandbox<'a> {
 
     /// Passes a pod that must start or stop to its agent. Pods that were bound before the simulation keep their readiness.
     fn deliver(&mut self, change: &Change) {
+        if let BeforeAfter::Pod { before, after, .. } = change.before_after()
+            && let Some(pod) = after
+                .or(before)
+                .filter(|pod| pod.template.has_claims && pod.is_bound())
+        {
+            self.nodes_with_changed_claims.insert(pod.node.to_string());
+        }
         let BeforeAfter::Pod {
             key,
             before,
@@ -246,6 +262,10 @@ impl<'a> Sandbox<'a> {
         {
             let pod = self.state.records().get(&key).and_then(|record| record.pod());
             let pod = pod.filter(|pod| pod.is_bound() && !self.is_lost(&pod.node));
+            if pod.is_some_and(|pod| !must_stop(pod) && self.awaits_attachment(&key, pod)) {
+                self.unattached_pods.insert(key);
+                continue;
+            }
             pods.extend(pod.map(|pod| agent_report(pod)));
         }
         if pods.is_empty() {

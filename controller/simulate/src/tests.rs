@@ -7,7 +7,7 @@ use reconcile::{Lease, NodeLiveness, Reconciler};
 use rpc::v1::{ApplyItem, ApplyRequest, SimulatedNodes, SimulationReport};
 use state::rbac::ADMINS;
 use state::record::timestamp;
-use testkit_state::TestState;
+use testkit_state::{TestState, csi};
 
 use super::*;
 
@@ -36,6 +36,8 @@ impl Cluster {
             let cpus = proto::v1::Quantity { text: "2".to_owned() };
             status.allocatable.insert("cpu".to_owned(), cpus);
             state.execute(testkit_state::join(node));
+            let report = csi::report(&state, name, &[]);
+            state.write(proto::state::v1::operation::Operation::ReportCsi(report));
         }
         let mut state = state.into_state();
         // A full reconcile creates the default objects and marks the nodes ready.
@@ -234,6 +236,25 @@ fn each_kind_of_pod_has_its_own_fate_on_a_lost_node() {
         assert!(report.pods[0].reason.contains(reason), "{report:?}");
         assert_eq!(report.volumes.len(), usize::from(reason == "its volume"));
     }
+}
+
+#[test]
+fn csi_volume_follows_a_drain_and_needs_proof_after_a_node_loss() {
+    let set = workload("StatefulSet", "db", 1, csi::POD_VOLUMES);
+    let cluster = Cluster::with(&[csi::VOLUME, csi::CLAIM, &set]);
+    assert_eq!(
+        pods(&cluster.predict("", drain_n1())),
+        ["db Drained Running n1>n2"]
+    );
+    let report = cluster.predict("", lose(&["n1"]));
+    assert_eq!(pods(&report), ["db NodeLost Unreachable! n1>n1"]);
+    assert!(report.pods[0].reason.contains("out-of-service"), "{report:?}");
+    assert_eq!(
+        pods(&cluster.predict(csi::REVOKING_DRIVER, lose(&["n1"]))),
+        ["db NodeLost Running n1>n2"]
+    );
+    let report = cluster.apply(&csi::pod("second", "nodeName: n2,"));
+    assert_eq!(pods(&report), ["second Created Pending! >n2"]);
 }
 
 #[test]

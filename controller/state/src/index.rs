@@ -28,6 +28,7 @@ use crate::kinds::crds;
 use crate::kinds::disruption_budgets::Budgets;
 use crate::kinds::pod_cidr::first_address;
 use crate::kinds::services::ServiceIndex;
+use crate::kinds::storage::index::StorageIndex;
 use crate::record::{PodRecord, Record, Template, controller_ref};
 use crate::select::RequestedNodes;
 use crate::store::State;
@@ -64,6 +65,8 @@ pub(crate) struct Indices {
     pub(crate) admission_policies: Policies,
     /// The capacity of each node.
     pub(crate) node_infos: NodeInfos,
+    /// The users and attachments of volumes.
+    pub(crate) storage: StorageIndex,
 }
 
 impl Indices {
@@ -85,6 +88,7 @@ impl Indices {
             definitions,
             admission_policies: policies,
             node_infos: slots,
+            storage,
         } = self;
         services.update(key, old, new);
         requested_nodes.update(key, old, new);
@@ -95,6 +99,7 @@ impl Indices {
         crds::update_index(definitions, key, new);
         admission_policies::update_index(policies, key, new);
         slots.update(key, new);
+        storage.update(key, old, new);
     }
 }
 

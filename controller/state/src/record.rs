@@ -54,6 +54,8 @@ pub struct Template {
     pub(crate) level: u32,
     /// The pods are at-most-once: one is replaced only after it is known to have stopped.
     pub fenced: bool,
+    /// The pods have PersistentVolumeClaims.
+    pub has_claims: bool,
     /// Affinity and spread constraints, if any.
     pub constraints: Option<Box<SchedulingConstraints>>,
     /// The encoded size of the content.
@@ -88,6 +90,10 @@ impl Template {
                 .metadata
                 .as_ref()
                 .is_some_and(|meta| at_most_once::is_requested(&meta.annotations)),
+            has_claims: content
+                .spec
+                .as_ref()
+                .is_some_and(crate::kinds::storage::has_claims),
             hash: hasher.finish(),
             content,
             requests,

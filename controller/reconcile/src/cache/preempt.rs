@@ -102,16 +102,11 @@ impl Reconciler {
         if !state.supports(Feature::Preemption) || (is_hopeless && self.nominated.is_empty()) {
             return;
         }
-        let none = ClaimPlacement::default();
         let reach = reach.as_ref().ok();
         let ask = PlacementRequest {
             template,
             pinned: shape.pinned.as_deref(),
-            allowed_nodes: reach
-                .unwrap_or(&none)
-                .restriction
-                .as_ref()
-                .map(|only| &only.nodes),
+            allowed_nodes: reach.and_then(ClaimPlacement::allowed_nodes),
             siblings: Vec::new(),
         };
         let mut bonds = InterPodConstraints::build(state, &self.classes, &mut self.nodes, shape);

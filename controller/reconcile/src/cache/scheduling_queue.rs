@@ -380,7 +380,7 @@ impl Reconciler {
                 let ask = PlacementRequest {
                     template: &shape.template,
                     pinned: shape.pinned.as_deref(),
-                    allowed_nodes: reach.restriction.as_ref().map(|only| &only.nodes),
+                    allowed_nodes: reach.allowed_nodes(),
                     siblings: beside,
                 };
                 nodes.choose(&ask, &mut bonds, count)

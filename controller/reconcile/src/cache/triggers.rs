@@ -14,6 +14,9 @@
 //! | a namespace or ServiceAccount is created or deleted, or a Service changes | the namespace's workloads |
 //! | a PriorityClass, or a Service with node ports | all workloads |
 //! | a claim, volume or StorageClass | the object, pods that wait for claims, and the StatefulSet that may own the claim |
+//! | a pod with claims, a VolumeAttachment, a CSIDriver, or a node's loss or `volumesInUse` | the affected CSI volumes |
+//! | a CSINode or CSIStorageCapacity | pods that wait for claims |
+//! | a pending pod of another scheduler | its claims |
 //! | a VolumeRestore | pods that wait for claims |
 //! | a volume is unbound, or a StorageClass changes | all claims |
 //! | a ResourceQuota or its usage | the namespace's workloads that a quota blocks |
@@ -30,6 +33,7 @@
 //! | an AddressPool, a Service or a node | also the objects that `controllers/service/pool_triggers.rs` lists |
 //! | a Gateway API object, an object that one refers to, or the ingress addresses | the affected classes, Gateways and routes |
 
+mod csi;
 mod objects;
 
 use std::collections::{BTreeSet, HashMap};
@@ -43,6 +47,8 @@ use state::fit::NodeInfo;
 use state::key::ObjectKey;
 use state::kinds::gateways;
 use state::kinds::pod_ordinal;
+use state::kinds::storage::claim_keys;
+use state::kinds::storage::external::awaits_external_scheduler;
 use state::record::{PodRecord, controller_ref};
 use state::{BeforeAfter, Change, State};
 
@@ -95,6 +101,7 @@ pub(super) struct Triggers {
     /// Unbound claims may get volumes now.
     has_storage_changed: bool,
     pools: controllers::PoolTriggers,
+    pub(super) csi: csi::CsiTriggers,
 }
 
 impl Triggers {
@@ -108,6 +115,7 @@ impl Triggers {
         let places = places && self.quota_namespaces.is_empty();
         sets && more
             && places
+            && self.csi.is_empty()
             && !self.has_ownership_changed
             && !self.is_role_changed
             && !self.has_pod_admission_changed
@@ -120,6 +128,7 @@ impl Triggers {
     fn take_due(&mut self, state: &State) -> BTreeSet<ObjectKey> {
         let mut due = std::mem::take(&mut self.keys);
         self.pools.resolve(state, &mut due);
+        std::mem::take(&mut self.csi).resolve(state, &mut due);
         if self.is_role_changed {
             let roles = state.entries(Kind::ClusterRole, None, None);
             due.extend(
@@ -260,7 +269,13 @@ impl Reconciler {
             for pod in sides().filter(|pod| pod.is_bound()) {
                 self.triggers.loads.push(pod.node.clone());
                 self.pending.pod_moved(|| ClassKey::for_pod(key, pod));
+                if pod.template.has_claims {
+                    self.triggers.csi.record_pod(key, pod);
+                }
             }
+        }
+        if let Some(pod) = after.filter(|pod| awaits_external_scheduler(pod)) {
+            self.triggers.keys.extend(claim_keys(key, pod));
         }
         if let Some(pod) = after.filter(|pod| needs_scheduling(pod))
             && !(is_class_same && before.is_some_and(needs_scheduling))
@@ -419,6 +434,10 @@ impl Reconciler {
         };
         if verdict != self.replacement {
             for (name, _) in lost() {
+                for volume in state.csi_volumes_on(name) {
+                    self.queue
+                        .add(ObjectKey::new(Kind::PersistentVolume, "", volume.name), self.now);
+                }
                 self.queue.add(ObjectKey::new(Kind::Node, "", name), self.now);
             }
             self.replacement = verdict;

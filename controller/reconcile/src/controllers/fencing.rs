@@ -9,7 +9,7 @@ use state::record::PodRecord;
 
 /// The time that a kill may take, in milliseconds: one second until the kernel kills a monitor that has not acted, plus a margin for a busy
 /// machine.
-const KILL_MARGIN_MS: i64 = 2_500;
+pub(super) const KILL_MARGIN_MS: i64 = 2_500;
 /// The clocks of a node and a leader drift apart by less than a quarter of the elapsed time. The kernel limits rate adjustments to 10 %
 /// (adjtimex(2): `tick` from 9,000 to 11,000), and 11 / 9 is less than 5 / 4.
 pub const CLOCK_DRIFT_DIVISOR: u32 = 4;

@@ -11,7 +11,8 @@ use proto::v1::{Condition, Node, NodeStatus, ObjectMeta, Taint};
 use state::event::{self, EventSubject, PendingEvent};
 use state::fields::conditions;
 use state::key::ObjectKey;
-use state::kinds::nodes::{NODE_STATUS_UNKNOWN, is_lost};
+use state::kinds::nodes::{NODE_STATUS_UNKNOWN, is_lost, out_of_service_taint};
+use state::kinds::storage::attachments::Failover;
 use state::record::{PodRecord, controller_ref, millis};
 
 use super::{
@@ -21,6 +22,10 @@ use super::{
 
 /// Nodes lost within this time count as lost together, probably by one cause such as a switch or the leader's own network.
 const MASS_LOSS_WINDOW_MS: i64 = 60_000;
+
+/// The longest wait before a CSI driver revokes the access of a pod that is not at-most-once: the fence of the default grace period. The
+/// lost node does not terminate such a pod, so a longer grace period would only prolong the outage.
+const REVOCATION_DELAY_MS_MAX: i64 = 40_000;
 
 /// The reason of a pod that is unready because its node is lost.
 const NODE_LOST: &str = "NodeLost";
@@ -67,6 +72,10 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         drift_ms,
     } = *lease
     {
+        // The removals trigger another reconcile for the remaining pods.
+        if remove_out_of_service_pods(&mut result, view, key, node) {
+            return result;
+        }
         let since = lost_since(node).unwrap_or(since);
         // An at-most-once pod is removed only while the node is marked lost. The node is marked ready before it gets a new lease, so a
         // late removal fails its precondition.
@@ -78,6 +87,7 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         let version = node.metadata.as_ref().map_or("", |meta| &meta.resource_version);
         for (pod_key, pod) in stopped {
             if !should_remove(&mut result, view, pod_key, pod, since) {
+                mark_unready(&mut result, view, pod_key, pod);
                 continue;
             }
             remove(
@@ -92,9 +102,48 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     result
 }
 
+/// Removes the pods of a node that an operator has declared powered off, except running pods that tolerate the taint. Returns whether it
+/// removes a pod.
+fn remove_out_of_service_pods(
+    result: &mut ReconcileResult,
+    view: &ReconcileContext,
+    key: &ObjectKey,
+    node: &Node,
+) -> bool {
+    let taint = out_of_service_taint(node).filter(|_| view.state.supports(Feature::OutOfServiceTaint));
+    let Some((taint, meta)) = taint.zip(node.metadata.as_ref()) else {
+        return false;
+    };
+    let earlier_steps = result.steps.len();
+    for (pod_key, pod) in view.state.unfinished_pods_on(key.name()) {
+        let until = tolerated_until(taint, pod, millis(taint.time_added.as_ref()));
+        if pod.deleted.is_some() || until.is_some_and(|until| until <= view.now) {
+            remove(
+                result,
+                vec![expect_version(key, &meta.resource_version)],
+                pod_key,
+                pod,
+                view.now,
+            );
+        } else {
+            result.requeue(until);
+        }
+    }
+    result.steps.len() > earlier_steps
+}
+
+/// Returns how long after the expiry of its node's lease a pod is fenced; `None` if its replacement needs no fence.
+fn required_fence_ms(view: &ReconcileContext, key: &ObjectKey, pod: &PodRecord) -> Option<i64> {
+    if pod.may_run_fenced() {
+        return Some(fencing::fence_delay_ms(pod));
+    }
+    let is_revocable = matches!(view.state.failover(key, pod), Failover::Revocable { .. });
+    is_revocable.then(|| fencing::fence_delay_ms(pod).min(REVOCATION_DELAY_MS_MAX))
+}
+
 type Pods<'a> = Vec<(&'a ObjectKey, &'a PodRecord)>;
 
-/// Splits the pods of a node whose lease expired at least `past_ms` ago into at-most-once pods that have certainly stopped, and the rest.
+/// Splits the pods of a node whose lease expired at least `past_ms` ago into pods whose fence has expired, and the rest.
 fn partition_fenced<'a>(
     view: &ReconcileContext<'a>,
     result: &mut ReconcileResult,
@@ -104,12 +153,14 @@ fn partition_fenced<'a>(
     let pods = view.state.pod_records_on(node);
     let pods = pods.map(|(key, pod)| (key, pod.as_ref()));
     pods.filter(|(_, pod)| !pod.awaits_finalizers())
-        .partition(|(_, pod)| {
-            let left = fencing::fence_delay_ms(pod) - past_ms;
-            if pod.may_run_fenced() && left > 0 {
+        .partition(|(key, pod)| {
+            let Some(left) = required_fence_ms(view, key, pod).map(|delay| delay - past_ms) else {
+                return false;
+            };
+            if left > 0 {
                 result.requeue(Some(view.now.saturating_add(left)));
             }
-            pod.may_run_fenced() && left <= 0
+            left <= 0
         })
 }
 
@@ -302,7 +353,13 @@ fn should_remove(
     pod: &PodRecord,
     since: i64,
 ) -> bool {
-    if pod.ordinal.is_some() && !pod.template.fenced && !pod.status.finished {
+    let loses_all_claims = match view.state.failover(key, pod) {
+        // A replacement could not use the volume, whereas this pod continues if its node returns. Only a forced deletion overrides that.
+        Failover::Unproven(_) if pod.grace_seconds != Some(0) => return false,
+        Failover::Unproven(_) | Failover::Unaffected => false,
+        Failover::Revocable { covers_all_claims } => covers_all_claims,
+    };
+    if pod.ordinal.is_some() && !pod.template.fenced && !loses_all_claims && !pod.status.finished {
         return false;
     }
     let owner = controller_ref(pod.template.owners()).map(|owner| owner.kind.as_str());
@@ -341,10 +398,15 @@ fn handle_pod_on_lost_node(
     pod: &PodRecord,
     since: i64,
 ) {
-    if should_remove(result, view, key, pod, since) && !pod.may_run_fenced() {
+    if should_remove(result, view, key, pod, since) && required_fence_ms(view, key, pod).is_none() {
         remove(result, Vec::new(), key, pod, view.now);
-        return;
+    } else {
+        mark_unready(result, view, key, pod);
     }
+}
+
+/// Sets the `Ready` condition of a pod that stays on a lost node.
+fn mark_unready(result: &mut ReconcileResult, view: &ReconcileContext, key: &ObjectKey, pod: &PodRecord) {
     let reported = || {
         let conditions = pod.status.decoded().conditions;
         conditions::get(&conditions, "Ready").is_some_and(|ready| ready.reason == NODE_LOST)

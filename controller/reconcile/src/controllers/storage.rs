@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::kinds::persistent_volume::node_name;
+use model::kinds::persistent_volume_claim::BIND_COMPLETED;
 use model::{Kind, object};
 use proto::Feature;
 use proto::state::v1::operation::Operation as Op;
@@ -36,6 +37,11 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
     };
     if !record.is_terminating() {
         if let Some(claim) = record.typed::<PersistentVolumeClaim>() {
+            if let Some(completed) = complete_for_kube_scheduler(state, key, claim) {
+                let seen = claim.metadata.as_ref().map_or("", |meta| &meta.resource_version);
+                result.put(key, seen, object::from(completed));
+                return result;
+            }
             match state.external_provisioning(claim) {
                 Some(Provisioning::NeedsVolume(class)) => request_volume(&mut result, key, claim, class),
                 Some(Provisioning::NeedsNode(_)) => {}
@@ -54,7 +60,9 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         // stays on its disk.
         _ => state.volume(key.name()).is_some_and(|volume| {
             let is_node_there = node_name(volume).is_some_and(|node| state.node(node).is_some());
-            !(storage::is_bound(volume) || storage::needs_data_deletion(volume) && is_node_there)
+            !(storage::is_bound(volume)
+                || state.is_attached(volume)
+                || storage::needs_data_deletion(volume) && is_node_there)
         }),
     };
     if can_remove && record.finalizers().is_empty() {
@@ -65,6 +73,25 @@ pub(super) fn reconcile(view: &ReconcileContext, key: &ObjectKey) -> ReconcileRe
         result.add_operation(Op::Remove(remove), Vec::new());
     }
     result
+}
+
+/// Adds the fields without which kube-scheduler does not schedule a claim's pod: the default class, which is otherwise written at binding,
+/// or the annotation that a claim lacks if an earlier release has bound it. Returns `None` if the claim needs no change.
+fn complete_for_kube_scheduler(
+    state: &State,
+    key: &ObjectKey,
+    claim: &PersistentVolumeClaim,
+) -> Option<PersistentVolumeClaim> {
+    let mut completed = state.has_external_consumer(key).then(|| claim.clone())?;
+    let spec = completed.spec.as_mut()?;
+    if state.bound_volume(claim).is_some() {
+        let annotations = &mut completed.metadata.as_mut()?.annotations;
+        let annotation = annotations.entry(BIND_COMPLETED.to_owned());
+        annotation.or_insert_with(|| "yes".to_owned());
+    } else if spec.volume_name.is_empty() {
+        spec.storage_class_name = Some(state.class_of(claim)?.metadata.as_ref()?.name.clone());
+    }
+    (completed != *claim).then_some(completed)
 }
 
 /// Annotates a claim for its external provisioner, which finds the class only through `storageClassName`.
@@ -133,7 +160,10 @@ fn bind(
         let is_allowed = allowed.as_ref().is_none_or(|allowed| allowed.contains(*node));
         offer.class.is_some() && is_allowed && view.state.supports(Feature::OtherControllers)
     });
-    if !offer.is_immediate && selected.is_none() {
+    // kube-scheduler selects an existing volume by writing its claimRef, and then waits for the binding.
+    let best = offer.candidates.first().and_then(|volume| volume.spec.as_ref());
+    let is_reserved = best.is_some_and(|it| it.claim_ref.is_some()) && view.state.has_external_consumer(key);
+    if !offer.is_immediate && !is_reserved && selected.is_none() {
         return;
     }
     let node = match (offer.orphan, selected) {

@@ -16,6 +16,7 @@ use state::key::ObjectKey;
 use state::kinds::storage::external::Provisioning;
 use state::kinds::storage::{self, ClaimPlacement, NodeRestriction};
 
+use super::csi::CsiReservations;
 use crate::controllers::{Step, expect_version};
 
 /// The claims and volumes that the bindings of one turn take.
@@ -25,6 +26,7 @@ pub(crate) struct VolumeReservations {
     claims: BTreeSet<ObjectKey>,
     /// Names of existing volumes that get their claim in this turn.
     volumes: BTreeSet<String>,
+    csi: CsiReservations,
 }
 
 /// An unbound claim that existing volumes match.
@@ -40,6 +42,17 @@ impl VolumeReservations {
     /// Returns the nodes that a pod's claims allow, or the reason why they allow none. Returns `None` if the answer depends on a
     /// binding of this turn: the pod then waits for the next turn.
     pub(crate) fn claim_placement(
+        &self,
+        state: &State,
+        pod: &ObjectKey,
+        spec: &PodSpec,
+    ) -> Option<Result<ClaimPlacement, String>> {
+        let placement = self.data_placement(state, pod, spec)?;
+        Some(placement.and_then(|placement| self.csi.filter(state, pod, spec, placement)))
+    }
+
+    /// Like [`Self::claim_placement`], but considers only the location of the volumes.
+    fn data_placement(
         &self,
         state: &State,
         pod: &ObjectKey,
@@ -95,6 +108,7 @@ impl VolumeReservations {
         self.volumes.extend(volumes.map(str::to_owned));
         let exclusive = claims(state, pod, spec).filter(|(_, claim)| is_exclusive(state, claim));
         self.claims.extend(exclusive.map(|(key, _)| key));
+        self.csi.reserve(state, pod, spec, node);
     }
 
     /// Predicts the existing volumes that the state machine will bind to these claims on a node, by choosing in the same order as it does.

@@ -12,6 +12,7 @@ mod ca_rotation;
 mod claims;
 mod config_rollout;
 mod cron_job;
+mod csi;
 mod daemon_set;
 mod deletion;
 mod deployment;

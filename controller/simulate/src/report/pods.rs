@@ -9,6 +9,7 @@ use state::State;
 use state::fields::conditions;
 use state::fit::NodeInfo;
 use state::key::ObjectKey;
+use state::kinds::storage::attachments::Failover;
 use state::record::PodRecord;
 
 use super::{replacement_pause, shorten};
@@ -197,6 +198,12 @@ impl Describer<'_> {
         if self.sandbox.is_lost(&pod.record.node) {
             return (Outcome::Unreachable, self.unreachable_reason(pod));
         }
+        if self.sandbox.awaits_attachment(pod.key, pod.record) {
+            return (
+                Outcome::Pending,
+                "its CSI volume is attached to another node".to_owned(),
+            );
+        }
         let blocker = self.sandbox.journal.blocked.get(pod.key);
         let Some(blocker) = blocker.filter(|_| self.cause(pod).is_none()) else {
             return (Outcome::Running, String::new());
@@ -243,6 +250,8 @@ impl Describer<'_> {
             "no controller replaces it"
         } else if state.has_node_local_data(key, record) {
             "its volume is on the lost node"
+        } else if matches!(state.failover(key, record), Failover::Unproven(_)) {
+            "the lost node may still write to its CSI volume, until it gets the out-of-service taint"
         } else if replacement_pause(state, &record.node).is_some() {
             "no pod is replaced while most nodes are lost"
         } else if record.ordinal.is_some() && !record.template.fenced {

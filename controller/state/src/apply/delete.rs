@@ -222,6 +222,7 @@ impl ApplyContext {
     /// Removes an object without waiting for an agent or for dependents. Finalizers still keep it, but a pod then counts as finished.
     pub(super) fn remove(&mut self, key: &ObjectKey, uid: &str) -> Result<(), Rejection> {
         let mut record = self.find(key, uid)?;
+        self.check_detach(key, &record)?;
         if key.kind == Kind::Namespace {
             // A namespace whose deletion began before it became protected is removed, and then recreated.
             if namespaces::is_immortal(self.state.level(), key.name()) && !record.is_terminating() {

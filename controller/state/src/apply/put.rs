@@ -221,6 +221,7 @@ impl ApplyContext {
             return self.create_pod(key, pod);
         }
         self.check_claim_limits(key, object, None)?;
+        self.check_attach(key, object)?;
         let mut object = object.clone();
         object::set_type_meta(&mut object);
         let meta = object::meta_mut(&mut object);
@@ -319,6 +320,7 @@ impl ApplyContext {
         }
         self.store(key.clone(), new);
         self.expand_volume(key);
+        self.announce_csi_expansion(key, old);
         self.erase_if_finalized(key, &before.finalizers);
         Ok(())
     }

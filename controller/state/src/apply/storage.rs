@@ -1,13 +1,14 @@
 //! Binds PersistentVolumeClaims to volumes, and releases or deletes volumes after their claims.
 
+mod attachments;
 mod replace;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::kinds::persistent_volume::{HOSTNAME, is_provisioned, node_name, provisioned_path};
-use model::kinds::persistent_volume_claim::{BOUND, SELECTED_NODE_ANNOTATION};
+use model::kinds::persistent_volume_claim::{BIND_COMPLETED, BOUND, SELECTED_NODE_ANNOTATION};
 use model::kinds::storage_class;
-use model::{Kind, object};
+use model::{Kind, csi, object};
 use proto::Feature;
 use proto::state::v1::BindClaim;
 use proto::v1::persistent_volume_spec::Source;
@@ -47,7 +48,7 @@ impl ApplyContext {
                 );
             }
         }
-        Ok(())
+        self.check_stale_mounts(pod, spec, node)
     }
 
     /// Creates the claims of a new pod's ephemeral volumes. The pod owns them, so they are deleted after it.
@@ -172,6 +173,10 @@ impl ApplyContext {
             meta.annotations
                 .insert(SELECTED_NODE_ANNOTATION.to_owned(), home.to_owned());
         }
+        if self.state.supports(Feature::BindCompleted) {
+            meta.annotations
+                .insert(BIND_COMPLETED.to_owned(), "yes".to_owned());
+        }
         let of_volume = volume.spec.get_or_insert_default();
         of_volume.claim_ref = Some(ObjectReference {
             kind: Kind::PersistentVolumeClaim.as_str().to_owned(),
@@ -189,6 +194,9 @@ impl ApplyContext {
         BOUND.clone_into(&mut status.phase);
         status.access_modes.clone_from(&of_volume.access_modes);
         status.capacity.clone_from(&of_volume.capacity);
+        status
+            .current_volume_attributes_class_name
+            .clone_from(&of_volume.volume_attributes_class_name);
         BOUND.clone_into(&mut volume.status.get_or_insert_default().phase);
         for object in [object::from(volume), object::from(claim)] {
             if let Some(key) = ObjectKey::from_object(&object) {
@@ -222,10 +230,19 @@ impl ApplyContext {
             let annotations = &mut claim.metadata.get_or_insert_default().annotations;
             annotations.insert(SELECTED_NODE_ANNOTATION.to_owned(), home.to_owned());
         }
+        if self.state.supports(Feature::BindCompleted)
+            && let Some(value) = object::meta(old).annotations.get(BIND_COMPLETED)
+        {
+            let annotations = &mut claim.metadata.get_or_insert_default().annotations;
+            annotations.insert(BIND_COMPLETED.to_owned(), value.clone());
+        }
         let size = requested_size(&claim);
         if size != requested_size(before) {
             self.check_expandable(volume)?;
-            claim.status.get_or_insert_default().capacity = size;
+            // The resizer of a CSI driver, or the node, sets the capacity after the expansion.
+            if csi::source(volume).is_none() {
+                claim.status.get_or_insert_default().capacity = size;
+            }
         }
         *new = object::from(claim);
         Ok(())
@@ -254,12 +271,12 @@ impl ApplyContext {
     }
 
     fn check_expandable(&self, volume: &PersistentVolume) -> Result<(), Rejection> {
-        if !is_provisioned(volume) {
+        if !is_provisioned(volume) && csi::source(volume).is_none() {
             let message = "the size cannot change: its volume was not provisioned by Bulkhead";
             return reject(RejectionReason::Forbidden, message);
         }
         let name = volume.spec.as_ref().map_or("", |spec| &spec.storage_class_name);
-        if self.state.allows_expansion(name) {
+        if self.state.allows_expansion(volume) {
             return Ok(());
         }
         reject(
@@ -281,6 +298,9 @@ impl ApplyContext {
         else {
             return;
         };
+        if csi::source(&volume).is_some() {
+            return;
+        }
         let size = claim.status.as_ref().map(|status| status.capacity.clone());
         let spec = volume.spec.get_or_insert_default();
         if let Some(size) = size.filter(|size| *size != spec.capacity) {
@@ -294,6 +314,21 @@ impl ApplyContext {
             {
                 self.resend_pods_with_claim(&node, &owner);
             }
+        }
+    }
+
+    /// Resends the pods of a CSI volume whose capacity has changed, so that their nodes expand the file system.
+    pub(super) fn announce_csi_expansion(&mut self, key: &ObjectKey, old: &Object) {
+        let resized = object::of::<PersistentVolume>(old).and_then(|before| {
+            let volume = self.state.volume(key.name())?;
+            (storage::capacity_bytes(volume) != storage::capacity_bytes(before)).then_some(volume)
+        });
+        let Some(volume) = resized else { return };
+        let pods = self.state.csi_volume(volume).into_iter().flat_map(|it| it.pods());
+        let nodes = BTreeSet::from_iter(pods.map(|(_, pod)| pod.node.clone()));
+        let claim = claim_ref_of(volume);
+        for node in nodes {
+            self.resend_pods_with_claim(&node, &claim);
         }
     }
 
@@ -316,9 +351,10 @@ impl ApplyContext {
         let Some(mut volume) = volume else { return Ok(()) };
         RELEASED.clone_into(&mut volume.status.get_or_insert_default().phase);
         let stays = storage::is_retained(&volume);
+        let is_attached = self.state.is_attached(&volume);
         let meta = volume.metadata.get_or_insert_default();
         let volume_key = ObjectKey::new(Kind::PersistentVolume, "", &meta.name);
-        if stays && meta.deletion_timestamp.is_some() && meta.finalizers.is_empty() {
+        if stays && !is_attached && meta.deletion_timestamp.is_some() && meta.finalizers.is_empty() {
             self.erase(&volume_key); // the data stays on the disk
             return Ok(());
         }
@@ -336,6 +372,9 @@ impl ApplyContext {
         };
         if storage::is_bound(volume) {
             return reject(RejectionReason::Conflict, format!("{key} belongs to a claim"));
+        }
+        if self.state.is_attached(volume) {
+            return reject(RejectionReason::Conflict, format!("{key} has a VolumeAttachment"));
         }
         if !record.finalizers().is_empty() {
             return reject(
@@ -494,6 +533,7 @@ fn new_volume(
             volume_mode: mode.unwrap_or_default(),
             claim_ref: None, // set at binding
             mount_options: Vec::new(),
+            volume_attributes_class_name: None,
         }),
         metadata: Some(ObjectMeta {
             name: format!("pvc-{claim_uid}"),

@@ -65,8 +65,13 @@ impl ApplyContext {
             .filter(|_| !command.actor.is_empty())
             .and_then(history_key);
         // Pods have no history: they are numerous and nearly immutable. Leases are renewed every few seconds and would evict useful
-        // entries.
-        let Some(key) = about.filter(|key| !matches!(key.kind, Kind::Pod | Kind::Lease)) else {
+        // entries, and so would the writes of CSI sidecars.
+        let Some(key) = about.filter(|key| {
+            !matches!(
+                key.kind,
+                Kind::Pod | Kind::Lease | Kind::VolumeAttachment | Kind::CsiStorageCapacity
+            )
+        }) else {
             return self.apply_operation(operation, command);
         };
         let record = |state: &State| {
@@ -175,6 +180,7 @@ impl ApplyContext {
             Some(Op::Discard(discard)) => self.discard(discard),
             Some(Op::BindClaim(bind)) => self.bind_claim(bind),
             Some(Op::ReplaceVolume(replace)) => self.replace_volume(replace),
+            Some(Op::ReportCsi(report)) => self.apply_csi_report(report),
             Some(Op::Evict(evict)) => self.evict(evict),
             Some(Op::Preempt(preempt)) => self.preempt(preempt),
             Some(Op::GiveUp(give_up)) => self.terminate_and_keep(give_up),
@@ -221,6 +227,11 @@ impl ApplyContext {
         let gates = pod.template.spec().map(|spec| &spec.scheduling_gates);
         if gates.is_some_and(|gates| !gates.is_empty()) {
             return reject(RejectionReason::Conflict, format!("{key} has schedulingGates"));
+        }
+        let claims = pod.template.spec().map(|spec| &spec.resource_claims);
+        if claims.is_some_and(|claims| !claims.is_empty()) {
+            let why = model::pod_spec::resource_claims::UNSUPPORTED_MESSAGE;
+            return reject(RejectionReason::Conflict, format!("{key} cannot be bound: {why}"));
         }
         if let Some(pinned) = &pod.pinned_node
             && **pinned != *name
@@ -365,6 +376,7 @@ fn history_key(operation: &Op) -> Option<ObjectKey> {
         Op::Scale(scale) => ObjectKey::from_proto(scale.key.as_ref()?),
         Op::Bind(_) | Op::SetStatus(_) | Op::Remove(_) => None,
         Op::CreatePods(_) | Op::Discard(_) | Op::BindClaim(_) | Op::Evict(_) => None,
+        Op::ReportCsi(_) => None,
         Op::Preempt(_) | Op::GiveUp(_) | Op::WriteStatus(_) | Op::ReplaceVolume(_) => None,
     }
 }

@@ -1,6 +1,7 @@
 //! Facts about a stored Node that both apply and the reconcilers need.
 
-use proto::v1::Node;
+use model::csi::OUT_OF_SERVICE_TAINT;
+use proto::v1::{Node, Taint};
 
 use crate::fields::conditions;
 
@@ -15,6 +16,14 @@ const INTERNAL_IP: &str = "InternalIP";
 pub fn is_lost(node: &Node) -> bool {
     let conditions = node.status.as_ref().map_or(&[][..], |status| &status.conditions);
     conditions::get(conditions, "Ready").is_some_and(|ready| ready.reason == NODE_STATUS_UNKNOWN)
+}
+
+/// Returns the taint that declares a lost node powered off. On a node that sends heartbeats, the declaration is evidently false.
+pub fn out_of_service_taint(node: &Node) -> Option<&Taint> {
+    let mut taints = node.spec.as_ref()?.taints.iter();
+    taints
+        .find(|taint| taint.key == OUT_OF_SERVICE_TAINT)
+        .filter(|_| is_lost(node))
 }
 
 /// Returns the address at which a node serves LoadBalancers, unless the node is not ready or is excluded.

@@ -4,19 +4,21 @@
 //! mount it run on that node. A node deletes a volume's data while the PersistentVolume is terminating and unbound ([`needs_data_deletion`]).
 //! The object itself is the request, so there is no separate list that could be incomplete.
 
+pub mod attachments;
 pub mod binding_options;
 pub mod external;
+pub(crate) mod index;
 mod operations;
 pub mod reattach;
 pub mod replacement;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::Kind;
 use model::kinds::persistent_volume::{RETAIN, is_provisioned, node_name};
 use model::kinds::persistent_volume_claim::{BOUND, READ_WRITE_ONCE_POD, STORAGE};
-use model::quantity;
 use model::selector::NodeMatcher;
+use model::{csi, quantity};
 use proto::state::v1::Key;
 use proto::v1::persistent_volume_spec::Source as VolumeSource;
 use proto::v1::volume::Source;
@@ -37,6 +39,25 @@ pub struct ClaimPlacement {
     pub restriction: Option<NodeRestriction>,
     /// A claim is bound together with the pod, so other pods that mount it must follow to the same node.
     pub binds_claim: bool,
+    /// Set by the scheduler if some of those nodes cannot provide a CSI volume now.
+    pub filtered: Option<FilteredNodes>,
+}
+
+impl ClaimPlacement {
+    /// Returns the nodes on which the pod may be scheduled; `None` for all nodes.
+    pub fn allowed_nodes(&self) -> Option<&BTreeSet<String>> {
+        let filtered = self.filtered.as_ref().map(|nodes| &nodes.allowed);
+        filtered.or(self.restriction.as_ref().map(|only| &only.nodes))
+    }
+}
+
+/// The result of checking nodes for a pod's CSI volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FilteredNodes {
+    /// The nodes that can provide all volumes.
+    pub allowed: BTreeSet<String>,
+    /// The other nodes, by reason.
+    pub rejected: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The nodes that have the data of a claim.
@@ -72,6 +93,27 @@ pub fn claim_names(spec: &PodSpec, pod: &str) -> BTreeSet<String> {
         .iter()
         .filter_map(|volume| claim_name_of(volume, pod));
     names.collect()
+}
+
+/// Returns the keys of a pod's claims.
+pub fn claim_keys(key: &ObjectKey, pod: &PodRecord) -> Vec<ObjectKey> {
+    let names = pod
+        .template
+        .spec()
+        .into_iter()
+        .flat_map(|spec| claim_names(spec, key.name()));
+    names
+        .map(|name| ObjectKey::new(Kind::PersistentVolumeClaim, key.namespace(), &name))
+        .collect()
+}
+
+/// Returns the names of the claims that outlive a pod.
+fn lasting_claim_names(spec: &PodSpec, pod: &str) -> impl Iterator<Item = String> {
+    let lasting = spec
+        .volumes
+        .iter()
+        .filter(|volume| !matches!(volume.source, Some(Source::Ephemeral(_))));
+    lasting.filter_map(move |volume| claim_name_of(volume, pod))
 }
 
 /// Whether pods of a template have claims.
@@ -226,6 +268,11 @@ impl State {
         let meta = claim.metadata.as_ref();
         let (namespace, name) = meta.map_or(("", ""), |meta| (&meta.namespace, &meta.name));
         let volume = self.bound_volume(claim);
+        if volume.and_then(csi::source).is_some() {
+            // The topology labels of a pod's node may have changed since its binding.
+            let key = ObjectKey::new(Kind::PersistentVolumeClaim, namespace, name);
+            return self.indices.storage.pods_by_claim.get(key).collect();
+        }
         let nodes = volume.map_or_else(BTreeSet::new, |volume| match self.volume_nodes(volume) {
             Some(nodes) => nodes,
             None => self.by_node.keys().map(|node| node.to_string()).collect(),
@@ -242,14 +289,15 @@ impl State {
         let Some(spec) = pod.template.spec() else {
             return false;
         };
-        let lasting = spec
-            .volumes
-            .iter()
-            .filter(|volume| !matches!(volume.source, Some(Source::Ephemeral(_))));
-        let mut names = lasting.filter_map(|volume| claim_name_of(volume, key.name()));
-        names.any(|name| {
+        lasting_claim_names(spec, key.name()).any(|name| {
             let claim = self.claim(key.namespace(), &name);
             let volume = claim.and_then(|claim| self.bound_volume(claim));
+            // A CSI driver for local disks identifies the node by a topology label of its own.
+            if let Some(volume) = volume.filter(|volume| csi::source(volume).is_some()) {
+                return self
+                    .volume_nodes(volume)
+                    .is_some_and(|nodes| nodes.iter().all(|node| node == pod.node.as_str()));
+            }
             volume
                 .and_then(node_name)
                 .is_some_and(|home| home == pod.node.as_str())
@@ -300,6 +348,7 @@ impl State {
                     }));
                     continue;
                 }
+                Some(VolumeSource::Csi(_)) => continue, // the node's session describes it
                 Some(VolumeSource::Local(local)) if !is_provisioned(bound) => local.path.clone(),
                 Some(VolumeSource::Local(_)) | None => String::new(),
             };

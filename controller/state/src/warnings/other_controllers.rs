@@ -11,7 +11,7 @@ use super::{FieldWarning, template_spec};
 use crate::store::State;
 
 pub(super) fn warnings(state: &State, applied: &Object) -> impl Iterator<Item = FieldWarning> {
-    pending_warning(applied)
+    pending_warning(state, applied)
         .into_iter()
         .chain(missing_owners(state, applied))
         .chain(discarded_endpoints(state, applied))
@@ -24,19 +24,16 @@ fn discarded_endpoints(state: &State, applied: &Object) -> Option<FieldWarning> 
     })
 }
 
-fn pending_warning(applied: &Object) -> Option<FieldWarning> {
+fn pending_warning(state: &State, applied: &Object) -> Option<FieldWarning> {
     let kind = object::try_kind(applied)?;
     match applied.object.as_ref()? {
-        Any::StorageClass(class) if storage_class::is_external(class) => {
+        Any::StorageClass(class)
+            if storage_class::is_external(class) && state.csi_driver(&class.provisioner).is_none() =>
+        {
             let provisioner = &class.provisioner;
-            let message = match storage_class::is_csi(class) {
-                true => format!(
-                    "{provisioner} is a CSI driver, and CSI is not supported: claims of this class stay pending"
-                ),
-                false => format!(
-                    "{provisioner} is not built in: claims of this class are pending until it creates their volumes"
-                ),
-            };
+            let message = format!(
+                "{provisioner} is not built in: claims of this class are pending until it creates their volumes"
+            );
             Some(("provisioner".to_owned(), message))
         }
         Any::Service(service) => {

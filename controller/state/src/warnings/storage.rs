@@ -2,13 +2,14 @@
 
 use model::annotations::at_most_once;
 use model::kinds::stateful_set::mount_claims;
-use model::object;
+use model::{Kind, object};
 use proto::v1::object::Object as Any;
 use proto::v1::volume::Source;
 use proto::v1::{Deployment, Object, PersistentVolumeClaim, PodTemplateSpec, StatefulSet};
 
 use super::FieldWarning;
 use crate::kinds::storage;
+use crate::kinds::storage::external::Provisioning;
 use crate::store::State;
 
 /// The access mode of claims that pods share on purpose.
@@ -23,7 +24,7 @@ pub(super) fn warnings(state: &State, applied: &Object) -> Vec<FieldWarning> {
             let template = deployment.spec.as_ref().and_then(|spec| spec.template.as_ref());
             let found = [
                 shared_during_rollout(state, namespace, deployment),
-                needless_fence(template),
+                needless_fence(state, template),
             ];
             found.into_iter().flatten().collect()
         }
@@ -42,12 +43,18 @@ fn stateful_set_warnings(state: &State, set: &StatefulSet) -> Vec<FieldWarning> 
     let mut template = spec.template.clone().unwrap_or_default();
     let pods = template.spec.get_or_insert_default();
     mount_claims(pods, &spec.volume_claim_templates, str::to_owned);
-    found.chain(needless_fence(Some(&template))).collect()
+    found.chain(needless_fence(state, Some(&template))).collect()
 }
 
 /// Warns about a claim that cannot be bound. Without a cluster, the existing classes and volumes are unknown.
 fn pending_claim(state: &State, path: &str, claim: &PersistentVolumeClaim) -> Option<FieldWarning> {
     state.settings()?;
+    // Every new claim of an installed CSI driver waits briefly for its provisioner.
+    if let Some(Provisioning::NeedsVolume(class)) = state.external_provisioning(claim)
+        && state.csi_driver(&class.provisioner).is_some()
+    {
+        return None;
+    }
     let why = state.claim_pending_reason(claim)?;
     Some((
         format!("{path}.storageClassName"),
@@ -84,10 +91,14 @@ fn shared_during_rollout(state: &State, namespace: &str, deployment: &Deployment
 }
 
 /// Warns about an at-most-once pod with data on one node. It cannot run twice anyway, so the fence only reduces its availability.
-fn needless_fence(template: Option<&PodTemplateSpec>) -> Option<FieldWarning> {
+fn needless_fence(state: &State, template: Option<&PodTemplateSpec>) -> Option<FieldWarning> {
     let template = template?;
     let annotations = &template.metadata.as_ref()?.annotations;
     if !at_most_once::is_requested(annotations) || !storage::has_claims(template.spec.as_ref()?) {
+        return None;
+    }
+    // The claims may not exist yet, and a CSI volume can move to another node.
+    if state.entries(Kind::CsiNode, None, None).next().is_some() {
         return None;
     }
     let message = "the pod's data is on one node, so it never runs twice; the annotation only terminates it when no controller is \

@@ -53,6 +53,10 @@ pub(super) fn local_volume(
 /// Checks that the built-in provisioner can create the volume of a claim that is not bound.
 pub(super) fn check_provisionable(state: &State, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
     let name = claim.metadata.as_ref().map_or("", |meta| &meta.name);
+    if state.external_provisioning(claim).is_some() {
+        let message = format!("pvc/{name}: its StorageClass must have the provisioner bulkhead.io/local");
+        return Err(Failure::Permanent(message));
+    }
     let options = state.binding_options(claim);
     let options = options.map_err(|why| Failure::Wait(format!("pvc/{name}: {why}")))?;
     let why = match options.class {

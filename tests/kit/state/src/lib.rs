@@ -3,6 +3,8 @@
 //! Start at [`TestState`], whose commands must succeed. A test that expects rejections, or that observes every outcome, builds its commands
 //! with the free functions and applies them itself.
 
+pub mod csi;
+
 use std::ops::{Deref, DerefMut};
 
 use model::{Kind, default, object, read};

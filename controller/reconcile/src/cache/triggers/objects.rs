@@ -96,6 +96,9 @@ impl Reconciler {
             ..
         } = change;
         let triggers = &mut self.triggers;
+        if triggers.csi.record(key, [before, after]) {
+            self.pending.claims_changed();
+        }
         match key.kind {
             Kind::Node if storage::reattach::affects_claims(before, after) => {
                 self.pending.claims_changed();
@@ -115,9 +118,21 @@ impl Reconciler {
                 }
             }
             Kind::PersistentVolume => {
-                self.pending.claims_changed();
-                let volume = after.and_then(object::of::<PersistentVolume>);
-                triggers.has_storage_changed |= volume.is_some_and(|volume| !storage::is_bound(volume));
+                let unbound = after
+                    .and_then(object::of::<PersistentVolume>)
+                    .filter(|volume| !storage::is_bound(volume));
+                // A driver's provisioner reserves each volume for one claim.
+                let from_driver = unbound.filter(|volume| model::csi::source(volume).is_some());
+                match from_driver.and_then(|volume| volume.spec.as_ref()?.claim_ref.as_ref()) {
+                    Some(claim) => {
+                        triggers.keys.insert(ObjectKey::new(
+                            Kind::PersistentVolumeClaim,
+                            &claim.namespace,
+                            &claim.name,
+                        ));
+                    }
+                    None => triggers.has_storage_changed |= unbound.is_some(),
+                }
             }
             Kind::VolumeRestore => self.pending.claims_changed(),
             Kind::StorageClass => {

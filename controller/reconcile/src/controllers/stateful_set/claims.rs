@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use model::kinds::persistent_volume::is_provisioned;
 use model::kinds::persistent_volume_claim::requested_bytes;
 use model::kinds::stateful_set::deletes_claims;
 use model::{Kind, object};
@@ -163,9 +162,6 @@ impl StatefulSetSync<'_> {
     fn can_expand(&self, claim: &PersistentVolumeClaim) -> bool {
         let state = self.view.state;
         let volume = state.bound_volume(claim);
-        volume.is_none_or(|volume| {
-            let class = volume.spec.as_ref().map_or("", |spec| &spec.storage_class_name);
-            is_provisioned(volume) && state.allows_expansion(class)
-        })
+        volume.is_none_or(|volume| state.allows_expansion(volume))
     }
 }

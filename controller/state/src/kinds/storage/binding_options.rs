@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use model::kinds::persistent_volume::is_provisioned;
 use model::kinds::persistent_volume_claim::{STORAGE, requested_bytes};
 use model::kinds::storage_class::{
     IMPLIED_NAME, implied_class, is_default, is_external, is_immediate, provisions_volumes,
 };
 use model::selector::Labels;
-use model::{Kind, quantity};
+use model::{Kind, csi, quantity};
 use proto::Feature;
 use proto::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, StorageClass};
 
@@ -84,6 +85,13 @@ impl State {
         let mut there = self.matching_volumes(claim, spec, class_name);
         // A provisioned volume has no labels, so it cannot match a selector.
         let makes = class.filter(|class| provisions_volumes(class) && spec.selector.is_none());
+        let unsupported = makes.and(csi::field_requiring_driver(spec));
+        if let Some(field) = unsupported.filter(|_| there.is_empty()) {
+            return Err(ClaimError(format!(
+                "the built-in provisioner of the StorageClass {class_name} does not support its spec.{field}: use the class of a CSI driver"
+            )));
+        }
+        let makes = makes.filter(|_| unsupported.is_none());
         let external = class.filter(|class| is_external(class));
         let external_class = match external
             .filter(|_| there.is_empty())
@@ -148,15 +156,26 @@ impl State {
             .or_else(|| self.default_storage_class())
     }
 
+    /// Returns the StorageClass that a claim names, or the default class.
+    pub fn class_of(&self, claim: &PersistentVolumeClaim) -> Option<&StorageClass> {
+        self.storage_class(self.class_name(claim.spec.as_ref()?)?)
+    }
+
     fn class_name<'a>(&'a self, spec: &'a PersistentVolumeClaimSpec) -> Option<&'a str> {
         let named = spec.storage_class_name.as_deref();
         named.or_else(|| self.default_storage_class())
     }
 
-    /// Whether claims of a class may be expanded. A deleted class allows it.
-    pub fn allows_expansion(&self, class: &str) -> bool {
-        self.storage_class(class)
-            .is_none_or(|class| class.allow_volume_expansion)
+    /// Whether the claim of a volume may be expanded. A deleted class allows that only for a volume of the built-in provisioner.
+    pub fn allows_expansion(&self, volume: &PersistentVolume) -> bool {
+        let class = volume
+            .spec
+            .as_ref()
+            .and_then(|spec| self.storage_class(&spec.storage_class_name));
+        match csi::source(volume) {
+            Some(_) => class.is_some_and(|class| class.allow_volume_expansion),
+            None => is_provisioned(volume) && class.is_none_or(|class| class.allow_volume_expansion),
+        }
     }
 
     fn storage_class(&self, name: &str) -> Option<&StorageClass> {
@@ -201,6 +220,9 @@ impl State {
                 "the volume {name} is reserved for another claim: remove its spec.claimRef to reuse its data"
             ));
         }
+        if let Some(field) = mismatched_field(volume, claim) {
+            return Err(format!("the volume {name} has a different {field}"));
+        }
         Ok(volume)
     }
 
@@ -216,6 +238,8 @@ impl State {
             .as_ref()
             .map(|selector| Labels::from_selector(selector).ok());
         let wanted = requested_bytes(spec).unwrap_or(0);
+        // Only a volume that was created for such a claim has the requested data.
+        let has_data_source = spec.data_source.is_some() || spec.data_source_ref.is_some();
         let volumes = self.entries(Kind::PersistentVolume, None, None);
         let volumes = volumes.filter_map(|(_, record)| record.typed::<PersistentVolume>());
         let fitting = volumes.filter_map(|volume| {
@@ -234,6 +258,8 @@ impl State {
                     .iter()
                     .all(|mode| of.access_modes.contains(mode))
                 && is_selected
+                && mismatched_field(volume, claim).is_none()
+                && (of.claim_ref.is_some() || !has_data_source)
                 && is_free(volume, claim);
             fits.then_some(((of.claim_ref.is_none(), size, &meta.name), volume))
         });
@@ -262,6 +288,16 @@ impl State {
             }
         }
     }
+}
+
+/// Returns a field that must be equal in a volume and its claim, but differs.
+fn mismatched_field(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
+    let (volume, claim) = (volume.spec.as_ref()?, claim.spec.as_ref()?);
+    if (volume.volume_mode == csi::BLOCK) != (claim.volume_mode == csi::BLOCK) {
+        return Some("volumeMode");
+    }
+    (volume.volume_attributes_class_name() != claim.volume_attributes_class_name())
+        .then_some("volumeAttributesClassName")
 }
 
 /// Whether a volume is unreserved, or reserved for this claim.

@@ -8,8 +8,11 @@ use std::collections::BTreeSet;
 
 use model::kinds::persistent_volume_claim::SELECTED_NODE_ANNOTATION;
 use model::kinds::storage_class::{allows_node, is_immediate};
+use model::pod_spec::scheduler::external_scheduler;
 use proto::v1::{PersistentVolumeClaim, StorageClass};
 
+use crate::key::ObjectKey;
+use crate::record::PodRecord;
 use crate::store::State;
 
 /// The progress of a claim that needs a volume from an external provisioner.
@@ -21,7 +24,18 @@ pub enum Provisioning<'a> {
     NeedsVolume(&'a StorageClass),
 }
 
+/// Whether a pod has claims and waits for another scheduler to bind it.
+pub fn awaits_external_scheduler(pod: &PodRecord) -> bool {
+    pod.template.has_claims && !pod.is_bound() && pod.template.spec().and_then(external_scheduler).is_some()
+}
+
 impl State {
+    /// Whether a pod that waits for another scheduler uses this claim.
+    pub fn has_external_consumer(&self, claim: &ObjectKey) -> bool {
+        let mut pods = self.indices.storage.external_pods_by_claim.get(claim.clone());
+        pods.next().is_some()
+    }
+
     /// Returns the existing node that a scheduler has selected for a claim.
     pub fn selected_node<'a>(&self, claim: &'a PersistentVolumeClaim) -> Option<&'a str> {
         let name = claim
@@ -56,15 +70,8 @@ impl State {
 
 /// Explains why a claim waits for its provisioner.
 pub(super) fn waiting_reason(class: &StorageClass) -> String {
-    let provisioner = &class.provisioner;
-    match model::kinds::storage_class::is_csi(class) {
-        true => format!(
-            "its provisioner {provisioner} is a CSI driver, and CSI is not supported: use a StorageClass with the provisioner \
-             bulkhead.io/local"
-        ),
-        false => format!(
-            "the external provisioner {provisioner} has not created its volume yet: check that the provisioner is running, and the claim's \
-             events"
-        ),
-    }
+    format!(
+        "the external provisioner {} has not created its volume yet: check that the provisioner is running, and the claim's events",
+        class.provisioner
+    )
 }

@@ -241,6 +241,7 @@ pub fn foreign_volume_reason(volume: &PersistentVolume) -> Option<String> {
     let place = match volume.spec.as_ref().and_then(|spec| spec.source.as_ref()) {
         _ if is_provisioned(volume) => return None,
         Some(Source::Nfs(_)) => "an NFS export, which every node can mount",
+        Some(Source::Csi(_)) => "a CSI volume, whose data only its driver can copy or snapshot",
         Some(Source::HostPath(_)) => "a hostPath",
         Some(Source::Local(_)) | None => "a local directory that Bulkhead did not provision",
     };

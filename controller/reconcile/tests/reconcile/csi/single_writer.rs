@@ -1,0 +1,178 @@
+//! Random interleavings of late commands, lost nodes, slow agents and a slow attacher never give the disk a second writer.
+
+use std::sync::LazyLock;
+
+use proptest::prelude::*;
+use proptest::sample::{Index, select};
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+use proto::state::v1::Command;
+use proto::state::v1::command::Kind as Body;
+use proto::v1::object::Object as Any;
+
+use super::*;
+
+/// The initial states: a StatefulSet's pod writes on n1, with an ordinary and with a revoking driver.
+static WORLDS: LazyLock<[World; 2]> = LazyLock::new(|| {
+    let set = workload("StatefulSet");
+    [
+        World::new(&[VOLUME, CLAIM, &set]),
+        World::new(&[REVOKING_DRIVER, VOLUME, CLAIM, &set]),
+    ]
+});
+
+#[derive(Clone, Debug)]
+enum Event {
+    /// Time passes, and only some parties run.
+    Run {
+        seconds: u32,
+        agents: [bool; 3],
+        has_attacher: bool,
+    },
+    /// A leader proposes its commands, which are applied later.
+    Delay,
+    Deliver(Index),
+    ChangeLeader,
+    AddPod(&'static str),
+    DeletePod {
+        pod: Index,
+        is_forced: bool,
+    },
+    Partition(&'static str),
+    OutOfService(&'static str),
+    Restore(&'static str),
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let node = || select(NODES.to_vec());
+    let is_running = || prop::bool::weighted(0.7);
+    let run = (
+        select(vec![1, 1, 2, 3, 12, 55]),
+        prop::array::uniform3(is_running()),
+        is_running(),
+    );
+    let event = prop_oneof![
+        12 => run.prop_map(|(seconds, agents, has_attacher)| Event::Run { seconds, agents, has_attacher }),
+        4 => Just(Event::Delay),
+        4 => any::<Index>().prop_map(Event::Deliver),
+        1 => Just(Event::ChangeLeader),
+        2 => node().prop_map(Event::AddPod),
+        5 => any::<(Index, bool)>().prop_map(|(pod, is_forced)| Event::DeletePod { pod, is_forced }),
+        2 => node().prop_map(Event::Partition),
+        1 => node().prop_map(Event::OutOfService),
+        5 => node().prop_map(Event::Restore),
+    ];
+    prop::collection::vec(event, 40..120)
+}
+
+/// Executes the events. `tamper` changes each late command.
+fn execute(world: &mut World, events: &[Event], tamper: fn(&mut Command)) {
+    let mut late: Vec<Command> = Vec::new();
+    for (number, event) in events.iter().enumerate() {
+        match *event {
+            Event::Run {
+                seconds,
+                agents,
+                has_attacher,
+            } => {
+                for _ in 0..seconds {
+                    // A proposal with an unknown outcome can be applied a second time.
+                    late.extend(world.planned_commands().into_iter().filter(places_volume));
+                    world.run_leader();
+                    for (node, has_agent) in NODES.into_iter().zip(agents) {
+                        if has_attacher {
+                            world.run_attacher(node);
+                        }
+                        if has_agent {
+                            world.run_agent(node);
+                        }
+                    }
+                }
+            }
+            Event::Delay => late.extend(world.planned_commands()),
+            Event::Deliver(_) if late.is_empty() => {}
+            Event::Deliver(first) => {
+                for mut command in late[first.index(late.len())..].iter().cloned() {
+                    tamper(&mut command);
+                    world.apply(&command);
+                }
+            }
+            Event::ChangeLeader => world.change_leader(),
+            Event::AddPod(node) => world.write(put(parse(&pod_on(&format!("p{number}"), node)))),
+            Event::DeletePod { pod, is_forced } => match world.pod_names() {
+                names if names.is_empty() => {}
+                names if is_forced => world.force_delete(&names[pod.index(names.len())]),
+                names => world.write(delete("Pod", &names[pod.index(names.len())])),
+            },
+            Event::Partition(node) => world.partition(node),
+            Event::OutOfService(node) => world.take_out_of_service(node),
+            Event::Restore(node) => world.restore(node),
+        }
+        world.is_corrupt |= world.attached_nodes().len() > 1;
+    }
+}
+
+fn places_volume(command: &Command) -> bool {
+    let Some(Body::Transaction(transaction)) = &command.kind else {
+        return false;
+    };
+    transaction
+        .operations
+        .iter()
+        .any(|it| matches!(it.operation, Some(Op::Put(_) | Op::Remove(_) | Op::Bind(_))))
+}
+
+/// Whether one of a fixed series of event sequences corrupts the disk.
+fn finds_corruption(initial: &World, tamper: fn(&mut Command)) -> bool {
+    let mut runner = TestRunner::deterministic();
+    (0..200).any(|_| {
+        let mut world = initial.clone();
+        execute(
+            &mut world,
+            &events().new_tree(&mut runner).unwrap().current(),
+            tamper,
+        );
+        world.is_corrupt
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn csi_volume_never_has_two_writers_and_recovers(driver in 0..2_usize, events in events()) {
+        let mut world = WORLDS[driver].clone();
+        execute(&mut world, &events, |_| {});
+        NODES.into_iter().for_each(|node| world.restore(node));
+        world.settle();
+        prop_assert!(!world.is_corrupt);
+        prop_assert_eq!(world.writers().len(), 1);
+    }
+}
+
+#[test]
+fn random_events_expose_a_driver_that_does_not_revoke() {
+    let mut world = WORLDS[1].clone();
+    world.revokes = false;
+    assert!(finds_corruption(&world, |_| {}));
+}
+
+/// Apply cannot check a VolumeAttachment that names no PersistentVolume.
+#[test]
+fn random_events_expose_unchecked_late_attachments() {
+    assert!(finds_corruption(&WORLDS[0], |command| {
+        let Some(Body::Transaction(transaction)) = &mut command.kind else {
+            return;
+        };
+        transaction
+            .preconditions
+            .retain(|it| it.key.as_ref().is_some_and(|key| key.kind != "Pod"));
+        for operation in &mut transaction.operations {
+            if let Some(Op::Put(put)) = &mut operation.operation
+                && let Some(Any::VolumeAttachment(it)) = put.object.as_mut().and_then(|it| it.object.as_mut())
+            {
+                it.spec.as_mut().unwrap().source = None;
+            }
+        }
+    }));
+}
